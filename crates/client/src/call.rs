@@ -239,6 +239,7 @@ impl Call {
         if self.is_done {
             return;
         }
+
         let mut ctx = StepContext { now, cache, outputs };
         let result = match input {
             Input::Start => self.on_start(now),
@@ -250,6 +251,7 @@ impl Call {
         if let Err(error) = result.and_then(|()| self.dispatch_queued(&mut ctx)) {
             return self.finish(Err(error), outputs);
         }
+
         if self.in_flight == 0 {
             let who = "this client".to_owned();
             let response = self.merge.finish().ok_or(Error::BadAnswer {
@@ -372,34 +374,35 @@ impl Call {
             return Ok(());
         };
         let Some(sent) = sub_request.sent.take() else { return Ok(()) };
+
         let response = match reply {
             Ok(response) => response,
             Err(error) => return self.on_store_error(id, &sent, error, ctx),
         };
-        match self.merge.absorb(&sub_request.request, &sent.request, response, self.layout) {
-            Err(what) => self.on_store_error(id, &sent, StoreError::Nonsense(what), ctx),
-            Ok(next) => {
-                if sub_request.first_error.is_some() {
-                    ctx.cache.confirm(sent.target.context.region_id, sent.target.store);
+
+        let next =
+            match self.merge.absorb(&sub_request.request, &sent.request, response, self.layout) {
+                Ok(next) => next,
+                Err(what) => {
+                    return self.on_store_error(id, &sent, StoreError::Nonsense(what), ctx);
                 }
-                match next {
-                    // The range operation made progress, so reset the retry state for the next
-                    // request.
-                    Some(request) => {
-                        *sub_request = SubRequest {
-                            page_size: sub_request.page_size,
-                            ..SubRequest::new(request, sub_request.backoff.fork())
-                        };
-                        self.dispatch(id, ctx)
-                    }
-                    None => {
-                        self.sub_requests[id.0] = None;
-                        self.in_flight -= 1;
-                        Ok(())
-                    }
-                }
-            }
+            };
+        if sub_request.first_error.is_some() {
+            ctx.cache.confirm(sent.target.context.region_id, sent.target.store);
         }
+
+        let Some(request) = next else {
+            self.sub_requests[id.0] = None;
+            self.in_flight -= 1;
+            return Ok(());
+        };
+
+        // The range operation made progress, so reset the retry state for the next request.
+        *sub_request = SubRequest {
+            page_size: sub_request.page_size,
+            ..SubRequest::new(request, sub_request.backoff.fork())
+        };
+        self.dispatch(id, ctx)
     }
 
     fn on_store_error(
@@ -435,9 +438,13 @@ impl Call {
                 });
             }
         };
+
+        // Retry region errors that a new route or a delay can fix.
         if let Some((backoff_reason, min_delay)) = ctx.cache.on_region_error(&sent.target, &error) {
             return self.back_off(id, backoff_reason, min_delay, Error::Region(error), ctx);
         }
+
+        // Of the other region errors, only an undetermined outcome may be retried.
         match (&error, self.effect) {
             (RegionError::Undetermined { .. }, Effect::Read) => self.mark_maybe_received(id),
             (RegionError::Undetermined { reason }, Effect::Decides) => {
@@ -484,12 +491,15 @@ impl Call {
             return Ok(());
         };
         let Some(sent) = sub_request.sent.take() else { return Ok(()) };
+
         ctx.cache.on_store_failure(sent.target.context.region_id, sent.target.store);
         let error = Error::StoreUnreachable {
             store: sent.target.store,
             address: sent.target.address.to_string(),
             reason: failure.reason().to_owned(),
         };
+
+        // Without a response, the store may have executed the request.
         if let Failure::NoAnswer(_) = failure {
             match (self.effect, self.options.ambiguous_writes) {
                 (Effect::Read, _) => self.mark_maybe_received(id),
@@ -501,6 +511,7 @@ impl Call {
                 }
             }
         }
+
         self.back_off(id, BackoffReason::Store, Duration::ZERO, error, ctx)
     }
 
@@ -549,7 +560,7 @@ impl Call {
         };
         sub_request.first_error.get_or_insert(error);
         let duration = sub_request.backoff.next(reason).max(min_delay);
-        if self.deadline <= ctx.now.saturating_add(duration) {
+        if ctx.now.saturating_add(duration) >= self.deadline {
             return Err(self.timeout_error(id, ctx.now));
         }
         if duration.is_zero() {

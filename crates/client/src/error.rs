@@ -318,6 +318,7 @@ mod tests {
              unreachable: refused"
         );
         assert_eq!((error.code(), error.kind()), (Code::StoreUnreachable, Kind::Unavailable));
+
         let error = Error::Timeout {
             operation: "get a".to_owned(),
             after: Duration::from_millis(500),

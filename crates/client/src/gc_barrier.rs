@@ -118,17 +118,21 @@ mod tests {
         let [first, twin, later] = [10, 10, 20].map(|ts| barrier.open(ms(0), TimeStamp(ts)));
         assert_eq!(barrier.poll(ms(500)), Action::Set(TimeStamp(10)));
         barrier.on_set(ms(500), TimeStamp(10), TimeStamp(1), TTL);
+
         barrier.close(first);
         assert_eq!(barrier.poll(ms(3499)), Action::Wait);
         assert_eq!(barrier.poll(ms(3500)), Action::Set(TimeStamp(10)));
+
         barrier.on_failure(ms(4000));
         barrier.close(twin);
         assert_eq!(barrier.poll(ms(3750)), Action::Wait);
         assert_eq!(barrier.poll(ms(4000)), Action::Set(TimeStamp(20)));
         barrier.on_set(ms(4000), TimeStamp(20), TimeStamp(1), TTL);
+
         // An older snapshot does not wait for the next renewal.
         let older = barrier.open(ms(4000), TimeStamp(5));
         assert_eq!(barrier.poll(ms(4500)), Action::Set(TimeStamp(5)));
+
         barrier.close(older);
         barrier.close(later);
         assert_eq!(

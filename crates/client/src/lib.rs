@@ -23,6 +23,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backoff;
+#[doc(hidden)]
 pub mod call;
 pub mod error;
 #[cfg(feature = "grpc")]
@@ -37,10 +38,12 @@ pub mod request;
 pub mod shell;
 pub mod txn;
 
+#[doc(inline)]
 pub use call::{AmbiguousWrites, Call, CallOptions, Input, Output};
 pub use error::{Error, Kind, Result};
 pub use key_mode::KeyLayout;
 pub use keyspace::Keyspace;
+#[doc(hidden)]
 pub use mutants::MUTANTS;
 pub use raw::chunks;
 pub use region_cache::RegionCache;
@@ -58,5 +61,8 @@ pub use shell::Written;
 pub use shell::{
     Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient, RawExport,
     RegionInfo, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction, TxnClient,
-    WrittenKeys, dial, scheduler, wire,
+    WrittenKeys, scheduler,
 };
+#[cfg(feature = "grpc")]
+#[doc(hidden)]
+pub use shell::{dial, wire};

@@ -41,6 +41,7 @@ pub(crate) fn prepare(request: Request, layout: KeyLayout) -> Result<Vec<Request
         check_key(&user)?;
         Ok(layout.request_key(user))
     };
+
     Ok(match request {
         Request::Get { cf, key } => vec![Request::Get { cf, key: to_request_key(key)? }],
         Request::Ttl { cf, key } => vec![Request::Ttl { cf, key: to_request_key(key)? }],
@@ -50,7 +51,9 @@ pub(crate) fn prepare(request: Request, layout: KeyLayout) -> Result<Vec<Request
             vec![Request::Put { cf, key: to_request_key(key)?, value, ttl_secs }]
         }
         Request::CompareAndSwap { cf, key, expected, new, ttl_secs } => {
-            expected.iter().chain(&new).try_for_each(check_value)?;
+            for value in expected.iter().chain(&new) {
+                check_value(value)?;
+            }
             vec![Request::CompareAndSwap { cf, key: to_request_key(key)?, expected, new, ttl_secs }]
         }
         Request::BatchGet { cf, keys } => chunks(sorted_keys(keys, to_request_key)?, Bytes::len)
@@ -182,6 +185,7 @@ pub(crate) fn fit(
         let (part, rest) = plan::fit(command, region, page_size, layout)?;
         return Ok((Request::Txn(part), rest.map(Request::Txn)));
     }
+
     let in_region = |key: &Bytes| region.contains(&layout.region_key(key));
     let mut part = request.clone();
     let rest = match &mut part {
@@ -325,6 +329,7 @@ impl Merge {
                     &pairs,
                 )?;
                 let next = has_more.then_some(next);
+
                 for pair in pairs {
                     merged.push(Pair { key: user_key(&pair.key, layout)?, value: pair.value });
                 }
@@ -441,6 +446,7 @@ pub(crate) fn after_page(
     if *limit == 0 {
         return Ok(false);
     }
+
     // Stores never truncate a response, so a short page means that the region is exhausted.
     match (direction, pairs.last().filter(|_| pairs.len() == page_size)) {
         (Direction::Forward, Some(last)) => range.start = [&last.key[..], &[0]].concat().into(),

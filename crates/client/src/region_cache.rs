@@ -151,10 +151,12 @@ impl RegionCache {
                 return self.location(entry);
             }
         }
+
         if end.is_empty() {
             // This key sorts after every valid key, so it falls in the last region.
             return Located::Ask(RouteQuery::RegionOf(vec![0xff; limits::BOUND_BYTES_MAX].into()));
         }
+
         // The scheduler can only look up a region by a key that the region contains. The target
         // region contains `end`, unless `end` is the start key of the next region.
         let end = Bytes::copy_from_slice(end);
@@ -172,6 +174,7 @@ impl RegionCache {
         let Some(Address { address, .. }) = cached else {
             return Located::Ask(RouteQuery::Store(peer.store_id));
         };
+
         Located::At(Location {
             target: Target {
                 store: peer.store_id,
@@ -197,12 +200,16 @@ impl RegionCache {
         let route = match reply {
             Ok(route) => route,
             Err(error) => {
-                if let Some(query) = query.filter(|_| error.is_retryable()) {
+                if let Some(query) = query
+                    && error.is_retryable()
+                {
                     self.fall_back(query);
                 }
                 return Err(error);
             }
         };
+
+        // Build the error first, because `update` consumes the route.
         let (code, message) = match &route {
             Route::NoRegion => (Code::RegionNotFound, "no region found for the key".to_owned()),
             Route::NoStore(store) => (Code::StoreUnreachable, format!("store {store} not found")),
@@ -262,19 +269,22 @@ impl RegionCache {
                 if let Some(cached) = self.addresses.get_mut(store) {
                     cached.is_invalidated = false;
                 } else {
-                    let entries = self.regions.values_mut();
-                    entries
-                        .filter(|entry| entry.current().store_id == *store)
-                        .for_each(Entry::advance_peer);
+                    for entry in self.regions.values_mut() {
+                        if entry.current().store_id == *store {
+                            entry.advance_peer();
+                        }
+                    }
                 }
                 return;
             }
             RouteQuery::RegionOf(key) => Bound::Included(&key[..]),
             RouteQuery::RegionBefore(key) => Bound::Excluded(&key[..]),
         };
+
         let entry = self.regions.range_mut::<[u8], _>((Bound::Unbounded, before)).next_back();
         if let Some((_, entry)) = entry {
-            (entry.is_invalidated, entry.failed_peers) = (false, 0);
+            entry.is_invalidated = false;
+            entry.failed_peers = 0;
         }
     }
 
@@ -401,16 +411,14 @@ impl RegionCache {
         if entry.current().store_id != store {
             return BackoffReason::Route; // another request has already updated the entry
         }
+
         let Some(leader) = leader else {
             entry.is_invalidated = !entry.try_next_peer();
             return BackoffReason::NoLeader;
         };
-        match entry
-            .region
-            .peers
-            .iter()
-            .position(|peer| peer.id == leader.id && peer.store_id == leader.store_id)
-        {
+
+        let is_leader = |peer: &Peer| peer.id == leader.id && peer.store_id == leader.store_id;
+        match entry.region.peers.iter().position(is_leader) {
             Some(peer) => {
                 entry.peer = peer;
                 entry.failed_peers = 0;

@@ -24,7 +24,7 @@
 //! | `liveness.rs` | detecting unresponsive stores |
 //! | `tls_probe.rs` | probing servers for plaintext ports and certificates |
 //!
-//! The tinykv servers and tools also use [`Scheduler`], [`wire`] and [`dial`].
+//! The tinykv servers and tools also use [`Scheduler`], `wire` and `dial`.
 //!
 //! Routing and retry decisions for store requests are made in `call.rs`, not here. The client's
 //! futures can be dropped at any point, but the outcome of an in-flight write is then unknown.
@@ -32,6 +32,7 @@
 mod cluster;
 mod commands;
 mod connections;
+#[doc(hidden)]
 pub mod dial;
 mod export;
 mod failover;
@@ -49,6 +50,7 @@ mod send_txn;
 mod tls_probe;
 mod tso;
 mod txn;
+#[doc(hidden)]
 pub mod wire;
 
 use std::{
@@ -62,17 +64,15 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use proto::kvrpcpb;
 use tls::Security;
 use tokio::time::Instant;
-use types::{
-    ApiMode, ClusterId, KeyMode, TimeStamp,
-    sync::{Mutex, MutexGuard},
-};
+use types::{ApiMode, ClusterId, KeyMode, TimeStamp, sync::Mutex};
 
 use crate::{
     Call, CallOptions, Error, Input, KeyLayout, Output, RegionCache, Request, Response, Result,
     raw::{RoutingKey, routing_key},
-    request::Failure,
+    request::{Failure, Target},
 };
 
 pub use cluster::{
@@ -194,10 +194,12 @@ impl Client {
             Scheduler::with_security(endpoints, options.connect_timeout, security.clone())?;
         let scheduler = Arc::new(scheduler);
         scheduler.ensure_cluster_id().await?;
+
         let api_mode = match options.api_mode {
             Some(mode) => Some(mode),
             None => scheduler.cluster_state().await.map(|_| scheduler.api_mode())?,
         };
+
         let inner = Inner {
             timestamps: TimestampOracle::new(Arc::clone(&scheduler)),
             gc_barrier: BarrierKeeper::new(Arc::clone(&scheduler)),
@@ -285,14 +287,16 @@ impl Client {
         let inner = &*self.inner;
         let layout = self.layout_of(&request);
         let mut call = Call::new(request, layout, options, self.next_seed());
+
         let mut outputs = Vec::with_capacity(1);
         let mut in_flight = FuturesUnordered::new();
         let mut input = Input::Start;
         loop {
             {
-                let mut routes = inner.routes();
+                let mut routes = inner.routes.lock();
                 call.step(inner.epoch.elapsed(), input, &mut routes, &mut outputs);
             }
+
             // Most operations have one request in flight at a time. Await that request directly, to
             // avoid the overhead of `FuturesUnordered`.
             input = match outputs.pop() {
@@ -301,12 +305,9 @@ impl Client {
                     self.perform(output, ttls).await
                 }
                 output => {
-                    in_flight.extend(
-                        output
-                            .into_iter()
-                            .chain(outputs.drain(..))
-                            .map(|output| self.perform(output, ttls)),
-                    );
+                    for output in output.into_iter().chain(outputs.drain(..)) {
+                        in_flight.push(self.perform(output, ttls));
+                    }
                     in_flight.next().await.expect("an unfinished call must have a pending output")
                 }
             };
@@ -343,13 +344,8 @@ impl Client {
                         Ok(connection) => connection,
                         Err(reason) => return Input::Failed(piece, Failure::NotSent(reason)),
                     };
-                    let layout = self.layout_of(&request);
-                    if self.scope() == Scope::FullKeys {
-                        let (RoutingKey::At(key) | RoutingKey::Before(key)) = routing_key(&request);
-                        target.context.api_version = self.scope().api_version(layout, &key);
-                    }
-                    let mut context = wire::context(&target.context, layout);
-                    context.request_source = self.request_source.to_owned();
+
+                    let context = self.wire_context(&mut target, &request);
                     let sending = send::to_store(connection, &target, request, context, ttls);
                     match tokio::time::timeout(timeout, sending).await {
                         Ok(Ok(reply)) => Input::Reply(piece, reply),
@@ -361,9 +357,8 @@ impl Client {
                     }
                 }
                 Output::Ask { piece, question, timeout } => {
-                    let route = match tokio::time::timeout(timeout, inner.scheduler.route(question))
-                        .await
-                    {
+                    let query = inner.scheduler.route(question);
+                    let route = match tokio::time::timeout(timeout, query).await {
                         Ok(route) => route,
                         Err(_) => Err(Error::Timeout {
                             operation: "route query to the scheduler".to_owned(),
@@ -381,11 +376,18 @@ impl Client {
             }
         })
     }
-}
 
-impl Inner {
-    fn routes(&self) -> MutexGuard<'_, RegionCache> {
-        self.routes.lock()
+    /// Builds the protobuf context of `request`. With full keys, the key decides the API version.
+    fn wire_context(&self, target: &mut Target, request: &Request) -> kvrpcpb::Context {
+        let layout = self.layout_of(request);
+        if self.scope() == Scope::FullKeys {
+            let (RoutingKey::At(key) | RoutingKey::Before(key)) = routing_key(request);
+            target.context.api_version = self.scope().api_version(layout, &key);
+        }
+
+        let mut context = wire::context(&target.context, layout);
+        context.request_source = self.request_source.to_owned();
+        context
     }
 }
 

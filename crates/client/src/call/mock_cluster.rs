@@ -104,6 +104,7 @@ impl MockCluster {
             late: Vec::new(),
             is_crashed: false,
         };
+
         for bound in bounds {
             cluster.split(Bytes::from_static(bound.as_bytes()));
         }
@@ -127,7 +128,8 @@ impl MockCluster {
         let version = left.epoch.version + 1;
         let right = region(self.next_region, &bound, &left.range.end, version);
         self.next_region += 1;
-        (left.range.end, left.epoch.version) = (bound, version);
+        left.range.end = bound;
+        left.epoch.version = version;
         let leader = *leader;
         self.regions.insert(i + 1, (right, leader));
     }
@@ -149,6 +151,7 @@ impl MockCluster {
             BinaryHeap::from([Arrival { at: self.now, number: 0, input: Input::Start }]);
         let mut outputs = Vec::new();
         let mut number = 0;
+
         loop {
             self.in_flight_max = self.in_flight_max.max(inputs.len());
             let Arrival { at, input, .. } =
@@ -159,6 +162,7 @@ impl MockCluster {
                 let what = "the client crashed".to_owned();
                 return Err(Error::BadAnswer { who, what });
             }
+
             call.step(at, input, &mut self.cache, &mut outputs);
             for output in outputs.drain(..) {
                 let (after, input) = match output {
@@ -205,6 +209,7 @@ impl MockCluster {
             (None, RouteQuery::Store(_)) => Fault::None,
             (None, _) => self.fault(),
         };
+
         let route = match fault {
             Fault::Scheduler(error) => {
                 self.log.push("ask: failed".to_owned());
@@ -229,6 +234,7 @@ impl MockCluster {
                 }
             },
         };
+
         match query {
             RouteQuery::Store(store) => self.log.push(format!("ask: store {store}")),
             RouteQuery::RegionOf(key) if key.len() > 1000 => {
@@ -274,6 +280,7 @@ impl MockCluster {
                 "lock wait must not be zero, because zero selects the store's default wait time"
             );
         }
+
         let description = format!(
             "{} to region {} on {}",
             describe(request),
@@ -325,6 +332,7 @@ impl MockCluster {
                 ("no response".to_owned(), timeout, Input::Failed(id, failure))
             }
         };
+
         self.log.push(format!("{description}: {result}"));
         (after, input)
     }
@@ -343,7 +351,12 @@ impl MockCluster {
             let regions = self.regions.iter().map(|(region, _)| region.clone()).collect();
             return Err(StoreError::Region(RegionError::EpochNotMatch { regions }));
         }
-        let range = region.range.clone();
+
+        self.execute(request, region.range.clone())
+    }
+
+    /// Executes `request`, and asserts that it stays within the region's `range`.
+    fn execute(&mut self, request: &Request, range: KeyRange) -> Reply {
         let assert_key_in_region = |key: &Bytes| {
             assert!(range.contains(&self.layout.region_key(key)), "{request:?} to {range:?}")
         };
@@ -354,11 +367,16 @@ impl MockCluster {
             let part = KeyRange { start: self.layout.region_key(&part.start), end };
             assert!(range.covers(&part), "{request:?} to {range:?}");
         };
+
         Ok(match request.clone() {
             Request::Txn(command) => {
                 let part = accessed_keys(&command);
-                part.keys.iter().for_each(assert_key_in_region);
-                part.range.iter().for_each(assert_range_in_region);
+                for key in &part.keys {
+                    assert_key_in_region(key);
+                }
+                if let Some(range) = &part.range {
+                    assert_range_in_region(range);
+                }
                 Response::Txn(Box::new(self.txn_store.run(command)))
             }
             Request::Get { key, .. } => {
@@ -371,7 +389,9 @@ impl MockCluster {
                 Response::Ttl(if found { TimeToLive::Forever } else { TimeToLive::NotFound })
             }
             Request::BatchGet { keys, .. } => {
-                keys.iter().for_each(assert_key_in_region);
+                for key in &keys {
+                    assert_key_in_region(key);
+                }
                 let pair =
                     |key: Bytes| self.data.get(&key).cloned().map(|value| Pair { key, value });
                 self.pairs(keys.into_iter().filter_map(pair).collect())?
@@ -394,9 +414,9 @@ impl MockCluster {
                 Response::Done
             }
             Request::BatchDelete { keys, .. } => {
-                keys.iter().for_each(assert_key_in_region);
                 for key in &keys {
-                    drop(self.data.remove(key));
+                    assert_key_in_region(key);
+                    self.data.remove(key);
                 }
                 Response::Done
             }

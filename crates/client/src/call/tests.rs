@@ -178,6 +178,7 @@ fn stale_routes_are_invalidated() {
             ]
         );
     }
+
     let mut cluster = warm(&[]).faults([region_error(store_not_match)]);
     cluster.run(put("a", "1")).unwrap();
     insta::assert_snapshot!(log(&cluster), @r"
@@ -242,11 +243,13 @@ fn cached_routes_are_reused_without_scheduler() {
     wait
     put a to region 1 on 1: ok
     ");
+
     // Several attempts fail before a leader is elected.
     let mut cluster = warm(&[]).faults([Fault::NotSent, Fault::NotSent, not_leader(1, None)]);
     cluster.scheduler_error = Some(unreachable());
     assert_eq!(cluster.run(put("a", "1")), Ok(Response::Done));
     cluster.log.clear();
+
     // The next call reuses the route that the previous call found.
     cluster.run(get("a")).unwrap();
     assert_eq!(log(&cluster), "get a to region 1 on 1: ok");
@@ -387,9 +390,11 @@ fn persistent_errors_never_cause_busy_loop() {
             leader: None,
         }),
     ];
+
     for fault in cases {
         let mut cluster = MockCluster::new(KeyLayout::RawV1, &[]);
         cluster.default_fault = fault.clone();
+
         // The cache starts empty, so the client queries the scheduler and hits scheduler faults
         // too.
         let before = cluster.now;
@@ -398,6 +403,7 @@ fn persistent_errors_never_cause_busy_loop() {
             assert!(result.unwrap_err().is_retryable(), "{fault:?}");
             assert!(cluster.now - before <= Duration::from_secs(10));
         }
+
         let requests = cluster.log.iter().filter(|line| *line != "wait").count();
         assert!(requests < 250, "{fault:?}: {requests} requests in ten seconds");
     }
@@ -420,6 +426,7 @@ fn transient_scheduler_errors_are_retried() {
     ask: store 1
     get a to region 1 on 1: ok
     ");
+
     // A cluster ID mismatch is not retried.
     let mismatch =
         Error::Scheduler { code: Code::ClusterMismatch, message: "mine is 7".to_owned() };
@@ -441,6 +448,7 @@ fn batches_split_by_region_and_preserve_key_order() {
     ask: region of f
     batch put f to region 3 on 1: ok
     ");
+
     cluster.log.clear();
     let requested = ["f", "zz", "a", "d", "a"].map(Bytes::from).to_vec();
     assert_eq!(
@@ -452,6 +460,7 @@ fn batches_split_by_region_and_preserve_key_order() {
     batch get d to region 2 on 1: ok
     batch get f zz to region 3 on 1: ok
     ");
+
     cluster
         .run(Request::BatchDelete { cf: CF, keys: ["a", "f"].map(Bytes::from).to_vec() })
         .unwrap();
@@ -467,6 +476,7 @@ fn large_batches_are_chunked_with_bounded_concurrency() {
     assert_eq!(cluster.data.len(), 40_000);
     assert_eq!(cluster.log.len(), 40_000_usize.div_ceil(limits::CLIENT_BATCH_KEYS_MAX));
     assert_eq!(cluster.in_flight_max, limits::CLIENT_REQUESTS_MAX);
+
     // Batches are also split by size. A pair larger than the limit is sent on its own.
     cluster.log.clear();
     let value = |n: usize| Bytes::from(vec![b'x'; n]);
@@ -517,6 +527,7 @@ fn scans_span_regions() {
     scan of [c, e) limit 3 to region 2 on 1: ok
     scan of [e, ) limit 1 to region 3 on 1: ok
     ");
+
     cluster.log.clear();
     assert_eq!(
         keys(cluster.run(scan("b", "", 100, Direction::Reverse))),
@@ -544,6 +555,7 @@ fn reverse_scan_with_empty_cache_finds_last_region() {
     ask: region before c
     scan of [, c) limit 100 to region 1 on 1: ok
     ");
+
     // If the scan's end key is the start key of an uncached region, the client first looks up that
     // region and then the preceding region.
     cluster.cache = RegionCache::new();
@@ -646,6 +658,7 @@ fn invalid_responses_fail_the_call() {
         (scan("a", "c", 10, Direction::Forward), pairs(&["a", "c"])),
         (scan("a", "c", 1, Direction::Forward), pairs(&["a", "b"])),
     ];
+
     for (request, response) in cases {
         let mut cluster = warm(&[]).faults([Fault::Response(response)]);
         assert!(
@@ -653,6 +666,7 @@ fn invalid_responses_fail_the_call() {
             "{request:?}"
         );
     }
+
     let mut cluster = warm(&[]).faults([Fault::Response(Response::Value(None))]);
     assert_eq!(
         cluster.run(put("a", "1")).unwrap_err().code(),
@@ -694,6 +708,7 @@ fn undecodable_region_boundary_returns_error() {
 fn random_operations_match_map_model() {
     let mut succeeded = 0;
     let mut undetermined_count = 0;
+
     for seed in 0..300 {
         let mut random = seed;
         let mut next = |n: u64| splitmix64(&mut random) % n;
@@ -702,11 +717,11 @@ fn random_operations_match_map_model() {
         cluster.options.timeout = Duration::from_secs(120); // each lost response takes five seconds
         cluster.pairs_max = 1 + next(4) as usize;
         let mut model = std::collections::BTreeMap::<Bytes, Bytes>::new();
+
         for step in 0..60 {
-            let key =
-                |n: u64| Bytes::from(["a", "b", "c", "d", "e", "f", "g", "h"][n as usize % 8]);
+            // Change the regions without telling the client.
             match next(6) {
-                0 => cluster.split(key(next(8))),
+                0 => cluster.split(nth_key(next(8))),
                 1 => cluster.merge(next(4) as usize),
                 2 => {
                     let i = next(cluster.regions.len() as u64) as usize;
@@ -714,53 +729,14 @@ fn random_operations_match_map_model() {
                 }
                 _ => {}
             }
+
             for _ in 0..next(4) {
-                let region = 1 + next(4);
-                let fault = match next(9) {
-                    0 => not_leader(region, None),
-                    1 => not_leader(region, Some(1 + next(3))),
-                    2 => busy(next(100)),
-                    3 => Fault::NotSent,
-                    4 => Fault::ResponseLost,
-                    5 => Fault::RequestLost,
-                    6 => region_error(RegionError::EpochNotMatch { regions: Vec::new() }),
-                    7 => Fault::Scheduler(unreachable()),
-                    _ => Fault::None,
-                };
-                cluster.faults.push_back(fault);
+                cluster.faults.push_back(random_fault(&mut next));
             }
+
             let value = Bytes::from(format!("{seed}.{step}"));
-            let start = key(next(8));
-            let end = if next(3) == 0 { Bytes::new() } else { key(next(8)) };
-            let range = KeyRange { start, end };
-            let direction = if next(2) == 0 { Direction::Forward } else { Direction::Reverse };
-            let some_keys: Vec<Bytes> = (0..next(6)).map(|_| key(next(8))).collect();
-            let request = match next(9) {
-                0 => Request::Get { cf: CF, key: key(next(8)) },
-                1 => Request::Put { cf: CF, key: key(next(8)), value, ttl_secs: 0 },
-                2 => Request::Delete { cf: CF, key: key(next(8)) },
-                3 => Request::BatchGet { cf: CF, keys: some_keys },
-                4 => {
-                    let pairs = some_keys
-                        .into_iter()
-                        .map(|key| Pair { key, value: value.clone() })
-                        .collect();
-                    Request::BatchPut { cf: CF, pairs, ttl_secs: 0 }
-                }
-                5 => {
-                    let (key, expected) = (key(next(8)), model.get(&key(next(8))).cloned());
-                    Request::CompareAndSwap { cf: CF, key, expected, new: Some(value), ttl_secs: 0 }
-                }
-                6 => Request::DeleteRange { cf: CF, range },
-                7 => Request::Checksum { range },
-                _ => Request::Scan {
-                    cf: CF,
-                    range,
-                    limit: next(9) as usize,
-                    keys_only: next(2) == 0,
-                    direction,
-                },
-            };
+            let request = random_request(&mut next, &model, value);
+
             let before = user_data(&cluster);
             assert_eq!(before, model);
             let result = cluster.run(request.clone());
@@ -794,14 +770,81 @@ fn random_operations_match_map_model() {
                     panic!("seed {seed} step {step}: {request:?}: {error}\n{}", log(&cluster))
                 }
             }
+
             cluster.log.clear();
             cluster.faults.clear();
         }
     }
+
     assert!(
         succeeded > 10_000 && undetermined_count > 100,
         "{succeeded} operations succeeded and {undetermined_count} were undetermined"
     );
+}
+
+fn nth_key(n: u64) -> Bytes {
+    Bytes::from(["a", "b", "c", "d", "e", "f", "g", "h"][n as usize % 8])
+}
+
+/// Returns a random fault. `next(n)` returns a random number below `n`.
+fn random_fault(next: &mut impl FnMut(u64) -> u64) -> Fault {
+    let region = 1 + next(4);
+    match next(9) {
+        0 => not_leader(region, None),
+        1 => not_leader(region, Some(1 + next(3))),
+        2 => busy(next(100)),
+        3 => Fault::NotSent,
+        4 => Fault::ResponseLost,
+        5 => Fault::RequestLost,
+        6 => region_error(RegionError::EpochNotMatch { regions: Vec::new() }),
+        7 => Fault::Scheduler(unreachable()),
+        _ => Fault::None,
+    }
+}
+
+/// Returns a random raw request. A request that writes uses `value`.
+fn random_request(
+    next: &mut impl FnMut(u64) -> u64,
+    model: &std::collections::BTreeMap<Bytes, Bytes>,
+    value: Bytes,
+) -> Request {
+    let start = nth_key(next(8));
+    let end = if next(3) == 0 { Bytes::new() } else { nth_key(next(8)) };
+    let range = KeyRange { start, end };
+    let direction = if next(2) == 0 { Direction::Forward } else { Direction::Reverse };
+    let some_keys: Vec<Bytes> = (0..next(6)).map(|_| nth_key(next(8))).collect();
+
+    match next(9) {
+        0 => Request::Get { cf: CF, key: nth_key(next(8)) },
+        1 => Request::Put { cf: CF, key: nth_key(next(8)), value, ttl_secs: 0 },
+        2 => Request::Delete { cf: CF, key: nth_key(next(8)) },
+        3 => Request::BatchGet { cf: CF, keys: some_keys },
+        4 => {
+            let pairs =
+                some_keys.into_iter().map(|key| Pair { key, value: value.clone() }).collect();
+            Request::BatchPut { cf: CF, pairs, ttl_secs: 0 }
+        }
+        5 => {
+            let swapped_key = nth_key(next(8));
+            let expected = model.get(&nth_key(next(8))).cloned();
+            Request::CompareAndSwap {
+                cf: CF,
+                key: swapped_key,
+                expected,
+                new: Some(value),
+                ttl_secs: 0,
+            }
+        }
+        6 => Request::DeleteRange { cf: CF, range },
+        7 => Request::Checksum { range },
+        _ => Request::Scan {
+            cf: CF,
+            range,
+            limit: next(9) as usize,
+            keys_only: next(2) == 0,
+            direction,
+        },
+    }
 }
 
 /// Returns the cluster's data, keyed by user key.
@@ -843,7 +886,7 @@ fn apply(
         }
         Request::BatchDelete { keys, .. } => {
             for key in &keys {
-                drop(model.remove(key));
+                model.remove(key);
             }
             Response::Done
         }
@@ -854,7 +897,7 @@ fn apply(
         Request::CompareAndSwap { key, expected, new, .. } => {
             let previous = model.get(&key).cloned();
             let swapped = previous == expected;
-            if let (true, Some(new)) = (swapped, new) {
+            if swapped && let Some(new) = new {
                 model.insert(key, new);
             }
             Response::Swapped { swapped, previous }

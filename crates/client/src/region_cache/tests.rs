@@ -197,14 +197,17 @@ fn invalidated_entry_is_replaced_or_used_as_fallback() {
     assert_eq!(find(&cache, "z"), "region of z?");
     cache.fall_back(&RouteQuery::RegionOf("z".into()));
     assert_eq!(find(&cache, "z"), "region 2 on s1:1");
+
     cache.invalidate_region(RegionId(1));
     assert_eq!(find_before(&cache, "m"), "region before m?");
     cache.fall_back(&RouteQuery::RegionBefore("m".into()));
     assert_eq!(find_before(&cache, "m"), "region 1 on s1:1");
+
     cache.invalidate_store(StoreId(1));
     assert_eq!(find(&cache, "z"), "store 1?");
     cache.fall_back(&RouteQuery::Store(StoreId(1)));
     assert_eq!(find(&cache, "z"), "region 2 on s1:1");
+
     // An invalidated entry is replaced even by an older epoch from a lagging scheduler. A region
     // error from the store corrects the entry later.
     cache.invalidate_region(RegionId(2));
@@ -269,6 +272,7 @@ fn random_inserts_never_leave_overlapping_regions() {
     let mut next = |n: u64| crate::backoff::splitmix64(&mut random) % n;
     let bounds = ["", "b", "d", "f", "h", "k", "m", ""];
     let mut cache = cache([]);
+
     for _ in 0..5_000 {
         let from = next(7) as usize;
         let to = from + 1 + next((7 - from) as u64) as usize;
@@ -282,6 +286,7 @@ fn random_inserts_never_leave_overlapping_regions() {
         if next(500) == 0 {
             cache = self::cache([]); // cached versions only grow, so reset before all inserts are rejected
         }
+
         let entries: Vec<&Region> = cache.regions.values().map(|entry| &entry.region).collect();
         for pair in entries.windows(2) {
             assert!(

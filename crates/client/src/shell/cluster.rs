@@ -378,6 +378,7 @@ impl Client {
             end_key: range.end,
         };
         let response = self.inner.scheduler.scan_regions(request).await?;
+
         if response.regions.is_empty() {
             // Older servers fill in only `region_metas` and `leaders`.
             let leaders = response.leaders.into_iter().map(Some).chain(std::iter::repeat(None));
@@ -389,6 +390,7 @@ impl Client {
             };
             return Ok(response.region_metas.into_iter().zip(leaders).map(pair).collect());
         }
+
         Ok(response.regions.into_iter().map(region).collect())
     }
 

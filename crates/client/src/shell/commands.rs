@@ -192,6 +192,7 @@ async fn exchange(
 ) -> Status {
     let closed = || Status::unavailable("store closed the stream");
     let (outgoing, messages) = mpsc::channel(1);
+
     // Some servers send the response headers only with their first response. Queue a message before
     // opening the stream, or the call below would wait for the headers forever.
     if outgoing.try_send(in_flight.message(waiting, batch)).is_err() {
@@ -202,6 +203,7 @@ async fn exchange(
         Ok(responses) => responses.into_inner(),
         Err(status) => return status,
     };
+
     loop {
         tokio::select! {
             response = responses.message() => match response {
@@ -236,16 +238,20 @@ impl InFlight {
     /// Builds the next message from at most `batch` queued commands, in FIFO order, and records
     /// them as in flight.
     fn message(&mut self, waiting: &mut Vec<QueuedCommand>, batch: usize) -> BatchCommandsRequest {
+        // Forget the requests whose callers have stopped waiting.
         if self.responders.len() >= self.prune_threshold.max(PRUNE_THRESHOLD_MIN) {
             self.responders.retain(|_, responder| !responder.is_closed());
             self.prune_threshold = self.responders.len() * 2;
         }
+
+        // Take the commands that fit, but at least one.
         let mut bytes = 0;
         let fits = |waiting: &&QueuedCommand| {
             bytes += waiting.command.encoded_len();
             bytes <= MESSAGE_BYTES
         };
         let count = waiting.iter().take(batch).take_while(fits).count().max(1);
+
         let mut message = BatchCommandsRequest::default();
         for QueuedCommand { command, responder } in waiting.drain(..count.min(waiting.len())) {
             self.last_id += 1;
@@ -301,9 +307,11 @@ mod tests {
             let responses = vec![proto::tikvpb::batch_commands_response::Response { cmd }];
             BatchCommandsResponse { responses, request_ids: vec![id], ..Default::default() }
         };
+
         in_flight.on_response(reply(ids[1], true));
         in_flight.on_response(reply(ids[1], false));
         in_flight.on_response(reply(77, false));
+
         let response = second_rx.try_recv().unwrap().unwrap().unwrap();
         assert!(
             !pb::RawGetRequest::unpack(response.clone()).unwrap().not_found,

@@ -69,23 +69,23 @@ impl Connections {
 
     fn pool(&self, address: &Arc<str>) -> Result<Arc<Pool>, String> {
         let mut stores = self.stores.lock();
-        match stores.get(address) {
-            Some(pool) => Ok(Arc::clone(pool)),
-            None => {
-                let dialer = Dialer::to_store(address, self.connect_timeout, &self.security)
-                    .map_err(|error| error.to_string())?;
-                let channels: Vec<_> = (0..self.per_store).map(|_| dialer.connect_lazy()).collect();
-                let background = match self.batch {
-                    None => Some(Connection::new(channels[0].clone(), Some(BACKGROUND_BATCH_MAX))),
-                    Some(_) => None,
-                };
-                let open = |channel| Connection::new(channel, self.batch);
-                let connections = channels.into_iter().map(open).collect();
-                let pool = Arc::new(Pool { connections, next: AtomicUsize::new(0), background });
-                stores.insert(Arc::clone(address), Arc::clone(&pool));
-                Ok(pool)
-            }
+        if let Some(pool) = stores.get(address) {
+            return Ok(Arc::clone(pool));
         }
+
+        let dialer = Dialer::to_store(address, self.connect_timeout, &self.security)
+            .map_err(|error| error.to_string())?;
+        let channels: Vec<_> = (0..self.per_store).map(|_| dialer.connect_lazy()).collect();
+        let background = match self.batch {
+            None => Some(Connection::new(channels[0].clone(), Some(BACKGROUND_BATCH_MAX))),
+            Some(_) => None,
+        };
+        let open = |channel| Connection::new(channel, self.batch);
+        let connections = channels.into_iter().map(open).collect();
+
+        let pool = Arc::new(Pool { connections, next: AtomicUsize::new(0), background });
+        stores.insert(Arc::clone(address), Arc::clone(&pool));
+        Ok(pool)
     }
 }
 

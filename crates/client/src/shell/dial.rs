@@ -47,6 +47,7 @@ pub fn host_port_for<'a>(address: &'a str, security: &Security) -> Result<&'a st
         let message = format!("invalid address \"{address}\": expected HOST:PORT");
         Error::refused(Code::InvalidRequest, message)
     };
+
     let found = if security.has_tls() {
         address::host_port_with_tls(address)
     } else {
@@ -198,6 +199,7 @@ impl Dialer {
                         dial_plain(uri, connect_timeout).await
                     }
                 };
+
                 let connected = match liveness {
                     Some(liveness) => {
                         liveness.dial(connect_timeout, connecting).await.inspect(enable_keepalive)
@@ -276,6 +278,7 @@ pub fn reason(status: &Status) -> String {
             return "timed out".to_owned();
         }
     }
+
     match sources(status).last() {
         Some(_) => {
             let last = innermost(status);

@@ -108,20 +108,28 @@ impl Client {
         let mut context = wire::context(&target.context, layout);
         context.request_source = self.request_source.to_owned();
         let KeyRange { start: start_key, end: end_key } = request_range;
-        let since = since.0;
-        let until = until.0;
-        let request = WrittenRequest { context: Some(context), start_key, end_key, since, until };
+        let request = WrittenRequest {
+            context: Some(context),
+            start_key,
+            end_key,
+            since: since.0,
+            until: until.0,
+        };
+
         let mut store = TxnExportClient::new(channel).max_decoding_message_size(usize::MAX);
         let response = match store.written(request).await {
             Ok(response) => response.into_inner(),
             Err(status) => return Err(self.rpc_error(&target, &status)),
         };
         self.check_response(&target, response.region_error, &response.error)?;
+
         let user_key = |key: Bytes| {
             let key = layout.user_key(&key).filter(|key| range.contains(key));
             key.ok_or_else(|| invalid_response(&target, "key outside the requested range"))
         };
         let keys = response.keys.into_iter().map(user_key).collect::<Result<_>>()?;
+
+        // The store stopped early, so the keys cover only a part of the range.
         if !response.next_key.is_empty() {
             range.end = user_key(response.next_key)?;
         }
@@ -170,7 +178,7 @@ impl Client {
         if let Some(error) = region_error {
             return Err(match wire::region_error(*error, &target.context) {
                 StoreError::Region(error) => {
-                    self.inner.routes().on_region_error(target, &error);
+                    self.inner.routes.lock().on_region_error(target, &error);
                     Error::Region(error)
                 }
                 StoreError::Refused { code, message } => Error::Refused { code, message },
@@ -243,6 +251,7 @@ impl RawExport {
         if self.is_finished {
             return Ok(None);
         }
+
         let part = match self.parts.message().await {
             Ok(Some(part)) => part,
             Ok(None) => {
@@ -252,6 +261,7 @@ impl RawExport {
             Err(status) => return Err(self.client.rpc_error(&self.target, &status)),
         };
         self.client.check_response(&self.target, part.region_error, &part.error)?;
+
         let layout = self.client.layout();
         let invalid = |what| invalid_response(&self.target, what);
         let cf = Cf::parse(&part.cf).ok_or_else(|| invalid("unknown column family"))?;
@@ -262,6 +272,7 @@ impl RawExport {
             let expire_at_ms = (record.expire_at_ms != 0).then_some(record.expire_at_ms);
             pairs.push(ExpiringPair { key, value: record.value, expire_at_ms });
         }
+
         self.is_finished = part.is_last;
         Ok(Some((cf, pairs)))
     }

@@ -80,22 +80,24 @@ impl<'a> Failover<'a> {
                     return Ok((leader, self.scheduler.timeout().min(MEMBER_TIMEOUT)));
                 }
             }
-            match &mut self.remaining {
-                Some(remaining) => {
-                    if let Some(address) = remaining.pop_front() {
-                        return Ok((address, self.attempt_timeout()));
-                    }
-                    if self.scheduler.is_single_member() || self.started.elapsed() >= LEADERLESS_MAX
-                    {
-                        let failures = std::mem::take(&mut self.failures);
-                        return Err(Error::SchedulerUnreachable { failures });
-                    }
-                    self.is_leaderless = true;
-                    self.failures.clear();
-                    (self.remaining, self.leader) = (None, None);
-                }
-                remaining @ None => *remaining = Some(self.scheduler.in_order().into()),
+
+            let Some(remaining) = &mut self.remaining else {
+                self.remaining = Some(self.scheduler.in_order().into());
+                continue;
+            };
+            if let Some(address) = remaining.pop_front() {
+                return Ok((address, self.attempt_timeout()));
             }
+
+            // Every member has failed. Start another round only if an election may still help.
+            if self.scheduler.is_single_member() || self.started.elapsed() >= LEADERLESS_MAX {
+                let failures = std::mem::take(&mut self.failures);
+                return Err(Error::SchedulerUnreachable { failures });
+            }
+            self.is_leaderless = true;
+            self.failures.clear();
+            self.remaining = None;
+            self.leader = None;
         }
     }
 

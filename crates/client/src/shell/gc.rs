@@ -86,14 +86,18 @@ impl Client {
         if ranges.is_empty() {
             return Ok(None);
         }
+
         let target = self.gc_target(life_time).await?;
         // Another collector may have moved the txn safe point past the target. That collector is
         // responsible for the versions after the target.
         let allowed = self.advance_txn_safe_point(target).await?.min(target);
+
         let current = self.inner.scheduler.get_gc_safe_point(Default::default()).await?;
         let old_safe_point = TimeStamp(current.safe_point);
         let mut round =
             GcRound { old_safe_point, safe_point: old_safe_point, target, locks_resolved: 0 };
+
+        // Resolve locks first, because GC may remove the records that decide them.
         if old_safe_point < allowed {
             round.locks_resolved = self.resolve_locks_of(None, ranges, allowed).await?;
             round.safe_point = self.advance_gc_safe_point(allowed).await?;
@@ -115,6 +119,7 @@ impl Client {
                            because it was not created with gc_management_type = keyspace_level";
             return Err(Error::refused(Code::InvalidRequest, message));
         };
+
         let scheduler = &self.inner.scheduler;
         let target = self.gc_target(life_time).await?;
         let request = pdpb::AdvanceTxnSafePointRequest {
@@ -124,15 +129,20 @@ impl Client {
         };
         let allowed = scheduler.advance_txn_safe_point(request).await?.new_txn_safe_point;
         let allowed = TimeStamp(allowed).min(target);
+
         let old_safe_point = TimeStamp(state.gc_safe_point);
         let mut round =
             GcRound { old_safe_point, safe_point: old_safe_point, target, locks_resolved: 0 };
+
+        // Resolve locks first, because GC may remove the records that decide them.
         if old_safe_point < allowed {
             let ranges = data_ranges(KeyMode::Txn);
             round.locks_resolved = self.resolve_locks_of(Some(id), ranges, allowed).await?;
-            let keyspace_scope = keyspace_scope(id);
-            let target = allowed.0;
-            let request = pdpb::AdvanceGcSafePointRequest { header: None, keyspace_scope, target };
+            let request = pdpb::AdvanceGcSafePointRequest {
+                header: None,
+                keyspace_scope: keyspace_scope(id),
+                target: allowed.0,
+            };
             scheduler.advance_gc_safe_point(request).await?;
             round.safe_point = allowed;
         }
@@ -198,6 +208,7 @@ impl Client {
         if self.scope() == Scope::V1 {
             return Ok(SafePoints::default());
         }
+
         let request = pdpb::GetAllKeyspacesGcStatesRequest {
             exclude_gc_barriers: true,
             ..Default::default()
@@ -206,6 +217,7 @@ impl Client {
             Err(error) if error.code() == Code::Unsupported => Vec::new(),
             response => response?.gc_states,
         };
+
         let keyspaces =
             states.into_iter().filter_map(|state| match state.keyspace_scope?.keyspace? {
                 KeyspaceId(id) if state.is_keyspace_level_gc => {
@@ -260,17 +272,23 @@ impl Client {
         let mut remaining = KeyRange { start: encode(&range.start), end: encode(&range.end) };
         let mut page = range.clone();
         let mut resolved = 0;
+
         loop {
             let (locks, region_end) = self.scan_locks(&remaining.start, &page, safe_point).await?;
             let resume_at = locks.get(LOCKS_PER_SCAN as usize - 1).map(|last| last.key.clone());
             resolved += locks.len() as u64;
             self.txn().drive(ExpireLocks::new(locks, self.inner.call.timeout)).await?;
+
+            // A full page continues in the same region, and a short page moves to the next.
             match resume_at {
                 Some(key) => page.start = key,
                 None if region_end.is_empty() || !remaining.contains(&region_end) => {
                     return Ok(resolved);
                 }
-                None => (remaining.start, page.start) = (region_end, range.start.clone()),
+                None => {
+                    remaining.start = region_end;
+                    page.start = range.start.clone();
+                }
             }
         }
     }
@@ -314,6 +332,7 @@ impl Client {
         let target = &location.target;
         let connection = self.inner.connections.get(&target.address);
         let mut store = connection.map_err(|reason| unreachable(target, reason))?.unary();
+
         let request = ScanLockRequest {
             context: Some(wire::context(&target.context, KeyLayout::TxnV1)),
             // The transaction that holds the safe point back has started exactly at it.
@@ -332,6 +351,7 @@ impl Client {
                 return Err(unreachable(target, format!("timed out after {attempt:?}")));
             }
         };
+
         self.check_response(target, response.region_error, "")?;
         if let Some(error) = response.error {
             return Err(match error.locked {
@@ -346,6 +366,7 @@ impl Client {
                 }
             });
         }
+
         Ok((response.locks.into_iter().flat_map(send_txn::holders).collect(), location.range.end))
     }
 }

@@ -17,10 +17,7 @@ use tokio::{
     runtime::{Builder, Handle},
     time::{Instant, sleep},
 };
-use types::{
-    Code, TimeStamp,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Code, TimeStamp, sync::Mutex};
 
 use super::{random_seed, scheduler::Scheduler};
 use crate::{
@@ -73,7 +70,7 @@ pub(super) struct Protection {
 
 impl Drop for Protection {
     fn drop(&mut self) {
-        self.keeper.state().barrier.close(self.reader);
+        self.keeper.state.lock().barrier.close(self.reader);
     }
 }
 
@@ -86,7 +83,7 @@ impl BarrierKeeper {
 
     /// Protects the versions that a transaction or snapshot at `ts` reads.
     pub(super) fn protect(self: &Arc<Self>, ts: TimeStamp) -> Protection {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let reader = state.barrier.open(self.epoch.elapsed(), ts);
         if !state.has_task
             && let Some(runtime) = BACKGROUND.clone().or_else(|| Handle::try_current().ok())
@@ -97,17 +94,13 @@ impl BarrierKeeper {
         Protection { keeper: Arc::clone(self), reader }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Maintains the barrier until no transaction or snapshot is open.
     async fn run(self: Arc<Self>) {
         loop {
             sleep(POLL_INTERVAL).await;
             let now = self.epoch.elapsed();
             let action = {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 let action = state.barrier.poll(now);
                 state.has_task = action != Action::Stop;
                 action
@@ -123,7 +116,7 @@ impl BarrierKeeper {
 
     async fn set(&self, now: Duration, ts: TimeStamp) {
         let result = self.send(Some(ts)).await;
-        let barrier = &mut self.state().barrier;
+        let barrier = &mut self.state.lock().barrier;
         match result {
             Ok(HoldVersionsResponse { protectable_min_ts, ttl_seconds }) => {
                 let ttl = Duration::from_secs(ttl_seconds);
@@ -139,7 +132,7 @@ impl BarrierKeeper {
 
     /// Sets the barrier to `oldest_ts`, or removes it.
     async fn send(&self, oldest_ts: Option<TimeStamp>) -> Result<HoldVersionsResponse> {
-        let connection = self.state().connection.take();
+        let connection = self.state.lock().connection.take();
         let scheduler = connection.unwrap_or_else(|| Arc::new(self.scheduler.detached()));
         let request = HoldVersionsRequest {
             cluster_id: scheduler.cluster_id().0,
@@ -151,7 +144,7 @@ impl BarrierKeeper {
         });
         let response = rpc.await?;
         // After a failure, the next request starts again from the client's current member list.
-        self.state().connection = Some(scheduler);
+        self.state.lock().connection = Some(scheduler);
         Ok(response)
     }
 }

@@ -88,6 +88,7 @@ impl Client {
             let message = format!("cannot use keyspace {name}: keyspaces require API mode v2");
             return Err(Error::refused(Code::ApiVersionMismatch, message));
         }
+
         let scheduler = &self.inner.scheduler;
         let loaded = scheduler.call_with_failover(|channel| {
             let header = scheduler.header();
@@ -95,6 +96,7 @@ impl Client {
             let request = keyspacepb::LoadKeyspaceRequest { header, name, ..Default::default() };
             async move { KeyspaceClient::new(channel).load_keyspace(request).await }
         });
+
         let problem = match loaded.await?.keyspace.map(keyspace).transpose()? {
             Some(Keyspace { id, state: KeyspaceState::Enabled, .. }) => {
                 return Ok(Client { scope: Some(Scope::Keyspace(id)), ..self.clone() });
@@ -143,6 +145,7 @@ impl Client {
                 page => page?,
             };
             check(page.header.as_ref())?;
+
             let is_last = page.keyspaces.len() < PAGE_SIZE as usize;
             for meta in page.keyspaces {
                 all.push(keyspace(meta)?);
@@ -164,6 +167,7 @@ impl Client {
         // PD has no RPC for creating a keyspace, so use its HTTP API.
         let body = json!({ "id": id, "name": name, "config": config }).to_string();
         let response = self.call_http("POST /pd/api/v2/keyspaces/id", &body).await?;
+
         // An earlier attempt may have created the keyspace even though its response was lost. If
         // the request fails, check whether the same keyspace already exists.
         let is_same = |found: &Keyspace| (found.id, &found.name) == (*id, name);
@@ -172,6 +176,8 @@ impl Client {
             let error = http_error(&format!("create keyspace {name}"), response);
             current_state = self.keyspaces().await?.into_iter().find(is_same).ok_or(error)?.state;
         }
+
+        // Step through each state up to the requested one.
         let scheduler = &self.inner.scheduler;
         for next in
             KeyspaceState::ALL.into_iter().filter(|next| current_state < *next && next <= state)

@@ -15,7 +15,7 @@ use std::{io, sync::Arc, time::Duration};
 use socket2::{SockRef, TcpKeepalive};
 use tls::Stream;
 use tokio::time::{Instant, timeout};
-use types::sync::{Mutex, MutexGuard};
+use types::sync::Mutex;
 
 /// How long a caller initially waits for a connection. Connecting takes about a millisecond within
 /// a data centre, and up to half a second across the world.
@@ -61,10 +61,6 @@ impl Liveness {
         Liveness { min_wait, wait_limit: Mutex::new(Some(min_wait)) }
     }
 
-    fn wait_limit(&self) -> MutexGuard<'_, Option<Duration>> {
-        self.wait_limit.lock()
-    }
-
     /// Awaits `connecting` for up to the current wait limit. A slower attempt continues in the
     /// background for up to `connect_timeout`.
     ///
@@ -77,14 +73,14 @@ impl Liveness {
         connecting: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
         let timed_out = || io::ErrorKind::TimedOut.into();
-        let Some(wait_limit) = *self.wait_limit() else { return Err(timed_out()) };
+        let Some(wait_limit) = *self.wait_limit.lock() else { return Err(timed_out()) };
         let started = Instant::now();
         let mut connecting = Box::pin(timeout(connect_timeout, connecting));
         if let Ok(result) = timeout(wait_limit, &mut connecting).await {
             self.record_attempt(matches!(result, Ok(Ok(_))), started);
             return result.unwrap_or_else(|_| Err(timed_out()));
         }
-        *self.wait_limit() = None;
+        *self.wait_limit.lock() = None;
         tokio::spawn(async move {
             let is_connected = matches!(connecting.await, Ok(Ok(_)));
             self.record_attempt(is_connected, started);
@@ -97,7 +93,7 @@ impl Liveness {
     /// `min_wait`.
     fn record_attempt(&self, is_connected: bool, started: Instant) {
         let wait_limit = if is_connected { started.elapsed() * 2 } else { Duration::ZERO };
-        *self.wait_limit() = Some(wait_limit.max(self.min_wait));
+        *self.wait_limit.lock() = Some(wait_limit.max(self.min_wait));
     }
 }
 
@@ -105,6 +101,7 @@ impl Liveness {
 mod tests {
     use std::future::{pending, ready};
 
+    use eventually::eventually;
     use tokio::{
         net::{TcpListener, TcpStream},
         sync::oneshot,
@@ -116,9 +113,8 @@ mod tests {
 
     /// Waits for the background connection attempt to finish.
     async fn wait_for_attempt(liveness: &Liveness) {
-        while liveness.wait_limit().is_none() {
-            tokio::task::yield_now().await;
-        }
+        let wait_limit = async || *liveness.wait_limit.lock();
+        eventually("the attempt finishes", wait_limit, Option::is_some).await;
     }
 
     #[tokio::test]

@@ -26,8 +26,9 @@ impl Client {
         let key = layout.region_key(key);
         let started = Instant::now();
         let mut backoff = Backoff::new(self.next_seed());
+
         loop {
-            let query = match inner.routes().locate(&key) {
+            let query = match inner.routes.lock().locate(&key) {
                 Located::At(mut location) => {
                     location.target.context.api_version = api_version;
                     location.target.context.cluster_id = inner.scheduler.cluster_id();
@@ -35,8 +36,10 @@ impl Client {
                 }
                 Located::Ask(query) => query,
             };
+
             let reply = inner.scheduler.route(query.clone()).await;
-            let updated = inner.routes().on_route(Some(&query), reply);
+            let updated = inner.routes.lock().on_route(Some(&query), reply);
+
             // Check the deadline even on success, in case the scheduler keeps returning routes that
             // do not resolve the key.
             let is_expired = started.elapsed() >= inner.call.timeout;
@@ -64,7 +67,7 @@ impl Client {
     pub fn on_region_error(&self, target: &Target, error: errorpb::Error) -> Result<BackoffReason> {
         match wire::region_error(error, &target.context) {
             StoreError::Region(error) => {
-                match self.inner.routes().on_region_error(target, &error) {
+                match self.inner.routes.lock().on_region_error(target, &error) {
                     Some((reason, _)) => Ok(reason),
                     None => Err(error.into()),
                 }
@@ -82,7 +85,7 @@ impl Client {
 
     /// Updates the region cache after a request to `target` received no response.
     pub fn on_store_failure(&self, target: &Target) {
-        self.inner.routes().on_store_failure(target.context.region_id, target.store);
+        self.inner.routes.lock().on_store_failure(target.context.region_id, target.store);
     }
 
     /// The former name of [`Self::on_store_failure`].

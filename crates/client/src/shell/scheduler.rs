@@ -36,11 +36,7 @@ use proto::{
 use tls::Security;
 use tokio::{sync::OnceCell, time::Instant};
 use tonic::{Code as GrpcCode, Response, Status, transport::Channel};
-use types::{
-    ApiMode, ClusterId, Code, KeyMode,
-    parse::address,
-    sync::{Mutex, MutexGuard},
-};
+use types::{ApiMode, ClusterId, Code, KeyMode, parse::address, sync::Mutex};
 
 use super::{
     ClusterState,
@@ -154,7 +150,8 @@ impl Members {
         };
         let advertised: Vec<String> = response.members.iter().flat_map(urls).collect();
         if !advertised.is_empty() {
-            (self.advertised, self.count) = (advertised, response.members.len());
+            self.advertised = advertised;
+            self.count = response.members.len();
         }
         self.leader = response.leader.as_ref().and_then(|leader| urls(leader).into_iter().next());
     }
@@ -361,23 +358,19 @@ impl Scheduler {
         Some(pdpb::RequestHeader { cluster_id, ..pdpb::RequestHeader::default() })
     }
 
-    fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock()
-    }
-
     /// Returns the member addresses to try, in order of preference.
     pub(super) fn in_order(&self) -> Vec<String> {
-        self.members().in_order()
+        self.members.lock().in_order()
     }
 
     /// Returns the configured endpoints.
     pub(super) fn configured(&self) -> Vec<String> {
-        self.members().configured.clone()
+        self.members.lock().configured.clone()
     }
 
     /// Returns the channel to the member at `address`.
     pub(super) fn channel(&self, address: &str) -> Result<Channel> {
-        self.members().channel(address, self.timeout, &self.security)
+        self.members.lock().channel(address, self.timeout, &self.security)
     }
 
     /// Fetches the cluster ID unless it is already known. Concurrent callers share one request.
@@ -397,16 +390,19 @@ impl Scheduler {
                 (address, result)
             });
         }
+
+        // The first valid response wins.
         let mut failures = Vec::new();
         while let Some((address, result)) = requests.next().await {
             match result {
                 Ok((cluster_id, response)) => {
-                    self.members().record_first_response(address, &response);
+                    self.members.lock().record_first_response(address, &response);
                     return Ok(cluster_id);
                 }
                 Err(reason) => failures.push(EndpointFailure { endpoint: address, reason }),
             }
         }
+
         failures.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
         Err(Error::SchedulerUnreachable { failures })
     }
@@ -414,25 +410,25 @@ impl Scheduler {
     /// Records a response from `address`. Refreshes the member list if the list is stale, or if the
     /// previous response came from a different member.
     pub(super) async fn record_response(&self, address: &str) {
-        let Some(time_limit) = self.members().record_response(address, Instant::now()) else {
+        let Some(time_limit) = self.members.lock().record_response(address, Instant::now()) else {
             return;
         };
         let Ok(channel) = self.channel(address) else { return };
         if let Ok(response) = with_timeout(time_limit.min(self.timeout), get_members(channel)).await
         {
-            self.members().update(&response);
+            self.members.lock().update(&response);
         }
     }
 
     /// Records that a request to `address` timed out.
     pub(super) fn record_timeout(&self, address: &str) {
-        self.members().unresponsive.insert(address.to_owned());
+        self.members.lock().unresponsive.insert(address.to_owned());
     }
 
     /// Returns whether the scheduler appears to have a single member. The number of configured
     /// endpoints is also checked, because a new cluster may not list all its members yet.
     pub(super) fn is_single_member(&self) -> bool {
-        let members = self.members();
+        let members = self.members.lock();
         members.count < 2 && members.configured.len() < 2
     }
 
@@ -444,12 +440,14 @@ impl Scheduler {
             let Ok(channel) = self.channel(&address) else { continue };
             requests.push(with_timeout(LEADER_PROBE_TIMEOUT, get_members(channel)));
         }
+
         while let Some(result) = requests.next().await {
             let Ok(response) = result else { continue };
             if cluster_id_of(&response) != Ok(self.cluster_id()) {
                 continue;
             }
-            let mut members = self.members();
+
+            let mut members = self.members.lock();
             members.update(&response);
             let leader = members.leader.clone();
             if leader.as_ref().is_some_and(|leader| !members.unresponsive.contains(leader)) {
@@ -508,14 +506,14 @@ impl Scheduler {
     /// A paused or partitioned leader leaves its streams open until a keepalive expires. The owner
     /// of a stream uses this method to move to the new leader sooner.
     pub async fn until_failover(&self) {
-        let serving = self.members().preferred.clone();
+        let serving = self.members.lock().preferred.clone();
         loop {
             tokio::time::sleep(LEADER_PROBE_INTERVAL).await;
             if self.is_single_member() {
                 continue;
             }
             let probe = self.is_bootstrapped(pdpb::IsBootstrappedRequest::default()).await;
-            if probe.is_ok() && self.members().preferred != serving {
+            if probe.is_ok() && self.members.lock().preferred != serving {
                 return;
             }
         }
@@ -738,7 +736,7 @@ impl Scheduler {
             let mut cause = None;
             let polling = async {
                 loop {
-                    cause = Some(Box::new(match self.cluster_state().await {
+                    let error = match self.cluster_state().await {
                         Ok(_) if self.api_mode().is_some() => return Ok(()),
                         Ok(_) => Error::Scheduler {
                             code: Code::NotBootstrapped,
@@ -746,10 +744,12 @@ impl Scheduler {
                         },
                         Err(error) if error.is_retryable() => error,
                         Err(error) => return Err(error),
-                    }));
+                    };
+                    cause = Some(Box::new(error));
                     tokio::time::sleep(API_MODE_POLL).await;
                 }
             };
+
             match tokio::time::timeout(timeout, polling).await {
                 Ok(decided) => decided.map(|()| timeout.saturating_sub(started.elapsed())),
                 Err(_) => {
@@ -869,11 +869,14 @@ mod tests {
             ..Default::default()
         });
         assert_eq!(members.in_order(), ["c:1", "a:1", "b:1", "b.local:1"]);
+
         members.preferred = Some("b:1".into());
         assert_eq!(members.in_order(), ["b:1", "c:1", "a:1", "b.local:1"]);
+
         members.unresponsive.insert("b:1".into());
         assert_eq!(members.in_order(), ["c:1", "a:1", "b.local:1", "b:1"]);
         members.unresponsive.clear();
+
         // An empty member list does not clear the known addresses.
         members.update(&pdpb::GetMembersResponse::default());
         assert_eq!(members.in_order(), ["b:1", "a:1", "b.local:1", "c:1"]);
@@ -905,6 +908,7 @@ mod tests {
             status_to_error(&Status::unknown("internal failure")).to_string(),
             "scheduler error: internal failure"
         );
+
         let header = |kind: pdpb::ErrorType| pdpb::ResponseHeader {
             cluster_id: 1,
             error: Some(pdpb::Error { r#type: kind.into(), message: "why".to_owned() }),

@@ -90,6 +90,8 @@ async fn fetch(
     count: usize,
 ) -> Result<TimeStamp> {
     let mut failover = Failover::new(scheduler);
+
+    // Try the open stream first.
     if let Some(open) = stream {
         let address = open.address.to_string();
         let attempt_timeout = failover.attempt_timeout();
@@ -106,6 +108,8 @@ async fn fetch(
         }
         *stream = None;
     }
+
+    // Open a new stream to each member in turn.
     loop {
         let (address, attempt_timeout) = failover.next().await?;
         let attempt = tokio::time::timeout(attempt_timeout, async {
@@ -185,11 +189,13 @@ fn last_timestamp(response: &pdpb::TsoResponse, count: u32) -> Result<TimeStamp,
     if response.count != count {
         return Err(format!("got {} timestamps, expected {count}", response.count));
     }
+
     let physical = timestamp.physical;
     let logical = timestamp.logical;
     let (Ok(physical), Ok(logical)) = (u64::try_from(physical), u64::try_from(logical)) else {
         return Err(format!("negative timestamp {physical}.{logical}"));
     };
+
     // All timestamps in a batch must have the same physical part.
     if logical >= types::timestamp::LOGICAL_END
         || physical >> 46 != 0
@@ -199,6 +205,7 @@ fn last_timestamp(response: &pdpb::TsoResponse, count: u32) -> Result<TimeStamp,
             "timestamp {physical}.{logical} is not a valid end for a batch of {count}"
         ));
     }
+
     Ok(TimeStamp::compose(physical, logical))
 }
 

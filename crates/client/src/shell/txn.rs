@@ -87,7 +87,7 @@ impl TxnClient {
         ttl: Duration,
     ) -> Result<bool> {
         let scheduler = &self.client.inner.scheduler;
-        let (service_id, is_of_keyspace) = self.client.barrier_id(service).await?;
+        let (service_id, is_keyspace_level) = self.client.barrier_id(service).await?;
         let min_safe_point = scheduler
             .update_service_gc_safe_point(pdpb::UpdateServiceGcSafePointRequest {
                 header: None,
@@ -97,9 +97,10 @@ impl TxnClient {
             })
             .await?
             .min_safe_point;
-        if is_of_keyspace {
+        if is_keyspace_level {
             return Ok(min_safe_point <= at.0);
         }
+
         // GC checks the service safe points before advancing the GC safe point. Read the GC safe
         // point only after registering the service safe point, so that no advance is missed.
         let safe_point = scheduler.get_gc_safe_point(pdpb::GetGcSafePointRequest::default());
@@ -180,16 +181,12 @@ impl TxnClient {
     /// resolved by the next client that encounters them.
     pub async fn idle(&self) {
         loop {
-            let next = self.background().pop();
+            let next = self.background.lock().pop();
             match next {
                 Some(task) => drop(task.await),
                 None => return,
             }
         }
-    }
-
-    fn background(&self) -> types::sync::MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.background.lock()
     }
 
     /// Runs a cleanup command, if any, in a background task.
@@ -201,7 +198,7 @@ impl TxnClient {
             // If the cleanup fails, other clients resolve the locks when they encounter them.
             let _ = client.run(Request::Txn(command), options).await;
         });
-        let mut background = self.background();
+        let mut background = self.background.lock();
         background.retain(|task| !task.is_finished());
         background.push(task);
     }
@@ -526,7 +523,10 @@ impl Transaction {
         let finished = self.txns.drive(Lock::new(plan.clone(), timeout, seed)).await;
         self.txns.spawn_cleanup(finished.then);
         self.core.on_locked(plan, finished.result?);
-        if let (None, Some(machine)) = (&self.heart_beat, self.core.heart_beat()) {
+
+        if self.heart_beat.is_none()
+            && let Some(machine) = self.core.heart_beat()
+        {
             let txns = self.txns.clone();
             self.heart_beat = Some(tokio::spawn(async move { txns.drive(machine).await }));
         }

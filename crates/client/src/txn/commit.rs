@@ -111,6 +111,7 @@ impl Commit {
         let primary = plan.primary.clone().unwrap_or_default();
         let mut secondaries = locked_keys(&plan.mutations);
         let mut mode = plan.mode;
+
         // A transaction with `CheckNotExists` mutations must use 2PC, because these mutations leave
         // no lock. A client that resolves an async commit could not see that the check failed, and
         // would commit the other keys.
@@ -122,6 +123,7 @@ impl Commit {
             CommitMode::TwoPhase => secondaries.clear(),
             CommitMode::Async | CommitMode::OnePhase => secondaries.retain(|key| *key != primary),
         }
+
         let pending_prewrite = Prewrite {
             mutations: plan.mutations.clone(),
             primary,
@@ -134,18 +136,15 @@ impl Commit {
             secondaries,
             is_retry: false,
         };
-        let budget = RetryBudget::new("commit", timeout, seed);
-        let state = State::FetchingMinCommitTs;
-        let min_commit_ts = TimeStamp::ZERO;
-        let may_be_decided = false;
+
         Commit {
             plan,
             timeout,
             pending_prewrite,
-            min_commit_ts,
-            may_be_decided,
-            state,
-            budget,
+            min_commit_ts: TimeStamp::ZERO,
+            may_be_decided: false,
+            state: State::FetchingMinCommitTs,
+            budget: RetryBudget::new("commit", timeout, seed),
             seed,
         }
     }
@@ -154,6 +153,7 @@ impl Commit {
         if let Input::Start = input {
             return self.start(now);
         }
+
         match (std::mem::replace(&mut self.state, State::Waiting), input) {
             (State::FetchingMinCommitTs, Input::Timestamp(Ok(ts))) => {
                 // Every transaction that committed before this commit started has a commit
@@ -233,6 +233,8 @@ impl Commit {
             Reply::Refused => {}
             _ => return Err(unexpected_reply(&response)),
         }
+
+        // Collect the locks to resolve. Any other key error ends the prewrite.
         let mut locks = Vec::new();
         for error in response.errors {
             match error {
@@ -249,15 +251,20 @@ impl Commit {
                 error => return Err(to_client_error(&error, self.plan.start_ts)),
             }
         }
+
+        // Resolve the locks, and then prewrite the remaining keys again.
         if let Some(Command::Prewrite(unfinished)) = response.left.map(|unfinished| *unfinished) {
             let mode = unfinished.mode.min(self.pending_prewrite.mode);
             self.pending_prewrite = Prewrite { mode, is_retry: true, ..unfinished };
             return self.resolve(now, Resolver::new(locks, TimeStamp::ZERO), ResolverInput::Start);
         }
+
         if self.plan.primary.is_none() {
             // The transaction had only `CheckNotExists` mutations, and they all passed.
             return Ok(Output::Done(Finished { result: Ok(None), then: None }));
         }
+
+        // All keys are prewritten, which already decides an async commit.
         match self.pending_prewrite.mode {
             CommitMode::TwoPhase => self.fetch_commit_ts(),
             CommitMode::Async | CommitMode::OnePhase => {
@@ -354,15 +361,18 @@ impl Commit {
         // A write conflict, a missing role or a key mode conflict means that the prewrite can never
         // succeed, so the failure is definite. After any other error, an earlier attempt may still
         // be in flight and commit the transaction.
-        let is_definite = match self.may_be_decided {
-            _ if mutant!("client_reports_undetermined_as_failed") => true,
-            true => matches!(
+        let is_definite = if mutant!("client_reports_undetermined_as_failed") {
+            true
+        } else if self.may_be_decided {
+            matches!(
                 error,
                 Error::WriteConflict { .. }
                     | Error::Refused { code: Code::RoleMissing | Code::KeyModeConflict, .. }
-            ),
-            false => error.kind() != Kind::Undetermined,
+            )
+        } else {
+            error.kind() != Kind::Undetermined
         };
+
         if is_definite {
             let then = self.rollback(&error);
             Output::Done(Finished { result: Err(error), then })

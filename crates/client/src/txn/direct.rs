@@ -115,6 +115,7 @@ pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
         },
         ..txn::commands::Mutation::default()
     });
+
     txn::commands::Prewrite {
         mutations: mutations.collect(),
         primary: prewrite.primary,
@@ -223,25 +224,29 @@ pub fn found_lock(info: LockInfo) -> Lock {
 
 /// Converts a key error.
 pub fn key_error(error: txn::KeyError) -> KeyError {
-    use txn::KeyError as Theirs;
+    use txn::KeyError as StoreKeyError;
     match error {
-        Theirs::Locked(info) => KeyError::Locked(Box::new(found_lock(*info))),
+        StoreKeyError::Locked(info) => KeyError::Locked(Box::new(found_lock(*info))),
         // A writer needs every holder to release the lock, so it can resolve them one at a time.
-        Theirs::SharedLocked { mut holders, .. } => {
+        StoreKeyError::SharedLocked { mut holders, .. } => {
             KeyError::Locked(Box::new(found_lock(holders.swap_remove(0))))
         }
-        Theirs::WriteConflict { reason: txn::ConflictReason::SelfRolledBack, key, .. } => {
-            KeyError::Conflict { key, commit_ts: TimeStamp::ZERO }
-        }
-        Theirs::WriteConflict { key, conflict_commit_ts, .. } => {
+        StoreKeyError::WriteConflict {
+            reason: txn::ConflictReason::SelfRolledBack, key, ..
+        } => KeyError::Conflict { key, commit_ts: TimeStamp::ZERO },
+        StoreKeyError::WriteConflict { key, conflict_commit_ts, .. } => {
             KeyError::Conflict { key, commit_ts: conflict_commit_ts }
         }
-        Theirs::AlreadyExist { key } => KeyError::Exists { key },
-        Theirs::Deadlock { lock_ts, lock_key, .. } => KeyError::Deadlock { key: lock_key, lock_ts },
-        Theirs::CommitTsExpired { min_commit_ts, .. } => KeyError::CommitTooEarly { min_commit_ts },
-        Theirs::TxnNotFound { .. } => KeyError::Unknown,
-        Theirs::TxnLockNotFound { key, .. } => KeyError::LockNotFound { key },
-        Theirs::PrimaryMismatch(_) => KeyError::NotPrimary,
+        StoreKeyError::AlreadyExist { key } => KeyError::Exists { key },
+        StoreKeyError::Deadlock { lock_ts, lock_key, .. } => {
+            KeyError::Deadlock { key: lock_key, lock_ts }
+        }
+        StoreKeyError::CommitTsExpired { min_commit_ts, .. } => {
+            KeyError::CommitTooEarly { min_commit_ts }
+        }
+        StoreKeyError::TxnNotFound { .. } => KeyError::Unknown,
+        StoreKeyError::TxnLockNotFound { key, .. } => KeyError::LockNotFound { key },
+        StoreKeyError::PrimaryMismatch(_) => KeyError::NotPrimary,
         other => KeyError::Aborted(other.to_string()),
     }
 }

@@ -168,6 +168,7 @@ impl Lock {
             Reply::Refused => {}
             _ => return Err(unexpected_reply(&response)),
         }
+
         let mut locks = Vec::new();
         let mut conflict = None;
         for error in response.errors {
@@ -179,16 +180,21 @@ impl Lock {
                 error => return Err(to_client_error(&error, self.plan.start_ts)),
             }
         }
+
+        // After a write conflict, start again with a newer `for_update_ts`.
         if let Some(error) = conflict {
             let wait = self.budget.wait(now, BackoffReason::Conflict, Duration::MAX, error)?;
             return Ok(if wait.is_zero() { Output::Timestamp } else { Output::Wait(wait) });
         }
+
         let Some(unfinished) = response.left else {
             self.pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
             let pairs = std::mem::take(&mut self.pairs);
             let locked = Locked { pairs, for_update_ts: self.for_update_ts };
             return Ok(Output::Done(Finished { result: Ok(locked), then: None }));
         };
+
+        // Resolve the blocking locks, and then lock the remaining keys.
         if let Command::Lock(unfinished) = *unfinished {
             self.remaining_keys = unfinished.keys;
         }
@@ -216,6 +222,7 @@ impl Lock {
                 };
             }
         };
+
         self.state = State::Resolving(resolver);
         Ok(output)
     }

@@ -96,6 +96,8 @@ impl<M: Machine> Machine for Retrying<M> {
             }
             input => self.machine.step(now, input),
         };
+
+        // Each timestamp request gets its own deadline.
         if let Output::Timestamp = output {
             self.budget.start(now);
         }

@@ -24,6 +24,7 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
     };
     let to_request_keys =
         |keys: Vec<Bytes>| keys.into_iter().map(to_request_key).collect::<Result<Vec<Bytes>>>();
+
     Ok(match command {
         Command::Get { key, at } => vec![Command::Get { key: to_request_key(key)?, at }],
         Command::Scan { range, limit, .. } if range.is_empty() || limit == 0 => Vec::new(),
@@ -39,6 +40,8 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
                 raw::check_value(&mutation.value)?;
                 mutation.key = to_request_key(std::mem::take(&mut mutation.key))?;
             }
+
+            // 1PC needs a single request, so several batches fall back to async commit.
             let batches: Vec<_> =
                 raw::chunks(mutations, |mutation| mutation.key.len() + mutation.value.len())
                     .collect();
@@ -187,6 +190,7 @@ pub(crate) fn absorb(
     let errors = response.errors;
     let mut unfinished = None;
     let mut next = None;
+
     let reply = match (sent, response.reply) {
         (_, Reply::Refused) => {
             if errors.is_empty() {
@@ -211,35 +215,12 @@ pub(crate) fn absorb(
         }
         (Command::Scan { range, limit, .. }, Reply::Pairs(pairs)) => {
             let mut rest = command.clone();
-            if let Command::Scan {
-                range: remaining_range, limit: remaining_limit, direction, ..
-            } = &mut rest
-            {
-                let locked = errors.iter().find_map(key_of);
-                let has_more = match &locked {
-                    // The pairs before the first lock have been read, so resume at the lock.
-                    Some(locked) => {
-                        raw::check_page(range, *limit, *direction, &pairs)?;
-                        *remaining_limit -= pairs.len();
-                        match direction {
-                            Direction::Forward => remaining_range.start = locked.clone(),
-                            Direction::Reverse => {
-                                remaining_range.end = [&locked[..], &[0]].concat().into()
-                            }
-                        }
-                        true
-                    }
-                    None => raw::after_page(
-                        (remaining_range, remaining_limit, *direction),
-                        range,
-                        *limit,
-                        &pairs,
-                    )?,
-                };
-                match locked {
-                    Some(_) => unfinished = has_more.then_some(rest),
-                    None => next = has_more.then_some(rest),
-                }
+            let locked = errors.iter().find_map(key_of);
+            let has_more = advance_scan(&mut rest, range, *limit, &pairs, locked.as_ref())?;
+            if has_more && locked.is_some() {
+                unfinished = Some(rest);
+            } else if has_more {
+                next = Some(rest);
             }
             Reply::Pairs(user_pairs(pairs, layout)?)
         }
@@ -266,16 +247,43 @@ pub(crate) fn absorb(
         }
         (sent, _) => return Err(format!("unexpected response type for {}", sent.name())),
     };
+
+    // Convert the remaining request keys to user keys.
     let errors =
         errors.into_iter().map(|error| user_error(error, layout)).collect::<Result<Vec<_>, _>>()?;
     let unfinished =
         unfinished.map(|unfinished| user_command(unfinished, layout)).transpose()?.map(Box::new);
     let response = TxnResponse { reply, errors, left: unfinished };
+
     *merged = Some(match merged.take() {
         None => response,
         Some(before) => join(before, response),
     });
     Ok(next)
+}
+
+/// Advances `scan` past one page of `pairs`, which was read from `page_range`. `locked` is the
+/// first locked key of the page. Returns whether the scan has more to read.
+fn advance_scan(
+    scan: &mut Command,
+    page_range: &KeyRange,
+    page_size: usize,
+    pairs: &[Pair],
+    locked: Option<&Bytes>,
+) -> Result<bool, String> {
+    let Command::Scan { range, limit, direction, .. } = scan else { return Ok(false) };
+    let Some(locked) = locked else {
+        return raw::after_page((range, limit, *direction), page_range, page_size, pairs);
+    };
+
+    // The pairs before the first lock have been read, so resume at the lock.
+    raw::check_page(page_range, page_size, *direction, pairs)?;
+    *limit -= pairs.len();
+    match direction {
+        Direction::Forward => range.start = locked.clone(),
+        Direction::Reverse => range.end = [&locked[..], &[0]].concat().into(),
+    }
+    Ok(true)
 }
 
 /// Merges two responses for disjoint sets of keys.
@@ -304,8 +312,10 @@ fn join(a: TxnResponse, b: TxnResponse) -> TxnResponse {
         }
         (a, _) => a,
     };
+
     let mut errors = a.errors;
     errors.extend(b.errors);
+
     let unfinished = match (a.left, b.left) {
         (Some(mut a), Some(b)) => {
             extend(&mut a, *b);
@@ -335,6 +345,7 @@ fn user_command(mut command: Command, layout: KeyLayout) -> Result<Command, Stri
         *key = raw::user_key(key, layout)?;
         Ok::<(), String>(())
     };
+
     match &mut command {
         Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => to_user_key(key)?,
         Command::CheckStatus(check) => to_user_key(&mut check.primary)?,
@@ -345,19 +356,24 @@ fn user_command(mut command: Command, layout: KeyLayout) -> Result<Command, Stri
         }
         Command::Prewrite(prewrite) => {
             to_user_key(&mut prewrite.primary)?;
-            prewrite.secondaries.iter_mut().try_for_each(to_user_key)?;
-            prewrite
-                .mutations
-                .iter_mut()
-                .try_for_each(|mutation| to_user_key(&mut mutation.key))?;
+            for key in &mut prewrite.secondaries {
+                to_user_key(key)?;
+            }
+            for mutation in &mut prewrite.mutations {
+                to_user_key(&mut mutation.key)?;
+            }
         }
         Command::Lock(lock) => {
             to_user_key(&mut lock.primary)?;
-            lock.keys.iter_mut().try_for_each(to_user_key)?;
+            for key in &mut lock.keys {
+                to_user_key(key)?;
+            }
         }
         other => {
             if let Some(keys) = keys_of(other) {
-                keys.iter_mut().try_for_each(to_user_key)?;
+                for key in keys {
+                    to_user_key(key)?;
+                }
             }
         }
     }

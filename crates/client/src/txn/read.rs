@@ -67,8 +67,10 @@ impl Read {
             Reply::Refused => {}
             _ => return Err(unexpected_reply(&response)),
         }
+
         let version = self.read_at().map(|at| at.version).unwrap_or_default();
         self.remaining = response.left.map(|unfinished| *unfinished);
+
         let mut locks = Vec::new();
         for error in response.errors {
             match error {
@@ -76,6 +78,7 @@ impl Read {
                 error => return Err(to_client_error(&error, version)),
             }
         }
+
         if locks.is_empty() {
             return self.read_remaining(now);
         }
@@ -97,6 +100,7 @@ impl Read {
                     at.resolved.sort_unstable();
                     at.resolved.dedup();
                 }
+
                 return match resolved.blocked_by {
                     None => self.read_remaining(now),
                     Some((Error::Locked { lock_ts, .. }, _))
@@ -115,6 +119,7 @@ impl Read {
                 };
             }
         };
+
         self.resolver = Some(resolver);
         Ok(output)
     }

@@ -96,6 +96,7 @@ impl Resolver {
     /// Creates a resolver for `locks`. `caller_ts` is the read timestamp. A writer cannot bypass
     /// locks, and passes zero.
     pub(super) fn new(locks: Vec<Lock>, caller_ts: TimeStamp) -> Resolver {
+        // Group the locks, so that one status check covers all keys of a holder.
         let mut queue: VecDeque<LockHolder> = VecDeque::new();
         for lock in locks {
             let existing = queue.iter_mut().find(|holder| {
@@ -114,10 +115,12 @@ impl Resolver {
                 }),
             }
         }
+
         for holder in &mut queue {
             holder.keys.sort_unstable();
             holder.keys.dedup();
         }
+
         let state = State::FetchingTimestamp;
         let resolved = Resolved::default();
         Resolver { queue, caller_ts, now_ts: TimeStamp::ZERO, state, resolved, decision: None }
@@ -159,6 +162,7 @@ impl Resolver {
             }
             ResolverInput::Ran(response) => response,
         };
+
         match std::mem::replace(&mut self.state, State::FetchingTimestamp) {
             State::Status(holder) => self.on_status(holder, response),
             State::Secondaries(holder, primary) => self.on_secondaries(holder, &primary, response),
@@ -215,6 +219,8 @@ impl Resolver {
         let Reply::Status { ttl_ms, commit_ts, action, lock } = response.reply else {
             return Err(unexpected_reply(&TxnResponse::ok(response.reply)));
         };
+
+        // A TTL of zero means that the primary key holds no lock of this transaction.
         if ttl_ms == 0 {
             return Ok(match action {
                 Action::Undecided => self.unlock(holder),
@@ -225,6 +231,8 @@ impl Resolver {
                 }
             });
         }
+
+        // The primary is still locked. The secondaries decide an expired async commit.
         let remaining_ttl = if holder.is_own {
             Duration::ZERO
         } else {
@@ -268,18 +276,25 @@ impl Resolver {
         let Reply::Secondaries { locks, commit_ts } = response.reply else {
             return Err(unexpected_reply(&response));
         };
+
+        // One committed key proves that the transaction has committed.
         if commit_ts != TimeStamp::ZERO {
             return Ok(self.resolve_all(holder, primary, commit_ts));
         }
+
         if locks.len() < primary.secondaries.len() && !mutant!("client_commits_half_prewritten") {
             // At least one key is not prewritten. The check has rolled that key back, so the
             // transaction can never commit.
             return Ok(self.resolve_all(holder, primary, TimeStamp::ZERO));
         }
+
+        // A store fell back to 2PC, so only the primary key decides the outcome.
         if locks.iter().any(|lock| !lock.is_async) {
             holder.force_two_phases = true;
             return Ok(self.check_status(holder));
         }
+
+        // All keys are prewritten, so the transaction has committed.
         let min_commit_ts = locks.iter().map(|lock| lock.min_commit_ts).max().unwrap_or_default();
         Ok(self.resolve_all(holder, primary, min_commit_ts.max(primary.min_commit_ts)))
     }

@@ -186,6 +186,7 @@ impl Transaction {
                 Entry::Lock => {}
             }
         }
+
         let pairs = merged.into_iter().map(|(key, value)| Pair { key, value });
         match direction {
             Direction::Forward => pairs.take(limit).collect(),
@@ -283,6 +284,7 @@ impl Transaction {
         let mut keys: Vec<Bytes> = keys.into_iter().filter(is_missing).collect();
         keys.sort_unstable();
         keys.dedup();
+
         let first = keys.first()?.clone();
         let held = keys.iter().filter(|key| self.locked.contains_key(*key)).cloned().collect();
         Some(lock::Plan {
@@ -334,12 +336,18 @@ impl Transaction {
             let is_locked = self.locked.contains_key(key);
             mutations.push(Mutation { op, key: key.clone(), value, is_locked });
         }
+
+        // A locked key without a write needs a mutation too, so that the commit releases it.
         for key in self.locked.keys().filter(|key| !self.buffer.contains_key(*key)) {
-            let op = Op::Lock;
-            let key = key.clone();
-            mutations.push(Mutation { op, key, value: Bytes::new(), is_locked: true });
+            mutations.push(Mutation {
+                op: Op::Lock,
+                key: key.clone(),
+                value: Bytes::new(),
+                is_locked: true,
+            });
         }
         mutations.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+
         let first = || {
             let gets_lock = |mutation: &&Mutation| mutation.op != Op::CheckNotExists;
             mutations.iter().find(gets_lock).map(|mutation| mutation.key.clone())

@@ -104,6 +104,7 @@ impl Cluster {
             let address = listener.local_addr().expect("failed to get the listener's address");
             (listener, address)
         };
+
         let mut running = Vec::new();
         for _ in 0..schedulers {
             let (listener, address) = listen();
@@ -115,6 +116,7 @@ impl Cluster {
                 .add_service(PlacementServer::new(scheduler));
             running.push(Some(serve(listener, router)));
         }
+
         let mut serving = BTreeMap::new();
         for id in 1..=stores {
             let (listener, address) = listen();
@@ -123,6 +125,7 @@ impl Cluster {
                 .max_decoding_message_size(16 << 20);
             serving.insert(id, serve(listener, Server::builder().add_service(service)));
         }
+
         if stores > 0 {
             let region = metapb::Region {
                 id: 1,
@@ -132,33 +135,32 @@ impl Cluster {
             };
             world.lock().regions.push((region, 1));
         }
+
         Cluster { world, timestamp_requests, schedulers: running, stores: Mutex::new(serving) }
     }
 
-    fn world(&self) -> MutexGuard<'_, MockState> {
-        self.world.lock()
-    }
-
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        self.world().schedulers.clone()
+        self.world.lock().schedulers.clone()
     }
 
     /// Splits the last region at `at`, and makes `store` the leader of the right half.
     pub(crate) fn split(&self, at: &'static str, store: u64) {
-        let mut world = self.world();
+        let mut world = self.world.lock();
         let id = world.regions.len() as u64 + 1;
         let (left, _) = world.regions.last_mut().expect("cluster must have a region");
         left.end_key = at.into();
         let epoch = left.region_epoch.as_mut().expect("region must have an epoch");
         epoch.version += 1;
         let mut right = left.clone();
-        (right.id, right.start_key, right.end_key) = (id, at.into(), Bytes::new());
+        right.id = id;
+        right.start_key = at.into();
+        right.end_key = Bytes::new();
         right.peers = right.peers.iter().map(|old| peer(id, old.store_id)).collect();
         world.regions.push((right, store));
     }
 
     pub(crate) fn set_leader(&self, key: &str, store: u64) {
-        let mut world = self.world();
+        let mut world = self.world.lock();
         let at = world
             .regions
             .iter()
@@ -168,33 +170,33 @@ impl Cluster {
     }
 
     pub(crate) fn move_store(&self, store: u64, address: String) {
-        self.world().stores.insert(store, address);
+        self.world.lock().stores.insert(store, address);
     }
 
     pub(crate) fn set_state(&self, state: Option<(ApiMode, KeyMode)>) {
-        self.world().state = state;
+        self.world.lock().state = state;
     }
 
     pub(crate) fn fail_next(&self, fault: Fault) {
-        self.world().faults.push_back(fault);
+        self.world.lock().faults.push_back(fault);
     }
 
     pub(crate) fn requests_to(&self, store: u64) -> u64 {
-        self.world().requests.get(&store).copied().unwrap_or(0)
+        self.world.lock().requests.get(&store).copied().unwrap_or(0)
     }
 
     /// Returns the number of `BatchCommands` messages received by all stores.
     pub(crate) fn messages(&self) -> u64 {
-        self.world().messages
+        self.world.lock().messages
     }
 
     pub(crate) fn stored_keys(&self) -> Vec<Bytes> {
-        self.world().data.keys().map(|(_, key)| key.clone()).collect()
+        self.world.lock().data.keys().map(|(_, key)| key.clone()).collect()
     }
 
     /// Returns the API version and keyspace ID of the last store request.
     pub(crate) fn last_context(&self) -> (i32, Option<u32>) {
-        let context = self.world().last_context.clone();
+        let context = self.world.lock().last_context.clone();
         let keyspace = match context.keyspace {
             Some(pb::context::Keyspace::KeyspaceId(id)) => Some(id),
             _ => None,
@@ -207,7 +209,7 @@ impl Cluster {
     }
 
     pub(crate) fn break_timestamp_streams(&self) {
-        self.world().streams.clear();
+        self.world.lock().streams.clear();
     }
 
     pub(crate) async fn kill_scheduler(&mut self, number: usize) {
@@ -223,11 +225,9 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let stores = std::mem::take(&mut *self.stores.lock());
-        self.schedulers
-            .drain(..)
-            .flatten()
-            .chain(stores.into_values())
-            .for_each(Runtime::shutdown_background);
+        for runtime in self.schedulers.drain(..).flatten().chain(stores.into_values()) {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -430,6 +430,7 @@ impl Placement for Scheduler {
         let Some((api_mode, key_mode)) = self.world.lock().state else {
             return Err(Status::unimplemented("PD does not implement GetClusterState"));
         };
+
         let api_mode = match api_mode {
             ApiMode::V1 => internal::ApiMode::V1,
             ApiMode::V1Ttl => internal::ApiMode::V1ttl,
@@ -439,6 +440,7 @@ impl Placement for Scheduler {
             KeyMode::Raw => internal::KeyMode::Raw,
             KeyMode::Txn => internal::KeyMode::Txn,
         };
+
         Ok(Response::new(internal::GetClusterStateResponse {
             cluster_id: CLUSTER_ID,
             api_mode: api_mode.into(),
@@ -469,6 +471,7 @@ impl Store {
         *world.requests.entry(self.id).or_default() += 1;
         let context = context.cloned().unwrap_or_default();
         world.last_context = context.clone();
+
         let Some((region, leader)) =
             world.regions.iter().find(|(region, _)| region.id == context.region_id)
         else {
@@ -478,12 +481,14 @@ impl Store {
                 ..Default::default()
             })));
         };
+
         if context.peer.as_ref().is_none_or(|peer| peer.store_id != self.id) {
             return Ok(Admitted::Region(Box::new(errorpb::Error {
                 store_not_match: Some(errorpb::StoreNotMatch::default()),
                 ..Default::default()
             })));
         }
+
         if *leader != self.id {
             let not_leader =
                 errorpb::NotLeader { region_id: region.id, leader: Some(peer(region.id, *leader)) };
@@ -492,6 +497,7 @@ impl Store {
                 ..Default::default()
             })));
         }
+
         if context.region_epoch != region.region_epoch {
             let current_regions = world.regions.iter().map(|(region, _)| region.clone()).collect();
             let epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
@@ -500,6 +506,7 @@ impl Store {
                 ..Default::default()
             })));
         }
+
         Ok(match world.faults.pop_front() {
             None => Admitted::Work(world, None),
             Some(Fault::ErrorAfterExecute(status)) => Admitted::Work(world, Some(status)),
@@ -558,6 +565,7 @@ impl Store {
                 Some(ResponseCmd::$name(self.$method(Request::new($request)).await?.into_inner()))
             };
         }
+
         Ok(match command {
             Some(RequestCmd::RawGet(request)) => call!(RawGet, raw_get, request),
             Some(RequestCmd::RawBatchGet(request)) => call!(RawBatchGet, raw_batch_get, request),
@@ -603,6 +611,7 @@ impl Tikv for Store {
                 }
             }
         });
+
         Ok(Response::new(Box::pin(tokio_stream::wrappers::ReceiverStream::new(outgoing))))
     }
 
@@ -694,20 +703,23 @@ impl Tikv for Store {
         request: Request<pb::RawScanRequest>,
     ) -> RpcResult<pb::RawScanResponse> {
         handle!(self, request, RawScanResponse {}, |world| {
-            let (low, high) = match request.reverse {
-                false => (request.start_key, request.end_key),
-                true => (request.end_key, request.start_key),
+            let (low, high) = if request.reverse {
+                (request.end_key, request.start_key)
+            } else {
+                (request.start_key, request.end_key)
             };
             let inside = |key: &Bytes| low <= *key && (high.is_empty() || *key < high);
             let mut kvs: Vec<pb::KvPair> = world
                 .data
                 .iter()
                 .filter(|((cf, key), _)| *cf == request.cf && inside(key))
-                .map(|((_, key), (value, _))| match request.key_only {
-                    true => pair(key, &Bytes::new()),
-                    false => pair(key, value),
-                })
+                .map(
+                    |((_, key), (value, _))| {
+                        if request.key_only { pair(key, &Bytes::new()) } else { pair(key, value) }
+                    },
+                )
                 .collect();
+
             if request.reverse {
                 kvs.reverse();
             }

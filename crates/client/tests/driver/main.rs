@@ -11,6 +11,7 @@ use client::{
     AmbiguousWrites, CallOptions, Client, Direction, KeyLayout, Kind, Options, Pair, StoreState,
     TimeToLive,
 };
+use eventually::eventually;
 use tonic::Status;
 use types::{ApiMode, Bytes, Cf, Code, KeyMode, KeyRange, StoreId};
 
@@ -246,9 +247,7 @@ async fn put_without_leader(leader: String, options: Options) {
     cluster.move_store(1, leader);
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     let election = async {
-        while cluster.requests_to(2) == 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("store 2 gets a request", async || cluster.requests_to(2), |n| *n > 0).await;
         cluster.set_leader("a", 2);
     };
     let raw = client.raw();
@@ -360,14 +359,17 @@ async fn cluster_metadata_is_read_from_scheduler() {
     cluster.split("m", 2);
     cluster.set_state(Some((ApiMode::V1, KeyMode::Txn)));
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
+
     let state = client.cluster_state().await.unwrap();
     assert_eq!((state.api_mode, state.key_mode), (ApiMode::V1, Some(KeyMode::Txn)));
+
     let stores = client.stores().await.unwrap();
     assert_eq!(
         stores.iter().map(|store| (store.id.0, store.state)).collect::<Vec<_>>(),
         [(1, StoreState::Up), (2, StoreState::Up)]
     );
     assert_eq!(client.store_stats(StoreId(1)).await.unwrap().capacity, 1 << 40);
+
     let regions = client.regions(KeyRange::all(), 10).await.unwrap();
     assert_eq!(
         regions.iter().map(|info| (info.region.id.0, info.leader)).collect::<Vec<_>>(),
