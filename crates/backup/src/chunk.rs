@@ -42,7 +42,10 @@ impl ChunkId {
 
 impl fmt::Display for ChunkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        for byte in &self.0 {
+            write!(f, "{byte:02x}")?;
+        }
+        Ok(())
     }
 }
 
@@ -115,6 +118,7 @@ impl Chunk {
         if ChunkId::of(&contents) != self.id {
             return Err(DecodeError::Invalid("chunk: content hash does not match the file name"));
         }
+
         let contents = Bytes::from(contents);
         let mut reader = Reader::new(&contents);
         let mut pairs: Vec<ExpiringPair> = Vec::new();
@@ -131,11 +135,11 @@ impl Chunk {
             }
             pairs.push(ExpiringPair { key, value, expire_at_ms });
         }
-        if pairs.len() as u64 == self.pairs {
-            Ok(pairs)
-        } else {
-            Err(DecodeError::Invalid("chunk: pair count does not match the manifest"))
+
+        if pairs.len() as u64 != self.pairs {
+            return Err(DecodeError::Invalid("chunk: pair count does not match the manifest"));
         }
+        Ok(pairs)
     }
 
     fn contents(&self, file: &[u8]) -> Result<Vec<u8>, DecodeError> {
@@ -146,6 +150,7 @@ impl Chunk {
         if record_len != file.len() {
             return Err(DecodeError::Invalid("chunk: trailing bytes"));
         }
+
         let (&compression, body) = payload.split_first().ok_or(DecodeError::Truncated)?;
         let compressed = body.len() as u64;
         let bad_length = DecodeError::Invalid("chunk length");

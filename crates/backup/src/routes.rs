@@ -58,23 +58,19 @@ pub(crate) fn plan(
 ) -> Result<Routes> {
     let is_full_restore =
         manifest.header.keys == KeyForm::Full && keyspace.is_none() && *target == Target::all();
-    if let (true, Some(cluster)) = (is_full_restore, cluster) {
+    if is_full_restore && let Some(cluster) = cluster {
         return whole_cluster(manifest, cluster);
     }
+
     let mut plan = one_keyspace(manifest, target, keyspace.unwrap_or(DEFAULT_NAME), cluster)?;
     if is_full_restore {
-        for Route { key_mode, source, .. } in &plan.routes {
-            let others = subtract(&manifest.header.ranges(*key_mode), [source]);
-            plan.blocked.extend(others.into_iter().map(|source| {
-                Blocked {
-                    key_mode: *key_mode,
-                    source,
-                    reason:
-                        "the key is outside the keyspace DEFAULT, and the cluster's API mode is \
-                         not v2"
-                            .to_owned(),
-                }
-            }));
+        let reason =
+            "the key is outside the keyspace DEFAULT, and the cluster's API mode is not v2";
+        for route in &plan.routes {
+            let key_mode = route.key_mode;
+            for source in subtract(&manifest.header.ranges(key_mode), [&route.source]) {
+                plan.blocked.push(Blocked { key_mode, source, reason: reason.to_owned() });
+            }
         }
     }
     Ok(plan)
@@ -93,6 +89,7 @@ fn one_keyspace(
         let backup = manifest.header.name();
         return Err(Error::NotFound(format!("backup {backup} does not contain keyspace {name}")));
     }
+
     let mut plan = Routes::default();
     let destination = match (cluster, source) {
         (None, _) => None,
@@ -105,6 +102,7 @@ fn one_keyspace(
             Some(found.ok_or(client::Error::refused(Code::InvalidRequest, message))?.id)
         }
     };
+
     let source = (manifest.header.keys == KeyForm::Full)
         .then(|| source.map_or(DEFAULT_KEYSPACE, |source| source.id));
     plan.routes.extend(KEY_MODES.map(|key_mode| route(key_mode, target, source, destination)));
@@ -114,6 +112,7 @@ fn one_keyspace(
 fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
     let mut plan = Routes::default();
     let mut ids = KeyspaceIds::new(manifest, cluster);
+
     // The keyspace IDs that are remapped or skipped. Keys under all other IDs keep their prefix.
     let mut exceptions = BTreeSet::new();
     let mut destinations: BTreeMap<u32, &str> =
@@ -127,21 +126,22 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
             plan.routes.extend(KEY_MODES.map(moved));
         }
     }
+
+    // Skip the cluster's keyspaces that are not in the backup.
     let names: BTreeSet<&str> = manifest.keyspaces.iter().map(|listed| &*listed.name).collect();
     for keyspace in cluster.iter().filter(|keyspace| !names.contains(&*keyspace.name)) {
         exceptions.insert(keyspace.id);
         plan.skipped.push(keyspace.name.clone());
     }
+
     let registered: BTreeSet<u32> = manifest.keyspaces.iter().map(|listed| listed.id).collect();
     for key_mode in KEY_MODES {
         let range = |id: &u32| KeyLayout::in_keyspace(key_mode, *id).request_range(KeyRange::all());
         let excepted: Vec<KeyRange> = exceptions.iter().map(range).collect();
-        let unchanged = subtract(&manifest.header.ranges(key_mode), &excepted).into_iter();
-        plan.routes.extend(unchanged.map(|source| Route {
-            key_mode,
-            source,
-            target: Target::all(),
-        }));
+        for source in subtract(&manifest.header.ranges(key_mode), &excepted) {
+            plan.routes.push(Route { key_mode, source, target: Target::all() });
+        }
+
         plan.blocked.extend(exceptions.difference(&registered).map(|id| Blocked {
             key_mode,
             source: range(id),
@@ -152,6 +152,7 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
             ),
         }));
     }
+
     Ok(plan)
 }
 

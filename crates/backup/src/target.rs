@@ -72,6 +72,7 @@ pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
                 steps.push(Step { key_set: section.key_set, range, chunk: chunk.cloned() });
             }
         };
+
         let starts = section.chunks.iter().skip(1).map(|chunk| &chunk.start);
         let ends = starts.chain([&section.range.end]);
         let mut start = section.range.start.clone();
@@ -132,14 +133,18 @@ pub(crate) fn changes(expected: Vec<ExpiringPair>, existing: &[Pair], now_ms: u6
                     changes.conflict.get_or_insert_with(|| found.key.clone());
                     // If the backup's pair has expired, no put will overwrite the cluster's value.
                     // Delete the key in that case.
-                    changes.deletes.extend(is_expired.then(|| found.key.clone()));
+                    if is_expired {
+                        changes.deletes.push(found.key.clone());
+                    }
                 }
             }
         }
+
         if !is_expired && (!is_present || pair.expire_at_ms.is_some()) {
             changes.puts.push(pair);
         }
     }
+
     for found in existing {
         changes.conflict.get_or_insert_with(|| found.key.clone());
         changes.deletes.push(found.key.clone());
@@ -193,12 +198,14 @@ mod tests {
         let sections =
             vec![section("", "f", vec![chunk(""), chunk("d")]), section("f", "", vec![])];
         let manifest = Manifest { sections, ..Manifest::new(header) };
+
         let steps = |start: &'static str, end: &'static str| -> Vec<(KeyRange, Option<Bytes>)> {
             let steps =
                 within(&steps(&manifest), KeySet::Txn, &KeyRange::new(start, end)).into_iter();
             steps.map(|step| (step.range, step.chunk.map(|chunk| chunk.start))).collect()
         };
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end);
+
         let all = [
             (range("", "d"), Some("".into())),
             (range("d", "f"), Some("d".into())),

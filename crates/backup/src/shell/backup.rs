@@ -10,10 +10,7 @@ use client::{Client, ExpiringPair, KeyLayout, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
 use tokio::time::{Instant, sleep};
-use types::{
-    ApiMode, Bytes, KeyMode, KeyRange,
-    sync::{Mutex, MutexGuard},
-};
+use types::{ApiMode, Bytes, KeyMode, KeyRange, sync::Mutex};
 
 use super::{
     Progress, Repository,
@@ -89,13 +86,8 @@ async fn back_up_locked(
 ) -> Result<BackupSummary> {
     let stored_chunks = repository.chunks().await?;
     let (state, client) = &whole_cluster(&client.for_backup()).await?;
-    let key_modes: &[KeyMode] = match (state.api_mode, state.key_mode) {
-        (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => &[KeyMode::Raw],
-        // An empty cluster has no key mode yet. Treat it as transactional, which yields an empty
-        // backup.
-        (ApiMode::V1, _) => &[KeyMode::Txn],
-        (ApiMode::V2, _) => &[KeyMode::Txn, KeyMode::Raw],
-    };
+    let key_modes = key_modes(state.api_mode, state.key_mode);
+
     let (in_progress, safe_point) =
         resume_or_start(client, repository, state.api_mode, &stored_chunks).await?;
     let base = if key_modes.contains(&KeyMode::Txn) {
@@ -115,6 +107,8 @@ async fn back_up_locked(
         next_checkpoint: AtomicUsize::new(in_progress.next_checkpoint),
         new_chunks: AtomicUsize::new(0),
     };
+
+    // Read the missing sections while the service safe point holds GC back.
     let mut manifest = in_progress.manifest;
     let resumed = !manifest.sections.is_empty();
     let sections = tokio::select! {
@@ -127,6 +121,7 @@ async fn back_up_locked(
         // been read therefore includes every keyspace that has data in the backup.
         manifest.keyspaces = with_retries(async || client.keyspaces().await).await?;
     }
+
     // The GC safe point only advances. If the safe point has not passed the backup timestamp by
     // now, the snapshot was intact for the whole read.
     if key_modes.contains(&KeyMode::Txn) && !safe_point.update(BASE_SAFE_POINT_TTL).await? {
@@ -136,10 +131,13 @@ async fn back_up_locked(
     if let Some(defect) = manifest.defect() {
         return Err(Error::Corrupt { name, detail: defect.to_owned() });
     }
+
+    // The manifest completes the backup.
     repository.put_manifest(&manifest).await?;
     repository.remove_checkpoints(&name).await?;
     // The report is only used for alerting, so a failure to send it does not fail the backup.
     let _ = client.txn().report_backup(manifest.header.backup_ts).await;
+
     let backup_type = match run.base {
         Some(base) => base.release().await,
         None => BackupType::Full,
@@ -147,6 +145,7 @@ async fn back_up_locked(
     if !key_modes.contains(&KeyMode::Txn) {
         safe_point.release().await;
     }
+
     Ok(BackupSummary {
         name,
         header: manifest.header,
@@ -157,6 +156,17 @@ async fn back_up_locked(
         chunks: manifest.chunks().map(|chunk| chunk.id).collect::<BTreeSet<_>>().len(),
         new_chunks: run.new_chunks.into_inner(),
     })
+}
+
+/// Returns the kinds of data to back up from a cluster with these modes.
+fn key_modes(api_mode: ApiMode, key_mode: Option<KeyMode>) -> &'static [KeyMode] {
+    match (api_mode, key_mode) {
+        (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => &[KeyMode::Raw],
+        // An empty cluster has no key mode yet. Treat it as transactional, which yields an empty
+        // backup.
+        (ApiMode::V1, _) => &[KeyMode::Txn],
+        (ApiMode::V2, _) => &[KeyMode::Txn, KeyMode::Raw],
+    }
 }
 
 /// A new or resumed backup that is not complete yet.
@@ -241,10 +251,6 @@ pub(super) struct Run<'a> {
     new_chunks: AtomicUsize,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl Run<'_> {
     /// Backs up the key ranges that the manifest does not cover yet, one task per region.
     async fn read(&self, in_progress: &Manifest, key_modes: &[KeyMode]) -> Result<Vec<Section>> {
@@ -258,6 +264,7 @@ impl Run<'_> {
             tasks.extend(ranges.into_iter().map(|range| (key_mode, range)));
         }
         self.progress.add_steps(tasks.len());
+
         let read = stream::iter(tasks).map(|(key_mode, range)| async move {
             let sections = match key_mode {
                 KeyMode::Txn => vec![self.read_txn(range).await?],
@@ -298,6 +305,7 @@ impl Run<'_> {
             chunks = ChunkWriter::new(&range);
             self.read_pairs(range.clone(), &mut chunks).await?;
         }
+
         let wait = chunks.wait;
         let section = Section {
             key_set: KeySet::Txn,
@@ -305,6 +313,7 @@ impl Run<'_> {
             read_at_ms: 0,
             chunks: chunks.finish(self).await?,
         };
+
         self.checkpoint(std::slice::from_ref(&section)).await?;
         sleep(wait).await;
         Ok(section)
@@ -359,6 +368,7 @@ impl Run<'_> {
         let mut export = self.client.export_raw(range).await?;
         let range = export.range().clone();
         let mut chunks = KeySet::RAW.map(|key_set| (key_set, ChunkWriter::new(&range)));
+
         let mut wait = Duration::ZERO;
         while let Some((cf, pairs)) = export.next().await? {
             let entry = chunks.iter_mut().find(|(key_set, _)| *key_set == KeySet::Raw(cf));
@@ -371,12 +381,14 @@ impl Run<'_> {
                 sleep(wait).await;
             }
         }
+
         let mut sections = Vec::with_capacity(chunks.len());
         for (key_set, chunks) in chunks {
             let range = range.clone();
             let chunks = chunks.finish(self).await?;
             sections.push(Section { key_set, range, read_at_ms, chunks });
         }
+
         self.checkpoint(&sections).await?;
         sleep(wait).await;
         Ok(sections.try_into().expect("every column family should have a section"))
@@ -391,7 +403,7 @@ impl Run<'_> {
 
     /// Returns true if the chunk is in the repository or is being written.
     pub(super) fn has_chunk(&self, id: ChunkId) -> bool {
-        lock(&self.stored_chunks).contains(&id)
+        self.stored_chunks.lock().contains(&id)
     }
 
     /// Records that `bytes` were read, and returns the delay that the rate limit requires before
@@ -400,14 +412,14 @@ impl Run<'_> {
     pub(super) fn throttle(&self, bytes: u64) -> Duration {
         self.progress.add_bytes(bytes);
         let rate = self.rate.as_ref();
-        rate.map_or(Duration::ZERO, |rate| lock(rate).consume(self.started.elapsed(), bytes))
+        rate.map_or(Duration::ZERO, |rate| rate.lock().consume(self.started.elapsed(), bytes))
     }
 
     /// Writes a chunk unless the repository already has it.
     async fn store_chunk(&self, pending: PendingChunk) -> Result<Chunk> {
         let hashed = tokio::task::spawn_blocking(move || (pending.to_chunk(), pending)).await;
         let (chunk, pending) = hashed.expect("chunk hashing panicked");
-        if lock(&self.stored_chunks).insert(chunk.id) {
+        if self.stored_chunks.lock().insert(chunk.id) {
             let encoded =
                 tokio::task::spawn_blocking(move || chunk::encode(&pending.contents)).await;
             let file = encoded.expect("chunk compression panicked");

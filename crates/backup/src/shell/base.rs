@@ -120,11 +120,14 @@ impl Base {
         };
         let found = changed_keys(run, range, self.header.backup_ts, chunk.pairs).await?;
         let Some((keys, unchanged_count)) = found else { return Ok(false) };
+
+        // Reuse the stored chunk if none of its keys has changed.
         if keys.is_empty() && unchanged_count == chunk.pairs {
             let chunk = Chunk { start: range.start.clone(), ..chunk.clone() };
             chunks.append_stored(run, chunk, range.end.clone()).await?;
             return Ok(true);
         }
+
         let mut unchanged = match run.repository.pairs(chunk).await {
             Ok(pairs) => pairs,
             Err(Error::Corrupt { .. }) => return Ok(false),
@@ -137,6 +140,8 @@ impl Base {
         if unchanged.len() as u64 != unchanged_count {
             return Ok(false);
         }
+
+        // Read the changed keys, and merge them with the unchanged pairs in key order.
         let mut unchanged = unchanged.into_iter().peekable();
         let snapshot = run.client.txn().snapshot(run.header.backup_ts);
         let mut remaining = &keys[..];
@@ -146,7 +151,9 @@ impl Base {
             sleep(chunks.wait).await;
             let found =
                 with_retries(async || snapshot.batch_get(batch.iter().cloned()).await).await?;
-            (remaining, limit) = (rest, limit_for(&found));
+            remaining = rest;
+            limit = limit_for(&found);
+
             let mut bytes = 0;
             for Pair { key, value } in found {
                 while let Some(old) = unchanged.next_if(|old| old.key < key) {
@@ -158,6 +165,7 @@ impl Base {
             }
             chunks.wait = run.throttle(bytes);
         }
+
         for old in unchanged {
             chunks.push(run, &old).await?;
         }
@@ -180,6 +188,7 @@ async fn changed_keys(
     let mut unchanged_count = 0;
     let mut remaining = range.clone();
     let mut budget = RetryBudget::new();
+
     while keys.len() as u64 <= max_keys {
         match run.client.written_keys(remaining.clone(), since, run.header.backup_ts).await {
             Ok(part) => {

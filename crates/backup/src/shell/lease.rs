@@ -59,7 +59,7 @@ pub(super) struct OwnedVersion {
 /// The outcome of watching another process's lease.
 pub(super) enum WatchOutcome {
     Released,
-    LastRenewal,
+    Renewed,
     Abandoned(UpdateVersion),
 }
 
@@ -95,16 +95,19 @@ impl Lease {
             if !is_conflict(&error) && !matches!(error, StoreError::Generic { .. }) {
                 return Err(error);
             }
+
+            // The write may have succeeded although it returned an error.
             match self.read_if_owned().await {
                 Ok(Some(owned)) => return Ok(Some(owned)),
                 Ok(None) if failures < ATTEMPTS => failures += 1,
                 Ok(None) if is_conflict(&error) => return Ok(None),
                 Ok(None) | Err(_) => return Err(error),
             }
+
             if is_conflict(&error) {
                 mode = match watch(&*self.store, &self.path).await? {
                     WatchOutcome::Released => PutMode::Create,
-                    WatchOutcome::LastRenewal => return Ok(None),
+                    WatchOutcome::Renewed => return Ok(None),
                     WatchOutcome::Abandoned(version) => PutMode::Update(version),
                 };
             }
@@ -138,9 +141,11 @@ impl Lease {
                 sleep(RENEW_INTERVAL).await;
                 owned = match self.write(PutMode::Update(owned.version.clone())).await {
                     Ok(next) => next,
+                    // The write may have succeeded although it returned an error.
                     Err(_) => match self.read_if_owned().await {
                         Ok(Some(current)) => current,
                         Ok(None) => return publish(None),
+                        // The owner is unknown, so publish no renewal and retry.
                         Err(_) => continue,
                     },
                 };
@@ -195,9 +200,10 @@ pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<WatchO
             Err(StoreError::NotFound { .. }) => return Ok(WatchOutcome::Released),
             meta => meta?,
         };
+
         let (e_tag, since) = first.get_or_insert_with(|| (meta.e_tag.clone(), Instant::now()));
         if *e_tag != meta.e_tag {
-            return Ok(WatchOutcome::LastRenewal);
+            return Ok(WatchOutcome::Renewed);
         }
         if since.elapsed() >= LEASE {
             return Ok(WatchOutcome::Abandoned(UpdateVersion {
@@ -205,6 +211,7 @@ pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<WatchO
                 version: meta.version,
             }));
         }
+
         sleep(RENEW_INTERVAL / 3).await;
     }
 }

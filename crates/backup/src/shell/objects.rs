@@ -180,13 +180,15 @@ impl Storage for ObjectStorage {
             for pin in self.pins(name).await? {
                 let outcome = watch(&*self.store, &self.path(&pin)).await;
                 match outcome.map_err(|error| self.storage_error(&pin, error))? {
-                    WatchOutcome::LastRenewal => return Ok(false),
+                    WatchOutcome::Renewed => return Ok(false),
                     WatchOutcome::Released => {}
                     WatchOutcome::Abandoned(_) => self.remove(&pin).await?,
                 }
             }
+
             let Some(contents) = self.get(name).await? else { return Ok(true) };
             self.remove(name).await?;
+
             // A reader creates its pin first, and then checks that the file exists. If a reader saw
             // the file before the removal, the listing below shows that reader's pin, and the file
             // is written back.
@@ -254,12 +256,14 @@ mod tests {
         a.put("backups/1", Vec::new()).await.unwrap();
         assert_eq!(a.list("pieces").await.unwrap(), ["1", "2"]);
         assert_eq!(a.get("pieces/1").await.unwrap(), Some("one".into()));
+
         a.remove("pieces/1").await.unwrap();
         a.remove("pieces/1").await.unwrap();
         assert_eq!(a.get("pieces/1").await.unwrap(), None);
         let all = a.store.list(None).map_ok(|object| object.location.to_string());
         let all: Vec<String> = all.try_collect().await.unwrap();
         assert_eq!(all, ["some/prefix/LOCK", "some/prefix/backups/1", "some/prefix/pieces/2"]);
+
         a.unlock(lock).await;
         assert!(
             a.put("pieces/3", Vec::new()).await.is_err(),
@@ -306,6 +310,7 @@ mod tests {
         let [a, b] = two_handles();
         drop(a.lock().await.unwrap());
         a.put("backups/1", Vec::new()).await.unwrap();
+
         let started = Instant::now();
         let next = async {
             let lock = b.lock().await.unwrap();
@@ -319,6 +324,7 @@ mod tests {
             }
             last
         };
+
         let ((_lock, takeover), last) = tokio::join!(next, last);
         assert!(
             last + WRITE_TIMEOUT < takeover,

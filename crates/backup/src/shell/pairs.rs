@@ -100,6 +100,7 @@ impl Raw {
             Some(region) => region,
             none => none.insert(self.client.export_raw(self.remaining.clone()).await?),
         };
+
         match region.next().await? {
             Some((cf, pairs)) if cf == self.cf => {
                 if let Some(last) = pairs.last() {

@@ -41,7 +41,10 @@ pub(super) async fn spread(
     if stores < 2 {
         return Ok(());
     }
-    let chunks = tasks.iter().filter_map(|(step, target)| {
+
+    let mut chunks = Vec::new();
+    for (step, target) in tasks {
+        let Some(chunk) = &step.chunk else { continue };
         let range = target.range(&step.range);
         let is_encoded = api_mode == ApiMode::V2 || step.key_set.key_mode() == KeyMode::Txn;
         let start = if is_encoded && !range.start.is_empty() {
@@ -49,10 +52,10 @@ pub(super) async fn spread(
         } else {
             range.start.clone()
         };
-        Some(((start, step.key_set, range), step.chunk.as_ref()?.bytes))
-    });
-    let mut chunks: Vec<_> = chunks.collect();
+        chunks.push(((start, step.key_set, range), chunk.bytes));
+    }
     chunks.sort_by(|((a, ..), _), ((b, ..), _)| a.cmp(b));
+
     let now = client.timestamp().await?;
     let mut starts = Vec::new();
     for (start, key_set, range) in region_starts(chunks, stores) {
@@ -63,6 +66,7 @@ pub(super) async fn spread(
         }
     }
     starts.dedup();
+
     if !starts.is_empty() {
         timeout(TIMEOUT, split(client, &starts)).await.unwrap_or(Ok(()))?;
         timeout(TIMEOUT, scatter(client, &starts)).await.unwrap_or(Ok(()))?;

@@ -52,19 +52,21 @@ async fn prune_locked(
     for name in repository.names().await? {
         backups.push(repository.manifest(&name).await?);
     }
+
     let mut resumable = Vec::new();
     let mut abandoned = Vec::new();
     for checkpoint in repository.checkpoints(None).await? {
-        if oldest_ms <= checkpoint.manifest.header.backup_ts.physical_ms() {
-            resumable.push(checkpoint.manifest)
+        if checkpoint.manifest.header.backup_ts.physical_ms() >= oldest_ms {
+            resumable.push(checkpoint.manifest);
         } else {
-            abandoned.push(checkpoint.manifest.header.name())
+            abandoned.push(checkpoint.manifest.header.name());
         }
     }
     abandoned.dedup();
     for name in &abandoned {
         repository.remove_checkpoints(name).await?;
     }
+
     // Remove manifests before chunks, so that a crash in between cannot leave a backup with missing
     // chunks.
     let mut pruned = PruneSummary::default();
@@ -76,6 +78,7 @@ async fn prune_locked(
             pruned.in_use.push(name);
         }
     }
+
     // Binary search is valid here: `pruned.backups` has the same order as `backups`, which is
     // sorted by name.
     backups.retain(|backup| pruned.backups.binary_search(&backup.header.name()).is_err());
@@ -83,6 +86,7 @@ async fn prune_locked(
         repository.remove_chunk(id).await?;
         pruned.chunks += 1;
     }
+
     for cluster in backups.iter().rev().map(|backup| backup.header.cluster) {
         if !pruned.clusters.contains(&cluster) {
             pruned.clusters.push(cluster);

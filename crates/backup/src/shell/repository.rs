@@ -67,6 +67,7 @@ impl Repository {
     ) -> Result<T> {
         let path = format!("{BACKUPS}/{name}");
         let pin = self.storage.pin(&path).await.ok();
+
         let check = async || match self.storage.get(&path).await? {
             Some(_) => Ok(()),
             None => Err(Error::NotFound(format!("backup {name} was pruned"))),
@@ -79,6 +80,7 @@ impl Repository {
             }
         };
         let result = result.await;
+
         if let Some(pin) = pin {
             pin.release().await;
         }
@@ -119,16 +121,14 @@ impl Repository {
     /// Returns an error if no backup matches or the storage cannot be read.
     pub async fn candidates(&self, prefix: Option<&str>) -> Result<Candidates> {
         self.find(prefix).await?;
+
         let mut found = Candidates::default();
         let names = self.names().await?.into_iter().rev();
         for name in names.filter(|name| name.starts_with(prefix.unwrap_or(""))) {
             match self.manifest(&name).await {
                 Ok(manifest) => {
-                    if found
-                        .newest
-                        .iter()
-                        .all(|newer| newer.header.cluster != manifest.header.cluster)
-                    {
+                    let cluster = manifest.header.cluster;
+                    if found.newest.iter().all(|newer| newer.header.cluster != cluster) {
                         found.newest.push(manifest);
                     }
                 }

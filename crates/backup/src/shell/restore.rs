@@ -107,6 +107,8 @@ async fn restore_pinned(
     let written = AtomicU64::new(0);
     let removed = AtomicU64::new(0);
     let run = Run { client, repository, options, progress, written, removed };
+
+    // Fail if the backup has a key with no destination in the cluster.
     let steps = steps(manifest);
     for Blocked { key_mode, source, reason } in &plan.blocked {
         if let Some(key) = run.first_key(&select(&steps, *key_mode, source)).await? {
@@ -116,6 +118,7 @@ async fn restore_pinned(
             )));
         }
     }
+
     let mut tasks: Vec<(Step, &Target)> = Vec::new();
     for Route { key_mode, source, target } in &plan.routes {
         tasks.extend(select(&steps, *key_mode, source).into_iter().map(|step| (step, target)));
@@ -125,17 +128,21 @@ async fn restore_pinned(
     }
     let key_modes = run.key_modes(*state, &tasks).await?;
     tasks.retain(|(step, _)| key_modes.contains(&step.key_set.key_mode()));
+
     // Fail before the first write if a chunk is missing.
     let stored_chunks = repository.chunks().await?;
     let mut needed = tasks.iter().filter_map(|(step, _)| step.chunk.as_ref());
     if let Some(missing) = needed.find(|chunk| !stored_chunks.contains(&chunk.id)) {
         repository.pairs(missing).await?;
     }
+
     progress.add_steps(tasks.len());
     if options.on_conflict == OnConflict::Fail {
         progress.add_steps(tasks.len());
         run.run_pass(&tasks, Pass::Check).await?;
     }
+
+    // The checks have passed, so start to change the cluster.
     let skipped_policies = run.restore_policies(manifest, &tasks).await?;
     for keyspace in &plan.create {
         with_retries(async || client.create_keyspace(keyspace).await).await?;
@@ -145,6 +152,7 @@ async fn restore_pinned(
         let _ = presplit::spread(client, state.api_mode, batch).await;
         run.run_pass(batch, Pass::Write).await?;
     }
+
     Ok(RestoreSummary {
         written: run.written.into_inner(),
         removed: run.removed.into_inner(),
@@ -191,6 +199,7 @@ impl Run<'_> {
         if state.api_mode == ApiMode::V2 {
             return Ok(vec![KeyMode::Txn, KeyMode::Raw]);
         }
+
         let mut needed = Vec::new();
         for key_mode in [KeyMode::Txn, KeyMode::Raw] {
             let steps = tasks
@@ -201,12 +210,14 @@ impl Run<'_> {
                 needed.push(key_mode);
             }
         }
+
         let accepted = match (state.api_mode, state.key_mode) {
             (ApiMode::V1Ttl, _) => KeyMode::Raw,
             (_, Some(accepted)) => accepted,
             // The cluster has no key mode yet. The first write will set it.
             (_, None) => *needed.first().unwrap_or(&KeyMode::Txn),
         };
+
         match needed.iter().find(|&&mode| mode != accepted) {
             None => Ok(vec![accepted]),
             Some(other) => {
@@ -263,10 +274,13 @@ impl Run<'_> {
         let now = self.client.timestamp().await?;
         let mut scanner = Scanner::new(Source::new(self.client, step.key_set, now), range);
         let mut expected = None;
+
         while let Some(page) = scanner.next().await? {
             if pass == Pass::Check && page.pairs.is_empty() {
                 continue;
             }
+
+            // Load the chunk only when the first page needs it.
             let expected = match &mut expected {
                 Some(expected) => expected,
                 none => {
@@ -275,15 +289,18 @@ impl Run<'_> {
             };
             let is_before = |pair: &ExpiringPair| page.end.is_empty() || pair.key < page.end;
             let in_page = std::iter::from_fn(|| expected.next_if(is_before)).collect();
+
             let changes = changes(in_page, &page.pairs, RealClock::new().wall_ms());
-            match changes.conflict {
-                Some(key) if self.options.on_conflict == OnConflict::Fail => {
-                    return Err(Error::Conflict(key));
-                }
-                _ if pass == Pass::Write => self.write(step.key_set, changes, &page.pairs).await?,
-                _ => {}
+            if self.options.on_conflict == OnConflict::Fail
+                && let Some(key) = changes.conflict
+            {
+                return Err(Error::Conflict(key));
+            }
+            if pass == Pass::Write {
+                self.write(step.key_set, changes, &page.pairs).await?;
             }
         }
+
         self.progress.finish_step();
         Ok(())
     }

@@ -102,9 +102,11 @@ fn connect(endpoint: &str) -> Result<HttpClient, String> {
     let invalid = || format!("invalid AWS_ENDPOINT_URL {endpoint}: expected an http or https URL");
     let uri: http::Uri = endpoint.parse().map_err(|_| invalid())?;
     let server = uri.authority().ok_or_else(invalid)?.clone();
+
     let mut tcp = HttpConnector::new();
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     tcp.set_nodelay(true);
+
     match uri.scheme_str() {
         Some("http") => Ok(client(server, tcp)),
         Some("https") => {

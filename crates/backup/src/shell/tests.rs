@@ -30,6 +30,7 @@ async fn write_locked(repository: &Repository) -> Result<()> {
         let mut manifest = Manifest::new(header);
         let stored_chunks = repository.chunks().await?;
         repository.put_checkpoint(&manifest, 0).await?;
+
         let ranges = [KeyRange::new("", "l"), KeyRange::new("l", "")];
         for (number, (value, range)) in values.into_iter().zip(ranges).enumerate() {
             let mut pending = pending_chunk(value);
@@ -48,6 +49,7 @@ async fn write_locked(repository: &Repository) -> Result<()> {
                     .await?;
                 continue;
             }
+
             let chunk = pending.to_chunk();
             if !stored_chunks.contains(&chunk.id) {
                 repository.put_chunk(chunk.id, chunk::encode(&pending.contents)).await?;
@@ -62,6 +64,7 @@ async fn write_locked(repository: &Repository) -> Result<()> {
                 .await?;
             manifest.extend([section]);
         }
+
         repository.put_manifest(&manifest).await?;
         repository.remove_checkpoints(&header.name()).await?;
     }
@@ -132,9 +135,10 @@ async fn format_1_matches_golden_files() {
 fn format_2_manifest_matches_golden_file() {
     let file = include_str!("../../tests/golden/format-2.txt").lines().last().unwrap();
     let file = parse::bytes::from_hex(file).unwrap();
+
     let mut expected = Manifest::new(Header::new(ClusterId(7), ApiMode::V2, TimeStamp(9)));
-    let section = |space, start: &'static str, end: &'static str| Section {
-        key_set: space,
+    let section = |key_set, start: &'static str, end: &'static str| Section {
+        key_set,
         range: KeyRange::new(start, end),
         read_at_ms: 0,
         chunks: Vec::new(),
@@ -142,11 +146,13 @@ fn format_2_manifest_matches_golden_file() {
     expected.extend(
         [("m", "n"), ("t", "u"), ("x", "y")].map(|(start, end)| section(KeySet::Txn, start, end)),
     );
-    expected.extend(KeySet::RAW.map(|space| section(space, "r", "s")));
+    expected.extend(KeySet::RAW.map(|key_set| section(key_set, "r", "s")));
+
     let mut shop = Keyspace::new(5, "shop");
     shop.state = KeyspaceState::Disabled;
     shop.config.insert("owner".to_owned(), "sales".to_owned());
     expected.keyspaces = vec![Keyspace::new(0, "DEFAULT"), shop];
+
     assert_eq!(Manifest::decode(&file).unwrap(), expected);
     assert_eq!((expected.defect(), expected.encode()), (None, file));
 }
@@ -163,6 +169,7 @@ async fn backups_are_intact_after_power_loss() {
         let disk = SimFs::new();
         disk.cut_power_after(operations);
         let is_done = write(&repository_on(&disk)).await.is_ok();
+
         for _ in 0..10 {
             let after = disk.crash(&mut rng);
             let repository = repository_on(&after);
@@ -171,6 +178,7 @@ async fn backups_are_intact_after_power_loss() {
             assert_eq!(verified.corrupt, [], "after {operations} operations");
             assert!(!is_done || names.len() == 2);
             outcomes[names.len()] += 1;
+
             // The next writer must succeed without manual cleanup.
             write(&repository).await.unwrap();
         }
@@ -178,6 +186,7 @@ async fn backups_are_intact_after_power_loss() {
             break;
         }
     }
+
     assert!(
         outcomes.iter().all(|&count| count > 0),
         "each backup count from 0 to 2 should occur after some crash: {outcomes:?}"

@@ -73,6 +73,7 @@ impl Run<'_> {
         let Run { repository, progress, verified, read } = self;
         let corruption =
             |cause, chunk| Corruption { error: cause, chunk, backups: vec![name.to_owned()] };
+
         let manifest = match repository.manifest(name).await {
             Ok(manifest) => manifest,
             Err(cause @ Error::Corrupt { .. }) => {
@@ -85,7 +86,10 @@ impl Run<'_> {
             let cause = Error::Corrupt { name: name.to_owned(), detail: defect.to_owned() };
             verified.corrupt.push(corruption(cause, None));
         }
-        let chunks: BTreeMap<ChunkId, &Chunk> = manifest.chunks().map(|p| (p.id, p)).collect();
+
+        // Backups share chunks, so read each chunk only once.
+        let chunks: BTreeMap<ChunkId, &Chunk> =
+            manifest.chunks().map(|chunk| (chunk.id, chunk)).collect();
         let mut unread = Vec::new();
         for (id, chunk) in chunks {
             match read.get(&id) {
@@ -94,6 +98,7 @@ impl Run<'_> {
                 None => unread.push(chunk),
             }
         }
+
         progress.add_steps(unread.len());
         let results =
             stream::iter(unread).map(async |chunk| (chunk, repository.pairs(chunk).await.err()));

@@ -37,6 +37,7 @@ pub async fn write(
         txns.idle().await;
         return Ok(());
     };
+
     let raw = client.raw().with_cf(cf);
     let with_ttl =
         |pair: &ExpiringPair| (Pair::new(pair.key.clone(), pair.value.clone()), ttl(pair));
@@ -65,6 +66,7 @@ pub(super) async fn write_missing(
         txns.idle().await;
         return Ok(written);
     };
+
     let raw = &client.raw().with_cf(cf);
     let swaps = stream::iter(puts).map(async |pair| {
         let key = &pair.key;
@@ -74,6 +76,7 @@ pub(super) async fn write_missing(
         })
         .await
     });
+
     let mut swaps = swaps.buffer_unordered(CAS_CONCURRENCY);
     while let Some((is_swapped, _)) = swaps.try_next().await? {
         written += u64::from(is_swapped);

@@ -83,10 +83,6 @@ impl Server {
         ObjectStorage::s3_with_client(name, variable, |_| Ok(HttpClient::new(self.clone())))
             .unwrap()
     }
-
-    fn state(&self) -> types::sync::MutexGuard<'_, State> {
-        self.0.lock()
-    }
 }
 
 impl State {
@@ -102,6 +98,7 @@ impl State {
             || header("If-Match").is_some_and(|expected_tag| {
                 found.as_ref().map(tag).as_deref() != Some(expected_tag)
             });
+
         let response =
             http::Response::builder().header("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT");
         let (response, body) = match (&request.method, found) {
@@ -129,6 +126,7 @@ impl State {
                 }
             }
         };
+
         response.header("Content-Length", body.len()).body(body).unwrap()
     }
 
@@ -147,15 +145,17 @@ impl HttpService for Server {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (request, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
+
         let fault = {
-            let mut state = self.state();
+            let mut state = self.0.lock();
             state.requests += 1;
             state.fault.filter(|(number, _)| *number == state.requests).map(|(_, fault)| fault)
         };
         if fault == Some(Fault::Hang) {
             return std::future::pending().await;
         }
-        let response = self.state().apply(&request, body);
+
+        let response = self.0.lock().apply(&request, body);
         match fault {
             Some(Fault::LoseResponse) => {
                 Err(HttpError::new(HttpErrorKind::Interrupted, RequestError::NoResponse))
@@ -189,19 +189,19 @@ async fn run_workload(storage: &ObjectStorage) -> Result<()> {
 async fn writer_tolerates_any_single_request_fault() {
     let healthy = Server::default();
     run_workload(&healthy.storage("s3://b/p")).await.unwrap();
-    let requests = healthy.state().requests;
+    let requests = healthy.0.lock().requests;
     assert!(requests > 15, "{requests}");
     for (number, fault) in (1..=requests).flat_map(|number| FAULTS.map(|fault| (number, fault))) {
         let server = Server::default();
         let started = Instant::now();
-        server.state().fault = Some((number, fault));
+        server.0.lock().fault = Some((number, fault));
         assert_eq!(
             run_workload(&server.storage("s3://b/p")).await,
             Ok(()),
             "{fault:?} at request {number}"
         );
         assert!(started.elapsed() < 2 * LEASE, "{fault:?} at request {number}");
-        assert_eq!(server.state().objects, BTreeMap::new(), "{fault:?} at request {number}");
+        assert_eq!(server.0.lock().objects, BTreeMap::new(), "{fault:?} at request {number}");
     }
 }
 
@@ -209,10 +209,10 @@ async fn writer_tolerates_any_single_request_fault() {
 async fn server_ignoring_preconditions_is_rejected() {
     for header in ["If-None-Match", "If-Match"] {
         let server = Server::default();
-        server.state().ignored_header = Some(header);
+        server.0.lock().ignored_header = Some(header);
         let error = server.storage("s3://b/p").lock().await.unwrap_err();
         assert_eq!(error, Error::Unconditional { name: "s3://b/p".to_owned(), header });
-        assert_eq!(server.state().objects, BTreeMap::new());
+        assert_eq!(server.0.lock().objects, BTreeMap::new());
     }
 }
 
@@ -225,7 +225,7 @@ async fn nested_repository_is_not_listed() {
         "p/backups/backups/20260202-000000-000",
         "p/backups/other/backups/20260303-000000-000",
     ] {
-        server.state().objects.insert(key.to_owned(), Bytes::new());
+        server.0.lock().objects.insert(key.to_owned(), Bytes::new());
     }
     let repository = Repository::new(Arc::new(server.storage("s3://b/p")));
     assert_eq!(repository.names().await.unwrap(), ["20260101-000000-000"]);
