@@ -3,7 +3,7 @@
 //!
 //! PD's calls ([`Scheduler::bootstrap`], [`Scheduler::put_store`]) carry only the store's metadata.
 //! tinykv stores also report their supported feature level and the incarnation of their data
-//! directory ([`types::standing`]). Before registering a store, the caller probes the store's
+//! directory ([`types::incarnation`]). Before registering a store, the caller probes the store's
 //! address and passes in the [`ProbeResult`]. With this information, the scheduler verifies that:
 //!
 //! - The store is reachable at its advertised address.

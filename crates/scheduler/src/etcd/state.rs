@@ -252,8 +252,8 @@ impl Etcd {
 
         let dropped = self.history.iter().take_while(|event| {
             let is_over = events > HISTORY_EVENTS_MAX / 8 * 7 || bytes > HISTORY_BYTES_MAX / 8 * 7;
-            events = events - 1;
-            bytes = bytes - event.bytes();
+            events -= 1;
+            bytes -= event.bytes();
             is_over
         });
         let revision = (dropped.last()?.revision() + 1).min(self.revision);

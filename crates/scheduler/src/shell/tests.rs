@@ -6,8 +6,8 @@
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     pin::{Pin, pin},
+    sync::mpsc,
     task::{Context, Poll, Wake, Waker},
-    thread,
     time::Duration,
 };
 
@@ -86,22 +86,27 @@ async fn put_store(handle: &SchedulerHandle, id: u64) -> Result<()> {
     handle.run(|s, _| s.put_store(store(id))).await
 }
 
-struct Unpark(thread::Thread);
+/// A waker that sends each wakeup to a channel.
+struct ChannelWaker(mpsc::SyncSender<()>);
 
-impl Wake for Unpark {
-    fn wake(self: Arc<Unpark>) {
-        self.0.unpark();
+impl Wake for ChannelWaker {
+    fn wake(self: Arc<ChannelWaker>) {
+        // If the channel is full, a wakeup is already pending.
+        let _ = self.0.try_send(());
     }
 }
 
+/// Runs a future to completion. Panics if the future is not woken for two minutes.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let (sender, wakeups) = mpsc::sync_channel(1);
+    let waker = Waker::from(Arc::new(ChannelWaker(sender)));
     let mut future = pin!(future);
+
     loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(value) => return value,
-            Poll::Pending => thread::park(),
+        if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return value;
         }
+        wakeups.recv_timeout(Duration::from_secs(120)).expect("the request should complete");
     }
 }
 

@@ -60,7 +60,7 @@ impl World {
                 if let Ok(response) = self.scheduler.region_heartbeat(report) {
                     count("reports", 1);
                     count("steps", usize::from(response.value.is_some()));
-                    for step in &response.value {
+                    if let Some(step) = &response.value {
                         self.check(step);
                     }
                 }
