@@ -2,6 +2,9 @@
 //!
 //! The leader derives most events from the records that it commits. Events are not persisted, and
 //! no scheduling decision depends on them. Recording is off until the shell enables it.
+//!
+//! The shell also logs operator events. They have a second queue, so that the log does not depend
+//! on whether or when the dashboard takes its events.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -74,11 +77,24 @@ pub struct Events {
     pub dropped: u64,
 }
 
+impl Events {
+    /// Appends an event, or counts it as dropped if `limit` events are queued.
+    fn push(&mut self, now: Duration, event: Event, limit: usize) {
+        if self.events.len() < limit {
+            self.events.push((now, event));
+        } else {
+            self.dropped += 1;
+        }
+    }
+}
+
 /// Queues events while recording is enabled.
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     is_enabled: bool,
     queue: Events,
+    /// The operator events that the shell has not logged yet, or `None` if no shell logs them.
+    unlogged: Option<Events>,
     /// The regions that were split most recently. The first reported part of a split evicts its
     /// parent from the region tree, so the tree cannot tell where the other parts came from.
     parents: VecDeque<(RegionId, KeyRange)>,
@@ -86,7 +102,7 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     /// Queues the event that `event` builds, unless recording is off or the queue is full.
-    pub(crate) fn record(&mut self, now: Duration, event: impl FnOnce() -> Event) {
+    fn record(&mut self, now: Duration, event: impl FnOnce() -> Event) {
         if !self.is_enabled {
             return;
         }
@@ -99,10 +115,19 @@ impl Recorder {
             | Event::Operator(_) => QUEUED_MAX,
             _ => 2 * QUEUED_MAX,
         };
-        if self.queue.events.len() < limit {
-            self.queue.events.push((now, event))
-        } else {
-            self.queue.dropped += 1;
+        self.queue.push(now, event, limit);
+    }
+
+    /// Records the start or the end of an operator, for both the dashboard and the log.
+    pub(crate) fn record_operator(&mut self, now: Duration, info: impl Fn() -> OperatorInfo) {
+        self.record(now, || Event::Operator(info()));
+        self.queue_for_log(now, info);
+    }
+
+    /// Records an operator event only for the log.
+    pub(crate) fn queue_for_log(&mut self, now: Duration, info: impl FnOnce() -> OperatorInfo) {
+        if let Some(unlogged) = &mut self.unlogged {
+            unlogged.push(now, Event::Operator(info()), QUEUED_MAX);
         }
     }
 }
@@ -118,9 +143,23 @@ impl Scheduler {
         std::mem::take(&mut self.placement.operators.recorder.queue)
     }
 
-    /// Queues the events of a deposed leader again, so that its reload does not lose them.
-    pub(crate) fn restore_events(&mut self, events: Events) {
-        self.placement.operators.recorder.queue = events;
+    /// Starts queuing operator events for the shell's log.
+    pub(crate) fn enable_operator_log(&mut self) {
+        self.placement.operators.recorder.unlogged.get_or_insert_default();
+    }
+
+    /// Takes the operator events that were queued for the log since the previous call.
+    pub(crate) fn take_unlogged_events(&mut self) -> Events {
+        let unlogged = self.placement.operators.recorder.unlogged.as_mut();
+        unlogged.map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Takes over the events of a deposed leader's state, so that its reload does not lose them.
+    pub(crate) fn inherit_events(&mut self, deposed: Scheduler) {
+        let now = deposed.placement.now();
+        let Recorder { queue, unlogged, .. } = deposed.placement.operators.abandon(now);
+        self.placement.operators.recorder.queue = queue;
+        self.placement.operators.recorder.unlogged = unlogged;
     }
 
     /// Records the events that `record` causes. The caller must not have applied the record yet.
@@ -301,6 +340,46 @@ mod tests {
         let to = StoreId(2);
         assert_eq!(*elected, Event::LeaderChanged { region: RegionId(2), from, to });
         assert!(started.status == Status::Running && matches!(ended.status, Status::Canceled(_)));
+    }
+
+    fn start_split(scheduler: &mut Scheduler) {
+        let _ = scheduler.add_operator(RegionId(1), Change::Split { keys: Vec::new() }).unwrap();
+    }
+
+    #[test]
+    fn operator_log_is_off_by_default_and_bounded() {
+        let mut scheduler = scheduler();
+        start_split(&mut scheduler);
+        assert_eq!(scheduler.take_unlogged_events().events, []);
+
+        scheduler.enable_operator_log();
+        for _ in 0..QUEUED_MAX / 2 + 1 {
+            let _ = scheduler.cancel_operator(RegionId(1)).unwrap();
+            start_split(&mut scheduler);
+        }
+
+        // The dashboard has its own copy of the events.
+        assert_eq!(take(&mut scheduler).len(), QUEUED_MAX);
+        let Events { events, dropped } = scheduler.take_unlogged_events();
+        assert_eq!((events.len(), dropped), (QUEUED_MAX, 2));
+    }
+
+    #[test]
+    fn deposed_leader_logs_its_operators_as_cancelled() {
+        let mut deposed = scheduler();
+        deposed.enable_operator_log();
+        start_split(&mut deposed);
+
+        let mut reloaded = scheduler();
+        reloaded.inherit_events(deposed);
+
+        let events = reloaded.take_unlogged_events().events;
+        let [(_, Event::Operator(started)), (_, Event::Operator(ended))] = &events[..] else {
+            panic!("{events:?}");
+        };
+        assert_eq!(started.status, Status::Running);
+        assert_eq!(ended.status, Status::Canceled("the scheduler lost leadership"));
+        assert_eq!(take(&mut reloaded), [Event::Operator(started.clone())]);
     }
 
     #[test]

@@ -149,6 +149,8 @@ struct ProcessState {
     last_index_at_start: u64,
     /// Whether this member records events while it is the leader.
     records_events: bool,
+    /// Whether this member queues operator events for the shell's log while it is the leader.
+    logs_operators: bool,
 }
 
 /// Adapts [`Rng`] to the Raft node's random number generator trait.
@@ -393,6 +395,17 @@ impl Replicated {
     /// Takes the recorded events (see [`Scheduler::take_events`]).
     pub fn take_events(&mut self) -> Events {
         self.scheduler.take_events()
+    }
+
+    /// Makes this member queue operator events for the shell's log whenever it is the leader.
+    pub(crate) fn enable_operator_log(&mut self) {
+        self.process_state.logs_operators = true;
+        self.scheduler.enable_operator_log();
+    }
+
+    /// Takes the operator events that the shell has not logged yet.
+    pub(crate) fn take_unlogged_events(&mut self) -> Events {
+        self.scheduler.take_unlogged_events()
     }
 
     /// Returns the cluster ID.

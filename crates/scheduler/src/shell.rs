@@ -15,6 +15,7 @@
 mod create;
 mod log_writer;
 mod open;
+mod operator_log;
 mod progress;
 
 use std::{
@@ -38,6 +39,7 @@ use crate::{
 };
 pub use create::{create, create_joining, exists};
 use open::{Opened, open_directory};
+use operator_log::OperatorLog;
 use progress::{Progress, Wait};
 
 /// A callback that sends Raft messages to other members. It is called with the scheduler's mutex
@@ -181,6 +183,7 @@ struct Shared {
     /// Wakes the log writer when there is work to do or the scheduler is shutting down.
     work: Condvar,
     progress: Progress,
+    operator_log: Mutex<OperatorLog>,
     leadership: watch::Sender<Leadership>,
     api_mode: watch::Sender<ApiMode>,
     etcd_revision: watch::Sender<Revision>,
@@ -448,13 +451,21 @@ impl SchedulerHandle {
     /// this every [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL). Without ticks there
     /// is no scheduling, and some TSO requests have to wait for an fsync.
     ///
-    /// Returns any new outcome of ID and TSO recovery, for the caller to log.
+    /// Logs the operators that have started or ended since the previous tick. Returns any new
+    /// outcome of ID and TSO recovery, for the caller to log.
     pub fn tick(&self) -> Option<RecoveryOutcome> {
+        let shared = &self.inner.shared;
         let mut outcome = None;
-        self.inner.shared.input(|member, now| {
+        let mut unlogged = Events::default();
+        shared.input(|member, now| {
             outcome = member.take_recovery_outcome();
-            member.tick(now)
+            let result = member.tick(now);
+            unlogged = member.take_unlogged_events();
+            result
         });
+
+        // The core's mutex is released, so requests do not wait for the log output.
+        shared.operator_log.lock().write(unlogged, shared.clock.monotonic());
         outcome
     }
 
@@ -528,7 +539,8 @@ impl Shared {
         member_id: u64,
     ) -> Result<Shared> {
         let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
-        let member = Replicated::new(persisted, options.settings(member_id), now)?;
+        let mut member = Replicated::new(persisted, options.settings(member_id), now)?;
+        member.enable_operator_log();
         let position = member.committed();
         let api_mode = member.state().api_mode();
 
@@ -538,6 +550,7 @@ impl Shared {
             locked_state: std::sync::Mutex::new(LockedState { member, closing: false }),
             work: Condvar::new(),
             progress: Progress::new(position),
+            operator_log: Mutex::default(),
             leadership: watch::Sender::default(),
             api_mode: watch::Sender::new(api_mode),
             etcd_revision: watch::Sender::default(),

@@ -20,6 +20,9 @@ impl Replicated {
         if self.process_state.records_events {
             self.scheduler.record_events();
         }
+        if self.process_state.logs_operators {
+            self.scheduler.enable_operator_log();
+        }
 
         let mut schedule = self.settings.schedule.clone();
         (self.settings.apply_settings)(&mut schedule, self.scheduler.settings());
@@ -50,9 +53,10 @@ impl Replicated {
             self.process_state.is_log_current || self.scheduler.check_recovered().is_ok();
         let process_state = ProcessState { is_log_current, ..self.process_state };
 
-        let events = self.scheduler.take_events();
-        *self = Replicated::init(persisted, self.settings.clone(), now, Some(process_state))?;
-        self.scheduler.restore_events(events);
+        let reloaded =
+            Replicated::init(persisted, self.settings.clone(), now, Some(process_state))?;
+        let deposed = std::mem::replace(self, reloaded);
+        self.scheduler.inherit_events(deposed.scheduler);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use types::{
 
 use super::{Cause, DispatchedStep, Instruction, Operator, OperatorInfo, Progress};
 use crate::{
-    Event, LogPosition, ScheduleConfig,
+    LogPosition, ScheduleConfig,
     cluster::{Health, RegionInfo, RegionTree},
     events::Recorder,
 };
@@ -144,7 +144,7 @@ impl Operators {
         }
 
         for operator in operators.iter().filter(|operator| !operator.only_awaits_merge()) {
-            self.recorder.record(now, || Event::Operator(operator.info(Status::Running)));
+            self.recorder.record_operator(now, || operator.info(Status::Running));
         }
         self.running.extend(operators.into_iter().map(|operator| (operator.region, operator)));
 
@@ -162,6 +162,16 @@ impl Operators {
             self.finish(region, Status::Canceled("requested by an administrator"), now);
         }
         is_running
+    }
+
+    /// Drops the operators of a deposed leader. Returns the recorder, in which their cancellation
+    /// is queued for the log.
+    pub(crate) fn abandon(mut self, now: Duration) -> Recorder {
+        let status = Status::Canceled("the scheduler lost leadership");
+        for operator in self.running.values().filter(|operator| !operator.only_awaits_merge()) {
+            self.recorder.queue_for_log(now, || operator.info(status));
+        }
+        self.recorder
     }
 
     /// Advances the region's operator after a heartbeat. If a step is due, returns the step
@@ -308,7 +318,7 @@ impl Operators {
         let operator = self.running.remove(&region).expect("only a running operator can end");
         self.outbox.steps.remove(&region);
         if !operator.only_awaits_merge() {
-            self.recorder.record(now, || Event::Operator(operator.info(status)));
+            self.recorder.record_operator(now, || operator.info(status));
         }
         self.finished.insert(region, (operator.info(status), now));
 
