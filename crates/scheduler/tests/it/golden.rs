@@ -28,8 +28,8 @@ use types::{
 enum Command {
     /// Resets to a new cluster with the given API mode. Example: cluster v2
     Cluster(ApiMode),
-    /// Advances time by the given number of milliseconds. Example: pass 50
-    Pass(u64),
+    /// Advances time by the given number of milliseconds. Example: advance 50
+    Advance(u64),
     /// Sets the wall clock, in Unix milliseconds. Example: clock 2000000
     Clock(u64),
     /// Allocates a batch of timestamps, optionally several times, and prints the last batch.
@@ -139,16 +139,17 @@ enum Command {
         #[arg(key)]
         keyspace: Option<u32>,
     },
-    /// Advances the GC safe point, which must not pass the txn safe point. Example: collect 100
-    Collect {
+    /// Advances the GC safe point, which must not pass the txn safe point.
+    /// Example: gc_safe_point 100
+    GcSafePoint {
         target: u64,
         #[arg(key)]
         keyspace: Option<u32>,
     },
     /// Raises the feature level. Example: level 5
     Level(u32),
-    /// Creates a keyspace with its own safe points. Example: own_gc 1
-    OwnGc(u32),
+    /// Creates a keyspace with its own safe points. Example: keyspace_gc 1
+    KeyspaceGc(u32),
     /// Prints the GC safe points for a store, which may report one. Example: sync_store keyspace=1
     /// at=100
     SyncStore {
@@ -182,9 +183,9 @@ enum Command {
     /// Checks a request's cluster ID. Example: check_cluster 8
     CheckCluster(u64),
     /// Stalls the disk, so that new records do not become durable.
-    Hold,
+    StallDisk,
     /// Resumes the disk and makes all pending records durable.
-    Sync,
+    ResumeDisk,
     /// Crashes and restarts with only the durable records.
     Crash,
     /// Restarts from a snapshot of the full state.
@@ -222,7 +223,7 @@ impl World {
                 text if self.is_durable(after) => text,
                 text => format!("{text} (after @{})", after.0),
             },
-            Err(error) => format!("refused: {error}"),
+            Err(error) => format!("rejected: {error}"),
         }
     }
 
@@ -262,9 +263,8 @@ impl World {
         use Command::*;
 
         match command {
-            Cluster(_) | Pass(_) | Clock(_) | Tick | Hold | Sync | Crash | Restart | Snapshot => {
-                Ok(self.execute_process(command))
-            }
+            Cluster(_) | Advance(_) | Clock(_) | Tick | StallDisk | ResumeDisk | Crash
+            | Restart | Snapshot => Ok(self.execute_process(command)),
             Tso { .. } | Id(_) => self.execute_allocation(command),
             Bootstrap { .. } | BootstrapRegion { .. } | IsBootstrapped | CheckCluster(_) => {
                 Ok(self.execute_bootstrap(command))
@@ -278,9 +278,11 @@ impl World {
             Config { .. } | Setting { .. } | Settings | KeyMode(_) | Level(_) | EtcdPut { .. } => {
                 self.execute_metadata(command)
             }
-            SafePoint(_) | TxnSafePoint { .. } | Collect { .. } | OwnGc(_) | SyncStore { .. } => {
-                Ok(self.execute_safe_point(command))
-            }
+            SafePoint(_)
+            | TxnSafePoint { .. }
+            | GcSafePoint { .. }
+            | KeyspaceGc(_)
+            | SyncStore { .. } => Ok(self.execute_safe_point(command)),
             Barrier { .. } | GcState | Service { .. } => self.execute_barrier(command),
         }
     }
@@ -289,14 +291,14 @@ impl World {
     fn execute_process(&mut self, command: &Command) -> String {
         match command {
             Command::Cluster(api_mode) => *self = World::new(*api_mode),
-            Command::Pass(ms) => {
+            Command::Advance(ms) => {
                 self.now.monotonic += Duration::from_millis(*ms);
                 self.now.wall_ms += ms;
             }
             Command::Clock(ms) => self.now.wall_ms = *ms,
             Command::Tick => self.scheduler.tick(self.now),
-            Command::Hold => self.is_disk_stalled = true,
-            Command::Sync => self.is_disk_stalled = false,
+            Command::StallDisk => self.is_disk_stalled = true,
+            Command::ResumeDisk => self.is_disk_stalled = false,
             Command::Crash => {
                 let lost = self.log.split_off(self.durable);
                 self.restart_with(self.log.clone(), self.durable);
@@ -392,7 +394,7 @@ impl World {
             }
             Command::CheckCluster(id) => match s.check_cluster(ClusterId(*id)) {
                 Ok(()) => "ok".into(),
-                Err(error) => format!("refused: {error}"),
+                Err(error) => format!("rejected: {error}"),
             },
             _ => unreachable!("not a bootstrap command"),
         }
@@ -522,7 +524,7 @@ impl World {
             Command::KeyMode(None) => {
                 let response = s.key_mode();
                 self.format_response(response, |mode| {
-                    mode.map_or("undecided".into(), |mode| format!("{mode}"))
+                    mode.map_or("not pinned".into(), |mode| format!("{mode}"))
                 })
             }
             Command::Level(level) => {
@@ -561,14 +563,14 @@ impl World {
                 };
                 self.format_response(response, |advanced| format_advance(&advanced))
             }
-            Command::Collect { target, keyspace } => {
+            Command::GcSafePoint { target, keyspace } => {
                 let response = match *keyspace {
                     Some(id) => s.advance_keyspace_gc_safe_point(id, TimeStamp(*target)),
                     None => s.advance_gc_safe_point(now, TimeStamp(*target)),
                 };
                 self.format_response(response, |advanced| format_advance(&advanced))
             }
-            Command::OwnGc(id) => {
+            Command::KeyspaceGc(id) => {
                 let config = [("gc_management_type".into(), "keyspace_level".into())].into();
                 let response = s.create_keyspace(now, &format!("k{id}"), Some(*id), config);
                 self.format_response(response, |_| "ok".into())
@@ -594,7 +596,7 @@ impl World {
             Command::Barrier { name, at: 0, .. } => {
                 let response = s.remove_gc_barrier(now, name.as_bytes());
                 self.format_response(response, |removed| {
-                    removed.map_or("there was none".into(), |barrier| format_barrier(&barrier))
+                    removed.map_or("not found".into(), |barrier| format_barrier(&barrier))
                 })
             }
             Command::Barrier { name, ttl, at } => {
@@ -663,7 +665,7 @@ fn format_minimum(min: &ServiceSafePoint) -> String {
         seconds if seconds > 1 << 40 => "never".to_owned(),
         seconds => format!("{seconds} s"),
     };
-    format!("smallest: {} of {}, expires: {ttl}", min.safe_point, key::display(&min.service))
+    format!("minimum: {} from {}, expires: {ttl}", min.safe_point, key::display(&min.service))
 }
 
 fn format_barrier(barrier: &ServiceSafePoint) -> String {
@@ -673,7 +675,7 @@ fn format_barrier(barrier: &ServiceSafePoint) -> String {
 
 fn format_advance(SafePointAdvance { old, new, blocker }: &SafePointAdvance) -> String {
     let blocker_suffix =
-        blocker.as_ref().map(|barrier| format!(", held by {}", format_barrier(barrier)));
+        blocker.as_ref().map(|barrier| format!(", blocked by {}", format_barrier(barrier)));
     format!("from {old} to {new}{}", blocker_suffix.unwrap_or_default())
 }
 
@@ -701,7 +703,7 @@ fn format_store_info(info: &StoreInfo) -> String {
     if counts != scheduler::StoreRegions::default() {
         write!(
             out,
-            ", {} regions ({} bytes), leads {} ({} bytes), {} pending",
+            ", {} regions ({} bytes), {} leaders ({} bytes), {} pending",
             counts.regions,
             counts.region_bytes,
             counts.leaders,
@@ -763,7 +765,7 @@ fn format_record(record: &Record) -> String {
         Record::GcSafePoint(safe_point) => format!("GC safe point {safe_point}"),
         Record::ServiceSafePointPut { service, safe_point, expires_at } => {
             let until = if *expires_at > 1 << 40 {
-                "for ever".to_owned()
+                "forever".to_owned()
             } else {
                 format!("until {expires_at} s")
             };
@@ -772,7 +774,7 @@ fn format_record(record: &Record) -> String {
         Record::ServiceSafePointRemoved { service } => {
             format!("service {} removed", key::display(service))
         }
-        Record::StorePurged { store } => format!("store {store} forgotten"),
+        Record::StorePurged { store } => format!("store {store} purged"),
         Record::SettingPut { name, value } => format!("setting {name}={value}"),
         Record::LevelRaised(level) => format!("feature level {level}"),
         Record::StoreIncarnation { store, counter, .. } => {

@@ -33,8 +33,8 @@ enum Command {
     /// Resets to a new group with the given number of members. Example: group 3
     Group(usize),
     /// Advances time by the given milliseconds, ticking every member other than `except`. Example:
-    /// pass 1000 except=1
-    Pass {
+    /// advance 1000 except=1
+    Advance {
         ms: u64,
         #[arg(key)]
         except: Option<usize>,
@@ -42,14 +42,14 @@ enum Command {
     /// Shifts a member's wall clock forwards or backwards by the given milliseconds. Example: clock
     /// 2 3600000
     Clock { member: usize, ms: i64 },
-    /// Partitions a member from all others. Example: cut 1
-    Cut(usize),
+    /// Partitions a member from all others. Example: partition 1
+    Partition(usize),
     /// Heals all network partitions.
     Heal,
-    /// Stalls a member's disk. Example: hold 2
-    Hold(usize),
+    /// Stalls a member's disk. Example: stall_disk 2
+    StallDisk(usize),
     /// Resumes a member's stalled disk.
-    Sync(usize),
+    ResumeDisk(usize),
     /// Crashes a member. Example: kill 1
     Kill(usize),
     /// Restarts a crashed member.
@@ -61,15 +61,15 @@ enum Command {
     /// Asks a member to bootstrap the cluster with a store at the first feature level. Example:
     /// bootstrap 1
     Bootstrap(usize),
-    /// Asks a member to write a word to the replicated settings. Example: note 1 hello
-    Note { member: usize, word: String },
-    /// Asks a member to read the word that `note` wrote. Example: read 1
+    /// Asks a member to write a word to the replicated settings. Example: write 1 hello
+    Write { member: usize, word: String },
+    /// Asks a member to read the word that `write` wrote. Example: read 1
     Read(usize),
     /// Asks a member to add a new machine to the group. Example: add 1
     Add(usize),
     /// Wipes the disk of `machine`, and asks `member` to add that machine to the group again.
-    /// Example: renew 1 3
-    Renew { member: usize, machine: usize },
+    /// Example: rejoin 1 3
+    Rejoin { member: usize, machine: usize },
     /// Asks `member` to remove `other` from the group. Example: remove 1 2
     Remove { member: usize, other: usize },
     /// Asks `member` to transfer leadership to `to`. Example: transfer 1 2
@@ -154,11 +154,11 @@ impl World {
                         self.ids[number - 1] = id;
                         self.machines[number - 1] = machine;
                     }
-                    writeln!(self.out, "taken in as member {number}").unwrap();
+                    writeln!(self.out, "added as member {number}").unwrap();
                     return self.run_until_idle();
                 }
                 Err(scheduler::Error::Busy { .. }) => self.advance_time(100, None),
-                Err(error) => return writeln!(self.out, "refused: {error}").unwrap(),
+                Err(error) => return writeln!(self.out, "rejected: {error}").unwrap(),
             }
         }
     }
@@ -230,8 +230,7 @@ impl World {
 
         if process.task.is_none() && process.core.needs_reload() {
             self.waiting.retain(|(via, ..)| *via != machine);
-            writeln!(self.out, "{} was deposed, and begins again from its disk", machine + 1)
-                .unwrap();
+            writeln!(self.out, "{} was deposed, and reloads from disk", machine + 1).unwrap();
             let process = self.machines[machine].process.take().unwrap();
             self.machines[machine].process = Some(process.reload(now));
             return true;
@@ -274,10 +273,10 @@ impl World {
             let index_of = |id| self.ids.iter().position(|&member| member == id);
             let role = match leader {
                 None => "is down".to_owned(),
-                Some((true, _)) => "leads".to_owned(),
+                Some((true, _)) => "is leader".to_owned(),
                 Some((false, leader)) => match leader.and_then(index_of) {
                     Some(leader) => format!("follows {}", leader + 1),
-                    None => "knows no leader".to_owned(),
+                    None => "has no leader".to_owned(),
                 },
             };
             if self.printed_roles.get(&machine) != Some(&role) {
@@ -301,7 +300,7 @@ impl World {
             Ok((response, after)) if core.may_respond(after, now.monotonic) => {
                 let response = match response {
                     Ok(response) => render(response),
-                    Err(error) => format!("refused: {error}"),
+                    Err(error) => format!("rejected: {error}"),
                 };
                 self.waiting.push((machine, after, response));
                 return self.run_until_idle();
@@ -310,7 +309,7 @@ impl World {
             Err(error) => error,
         };
 
-        writeln!(self.out, "{number}: refused: {rejection}").unwrap();
+        writeln!(self.out, "{number}: rejected: {rejection}").unwrap();
         self.run_until_idle();
     }
 }
@@ -321,12 +320,12 @@ impl Runner for World {
     fn run(&mut self, command: &Command, _: &Context) -> Result<String, Box<dyn Error>> {
         match command {
             Command::Group(members) => *self = World::new(*members),
-            Command::Pass { ms, except } => self.advance_time(*ms, *except),
+            Command::Advance { ms, except } => self.advance_time(*ms, *except),
             Command::Clock { member, ms } => self.machines[member - 1].wall_offset_ms += ms,
-            Command::Cut(member) => drop(self.partitioned.insert(member - 1)),
+            Command::Partition(member) => drop(self.partitioned.insert(member - 1)),
             Command::Heal => self.partitioned.clear(),
-            Command::Hold(member) => drop(self.stalled_disks.insert(member - 1)),
-            Command::Sync(member) => {
+            Command::StallDisk(member) => drop(self.stalled_disks.insert(member - 1)),
+            Command::ResumeDisk(member) => {
                 self.stalled_disks.remove(&(member - 1));
                 self.run_until_idle();
             }
@@ -339,6 +338,7 @@ impl Runner for World {
                 self.machines[member - 1].start(self.time, &mut self.rng);
                 self.run_until_idle();
             }
+
             Command::Tso(member) => self.request(*member, |s, now| s.tso(now, 1), format_timestamp),
             Command::Id(member) => {
                 self.request(*member, |s, _| s.alloc_id(1), |ids| ids.first.to_string());
@@ -346,11 +346,11 @@ impl Runner for World {
             Command::Bootstrap(member) => {
                 let store = Store { id: StoreId(1), address: "s".into(), ..Store::default() };
                 let bootstrap = |s: &mut Scheduler, _| s.bootstrap(store, Vec::new(), ApiMode::V1);
-                self.request(*member, bootstrap, |()| "begun".into());
+                self.request(*member, bootstrap, |()| "bootstrapped".into());
             }
-            Command::Note { member, word } => {
+            Command::Write { member, word } => {
                 let settings = BTreeMap::from([("word".to_owned(), word.clone())]);
-                let render = |()| format!("\"{word}\" is noted");
+                let render = |()| format!("\"{word}\" written");
                 self.request(*member, |s, _| Ok(s.put_settings(settings)), render);
             }
             Command::Read(member) => {
@@ -358,16 +358,17 @@ impl Runner for World {
                     let value = s.settings().get("word").cloned();
                     Ok(Response { value, after: s.position() })
                 };
-                self.request(*member, read, |word| format!("the word is {word:?}"));
+                self.request(*member, read, |word| format!("read {word:?}"));
             }
+
             Command::Add(member) => self.add(member - 1),
-            Command::Renew { member, machine } => self.add_machine(member - 1, *machine),
+            Command::Rejoin { member, machine } => self.add_machine(member - 1, *machine),
             Command::Remove { member, other } => {
                 let now = self.machines[member - 1].now(self.time);
                 let id = self.ids[other - 1];
                 let removed = self.core(member - 1).map(|core| core.remove_member(now, id));
                 if let Some(Err(error)) = removed {
-                    writeln!(self.out, "{member}: refused: {error}")?;
+                    writeln!(self.out, "{member}: rejected: {error}")?;
                 }
                 self.run_until_idle();
             }
@@ -376,7 +377,7 @@ impl Runner for World {
                 let id = self.ids[to - 1];
                 let result = self.core(member - 1).map(|core| core.transfer_leader(now, Some(id)));
                 if let Some(Err(error)) = result {
-                    writeln!(self.out, "{member}: refused: {error}")?;
+                    writeln!(self.out, "{member}: rejected: {error}")?;
                 }
                 self.run_until_idle();
             }
@@ -387,7 +388,7 @@ impl Runner for World {
                 let voters: Vec<usize> =
                     process.core.confirmed_voters().iter().map(index_of).collect();
                 let all: Vec<usize> = process.core.state().members().keys().map(index_of).collect();
-                writeln!(self.out, "members {all:?}, of which {voters:?} vote")?;
+                writeln!(self.out, "members {all:?}, voters {voters:?}")?;
             }
         }
         Ok(std::mem::take(&mut self.out))

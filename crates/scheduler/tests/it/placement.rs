@@ -48,7 +48,7 @@ enum Command {
         #[arg(key)]
         leaders: Option<u64>,
         #[arg(key)]
-        silent: Option<bool>,
+        disconnected: Option<bool>,
         #[arg(key)]
         busy: Option<bool>,
         #[arg(key)]
@@ -169,8 +169,8 @@ enum Command {
         isolation: Option<String>,
     },
     /// Advances time by the given seconds and sends heartbeats, without running the scheduling
-    /// loop. Example: pass 40
-    Pass(u64),
+    /// loop. Example: advance 40
+    Advance(u64),
     /// Runs the scheduling loop for the given number of seconds and prints the dispatched steps.
     /// Example: run 30
     Run(f64),
@@ -180,18 +180,18 @@ enum Command {
     Balance(String),
     /// Prints the filter results for each store.
     Filters,
-    /// Resends a region's heartbeat. Example: report 1
-    Report(u64),
-    /// Executes the last step sent to a region, then sends the region's heartbeat. Example: do 1
-    Do(u64),
+    /// Resends a region's heartbeat. Example: heartbeat 1
+    Heartbeat(u64),
+    /// Executes the last step sent to a region, then sends the region's heartbeat. Example: apply 1
+    Apply(u64),
     /// Executes steps on all regions until no steps are left. New peers catch up immediately.
-    DoAll,
+    ApplyAll,
     /// Stops a region's periodic heartbeats. Example: mute 1
     Mute(u64),
     /// Clears a region's pending peers and sends its heartbeat. Example: caught_up 1
     CaughtUp(u64),
-    /// Closes a store's region heartbeat stream. Example: hang_up 2
-    HangUp(u64),
+    /// Closes a store's region heartbeat stream. Example: close_stream 2
+    CloseStream(u64),
     /// Prints a region's operator. Example: operator 1
     Operator(u64),
     /// Prints all running operators.
@@ -216,16 +216,16 @@ enum Command {
     RemoveStore(u64),
     /// Cancels the decommissioning of a store. Example: restore_store 2
     RestoreStore(u64),
-    /// Prints what blocks the decommissioning of a store. Example: obstacle 2
-    Obstacle(u64),
+    /// Prints what blocks the decommissioning of a store. Example: blocker 2
+    Blocker(u64),
     /// Purges all tombstone stores.
-    Forget,
+    Purge,
     /// Lists the stores with their region and leader counts.
     ListStores,
     /// Lists all regions.
     ListRegions,
     /// Prints the lowest store version.
-    OldestVersion,
+    MinVersion,
     /// Allocates IDs for a region split. Example: ask_split 1 count=2
     AskSplit {
         region: u64,
@@ -268,22 +268,24 @@ impl Harness {
             Region { .. } => self.define_region(command),
             Set { .. } => self.change_settings(command),
             Level(_) | Label { .. } | Rule { .. } | SetMerge { .. } => self.execute_policy(command),
-            Stores(_) | HangUp(_) | RemoveStore(_) | RestoreStore(_) | Forget => {
+            Stores(_) | CloseStream(_) | RemoveStore(_) | RestoreStore(_) | Purge => {
                 self.execute_store(command)
             }
             Size { .. }
             | Traffic { .. }
-            | Report(_)
+            | Heartbeat(_)
             | Mute(_)
             | CaughtUp(_)
             | Decline(_)
-            | Do(_)
-            | DoAll => self.execute_leader(command),
+            | Apply(_)
+            | ApplyAll => self.execute_leader(command),
             Admin { .. } | Merge(..) | Scatter { .. } => self.execute_admin(command),
             AskSplit { .. } | ReportSplit { .. } => self.execute_split(command),
-            Pass(_) | Run(_) | Restart | Check(_) | Balance(_) => self.execute_scheduling(command),
-            Hot | Filters | Operator(_) | Operators | Obstacle(_) | ListStores | ListRegions
-            | OldestVersion => self.execute_query(command),
+            Advance(_) | Run(_) | Restart | Check(_) | Balance(_) => {
+                self.execute_scheduling(command)
+            }
+            Hot | Filters | Operator(_) | Operators | Blocker(_) | ListStores | ListRegions
+            | MinVersion => self.execute_query(command),
         }
     }
 
@@ -292,7 +294,7 @@ impl Harness {
             id,
             weight,
             leaders,
-            silent,
+            disconnected,
             busy,
             capacity,
             available,
@@ -317,12 +319,12 @@ impl Harness {
             let labels = pairs.map(|(key, value)| (key.into(), value.into())).collect();
             let store = Store { address, version, labels, ..store };
             if let Err(error) = self.scheduler.put_store(store) {
-                return Ok(format!("refused: {error}"));
+                return Ok(format!("rejected: {error}"));
             }
         }
 
         let sim_store = self.stores.entry(*id).or_default();
-        sim_store.is_disconnected = silent.unwrap_or(sim_store.is_disconnected);
+        sim_store.is_disconnected = disconnected.unwrap_or(sim_store.is_disconnected);
         let stats = &mut sim_store.stats;
         stats.store_id = StoreId(*id);
         stats.is_busy = busy.unwrap_or(stats.is_busy);
@@ -437,7 +439,7 @@ impl Harness {
 
                 let now = self.clock();
                 if let Err(error) = self.scheduler.patch_label_rules(now, vec![rule], [].into()) {
-                    writeln!(out, "refused: {error}")?;
+                    writeln!(out, "rejected: {error}")?;
                 }
             }
             Command::Rule { group: id, count, keys } => {
@@ -449,7 +451,7 @@ impl Harness {
                 let bundles = [(id.clone(), RuleBundle { group, rules: [rule].into() })];
 
                 if let Err(error) = self.scheduler.put_rule_bundles(bundles.into()) {
-                    writeln!(out, "refused: {error}")?;
+                    writeln!(out, "rejected: {error}")?;
                 }
             }
             Command::SetMerge { size, interval, limit, split_size } => {
@@ -481,16 +483,16 @@ impl Harness {
                     self.put_store(id)?;
                 }
             }
-            Command::HangUp(id) => self.scheduler.store_stream_closed(StoreId(*id)),
+            Command::CloseStream(id) => self.scheduler.store_stream_closed(StoreId(*id)),
             Command::RemoveStore(id) => {
                 out = format_result(self.scheduler.remove_store(StoreId(*id)))
             }
             Command::RestoreStore(id) => {
                 out = format_result(self.scheduler.restore_store(StoreId(*id)))
             }
-            Command::Forget => {
+            Command::Purge => {
                 let purged = self.scheduler.purge_tombstones()?.value;
-                out = format!("forgotten: {purged:?}");
+                out = format!("purged: {purged:?}");
             }
             _ => unreachable!("not a store command"),
         }
@@ -517,7 +519,7 @@ impl Harness {
                     ..self.regions[id].clone()
                 });
             }
-            Command::Report(id) => {
+            Command::Heartbeat(id) => {
                 let info = self.regions[id].clone();
                 out = self.report(info);
             }
@@ -530,11 +532,11 @@ impl Harness {
                 out = self.report(info);
             }
 
-            Command::Do(id) => {
+            Command::Apply(id) => {
                 let step = self.steps.get(id).ok_or("no step was sent to this region")?.clone();
                 out = self.execute_step(*id, &step);
             }
-            Command::DoAll => out = self.execute_all_steps(),
+            Command::ApplyAll => out = self.execute_all_steps(),
             Command::Decline(id) => {
                 let Some(Instruction::Merge { source }) =
                     self.steps.remove(id).map(|step| step.instruction)
@@ -559,7 +561,7 @@ impl Harness {
                 let description = format_change(&change);
                 out = match self.scheduler.add_operator(RegionId(*region), change) {
                     Ok(_) => format!("{description}: ok\n{}", self.take_steps()),
-                    Err(error) => format!("{description}: refused: {error}"),
+                    Err(error) => format!("{description}: rejected: {error}"),
                 };
             }
             Command::Merge(source, target) => {
@@ -570,7 +572,7 @@ impl Harness {
             Command::Scatter { regions, group } => {
                 for id in regions {
                     if let Err(error) = self.scheduler.scatter_region(RegionId(*id), group) {
-                        writeln!(out, "region {id}: refused: {error}")?;
+                        writeln!(out, "region {id}: rejected: {error}")?;
                     }
                 }
             }
@@ -595,7 +597,7 @@ impl Harness {
                             writeln!(out, "region {} with peers {peers:?}", ids.region)?;
                         }
                     }
-                    Err(error) => out = format!("refused: {error}"),
+                    Err(error) => out = format!("rejected: {error}"),
                 }
             }
             Command::ReportSplit { regions, version } => {
@@ -618,7 +620,7 @@ impl Harness {
     fn execute_scheduling(&mut self, command: &Command) -> Fallible<String> {
         let mut out = String::new();
         match command {
-            Command::Pass(seconds) => self.advance_time(*seconds),
+            Command::Advance(seconds) => self.advance_time(*seconds),
             Command::Run(seconds) => out = self.run_for(Duration::from_secs_f64(*seconds)),
             Command::Restart => self.restart(),
 
@@ -677,7 +679,7 @@ impl Harness {
             Command::Operator(id) => {
                 out = match self.scheduler.operator(RegionId(*id)) {
                     Ok(response) => format_operator_status(&response.value),
-                    Err(error) => format!("refused: {error}"),
+                    Err(error) => format!("rejected: {error}"),
                 };
             }
             Command::Operators => {
@@ -687,8 +689,8 @@ impl Harness {
             }
 
             Command::Filters => out = self.filters(),
-            Command::Obstacle(id) => {
-                out = self.scheduler.decommission_blocker(StoreId(*id)).unwrap_or("nothing".into());
+            Command::Blocker(id) => {
+                out = self.scheduler.decommission_blocker(StoreId(*id)).unwrap_or("none".into());
             }
             Command::ListStores => {
                 for info in self.scheduler.all_stores(StoreFilter::All)?.value {
@@ -698,7 +700,7 @@ impl Harness {
                     writeln!(out, "store {id} {state}: {regions} regions, {leaders} leaders")?;
                 }
             }
-            Command::OldestVersion => {
+            Command::MinVersion => {
                 out = self.scheduler.min_store_version()?.value.unwrap_or("unknown".to_owned());
             }
             _ => unreachable!("not a query command"),
@@ -710,7 +712,7 @@ impl Harness {
 fn format_result<T>(response: scheduler::Result<T>) -> String {
     match response {
         Ok(_) => "ok".into(),
-        Err(error) => format!("refused: {error}"),
+        Err(error) => format!("rejected: {error}"),
     }
 }
 

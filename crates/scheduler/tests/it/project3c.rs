@@ -339,6 +339,7 @@ fn split(regions: &[RegionInfo], next_id: &mut u64) -> Vec<RegionInfo> {
         let low = start.first().map_or(0, |&byte| u32::from(byte));
         let high = end.first().map_or(256, |&byte| u32::from(byte));
         let middle = vec![((low + high) / 2) as u8];
+
         let mut left = region.clone();
         let mut right = region.clone();
         *next_id += 1;

@@ -1,4 +1,4 @@
-//! Tests the encoding of the etcd records, their replay, and their handling of damage.
+//! Tests the encoding of the etcd records, their replay, and their handling of corruption.
 
 use std::sync::Arc;
 
@@ -129,9 +129,9 @@ fn snapshot_and_log_reproduce_the_state() {
     }
 }
 
-/// Damaged records must either be rejected, or give a state that serves requests and reloads.
+/// Corrupt records must either be rejected, or give a state that serves requests and reloads.
 #[test]
-fn damaged_records_cause_no_panic() {
+fn corrupt_records_cause_no_panic() {
     let header_len = encode(&scheduler().snapshot()).len();
     let mut accepted = 0;
     let mut rejected = 0;

@@ -41,14 +41,14 @@ enum Command {
     Watch(String),
     /// Prints the watchers' notifications.
     Poll,
-    /// Advances the clock by some seconds, and ticks. Example: pass 5
-    Pass(u64),
+    /// Advances the clock by some seconds, and ticks. Example: advance 5
+    Advance(u64),
     /// Advances the txn safe point. Example: safe_point 42
     SafePoint(u64),
     /// Restarts the scheduler from a snapshot.
     Restart,
     /// Restarts the scheduler, and lets a store report an ID that the log does not know.
-    Stale,
+    RestartStale,
 }
 
 struct World {
@@ -103,15 +103,15 @@ impl Runner for World {
 
             Command::Level(level) => *scheduler = scheduler_at(FeatureLevel(level)),
             Command::Caller(ref name) => self.tenant = Some(name.clone()).filter(|n| n != "root"),
-            Command::Pass(seconds) => {
+            Command::Advance(seconds) => {
                 self.now.monotonic += Duration::from_secs(seconds);
                 self.now.wall_ms += seconds * 1000;
                 scheduler.tick(self.now);
             }
             Command::SafePoint(ts) => drop(scheduler.advance_txn_safe_point(now, TimeStamp(ts))?),
-            Command::Restart | Command::Stale => {
+            Command::Restart | Command::RestartStale => {
                 *scheduler = Scheduler::recover(scheduler.snapshot(), scheduler.position())?;
-                if matches!(command, Command::Stale) {
+                if matches!(command, Command::RestartStale) {
                     scheduler.start_id_tso_recovery(now);
                     let seen = Seen { id: 1 << 20, ..Seen::default() };
                     let _ = scheduler.report_seen(now, StoreId(1), seen)?;

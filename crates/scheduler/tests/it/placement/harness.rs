@@ -96,7 +96,7 @@ impl Harness {
         self.regions.insert(id, info.clone());
         match self.scheduler.region_heartbeat(info) {
             Ok(response) => response.value.map_or(String::new(), |step| self.record_step(step)),
-            Err(error) => format!("refused: {error}"),
+            Err(error) => format!("rejected: {error}"),
         }
     }
 
@@ -118,7 +118,7 @@ impl Harness {
     pub(crate) fn execute_step(&mut self, id: u64, step: &DispatchedStep) -> String {
         let mut info = self.regions[&id].clone();
         if let Err(reason) = self.apply(&mut info, &step.instruction, true) {
-            return format!("the leader refuses: {reason}");
+            return format!("the leader rejects the step: {reason}");
         }
         let text = format_region(&info);
         let next = self.report(info);
@@ -232,7 +232,7 @@ impl Harness {
         });
         if !is_running {
             let text = current
-                .map_or("forgotten".to_owned(), |current| format_operator_status(&current.value));
+                .map_or("not found".to_owned(), |current| format_operator_status(&current.value));
             writeln!(out, "[{at:.1}] region {}: {text}", before.region).unwrap();
         }
     }

@@ -66,7 +66,7 @@ pub(crate) fn format_change(change: &Change) -> String {
         Change::Promote { store } => format!("promote the learner on store {store}"),
         Change::Remove { store } => format!("remove the peer on store {store}"),
         Change::Replace { from, to } => format!("move the peer on store {from} to store {to}"),
-        Change::TransferLeader { to } => format!("let store {to} lead"),
+        Change::TransferLeader { to } => format!("transfer leader to store {to}"),
         Change::LeaveJoint => "leave the joint state".to_owned(),
         Change::Split { keys } => format!("split at {} keys", keys.len()),
         Change::Relocate { stores, .. } => format!("move to stores {stores:?}"),
@@ -77,7 +77,7 @@ pub(crate) fn format_change(change: &Change) -> String {
 /// Formats an operator, for example
 /// `make-up-replica [region,replica]: add learner new@4; promote learner new@4`.
 pub(crate) fn format_operator(operator: Option<&OperatorInfo>) -> String {
-    let Some(operator) = operator else { return "nothing".to_owned() };
+    let Some(operator) = operator else { return "none".to_owned() };
     let steps: Vec<String> = operator.steps.iter().map(ToString::to_string).collect();
     let steps = steps.join("; ").replace(" 0@", " new@");
     format!("{} [{}]: {steps}", operator.desc, operator.kinds.join(","))
@@ -105,9 +105,11 @@ pub(crate) fn format_step(step: &DispatchedStep) -> String {
         Instruction::ChangePeers(changes) if changes.is_empty() => "leave joint state".to_owned(),
         Instruction::ChangePeers(changes) => {
             let changes: Vec<String> = changes.iter().map(format_peer_change).collect();
-            format!("at once: {}", changes.join(", "))
+            format!("enter joint state: {}", changes.join(", "))
         }
-        Instruction::TransferLeader { to } => format!("let {}@{} lead", to.id, to.store_id),
+        Instruction::TransferLeader { to } => {
+            format!("transfer leader to {}@{}", to.id, to.store_id)
+        }
         Instruction::Split { keys } => {
             let keys: Vec<String> = keys.iter().map(|bytes| key::display(bytes)).collect();
             format!("split at [{}]", keys.join(", "))
@@ -126,7 +128,7 @@ fn format_peer_change(change: &PeerChange) -> String {
     format!("{kind} {}@{}", change.peer.id, change.peer.store_id)
 }
 
-/// Formats a region, for example `region 1 [a, m) 2/1: 11@1* 12@2 1000@4l(lags)`.
+/// Formats a region, for example `region 1 [a, m) 2/1: 11@1* 12@2 1000@4l(pending)`.
 pub(crate) fn format_region(info: &RegionInfo) -> String {
     let bound = |bytes: &[u8], open: &str| {
         if bytes.is_empty() { open.to_owned() } else { key::display(bytes) }
@@ -141,7 +143,7 @@ pub(crate) fn format_region(info: &RegionInfo) -> String {
         let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
         let lags = info.pending_peers.iter().any(|pending| pending.id == peer.id);
         let star = if is_leader { "*" } else { "" };
-        let lags = if lags { "(lags)" } else { "" };
+        let lags = if lags { "(pending)" } else { "" };
         format!("{}@{}{role}{star}{lags}", peer.id, peer.store_id)
     };
 
