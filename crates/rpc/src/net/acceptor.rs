@@ -25,6 +25,7 @@ use config::{SecuritySettings, StartError};
 use futures_util::future::Either;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
+use runtime::LogLimiter;
 use tls::{PeerCheck, Security, Stream};
 use tokio::{
     net::TcpStream,
@@ -73,6 +74,7 @@ impl Access {
         } else {
             Some(Arc::new(Authorizer::open(&settings.roles_path, api)?))
         };
+
         let peers = authorizer.clone().map(|authorizer| -> PeerCheck {
             Box::new(move |name| {
                 let checked = authorizer.check(name, Role::Peer);
@@ -81,6 +83,7 @@ impl Access {
             })
         });
         let security = settings.open_with(|files| Security::open_node(files, peers))?;
+
         if security.has_tls() && authorizer.is_none() {
             tracing::warn!(
                 "roles are not enforced, so every certificate of the CA has full access: set \
@@ -133,22 +136,19 @@ impl Acceptor {
                 return None;
             }
         };
-        let kind = match (stream.is_tls(), security.allows_plaintext()) {
-            (true, _) => {
-                let name = stream.peer_name();
-                let authorizer = authorizer.clone();
-                let rejections = Arc::clone(&self.rejections);
-                let security = security.clone();
-                ConnectionKind::Tls(Caller(Arc::new(CallerInfo {
-                    name,
-                    from,
-                    authorizer,
-                    rejections,
-                    security,
-                })))
-            }
-            (false, true) => ConnectionKind::Plaintext,
-            (false, false) => ConnectionKind::RejectedPlaintext,
+
+        let kind = if stream.is_tls() {
+            ConnectionKind::Tls(Caller(Arc::new(CallerInfo {
+                name: stream.peer_name(),
+                from,
+                authorizer: authorizer.clone(),
+                rejections: Arc::clone(&self.rejections),
+                security: security.clone(),
+            })))
+        } else if security.allows_plaintext() {
+            ConnectionKind::Plaintext
+        } else {
+            ConnectionKind::RejectedPlaintext
         };
         Some((stream, kind))
     }
@@ -275,10 +275,8 @@ impl Caller {
 ///
 /// Returns `PERMISSION_DENIED` if the request accesses keys outside the scope.
 pub fn check_scope<Q: InScope>(request: &tonic::Request<Q>) -> Result<Option<KeyScope>, Status> {
-    let caller = request.extensions().get::<Caller>();
-    let Some((caller, scope)) = caller.and_then(|caller| Some((caller, caller.scope()?))) else {
-        return Ok(None);
-    };
+    let Some(caller) = request.extensions().get::<Caller>() else { return Ok(None) };
+    let Some(scope) = caller.scope() else { return Ok(None) };
     if request.get_ref().is_in(&scope) {
         Ok(Some(scope))
     } else {
@@ -330,6 +328,7 @@ where
         if !is_grpc(&request) {
             request.extensions_mut().insert(RemoteAddr(self.from));
         }
+
         let rejection = match &self.kind {
             ConnectionKind::Plaintext => None,
             ConnectionKind::Tls(caller) => match authorize(caller, &mut request) {
@@ -339,6 +338,7 @@ where
             },
             ConnectionKind::RejectedPlaintext => Some(reject_plaintext(&request)),
         };
+
         match rejection {
             None => Either::Left(self.service.call(request)),
             Some(rejection) => Either::Right(ready(Ok(rejection))),
@@ -396,26 +396,24 @@ fn text_response(status: StatusCode, text: &str) -> Response<Body> {
 }
 
 /// Logs rejected clients. The log is rate-limited so that a client cannot fill the disk.
-#[derive(Debug, Default)]
-struct RejectionLog(Mutex<RejectionLogState>);
+#[derive(Debug)]
+struct RejectionLog {
+    limiter: Mutex<LogLimiter>,
+    created_at: Instant,
+}
 
-#[derive(Debug, Default)]
-struct RejectionLogState {
-    next_log_at: Option<Instant>,
-    suppressed: u64,
+impl Default for RejectionLog {
+    fn default() -> RejectionLog {
+        let limiter = Mutex::new(LogLimiter::new(1, REJECTION_LOG_INTERVAL));
+        RejectionLog { limiter, created_at: Instant::now() }
+    }
 }
 
 impl RejectionLog {
     fn record(&self, from: SocketAddr, name: Option<&str>, reason: &dyn fmt::Display) {
-        let mut state = self.0.lock();
-        let now = Instant::now();
-        if state.next_log_at.is_some_and(|next| now < next) {
-            state.suppressed += 1;
-            return;
-        }
-        state.next_log_at = Some(now + REJECTION_LOG_INTERVAL);
-        let suppressed = std::mem::take(&mut state.suppressed);
-        drop(state);
-        tracing::warn!(%from, name = name.unwrap_or_default(), left_out = suppressed, "client rejected: {reason}");
+        let Some(suppressed) = self.limiter.lock().admit(self.created_at.elapsed()) else { return };
+        let suppressed = (suppressed > 0).then_some(suppressed);
+        let name = name.unwrap_or_default();
+        tracing::warn!(%from, name, suppressed, "client rejected: {reason}");
     }
 }

@@ -15,6 +15,7 @@ use hyper_util::{
     server::conn::auto,
     service::TowerToHyperService,
 };
+use runtime::LogLimiter;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
@@ -117,13 +118,20 @@ where
 {
     let mut phase = acceptor.phase.clone();
     let mut connections = JoinSet::new();
+    let started_at = tokio::time::Instant::now();
+    let mut error_log = LogLimiter::new(1, Duration::from_secs(1));
+
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => {
                     // Disable Nagle's algorithm, which would delay small responses.
-                    let _ = stream.set_nodelay(true);
-                    let (service, acceptor) = (service.clone(), acceptor.clone());
+                    if let Err(error) = stream.set_nodelay(true) {
+                        tracing::debug!(%from, %error, "failed to set TCP_NODELAY");
+                    }
+
+                    let service = service.clone();
+                    let acceptor = acceptor.clone();
                     let pool = acceptor.large_request_pool.clone();
                     let connection = connection(stream, from, protocol, service, acceptor);
                     connections.spawn(async move { pool.serve(connection).await });
@@ -131,7 +139,10 @@ where
                 // An accept error usually means that the process has run out of file descriptors.
                 // Back off instead of spinning.
                 Err(error) => {
-                    tracing::warn!(%error, "failed to accept connection");
+                    if let Some(suppressed) = error_log.admit(started_at.elapsed()) {
+                        let suppressed = (suppressed > 0).then_some(suppressed);
+                        tracing::warn!(%error, suppressed, "failed to accept connection");
+                    }
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             },
@@ -139,6 +150,8 @@ where
             () = wait_for_phase(&mut phase, Phase::Draining) => break,
         }
     }
+
+    // Stop accepting, and let the open connections finish until the process stops.
     drop(listener);
     loop {
         tokio::select! {
@@ -169,33 +182,22 @@ async fn connection<S>(
     let Some((stream, kind)) = admitted else { return };
     let is_rejected = matches!(kind, ConnectionKind::RejectedPlaintext);
     let service = AuthorizingService { service, kind, from };
+
     let handlers = Handlers::default();
-    let mut builder = auto::Builder::new(handlers.clone());
-    if protocol == Protocol::Http2 {
-        builder = builder.http2_only();
-    }
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .initial_stream_window_size(limits::GRPC_REQUEST_WINDOW_BYTES)
-        .initial_connection_window_size(limits::GRPC_REQUESTS_WINDOW_BYTES)
-        .max_header_list_size(limits::GRPC_HEADER_BYTES_MAX)
-        .max_concurrent_streams(None)
-        .max_pending_accept_reset_streams(limits::GRPC_RESETS_WAITING_MAX)
-        .keep_alive_interval(Some(Duration::from_secs(20)))
-        .keep_alive_timeout(Duration::from_secs(20));
+    let builder = connection_builder(protocol, handlers.clone());
+
     let accounting = Connection::new();
     let stream = TokioIo::new(ProgressStream { stream, connection: Arc::clone(&accounting) });
     let connection = builder.serve_connection(stream, TowerToHyperService::new(service));
     let mut connection = WithHandlers::new(Box::pin(connection), handlers);
+
     let shutdown = async {
+        let draining = wait_for_phase(&mut phase, Phase::Draining);
         if is_rejected {
-            drop(
-                timeout(REJECTED_PLAINTEXT_TIMEOUT, wait_for_phase(&mut phase, Phase::Draining))
-                    .await,
-            )
+            // A rejected connection also shuts down when the timeout expires.
+            let _ = timeout(REJECTED_PLAINTEXT_TIMEOUT, draining).await;
         } else {
-            wait_for_phase(&mut phase, Phase::Draining).await
+            draining.await;
         }
     };
     let served = accounting.serve(async move {
@@ -207,6 +209,7 @@ async fn connection<S>(
             }
         }
     });
+
     match served.await {
         Some(Ok(())) => {}
         // Log at debug level, because clients often disconnect abruptly and this is not a server
@@ -216,6 +219,26 @@ async fn connection<S>(
             tracing::warn!(%from, "closed connection to free response memory: client stopped reading responses")
         }
     }
+}
+
+/// Configures the protocols, flow control and keepalives of a connection.
+fn connection_builder(protocol: Protocol, handlers: Handlers) -> auto::Builder<Handlers> {
+    let mut builder = auto::Builder::new(handlers);
+    if protocol == Protocol::Http2 {
+        builder = builder.http2_only();
+    }
+
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(limits::GRPC_REQUEST_WINDOW_BYTES)
+        .initial_connection_window_size(limits::GRPC_REQUESTS_WINDOW_BYTES)
+        .max_header_list_size(limits::GRPC_HEADER_BYTES_MAX)
+        .max_concurrent_streams(None)
+        .max_pending_accept_reset_streams(limits::GRPC_RESETS_WAITING_MAX)
+        .keep_alive_interval(Some(Duration::from_secs(20)))
+        .keep_alive_timeout(Duration::from_secs(20));
+    builder
 }
 
 /// Wraps a client's request stream so that the stream ends when the process starts draining.
@@ -244,9 +267,11 @@ async fn wait_for_phase(phase: &mut watch::Receiver<Phase>, target: Phase) {
 pub async fn bind_when_available(addr: &str) -> Result<Option<TcpListener>, StartError> {
     const ATTEMPTS_MAX: u32 = 60;
     const PAUSE: Duration = Duration::from_millis(500);
+
     if addr.is_empty() {
         return Ok(None);
     }
+
     let mut attempts = 1;
     loop {
         match bind(addr).await {
