@@ -16,7 +16,7 @@ use config::StartError;
 use http::Method;
 use serde::Deserialize;
 use tls::Watched;
-use types::{ApiMode, Bytes, Code, parse};
+use types::{ApiMode, Bytes, Code, parse, sync::Mutex};
 
 use crate::methods;
 
@@ -76,10 +76,12 @@ impl TryFrom<String> for Grant {
             Some((name, prefix)) => (name, prefix),
             None => (&*text, ""),
         };
+
         let role = Role::ALL.into_iter().find(|role| role.name() == name);
         let role = role.ok_or_else(|| {
             format!("unknown role \"{name}\": expected read, write, admin or peer")
         })?;
+
         let prefix = Bytes::from(parse::bytes::key(prefix)?);
         if prefix.is_empty() || role <= Role::Write {
             Ok(Grant { role, prefix })
@@ -93,7 +95,7 @@ impl TryFrom<String> for Grant {
 #[derive(Debug)]
 pub struct Authorizer {
     grants: Watched<BTreeMap<String, Grant>>,
-    api: types::sync::Mutex<ApiMode>,
+    api: Mutex<ApiMode>,
 }
 
 impl Authorizer {
@@ -111,7 +113,7 @@ impl Authorizer {
         };
         let grants = Watched::open(vec![file.to_owned()], load)
             .map_err(|reason| StartError::new(Code::InvalidSetting, reason))?;
-        Ok(Authorizer { grants, api: types::sync::Mutex::new(api) })
+        Ok(Authorizer { grants, api: Mutex::new(api) })
     }
 
     /// Sets the cluster's API mode. A node that has no `storage.api` setting learns the mode from

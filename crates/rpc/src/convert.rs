@@ -112,6 +112,7 @@ pub fn operator_step_to_proto(step: DispatchedStep) -> pdpb::RegionHeartbeatResp
         target_peer: Some(peer_to_proto(&step.leader)),
         ..pdpb::RegionHeartbeatResponse::default()
     };
+
     match step.instruction {
         Instruction::ChangePeer(change) => {
             response.change_peer = Some(peer_change_to_proto(&change))
@@ -161,6 +162,7 @@ pub fn operator_step(response: pdpb::RegionHeartbeatResponse) -> Option<Dispatch
         };
         Instruction::Split { keys }
     };
+
     Some(DispatchedStep {
         region: RegionId(response.region_id),
         epoch: response.region_epoch.as_ref().map(epoch).unwrap_or_default(),
@@ -235,6 +237,7 @@ mod tests {
             Instruction::Split { keys: vec!["k".into(), "m".into()] },
             Instruction::Split { keys: Vec::new() },
         ];
+
         for instruction in single.chain(others) {
             let sent = DispatchedStep {
                 region: RegionId(1),

@@ -263,11 +263,14 @@ mod tests {
         }
         assert!(served.len() > 100, "expected over 100 RPCs in the proto files");
         served.retain(|path| !unused.contains(&format!("\"{path}\"")));
+
         let path = |((service, method), _)| format!("{service}/{method}");
         let listed: BTreeSet<String> = methods().map(path).collect();
         assert_eq!(listed.len(), methods().count(), "a method is listed more than once");
+
         let missing: Vec<&String> = served.difference(&listed).collect();
         assert!(missing.is_empty(), "methods missing from methods.rs: {missing:?}");
+
         let others = ALIASES.iter().map(|(alias, _)| *alias).chain([HTTP]);
         let others = BTreeSet::from_iter(others);
         let is_proto_method = |path: &&String| !others.contains(path.split('/').next().unwrap());

@@ -21,7 +21,7 @@ use tokio::{
     task::JoinSet,
     time::Instant,
 };
-use types::sync::{Mutex, MutexGuard};
+use types::sync::Mutex;
 
 /// A connection returns to the main runtime after this long without a large request.
 const COOLDOWN: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ impl LargeRequestPool {
 
     /// Stops the pool and drops its connections. Blocks until the threads have exited.
     pub fn stop(&self) {
-        let previous = std::mem::replace(&mut *self.0.state(), State::Stopped);
+        let previous = std::mem::replace(&mut *self.0.state.lock(), State::Stopped);
         drop(previous);
     }
 }
@@ -93,30 +93,30 @@ impl Default for LargeRequestPool {
 
 impl Threads {
     fn handle(&self) -> Option<Handle> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let State::NotStarted = &*state {
             let threads = Builder::new_multi_thread()
                 .worker_threads(self.count)
                 .thread_name("tinykv-large")
                 .enable_all()
                 .build();
-            *state = threads.map_or_else(
-                |error| {
-                    tracing::warn!(%error, "failed to start large-request thread pool, large requests may delay \
-                         other requests");
+            *state = match threads {
+                Ok(threads) => State::Running(threads),
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "failed to start large-request thread pool, large requests may delay \
+                         other requests"
+                    );
                     State::Stopped
-                },
-                State::Running,
-            );
+                }
+            };
         }
+
         match &*state {
             State::Running(threads) => Some(threads.handle().clone()),
             State::NotStarted | State::Stopped => None,
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 
@@ -124,7 +124,7 @@ impl Drop for Threads {
     /// Shuts the pool down without joining its threads, because `drop` may be running on a pool
     /// thread.
     fn drop(&mut self) {
-        let previous = std::mem::replace(&mut *self.state(), State::Stopped);
+        let previous = std::mem::replace(&mut *self.state.lock(), State::Stopped);
         if let State::Running(threads) = previous {
             threads.shutdown_background();
         }
@@ -170,14 +170,16 @@ impl Future for RunOnPool {
             this.connection = None;
             return Poll::Ready(None);
         }
+
         let should_migrate = match this.pool {
             Pool::Main => has_large_request,
             _ if has_large_request => {
                 this.last_large_request = Instant::now();
                 this.cooldown.is_zero()
             }
-            _ => this.cooldown <= this.last_large_request.elapsed(),
+            _ => this.last_large_request.elapsed() >= this.cooldown,
         };
+
         // A migrating connection loses no wakeup, because the other pool polls it and registers a
         // new waker.
         if should_migrate { Poll::Ready(this.connection.take()) } else { Poll::Pending }

@@ -93,7 +93,7 @@ impl MemoryQuota {
 
     /// Returns the total number of reserved bytes.
     pub fn reserved_bytes(&self) -> usize {
-        self.shared().budget.reserved()
+        self.0.lock().budget.reserved()
     }
 
     /// Waits in FIFO order for enough memory to retry a read that ran out of quota when its
@@ -104,7 +104,7 @@ impl MemoryQuota {
     ///
     /// Returns `InvalidRequest` if `bytes` exceeds the entire quota.
     pub async fn wait(&self, bytes: usize) -> Result<Reservation, Error> {
-        let bytes_max = self.shared().budget.max();
+        let bytes_max = self.0.lock().budget.max();
         if bytes <= bytes_max {
             Ok(self.reserve(bytes.saturating_mul(2), self).await)
         } else {
@@ -116,7 +116,7 @@ impl MemoryQuota {
     /// waiting, periodically closes the stuck connections that hold memory from `response_quota`.
     async fn reserve(&self, bytes: usize, response_quota: &MemoryQuota) -> Reservation {
         let (mut grant, mut slot) = {
-            let mut shared = self.shared();
+            let mut shared = self.0.lock();
             let bytes = bytes.min(shared.budget.max());
             if shared.budget.grow(0, bytes).is_ok() {
                 return self.reservation(bytes);
@@ -126,6 +126,7 @@ impl MemoryQuota {
             shared.waiting.insert(id, sender);
             (grant, QueueSlot { quota: self, id: Some(id) })
         };
+
         // If this future is cancelled after a grant, dropping the channel releases the reservation.
         let mut reservation = loop {
             match timeout(STUCK_CHECK_INTERVAL, &mut grant).await {
@@ -133,6 +134,7 @@ impl MemoryQuota {
                 Err(_) => response_quota.close_stuck_connections(),
             }
         };
+
         slot.id = None;
         reservation.connection = Connection::current();
         reservation
@@ -160,7 +162,7 @@ impl MemoryQuota {
 
     fn close_stuck_connections(&self) {
         let connections: Vec<_> = {
-            let mut shared = self.shared();
+            let mut shared = self.0.lock();
             shared.prune_closed();
             shared.connections.iter().filter_map(Weak::upgrade).collect()
         };
@@ -182,12 +184,10 @@ impl MemoryQuota {
         // and dropping a reservation locks the mutex again.
         drop(shared);
         for (grant, reservation) in grants {
-            let _ = grant.map(|grant| grant.send(reservation));
+            if let Some(grant) = grant {
+                let _ = grant.send(reservation);
+            }
         }
-    }
-
-    fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock()
     }
 }
 
@@ -201,7 +201,7 @@ struct QueueSlot<'a> {
 impl Drop for QueueSlot<'_> {
     fn drop(&mut self) {
         let Some(id) = self.id else { return };
-        let mut shared = self.quota.shared();
+        let mut shared = self.quota.0.lock();
         shared.waiting.remove(&id);
         let granted = shared.budget.cancel(id);
         self.quota.grant(shared, granted);
@@ -214,7 +214,7 @@ impl Reservation {
         if bytes <= self.bytes.max(SMALL_RESPONSE_BYTES) {
             return true;
         }
-        let mut shared = self.quota.shared();
+        let mut shared = self.quota.0.lock();
         // Scans call `grow` for every key-value pair. Try to reserve 25% extra, so that most calls
         // do not need the lock.
         let padded_bytes = (bytes + bytes / 4).min(shared.budget.max());
@@ -229,7 +229,7 @@ impl Reservation {
     /// memory stays reserved until the returned bytes are dropped.
     pub fn resize_and_attach(mut self, data: Bytes) -> Bytes {
         let bytes = if data.len() <= SMALL_RESPONSE_BYTES { 0 } else { data.len() };
-        self.quota.shared().budget.force_reserve(bytes);
+        self.quota.0.lock().budget.force_reserve(bytes);
         self.release();
         if bytes == 0 {
             return data;
@@ -254,7 +254,7 @@ impl Reservation {
             let weak = Arc::downgrade(&connection);
             let (unsent, is_new) = Unsent::new(connection, self.bytes);
             if is_new {
-                self.quota.shared().register(weak);
+                self.quota.0.lock().register(weak);
             }
             unsent
         });
@@ -264,7 +264,7 @@ impl Reservation {
     fn release(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if bytes > 0 {
-            let mut shared = self.quota.shared();
+            let mut shared = self.quota.0.lock();
             let granted = shared.budget.release(bytes);
             self.quota.grant(shared, granted);
         }
@@ -312,7 +312,7 @@ impl SharedReservation {
     /// Grows the reservation to `bytes` in total. Returns false if the quota is exhausted. The
     /// caller must then discard its partial response.
     pub fn grow(&self, bytes: usize) -> bool {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let granted = state.reservation.grow(bytes);
         state.denied_bytes = (!granted).then_some(bytes);
         granted
@@ -327,18 +327,14 @@ impl SharedReservation {
 
     /// Returns the requested size if the last attempt to grow failed.
     pub fn denied_bytes(&self) -> Option<usize> {
-        self.state().denied_bytes
+        self.0.lock().denied_bytes
     }
 
     /// Takes the reservation once the response is complete, leaving an empty one behind.
     pub fn take(&self) -> Reservation {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let empty = state.reservation.quota.empty_reservation();
         std::mem::replace(&mut state.reservation, empty)
-    }
-
-    fn state(&self) -> MutexGuard<'_, SharedReservationState> {
-        self.0.lock()
     }
 }
 
@@ -387,6 +383,7 @@ mod tests {
     async fn response_waits_for_memory_unless_it_exceeds_quota() {
         let quota = MemoryQuota::new(100 * KIB);
         let mut cx = Context::from_waker(Waker::noop());
+
         let in_flight = quota.charge(vec![0; 80 * KIB].into());
         let mut waiter = pin!(quota.wait(50 * KIB));
         assert!(waiter.as_mut().poll(&mut cx).is_pending());
@@ -394,6 +391,7 @@ mod tests {
             let mut cancelled = pin!(quota.wait(100 * KIB));
             assert!(cancelled.as_mut().poll(&mut cx).is_pending());
         }
+
         drop(in_flight);
         let Poll::Ready(Ok(reservation)) = waiter.as_mut().poll(&mut cx) else {
             panic!("memory should have been granted")
@@ -405,6 +403,7 @@ mod tests {
         );
         drop(reservation);
         assert_eq!(quota.reserved_bytes(), 0);
+
         let Poll::Ready(Err(error)) = pin!(quota.wait(101 * KIB)).poll(&mut cx) else {
             panic!("a response larger than the quota should be rejected")
         };

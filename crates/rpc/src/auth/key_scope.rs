@@ -267,12 +267,14 @@ mod tests {
                 "[{low}, {high})"
             );
         }
+
         assert!(
             scope.contains(b"a/")
                 && scope.contains(b"a/b")
                 && !scope.contains(b"a")
                 && !scope.contains(b"b/a/")
         );
+
         // The prefix 0xff has no upper bound. A range with an empty end key is rejected
         // nevertheless.
         let last = KeyScope::new(Bytes::from_static(&[0xff]), ApiMode::V1);
@@ -310,11 +312,13 @@ mod tests {
             assert!(!scope.contains(&alias) && alias.starts_with(&key[..scope.keyspace_len]));
             assert_eq!(scope.classify_primary(&alias), Primary::Alias(key.to_vec().into()));
             assert_eq!(scope.classify_primary(key), Primary::Inside);
+
             let longest = [key, &vec![b'k'; KEY_BYTES_MAX - key.len()]].concat();
             assert_eq!(
                 scope.classify_primary(&scope.primary_alias(&longest)),
                 Primary::TruncatedAlias
             );
+
             let foreign = [&key[..scope.keyspace_len], b"b/1"].concat();
             assert_eq!(scope.classify_primary(&scope.primary_alias(&foreign)), Primary::Outside);
             assert_eq!(scope.classify_primary(b""), Primary::Outside);

@@ -48,7 +48,8 @@ impl Redact for kvrpcpb::LockInfo {
         if !scope.contains_all(&self.secondaries) {
             // Remove all secondaries, because a client would infer the wrong transaction status
             // from a partial list.
-            (self.use_async_commit, self.secondaries) = (false, Vec::new());
+            self.use_async_commit = false;
+            self.secondaries = Vec::new();
         }
         self.shared_lock_infos.redact(scope);
     }
@@ -66,10 +67,13 @@ impl Redact for kvrpcpb::MvccLock {
 impl Redact for kvrpcpb::Deadlock {
     fn redact(&mut self, scope: &KeyScope) {
         if !scope.contains(&self.deadlock_key) {
-            (self.deadlock_key, self.deadlock_key_hash) = (Bytes::new(), 0);
+            self.deadlock_key = Bytes::new();
+            self.deadlock_key_hash = 0;
         }
         for wait in self.wait_chain.iter_mut().filter(|wait| !scope.contains(&wait.key)) {
-            (wait.key, wait.key_hash, wait.resource_group_tag) = (Bytes::new(), 0, Bytes::new());
+            wait.key = Bytes::new();
+            wait.key_hash = 0;
+            wait.resource_group_tag = Bytes::new();
         }
     }
 }

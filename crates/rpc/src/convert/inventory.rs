@@ -106,6 +106,7 @@ mod tests {
                 .is_multiple_of(2)
                 .then(|| Region { id: RegionId(99), ..Region::default() }),
         };
+
         let kinds = [ReplicaContents::Data, ReplicaContents::Part, ReplicaContents::Nothing];
         let sent = Inventory {
             cluster_id: ClusterId(1),
@@ -120,9 +121,11 @@ mod tests {
             },
             replicas: (0..1000).map(|id| replica_of(id, kinds[id as usize % 3])).collect(),
         };
+
         let store = proto::metapb::Store { id: 4, ..Default::default() };
         let parts = to_parts(&sent, store);
         assert_eq!(parts.len(), 5);
+
         let mut received = from_head(parts[0].head.as_ref().unwrap()).unwrap();
         received.replicas = parts.into_iter().flat_map(|part| part.replicas).map(replica).collect();
         assert_eq!(received, sent);

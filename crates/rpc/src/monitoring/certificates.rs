@@ -48,6 +48,7 @@ impl RecentWarnings {
     /// Returns the warnings that are due at `now`, and marks them as logged.
     fn due(&mut self, report: &Report, now: Duration) -> Vec<(Urgency, String)> {
         self.0.retain(|_, repeat_at| now < *repeat_at);
+
         let expiries = report.certificates.iter().filter_map(|certificate| {
             let urgency = Some(certificate.urgency(now)).filter(|found| *found != Urgency::None)?;
             let warning = format!("{}: {}", certificate.describe(now), certificate.remedy());
@@ -56,6 +57,7 @@ impl RecentWarnings {
         let defects = report.defects.iter().map(|defect| {
             (Subject::Defect(defect.clone()), Urgency::Soon, format!("this node's {defect}"))
         });
+
         let mut due = Vec::new();
         for (subject, urgency, warning) in expiries.chain(defects) {
             self.0.entry(subject).or_insert_with(|| {

@@ -65,7 +65,10 @@ impl LogFile {
         backups.sort_unstable();
         let extra =
             if self.max_backups == 0 { 0 } else { backups.len().saturating_sub(self.max_backups) };
-        backups.iter().take(extra).try_for_each(fs::remove_file)
+        for backup in backups.iter().take(extra) {
+            fs::remove_file(backup)?;
+        }
+        Ok(())
     }
 
     fn reopen_file(&mut self) -> io::Result<()> {
@@ -109,6 +112,7 @@ impl LogFile {
             let time = name.strip_prefix(&stem).and_then(|rest| rest.strip_prefix('-'));
             time.and_then(|rest| rest.strip_suffix(&extension)).is_some_and(is_time)
         };
+
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
         let entries = fs::read_dir(dir.unwrap_or(Path::new(".")))?;
         let paths = entries.filter_map(Result::ok).map(|entry| entry.path());
@@ -127,15 +131,18 @@ fn append_to(path: &Path) -> io::Result<fs::File> {
 impl Write for LogFile {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
         if self.reopen.0.swap(false, Ordering::Relaxed) {
+            // On failure, keep writing to the open file. The log writer cannot log its own errors.
             let _ = self.reopen_file();
         }
+
         let is_full = self.max_bytes > 0
             && self.bytes > 0
-            && self.max_bytes < self.bytes + record.len() as u64;
+            && self.bytes + record.len() as u64 > self.max_bytes;
         if is_full && self.rotate().is_err() {
             // Retry the rotation after another `max_bytes` have been written.
             self.bytes = 0;
         }
+
         self.file.write_all(record)?;
         self.bytes += record.len() as u64;
         Ok(record.len())
@@ -166,11 +173,14 @@ mod tests {
             let old = path.with_file_name(format!("tinykv-{time}.log"));
             fs::write(old, nth.to_string()).unwrap();
         }
+
         log.write_all(b"12345\n").unwrap();
         log.write_all(b"123\n").unwrap();
         assert_eq!(read(&path), "12345\n123\n");
+
         log.write_all(b"next\n").unwrap();
         assert_eq!(read(&path), "next\n");
+
         let mut backups = log.backups().unwrap();
         backups.sort();
         let contents: Vec<String> = backups.iter().map(|path| read(path)).collect();

@@ -305,18 +305,21 @@ mod tests {
             tracing::warn!(target: "h2", "theirs warn");
             tracing::error!(target: "server", "ours error");
         };
+
         let debug = capture_logs(LogFormat::Text, LogLevel::Debug, emit);
         assert!(
             debug.contains("ours debug")
                 && debug.contains("theirs warn")
                 && !debug.contains("theirs info")
         );
+
         let error = capture_logs(LogFormat::Text, LogLevel::Error, emit);
         assert!(
             error.contains("ours error")
                 && !error.contains("theirs warn")
                 && !error.contains("ours debug")
         );
+
         assert_eq!(capture_logs(LogFormat::Text, LogLevel::Off, emit), "");
     }
 

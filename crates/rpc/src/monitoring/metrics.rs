@@ -109,6 +109,7 @@ pub fn histograms<'a, const N: usize>(
         Scale::One => value as f64,
         Scale::Micros => value as f64 / 1e6,
     };
+
     let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
     for (labels, histogram) in histograms {
         let mut buckets: Vec<(f64, u64)> = (0..N)
@@ -120,9 +121,11 @@ pub fn histograms<'a, const N: usize>(
                 Some((scaled(inclusive_bound), histogram.buckets[index]))
             })
             .collect();
+
         let count: u64 = histogram.buckets.iter().sum();
         let bounded: u64 = buckets.iter().map(|(_, count)| count).sum();
         buckets.push((f64::INFINITY, count - bounded));
+
         let labels: Vec<(String, String)> =
             labels.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         family.encode_family(&labels)?.encode_histogram::<[(String, String); 0]>(
@@ -146,6 +149,7 @@ impl Collector for ProcessMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let e = &mut encoder;
         let usage = ProcessUsage::read();
+
         let cpu = usage.cpu.as_secs_f64();
         let cpu_metric = ConstCounter::new(cpu);
         let descriptor = e.encode_descriptor(
@@ -155,6 +159,7 @@ impl Collector for ProcessMetrics {
             cpu_metric.metric_type(),
         )?;
         cpu_metric.encode(descriptor)?;
+
         let resident = usage.resident_bytes as f64;
         gauge(
             e,
@@ -163,6 +168,7 @@ impl Collector for ProcessMetrics {
             None,
             resident,
         )?;
+
         let started = self.started.as_secs_f64();
         gauge(
             e,
@@ -171,6 +177,7 @@ impl Collector for ProcessMetrics {
             None,
             started,
         )?;
+
         gauge(
             e,
             "process_open_fds",

@@ -62,6 +62,7 @@ pub fn starting(reason: &str) -> Router {
 async fn ready(State(probes): State<Probes>, Query(verbosity): Query<Verbosity>) -> Response {
     let running = *probes.phase.borrow() == Phase::Running;
     let stopped = probes.stopped.borrow().clone();
+
     let mut lines = Vec::new();
     lines.push(if running {
         "+ server is accepting requests".to_owned()
@@ -72,6 +73,7 @@ async fn ready(State(probes): State<Probes>, Query(verbosity): Query<Verbosity>)
         None => "+ storage is writable".to_owned(),
         Some(cause) => format!("- storage has stopped: {} [{}]", cause.message, cause.code),
     });
+
     let (status, summary) = if running && stopped.is_none() {
         (StatusCode::OK, "ok\n")
     } else {

@@ -13,7 +13,7 @@ use std::{
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use hyper::rt::Executor;
-use types::sync::{Mutex, MutexGuard};
+use types::sync::Mutex;
 
 type Handler = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -23,11 +23,7 @@ pub(crate) struct Handlers {
     started: Arc<Mutex<Vec<Handler>>>,
 }
 
-impl Handlers {
-    fn started(&self) -> MutexGuard<'_, Vec<Handler>> {
-        self.started.lock()
-    }
-}
+impl Handlers {}
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Handlers {
     fn execute(&self, handler: F) {
@@ -38,7 +34,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Handlers {
                 tracing::error!("request handler panicked, see the panic message for details");
             }
         });
-        self.started().push(Box::pin(guarded));
+        self.started.lock().push(Box::pin(guarded));
     }
 }
 
@@ -77,7 +73,8 @@ impl<C: Future> Future for WithHandlers<C> {
             if let Poll::Ready(output) = this.connection.as_mut().poll(cx) {
                 return Poll::Ready(output);
             }
-            let mut started = this.handlers.started();
+
+            let mut started = this.handlers.started.lock();
             if started.is_empty() {
                 return Poll::Pending;
             }
@@ -154,10 +151,12 @@ mod tests {
                 (gate, handler)
             })
             .unzip();
+
         // The connection is polled twice during startup: once to submit the handlers, and once more
         // after the handlers have been polled.
         let mut connection = connection(handlers, &finished, 3);
         assert!(poll(&mut connection).is_pending());
+
         for gate in gates {
             gate.send(()).unwrap();
         }

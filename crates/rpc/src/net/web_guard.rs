@@ -145,12 +145,14 @@ impl Guard {
                 )
                 .with_remedy(remedy)
         };
+
         let Some(host) = request.host() else {
             return Err(unknown(
                 "rejected a request without exactly one valid Host header".to_owned(),
                 "send an IP address, localhost or a name in http.allowed-hosts as Host".to_owned(),
             ));
         };
+
         let is_tls = request.caller().is_some();
         if self.hosts.is_listed(&host) && !is_tls {
             // A reverse proxy may have terminated TLS.
@@ -263,12 +265,14 @@ fn check_origin(request: &Head<'_>, scheme: Scheme, links: Links) -> Result<(), 
                  origins, so a reverse proxy must keep Host and be named in http.allowed-hosts",
             )
     };
+
     for origin in request.headers.get_all(header::ORIGIN) {
         let origin = String::from_utf8_lossy(origin.as_bytes());
         if !request.host().is_some_and(|host| is_origin_of(&origin, &host, scheme)) {
             return Err(cross_origin(format!("rejected a request from the origin {origin}")));
         }
     }
+
     let is_link = links == Links::Allowed
         && request.method == Method::GET
         && request.has(SEC_FETCH_MODE, "navigate")

@@ -58,7 +58,7 @@ fn regions_fit(count: usize, resident: u64, limit: ByteSize) -> bool {
 /// Delays a request of size `bytes` while the process is near its RSS limit.
 pub(super) async fn pace(bytes: usize) {
     let Some(limit) = LIMIT.get() else { return };
-    pause_while(bytes, || resident_bytes().is_some_and(|resident| limit.0 < resident + HEADROOM.0))
+    pause_while(bytes, || resident_bytes().is_some_and(|resident| resident + HEADROOM.0 > limit.0))
         .await;
 }
 

@@ -205,6 +205,7 @@ mod tests {
             let start = Instant::now();
             (connection.serve(served).await, start.elapsed().as_secs())
         };
+
         let stuck = connection(quota.clone(), false);
         let slow = connection(quota.clone(), true);
         let waiter = async {
@@ -213,6 +214,7 @@ mod tests {
             quota.wait(1 << 18).await.unwrap();
             start.elapsed()
         };
+
         let (stuck, slow, waited) = tokio::join!(stuck, slow, waiter);
         assert!(stuck.0.is_none() && stuck.1 < 10, "{stuck:?}");
         assert_eq!(slow, (Some(()), 30), "a slow client must not be disconnected");

@@ -65,9 +65,11 @@ impl KnownHosts {
             &server.advertise_addr,
             &server.status_addr,
         ];
+
         let path = config.security.cert_path.clone();
         let files = vec![path.clone()];
         let load = move || CertificateDer::from_pem_file(&path).map_err(|error| error.to_string());
+
         KnownHosts {
             own: own.into_iter().filter_map(Host::parse).collect(),
             listed: config.http.allowed_hosts.iter().filter_map(|name| Host::parse(name)).collect(),

@@ -80,6 +80,7 @@ async fn host_must_be_known() {
         config.scheduler.addr = "listen.example:2379".to_owned();
         config.http.allowed_hosts = vec!["KV.example".to_owned()];
     });
+
     for host in [
         "192.0.2.1",
         "[::1]",
@@ -91,6 +92,7 @@ async fn host_must_be_known() {
     ] {
         assert!(serves(&router, "GET /dashboard", &[("host", host)]).await, "{host}");
     }
+
     for host in [
         "other.example:2379",
         "localhost.other.example",
@@ -104,6 +106,7 @@ async fn host_must_be_known() {
         let rejected = rejection(&router, request("GET /dashboard", &[("host", host)])).await;
         assert!(rejected.unwrap().contains("http.allowed-hosts"), "{host}");
     }
+
     // HTTP/2 has the host in the URI.
     assert!(serves(&router, "GET http://localhost/dashboard", &[]).await);
     assert!(!serves(&router, "GET http://other.example/dashboard", &[]).await);
@@ -148,6 +151,7 @@ async fn origin_must_be_the_requests_own() {
             assert_eq!(serves(&router, line, &headers).await, is_served, "{line} {headers:?}");
         }
     }
+
     let post = |origin| request("POST /api/v1/txn", &[("host", "kv.example"), ("origin", origin)]);
     assert_eq!(rejection(&router, over_tls(post("https://kv.example"))).await, None);
     assert!(rejection(&router, over_tls(post("http://kv.example"))).await.is_some());
