@@ -73,6 +73,7 @@ pub(crate) fn start(
             paths.fold(Router::new(), |router, path| router.route(path, disabled.clone()))
         }
     };
+
     // The other members need this service even if this member's dashboard is off.
     let service = ConsoleServer::new(ConsoleService { pd: pd.clone(), recorder });
     let service = Router::new().route_service(&format!("/{SERVICE}/{{method}}"), service);
@@ -89,6 +90,8 @@ fn collect(
     pd.scheduler().record_events();
     let clock = Arc::clone(&process.clock);
     let recorder = Recorder::new(Arc::clone(&process.clock));
+
+    // Each cache has a worker that computes its value on demand.
     let (view, view_worker) = cache::new();
     let (transactions, transactions_worker) = cache::new();
     let metrics = [Metric::ReadBytes, Metric::WrittenBytes, Metric::ReadKeys, Metric::WrittenKeys];
@@ -97,6 +100,7 @@ fn collect(
         ((metric, cache), (metric, worker))
     };
     let (heatmaps, heatmap_workers): (_, Vec<_>) = metrics.into_iter().map(heatmap_cache).unzip();
+
     let view = Arc::new(view);
     let source = ClusterSource {
         config: Arc::clone(config),
@@ -107,6 +111,8 @@ fn collect(
         transactions,
         heatmaps,
     };
+
+    // One task runs the recorder and all workers.
     let nodes = Nodes::new(pd.clone(), config);
     let local = ConsoleService { pd: pd.clone(), recorder: Some(recorder.clone()) };
     let draining = listen::until_draining(process.phase());
@@ -116,6 +122,7 @@ fn collect(
         let recorder = &recorder;
         let view = &*view;
         let clock = &*clock;
+
         let mut heatmaps = Vec::new();
         for (metric, worker) in heatmap_workers {
             heatmaps.push(worker.run(move || compute_heatmap(recorder, view, metric)));
@@ -124,6 +131,7 @@ fn collect(
         let transactions = transactions_worker.run(move || async move {
             Some((transactions::gather(nodes, clock.wall_ms()).await?, Duration::ZERO))
         });
+
         let work =
             async { tokio::join!(recorder.run(nodes), views, transactions, join_all(heatmaps)) };
         tokio::select! {
@@ -151,6 +159,7 @@ async fn compute_heatmap(
 ) -> Option<(model::Heatmap, Duration)> {
     let regions = Arc::clone(&view.get().await?.regions);
     let columns = recorder.records().columns.all();
+
     let render = move || {
         let model::Regions { regions, format_key, .. } = &*regions;
         let grid = heatmap::render(&columns, metric, regions.iter().map(|region| &region.start));
@@ -173,5 +182,7 @@ async fn offload<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<(T, Duration)> {
     let started_at = Instant::now();
-    Some((tokio::task::spawn_blocking(work).await.ok()?, started_at.elapsed()))
+    // The task fails only at shutdown or by a panic, which the panic hook reports.
+    let result = tokio::task::spawn_blocking(work).await.ok()?;
+    Some((result, started_at.elapsed()))
 }

@@ -92,6 +92,7 @@ impl Collector {
         let Some(life_time) = self.life_time else { return };
         let draining = listen::until_draining(process.phase());
         let connector = Connector { member, listen_addr, process };
+
         let terms = async {
             let mut leadership = scheduler.leadership();
             while leadership.wait_for(|leadership| leadership.is_serving).await.is_ok() {
@@ -117,6 +118,7 @@ impl Collector {
         // clients time to set them again after an election or a pause.
         let grace_period = life_time.min(DELAY_MAX);
         let mut delay = grace_period;
+
         loop {
             let due_at = Instant::now() + delay;
             sleep(delay).await;
@@ -124,12 +126,14 @@ impl Collector {
                 delay = grace_period;
                 continue;
             }
+
             let started_at = Instant::now();
             let outcome = run_round(scheduler, connector, life_time).await;
             delay = match outcome {
                 Outcome::Failed(..) => interval(life_time).min(DELAY_MAX),
                 Outcome::Finished(_) | Outcome::Skipped(_) => interval(life_time),
             };
+
             self.log(&outcome);
             let finished_at = Instant::now();
             let duration = started_at.elapsed();
@@ -187,6 +191,7 @@ async fn run_round(
         Err(scheduler::Error::NotBootstrapped) => return Outcome::Skipped("no store has joined"),
         Err(error) => return Outcome::Failed(error.code(), error.to_string()),
     }
+
     let round = async { connector.connect(scheduler).await?.collect_garbage(life_time).await };
     match round.await {
         Ok(Some(round)) => Outcome::Finished(round),
@@ -205,6 +210,7 @@ impl Connector {
             local.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         let endpoints = self.member.addresses().into_iter().chain([local.to_string()]);
+
         let options = client::Options { connections_per_store: 1, ..client::Options::default() };
         let security = self.process.access.security.clone();
         let client = Client::with_security(endpoints, options, security).await?;

@@ -80,6 +80,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .merge(members::router())
         .merge(placement_rules::router())
         .with_state(pd.clone());
+
     let router = Router::new()
         .nest("/pd/api/v1", api.merge(unsafe_recovery::router(recovery)))
         .nest("/pd/api/v2", keyspaces::router().with_state(pd))
@@ -89,6 +90,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         )
         .route("/api/v1/errors/{code}", get(error_by_code))
         .merge(probes::router(probes));
+
     // The handlers accept form-typed bodies, which any web page can make a browser send.
     web_guard::reject_cross_origin(router)
 }

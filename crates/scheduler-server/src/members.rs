@@ -35,7 +35,7 @@ use rpc::process::Process;
 use scheduler::{SchedulerHandle, Transport};
 use tls::Security;
 use tokio::sync::mpsc;
-use types::sync::{Mutex, MutexGuard};
+use types::sync::Mutex;
 
 pub(crate) use forward::Forwarder;
 pub(crate) use receive::MembersService;
@@ -127,7 +127,7 @@ impl LocalMember {
         let known = |core: &scheduler::group::Replicated| {
             core.state().members().get(&member).map(|member| member.address.clone())
         };
-        let advertised = self.advertised().get(&member).cloned();
+        let advertised = self.advertised.lock().get(&member).cloned();
         advertised.or_else(|| self.scheduler.inspect(known).ok().flatten())
     }
 
@@ -135,7 +135,7 @@ impl LocalMember {
     /// have connected to this member. The member list alone is not enough, because it stays empty
     /// if this member is removed before it receives its first snapshot.
     fn other_member_ids(&self) -> Vec<u64> {
-        let mut others: BTreeSet<u64> = self.advertised().keys().copied().collect();
+        let mut others: BTreeSet<u64> = self.advertised.lock().keys().copied().collect();
         let known = self
             .scheduler
             .inspect(|core| core.state().members().keys().copied().collect::<Vec<_>>());
@@ -147,7 +147,7 @@ impl LocalMember {
     /// Returns all known addresses of scheduler members, including this member. Addresses that
     /// members advertised directly come first, because the replicated member list may be stale.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let mut all: Vec<String> = self.advertised().values().cloned().collect();
+        let mut all: Vec<String> = self.advertised.lock().values().cloned().collect();
         let known = self.scheduler.inspect(|core| {
             let members = core.state().members().values();
             members.map(|member| member.address.clone()).collect::<Vec<_>>()
@@ -163,7 +163,7 @@ impl LocalMember {
     /// replicated member list. Waiting for the list to be updated could deadlock: the update needs
     /// a quorum, and the quorum may need the member whose address changed.
     pub(crate) fn record_address(&self, member: u64, address: &str) {
-        self.advertised().insert(member, address.to_owned());
+        self.advertised.lock().insert(member, address.to_owned());
     }
 
     /// Forgets the `address` that `member` advertised, after an attempt to connect to it has
@@ -175,7 +175,8 @@ impl LocalMember {
         if self.scheduler.inspect(is_known).unwrap_or_default() {
             // Remove the entry only if it still holds the failed address. The member may have
             // advertised a new address during the connection attempt.
-            self.advertised()
+            self.advertised
+                .lock()
                 .retain(|id, advertised| (*id, advertised.as_str()) != (member, address));
         }
     }
@@ -188,9 +189,5 @@ impl LocalMember {
 
     fn take_unreachable(&self) -> BTreeSet<u64> {
         std::mem::take(&mut self.unreachable.lock())
-    }
-
-    fn advertised(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
-        self.advertised.lock()
     }
 }

@@ -91,6 +91,7 @@ impl SchedulerNode {
         process: &Process,
         tasks: &mut JoinSet<()>,
     ) -> Result<SchedulerNode, StartError> {
+        // Open the port first, because other schedulers probe it while they form the group.
         let listener = bind_when_available(&config.scheduler.addr).await?;
         let addr = local_addr(listener.as_ref())?;
         let address = match addr {
@@ -101,6 +102,8 @@ impl SchedulerNode {
         if let Some(listener) = listener {
             tasks.spawn(listen::serve(listener, Protocol::Any, gate.clone(), process.acceptor()));
         }
+
+        // Open the replicated state, and connect it to the other members.
         let (transport, queue) = members::transport();
         let scheduler = open_scheduler(memory, config, nth, process, &address, transport).await?;
         let local_member = LocalMember::new(scheduler.clone(), address.clone(), process);
@@ -113,6 +116,8 @@ impl SchedulerNode {
         ));
         tasks.spawn(run_ticker(scheduler.clone(), process.clone()));
         tasks.spawn(log_leader_changes(scheduler.clone(), process.clone()));
+
+        // Start the services and their background tasks.
         let member = Member {
             name: config.node.name.clone(),
             id: scheduler.member_id(),
@@ -125,6 +130,7 @@ impl SchedulerNode {
         tasks.spawn(push_operator_steps(pd.clone(), process.clone()));
         tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
         let placement = PlacementService::new(scheduler.clone(), pd.clone(), local_member.clone());
+
         let collector = Collector::new(config.gc.life_time);
         // A process without sockets serves no transactions.
         if let Some(addr) = addr {
@@ -132,6 +138,7 @@ impl SchedulerNode {
             let member = local_member.clone();
             tasks.spawn(collector.clone().run(scheduler, member, addr, process.clone()));
         }
+
         let guard = Guard::new(config, &address);
         let mut services =
             build_services(&pd, &placement, &local_member, collector, guard, process, tasks);
@@ -141,6 +148,7 @@ impl SchedulerNode {
             services.http = http_api::explain_unsupported(services.http.merge(web));
         }
         gate.open(services);
+
         tasks.spawn(stop_on_failure(scheduler.clone(), process.clone()));
         let local = Arc::new(local_scheduler(pd, placement, local_member.clone()));
         Ok(SchedulerNode { addr, address, scheduler, local_member, local })
@@ -219,10 +227,12 @@ fn build_services(
     let scheduler = pd.scheduler();
     let recovery = QuorumRecovery::new(scheduler.clone(), process);
     tasks.spawn(recovery.clone().run(process.clone()));
+
     let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
     let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]));
     let etcd = EtcdService::new(pd.clone(), process);
     let groups = ResourceGroupService::new(pd.clone(), etcd.clone(), process);
+
     SchedulerMux {
         pd: PdServer::new(pd.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
         keyspace: KeyspaceServer::new(KeyspaceService::new(pd.clone())),
@@ -281,10 +291,13 @@ async fn open_scheduler(
 ) -> Result<SchedulerHandle, StartError> {
     let mut options = scheduler::Options::new(config.storage.api, Rng::from_entropy());
     config.apply_placement(&mut options.schedule);
-    (options.member.name, options.member.address) = (config.node.name.clone(), address.to_owned());
-    (options.apply_settings, options.transport) = (restore_placement, transport);
+    options.member.name = config.node.name.clone();
+    options.member.address = address.to_owned();
+    options.apply_settings = restore_placement;
+    options.transport = transport;
     options.adopts_api_mode = process.api_source == ApiModeSource::Cluster;
     options.recover_from_stores = !config.is_in_memory();
+
     let fs: Arc<dyn Fs> =
         if config.is_in_memory() { Arc::new(memory.clone()) } else { process.fs.clone() };
     let clock = process.clock.clone();
@@ -293,6 +306,7 @@ async fn open_scheduler(
         0 => data_dir.join("scheduler"),
         _ => data_dir.join(format!("scheduler-{}", nth + 1)),
     };
+
     if members::join::must_join(config, &*fs, &dir)? {
         let security = &process.access.security;
         members::join::join_unless_bootstrapping(
@@ -305,6 +319,7 @@ async fn open_scheduler(
         )
         .await?;
     }
+
     let files = fs.clone();
     let scheduler_dir = dir.clone();
     let opened = blocking(move || {
@@ -317,6 +332,7 @@ async fn open_scheduler(
         opened.map_err(|error| recovery::open_error(&data_dir, error))
     });
     let scheduler = opened.await?;
+
     members::copies::claim_address(&scheduler, fs, &dir, address, &process.access.security).await?;
     Ok(scheduler)
 }
@@ -330,7 +346,11 @@ async fn run_ticker(scheduler: SchedulerHandle, process: Process) {
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
     loop {
         tokio::select! {
-            _ = ticks.tick() => scheduler.tick().iter().for_each(log_id_recovery),
+            _ = ticks.tick() => {
+                if let Some(recovery) = scheduler.tick() {
+                    log_id_recovery(&recovery);
+                }
+            }
             () = &mut draining => return,
         }
     }
@@ -342,6 +362,7 @@ async fn log_leader_changes(scheduler: SchedulerHandle, process: Process) {
     let mut leadership = scheduler.leadership();
     let mut last_logged = *leadership.borrow();
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
+
     loop {
         let is_new = |now: &Leadership| {
             (now.is_serving, now.leader) != (last_logged.is_serving, last_logged.leader)
@@ -353,6 +374,7 @@ async fn log_leader_changes(scheduler: SchedulerHandle, process: Process) {
             },
             () = &mut draining => return,
         }
+
         let Leadership { is_serving, leader, .. } = last_logged;
         match leader {
             Some(_) if is_serving => tracing::info!("became scheduler leader"),
@@ -375,14 +397,14 @@ fn log_id_recovery(outcome: &RecoveryOutcome) {
     let unreported = unreported.join(", ");
     if *was_behind {
         tracing::warn!(
-            next_id, %last_timestamp, silent = unreported,
+            next_id, %last_timestamp, unreported_stores = unreported,
             "scheduler data is older than the state that stores report, possibly after a restore; \
              resuming ID and timestamp allocation well above the reported values"
         )
     } else {
         tracing::warn!(
             next_id,
-            silent = unreported,
+            unreported_stores = unreported,
             "some stores did not report their highest ID in time; resuming ID allocation \
              1,000,000 above the highest known ID"
         )

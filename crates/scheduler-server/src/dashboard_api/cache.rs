@@ -92,6 +92,7 @@ impl<T> Worker<T> {
             if self.entry.borrow().as_ref().is_some_and(Entry::is_fresh) {
                 continue;
             }
+
             if let Some((value, cost)) = compute().await {
                 let value = Arc::new(value);
                 let fresh_for = FRESH_MIN.max(cost * FRESH_PER_COST);

@@ -24,6 +24,7 @@ pub(super) fn event(event: &Event, keys: &KeyFormat) -> ConsoleEvent {
     };
     let store = |severity, message| new(Topic::Store, severity, message);
     let scheduler = |message| new(Topic::Scheduler, Neutral, message);
+
     match event {
         Event::Split { region: id, key } => {
             region(id, format!("region {id} split at {}", keys.boundary(key)))
@@ -97,6 +98,7 @@ fn operator(info: &OperatorInfo) -> ConsoleEvent {
             (Severity::Neutral, "was replaced by a more urgent operator".to_owned())
         }
     };
+
     let message = format!("{desc} on region {region} {outcome}");
     ConsoleEvent { region_id: region.0, ..new(Topic::Operator, severity, message) }
 }

@@ -45,6 +45,7 @@ pub(super) async fn gather(
 ) -> Option<(Facts, Duration)> {
     let topology = nodes.topology()?;
     let keys = nodes.key_format()?;
+
     let from_leader = async {
         let Some(leader) = &topology.leader else {
             return Err(Failure::Failed("no leader".to_owned()));
@@ -59,6 +60,8 @@ pub(super) async fn gather(
         nodes.probe_members(&topology),
         nodes.gc_state(&topology, now_ms),
     );
+
+    // If the leader did not respond, fall back to this member's copy of the regions.
     let (report, (regions, cost)) = match from_leader {
         Ok((report, regions)) => (Ok(report), regions),
         Err(failure) => (Err(failure), regions(nodes, local, None).await.ok()?),
@@ -85,6 +88,7 @@ async fn regions(
     let mut regions = Vec::new();
     let mut start_key = Bytes::new();
     let started_at = Instant::now();
+
     loop {
         let page = call(async {
             let Some(member) = remote else {
@@ -93,6 +97,7 @@ async fn regions(
             let request = ListRegionsRequest { cluster_id: nodes.cluster_id(), start_key };
             nodes.member(member)?.list_regions(request).await
         });
+
         match append(&mut regions, page.await?) {
             Some(next) => start_key = next,
             None => return Ok((regions, started_at.elapsed())),

@@ -59,6 +59,7 @@ impl Columns {
             self.sequence += 1;
             self.by_time.insert(column.at_ms, (self.sequence, Arc::new(column)));
         }
+
         self.by_time.retain(|at_ms, _| now_ms.abs_diff(*at_ms) <= SPAN_MS);
         if self.by_time.len() > COLUMNS_MAX {
             self.by_time.pop_first();
@@ -82,10 +83,12 @@ impl Columns {
 
 /// Builds a column from the regions that have traffic, which may be in any order.
 pub(super) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
+    // Divide the key space at the bounds of the active regions, and sum the rates of ranges with
+    // the same start.
     let mut ranges = vec![(Bytes::new(), [0.0; METRICS])];
     for (range, Traffic { read, write }) in active {
-        ranges.push((cut(&range.start), [read.bytes, write.bytes, read.keys, write.keys]));
-        ranges.push((cut(&range.end), [0.0; METRICS]));
+        ranges.push((truncate_key(&range.start), [read.bytes, write.bytes, read.keys, write.keys]));
+        ranges.push((truncate_key(&range.end), [0.0; METRICS]));
     }
     ranges.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
     ranges.dedup_by(|(key, rates), (kept_key, kept)| {
@@ -97,6 +100,7 @@ pub(super) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
         }
         is_same
     });
+
     // The weight of a range is its largest share of any metric, so that a few writes are not
     // drowned out by many reads.
     let total = |metric: usize| ranges.iter().map(|(_, rates)| rates[metric]).sum::<f64>();
@@ -105,12 +109,15 @@ pub(super) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
         rates.iter().zip(totals).map(|(rate, total)| rate / total).fold(0.0, f64::max)
     };
     let weights: Vec<f64> = ranges.iter().map(weight).collect();
+
+    // Group adjacent ranges into rows. Use fewer rows until the column is small enough.
     let mut limit = ROWS_MAX;
     let mut firsts = group(&weights, limit);
     while size(firsts.iter().map(|first| &ranges[*first].0)) > COLUMN_BYTES_MAX {
         limit = limit * 3 / 4;
         firsts = group(&weights, limit);
     }
+
     let ends = firsts.iter().skip(1).copied().chain([ranges.len()]);
     let rates = firsts.iter().zip(ends).flat_map(|(&first, end)| {
         let joined = &ranges[first..end];
@@ -130,7 +137,7 @@ pub(super) fn render<'a>(
     region_starts: impl ExactSizeIterator<Item = &'a Bytes>,
 ) -> Grid {
     let step = region_starts.len().div_ceil(ROWS_MAX).max(1);
-    let mut keys: Vec<Bytes> = region_starts.step_by(step).map(cut).collect();
+    let mut keys: Vec<Bytes> = region_starts.step_by(step).map(truncate_key).collect();
     keys.push(Bytes::new());
     keys.extend(columns.iter().flat_map(|column| &column.starts).cloned());
     keys.sort_unstable();
@@ -185,6 +192,7 @@ fn spans(column: &HeatColumn, metric: Metric, keys: &[Bytes]) -> Vec<Span> {
         Some(start) => keys.partition_point(|key| key < start),
         None => keys.len(),
     };
+
     let rates = column.rates.iter().skip(offset).step_by(METRICS).enumerate();
     let span = |(range, rate): (usize, &f32)| {
         let first = slice(range);
@@ -202,10 +210,14 @@ fn group(weights: &[f64], limit: usize) -> Vec<usize> {
     if count <= limit {
         return (0..count).collect();
     }
+
+    // Each of the heaviest items gets a group of its own, which takes two boundaries.
     let threshold = 2.0 * weights.iter().sum::<f64>() / count as f64;
     let mut hot: Vec<usize> = (0..count).filter(|item| weights[*item] > threshold).collect();
     hot.sort_by(|left, right| weights[*right].total_cmp(&weights[*left]));
     hot.truncate(limit / 4);
+
+    // Spread the other boundaries evenly.
     let regular = limit - 2 * hot.len();
     let mut firsts: Vec<usize> = (0..regular).map(|nth| nth * count / regular).collect();
     firsts.extend(hot.iter().flat_map(|&item| [item, item + 1]).filter(|first| *first < count));
@@ -214,7 +226,7 @@ fn group(weights: &[f64], limit: usize) -> Vec<usize> {
     firsts
 }
 
-fn cut(key: &Bytes) -> Bytes {
+fn truncate_key(key: &Bytes) -> Bytes {
     key.slice(..key.len().min(KeyFormat::SIGNIFICANT_BYTES))
 }
 

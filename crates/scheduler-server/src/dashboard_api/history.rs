@@ -48,22 +48,24 @@ impl History {
     pub(super) fn record(
         &mut self,
         at_ms: u64,
-        mut probes: BTreeMap<StoreId, Option<StoreProbe>>,
+        probes: BTreeMap<StoreId, Option<StoreProbe>>,
         regions: Option<u64>,
     ) {
         let previous_ms = std::mem::replace(&mut self.previous_ms, at_ms);
         let round_ms = if previous_ms == 0 { 0 } else { at_ms.saturating_sub(previous_ms) };
         self.probes.retain(|store, _| probes.contains_key(store));
         self.loads.clear();
+
         let is_outage = !probes.is_empty() && probes.values().all(Option::is_none);
         let mut sample = TrafficSample { at_ms, regions, ..TrafficSample::default() };
         let mut reads = Vec::new();
         let mut writes = Vec::new();
-        for (store, probe) in probes.iter_mut().filter_map(|(id, probe)| Some((*id, probe.take()?)))
-        {
+        for (store, probe) in probes {
+            let Some(probe) = probe else { continue };
             let known = self.probes.entry(store).or_default();
             push_probe(known, probe);
             let [.., old, new] = &*known.make_contiguous() else { continue };
+
             // A store that started during the round served nothing in the first part of the round.
             let interval_ms = match old.uptime_ms {
                 0 => new.uptime_ms.max(round_ms),
@@ -76,11 +78,13 @@ impl History {
             sample.writes += write_rate;
             sample.region_errors += rate(new.region_errors.saturating_sub(old.region_errors));
             sample.other_errors += rate(new.other_errors.saturating_sub(old.other_errors));
+
             let mut fsyncs = Vec::new();
             add_growth(&mut fsyncs, &known[0].fsync_buckets, &known[known.len() - 1].fsync_buckets);
             let fsync_p99_ms = quantile_ms(&fsyncs, 0.99);
             self.loads.insert(store, StoreLoad { requests: read_rate + write_rate, fsync_p99_ms });
         }
+
         // Samples from the future remain if the clock was set back.
         self.samples.retain(|old| old.at_ms < at_ms && at_ms - old.at_ms <= SPAN_MS);
         if is_outage || !self.loads.is_empty() {
@@ -133,7 +137,8 @@ fn add_growth(sums: &mut Vec<u64>, old: &[u64], new: &[u64]) -> u64 {
     let mut total = 0u64;
     for (index, (sum, count)) in sums.iter_mut().zip(new).enumerate() {
         let growth = count.saturating_sub(old.get(index).copied().unwrap_or(0));
-        (*sum, total) = (sum.saturating_add(growth), total.saturating_add(growth));
+        *sum = sum.saturating_add(growth);
+        total = total.saturating_add(growth);
     }
     total
 }
@@ -142,12 +147,15 @@ fn add_growth(sums: &mut Vec<u64>, old: &[u64], new: &[u64]) -> u64 {
 /// the estimate interpolates linearly within the bucket.
 fn quantile_ms(buckets: &[u64], quantile: f64) -> Option<f64> {
     let mut rank = quantile * buckets.iter().map(|count| *count as f64).sum::<f64>();
-    let (mut low, mut high) = (0.0, 0.001);
+    let mut low = 0.0;
+    let mut high = 0.001;
     for count in buckets.iter().map(|count| *count as f64) {
         if count > 0.0 && rank <= count {
             return Some(low + (high - low) * rank / count);
         }
-        (rank, low, high) = (rank - count, high, 2.0 * high);
+        rank -= count;
+        low = high;
+        high *= 2.0;
     }
     None
 }

@@ -22,10 +22,7 @@ use rpc::monitoring::health::node_security;
 use scheduler::{Scheduler, Store, StoreFilter, StoreState};
 use tonic::{Code, Response, Status, body::Body, transport::Channel};
 use tower::ServiceExt as _;
-use types::{
-    FeatureLevel, ReplicaOverrides, StoreId,
-    sync::{Mutex, MutexGuard},
-};
+use types::{FeatureLevel, ReplicaOverrides, StoreId, sync::Mutex};
 
 use crate::{
     members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
@@ -178,11 +175,13 @@ impl Nodes {
         let leader = topology.leader.as_ref().ok_or("the scheduler has no leader")?;
         let address =
             if self.is_local(leader) { &self.own_address } else { &leader.client_address };
+
         let fetch = async {
             let channel = self.channel(address).map_err(|status| dial::reason(&status))?;
             let mut request = http::Request::new(Body::empty());
             *request.uri_mut() = http::Uri::from_static("/pd/api/v1/gc/safepoint");
             let response = channel.oneshot(request).await.map_err(|e| dial::innermost(&e))?;
+
             let is_success = response.status().is_success();
             let body = response.into_body().collect().await.map_err(|e| dial::reason(&e))?;
             let body = body.to_bytes();
@@ -192,6 +191,7 @@ impl Nodes {
                 _ => Err(String::from_utf8_lossy(&body).trim().to_owned()),
             }
         };
+
         let fetched = tokio::time::timeout(CALL_TIMEOUT, fetch).await;
         fetched.unwrap_or_else(|_| Err(format!("the scheduler leader {NO_RESPONSE}")))
     }
@@ -207,7 +207,7 @@ impl Nodes {
 
     /// Closes the connections to addresses that are no longer part of the cluster.
     pub(super) fn close_unused(&self, topology: &Topology) {
-        self.channels().retain(|address, _| {
+        self.channels.lock().retain(|address, _| {
             *address == self.own_address
                 || topology.live_stores().any(|store| store.address == *address)
                 || topology.members.iter().any(|member| member.client_address == *address)
@@ -215,7 +215,7 @@ impl Nodes {
     }
 
     fn channel(&self, address: &str) -> Result<Channel, Status> {
-        let mut channels = self.channels();
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
@@ -224,10 +224,6 @@ impl Nodes {
             dialer.map_err(|error| Status::unavailable(error.to_string()))?.connect_lazy();
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
-    }
-
-    fn channels(&self) -> MutexGuard<'_, HashMap<String, Channel>> {
-        self.channels.lock()
     }
 }
 

@@ -120,6 +120,7 @@ impl Recorder {
             sleep(delays.next().unwrap_or(SAMPLE_INTERVAL).saturating_sub(probe_time)).await;
             let Some(topology) = nodes.topology() else { return };
             nodes.close_unused(&topology);
+
             let at_ms = self.clock.wall_ms();
             let start = self.clock.monotonic();
             let probes = nodes.probe_stores(&topology, ProbeRequest::default()).await;
@@ -131,35 +132,42 @@ impl Recorder {
     }
 
     async fn sample_regions(&self, nodes: &Nodes) {
-        let scheduler = nodes.pd.scheduler();
         sleep(FIRST_COLUMN_DELAY).await;
         loop {
-            if scheduler.check_leader().is_ok() {
-                let mut active = Vec::new();
-                let mut first = RegionId(0);
-                while let Ok(batch) =
-                    scheduler.inspect(|member| member.state().active_regions(first, BATCH_REGIONS))
-                    && let Some((last, _)) = batch.last()
-                {
-                    let next = last.region.id.0.checked_add(1);
-                    let ranges =
-                        batch.iter().map(|(info, rate)| (info.region.range.clone(), *rate));
-                    active.extend(ranges);
-                    let Some(next) = next else { break };
-                    first = RegionId(next);
-                    tokio::task::yield_now().await;
-                }
-                let at_ms = self.clock.wall_ms();
-                let column = if active.len() <= BATCH_REGIONS {
-                    Ok(heatmap::column(at_ms, &active))
-                } else {
-                    tokio::task::spawn_blocking(move || heatmap::column(at_ms, &active)).await
-                };
-                if let Ok(column) = column {
-                    self.records().columns.insert(column, at_ms);
-                }
+            if nodes.pd.scheduler().check_leader().is_ok() {
+                self.record_column(nodes).await;
             }
             sleep(COLUMN_INTERVAL).await;
+        }
+    }
+
+    /// Adds a column with the current traffic to the heatmap.
+    async fn record_column(&self, nodes: &Nodes) {
+        // Read in batches, so that other requests can use the scheduler in between.
+        let scheduler = nodes.pd.scheduler();
+        let mut active = Vec::new();
+        let mut first = RegionId(0);
+        while let Ok(batch) =
+            scheduler.inspect(|member| member.state().active_regions(first, BATCH_REGIONS))
+            && let Some((last, _)) = batch.last()
+        {
+            let next = last.region.id.0.checked_add(1);
+            let ranges = batch.iter().map(|(info, rate)| (info.region.range.clone(), *rate));
+            active.extend(ranges);
+            let Some(next) = next else { break };
+            first = RegionId(next);
+            tokio::task::yield_now().await;
+        }
+
+        let at_ms = self.clock.wall_ms();
+        let column = if active.len() <= BATCH_REGIONS {
+            Ok(heatmap::column(at_ms, &active))
+        } else {
+            tokio::task::spawn_blocking(move || heatmap::column(at_ms, &active)).await
+        };
+        // The task fails only at shutdown or by a panic, which the panic hook reports.
+        if let Ok(column) = column {
+            self.records().columns.insert(column, at_ms);
         }
     }
 
@@ -172,6 +180,7 @@ impl Recorder {
         let mut watcher: Option<StoreWatcher> = None;
         let mut previous = self.clock.monotonic();
         let mut leaderless = 0;
+
         loop {
             let current = *leadership.borrow_and_update();
             if current.is_serving && watcher.is_none() {
@@ -181,16 +190,20 @@ impl Recorder {
                 previous = self.clock.monotonic();
             }
             watcher = current.is_serving.then(|| watcher.unwrap_or_default());
+
             leaderless = if current.leader.is_some() { 0 } else { leaderless + 1 };
             if leaderless == MISSED_INTERVALS_MIN + 1 {
                 let message = format!("scheduler {id} has no leader");
                 self.add_now(describe::new(Topic::Scheduler, Severity::Critical, message));
             }
+
             self.add_core_events(nodes, scheduler.take_events(), previous);
             previous = self.clock.monotonic();
             if let Some(watcher) = &mut watcher {
                 self.watch_stores(nodes, watcher);
             }
+
+            // Wake up early if the leadership changes.
             let _ = tokio::time::timeout(EVENT_INTERVAL, leadership.changed()).await;
         }
     }
@@ -201,6 +214,7 @@ impl Recorder {
             return;
         }
         let Some(keys) = nodes.key_format() else { return };
+
         for (at, event) in events {
             // The first member lists itself only when the second member joins.
             if matches!(&event, Event::MemberAdded(member) if member.id == nodes.pd.member().id) {
@@ -208,6 +222,7 @@ impl Recorder {
             }
             self.add(at.max(since), describe::event(&event, &keys));
         }
+
         if dropped > 0 {
             let omitted = count(usize::try_from(dropped).unwrap_or(usize::MAX), "more event");
             let message = format!("{omitted} in the same second not recorded");
@@ -234,10 +249,12 @@ impl Recorder {
         // The cursor of each member, and the number of consecutive failed calls.
         let mut peers = BTreeMap::<u64, (SyncCursor, u32)>::new();
         let mut reported_missing = BTreeSet::new();
+
         loop {
             sleep(EVENT_INTERVAL).await;
             let Ok((members, _)) = nodes.pd.members() else { return };
             peers.retain(|id, _| members.iter().any(|member| member.id == *id));
+
             let mut calls = Vec::new();
             for member in members.iter().filter(|member| !nodes.is_local(member)) {
                 let cursor = peers.get(&member.id).map(|(cursor, _)| *cursor);
@@ -245,6 +262,7 @@ impl Recorder {
                 let response = call(async move { nodes.member(member)?.sync(request).await });
                 calls.push(async move { (member.id, response.await) });
             }
+
             for (id, response) in join_all(calls).await {
                 let (cursor, failures) = peers.entry(id).or_default();
                 let is_failed = matches!(response, Err(Failure::Failed(_)));
@@ -252,6 +270,8 @@ impl Recorder {
                 if let Ok(response) = response {
                     *cursor = self.merge(response);
                 }
+
+                // Record each change of reachability once. Only the leader reports an outage.
                 let is_leader = nodes.pd.scheduler().check_leader().is_ok();
                 let (severity, change) = match *failures {
                     0 if reported_missing.remove(&id) => (Severity::Good, "is reachable again"),

@@ -40,6 +40,7 @@ impl ConsoleService {
             let regions = regions.unwrap_or_default().into_iter();
             regions.map(|info| (scheduler.region_traffic(info.region.id), info)).collect::<Vec<_>>()
         });
+
         let regions = batch.map_err(status)?.into_iter().map(|(traffic, info)| {
             let down = |(peer, _): &(Peer, u64)| wire::peer_to_proto(peer);
             ReportedRegion {
@@ -106,6 +107,7 @@ impl Console for ConsoleService {
 
 fn report(scheduler: &Scheduler, now: Now) -> LeaderReport {
     let age_ms = |since: Duration| millis(now.monotonic.saturating_sub(since));
+
     let levels = scheduler.levels().map(|levels| levels.value.stores).unwrap_or_default();
     let store = |info: StoreInfo| {
         let id = info.store.id;
@@ -123,6 +125,7 @@ fn report(scheduler: &Scheduler, now: Now) -> LeaderReport {
         }
     };
     let stores = scheduler.all_stores(StoreFilter::ExceptTombstone).map(|stores| stores.value);
+
     let operators = scheduler.operators().value.into_iter().map(|info| ReportedOperator {
         region_id: info.region.0,
         name: info.desc.to_owned(),
@@ -130,6 +133,7 @@ fn report(scheduler: &Scheduler, now: Now) -> LeaderReport {
         steps: info.steps.iter().map(ToString::to_string).collect(),
         finished_steps: info.finished_steps as u64,
     });
+
     LeaderReport {
         is_tso_available: !scheduler.is_recovering(),
         max_store_down_time_ms: millis(scheduler.schedule_config().max_store_down_time),

@@ -72,7 +72,8 @@ impl Source for ClusterSource {
         for store in &mut nodes.stores {
             let is_responding = store.severity != Severity::Critical;
             if let Some(load) = records.history.load(StoreId(store.id)).filter(|_| is_responding) {
-                (store.requests, store.fsync_p99_ms) = (Some(load.requests), load.fsync_p99_ms);
+                store.requests = Some(load.requests);
+                store.fsync_p99_ms = load.fsync_p99_ms;
             }
         }
         Ok(nodes)
@@ -122,6 +123,8 @@ impl Source for ClusterSource {
             description: setting.description,
         });
         let mut settings: Vec<model::Setting> = described.collect();
+
+        // If the scheduler has stopped, show only the configured values.
         let _ =
             self.pd.scheduler().inspect(|member| override_settings(member.state(), &mut settings));
         settings
@@ -143,6 +146,7 @@ fn layouts(scheduler: &Scheduler, keyspace: &str) -> model::Result<Vec<KeyLayout
                 let remedy = "enter the name or ID of a keyspace, or nothing for DEFAULT";
                 problem(format!("no keyspace is named {keyspace}"), remedy)
             })?;
+
             let layout = |mode| KeyLayout::in_keyspace(mode, found.value.id);
             Ok([KeyMode::Raw, KeyMode::Txn].map(layout).into())
         }
@@ -175,8 +179,11 @@ fn override_settings(scheduler: &Scheduler, settings: &mut [model::Setting]) {
             }
             _ => continue,
         };
+
         if let Some(value) = value {
-            (setting.value, setting.origin, setting.is_default) = (value, origin.to_owned(), false);
+            setting.value = value;
+            setting.origin = origin.to_owned();
+            setting.is_default = false;
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::{net::TcpListener, path::Path};
 
 use dashboard::model::Source as _;
+use eventually::eventually;
 use rpc::net::{acceptor::Access, listen::Phase};
 use runtime::{Rng, sim::SimFs};
 use scheduler::{LogPosition, RegionInfo, Response, Scheduler, SchedulerHandle, Store};
@@ -29,12 +30,14 @@ impl Fixture {
         let process = Process::new(Access::default());
         let mut config = Config::default();
         config.scheduler.addr.clone_from(&address);
+
         let options = scheduler::Options::new(api_mode, Rng::new(1));
         let fs = Arc::new(SimFs::new());
         let clock = Arc::clone(&process.clock);
         let handle = SchedulerHandle::open(fs, clock, Path::new("/s"), options).unwrap();
         let store = Store { id: StoreId(1), address: address.clone(), ..Store::default() };
         handle.run(|scheduler, _| scheduler.bootstrap(store, Vec::new(), api_mode)).await.unwrap();
+
         let member = Member { name: "s".into(), id: 1, client_address: address, is_learner: false };
         let pd = PdService::new(handle.clone(), handle.cluster_id(), member, 3, &process);
         let mut tasks = JoinSet::new();
@@ -49,19 +52,6 @@ impl Fixture {
         });
         changed.await.unwrap();
     }
-}
-
-/// Repeats `read` until it returns a value.
-async fn eventually<T>(read: impl AsyncFn() -> Option<T>) -> T {
-    let poll = async {
-        loop {
-            match read().await {
-                Some(value) => return value,
-                None => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(120), poll).await.expect("timed out")
 }
 
 #[tokio::test]
@@ -101,7 +91,9 @@ async fn hundred_thousand_regions_on_a_paused_store() {
     fixture.change(report_all).await;
     let source = &fixture.source;
 
-    let regions = eventually(async || source.regions().await.ok()).await;
+    let read_regions = async || source.regions().await.map(drop);
+    eventually("the regions are collected", read_regions, Result::is_ok).await.unwrap();
+    let regions = source.regions().await.unwrap();
     assert!(regions.regions.iter().map(|region| region.id).eq(1..=REGIONS));
     assert_eq!(regions.regions[HOT as usize - 1].written_bytes, 100_000);
     let summary = source.summary().await;
@@ -109,10 +101,12 @@ async fn hundred_thousand_regions_on_a_paused_store() {
     assert!(summary.problems[0].message.starts_with("store 1: unreachable"), "{summary:?}");
     assert!(summary.problems.iter().all(|problem| problem.remedy.is_some()), "{summary:?}");
 
-    let heatmap = eventually(async || {
-        source.heatmap(Metric::WrittenBytes).await.ok().filter(|map| !map.columns.is_empty())
-    });
-    let heatmap = heatmap.await;
+    let heatmap = eventually(
+        "the heatmap has a column",
+        async || source.heatmap(Metric::WrittenBytes).await,
+        |heatmap| heatmap.as_ref().is_ok_and(|heatmap| !heatmap.columns.is_empty()),
+    );
+    let heatmap = heatmap.await.unwrap();
     let hottest = heatmap.columns[0].iter().enumerate().max_by_key(|(_, rate)| **rate);
     let (row, rate) = hottest.unwrap();
     assert_eq!((*rate, heatmap.regions[row]), (100_000, HOT));

@@ -27,6 +27,7 @@ const BACKUP_PREFIX: &str = "tinykv-backup-";
 pub(super) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transactions> {
     let topology = nodes.topology()?;
     let keys = nodes.key_format()?;
+
     let mut scans = Vec::new();
     // In a raw cluster, the lock column family may hold user data.
     if !topology.state.txn_ranges().is_empty() {
@@ -37,6 +38,7 @@ pub(super) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transact
         }
     }
     let (scans, gc) = tokio::join!(join_all(scans), nodes.gc_state(&topology, now_ms));
+
     let mut transactions = merge(scans, &keys);
     match gc {
         Ok(gc) => add_safe_points(&mut transactions, &gc, now_ms),
@@ -59,6 +61,8 @@ fn merge(
     for (store, scan) in scans {
         merged.warnings.extend(warning(store, &scan));
         let Ok(scan) = scan else { continue };
+
+        // A transaction may hold locks on several stores.
         for found in scan.holders {
             let Some(known) = holders.get_mut(&found.start_ts) else {
                 holders.insert(found.start_ts, found);
@@ -69,12 +73,14 @@ fn merge(
             known.has_prewrite |= found.has_prewrite;
             known.first_key = found.first_key.min(known.first_key.clone());
         }
+
         merged.waits.extend(scan.waits.iter().map(|wait| model::Wait {
             waiter_ts: wait.waiter_ts,
             holder_ts: wait.holder_ts,
             key: keys.request_key(&wait.key),
         }));
     }
+
     merged.waits.truncate(WAITS_MAX);
     merged.locks.extend(holders.into_values().take(HOLDERS_MAX).map(|holder| {
         let started_ms = TimeStamp(holder.start_ts).physical_ms();
@@ -116,6 +122,7 @@ fn add_safe_points(transactions: &mut model::Transactions, gc: &GcState, now_ms:
         ts,
         at_ms: TimeStamp(ts).physical_ms(),
     }));
+
     let barriers = gc.barriers.iter().map(Holder::Barrier);
     let holders = barriers.chain(gc.transactions.iter().map(Holder::Transaction)).map(|holder| {
         let Barrier { name, safe_point, expires_in_seconds, .. } = holder.barrier();
@@ -137,27 +144,38 @@ fn add_safe_points(transactions: &mut model::Transactions, gc: &GcState, now_ms:
     });
     transactions.holders.extend(holders);
     transactions.holders.sort_by_key(|holder| holder.ts);
-    transactions.collector = match (gc.life_time(), gc.other_collector_seconds_ago) {
-        _ if gc.used_by_tidb => {
-            "TiDB advances the safe points, as its variable `tidb_gc_life_time` allows.".to_owned()
-        }
-        (Some(life_time), _) => format!(
-            "The scheduler keeps the versions of the last {} (`gc.life-time`), and {}.",
-            age(life_time.as_secs()),
-            match &gc.last_round {
-                Some(round) => format!("its last round {}", round.describe()),
-                None => "has not run a round under this leader yet".to_owned(),
-            }
-        ),
-        (None, Some(seconds)) => format!(
+
+    transactions.collector = describe_collector(gc);
+}
+
+/// Describes the collector that advances the safe points.
+fn describe_collector(gc: &GcState) -> String {
+    if gc.used_by_tidb {
+        return "TiDB advances the safe points, as its variable `tidb_gc_life_time` allows."
+            .to_owned();
+    }
+
+    if let Some(life_time) = gc.life_time() {
+        let last_round = match &gc.last_round {
+            Some(round) => format!("its last round {}", round.describe()),
+            None => "has not run a round under this leader yet".to_owned(),
+        };
+        return format!(
+            "The scheduler keeps the versions of the last {} (`gc.life-time`), and {last_round}.",
+            age(life_time.as_secs())
+        );
+    }
+
+    match gc.other_collector_seconds_ago {
+        Some(seconds) => format!(
             "Another collector, such as TiDB, last advanced the safe points {} ago.",
             age(seconds)
         ),
-        (None, None) => {
+        None => {
             "Nothing advances the safe points automatically, because `gc.life-time` is not set."
                 .to_owned()
         }
-    };
+    }
 }
 
 #[cfg(test)]
@@ -181,6 +199,7 @@ mod tests {
         let scan = |holders, is_complete| {
             Ok(StoreTransactions { holders, is_complete, ..StoreTransactions::default() })
         };
+
         let scans = [
             scan(vec![holder(20, b"x\0\0\0z", 3)], true),
             scan(vec![holder(10, b"x\0\0\0c", 3), holder(20, b"x\0\0\0b", 9)], false),
@@ -189,6 +208,7 @@ mod tests {
         ];
         let state = ClusterState { api_mode: ApiMode::V2, key_mode: None };
         let keys = KeyFormat { state, keyspaces: [(0, "DEFAULT".to_owned())].into() };
+
         let merged = merge((1..).map(StoreId).zip(scans).collect(), &keys);
         let locks = merged.locks.iter().map(|l| (l.expires_ms, l.locks, &*l.kind, &*l.key));
         let expected =

@@ -42,6 +42,7 @@ impl View {
             std::mem::take(&mut facts.regions).into_iter().map(region).unzip();
         let snapshot = snapshot(&facts, infos);
         let health = Health::of(&snapshot);
+
         let available = snapshot.available_stores();
         for (region, info) in regions.iter_mut().zip(&snapshot.regions) {
             // Without a scheduler leader, a region's recorded leader may be outdated.
@@ -54,6 +55,7 @@ impl View {
                 replica.is_down |= !available.contains(&StoreId(replica.store));
             }
         }
+
         let live = snapshot.stores.iter().filter(|(store, _)| store.state != StoreState::Tombstone);
         let stores: Vec<u64> = live.clone().map(|(store, _)| store.id.0).collect();
         let totals = model::Totals {
@@ -66,6 +68,7 @@ impl View {
             under_replicated: health.regions.under_replicated,
             used_bytes: live.map(|(_, stats)| stats.used).fold(0, u64::saturating_add),
         };
+
         let nodes = nodes(&facts, &snapshot, &health);
         let (problems, notes) = findings(&facts, &snapshot, health);
         let operators = operators(&facts);
@@ -102,6 +105,7 @@ fn region(reported: ReportedRegion) -> (RegionInfo, model::Region) {
         down: reported.down_peers.iter().map(wire::peer).collect(),
         pending: reported.pending_peers.iter().map(wire::peer).collect(),
     };
+
     let replica = |peer: &Peer| model::Replica {
         id: peer.id.0,
         store: peer.store_id.0,
@@ -130,6 +134,7 @@ fn region(reported: ReportedRegion) -> (RegionInfo, model::Region) {
 fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
     let Facts { topology, .. } = facts;
     let report = facts.report.as_ref().ok();
+
     let leader = topology.leader.as_ref().filter(|_| facts.has_leader()).map(|leader| leader.id);
     let members = topology.members.iter().map(|member| MemberInfo {
         name: member.name.clone(),
@@ -138,6 +143,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
         is_leader: leader == Some(member.id),
     });
     let learners = topology.members.iter().filter(|member| member.is_learner);
+
     let stores: Vec<_> = topology.stores.iter().map(|meta| store(facts, meta)).collect();
     let infos: Vec<StoreInfo> = stores.iter().map(|(info, _)| info.clone()).collect();
     let mut unreachable_stores = unreachable(&facts.stores);
@@ -146,6 +152,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
     let has_txn_data = topology.state.key_mode == Some(KeyMode::Txn)
         || facts.stores.values().flatten().any(|probe| probe.has_txn_data);
     let (plaintext_ports, tls) = security(facts);
+
     ClusterSnapshot {
         cluster_id: facts.cluster_id,
         state: topology.state,
@@ -177,6 +184,7 @@ fn store(facts: &Facts, meta: &scheduler::Store) -> (StoreInfo, StoreStats) {
     let reported = facts.reported(meta.id).cloned().unwrap_or_default();
     let probe = facts.stores.get(&meta.id).and_then(|probe| probe.as_ref().ok());
     let heartbeat_ms = reported.heartbeat_age_ms.map(|age| facts.now_ms.saturating_sub(age));
+
     let info = StoreInfo {
         id: meta.id,
         address: meta.address.clone(),
@@ -190,6 +198,7 @@ fn store(facts: &Facts, meta: &scheduler::Store) -> (StoreInfo, StoreStats) {
         last_heartbeat_ms: heartbeat_ms.unwrap_or(0),
         labels: meta.labels.iter().cloned().collect(),
     };
+
     let stats = StoreStats {
         capacity: reported.capacity_bytes,
         available: reported.available_bytes,
@@ -227,6 +236,7 @@ fn security(facts: &Facts) -> (Vec<String>, Reports) {
         let name = format!("scheduler {}", member.id);
         (name, &member.client_address, facts.member_security(member.id))
     });
+
     let mut plaintext_ports = Vec::new();
     let mut reports = Reports::default();
     for (name, address, security) in stores.chain(members) {
@@ -236,6 +246,7 @@ fn security(facts: &Facts) -> (Vec<String>, Reports) {
         }
         reports.nodes.extend(tls_report(security).map(|report| (name, report)));
     }
+
     plaintext_ports.sort_unstable();
     (plaintext_ports, reports)
 }
@@ -255,6 +266,7 @@ fn findings(
         let convert = |Finding { message, remedy, .. }| Problem { message, remedy };
         findings.into_iter().map(convert).collect()
     };
+
     if !facts.has_leader() {
         let message = "without a scheduler leader, the regions and their leaders may be outdated, \
                        and sizes and heartbeats are unknown";
@@ -267,12 +279,14 @@ fn findings(
         problems.push(problem("no store has joined the cluster", remedy));
         return (problems, Vec::new());
     }
+
     let mut notes = convert(health.notes);
     let old_stores = facts.stores.iter().filter(|(_, probe)| **probe == Err(Failure::TooOld));
     notes.extend(old_stores.map(|(id, _)| {
         let message = format!("store {id} runs an older release, so the charts omit its requests");
         problem(message, "upgrade the store")
     }));
+
     notes.extend(match &facts.report {
         Ok(report) if report.is_recording => None,
         Ok(_) => Some(problem(
@@ -291,15 +305,7 @@ fn old_leader(missing: &str) -> Problem {
 
 fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::Nodes {
     let stores = snapshot.stores.iter().zip(&health.stores).map(|((info, stats), health)| {
-        let (state, severity) = match health.condition {
-            StoreCondition::Up => ("up", Severity::Good),
-            StoreCondition::Busy => ("busy", Severity::Warning),
-            StoreCondition::Unreachable => ("unreachable", Severity::Critical),
-            StoreCondition::Disconnected => ("disconnected", Severity::Critical),
-            StoreCondition::Down => ("down", Severity::Critical),
-            StoreCondition::Decommissioning => ("decommissioning", Severity::Warning),
-            StoreCondition::Tombstone => ("tombstone", Severity::Neutral),
-        };
+        let (state, severity) = describe_condition(&health.condition);
         let binary = snapshot.binaries.get(&info.id).filter(|binary| !binary.is_empty());
         model::Store {
             id: info.id.0,
@@ -320,6 +326,7 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
             ..model::Store::default()
         }
     });
+
     let schedulers = facts.topology.members.iter().zip(&snapshot.members).map(|(member, info)| {
         let (state, severity) = if snapshot.unreachable_members.contains_key(&member.id) {
             ("unreachable", Severity::Critical)
@@ -339,7 +346,20 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
             certificate: certificate(facts.member_security(member.id), facts.now_ms),
         }
     });
+
     model::Nodes { stores: stores.collect(), schedulers: schedulers.collect() }
+}
+
+fn describe_condition(condition: &StoreCondition) -> (&'static str, Severity) {
+    match condition {
+        StoreCondition::Up => ("up", Severity::Good),
+        StoreCondition::Busy => ("busy", Severity::Warning),
+        StoreCondition::Unreachable => ("unreachable", Severity::Critical),
+        StoreCondition::Disconnected => ("disconnected", Severity::Critical),
+        StoreCondition::Down => ("down", Severity::Critical),
+        StoreCondition::Decommissioning => ("decommissioning", Severity::Warning),
+        StoreCondition::Tombstone => ("tombstone", Severity::Neutral),
+    }
 }
 
 /// Returns the expiry of a node's own certificate.

@@ -89,22 +89,28 @@ impl Ticket {
                 .map(|()| Vec::with_capacity(length)),
             None => Err(too_large()),
         };
+
+        // A client that waits for `100 Continue` has not sent its body yet.
         if body.is_err() && request.headers().contains_key(header::EXPECT) {
             return body.map(Bytes::from);
         }
+
         let mut chunks = request.into_body().into_data_stream();
         // A rejected body is read and discarded, up to a limit. Otherwise a client that is still
         // sending would see a connection reset instead of the response.
         let mut received = 0;
         while received <= 2 * limits::HTTP_BODY_BYTES_MAX {
-            let chunk = match timeout(limits::HTTP_BODY_STALL_MAX, chunks.next()).await {
-                Ok(Some(Ok(chunk))) => chunk,
-                Ok(None) => break,
-                Ok(Some(Err(error))) => {
+            let Ok(next) = timeout(limits::HTTP_BODY_STALL_MAX, chunks.next()).await else {
+                return body.and(Err(stalled()));
+            };
+            let chunk = match next {
+                Some(Ok(chunk)) => chunk,
+                Some(Err(error)) => {
                     return body.and(Err(error::invalid(format!("cannot read the body: {error}"))));
                 }
-                Err(_) => return body.and(Err(stalled())),
+                None => break,
             };
+
             received += chunk.len();
             body = body.and_then(|mut body| {
                 if received > limit {
@@ -165,7 +171,8 @@ impl Reservation {
     }
 
     fn clear(&mut self) {
-        (self.bytes, self.permit) = (0, None);
+        self.bytes = 0;
+        self.permit = None;
     }
 
     /// Returns a response body that holds this reservation until `content` has been sent.
@@ -240,7 +247,7 @@ mod tests {
             turns.push(admission.wait_for_turn(deadline).await.unwrap());
         }
         assert_eq!(status(admission.wait_for_turn(deadline).await), 503);
-        assert!(deadline <= Instant::now());
+        assert!(Instant::now() >= deadline);
     }
 
     #[tokio::test(start_paused = true)]

@@ -63,6 +63,7 @@ pub(super) fn cas(body: &[u8]) -> Result<Cas> {
 
 pub(super) fn txn(body: &[u8]) -> Result<Txn> {
     let TxnBody { compare, success, failure, encoding } = parse(body)?;
+
     let comparison = |Object(ComparisonBody { key, op, value })| {
         let key = encoding.key(key)?;
         let value = encoding.optional_value(value)?;
@@ -80,6 +81,7 @@ pub(super) fn txn(body: &[u8]) -> Result<Txn> {
         }
         _ => Err(error::invalid("an operation needs exactly one of get, put and delete")),
     };
+
     Ok(Txn {
         compare: compare.0.into_iter().map(comparison).collect::<Result<_>>()?,
         success: success.0.into_iter().map(op).collect::<Result<_>>()?,

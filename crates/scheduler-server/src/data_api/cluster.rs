@@ -114,6 +114,7 @@ impl Cluster {
                 Err(Failure::Rejected(problem)) => return Err(problem),
                 Err(Failure::Cluster(error)) => error,
             };
+
             let pause = match error.kind() {
                 Kind::Conflict => {
                     conflict_pause = (2 * conflict_pause).min(RETRY_PAUSE);
@@ -127,8 +128,9 @@ impl Cluster {
                 }
                 _ => return Err(context.problem(&error)),
             };
+
             let first_error = first_error.get_or_insert(error);
-            if deadline <= Instant::now() + pause {
+            if Instant::now() + pause >= deadline {
                 return Err(context.problem(first_error));
             }
             sleep(pause).await;
@@ -143,11 +145,13 @@ impl Cluster {
             (None, ApiMode::V1) => pinned.unwrap_or(KeyMode::Txn),
             (None, ApiMode::V1Ttl | ApiMode::V2) => KeyMode::Raw,
         };
+
         // A store serves raw reads in any key mode, but they would find nothing.
         if api_mode == ApiMode::V1 && pinned == Some(KeyMode::Txn) && key_mode == KeyMode::Raw {
             let message = "cannot use raw keys: this cluster holds transactional data";
             return Err(client::Error::refused(Code::KeyModeConflict, message.to_owned()).into());
         }
+
         let client = match &context.keyspace {
             None => client.clone(),
             Some(name) => client.with_keyspace(name).await.map_err(keyspace_failure)?,
@@ -177,12 +181,14 @@ impl Cluster {
             .into_iter()
             .chain(members.into_iter().map(|member| member.client_address))
             .chain(local_address(&self.listen_addr, own));
+
         let options = client::Options { connections_per_store: 2, ..client::Options::default() };
         let client = Client::with_security(endpoints, options, self.security.clone()).await?;
         if client.cluster_id() != self.pd.cluster_id() {
             let message = format!("a member's address belongs to cluster {}", client.cluster_id());
             return Err(client::Error::refused(Code::ClusterMismatch, message));
         }
+
         // The scheduler reports API mode v1 until the first store has chosen the mode. This empty
         // read waits for that choice, and sends nothing to a store.
         client.raw().batch_get(Vec::<Bytes>::new()).await?;

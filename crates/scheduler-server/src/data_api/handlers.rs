@@ -145,6 +145,7 @@ async fn execute(
         Operation::Put(..) | Operation::Delete(_) | Operation::Cas(_) => true,
         Operation::Txn(txn) => txn.may_write(),
     };
+
     let run = Box::pin(async move {
         let _ticket = ticket;
         let deadline = Instant::now() + context.timeout;
@@ -152,6 +153,7 @@ async fn execute(
         let attempt = |target| attempt(&operation, &context, target, api.admission.reservation());
         api.cluster.run(&context, deadline, attempt).await
     });
+
     if !may_write {
         return run.await;
     }
@@ -168,6 +170,7 @@ async fn attempt(
     mut memory: Reservation,
 ) -> Result<Response, Failure> {
     check_mode(operation, context, &target)?;
+
     let object = match (operation, target.key_mode) {
         (Operation::Get(key), _) => return read_value(key, &target, memory).await,
         (Operation::Put(key, value), KeyMode::Raw) => {
@@ -192,6 +195,7 @@ async fn attempt(
         (Operation::Cas(cas), _) => Some(compare_and_swap(cas, &target, &mut memory).await?),
         (Operation::Txn(txn), _) => Some(txn.response(txn.run(&target, &mut memory).await?)),
     };
+
     let Some(object) = object else { return Ok(StatusCode::NO_CONTENT.into_response()) };
     if memory.bytes() >= HEAVY_BYTES {
         offload::enter_heavy().await;
@@ -208,6 +212,7 @@ fn check_mode(operation: &Operation, context: &Context, target: &Target) -> Resu
         _ => context.ttl,
     };
     let needs_txn = matches!(operation, Operation::Txn(_));
+
     match (target.api_mode, target.key_mode) {
         (ApiMode::V1, _) if ttl.is_some() => {
             Err(conflict(Code::TtlNotEnabled, "cannot set a TTL in API mode v1"))
@@ -222,28 +227,35 @@ fn check_mode(operation: &Operation, context: &Context, target: &Target) -> Resu
                 .with_cause("Only raw keys can expire.")
                 .with_remedy("omit either ttl or mode=txn"))
         }
-        (api_mode, KeyMode::Raw) if needs_txn => {
-            let problem = conflict(Code::KeyModeConflict, "cannot run a transaction on raw keys");
-            Err(match (api_mode, context.mode) {
-                (ApiMode::V2, _) => problem
-                    .with_cause(
-                        "In API mode v2, raw and transactional keys are separate, and requests \
-                         address raw keys by default.",
-                    )
-                    .with_remedy("add ?mode=txn to this request and to all others for these keys"),
-                (_, Some(_)) => problem.with_remedy("omit mode=raw"),
-                (_, None) => problem
-                    .with_cause(
-                        "The first write to this cluster was raw, for example by `tinykv put`. In \
-                         API mode v1, the cluster then holds only raw keys.",
-                    )
-                    .with_remedy(
-                        "use /api/v1/cas, or start a new cluster and write to it first with this \
-                         API or with `tinykv put --txn`",
-                    ),
-            })
-        }
+        (api_mode, KeyMode::Raw) if needs_txn => Err(txn_on_raw_keys(api_mode, context.mode)),
         _ => Ok(()),
+    }
+}
+
+/// Explains why a transaction was rejected on raw keys. `requested` is the mode in the query.
+fn txn_on_raw_keys(api_mode: ApiMode, requested: Option<KeyMode>) -> Problem {
+    let problem = Problem::new(
+        StatusCode::CONFLICT,
+        Code::KeyModeConflict,
+        "cannot run a transaction on raw keys",
+    );
+    match (api_mode, requested) {
+        (ApiMode::V2, _) => problem
+            .with_cause(
+                "In API mode v2, raw and transactional keys are separate, and requests address \
+                 raw keys by default.",
+            )
+            .with_remedy("add ?mode=txn to this request and to all others for these keys"),
+        (_, Some(_)) => problem.with_remedy("omit mode=raw"),
+        (_, None) => problem
+            .with_cause(
+                "The first write to this cluster was raw, for example by `tinykv put`. In API \
+                 mode v1, the cluster then holds only raw keys.",
+            )
+            .with_remedy(
+                "use /api/v1/cas, or start a new cluster and write to it first with this API or \
+                 with `tinykv put --txn`",
+            ),
     }
 }
 
@@ -264,12 +276,14 @@ async fn read_value(
             (KeyMode::Raw, _) => tokio::try_join!(raw.get(key.clone()), raw.ttl(key.clone())),
         }
     };
+
     let (Some(value), ttl) = target.read_values(1, read).await? else {
         let detail = format!("key not found: {}", key::display(key));
         return Err(Problem::new(StatusCode::NOT_FOUND, Code::KeyNotFound, detail)
             .with_remedy("list keys with POST /api/v1/scan")
             .into());
     };
+
     memory.grow(value.len())?;
     // The type does not depend on the value, so a browser never renders a value.
     let content_type = [(header::CONTENT_TYPE, "application/octet-stream")];
@@ -289,6 +303,7 @@ async fn compare_and_swap(
     let memory_of = |value: &Option<Bytes>| encoding.memory(value.as_deref().unwrap_or_default());
     // A successful swap returns the expected value, and must not fail after it has written.
     memory.grow(memory_of(expected))?;
+
     let (has_swapped, previous) = match target.key_mode {
         KeyMode::Raw => {
             let raw = target.raw();
@@ -312,6 +327,7 @@ async fn compare_and_swap(
             (outcome.has_succeeded, outcome.values.pop().unwrap_or(expected.clone()))
         }
     };
+
     let mut response = Map::from_iter([("swapped".to_owned(), has_swapped.into())]);
     encoding.set(&mut response, "previous", previous.as_deref());
     Ok(response)

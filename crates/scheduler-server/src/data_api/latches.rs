@@ -11,10 +11,7 @@ use std::{
 };
 
 use tokio::sync::OwnedMutexGuard;
-use types::{
-    Bytes,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Bytes, sync::Mutex};
 
 type Latch = Arc<tokio::sync::Mutex<()>>;
 
@@ -41,7 +38,7 @@ impl Latches {
         let hashes = keys.into_iter().map(|key| self.hasher.hash_one((keyspace, key))).collect();
         let mut latched = Latched { latches: self, hashes, guards: Vec::new() };
         let register = |hash: &u64| {
-            let mut in_use = self.in_use();
+            let mut in_use = self.in_use.lock();
             let (latch, users) = in_use.entry(*hash).or_default();
             *users += 1;
             Arc::clone(latch)
@@ -51,15 +48,11 @@ impl Latches {
         }
         latched
     }
-
-    fn in_use(&self) -> MutexGuard<'_, HashMap<u64, (Latch, usize)>> {
-        self.in_use.lock()
-    }
 }
 
 impl Drop for Latched<'_> {
     fn drop(&mut self) {
-        let mut in_use = self.latches.in_use();
+        let mut in_use = self.latches.in_use.lock();
         for hash in &self.hashes {
             let (_, users) = in_use.get_mut(hash).expect("a needed latch should be registered");
             *users -= 1;
@@ -88,6 +81,6 @@ mod tests {
         assert!(try_acquire(Some(7), vec![&a]).is_some());
         drop(held);
         assert!(try_acquire(None, vec![&b, &a]).is_some());
-        assert!(latches.in_use().is_empty());
+        assert!(latches.in_use.lock().is_empty());
     }
 }

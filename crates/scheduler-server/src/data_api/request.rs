@@ -57,6 +57,7 @@ impl<S: Sync> FromRequestParts<S> for Context {
             error::invalid(format!("invalid query: {reason}"))
         });
         let Query(Parameters { keyspace, mode, ttl, timeout_ms }) = parsed?;
+
         if ttl.is_some() && request.method != Method::PUT {
             return Err(error::invalid("invalid query: only PUT has the parameter ttl")
                 .with_remedy("omit ttl; a compare-and-swap takes ttl in its body"));
@@ -64,10 +65,12 @@ impl<S: Sync> FromRequestParts<S> for Context {
         let ttl = ttl.map(|ttl| ttl.parse::<NonZeroU32>()).transpose().map_err(|_| {
             error::invalid(format!("invalid query: ttl must be from 1 to {} seconds", u32::MAX))
         })?;
+
         check_headers(request)?;
         if keyspace.as_ref().is_some_and(String::is_empty) {
             return Err(error::invalid("invalid query: keyspace is empty"));
         }
+
         let timeout = timeout_ms.map(Duration::from_millis);
         let timeout = timeout.unwrap_or(client::CallOptions::default().timeout);
         if timeout.is_zero() || timeout > limits::HTTP_TIMEOUT_MAX {
@@ -75,6 +78,7 @@ impl<S: Sync> FromRequestParts<S> for Context {
             let detail = format!("invalid query: timeout_ms must be between 1 and {max}");
             return Err(error::invalid(detail));
         }
+
         let caller = request.extensions.get::<Caller>().cloned();
         Ok(Context {
             keyspace,

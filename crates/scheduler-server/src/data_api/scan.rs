@@ -35,6 +35,7 @@ impl Scan {
                 Some(target.txn().snapshot(target.read(target.txn().timestamp()).await?))
             }
         };
+
         let mut pairs = Vec::new();
         let mut last = self.after.clone();
         let mut bytes = 0;
@@ -43,15 +44,19 @@ impl Scan {
             // One extra pair shows whether there is another page.
             let count = self.batch_size(pairs.len(), largest).min(self.limit + 1 - pairs.len());
             let batch = self.read(target, snapshot.as_ref(), last.as_ref(), count).await?;
+
             for Pair { key, value } in &batch {
                 if pairs.len() == self.limit || bytes >= limits::HTTP_SCAN_BYTES {
                     break 'page true;
                 }
+
+                // If memory runs out, end the page early. Fail only if it would be empty.
                 match memory.grow(self.encoding.memory(key) + self.encoding.memory(value)) {
                     Ok(()) => {}
                     Err(problem) if pairs.is_empty() => return Err(problem.into()),
                     Err(_) => break 'page true,
                 }
+
                 let mut pair = Map::new();
                 self.encoding.set(&mut pair, "key", Some(key));
                 if !self.keys_only {
@@ -63,10 +68,12 @@ impl Scan {
                 // A copy, because the key shares its buffer with the whole batch.
                 last = Some(Bytes::copy_from_slice(key));
             }
+
             if batch.len() < count {
                 break false;
             }
         };
+
         let mut response = Map::new();
         response.insert("pairs".to_owned(), pairs.into());
         Encoding::Base64.set(&mut response, "cursor", last.as_deref().filter(|_| has_more));
@@ -101,6 +108,7 @@ impl Scan {
             (Some(key), Direction::Reverse) if key.is_empty() => return Ok(Vec::new()),
             (Some(key), Direction::Reverse) => KeyRange::new(Bytes::new(), key.clone()),
         };
+
         let Scan { direction, keys_only, .. } = *self;
         let range = self.range.intersect(&rest);
         let scan = async {

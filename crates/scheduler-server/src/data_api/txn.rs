@@ -86,6 +86,7 @@ impl Txn {
         let _latched =
             if self.may_write() { Some(target.latch(self.keys().collect()).await?) } else { None };
         let mut txn = target.read(target.txn().begin()).await?;
+
         // Values are read one at a time, because each of them may have the maximum size.
         let mut read_keys = Vec::new();
         let mut has_succeeded = true;
@@ -96,19 +97,26 @@ impl Txn {
                 break;
             }
         }
+
+        // Run the chosen branch. Its writes are buffered, and its reads see them.
         let mut writes = BTreeMap::new();
         let mut values = Vec::new();
         let mut bytes = 0;
         for op in self.branch(has_succeeded) {
             match op {
-                Op::Put(key, value) => drop(writes.insert(key, Some(value))),
-                Op::Delete(key) => drop(writes.insert(key, None)),
+                Op::Put(key, value) => {
+                    writes.insert(key, Some(value));
+                }
+                Op::Delete(key) => {
+                    writes.insert(key, None);
+                }
                 Op::Get(key) => {
                     read_keys.push(key.clone());
                     let value = match writes.get(key) {
                         Some(written) => written.cloned(),
                         None => target.read_values(1, txn.get(key.clone())).await?,
                     };
+
                     let content = value.as_deref().unwrap_or_default();
                     bytes += content.len();
                     if bytes > limits::HTTP_TXN_RESULT_BYTES_MAX {
@@ -119,10 +127,13 @@ impl Txn {
                 }
             }
         }
+
         let outcome = Outcome { has_succeeded, values };
         if writes.is_empty() {
             return Ok(outcome);
         }
+
+        // Lock the keys that were read, so that a concurrent write to them causes a conflict.
         txn.lock_keys(read_keys).await?;
         for (key, value) in writes {
             match value {

@@ -43,12 +43,15 @@ pub(super) async fn safe_points(
         Ok(scheduler::Response { value, after: states.after.max(tidb.after) })
     })
     .await?;
+
     let cluster = scopes.remove(0);
     let keyspaces = scopes.iter().map(|scope| {
         let mut json = scope.to_json(now_s);
-        (json["id"], json["name"]) = (json!(scope.state.keyspace), json!(scope.name));
+        json["id"] = json!(scope.state.keyspace);
+        json["name"] = json!(scope.name);
         json
     });
+
     let mut json = cluster.to_json(now_s);
     json["keyspaces"] = keyspaces.collect();
     json["used_by_tidb"] = is_used_by_tidb.into();
@@ -76,12 +79,14 @@ impl Scope {
             let expires = i64::try_from(now_s).unwrap_or(0).saturating_add(barrier.ttl_seconds);
             service_json(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
         };
+
         let listed = barriers.iter().filter(|barrier| {
             !is_owner_record(barrier) && !ServiceSafePoint::is_internal(&barrier.service)
         });
         let mut services: Vec<Value> = listed.map(barrier).collect();
         services.push(service_json(GC_WORKER, i64::MAX, txn_safe_point.0));
         let clients = barriers.iter().filter(|barrier| barrier.is_client_barrier());
+
         json!({
             "service_gc_safe_points": services,
             "min_service_gc_safe_point": txn_safe_point.0,

@@ -101,12 +101,14 @@ async fn list(State(pd): State<PdService>, Query(page): Query<Page>) -> ApiResul
     };
     let from = number(&page.page_token, "page_token")?;
     let limit = usize::try_from(number(&page.limit, "limit")?).unwrap_or(usize::MAX);
+
     // Fetch one keyspace more than the limit. The ID of the extra keyspace becomes the next page
     // token.
     let fetch_limit = if limit == 0 { 0 } else { limit.saturating_add(1) };
     let mut found =
         call_core(&pd, move |scheduler, _| Ok(scheduler.all_keyspaces(from, fetch_limit))).await?;
     let next = if limit == 0 { Vec::new() } else { found.split_off(limit.min(found.len())) };
+
     Ok(Json(json!({
         "keyspaces": found.iter().map(|keyspace| to_json(keyspace)).collect::<Vec<_>>(),
         "next_page_token": next.first().map(|next| next.id.to_string()).unwrap_or_default(),

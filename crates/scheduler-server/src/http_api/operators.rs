@@ -47,12 +47,14 @@ pub(super) async fn add(State(pd): State<PdService>, body: String) -> ApiResult 
             None => success("The operator is created."),
         };
     }
+
     let (region, mut change) = parse_request(&request)?;
     let remaining = match &mut change {
         Change::Split { keys } => keys.split_off(keys.len().min(SPLIT_KEYS_MAX)).len(),
         _ => 0,
     };
     call_core(&pd, move |scheduler, _| scheduler.add_operator(region, change)).await?;
+
     match remaining {
         0 => success("The operator is created."),
         remaining => success(&format!(
@@ -103,6 +105,7 @@ fn format_operator(info: &OperatorInfo) -> String {
 fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), ApiError> {
     let number = |name: &str| number(request, name);
     let store = |name: &str| number(name).map(StoreId);
+
     let name = request.get("name").and_then(Value::as_str);
     let change = match name.ok_or_else(|| ApiError::bad_request("missing operator name"))? {
         "transfer-leader" => Change::TransferLeader { to: store("to_store_id")? },
@@ -199,6 +202,7 @@ mod tests {
                 Change::Merge { target: RegionId(5) },
             ),
         ];
+
         for (request, change) in cases {
             assert_eq!(parse(request), Ok((RegionId(2), change)));
         }

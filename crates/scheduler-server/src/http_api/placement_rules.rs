@@ -235,18 +235,9 @@ async fn edit_rules(pd: &PdService, edits: Vec<(String, Edit)>) -> Result<(), Ap
                 let stored = stored_bundle(scheduler, group).rules;
                 stored.iter().map(|rule| (rule.id.clone(), rule.clone())).collect()
             });
-            match edit {
-                Edit::Put(rule) => _ = rules.insert(rule.id.clone(), rule),
-                Edit::Remove { id, is_prefix: false } => _ = rules.remove(&id),
-                Edit::Remove { id: prefix, is_prefix: true } => {
-                    while let Some((id, _)) = rules.range(prefix.clone()..).next()
-                        && id.starts_with(&prefix)
-                    {
-                        rules.remove(&id.clone());
-                    }
-                }
-            }
+            apply_edit(rules, edit);
         }
+
         let bundles = edited.into_iter().map(|(id, rules)| {
             let group = stored_bundle(scheduler, &id).group;
             (id, RuleBundle { group, rules: rules.into_values().collect() })
@@ -255,6 +246,25 @@ async fn edit_rules(pd: &PdService, edits: Vec<(String, Edit)>) -> Result<(), Ap
         scheduler.put_rule_bundles(bundles)
     });
     put.await
+}
+
+/// Applies `edit` to the rules of one group, which are indexed by ID.
+fn apply_edit(rules: &mut BTreeMap<String, PlacementRule>, edit: Edit) {
+    match edit {
+        Edit::Put(rule) => {
+            rules.insert(rule.id.clone(), rule);
+        }
+        Edit::Remove { id, is_prefix: false } => {
+            rules.remove(&id);
+        }
+        Edit::Remove { id: prefix, is_prefix: true } => {
+            while let Some((id, _)) = rules.range(prefix.clone()..).next()
+                && id.starts_with(&prefix)
+            {
+                rules.remove(&id.clone());
+            }
+        }
+    }
 }
 
 fn stored_bundle(scheduler: &Scheduler, id: &str) -> RuleBundle {

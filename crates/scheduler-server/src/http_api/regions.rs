@@ -67,7 +67,7 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
     let predicate: fn(&Scheduler, &RegionInfo) -> bool = match check.as_str() {
         "miss-peer" => |scheduler, info| info.region.peers.len() < scheduler.desired_replicas(info),
         "extra-peer" => {
-            |scheduler, info| scheduler.desired_replicas(info) < info.region.peers.len()
+            |scheduler, info| info.region.peers.len() > scheduler.desired_replicas(info)
         }
         "down-peer" => |_, info| !info.down_peers.is_empty(),
         "pending-peer" => |_, info| !info.pending_peers.is_empty(),
@@ -88,6 +88,7 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
             )));
         }
     };
+
     regions_where(&pd, predicate).await
 }
 
@@ -99,6 +100,7 @@ pub(super) async fn replicated(
     let query = query.unwrap_or_default();
     let key = |name| from_hex(&String::from_utf8_lossy(&query_value(&query, name)));
     let range = KeyRange { start: key("startKey")?, end: key("endKey")? };
+
     let states =
         [(ReplicationState::Pending, "PENDING"), (ReplicationState::InProgress, "INPROGRESS")];
     for (state, name) in states {
@@ -172,17 +174,18 @@ pub(super) async fn scan(
     let mut found = Vec::new();
     let mut remaining = limit;
     while remaining > 0 {
-        let part = range.clone();
+        let rest = range.clone();
         let count = remaining.min(SCAN_BATCH_SIZE);
-        let part = call_core(pd, move |scheduler, _| {
-            let scheduler::Response { value: part, after } =
-                scheduler.scan_regions(&part, count)?;
-            let end = part.last().map(|last| last.region.range.end.clone()).unwrap_or_default();
-            let matching = part.into_iter().filter(|info| predicate(scheduler, info));
+        let scanned = call_core(pd, move |scheduler, _| {
+            let scheduler::Response { value: batch, after } =
+                scheduler.scan_regions(&rest, count)?;
+            let end = batch.last().map(|last| last.region.range.end.clone()).unwrap_or_default();
+            let matching = batch.into_iter().filter(|info| predicate(scheduler, info));
             let matching = matching.map(|info| with_traffic(scheduler, info));
             Ok(scheduler::Response { value: (matching.collect::<Vec<_>>(), end), after })
         });
-        let (matching, end) = part.await?;
+        let (matching, end) = scanned.await?;
+
         found.extend(matching);
         remaining -= count;
         if end.is_empty() || (!range.end.is_empty() && range.end <= end) {
@@ -223,6 +226,7 @@ fn region_json((info, traffic): &Listed) -> Value {
     };
     let down =
         |(peer, seconds): &(Peer, u64)| json!({ "peer": peer_json(peer), "down_seconds": seconds });
+
     json!({
         "id": region.id.0,
         "start_key": hex(&region.range.start),

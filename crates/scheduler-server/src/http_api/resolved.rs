@@ -35,6 +35,7 @@ pub(super) async fn by_scope(
             "invalid scope: expected `cluster` or a comma-separated list of store IDs",
         )
     })?;
+
     let (min_ts, stores) = min_resolved_ts(&pd, store_ids).await?;
     let stores = if scope.is_empty() { Value::Null } else { stores.into() };
     Ok(to_response(min_ts, stores))

@@ -39,6 +39,7 @@ pub(super) async fn change_any(
              later";
         return Err(ApiError::bad_request(reason));
     }
+
     let mut schedule = Map::new();
     let mut replication = Map::new();
     for (name, value) in parse_object(&body)? {
@@ -51,6 +52,7 @@ pub(super) async fn change_any(
         };
         to.insert(key.to_owned(), value);
     }
+
     if !schedule.is_empty() {
         put_schedule(&pd, schedule).await?;
     }
@@ -99,24 +101,15 @@ async fn put_schedule(pd: &PdService, values: Map<String, Value>) -> Result<(), 
 }
 
 async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Result<(), ApiError> {
-    // Accept the replica count as a string too, because pd-ctl sends every value as a string.
-    let number = values.remove(MAX_REPLICAS).map(|value| match value {
-        Value::String(text) => text.parse().ok(),
-        other => other.as_u64().and_then(|number| u32::try_from(number).ok()),
-    });
-    let max_peer_count = match number {
-        Some(None) => {
-            let reason = format!("invalid {MAX_REPLICAS}: expected a non-negative integer");
-            return Err(ApiError::bad_request(reason));
-        }
-        number => number.flatten(),
-    };
+    let max_peer_count = values.remove(MAX_REPLICAS).map(parse_max_replicas).transpose()?;
+
     let changed = call_core(pd, move |scheduler, _| {
         // Validate everything before persisting anything, so that the update is atomic.
         let mut candidate = scheduler.schedule_config().clone();
         if let Err(reason) = change_placement(&mut candidate, Section::Replication, &values) {
             return Ok(CoreResponse { value: Err(reason), after: LogPosition::default() });
         }
+
         let configured = match max_peer_count {
             Some(max_peer_count) => {
                 scheduler.put_cluster_config(ClusterConfig { max_peer_count })?.after
@@ -127,6 +120,17 @@ async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Resu
         Ok(CoreResponse { value, after: after.max(configured) })
     });
     changed.await?.map_err(ApiError::bad_request)
+}
+
+/// Accepts the replica count as a string too, because pd-ctl sends every value as a string.
+fn parse_max_replicas(value: Value) -> Result<u32, ApiError> {
+    let count = match value {
+        Value::String(text) => text.parse().ok(),
+        other => other.as_u64().and_then(|number| u32::try_from(number).ok()),
+    };
+    count.ok_or_else(|| {
+        ApiError::bad_request(format!("invalid {MAX_REPLICAS}: expected a non-negative integer"))
+    })
 }
 
 /// Applies and persists the settings of one section. Changes nothing if any value is invalid.

@@ -18,15 +18,14 @@ type Parameters = Query<Vec<(String, String)>>;
 /// Lists stores. If the query has one or more `state=N` parameters, lists the stores in those
 /// states. Otherwise lists all stores except tombstones.
 pub(super) async fn list(State(pd): State<PdService>, Query(parameters): Parameters) -> ApiResult {
-    let states: Vec<u8> = parameters
-        .iter()
-        .filter(|(name, _)| name == "state")
-        .map(|(_, value)| {
-            value
-                .parse()
-                .map_err(|_| ApiError::bad_request("invalid state: expected a numeric store state"))
-        })
-        .collect::<Result<_, _>>()?;
+    let invalid = |_| ApiError::bad_request("invalid state: expected a numeric store state");
+    let mut states: Vec<u8> = Vec::new();
+    for (name, value) in &parameters {
+        if name == "state" {
+            states.push(value.parse().map_err(invalid)?);
+        }
+    }
+
     let filter = if states.is_empty() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
     let stores = call_core(&pd, move |scheduler, now| {
         let stores = scheduler.all_stores(filter)?;
@@ -114,6 +113,7 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
     let nanoseconds = |now: &Now| now.wall_ms.saturating_mul(1_000_000);
     let heartbeat_age =
         last_heartbeat.map(|received| now.monotonic.saturating_sub(received.monotonic));
+
     let mut object = json!({
         "store": {
             "id": store.id.0,
@@ -148,6 +148,7 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
             "is_busy": stats.is_busy,
         },
     });
+
     add_times(&mut object["status"], info);
     if let Some(blocker) = scheduler.decommission_blocker(store.id) {
         object["status"]["removal_obstacle"] = blocker.into();
@@ -190,7 +191,7 @@ fn state_name(
     match heartbeat_age {
         _ if state != StoreState::Up => state.name(),
         Some(heartbeat_age) if heartbeat_age <= config.store_disconnect_time => "Up",
-        Some(heartbeat_age) if config.max_store_down_time < heartbeat_age => "Down",
+        Some(heartbeat_age) if heartbeat_age > config.max_store_down_time => "Down",
         Some(_) | None => "Disconnected",
     }
 }

@@ -58,6 +58,7 @@ pub(super) async fn region_stats(
     let range = KeyRange { start: key("start_key")?, end: key("end_key")? };
     let regions = scan(&pd, range, usize::MAX, |_, _| true).await?;
     let level = call_core(&pd, |scheduler, _| scheduler.levels()).await?.cluster;
+
     let mut total = Sums::default();
     let mut as_peer = BTreeMap::new();
     let mut as_leader = BTreeMap::new();
@@ -76,6 +77,7 @@ pub(super) async fn region_stats(
             add(as_leader.entry(leader.store_id).or_default());
         }
     }
+
     let by_store = |stores: &BTreeMap<StoreId, Sums>, value: fn(&Sums) -> u64| -> Map<_, _> {
         stores.iter().map(|(id, sums)| (id.to_string(), value(sums).into())).collect()
     };
@@ -126,20 +128,23 @@ async fn hot_regions(
     Query(parameters): Parameters,
 ) -> ApiResult {
     let mut stores = store_traffic(pd).await?;
-    let selected = parameters.iter().filter(|(name, _)| name == "store_id").map(|(_, id)| {
+    let mut selected = Vec::new();
+    for (_, id) in parameters.iter().filter(|(name, _)| name == "store_id") {
         let invalid = |_| ApiError::bad_request(format!("invalid store id: {id}"));
-        match id.parse().map(StoreId).map_err(invalid)? {
-            id if stores.contains_key(&id) => Ok(id),
-            id => Err(scheduler::Error::StoreNotFound { id }.into()),
+        let id = id.parse().map(StoreId).map_err(invalid)?;
+        if !stores.contains_key(&id) {
+            return Err(scheduler::Error::StoreNotFound { id }.into());
         }
-    });
-    let selected: Vec<StoreId> = selected.collect::<Result<_, ApiError>>()?;
+        selected.push(id);
+    }
     stores.retain(|id, _| selected.is_empty() || selected.contains(id));
+
     let hot = call_core(pd, move |scheduler, _| {
         Ok(Response { value: scheduler.hot_regions(direction), after: Default::default() })
     });
     let mut hot = hot.await?;
     hot.sort_by(|a, b| b.rate.bytes.total_cmp(&a.rate.bytes));
+
     let mut as_peer = Map::new();
     let mut as_leader = Map::new();
     for (store, traffic) in stores {
@@ -175,6 +180,7 @@ fn store_json(store: Rate, peers: &[(&HotRegion, Peer)]) -> Value {
             "flow_query": hot.rate.queries,
         })
     };
+
     json!({
         "store_bytes": store.bytes,
         "store_keys": store.keys,

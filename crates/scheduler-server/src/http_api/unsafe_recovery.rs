@@ -57,6 +57,7 @@ fn parse_store_ids(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiErro
 fn stage_json(stage: &Stage) -> Value {
     let time = SystemTime::UNIX_EPOCH + Duration::from_millis(stage.time_ms);
     let time = humantime::format_rfc3339_millis(time).to_string();
+
     let mut object = Map::new();
     object.insert("info".to_owned(), stage.info.clone().into());
     object.insert("time".to_owned(), time.replace('T', " ").trim_end_matches('Z').into());

@@ -5,13 +5,11 @@
 //! scheduler for the mode it wants before it creates its data directory. If the cluster already has
 //! a different mode, the store is therefore rejected before it has written anything to disk.
 
-use std::collections::BTreeSet;
-
 use config::ApiModeSource;
 use proto::internal::MemberHello;
 use rpc::{net::listen, process::Process};
 use scheduler::Error;
-use types::{ApiMode, sync::MutexGuard};
+use types::ApiMode;
 
 use super::LocalMember;
 
@@ -24,7 +22,7 @@ impl LocalMember {
     /// running member has a stream to the leader, so on the leader the result covers all running
     /// members.
     fn may_choose_api_mode(&self) -> bool {
-        let mut requiring = self.requiring_api_mode().clone();
+        let mut requiring = self.requiring_api_mode.lock().clone();
         let _ = self.scheduler.inspect(|core| requiring.retain(|id| !core.is_removed(*id)));
         self.api_source == ApiModeSource::Cluster && requiring.is_empty()
     }
@@ -33,14 +31,10 @@ impl LocalMember {
     /// mode that the first store chooses.
     pub(super) fn record_api_source(&self, hello: &MemberHello) {
         if hello.adopts_api_mode {
-            self.requiring_api_mode().remove(&hello.from)
+            self.requiring_api_mode.lock().remove(&hello.from)
         } else {
-            self.requiring_api_mode().insert(hello.from)
+            self.requiring_api_mode.lock().insert(hello.from)
         };
-    }
-
-    fn requiring_api_mode(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.requiring_api_mode.lock()
     }
 
     /// Sets the cluster's API mode to `requested`, unless a mode has already been chosen or a
@@ -72,8 +66,13 @@ pub(crate) fn sync_to_authorizer(
     let mut modes = local_member.scheduler.subscribe_api_mode();
     let source = local_member.api_source;
     let authorizer = process.access.authorizer.clone();
-    let apply = move |mode| authorizer.iter().for_each(|authorizer| authorizer.set_api(mode));
+    let apply = move |mode| {
+        if let Some(authorizer) = &authorizer {
+            authorizer.set_api(mode);
+        }
+    };
     apply(*modes.borrow_and_update());
+
     let draining = listen::until_draining(process.phase());
     let apply_changes = async move {
         while modes.changed().await.is_ok() {
@@ -90,6 +89,7 @@ pub(crate) fn sync_to_authorizer(
             }
         }
     };
+
     async move {
         tokio::select! {
             () = apply_changes => {}

@@ -38,6 +38,7 @@ pub(crate) async fn claim_address(
         path: path.to_owned(),
         source: Arc::new(source),
     };
+
     let reader = Arc::clone(&fs);
     let address_file = path.clone();
     let last_address = blocking(move || {
@@ -47,6 +48,8 @@ pub(crate) async fn claim_address(
     if last_address == address.as_bytes() {
         return Ok(());
     }
+
+    // The address has changed. Check that this member no longer runs at the old one.
     let last_address = String::from_utf8_lossy(&last_address);
     let local_ids = (scheduler.cluster_id().0, scheduler.member_id());
     if !last_address.is_empty()
@@ -62,6 +65,7 @@ pub(crate) async fn claim_address(
              an empty data directory and --join";
         return Err(StartError::new(Code::OutdatedData, message).with_remedy(remedy));
     }
+
     let address = address.to_owned();
     let write_address = move || {
         fs.replace(&path, address.as_bytes()).map_err(|error| io_error("write", &path, error))

@@ -65,6 +65,7 @@ impl Forwarder {
         if is_target(self.pd.member()) {
             return Err(request);
         }
+
         let leader = self.pd.members().ok().and_then(|(_, leader)| leader).filter(is_target);
         let Some(leader) = leader else {
             // Clients match on the phrase "not leader" and then look up the leader again.
@@ -73,6 +74,7 @@ impl Forwarder {
             );
             return Ok(std::future::ready(Ok(status.into_http())).boxed());
         };
+
         request.headers_mut().remove(FORWARDED_HOST);
         let forward = self.clone();
         let response = async move {
@@ -102,16 +104,15 @@ impl Forwarder {
         if is_local || self.pd.scheduler().check_leader().is_ok() {
             return Err(request);
         }
+
         if request.headers().contains_key(REDIRECTOR) {
             // Another member already forwarded this request, but this member is not the leader
             // either. Reject the request to avoid a forwarding loop. The message is PD's.
-            let reason = "redirect to not leader";
-            return Ok(std::future::ready(Ok(error_response(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                reason,
-            )))
-            .boxed());
+            let response =
+                error_response(StatusCode::INTERNAL_SERVER_ERROR, "redirect to not leader");
+            return Ok(std::future::ready(Ok(response)).boxed());
         }
+
         let name = HeaderValue::try_from(&self.pd.member().name);
         let name = name.unwrap_or(HeaderValue::from_static("tinykv"));
         request.headers_mut().insert(REDIRECTOR, name);
@@ -119,6 +120,7 @@ impl Forwarder {
         for name in [header::HOST, header::CONNECTION] {
             request.headers_mut().remove(name);
         }
+
         let forward = self.clone();
         let response = async move {
             let response = match forward.pd.members_within(LEADER_WAIT_MAX).await {

@@ -130,13 +130,14 @@ async fn find_cluster(
     own_address: &str,
     security: &Security,
 ) -> Result<Discovery, StartError> {
-    let invalid = |why: String| StartError::new(Code::InvalidSetting, why);
+    let invalid = |reason: String| StartError::new(Code::InvalidSetting, reason);
     if !initial.contains(own_address) {
         let all = Vec::from_iter(initial.iter().map(String::as_str)).join(",");
         return Err(invalid(format!(
             "this scheduler's address {own_address} is not in scheduler.initial-cluster ({all})"
         )));
     }
+
     loop {
         let others: Vec<&String> = initial.iter().filter(|other| *other != own_address).collect();
         let probes =
@@ -157,12 +158,15 @@ async fn find_cluster(
                 None => {}
             }
         }
+
         if !members.is_empty() {
             return Ok(Discovery::Cluster(members));
         }
-        if initial.first().is_some_and(|initial| initial == own_address)
-            && initial.len() < 2 * uninitialized
-        {
+
+        // Only the scheduler with the lowest address bootstraps, and only if a majority, including
+        // itself, has no cluster yet.
+        let is_first = initial.first().is_some_and(|first| first == own_address);
+        if is_first && 2 * uninitialized > initial.len() {
             return Ok(Discovery::Bootstrap);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -198,6 +202,7 @@ async fn join(
     } else {
         config.node.name.clone()
     };
+
     let mut last_logged = None;
     let mut member_known_retries = 0;
     let mut api_mode = config.storage.api;
@@ -212,13 +217,14 @@ async fn join(
             address: address.to_owned(),
             api_mode: convert::api_mode_to_proto(api_mode).into(),
         });
+
         match added.await {
             Ok(added) => return Ok((members.cluster_id(), added.member_id, api_mode)),
             Err(error) if is_retryable(error.code()) => {
-                let why = error.to_string();
-                if last_logged.as_ref() != Some(&why) {
-                    tracing::info!(why, "waiting to join the scheduler group");
-                    last_logged = Some(why);
+                let reason = error.to_string();
+                if last_logged.as_ref() != Some(&reason) {
+                    tracing::info!(reason, "waiting to join the scheduler group");
+                    last_logged = Some(reason);
                 }
             }
             Err(error)
@@ -242,6 +248,7 @@ async fn join(
             }
             Err(error) => return Err(to_start_error(error)),
         }
+
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

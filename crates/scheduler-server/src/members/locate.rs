@@ -62,6 +62,7 @@ async fn search_periodically(local_member: &LocalMember, seeds: &[String]) {
         if !missing.is_empty() || !has_leader {
             search(local_member, seeds, &mut missing).await;
         }
+
         if has_leader {
             let leaderless = leadership.wait_for(|leadership| leadership.leader.is_none());
             let _ = timeout(SEARCH_INTERVAL_WITH_LEADER, leaderless).await;
@@ -90,6 +91,7 @@ async fn search(local_member: &LocalMember, seeds: &[String], missing: &mut BTre
     let mut probed = BTreeSet::from([local_member.address.clone()]);
     let mut candidates = [local_member.addresses(), with_resolved(seeds).await].concat();
     let mut pending = FuturesUnordered::new();
+
     loop {
         pending.extend(candidates.drain(..).filter(|new| probed.insert(new.clone())).map(&probe));
         let Some((address, response)) = pending.next().await else { return };
@@ -100,11 +102,14 @@ async fn search(local_member: &LocalMember, seeds: &[String], missing: &mut BTre
         {
             continue;
         }
+
         let known = local_member.address_of(member);
         if (missing.remove(&member) || known.is_none()) && known.as_ref() != Some(&address) {
             tracing::info!(member, address, "found a scheduler member at a new address");
             local_member.record_address(member, &address);
         }
+
+        // Also probe the addresses that this member knows.
         candidates = response.member_addresses;
     }
 }

@@ -39,6 +39,7 @@ impl MembersService {
             hello.ok_or_else(|| Status::invalid_argument("stream does not start with a hello"))?;
         let scheduler = &self.local_member.scheduler;
         let reject = |reason: String| Err(Status::failed_precondition(reason));
+
         if hello.version != VERSION {
             return reject(format!("unsupported member protocol version {}", hello.version));
         }
@@ -54,6 +55,7 @@ impl MembersService {
             let removed = Error::MemberRemoved { id: hello.from };
             return reject(format!("{removed} [{}]", removed.code()));
         }
+
         self.local_member.record_address(hello.from, &hello.address);
         self.local_member.record_api_source(&hello);
         scheduler.update_member_address(hello.from, &hello.address);
@@ -81,6 +83,7 @@ impl MembersService {
                 Some(sender) => sender,
                 None => sender.insert(self.accept_hello(hello)?),
             };
+
             // `accept_hello` tried to write the sender's address to the replicated member list, but
             // that only works on the leader. Try again if this member has become the leader since
             // then.
@@ -89,6 +92,7 @@ impl MembersService {
             {
                 self.local_member.scheduler.update_member_address(sender.from, &sender.address);
             }
+
             for message in messages {
                 let message = raft_message::raft_from_wire(message).map_err(invalid)?;
                 self.local_member.scheduler.receive(message.0);
@@ -100,12 +104,16 @@ impl MembersService {
     /// Reassembles a snapshot from its chunks, and delivers the complete snapshot to the scheduler.
     async fn receive_snapshot(&self, mut parts: BoxStream<StatePart>) -> Result<(), Status> {
         let incomplete = || Status::data_loss("snapshot stream ended before the last chunk");
+
+        // The first part carries the Raft message without the snapshot data.
         let first = parts.next().await.ok_or_else(incomplete)??;
         self.accept_hello(first.hello)?;
         let message = first
             .message
             .ok_or_else(|| Status::invalid_argument("first snapshot chunk has no Raft message"))?;
         let (mut message, _) = raft_message::raft_from_wire(message).map_err(invalid)?;
+
+        // The other parts carry the data and a running checksum.
         let mut data = Vec::new();
         let mut crc32c = 0;
         loop {
@@ -119,6 +127,7 @@ impl MembersService {
                 break;
             }
         }
+
         let MessageBody::Snapshot(snapshot) = &mut message.body else {
             return Err(Status::invalid_argument(
                 "Raft message in the snapshot stream is not a snapshot",
@@ -164,6 +173,7 @@ impl Members for MembersService {
             members.filter(|id| !voters.contains(id)).collect()
         });
         let learners = learners.map_err(status)?;
+
         let member_id = self.local_member.scheduler.member_id();
         let response = IntroduceResponse {
             cluster_id,
@@ -181,6 +191,7 @@ impl Members for MembersService {
     ) -> Result<Response<TakeInResponse>, Status> {
         let TakeInRequest { cluster_id, name, address, api_mode } = request.into_inner();
         self.check_cluster(cluster_id)?;
+
         let scheduler = &self.local_member.scheduler;
         let requested = convert::api_mode(api_mode);
         let mut mode = scheduler.api_mode();
@@ -196,6 +207,7 @@ impl Members for MembersService {
                 Code::ApiVersionMismatch
             )));
         }
+
         let added =
             scheduler.change_membership(move |member, now| member.add_member(now, &name, &address));
         let member = added.await.map_err(status)?;

@@ -49,12 +49,15 @@ pub(crate) async fn run_sender(mut queue: Queue, local_member: LocalMember, proc
     };
     let mut hello_ticks = tokio::time::interval(IDLE_HELLO_INTERVAL);
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
+
     loop {
         tokio::select! {
-            messages = queue.recv() => match messages {
-                Some(messages) => messages.into_iter().for_each(|message| streams.send(message)),
-                None => return,
-            },
+            messages = queue.recv() => {
+                let Some(messages) = messages else { return };
+                for message in messages {
+                    streams.send(message);
+                }
+            }
             Some(_) = streams.tasks.join_next() => {}
             _ = hello_ticks.tick() => streams.send_hello_if_idle(),
             () = &mut draining => return,
@@ -95,10 +98,12 @@ impl Streams {
         if std::mem::take(&mut self.has_sent) || others.is_empty() {
             return;
         }
+
         let to = others[self.hellos_sent % others.len()];
         self.hellos_sent += 1;
         let local_member = self.local_member.clone();
         let process = self.process.clone();
+
         self.tasks.spawn(async move {
             let hello = MemberBatch { hello: Some(local_member.hello(to)), messages: Vec::new() };
             let request =
@@ -113,35 +118,48 @@ impl Streams {
         self.has_sent = true;
         let to = message.to;
         if let MessageBody::Snapshot(_) = message.body {
-            let local_member = self.local_member.clone();
-            let process = self.process.clone();
-            self.tasks.spawn(async move {
-                let sent =
-                    tokio::time::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&local_member, message))
-                        .await;
-                let sent = sent
-                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot send timed out")));
-                if let Err(status) = &sent {
-                    handle_send_error(&local_member, &process, to, status);
-                }
-                local_member.scheduler.report_snapshot(to, sent.is_ok());
-            });
+            self.spawn_snapshot_send(message);
             return;
         }
+
         let is_open = self.handles.get(&to).is_some_and(|handle| !handle.task.is_finished());
         if !is_open {
-            let (messages, queued) = mpsc::channel(QUEUE_CAPACITY);
-            let local_member = self.local_member.clone();
-            let process = self.process.clone();
-            let task = self.tasks.spawn(async move {
-                let end_status = stream_messages(&local_member, to, queued).await;
-                handle_send_error(&local_member, &process, to, &end_status);
-                local_member.scheduler.unreachable(to);
-            });
-            self.handles.insert(to, StreamHandle { messages, task });
+            self.open_stream(to);
         }
+
         // Drop the message if the queue is full. Raft tolerates message loss.
         let _ = self.handles[&to].messages.try_send(message);
+    }
+
+    /// Sends a snapshot in its own task, and reports the outcome to Raft.
+    fn spawn_snapshot_send(&mut self, message: Message) {
+        let to = message.to;
+        let local_member = self.local_member.clone();
+        let process = self.process.clone();
+
+        self.tasks.spawn(async move {
+            let sent =
+                tokio::time::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&local_member, message)).await;
+            let sent =
+                sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot send timed out")));
+            if let Err(status) = &sent {
+                handle_send_error(&local_member, &process, to, status);
+            }
+            local_member.scheduler.report_snapshot(to, sent.is_ok());
+        });
+    }
+
+    /// Starts a message stream to the member `to`.
+    fn open_stream(&mut self, to: u64) {
+        let (messages, queued) = mpsc::channel(QUEUE_CAPACITY);
+        let local_member = self.local_member.clone();
+        let process = self.process.clone();
+        let task = self.tasks.spawn(async move {
+            let end_status = stream_messages(&local_member, to, queued).await;
+            handle_send_error(&local_member, &process, to, &end_status);
+            local_member.scheduler.unreachable(to);
+        });
+        self.handles.insert(to, StreamHandle { messages, task });
     }
 }
 
@@ -203,9 +221,11 @@ fn snapshot_chunks(
         }
         _ => Default::default(),
     };
+
     let hello = Some(local_member.hello(message.to));
     let message = Some(raft_message::raft_to_wire(message, KeyRange::all()));
     let first = StatePart { hello, message, ..StatePart::default() };
+
     let rest = stream::unfold((data, 0, false), |(mut rest, crc32c, is_done)| async move {
         if is_done {
             return None;
@@ -227,5 +247,5 @@ fn handle_send_error(local_member: &LocalMember, process: &Process, member: u64,
     if error.code() == Code::MemberGone {
         process.stop(StopCause { code: Code::MemberGone, message: error.to_string() });
     }
-    tracing::debug!(member, problem = %status.message(), "failed to reach scheduler member");
+    tracing::debug!(member, error = %status.message(), "failed to reach scheduler member");
 }

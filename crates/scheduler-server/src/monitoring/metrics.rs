@@ -108,6 +108,7 @@ impl ClusterMetrics {
         let store_labels = |info: &StoreInfo| {
             vec![("address", info.store.address.clone()), ("store", info.store.id.to_string())]
         };
+
         let status = stores.iter().flat_map(|info| {
             let stats = info.stats.clone().unwrap_or_default();
             let value = move |(name, value): (&str, u64)| {
@@ -132,6 +133,7 @@ impl ClusterMetrics {
             "Region count, leader count, data size and disk space of each store",
             status,
         )?;
+
         let heartbeat_ages = stores.iter().map(|info| {
             let received =
                 info.last_heartbeat.map_or(self.started_at, |received| received.monotonic);
@@ -152,7 +154,7 @@ impl ClusterMetrics {
             let part = self
                 .query(|scheduler, _| Ok(scheduler.scan_regions(&rest, SCAN_BATCH_SIZE)?.value));
             let Some(part) = part else { return regions };
-            for info in part.iter() {
+            for info in &part {
                 regions.count(info, stores);
             }
             match part.last().map(|last| last.region.range.end.clone()) {
@@ -179,6 +181,7 @@ impl RegionCounts {
                 (type_label("empty-region-count"), self.empty as f64),
             ],
         )?;
+
         gauges(
             encoder,
             "tinykv_scheduler_regions_unavailable",
@@ -193,6 +196,7 @@ impl RegionCounts {
     fn count(&mut self, info: &RegionInfo, stores: &StoreSummary) {
         let StoreSummary { replicas, overrides, connected, offline } = stores;
         let replicas = overrides.replicas(&info.region.range, *replicas);
+
         let is_down = |peer: &Peer| info.down_peers.iter().any(|(down, _)| down.id == peer.id);
         let mut voters = 0;
         let mut live_voters = 0;
@@ -201,11 +205,12 @@ impl RegionCounts {
             live_voters += usize::from(connected.contains(&peer.store_id) && !is_down(peer));
         }
         let has_leader = info.leader.is_some_and(|leader| connected.contains(&leader.store_id));
+
         for (counter, applies) in [
             (&mut self.all, true),
             (&mut self.with_leader, info.leader.is_some()),
             (&mut self.missing, info.region.peers.len() < replicas),
-            (&mut self.extra, replicas < info.region.peers.len()),
+            (&mut self.extra, info.region.peers.len() > replicas),
             (&mut self.down, !info.down_peers.is_empty()),
             (&mut self.pending, !info.pending_peers.is_empty()),
             (&mut self.with_learner, voters < info.region.peers.len()),
@@ -315,6 +320,7 @@ mod tests {
             connected: [1, 2, 3].map(StoreId).into(),
             offline: [StoreId(5)].into(),
         };
+
         let mut regions = RegionCounts::default();
         for info in [
             region(&[1, 2, 3], Some(1), &[]),
@@ -325,6 +331,7 @@ mod tests {
         ] {
             regions.count(&info, &stores);
         }
+
         let expected = RegionCounts {
             all: 5,
             with_leader: 4,

@@ -58,6 +58,7 @@ impl StoreWatcher {
     ) -> Vec<(StoreId, StoreEvent)> {
         let is_first = self.started_at.is_none();
         let started_at = *self.started_at.get_or_insert(now);
+
         let mut events = Vec::new();
         for info in stores {
             let id = info.store.id;
@@ -65,29 +66,30 @@ impl StoreWatcher {
             let liveness = store_liveness(info, config, started_at, now);
             let before = self.stores.insert(id, (state, liveness));
             let Some((old_state, old_liveness)) = before else {
-                events.extend(
-                    (!is_first && state != StoreState::Tombstone)
-                        .then_some((id, StoreEvent::Joined)),
-                );
+                if !is_first && state != StoreState::Tombstone {
+                    events.push((id, StoreEvent::Joined));
+                }
                 continue;
             };
-            events.extend(match (old_state, state) {
-                (old, new) if old == new => None,
-                (_, StoreState::Up) => Some((id, StoreEvent::DecommissionCancelled)),
-                (_, StoreState::Offline) => Some((id, StoreEvent::Decommissioning)),
-                (_, StoreState::Tombstone) => Some((id, StoreEvent::Removed)),
-            });
+
+            if state != old_state {
+                let event = match state {
+                    StoreState::Up => StoreEvent::DecommissionCancelled,
+                    StoreState::Offline => StoreEvent::Decommissioning,
+                    StoreState::Tombstone => StoreEvent::Removed,
+                };
+                events.push((id, event));
+            }
+
             // Do not report liveness changes of tombstone stores, which are expected to stop
             // sending heartbeats.
             if old_liveness != liveness && state != StoreState::Tombstone {
-                events.push((
-                    id,
-                    match liveness {
-                        Liveness::Connected => StoreEvent::Reconnected,
-                        Liveness::Disconnected => StoreEvent::Disconnected,
-                        Liveness::Down => StoreEvent::Down,
-                    },
-                ));
+                let event = match liveness {
+                    Liveness::Connected => StoreEvent::Reconnected,
+                    Liveness::Disconnected => StoreEvent::Disconnected,
+                    Liveness::Down => StoreEvent::Down,
+                };
+                events.push((id, event));
             }
         }
         events
@@ -104,7 +106,7 @@ pub(crate) fn store_liveness(
 ) -> Liveness {
     let received = info.last_heartbeat.map_or(started_at, |received| received.monotonic);
     let heartbeat_age = now.saturating_sub(received);
-    if config.max_store_down_time < heartbeat_age {
+    if heartbeat_age > config.max_store_down_time {
         Liveness::Down
     } else if config.store_disconnect_time < heartbeat_age || info.is_stream_closed {
         Liveness::Disconnected
@@ -120,11 +122,13 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
     // that start together with the scheduler register after the baseline and are logged as joining.
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
             () = listen::until_draining(process.phase()) => return,
         }
+
         let polled = scheduler.run(|scheduler, now| {
             let stores = match scheduler.all_stores(StoreFilter::All) {
                 Ok(stores) => stores.value,
@@ -137,6 +141,7 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
         // The call fails if this member is not the active leader. Skip this poll in that case. If
         // the scheduler itself has failed, the `stop_on_failure` task reports the error.
         let Ok((stores, config, now)) = polled.await else { continue };
+
         for (id, event) in watcher.poll(&stores, &config, now) {
             if let Some(info) = stores.iter().find(|info| info.store.id == id) {
                 log(info, event);
@@ -188,9 +193,10 @@ mod tests {
         let mut watcher = StoreWatcher::default();
         let config = ScheduleConfig::default();
         let mut poll = |now, stores: &[StoreInfo]| {
-            let news = watcher.poll(stores, &config, Duration::from_secs(now));
-            news.into_iter().map(|(id, news)| (id.0, news)).collect::<Vec<_>>()
+            let events = watcher.poll(stores, &config, Duration::from_secs(now));
+            events.into_iter().map(|(id, event)| (id.0, event)).collect::<Vec<_>>()
         };
+
         // A restarted scheduler knows its stores but has not received a heartbeat from them yet.
         assert_eq!(poll(100, &[store(1, Up, None)]), []);
         assert_eq!(poll(101, &[store(1, Up, None), store(2, Up, None)]), [(2, StoreEvent::Joined)]);
@@ -200,11 +206,13 @@ mod tests {
             [(1, StoreEvent::Disconnected)]
         );
         assert_eq!(poll(122, &[store(1, Up, None), store(2, Up, Some(120))]), []);
+
         let stream_closed = StoreInfo { is_stream_closed: true, ..store(2, Up, Some(120)) };
         assert_eq!(
             poll(123, &[store(1, Up, Some(122)), stream_closed]),
             [(1, StoreEvent::Reconnected), (2, StoreEvent::Disconnected)]
         );
+
         let down = poll(1_921, &[store(1, Offline, Some(1_920)), store(2, Up, Some(120))]);
         assert_eq!(down, [(1, StoreEvent::Decommissioning), (2, StoreEvent::Down)]);
         let removed = poll(1_999, &[store(1, Tombstone, Some(1_920)), store(2, Up, Some(1_999))]);

@@ -42,6 +42,7 @@ async fn fetch(
     let endpoint = dial::Dialer::to(address, timeout.min(CONNECT_TIMEOUT), security)
         .map_err(|error| StartError::new(error.code(), error.to_string()))?;
     let mut store = StoreRecoveryClient::new(endpoint.connect_lazy());
+
     let request = TakeInventoryRequest { cluster_id: cluster.map_or(0, |cluster| cluster.0) };
     let failed = |status: Status| store_error(address, &status);
     let mut parts = store.take_inventory(request).await.map_err(failed)?.into_inner();
@@ -51,6 +52,7 @@ async fn fetch(
         let message = format!("{address}: store runs an unsupported version");
         return Err(StartError::new(Code::Unsupported, message));
     };
+
     while let Some(part) = parts.message().await.map_err(failed)? {
         inventory.replicas.extend(part.replicas.into_iter().map(inventory::replica));
     }

@@ -8,17 +8,15 @@ use types::{KeyRange, LogPoint, RegionId, StoreId};
 use super::quorum_loss::{Assessment, Progress, Stage};
 
 pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryPlan {
-    let Assessment {
-        plan: RegionsPlan { force_leaders: alone, empty, waiting, healthy },
-        unreachable,
-        alive,
-    } = assessment;
-    let alone = alone.into_iter().map(|alone| internal::RegionAlone {
-        store_id: alone.store.0,
-        epoch: Some(convert::epoch_to_proto(alone.epoch)),
-        region: Some(convert::region_to_proto(&alone.region)),
-        last: Some(internal::LogPoint { term: alone.last.term, index: alone.last.index }),
-        lost: to_raw_ids(&alone.lost),
+    let Assessment { plan, unreachable, alive } = assessment;
+    let RegionsPlan { force_leaders, empty, waiting, healthy } = plan;
+
+    let force_leaders = force_leaders.into_iter().map(|leader| internal::RegionAlone {
+        store_id: leader.store.0,
+        epoch: Some(convert::epoch_to_proto(leader.epoch)),
+        region: Some(convert::region_to_proto(&leader.region)),
+        last: Some(internal::LogPoint { term: leader.last.term, index: leader.last.index }),
+        lost: to_raw_ids(&leader.lost),
     });
     let empty = empty.into_iter().map(|empty| internal::RegionEmpty {
         store_id: empty.store.0,
@@ -33,8 +31,9 @@ pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryP
     let unreachable = unreachable
         .into_iter()
         .map(|(store, reason)| internal::StoreSilent { store_id: store.0, why: reason });
+
     internal::RecoveryPlan {
-        alone: alone.collect(),
+        alone: force_leaders.collect(),
         empty: empty.collect(),
         waiting: waiting.collect(),
         healthy: healthy as u64,
@@ -44,14 +43,14 @@ pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryP
 }
 
 pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment {
-    let alone = plan.alone.into_iter().map(|alone| {
-        let internal::LogPoint { term, index } = alone.last.unwrap_or_default();
+    let force_leaders = plan.alone.into_iter().map(|leader| {
+        let internal::LogPoint { term, index } = leader.last.unwrap_or_default();
         ForceLeader {
-            store: StoreId(alone.store_id),
-            epoch: alone.epoch.as_ref().map(convert::epoch).unwrap_or_default(),
-            region: alone.region.map(convert::region).unwrap_or_default(),
+            store: StoreId(leader.store_id),
+            epoch: leader.epoch.as_ref().map(convert::epoch).unwrap_or_default(),
+            region: leader.region.map(convert::region).unwrap_or_default(),
             last: LogPoint { term, index },
-            lost: from_raw_ids(&alone.lost),
+            lost: from_raw_ids(&leader.lost),
         }
     });
     let empty = plan.empty.into_iter().map(|empty| EmptyRegion {
@@ -65,9 +64,10 @@ pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment 
     });
     let unreachable =
         plan.silent.into_iter().map(|unreachable| (StoreId(unreachable.store_id), unreachable.why));
+
     Assessment {
         plan: RegionsPlan {
-            force_leaders: alone.collect(),
+            force_leaders: force_leaders.collect(),
             empty: empty.collect(),
             waiting: waiting.collect(),
             healthy: usize::try_from(plan.healthy).unwrap_or(usize::MAX),
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn plan_and_progress_round_trip() {
-        let alone = ForceLeader {
+        let force_leader = ForceLeader {
             store: StoreId(1),
             epoch: RegionEpoch { conf_ver: 2, version: 3 },
             region: Region { id: RegionId(4), range: KeyRange::new("a", "b"), ..Region::default() },
@@ -128,7 +128,7 @@ mod tests {
         let empty = EmptyRegion { store: StoreId(9), range: KeyRange::new("b", ""), version: 10 };
         let sent = Assessment {
             plan: RegionsPlan {
-                force_leaders: vec![alone],
+                force_leaders: vec![force_leader],
                 empty: vec![empty],
                 waiting: vec![BlockedRegion { region: RegionId(11), stores: vec![StoreId(12)] }],
                 healthy: 13,

@@ -27,8 +27,7 @@ use scheduler::{
 use tls::Security;
 use tokio::sync::Notify;
 use types::{
-    Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
-    sync::{Mutex, MutexGuard},
+    Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, sync::Mutex,
 };
 
 use super::{fetch_inventory, store_commands};
@@ -36,9 +35,11 @@ use super::{fetch_inventory, store_commands};
 /// Timeout for an RPC to a store.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The short and the long delay between recovery rounds. The short delay is used after a round that
-/// made progress. The long delay is used after a round that could only wait for stores.
-const ROUND_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+/// The delay after a recovery round that made progress.
+const DELAY_AFTER_PROGRESS: Duration = Duration::from_millis(200);
+
+/// The delay after a recovery round that could only wait for stores.
+const DELAY_WHILE_WAITING: Duration = Duration::from_secs(2);
 
 /// Maximum number of stores that are asked for their replica inventories at the same time.
 const INVENTORY_CONCURRENCY: usize = 16;
@@ -153,7 +154,7 @@ impl QuorumRecovery {
     pub(crate) fn progress(&self) -> Progress {
         let Inner { requested, completed, .. } = &*self.inner;
         let is_finished = completed.load(Ordering::Acquire) == requested.load(Ordering::Acquire);
-        Progress { is_finished, stages: self.lock().iter().cloned().collect() }
+        Progress { is_finished, stages: self.inner.stages.lock().iter().cloned().collect() }
     }
 
     /// Runs each recovery that is requested, until the process starts shutting down.
@@ -191,6 +192,7 @@ impl QuorumRecovery {
             });
             self.wake();
         }
+
         loop {
             self.inner.wakeup.notified().await;
             let requested = self.inner.requested.load(Ordering::Acquire);
@@ -200,6 +202,7 @@ impl QuorumRecovery {
                 // The scheduler has stopped. The `stop_on_failure` task reports the error.
                 Err(_) => return true,
             }
+
             self.record_stage(Stage {
                 info: "Unsafe recovery finished".to_owned(),
                 ..Stage::default()
@@ -215,7 +218,6 @@ impl QuorumRecovery {
 
     /// Repeatedly builds and executes a plan until all regions are recovered.
     async fn recover_regions(&self) -> Result<(), Error> {
-        let (short, long) = ROUND_DELAYS;
         // The stores report their replicas at slightly different times, so a region that is moving
         // between stores can be missing from every report. Its key range then looks like a gap.
         // Fill a gap with an empty region only if the same gap is seen in two consecutive rounds.
@@ -225,21 +227,12 @@ impl QuorumRecovery {
             if plan.is_complete() {
                 return Ok(());
             }
+
             let mut stage =
                 Stage { details: describe_waits(&plan, &unreachable), ..Stage::default() };
             let mut has_acted = !plan.force_leaders.is_empty();
-            let commands: Vec<_> = plan
-                .force_leaders
-                .iter()
-                .map(|force_leader| self.clone().force_leader(force_leader.clone()))
-                .collect();
-            let mut result = stream::iter(commands).buffered(COMMAND_CONCURRENCY);
-            for force_leader in &plan.force_leaders {
-                let Some(result) = result.next().await else { break };
-                let action = format!("force leader for region {}", force_leader.region.id);
-                record_result(&mut stage, force_leader.store, result?, action);
-            }
-            drop(result);
+            self.force_leaders(&plan, &mut stage).await?;
+
             if plan.force_leaders.is_empty() && unreachable.is_empty() {
                 for empty in plan.empty.iter().filter(|empty| previous_gaps.contains(*empty)) {
                     has_acted = true;
@@ -248,20 +241,46 @@ impl QuorumRecovery {
             }
             has_acted |= plan.empty != previous_gaps;
             previous_gaps = plan.empty;
-            stage.info = if stage.actions.is_empty() {
-                "Unsafe recovery is waiting".to_owned()
-            } else {
-                "Unsafe recovery is recovering regions".to_owned()
-            };
-            let has_changed = self
-                .lock()
-                .back()
-                .is_none_or(|last| !stage.actions.is_empty() || last.details != stage.details);
-            if has_changed && !(stage.actions.is_empty() && stage.details.is_empty()) {
-                self.record_stage(stage);
-            }
-            tokio::time::sleep(if has_acted { short } else { long }).await;
+
+            self.record_round(stage);
+            tokio::time::sleep(if has_acted { DELAY_AFTER_PROGRESS } else { DELAY_WHILE_WAITING })
+                .await;
         }
+    }
+
+    /// Sends the plan's force-leader commands concurrently, and adds their results to `stage`.
+    async fn force_leaders(&self, plan: &RegionsPlan, stage: &mut Stage) -> Result<(), Error> {
+        let commands: Vec<_> = plan
+            .force_leaders
+            .iter()
+            .map(|force_leader| self.clone().force_leader(force_leader.clone()))
+            .collect();
+
+        let mut results = stream::iter(commands).buffered(COMMAND_CONCURRENCY);
+        for force_leader in &plan.force_leaders {
+            let Some(result) = results.next().await else { break };
+            let action = format!("force leader for region {}", force_leader.region.id);
+            record_result(stage, force_leader.store, result?, action);
+        }
+        Ok(())
+    }
+
+    /// Records the stage of a round, unless it has neither actions nor new details.
+    fn record_round(&self, mut stage: Stage) {
+        if stage.actions.is_empty() {
+            let is_repeated =
+                self.inner.stages.lock().back().is_some_and(|last| last.details == stage.details);
+            if is_repeated || stage.details.is_empty() {
+                return;
+            }
+        }
+
+        stage.info = if stage.actions.is_empty() {
+            "Unsafe recovery is waiting".to_owned()
+        } else {
+            "Unsafe recovery is recovering regions".to_owned()
+        };
+        self.record_stage(stage);
     }
 
     /// Asks all stores which replicas they hold, and builds a recovery plan from the responses. The
@@ -280,6 +299,7 @@ impl QuorumRecovery {
                 Ok(Response { value: (lost_stores, stores.value, known.value), after })
             })
             .await?;
+
         let cluster = self.scheduler.cluster_id();
         let requests = stores.into_iter().map(|info| async move {
             let id = info.store.id;
@@ -296,6 +316,7 @@ impl QuorumRecovery {
             });
             (id, response)
         });
+
         let mut responses = stream::iter(requests).buffer_unordered(INVENTORY_CONCURRENCY);
         let mut inventories = Vec::new();
         let mut assessment = Assessment::default();
@@ -307,6 +328,7 @@ impl QuorumRecovery {
                 Err(error) => assessment.unreachable.push((id, error.to_string())),
             }
         }
+
         inventories.sort_by_key(|inventory| inventory.store_id);
         assessment.unreachable.sort();
         let known: Vec<Region> = known.iter().map(|info| info.region.clone()).collect();
@@ -342,6 +364,7 @@ impl QuorumRecovery {
             epoch: RegionEpoch { conf_ver: 1, version: *version },
             peers: vec![peer],
         };
+
         let result = self
             .send_command(*store, region.epoch, &region, store_commands::Command::CreateEmpty)
             .await?;
@@ -370,15 +393,11 @@ impl QuorumRecovery {
     fn record_stage(&self, stage: Stage) {
         let stage = Stage { time_ms: self.clock.wall_ms(), ..stage };
         tracing::warn!(actions = ?stage.actions, details = ?stage.details, "{}", stage.info);
-        let mut stages = self.lock();
+        let mut stages = self.inner.stages.lock();
         if stages.len() >= STAGES_MAX {
             stages.pop_front();
         }
         stages.push_back(stage);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Stage>> {
-        self.inner.stages.lock()
     }
 }
 

@@ -36,6 +36,7 @@ pub(super) async fn send(
     let endpoint = dial::Dialer::to(address, timeout, security)
         .map_err(|error| StartError::new(error.code(), error.to_string()))?;
     let mut store = StoreRecoveryClient::new(endpoint.connect_lazy());
+
     let request = RegionOrder {
         cluster_id: cluster.0,
         region: Some(convert::region_to_proto(region)),
@@ -47,6 +48,7 @@ pub(super) async fn send(
             Command::CreateEmpty => store.begin_empty(request).await,
         }
     };
+
     match tokio::time::timeout(timeout, call).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => Err(store_error(address, &status)),

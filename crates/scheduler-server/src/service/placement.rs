@@ -50,6 +50,7 @@ impl Placement for PlacementService {
         if requested != 0 {
             self.pd.check_cluster(requested)?;
         }
+
         let state = self.scheduler.run(|scheduler, _| {
             let (key_mode, level) = match scheduler.key_mode() {
                 Ok(key_mode) => (key_mode.value, scheduler.level()),
@@ -58,6 +59,7 @@ impl Placement for PlacementService {
                 Err(Error::NotBootstrapped) => (None, FeatureLevel::FIRST),
                 Err(error) => return Err(error),
             };
+
             // The log position in `after` covers all cluster-wide state, not only the API mode.
             // Waiting for that position therefore also ensures that the key mode and the feature
             // level are durable.
@@ -65,6 +67,7 @@ impl Placement for PlacementService {
             let value = (api_mode, scheduler.can_choose_api_mode(), key_mode, level);
             Ok(scheduler::Response { value, after })
         });
+
         let (api_mode, is_open, key_mode, level) = state.await.map_err(status)?;
         Ok(Response::new(GetClusterStateResponse {
             cluster_id: self.pd.cluster_id().0,

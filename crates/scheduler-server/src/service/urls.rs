@@ -18,7 +18,9 @@ pub(crate) fn rewrite_members(extensions: &Extensions, response: &mut GetMembers
     }
     let leaders = response.leader.iter_mut().chain(&mut response.etcd_leader);
     for member in response.members.iter_mut().chain(leaders) {
-        member.client_urls.iter_mut().chain(&mut member.peer_urls).for_each(use_https);
+        for url in member.client_urls.iter_mut().chain(&mut member.peer_urls) {
+            use_https(url);
+        }
     }
 }
 
@@ -27,7 +29,9 @@ pub(crate) fn rewrite_members(extensions: &Extensions, response: &mut GetMembers
 pub(crate) fn rewrite_member_list(extensions: &Extensions, response: &mut MemberListResponse) {
     if extensions.get::<Caller>().is_some() {
         for member in &mut response.members {
-            member.client_ur_ls.iter_mut().chain(&mut member.peer_ur_ls).for_each(use_https);
+            for url in member.client_ur_ls.iter_mut().chain(&mut member.peer_ur_ls) {
+                use_https(url);
+            }
         }
     }
 }
@@ -44,8 +48,16 @@ pub(crate) fn rewrite_json(caller: Option<Extension<Caller>>, mut response: Valu
 fn rewrite_value(value: &mut Value) {
     match value {
         Value::String(text) => use_https(text),
-        Value::Array(items) => items.iter_mut().for_each(rewrite_value),
-        Value::Object(fields) => fields.values_mut().for_each(rewrite_value),
+        Value::Array(items) => {
+            for item in items {
+                rewrite_value(item);
+            }
+        }
+        Value::Object(fields) => {
+            for field in fields.values_mut() {
+                rewrite_value(field);
+            }
+        }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }

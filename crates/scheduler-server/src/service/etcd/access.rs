@@ -70,9 +70,13 @@ impl Sender {
         if writes.iter().any(|keys| keys.start.starts_with(root) || keys.contains(root)) {
             self.check_role(Role::Admin)?;
         }
+
         let reads =
             txn.reads().into_iter().filter(|keys| SafePointKey::selected_by(keys).is_none());
-        reads.chain(&writes).try_for_each(|keys| self.check_keys(keys))
+        for keys in reads.chain(&writes) {
+            self.check_keys(keys)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn check_keys(&self, keys: &Keys) -> Result<(), Status> {

@@ -59,6 +59,7 @@ pub(super) fn range(request: &pb::RangeRequest) -> Result<Range, Status> {
         SortOrder::None | SortOrder::Ascend => Sort::Ascending(target),
         SortOrder::Descend => Sort::Descending(target),
     };
+
     let between = |min, max| min..=if max == 0 { i64::MAX } else { max };
     // `serializable` permits a stale read. A linearizable read also satisfies it.
     Ok(Range {
@@ -119,6 +120,7 @@ fn compare(compare: &pb::Compare) -> Result<Compare, Status> {
         Ok(CompareResult::Greater) => Relation::Greater,
         Err(_) => return Err(unsupported("comparison result", compare.result)),
     };
+
     let target = compare.target.try_into();
     let target = target.map_err(|_| unsupported("comparison target", compare.target))?;
     // As in etcd, an operand that is missing or of another kind counts as zero.
@@ -134,6 +136,7 @@ fn compare(compare: &pb::Compare) -> Result<Compare, Status> {
         (CompareTarget::Lease, Some(TargetUnion::Lease(lease))) => Field::Lease(lease),
         (CompareTarget::Lease, _) => Field::Lease(0),
     };
+
     let keys = Keys { start: compare.key.clone(), end: compare.range_end.clone() };
     Ok(Compare { keys, relation, field })
 }
@@ -147,6 +150,7 @@ pub(super) fn response(outcome: Outcome) -> Response {
     let header = |revision| Some(ResponseHeader { revision, ..ResponseHeader::default() });
     let all = |kvs: Vec<Arc<KeyValue>>| kvs.iter().map(|kv| key_value(kv)).collect();
     let int = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+
     match outcome {
         Outcome::Range { revision, kvs, count, more } => {
             let header = header(revision);

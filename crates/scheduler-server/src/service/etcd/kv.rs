@@ -37,6 +37,8 @@ impl Kv for EtcdService {
         let Some(key) = SafePointKey::selected_by(&range.keys) else {
             return self.unary(&sender, Retry::READ, local, remote).await;
         };
+
+        // If the leader is unavailable or slow, serve this member's copy of the safe point.
         let read = self.unary(&sender, Retry::within(Duration::ZERO), local, remote);
         match timeout(SAFE_POINT_TIMEOUT, read).await {
             Ok(Err(status)) if status.code() != Code::Unavailable => Err(status),
@@ -49,12 +51,14 @@ impl Kv for EtcdService {
         let (sender, request) = Sender::of(request);
         let txn = Txn::from(Op::Put(convert::put(&request)?));
         let remote = |leader| async { client(leader).put(sender.forward(request.clone())).await };
+
         if let Some(key) = SafePointKey::selected_by(&Keys::one(request.key.clone())) {
             sender.check_role(Role::Admin)?;
             // The safe point only advances, so the write is idempotent.
             let local = || self.put_safe_point(&sender, key, &request);
             return self.unary(&sender, Retry::READ, local, remote).await;
         }
+
         let local = || async {
             match self.run_op(&sender, &txn).await? {
                 (header, OpResponse::ResponsePut(response)) => {
@@ -165,12 +169,13 @@ impl EtcdService {
             (own.map(|own| own.gc).or(cluster), revision)
         });
         let (safe_point, revision) = known.map_err(status)?;
+
         let view = key.view(safe_point.unwrap_or(TimeStamp::ZERO));
         let count = i64::from(view.is_some());
         let mut kvs: Vec<_> =
             view.iter().filter(|_| !range.count_only).map(convert::key_value).collect();
         if range.keys_only {
-            for kv in kvs.iter_mut() {
+            for kv in &mut kvs {
                 kv.value.clear();
             }
         }
@@ -192,6 +197,7 @@ impl EtcdService {
             let reason = "invalid safe point: expected a decimal number";
             return Err(Status::invalid_argument(reason).into());
         };
+
         let read = Txn::from(Op::Range(Range::new(Keys::one(request.key.clone()))));
         let mut before = self.run_range(sender, &read).await?;
         if let Some(id) = key.keyspace {
@@ -205,6 +211,7 @@ impl EtcdService {
             };
             self.pd.update_service_gc_safe_point(Request::new(update)).await?;
         }
+
         let prev_kv = before.kvs.pop().filter(|_| request.prev_kv);
         Ok(PutResponse { header: before.header, prev_kv })
     }

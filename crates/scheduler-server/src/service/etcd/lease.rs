@@ -37,6 +37,7 @@ impl Lease for EtcdService {
             // A random ID is not granted again by a scheduler that was restored from an old copy.
             request.id = Rng::from_entropy().range(1..1 << 63).cast_signed();
         }
+
         let LeaseGrantRequest { id, ttl } = request;
         let local = || async {
             let tenant = sender.tenant();
@@ -93,11 +94,13 @@ impl Lease for EtcdService {
             let Ok(lease) = reply.result else {
                 return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
             };
+
             let mut keys = if request.keys { lease.keys } else { Vec::new() };
             sender.retain_visible(&mut keys);
             let ttl = lease.remaining.as_secs().cast_signed();
             Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.ttl_seconds, keys })
         };
+
         let remote =
             |leader| async { client(leader).lease_time_to_live(sender.forward(request)).await };
         self.unary(&sender, Retry::READ, local, remote).await
@@ -130,6 +133,7 @@ impl EtcdService {
         request: LeaseKeepAliveRequest,
     ) -> Result<LeaseKeepAliveResponse, Status> {
         sender.check_role(Role::Write)?;
+
         let local = || async {
             let tenant = sender.tenant();
             let id = request.id;
@@ -138,6 +142,7 @@ impl EtcdService {
             let ttl = reply.result.unwrap_or(0);
             Ok(LeaseKeepAliveResponse { header: self.header(reply.revision), id, ttl })
         };
+
         let remote = |leader| async {
             let renewal = sender.forward(stream::iter([request]));
             let mut responses = client(leader).lease_keep_alive(renewal).await?.into_inner();
@@ -146,6 +151,7 @@ impl EtcdService {
             let _ = responses.message().await;
             Ok(Response::new(response))
         };
+
         let renewed = self.unary(sender, Retry::within(RENEWAL_LEADER_WAIT), local, remote);
         renewed.await.map(Response::into_inner)
     }

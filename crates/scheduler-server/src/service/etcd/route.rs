@@ -137,6 +137,7 @@ impl EtcdService {
     {
         let deadline = Instant::now() + retry.leader_wait;
         let mut leadership = self.pd.scheduler().leadership();
+
         loop {
             let leader = leadership.borrow_and_update().leader;
             let attempt = if leader == Some(self.pd.member().id) {
@@ -144,6 +145,7 @@ impl EtcdService {
             } else if sender.is_forwarded {
                 return Err(Status::unavailable(LEADER_CHANGED));
             } else if let Some(member) = self.pd.members()?.1.filter(|m| Some(m.id) == leader) {
+                // Stop waiting for the response soon after the leader changes.
                 let replaced = async {
                     let _ = leadership.wait_for(|now| now.leader != leader).await;
                     sleep(HANDOVER_GRACE).await;
@@ -155,6 +157,7 @@ impl EtcdService {
             } else {
                 Err(Failure::NotApplied)
             };
+
             match attempt {
                 Ok(response) => return Ok(response),
                 Err(Failure::Final(status)) => return Err(status),
@@ -163,7 +166,8 @@ impl EtcdService {
                 }
                 Err(Failure::Unknown | Failure::NotApplied) => {}
             }
-            if deadline <= Instant::now() {
+
+            if Instant::now() >= deadline {
                 let is_leaderless = sender.requires_leader && leader.is_none();
                 return Err(Status::unavailable(if is_leaderless { NO_LEADER } else { TIMED_OUT }));
             }
@@ -206,21 +210,24 @@ impl EtcdService {
         let phase = self.phase.clone();
         let leader = leadership.borrow().leader;
         let replaced = async move {
-            let leader = match leader {
-                Some(_) => leader,
-                None => {
-                    let elected = leadership.wait_for(|now| now.leader.is_some());
-                    timeout(ELECTION_WAIT, elected).await.ok()?.ok()?.leader
-                }
-            };
-            leadership.wait_for(|now| now.leader != leader).await.ok().map(drop)
+            let mut leader = leader;
+            if leader.is_none() {
+                let elected = leadership.wait_for(|now| now.leader.is_some());
+                let Ok(Ok(now)) = timeout(ELECTION_WAIT, elected).await else { return };
+                leader = now.leader;
+            }
+            // The wait fails if the scheduler has stopped, which also ends the stream.
+            let _ = leadership.wait_for(|now| now.leader != leader).await;
         };
+
         let interrupted = async move {
             tokio::select! {
-                _ = replaced => reconnect(),
+                () = replaced => reconnect(),
                 () = until_draining(phase) => Status::unavailable(STOPPED),
             }
         };
+
+        // Pass the responses on, and end the stream after the first error.
         let state = (responses.boxed(), Box::pin(interrupted));
         let ended = stream::unfold(Some(state), async |state| {
             let (mut responses, mut interrupted) = state?;

@@ -105,12 +105,14 @@ impl Watch for EtcdService {
                 "cannot open more than {STREAMS_MAX} watch streams: put watchers on shared streams"
             ))
         })?;
+
         let local = || async {
             self.pd.scheduler().check_leader().map_err(|_| Failure::NotApplied)?;
             Ok(Source::Local)
         };
         let remote = |address| self.open_relay(&sender, address);
         let source = self.at_leader(&sender, Retry::within(ELECTION_WAIT), local, remote).await?;
+
         let responses = match source {
             Source::Local => Session::new(self.clone(), sender, requests).into_stream(),
             Source::Leader(responses, slot) => {
@@ -125,6 +127,7 @@ impl Watch for EtcdService {
                 responses.chain(stream::once(ready(Err(reconnect())))).boxed()
             }
         };
+
         let responses = responses.inspect(move |_| {
             let _held_until_the_stream_ends = &permit;
         });
@@ -182,6 +185,8 @@ impl Session {
                 self.is_progress_requested = false;
                 return Ok(self.response(NO_WATCHER));
             }
+
+            // Nothing is ready to send, so wait for more work.
             let needed = self.watchers.first_needed();
             let newest = &mut self.newest;
             let has_changed = async { newest.wait_for(|&newest| needed <= newest).await.is_ok() };
@@ -206,6 +211,7 @@ impl Session {
     async fn on_request(&mut self, request: WatchRequest) -> Result<(), Status> {
         self.sender.check_role(Role::Read)?;
         self.read_changes().await?;
+
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 let response = match self.create(&request) {
@@ -257,6 +263,7 @@ impl Session {
                 FilterType::Nodelete => watcher.no_delete = true,
             }
         }
+
         self.sender.check_keys(&watcher.keys)?;
         let permit = Arc::clone(&self.service.watch_quota.watchers).try_acquire_owned();
         let permit = permit.map_err(|_| {
@@ -264,6 +271,7 @@ impl Session {
                 "cannot create more than {WATCHERS_MAX} watchers in the cluster: watch prefixes"
             ))
         })?;
+
         let id = Some(request.watch_id).filter(|&id| id != 0);
         let id = self.watchers.create(id, watcher).map_err(convert::rejected)?;
         let WatchCreateRequest { fragment, progress_notify, .. } = *request;
@@ -286,9 +294,13 @@ impl Session {
                 return Ok(());
             }
         };
+
         // The caller may have lost its role or its prefix since it created the watcher.
         self.sender.check_role(Role::Read)?;
-        self.watchers.get(id).map_or(Ok(()), |watcher| self.sender.check_keys(&watcher.keys))?;
+        if let Some(watcher) = self.watchers.get(id) {
+            self.sender.check_keys(&watcher.keys)?;
+        }
+
         let options = self.options.get_mut(&id).expect("every watcher should have options");
         options.is_idle = false;
         let bytes_max = if options.fragment { REQUEST_BYTES_MAX } else { usize::MAX };

@@ -71,11 +71,13 @@ impl PdService {
         let caller = request.extensions().get::<Caller>();
         let request = request.get_ref();
         self.check_cluster(request.cluster_id)?;
+
         let is_restricted =
             |caller: &Caller| !caller.has_role(Role::Write) || caller.scope().is_some();
         let age_max =
             if caller.is_some_and(is_restricted) { RESTRICTED_AGE_MAX } else { Duration::MAX };
         let client = (caller.and_then(Caller::name).unwrap_or_default(), request.client_id);
+
         let set = self.scheduler.run(|scheduler, now| {
             scheduler.set_client_barrier(now, client, request.oldest_ts.map(TimeStamp), age_max)
         });
@@ -96,22 +98,8 @@ impl PdService {
         change: BarrierChange<'_>,
         apply: impl FnOnce(&mut Scheduler, Now, i64) -> Result<Response<T>, Error>,
     ) -> Result<Result<T, Error>, Status> {
-        if let Some(caller) = &change.caller {
-            if let Some(scope) = caller.scope() {
-                let name = caller.name().unwrap_or_default();
-                let code = Code::RoleMissing;
-                return Err(caller.reject(format!(
-                    "cannot change a GC barrier: it applies to all keys, but {name} may access \
-                     only {scope} [{code}]"
-                )));
-            }
-            if change.id == GC_WORKER
-                || change.id.starts_with(OWNER_RECORD.as_bytes())
-                || ServiceSafePoint::is_internal(change.id)
-            {
-                caller.check(Role::Admin)?;
-            }
-        }
+        change.authorize()?;
+
         let changed = self.scheduler.run(|scheduler, now| {
             let before = scheduler.gc_state(now)?;
             let ttl_seconds = match change.allowed_ttl(&before.value.barriers) {
@@ -122,6 +110,7 @@ impl PdService {
             change.update_owner_records(scheduler, now, &before.value.barriers)?;
             Ok(Response { value: Ok(applied.value), after: scheduler.gc_state(now)?.after })
         });
+
         match changed.await {
             Ok(Ok(value)) => Ok(Ok(value)),
             Ok(Err(reason)) => Err(match &change.caller {
@@ -158,9 +147,9 @@ impl BarrierChange<'_> {
     /// TTL that the barrier should get, or the reason why the change is denied.
     fn allowed_ttl(&self, barriers: &[ServiceSafePoint]) -> Result<i64, String> {
         let writer = self.caller.as_ref().filter(|caller| !caller.has_role(Role::Admin));
-        let Some((caller, (barrier, record))) = writer.zip(self.find(barriers)) else {
-            return Ok(self.ttl_seconds);
-        };
+        let Some(caller) = writer else { return Ok(self.ttl_seconds) };
+        let Some((barrier, record)) = self.find(barriers) else { return Ok(self.ttl_seconds) };
+
         let owner = match record {
             Some(record)
                 if self.caller_record().is_some_and(|expected| record.service == expected) =>
@@ -175,6 +164,7 @@ impl BarrierChange<'_> {
             // exception is a backup's barrier, which stays protected.
             None => self.id.starts_with(BACKUP).then(|| "a backup".into()),
         };
+
         match owner {
             None => Ok(self.ttl_seconds),
             // A caller that is not the owner may extend the barrier's TTL, as long as the timestamp
@@ -190,6 +180,27 @@ impl BarrierChange<'_> {
                 Code::RoleMissing,
             )),
         }
+    }
+
+    /// Rejects a prefix-limited caller, and requires the admin role for a reserved barrier ID.
+    fn authorize(&self) -> Result<(), Status> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        if let Some(scope) = caller.scope() {
+            let name = caller.name().unwrap_or_default();
+            let code = Code::RoleMissing;
+            return Err(caller.reject(format!(
+                "cannot change a GC barrier: it applies to all keys, but {name} may access only \
+                 {scope} [{code}]"
+            )));
+        }
+
+        let is_reserved = self.id == GC_WORKER
+            || self.id.starts_with(OWNER_RECORD.as_bytes())
+            || ServiceSafePoint::is_internal(self.id);
+        if is_reserved {
+            caller.check(Role::Admin)?;
+        }
+        Ok(())
     }
 
     /// Updates the records that store barrier owners, after the change has been applied. Writes the
@@ -208,6 +219,7 @@ impl BarrierChange<'_> {
             Some((_, None)) if self.id.starts_with(BACKUP) => None,
             _ => self.caller_record(),
         };
+
         // Keep an owner record only if its barrier existed both before and after the change. A
         // newly created barrier must not inherit the owner of an earlier barrier with the same ID.
         let existed_before =
@@ -223,8 +235,11 @@ impl BarrierChange<'_> {
                     scheduler.update_service_safe_point(now, &stale.service, 0, TimeStamp::ZERO)?;
             }
         }
+
         let barrier = self.find(&after).filter(|(barrier, _)| !is_owner_record(barrier));
-        if let Some(((barrier, _), record)) = barrier.zip(record) {
+        if let Some((barrier, _)) = barrier
+            && let Some(record) = record
+        {
             // A barrier that expires within a second reports a TTL of zero. Use a TTL of at least
             // one second for the owner record, because a zero TTL would remove the record.
             let ttl_seconds = barrier.ttl_seconds.max(1);

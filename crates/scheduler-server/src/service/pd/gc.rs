@@ -55,25 +55,30 @@ impl PdService {
         request: pdpb::GetAllKeyspacesGcStatesRequest,
     ) -> Result<pdpb::GetAllKeyspacesGcStatesResponse, Status> {
         self.check_header(&request.header)?;
+
         let found = self.scheduler.run(|scheduler, now| {
             let states = scheduler.all_gc_states(now)?;
             let keyspaces = scheduler.all_keyspaces(0, 0);
             let global = states.value.first().map(global_barriers).unwrap_or_default();
+
             // As in PD, a keyspace without its own safe points has an empty state.
-            let mut by_keyspace: BTreeMap<_, _> = keyspaces
-                .value
-                .iter()
-                .map(|keyspace| {
-                    let keyspace_scope = scope(keyspace.id);
-                    (Some(keyspace.id), pdpb::GcState { keyspace_scope, ..Default::default() })
-                })
-                .collect();
-            by_keyspace.extend(states.value.into_iter().map(|state| {
-                (state.keyspace, state_to_proto(scheduler, state, request.exclude_gc_barriers))
-            }));
+            let mut by_keyspace = BTreeMap::new();
+            for keyspace in &keyspaces.value {
+                let empty =
+                    pdpb::GcState { keyspace_scope: scope(keyspace.id), ..Default::default() };
+                by_keyspace.insert(Some(keyspace.id), empty);
+            }
+            for state in states.value {
+                by_keyspace.insert(
+                    state.keyspace,
+                    state_to_proto(scheduler, state, request.exclude_gc_barriers),
+                );
+            }
+
             let value = (by_keyspace.into_values().collect(), global);
             Ok(Response { value, after: states.after.max(keyspaces.after) })
         });
+
         let (header, (gc_states, global)) = self.split_result(found.await)?;
         let global_gc_barriers =
             if request.exclude_global_gc_barriers { Vec::new() } else { global };
@@ -85,6 +90,7 @@ impl PdService {
         request: pdpb::AdvanceTxnSafePointRequest,
     ) -> Result<pdpb::AdvanceTxnSafePointResponse, Status> {
         self.check_header(&request.header)?;
+
         let target = TimeStamp(request.target);
         let (header, SafePointAdvance { old, new, blocker }) = self
             .advance_safe_point(target, move |scheduler, now| {
@@ -97,6 +103,7 @@ impl PdService {
                 }
             })
             .await?;
+
         let blocker_description = blocker.map(|blocker| {
             let name = String::from_utf8_lossy(&blocker.service).into_owned();
             match name.strip_prefix(ServiceSafePoint::TIDB_PREFIX) {
@@ -226,6 +233,7 @@ impl PdService {
         let caller = caller_of(&request);
         let request = request.into_inner();
         self.check_header(&request.header)?;
+
         let id = &request.service_id[..];
         let at = TimeStamp(request.safe_point);
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl, at };
@@ -240,6 +248,7 @@ impl PdService {
             }
             scheduler.update_service_safe_point(now, id, ttl, at)
         });
+
         let (header, smallest) = self.split_result(smallest.await?.map(Some))?;
         let response = smallest.map(|smallest| pdpb::UpdateServiceGcSafePointResponse {
             header: None,
@@ -381,6 +390,7 @@ fn state_to_proto(scheduler: &Scheduler, state: GcState, omit_barriers: bool) ->
         };
         Some(barrier_to_proto(name.to_owned(), barrier))
     });
+
     pdpb::GcState {
         keyspace_scope: scope(state.keyspace.unwrap_or(NO_KEYSPACE)),
         is_keyspace_level_gc: state.keyspace.is_some(),

@@ -27,13 +27,21 @@ use tonic::{Status, codegen::BoxStream};
 use types::{
     StoreId,
     limits::{REGION_HEARTBEATS_WAITING_MAX, STORE_OPERATOR_STEPS_WAITING_MAX},
-    sync::{Mutex, MutexGuard},
+    sync::Mutex,
 };
 
 use super::{PdService, error_type, messages::region_info_from_proto, status};
 
 /// An item in the response stream to a store. An `Err` item ends the stream.
 type Item = Result<RegionHeartbeatResponse, Status>;
+
+/// The effect of one heartbeat on its stream.
+enum Outcome {
+    /// Send the response, if there is one, and keep the stream open.
+    Continue(Option<RegionHeartbeatResponse>),
+    /// Send the item and end the stream.
+    End(Item),
+}
 
 /// The heartbeat streams of all stores. Clones share state.
 #[derive(Clone, Debug, Default)]
@@ -70,14 +78,10 @@ struct StreamGuard {
 impl Streams {
     fn open(&self, scheduler: SchedulerHandle) -> (StreamGuard, mpsc::Receiver<Item>) {
         let (queue, responses) = mpsc::channel(STORE_OPERATOR_STEPS_WAITING_MAX);
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.opened += 1;
         let sender = StreamSender { sequence: inner.opened, queue, replaced: Notify::new() };
         (StreamGuard { streams: self.clone(), scheduler, sender: Arc::new(sender) }, responses)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
     }
 }
 
@@ -86,7 +90,7 @@ impl StreamGuard {
     /// are sent to it. Closes the store's older stream, if any. Does nothing if the store already
     /// has a newer stream.
     fn bind(&self, store: StoreId) {
-        let mut inner = self.streams.lock();
+        let mut inner = self.streams.inner.lock();
         match inner.by_store.get(&store) {
             Some(bound) if self.sender.sequence <= bound.sequence => return,
             Some(older) => older.replaced.notify_one(),
@@ -112,7 +116,7 @@ impl StreamGuard {
 impl Drop for StreamGuard {
     fn drop(&mut self) {
         let own_number = self.sender.sequence;
-        self.streams.lock().by_store.retain(|&store, sender| {
+        self.streams.inner.lock().by_store.retain(|&store, sender| {
             let is_other = sender.sequence != own_number;
             if !is_other {
                 self.update_scheduler(move |scheduler| scheduler.store_stream_closed(store));
@@ -154,7 +158,7 @@ impl PdService {
     /// Fails if this member is not the leader or has stopped.
     pub(crate) async fn push_operator_steps(&self) -> Result<(), Error> {
         for step in self.scheduler.take_dispatched_steps().await? {
-            let sender = self.streams.lock().by_store.get(&step.leader.store_id).cloned();
+            let sender = self.streams.inner.lock().by_store.get(&step.leader.store_id).cloned();
             if let Some(sender) = sender {
                 sender.offer(Ok(self.step_to_response(step)));
             }
@@ -172,6 +176,7 @@ impl PdService {
         let results = reports.map(|report| self.process_heartbeat(report, &guard));
         let mut results = std::pin::pin!(results.buffered(REGION_HEARTBEATS_WAITING_MAX));
         let mut deposed = std::pin::pin!(self.scheduler.deposed());
+
         let last = loop {
             let result = tokio::select! {
                 result = results.next() => result,
@@ -180,35 +185,37 @@ impl PdService {
                 // that the store connects to the new leader and reports all its regions again.
                 error = &mut deposed => break Some(Err(status(error))),
                 () = sender.replaced.notified() => {
-                    break Some(Err(Status::aborted("heartbeat stream replaced by a newer stream from the same store")));
+                    let reason = "heartbeat stream replaced by a newer stream from the same store";
+                    break Some(Err(Status::aborted(reason)));
                 }
             };
-            match result {
-                Some(Ok(None)) => {}
-                Some(Ok(Some(response))) => sender.offer(Ok(response)),
-                Some(Err(last)) => break Some(last),
-                None => break None,
+
+            let Some(outcome) = result else { break None };
+            match outcome {
+                Outcome::Continue(None) => {}
+                Outcome::Continue(Some(response)) => sender.offer(Ok(response)),
+                Outcome::End(last) => break Some(last),
             }
         };
+
         if let Some(last) = last {
             sender.offer(last);
         }
     }
 
     /// Submits one region heartbeat to the scheduler, before the returned future is polled. The
-    /// future resolves to the response for the store, if there is one, once the changes that the
-    /// response reflects are durable. If the future resolves to `Err(item)`, the caller must send
-    /// `item` and then end the stream.
+    /// future resolves once the changes that the response reflects are durable.
     fn process_heartbeat(
         &self,
         report: Result<pdpb::RegionHeartbeatRequest, Status>,
         guard: &Arc<StreamGuard>,
-    ) -> BoxFuture<'static, Result<Option<RegionHeartbeatResponse>, Item>> {
+    ) -> BoxFuture<'static, Outcome> {
         let checked = report.and_then(|report| self.check_header(&report.header).map(|()| report));
         let report = match checked {
             Ok(report) => report,
-            Err(status) => return ready(Err(Err(status))).boxed(),
+            Err(status) => return ready(Outcome::End(Err(status))).boxed(),
         };
+
         let region_id = report.region.as_ref().map_or(0, |region| region.id);
         let target_peer = report.leader;
         let error_response = move |header| RegionHeartbeatResponse {
@@ -217,10 +224,11 @@ impl PdService {
             target_peer,
             ..RegionHeartbeatResponse::default()
         };
+
         let Some(leader) = target_peer else {
             // Only region leaders send heartbeats, so a heartbeat that names no leader comes from a
             // peer that is stepping down. Ignore it.
-            return ready(Ok(None)).boxed();
+            return ready(Outcome::Continue(None)).boxed();
         };
         if report.region.is_none() && leader.id == 0 {
             return self.identify_stream(StoreId(leader.store_id), guard);
@@ -228,8 +236,9 @@ impl PdService {
         let Some(info) = region_info_from_proto(report) else {
             let message = "invalid region heartbeat: the region is missing";
             let response = error_response(self.error_header(pdpb::ErrorType::Unknown, message));
-            return ready(Ok(Some(response))).boxed();
+            return ready(Outcome::Continue(Some(response))).boxed();
         };
+
         let step = self.scheduler.submit(move |scheduler, _| scheduler.region_heartbeat(info));
         let this = self.clone();
         let guard = Arc::clone(guard);
@@ -237,17 +246,18 @@ impl PdService {
             let error = match step.await {
                 Ok(step) => {
                     guard.bind(StoreId(leader.store_id));
-                    return Ok(step.map(|step| this.step_to_response(step)));
+                    return Outcome::Continue(step.map(|step| this.step_to_response(step)));
                 }
                 Err(error) => error,
             };
+
             let kind = error_type(&error);
             let response = error_response(this.error_header(kind, status(error).message()));
             match kind {
                 // The cluster is not bootstrapped, so every later heartbeat would fail too. Send
                 // the error and end the stream.
-                pdpb::ErrorType::NotBootstrapped => Err(Ok(response)),
-                _ => Ok(Some(response)),
+                pdpb::ErrorType::NotBootstrapped => Outcome::End(Ok(response)),
+                _ => Outcome::Continue(Some(response)),
             }
         }
         .boxed()
@@ -259,14 +269,14 @@ impl PdService {
         &self,
         store: StoreId,
         guard: &Arc<StreamGuard>,
-    ) -> BoxFuture<'static, Result<Option<RegionHeartbeatResponse>, Item>> {
+    ) -> BoxFuture<'static, Outcome> {
         let known = self.scheduler.submit(move |scheduler, _| scheduler.get_store(store));
         let guard = Arc::clone(guard);
         async move {
             if known.await.is_ok() {
                 guard.bind(store);
             }
-            Ok(None)
+            Outcome::Continue(None)
         }
         .boxed()
     }

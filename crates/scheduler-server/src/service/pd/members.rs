@@ -66,6 +66,7 @@ impl PdService {
                 if leadership.wait_for(|leadership| leadership.has_leader_address).await.is_err() {
                     return self.members();
                 }
+
                 let members = self.members()?;
                 let is_serving = leadership.borrow().is_serving;
                 // Do not report a leader until it is ready to serve. A newly elected leader rejects
@@ -78,9 +79,11 @@ impl PdService {
                 if is_confirmed {
                     return Ok(members);
                 }
+
                 let _ = timeout(LEADER_CHECK_INTERVAL, leadership.changed()).await;
             }
         });
+
         found.await.unwrap_or_else(|_| self.members())
     }
 
@@ -125,6 +128,7 @@ impl PdService {
             (members.collect::<Vec<_>>(), core.leader())
         });
         let (mut members, leader) = known.map_err(status)?;
+
         if members.is_empty() {
             members.push(self.member.clone());
         }

@@ -29,6 +29,7 @@ pub(super) fn query_regions(
         value.regions_by_id.entry(id).or_insert_with(|| region_response(&info));
         id
     };
+
     let mut by_key = Vec::with_capacity(request.keys.len());
     for key in &request.keys {
         by_key.push(add_region(scheduler.get_region(key)?));
@@ -40,7 +41,9 @@ pub(super) fn query_regions(
     for id in &request.ids {
         add_region(scheduler.get_region_by_id(RegionId(*id))?);
     }
-    (value.key_id_map, value.prev_key_id_map) = (by_key, by_key_before);
+
+    value.key_id_map = by_key;
+    value.prev_key_id_map = by_key_before;
     Ok(scheduler::Response { value, after })
 }
 
@@ -61,6 +64,7 @@ pub(super) fn batch_scan_regions(
                 value.push(info);
             }
         }
+
         if limit > 0 && value.len() >= limit {
             value.truncate(limit);
             break;
@@ -79,17 +83,15 @@ pub(super) fn covers_ranges(
 ) -> bool {
     let is_truncated = limit > 0 && regions.len() >= limit;
     let mut regions = regions.iter().map(|info| &info.region.range).peekable();
+
     ranges.iter().all(|range| {
         let mut key = &range.start;
         while let Some(&region) = regions.peek() {
             if *key < region.start {
                 return false;
             }
-            let reaches_end = match (region.end.is_empty(), range.end.is_empty()) {
-                (true, _) => true,
-                (false, true) => false,
-                (false, false) => range.end <= region.end,
-            };
+            let reaches_end =
+                region.end.is_empty() || (!range.end.is_empty() && region.end >= range.end);
             if reaches_end {
                 return true;
             }
@@ -315,6 +317,7 @@ mod tests {
         };
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end);
         let regions = [region(1, "", "c"), region(2, "c", "f"), region(3, "h", "")];
+
         for (ranges, limit, is_covered) in [
             (vec![range("a", "f")], 0, true),
             (vec![range("a", "b"), range("b", "c"), range("d", "e"), range("i", "")], 0, true),
@@ -324,6 +327,7 @@ mod tests {
         ] {
             assert_eq!(covers_ranges(&regions, &ranges, limit), is_covered, "{ranges:?}");
         }
+
         assert!(!covers_ranges(&regions[..2], &[range("a", "")], 0));
         assert!(
             covers_ranges(&regions[..2], &[range("a", "")], 2),

@@ -69,6 +69,7 @@ impl PdService {
                 names.len()
             )));
         }
+
         let items = self.run(move |scheduler, _| {
             let Response { value: config, after } = scheduler.global_config();
             let value = if names.is_empty() {

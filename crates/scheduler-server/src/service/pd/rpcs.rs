@@ -130,10 +130,12 @@ impl Pd for PdService {
             return Err(Status::unknown("invalid request: the store is missing"));
         };
         check_address(&store)?;
+
         let store = convert::store_from_proto(store);
         let regions = request.region.map(convert::region);
         let regions: Vec<_> = regions.into_iter().collect();
         let config = self.initial_config();
+
         let bootstrapped = self.scheduler.run(move |scheduler, _| {
             let bootstrapped = scheduler.bootstrap(store, regions, scheduler.api_mode())?;
             let configured = scheduler.put_cluster_config(config)?;
@@ -189,6 +191,7 @@ impl Pd for PdService {
     ) -> RpcResult<pdpb::GetStoreResponse> {
         let request = request.into_inner();
         self.check_header(&request.header)?;
+
         let id = StoreId(request.store_id);
         let found = self.scheduler.run(move |scheduler, _| scheduler.get_store(id)).await;
         match found {
@@ -235,6 +238,7 @@ impl Pd for PdService {
         let Some(stats) = request.stats else {
             return Err(Status::unknown("invalid store heartbeat: the store stats are missing"));
         };
+
         let id = StoreId(stats.store_id);
         let stats = stats_from_proto(&stats);
         let result = self.scheduler.run(move |scheduler, now| {
@@ -246,6 +250,7 @@ impl Pd for PdService {
             })
         });
         let (header, known) = self.split_result(result.await)?;
+
         let state = known.map(|known| node_state(known.store.state)).unwrap_or_default();
         Ok(Response::new(pdpb::StoreHeartbeatResponse {
             header,
@@ -360,6 +365,7 @@ impl Pd for PdService {
     ) -> RpcResult<pdpb::BatchScanRegionsResponse> {
         let (metadata, _, request) = request.into_parts();
         self.check_header(&request.header)?;
+
         let ranges: Vec<KeyRange> = request
             .ranges
             .into_iter()
@@ -369,12 +375,14 @@ impl Pd for PdService {
         let scan_ranges = ranges.clone();
         let find = move |scheduler: &Scheduler| batch_scan_regions(scheduler, &scan_ranges, limit);
         let (header, regions) = self.find(&metadata, find).await?;
+
         let is_ok = header.as_ref().is_some_and(|header| header.error.is_none());
         if is_ok && request.contain_all_key_range && !covers_ranges(&regions, &ranges, limit) {
             let reason = "the known regions do not cover all requested key ranges";
             let header = self.error_header(pdpb::ErrorType::RegionsNotContainAllKeyRange, reason);
             return Ok(Response::new(pdpb::BatchScanRegionsResponse { header, regions: vec![] }));
         }
+
         let regions = regions.iter().map(|info| region_to_proto(info)).collect();
         Ok(Response::new(pdpb::BatchScanRegionsResponse { header, regions }))
     }
@@ -420,15 +428,13 @@ impl Pd for PdService {
         Ok(Response::new(pdpb::GetGcSafePointResponse { header, safe_point: safe_point.0 }))
     }
 
-    /// Checks that the regions exist and reports success, without moving any replica. Explicit
-    /// scattering is unnecessary, because the scheduler's regular balancing eventually spreads all
-    /// regions across the stores.
     async fn get_operator(
         &self,
         request: Request<pdpb::GetOperatorRequest>,
     ) -> RpcResult<pdpb::GetOperatorResponse> {
         let request = request.into_inner();
         self.check_header(&request.header)?;
+
         let region = RegionId(request.region_id);
         let header = match self.scheduler.run(move |scheduler, _| scheduler.operator(region)).await
         {
@@ -442,6 +448,7 @@ impl Pd for PdService {
             }
             Err(error) => self.header_of(Err(error))?,
         };
+
         let region_id = region.0;
         Ok(Response::new(pdpb::GetOperatorResponse { header, region_id, ..Default::default() }))
     }

@@ -25,6 +25,7 @@ impl PdService {
         let caller = caller_of(&request);
         let request = request.into_inner();
         self.check_header(&request.header)?;
+
         let ids = region_ids(&request);
         for &id in &ids {
             let found = self.run(move |scheduler, _| scheduler.get_region_by_id(id)).await?;
@@ -35,6 +36,7 @@ impl PdService {
                     ..pdpb::ScatterRegionResponse::default()
                 });
             };
+
             // A caller that is limited to a key prefix may scatter a region if either of the
             // region's boundaries is within that prefix. Requiring both would be too strict: after
             // a split, clients scatter the regions on both sides of the split key, and those
@@ -43,6 +45,7 @@ impl PdService {
             self.check_bounds(caller.as_ref(), |in_prefix| in_prefix(start) || in_prefix(end))
                 .await?;
         }
+
         let failed =
             self.scatter(&ids, &request.group, request.retry_limit).await.map_err(status)?;
         Ok(pdpb::ScatterRegionResponse {
@@ -68,6 +71,7 @@ impl PdService {
         let mut retries = if retries == 0 { DEFAULT_RETRIES } else { retries.min(RETRIES_MAX) };
         let mut pending = regions.to_vec();
         let mut failed = Vec::new();
+
         loop {
             for id in std::mem::take(&mut pending) {
                 match self.scheduler.run(|scheduler, _| scheduler.scatter_region(id, group)).await {
@@ -81,6 +85,7 @@ impl PdService {
                 // A long request must not delay other tasks, such as TSO requests.
                 tokio::task::yield_now().await;
             }
+
             if pending.is_empty() {
                 return Ok(failed);
             }

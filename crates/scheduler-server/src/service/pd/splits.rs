@@ -83,7 +83,8 @@ impl PdService {
                 "invalid split report: the left or right region is missing",
             ));
         };
-        let (left, right) = (convert::region(left), convert::region(right));
+        let left = convert::region(left);
+        let right = convert::region(right);
         let result =
             self.scheduler.run(move |scheduler, _| scheduler.report_split(left, right)).await;
         Ok(pdpb::ReportSplitResponse { header: self.header_of(result)? })
@@ -129,8 +130,10 @@ impl PdService {
             request.split_keys.iter().all(|key| in_prefix(key))
         })
         .await?;
+
         let progress = self.split_at(request.split_keys, request.retry_limit).await;
         let (header, progress) = self.split_result(progress)?;
+
         let failed = self.scatter(&progress.done, &request.group, request.retry_limit).await;
         let failed = failed.map_err(status)?.len();
         let scattered = progress.done.len() - failed;
@@ -172,6 +175,7 @@ impl PdService {
         let (mut interval, max_interval) = RETRY_BACKOFF;
         let mut attempts_left =
             1 + if retries == 0 { RETRIES_MAX } else { retries.min(RETRIES_MAX) };
+
         loop {
             let progress =
                 self.scheduler.run(|scheduler, _| start_splits(scheduler, &keys)).await?;
@@ -192,6 +196,7 @@ fn start_splits(
     keys: &BTreeSet<Bytes>,
 ) -> Result<scheduler::Response<SplitProgress>, Error> {
     scheduler.check_split_keys(keys)?;
+
     let mut progress = SplitProgress::default();
     let mut keys_by_region: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
     for key in keys {
@@ -205,6 +210,7 @@ fn start_splits(
             keys_by_region.entry(info.region.id).or_default().push(key.clone());
         }
     }
+
     for (region, mut keys) in keys_by_region {
         keys.truncate(SPLIT_REGIONS_MAX as usize);
         // Adding the split operator fails if another operator is running on the region. Ignore the

@@ -30,6 +30,7 @@ impl PlacementService {
             return Err(Status::invalid_argument("invalid join request: the store is missing"));
         };
         check_address(&store)?;
+
         if let Some(request) = request.api_mode.map(parse_api_mode).transpose()? {
             // The store already asked for this API mode before it created its data directory, but
             // make the choice again. If the store chose v1, the choice was kept only in the
@@ -39,12 +40,18 @@ impl PlacementService {
                 return Err(status(Error::ApiModeMismatch { cluster, request }));
             }
         }
+
         let store = convert::store_from_proto(store);
         let found = self.probe_addresses(store.id, &store.address, request.start).await?;
-        if let Responder::Unreachable(why) = &found.responder {
-            let (store, address) = (store.id, &store.address);
-            tracing::warn!(%store, address, why, "store is unreachable at its advertised address");
+        if let Responder::Unreachable(reason) = &found.responder {
+            tracing::warn!(
+                store = %store.id,
+                address = store.address,
+                reason,
+                "store is unreachable at its advertised address"
+            );
         }
+
         let joining = JoinRequest {
             store,
             first_regions: request.first_regions.into_iter().map(convert::region).collect(),
@@ -60,6 +67,7 @@ impl PlacementService {
                 after: joined.after,
             })
         });
+
         let (joined, level) = joined.await.map_err(status)?;
         let must_forget_regions = joined == JoinOutcome::MustDiscardRegions;
         Ok(internal::JoinResponse { must_forget_regions, feature_level: level.0 })
@@ -73,6 +81,7 @@ impl PlacementService {
         let id = StoreId(request.store_id);
         let supported_level = FeatureLevel::from_wire(request.knows_level);
         let registration = request.standing.map(convert::registration_state);
+
         let renewed = self.scheduler.run(move |scheduler, _| {
             let renewed = scheduler.renew_registration(id, supported_level, registration)?;
             if let Some(reported) = request.split_thresholds {
@@ -84,6 +93,7 @@ impl PlacementService {
             }
             Ok(scheduler::Response { value: scheduler.level(), after: renewed.after })
         });
+
         let level = renewed.await.map_err(status)?;
         Ok(internal::StayResponse { feature_level: level.0 })
     }
@@ -100,6 +110,7 @@ impl PlacementService {
         if address.starts_with(EMBEDDED) {
             return Ok(ProbeResult { responder: Responder::SameProcess, is_duplicate: false });
         }
+
         let known = match self.scheduler.run(move |scheduler, _| scheduler.get_store(id)).await {
             Ok(info) => Some(info.store.address),
             Err(Error::StoreNotFound { .. } | Error::NotBootstrapped) => None,
@@ -107,14 +118,15 @@ impl PlacementService {
         };
         let previous_address =
             known.filter(|known| known != address && !known.starts_with(EMBEDDED));
+
+        // Probe the previous address too, because another process with this store's ID may still
+        // run there.
         let security = self.pd.security();
+        let probe_previous =
+            async { fetch_identity(previous_address.as_ref()?, security).await.ok() };
         let (responder, at_previous_address) =
-            tokio::join!(fetch_identity(address, security), async {
-                match &previous_address {
-                    Some(previous_address) => fetch_identity(previous_address, security).await.ok(),
-                    None => None,
-                }
-            });
+            tokio::join!(fetch_identity(address, security), probe_previous);
+
         let cluster_id = self.pd.cluster_id().0;
         let responder = match responder {
             Ok(found) if found.cluster_id != cluster_id => Responder::Unreachable(
@@ -122,7 +134,7 @@ impl PlacementService {
             ),
             Ok(found) if found.store_id == id.0 && found.start == start => Responder::SameProcess,
             Ok(found) => Responder::Other(StoreId(found.store_id)),
-            Err(why) => Responder::Unreachable(why),
+            Err(reason) => Responder::Unreachable(reason),
         };
         let runs_elsewhere = at_previous_address.is_some_and(|found| {
             (found.cluster_id, found.store_id) == (cluster_id, id.0) && found.start != start

@@ -120,6 +120,7 @@ fn validate(group: &pb::ResourceGroup) -> Result<(), String> {
     if group.priority > PRIORITY_MAX {
         return Err(format!("priority {} exceeds {PRIORITY_MAX}", group.priority));
     }
+
     let bucket = group.r_u_settings.and_then(|settings| settings.r_u).unwrap_or_default();
     let settings = bucket.settings.unwrap_or_default();
     if group.mode() != pb::GroupMode::RuMode || settings.fill_rate == 0 {
@@ -128,6 +129,7 @@ fn validate(group: &pb::ResourceGroup) -> Result<(), String> {
     if ![bucket.tokens, settings.max_tokens].iter().all(|n| (0.0..f64::INFINITY).contains(n)) {
         return Err("a number of tokens is negative or not finite".to_owned());
     }
+
     if group.runaway_settings.as_ref().is_some_and(|settings| settings.rule.is_none()) {
         return Err("the query limit has no rule".to_owned());
     }

@@ -85,7 +85,8 @@ impl ResourceManager for ResourceGroupService {
         let scope = Scope::of(group.keyspace_id);
         let name = abbreviate(&group.name);
         let failed = |reason| format!("cannot store resource group {name:?}: {reason}");
-        let value = scope.encode(group).map_err(|why| Status::invalid_argument(failed(why)))?;
+        let value =
+            scope.encode(group).map_err(|reason| Status::invalid_argument(failed(reason)))?;
         let key = scope.key(&name);
 
         // Concurrent calls can exceed the limit slightly. The etcd API bounds the total size.
@@ -195,9 +196,11 @@ impl ResourceGroupService {
             trickle_time_ms,
         };
         let Some(total) = bucket(settings) else { return granted(UNLIMITED, tokens, 0) };
+
         let mut shares = self.shares.lock();
         let demand = tokens / period.as_secs_f64();
         let share = shares.request(self.clock.monotonic(), key, total, client, demand);
+
         // The fill rate is an integer, so the trickle carries the fraction. A burst limit of 0
         // would mean no limit.
         let fill_rate = share.rate as u64;

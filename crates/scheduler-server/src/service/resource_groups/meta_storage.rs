@@ -42,6 +42,7 @@ impl MetaStorage for ResourceGroupService {
                 ..Default::default()
             }));
         };
+
         let (revision, mut kvs) = self.read_pairs(&sender, scope, keys, request.revision).await?;
         let count = i64::try_from(kvs.len()).unwrap_or(i64::MAX);
         let more = (1..count).contains(&request.limit);
@@ -60,6 +61,7 @@ impl MetaStorage for ResourceGroupService {
             return self.watch_streams.admit(stream::pending()).map(Response::new);
         };
         sender.check_keys(&keys)?;
+
         let service = self.clone();
         let prev_kv = request.prev_kv;
         let watchers = Watchers::default();
@@ -69,6 +71,7 @@ impl MetaStorage for ResourceGroupService {
             ..=0 => watch.revision + 1,
             revision => revision,
         })?;
+
         let responses =
             stream::try_unfold(watch, async |mut watch| Ok(Some((watch.next().await?, watch))));
         self.watch_streams.admit(responses).map(Response::new)
@@ -114,6 +117,7 @@ impl Watch {
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         let scheduler = self.service.pd.scheduler().clone();
         let mut newest = scheduler.subscribe_etcd_revision();
+
         loop {
             let events = match self.watchers.next_notification() {
                 Some((_, Notification::Events(events))) => {
@@ -130,6 +134,7 @@ impl Watch {
                     continue;
                 }
             };
+
             if !events.is_empty() {
                 // The caller may have lost its role since it opened the stream.
                 self.sender.check_role(Role::Read)?;
@@ -171,15 +176,19 @@ impl Watch {
             pb::KeyValue { key, create_revision, mod_revision, version, value, lease }
         };
         let is_valid = |kv: &&KeyValue| self.scope.decode(&kv.key, &kv.value).is_some();
+
         let kv = &*event.kv;
         let prev_kv = event.prev_kv.as_deref().filter(is_valid);
         let (kind, value) = if is_valid(&kv) {
             (EventType::Put, kv.value.clone())
         } else if kv.key == self.scope.key(DEFAULT) {
             (EventType::Put, self.scope.default_group().encode_to_vec().into())
+        } else if prev_kv.is_some() {
+            (EventType::Delete, Bytes::new())
         } else {
-            prev_kv.map(|_| (EventType::Delete, Bytes::new()))?
+            return None;
         };
+
         Some(pb::Event {
             r#type: kind.into(),
             kv: Some(pb::KeyValue { value, ..pair(kv) }),
