@@ -228,33 +228,31 @@ impl KvService {
     }
 
     pub(crate) async fn raw_get(&self, request: RawGetRequest) -> RawGetResponse {
-        let context = context(request.context.as_ref());
-        let result =
-            self.point_read(&context, |view| view.raw_get(&context, &request.cf, &request.key));
-        let result = match result.await {
-            Ok(Some(value)) => match self.charge_memory(value) {
-                Some(value) => {
-                    offload_if_large(value.len()).await;
-                    Ok(Some(value))
-                }
-                // The value does not fit in the memory quota right now. Wait for memory and read
-                // the value again.
-                None => {
-                    let timeout = self.timeout_for(request.context.as_ref());
-                    let get = move |view: &View| view.raw_get(&context, &request.cf, &request.key);
-                    let result = self.read(&context, timeout, GET_STEPS, get).await;
-                    result.map(|(value, reservation)| {
-                        value.map(|value| reservation.resize_and_attach(value))
-                    })
-                }
-            },
-            result => result,
-        };
-        match result {
+        match self.raw_value(request).await {
             Ok(Some(value)) => RawGetResponse { value, ..RawGetResponse::default() },
             Ok(None) => RawGetResponse { not_found: true, ..RawGetResponse::default() },
             Err(error) => RawGetResponse::failed(&error),
         }
+    }
+
+    /// Reads the value of a raw key, and charges it to the memory quota.
+    async fn raw_value(&self, request: RawGetRequest) -> Result<Option<Bytes>, Error> {
+        let context = context(request.context.as_ref());
+        let result =
+            self.point_read(&context, |view| view.raw_get(&context, &request.cf, &request.key));
+        let Some(value) = result.await? else { return Ok(None) };
+
+        if let Some(value) = self.charge_memory(value) {
+            offload_if_large(value.len()).await;
+            return Ok(Some(value));
+        }
+
+        // The value does not fit in the memory quota right now. Wait for memory and read
+        // the value again.
+        let timeout = self.timeout_for(request.context.as_ref());
+        let get = move |view: &View| view.raw_get(&context, &request.cf, &request.key);
+        let (value, reservation) = self.read(&context, timeout, GET_STEPS, get).await?;
+        Ok(value.map(|value| reservation.resize_and_attach(value)))
     }
 
     pub(crate) async fn raw_batch_get(&self, request: RawBatchGetRequest) -> RawBatchGetResponse {
@@ -293,27 +291,15 @@ impl KvService {
             .into_iter()
             .map(|pair| KvPair { key: pair.key, value: pair.value })
             .collect();
-        write_response(
-            self.await_split_reports(pin!(self.storage.raw_batch_put(
-                &context,
-                &request.cf,
-                pairs,
-                &ttls
-            )))
-            .await,
-        )
+
+        let put = pin!(self.storage.raw_batch_put(&context, &request.cf, pairs, &ttls));
+        write_response(self.await_split_reports(put).await)
     }
 
     pub(crate) async fn raw_delete(&self, request: RawDeleteRequest) -> RawDeleteResponse {
         let context = context(request.context.as_ref());
-        write_response(
-            self.await_split_reports(pin!(self.storage.raw_delete(
-                &context,
-                &request.cf,
-                request.key
-            )))
-            .await,
-        )
+        let delete = pin!(self.storage.raw_delete(&context, &request.cf, request.key));
+        write_response(self.await_split_reports(delete).await)
     }
 
     pub(crate) async fn raw_batch_delete(
@@ -321,14 +307,8 @@ impl KvService {
         request: RawBatchDeleteRequest,
     ) -> RawBatchDeleteResponse {
         let context = context(request.context.as_ref());
-        write_response(
-            self.await_split_reports(pin!(self.storage.raw_batch_delete(
-                &context,
-                &request.cf,
-                request.keys
-            )))
-            .await,
-        )
+        let delete = pin!(self.storage.raw_batch_delete(&context, &request.cf, request.keys));
+        write_response(self.await_split_reports(delete).await)
     }
 
     pub(crate) async fn raw_delete_range(
@@ -349,6 +329,7 @@ impl KvService {
             key_only: request.key_only,
             reverse: request.reverse,
         };
+
         let scanned =
             self.read(&context, timeout, 0, move |view| view.raw_scan(&context, &scan)).await;
         match scanned {
@@ -373,6 +354,7 @@ impl KvService {
             key_only: request.key_only,
             reverse: request.reverse,
         };
+
         let scanned = self
             .read(&context, timeout, steps, move |view| view.raw_batch_scan(&context, &scan))
             .await;
@@ -411,6 +393,7 @@ impl KvService {
             new,
             request.ttl,
         );
+
         match self.await_split_reports(pin!(swap)).await {
             Ok(swapped) => RawCasResponse {
                 succeed: swapped.succeeded,
@@ -427,10 +410,12 @@ impl KvService {
             let reason = format!("unknown checksum algorithm {}", request.algorithm);
             return RawChecksumResponse::failed(&Error::InvalidRequest(reason));
         }
+
         let context = context(request.context.as_ref());
         let timeout = self.timeout_for(request.context.as_ref());
         let steps = request.ranges.len();
         let ranges: Vec<KeyRange> = request.ranges.into_iter().map(key_range).collect();
+
         let sum = self
             .read(&context, timeout, steps, move |view| view.raw_checksum(&context, &ranges))
             .await;
@@ -544,6 +529,7 @@ impl KvService {
                 let view = storage.view()?.metered(budget.meter);
                 first_read(&view)
             };
+
             match self.reads.run(steps, timeout, attempt).await {
                 Err(Error::LeaseExpired) => {
                     let view = self.storage.view_by_index(context).await?;
@@ -553,6 +539,7 @@ impl KvService {
                 result => result,
             }
         };
+
         self.await_split_reports(pin!(read_with_retry)).await
     }
 

@@ -138,15 +138,18 @@ impl KvService {
         if response.region_error.is_some() || !response.other_error.is_empty() {
             return response;
         }
+
         // The response to a task cannot name the range of a page.
         if let Kind::Select(page_rows) = &mut job.kind {
             *page_rows = None;
         }
+
         let mut bytes = response.data.len();
         for task in tasks.into_iter().take(TASKS_MAX) {
             if bytes >= TASK_BYTES_MAX {
                 break;
             }
+
             let StoreBatchTask { region_id, region_epoch, peer, ranges, task_id, .. } = task;
             let context = Context { region_id, region_epoch, peer, ..context.clone() };
             let Response { data, region_error, locked, other_error, exec_details_v2, .. } =
@@ -186,10 +189,12 @@ impl KvService {
     ) -> Result<Response, Error> {
         let ranges = Arc::new(ranges);
         let (keyspace, ranges_to_read) = without_keyspace(&ranges)?;
+
         // The read must also wait for in-flight writes to the rows that an index lookup may read.
         let lookup = job.lookup_range(&ranges_to_read).map(|range| prefixed(&keyspace, &range));
         let with_lookup = lookup.clone().map(|lookup| [&ranges[..], &[lookup]].concat());
         let target = ReadTarget::Ranges(with_lookup.as_deref().unwrap_or(&ranges));
+
         let start_ts = job.start_ts;
         let wants_details = wants_details(context.as_ref());
         let clock = Arc::clone(self.reads().clock());
@@ -204,37 +209,30 @@ impl KvService {
             let lookup = lookup.as_ref().map(|lookup| keys.intersect(lookup));
             let mut rows =
                 Rows { read, snapshot, region_range: keys, lookup, keyspace, cursor: None, served };
-            match job.run(&ranges_to_read, &mut rows, &mut RequestBudget { budget, clock: &*clock })
-            {
-                Ok(Page { data, covered }) => {
-                    let response = Response {
-                        data: budget.take_reservation().resize_and_attach(data.into()),
-                        range: covered.map(|range| proto::coprocessor::KeyRange {
-                            start: rows.with_keyspace(&range.start),
-                            end: rows.with_keyspace(&range.end),
-                        }),
-                        exec_details_v2: start.map(|start| {
-                            details(
-                                &rows.served,
-                                budget.meter.versions(),
-                                clock.monotonic() - start,
-                            )
-                            .into()
-                        }),
-                        ..Response::default()
-                    };
-                    Ok((response, Some(rows.served)))
-                }
+
+            let mut request_budget = RequestBudget { budget, clock: &*clock };
+            let page = match job.run(&ranges_to_read, &mut rows, &mut request_budget) {
+                Ok(page) => page,
                 // Pass engine and lock errors to the storage layer. It handles them in the same way
                 // for all reads.
-                Err(coprocessor::Error::Read(error)) => Err(error),
-                Err(error) => Ok((error_response(error), None)),
+                Err(coprocessor::Error::Read(error)) => return Err(error),
+                Err(error) => return Ok((error_response(error), None)),
+            };
+
+            let mut response = page_response(page, &rows, budget);
+            if let Some(start) = start {
+                let elapsed = clock.monotonic() - start;
+                let details = details(&rows.served, budget.meter.versions(), elapsed);
+                response.exec_details_v2 = Some(details.into());
             }
+            Ok((response, Some(rows.served)))
         };
+
         let region_id = region_of(context.as_ref());
         // Discard the returned reservation. It is empty, because the closure has already attached
         // the reserved memory to the response data.
         let (computed, _) = self.read_as_of(context, start_ts, target, read).await?;
+
         Ok(match computed {
             Ok((response, served)) => {
                 if let Some(served) = served {
@@ -279,6 +277,7 @@ fn without_keyspace(ranges: &Arc<Vec<KeyRange>>) -> Result<(Bytes, Arc<Vec<KeyRa
     if keyspace.is_empty() {
         return Ok((keyspace, Arc::clone(ranges)));
     }
+
     let strip_keyspace = |bound: &Bytes| {
         let rest = bound.strip_prefix(&keyspace[..]);
         rest.map(|rest| bound.slice_ref(rest)).ok_or_else(|| {
@@ -291,6 +290,7 @@ fn without_keyspace(ranges: &Arc<Vec<KeyRange>>) -> Result<(Bytes, Arc<Vec<KeyRa
     let inner = |range: &KeyRange| {
         Ok(KeyRange { start: strip_keyspace(&range.start)?, end: strip_keyspace(&range.end)? })
     };
+
     let ranges = ranges.iter().map(inner).collect::<Result<_, Error>>()?;
     Ok((keyspace, Arc::new(ranges)))
 }
@@ -298,6 +298,22 @@ fn without_keyspace(ranges: &Arc<Vec<KeyRange>>) -> Result<(Bytes, Arc<Vec<KeyRa
 /// Prepends a keyspace prefix to one of the plan's ranges.
 fn prefixed(keyspace: &[u8], range: &KeyRange) -> KeyRange {
     KeyRange::new([keyspace, &range.start].concat(), [keyspace, &range.end].concat())
+}
+
+/// Builds the response for a page, and attaches the read's memory reservation to it.
+fn page_response(
+    Page { data, covered }: Page,
+    rows: &Rows<'_>,
+    budget: &ReadBudget<'_>,
+) -> Response {
+    Response {
+        data: budget.take_reservation().resize_and_attach(data.into()),
+        range: covered.map(|range| proto::coprocessor::KeyRange {
+            start: rows.with_keyspace(&range.start),
+            end: rows.with_keyspace(&range.end),
+        }),
+        ..Response::default()
+    }
 }
 
 fn failed(other_error: String) -> Response {

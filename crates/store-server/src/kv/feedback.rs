@@ -85,6 +85,7 @@ impl Disk {
         };
         let total = count_from(0);
         let slow = count_from(FIRST_SLOW_BUCKET);
+
         let (healthy, slowest) = SCORES;
         let score = match total {
             0 if stats.waiting > 0 => slowest,

@@ -93,11 +93,13 @@ impl RpcLatency {
     /// Sums the histograms of reads and of writes. Administrative methods count as neither.
     pub(crate) fn totals(&self) -> Totals {
         use KvMethod::*;
+
         let mut totals = Totals {
             region_errors: self.errors.region.load(Relaxed),
             other_errors: self.errors.other.load(Relaxed),
             ..Totals::default()
         };
+
         for &method in KvMethod::ALL {
             let sums = match method {
                 KvGet | KvBatchGet | KvBufferBatchGet | KvScan | RawGet | RawBatchGet | RawScan
@@ -133,6 +135,7 @@ impl RpcLatency {
                 | KvPrepareFlashbackToVersion
                 | KvFlashbackToVersion => continue,
             };
+
             for (sum, count) in sums.iter_mut().zip(self.histogram(method).buckets) {
                 *sum += count;
             }
@@ -175,6 +178,7 @@ impl Collector for RpcLatency {
             .map(|method| (format!("{method:?}"), self.histogram(method)))
             .filter(|(_, histogram)| histogram.buckets.iter().any(|count| *count > 0))
             .collect();
+
         metrics::histograms(
             &mut encoder,
             "tinykv_rpc_seconds",
@@ -184,6 +188,7 @@ impl Collector for RpcLatency {
                 .iter()
                 .map(|(method, histogram)| (vec![("method", method.as_str())], histogram)),
         )?;
+
         let histograms: Vec<_> =
             histograms.iter().map(|(method, histogram)| (snake_case(method), histogram)).collect();
         metrics::histograms(

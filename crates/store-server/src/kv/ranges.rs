@@ -70,6 +70,7 @@ impl KvService {
             });
             let mut keys = page.await?;
             let Some(last) = keys.last().cloned() else { return Ok(None) };
+
             while !keys.is_empty() {
                 let command = DeleteKeys { keys, limit: PROPOSAL_CHANGES_MAX };
                 keys = match self.storage().txn_write(context, command).await? {
@@ -77,6 +78,7 @@ impl KvService {
                     Err(error) => return Ok(Some(error.to_string())),
                 };
             }
+
             range.start = [&last[..], b"\0"].concat().into();
             runtime::offload::enter_heavy().await;
         }
@@ -91,6 +93,7 @@ impl KvService {
         } else {
             request.split_keys
         };
+
         if keys.iter().any(Bytes::is_empty) {
             let error = Error::InvalidRequest("cannot split a region at an empty key".to_owned());
             return SplitRegionResponse::failed(&error);
@@ -98,25 +101,29 @@ impl KvService {
         if let Some(key) = keys.iter().find(|key| key.len() > KEY_BYTES_MAX) {
             return SplitRegionResponse::failed(&Error::KeyTooLarge { size: key.len() });
         }
+
         let keys = match self.allows_unencoded_keys().await {
             Ok(true) if request.is_raw_kv => keys,
             Ok(_) => keys.iter().map(|name| key::encode(name)).collect(),
             Err(error) => return SplitRegionResponse::failed(&error),
         };
-        match self.await_split_reports(pin!(self.split(&context, keys))).await {
-            Ok(regions) => {
-                // The client may look the new regions up in the scheduler next, so wait until the
-                // split has been reported there.
-                self.unreported().wait(&regions).await;
-                let regions: Vec<_> = regions.iter().map(convert::region_to_proto).collect();
-                let mut response = SplitRegionResponse::default();
-                if let [left, right] = &regions[..] {
-                    (response.left, response.right) = (Some(left.clone()), Some(right.clone()));
-                }
-                SplitRegionResponse { regions, ..response }
-            }
-            Err(error) => SplitRegionResponse::failed(&error),
+
+        let regions = match self.await_split_reports(pin!(self.split(&context, keys))).await {
+            Ok(regions) => regions,
+            Err(error) => return SplitRegionResponse::failed(&error),
+        };
+
+        // The client may look the new regions up in the scheduler next, so wait until the
+        // split has been reported there.
+        self.unreported().wait(&regions).await;
+
+        let regions: Vec<_> = regions.iter().map(convert::region_to_proto).collect();
+        let mut response = SplitRegionResponse::default();
+        if let [left, right] = &regions[..] {
+            response.left = Some(left.clone());
+            response.right = Some(right.clone());
         }
+        SplitRegionResponse { regions, ..response }
     }
 
     /// Returns true if this cluster may store unencoded keys. In an API v2 or transactional

@@ -92,7 +92,7 @@ impl PoolReadControl {
     }
 
     fn is_timed_out(&self) -> bool {
-        self.deadline <= self.clock.monotonic()
+        self.clock.monotonic() >= self.deadline
     }
 }
 
@@ -154,6 +154,8 @@ impl Reads {
     ) -> Result<(T, Reservation), Error> {
         let now = self.clock.monotonic();
         let mut reservation = SharedReservation::new(self.memory.empty_reservation());
+
+        // Try the read inline, unless it is known to exceed the inline budget.
         if steps as u64 <= limits::READ_STEPS_INLINE {
             let deadline = now + limits::READ_TIME_INLINE;
             let meter = Meter::bounded(limits::READ_STEPS_INLINE, reservation.grow_fn());
@@ -169,6 +171,8 @@ impl Reads {
                 return finish_read(inline_result, reservation.take()).await;
             }
         }
+
+        // Restart the read in the pool, with more memory each time that it runs out.
         let deadline = self.deadline_after(timeout);
         loop {
             if let Some(bytes) = reservation.denied_bytes() {
@@ -177,7 +181,7 @@ impl Reads {
                 drop(reservation.take());
                 reservation = SharedReservation::new(self.wait_for_memory(bytes, deadline).await?);
             }
-            match self.run_in_pool((timeout, deadline), &reservation, read).await? {
+            match self.run_in_pool(timeout, deadline, &reservation, read).await? {
                 PoolOutcome::Done(result) => return finish_read(result, reservation.take()).await,
                 PoolOutcome::OutOfQuota(returned_read) => read = returned_read,
             }
@@ -207,7 +211,8 @@ impl Reads {
 
     async fn run_in_pool<T, R>(
         &self,
-        (timeout, deadline): (Duration, Duration),
+        timeout: Duration,
+        deadline: Duration,
         reservation: &SharedReservation,
         read: R,
     ) -> Result<PoolOutcome<T, R>, Error>
@@ -221,6 +226,7 @@ impl Reads {
         // that the token is gone and treats the request as cancelled.
         let client_alive = Arc::new(());
         let client = Arc::downgrade(&client_alive);
+
         let clock = Arc::clone(&self.clock);
         let reservation = reservation.clone();
         let work = move |permit: &Arc<Permit>| {
@@ -232,33 +238,40 @@ impl Reads {
                 clock: Arc::clone(&clock),
                 deadline,
             };
+
             let meter_control = control.clone();
             let refill = move || if meter_control.may_continue() { STEPS_PER_CHECK } else { 0 };
             let meter = Meter::refillable(refill, reservation.grow_fn());
             let may_continue = || control.may_continue();
-            let outcome = match read(&ReadBudget {
+            let result = read(&ReadBudget {
                 meter: &meter,
                 may_continue: &may_continue,
                 reservation: &reservation,
-            }) {
-                Err(Error::Engine(engine::Error::Interrupted)) => match control.is_timed_out() {
-                    _ if control.is_cancelled() => return Outcome::Done,
-                    true => PoolOutcome::Done(Err(timeout_error(timeout))),
-                    false if reservation.denied_bytes().is_some() => PoolOutcome::OutOfQuota(read),
-                    false => {
-                        pending = Some((read, result_tx));
-                        return Outcome::Requeue;
-                    }
-                },
-                result => PoolOutcome::Done(result),
+            });
+
+            let outcome = if !matches!(result, Err(Error::Engine(engine::Error::Interrupted))) {
+                PoolOutcome::Done(result)
+            } else if control.is_cancelled() {
+                return Outcome::Done;
+            } else if control.is_timed_out() {
+                PoolOutcome::Done(Err(timeout_error(timeout)))
+            } else if reservation.denied_bytes().is_some() {
+                PoolOutcome::OutOfQuota(read)
+            } else {
+                // The pool interrupted the read.
+                pending = Some((read, result_tx));
+                return Outcome::Requeue;
             };
+
             // Sending fails if the request has been cancelled, and the outcome is then discarded.
             let _ = result_tx.send(outcome);
             Outcome::Done
         };
+
         self.pool.run(work).map_err(|full| self.busy(&full.to_string()))?;
         let outcome = result_rx.await;
         drop(client_alive);
+
         match outcome {
             Ok(outcome) => Ok(outcome),
             Err(_) if self.pool.is_stopped() => Err(self.busy("the store is stopping")),

@@ -60,6 +60,9 @@ use super::{
     },
 };
 
+/// The result of a transactional read or command. The inner error is a key error, such as a lock.
+type TxnResult<T> = Result<Result<T, KeyError>, storage::Error>;
+
 /// How to respond to a commit of a key that was never prewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnMissing {
@@ -88,6 +91,34 @@ impl KvService {
         if request.need_commit_ts {
             clear_committed_locks(&mut request.context);
         }
+
+        let found = match self.find_value(&request).await {
+            Ok(Ok(found)) => found,
+            Ok(Err(error)) => return GetResponse::from_key_error(error),
+            Err(error) => return GetResponse::failed(&error),
+        };
+
+        let mut response = GetResponse { not_found: found.is_none(), ..GetResponse::default() };
+        if let Some((commit_ts, value)) = found {
+            response.value = value;
+            if request.need_commit_ts {
+                response.commit_ts = commit_ts.0;
+            }
+        }
+
+        let key = &request.key;
+        let context = request.context.as_ref();
+        let served = Served { query: Query::Get, keys: 1, bytes: key.len() + response.value.len() };
+        if wants_details(context) {
+            response.exec_details_v2 = Some(details(&served, 1, Duration::ZERO).into());
+        }
+        self.storage().count_txn_read(region_of(context), served, |_| Some((key, key)));
+        response
+    }
+
+    /// Reads the commit timestamp and the value of a key, and charges the value to the memory
+    /// quota.
+    async fn find_value(&self, request: &GetRequest) -> TxnResult<Option<(TimeStamp, Bytes)>> {
         let context = context(request.context.as_ref());
         let read = convert_txn::read(request.context.as_ref(), request.version);
         let key = &request.key;
@@ -95,101 +126,87 @@ impl KvService {
         let result = self
             .storage()
             .txn_read(&context, target, &read, |read, snapshot, _| read.find(snapshot, key));
-        let result = self.await_split_reports(pin!(result)).await;
-        let result = match result {
-            Ok(Ok(Some((found_ts, value)))) => match self.charge_memory(value) {
-                Some(value) => {
-                    offload_if_large(value.len()).await;
-                    Ok(Ok(Some((found_ts, value))))
-                }
-                // The value does not fit in the memory quota right now. Wait for memory and read
-                // the value again.
-                None => {
-                    let key = key.clone();
-                    let find =
-                        move |_: &ReadBudget<'_>,
-                              read: &Read<'_>,
-                              snapshot: &dyn Snapshot,
-                              _: &Region| read.find(snapshot, &key);
-                    let result =
-                        self.read_as_of(request.context.clone(), request.version, target, find);
-                    let attach_memory =
-                        |(result, reservation): (Result<Option<_>, _>, Reservation)| {
-                            result.map(|found| {
-                                found.map(|(found_ts, value)| {
-                                    (found_ts, reservation.resize_and_attach(value))
-                                })
-                            })
-                        };
-                    self.await_split_reports(pin!(result)).await.map(attach_memory)
-                }
-            },
-            result => result,
-        };
-        let mut response = GetResponse::default();
-        if let Ok(Ok(found)) = &result {
-            let bytes = key.len() + found.as_ref().map_or(0, |(_, value)| value.len());
-            let served = Served { query: Query::Get, keys: 1, bytes };
-            response.exec_details_v2 = wants_details(request.context.as_ref())
-                .then(|| details(&served, 1, Duration::ZERO).into());
-            self.storage().count_txn_read(context.region_id, served, |_| Some((key, key)));
+        let mut found = self.await_split_reports(pin!(result)).await?;
+
+        if let Ok(Some((_, value))) = &mut found {
+            let Some(charged) = self.charge_memory(std::mem::take(value)) else {
+                return self.find_value_waiting_for_memory(request).await;
+            };
+            *value = charged;
+            offload_if_large(value.len()).await;
         }
-        match result {
-            Ok(Ok(Some((found_ts, value)))) => {
-                let commit_ts = if request.need_commit_ts { found_ts.0 } else { 0 };
-                GetResponse { value, commit_ts, ..response }
-            }
-            Ok(Ok(None)) => GetResponse { not_found: true, ..response },
-            Ok(Err(error)) => GetResponse::from_key_error(error),
-            Err(error) => GetResponse::failed(&error),
+        Ok(found)
+    }
+
+    /// Reads a value again after it did not fit in the memory quota. Waits until it fits.
+    async fn find_value_waiting_for_memory(
+        &self,
+        request: &GetRequest,
+    ) -> TxnResult<Option<(TimeStamp, Bytes)>> {
+        let key = request.key.clone();
+        let target = ReadTarget::Keys(std::slice::from_ref(&request.key));
+        let result = self.read_as_of(
+            request.context.clone(),
+            request.version,
+            target,
+            move |_, read, snapshot, _| read.find(snapshot, &key),
+        );
+        let (mut found, reservation) = self.await_split_reports(pin!(result)).await?;
+
+        if let Ok(Some((_, value))) = &mut found {
+            *value = reservation.resize_and_attach(std::mem::take(value));
         }
+        Ok(found)
     }
 
     pub(crate) async fn kv_batch_get(&self, mut request: BatchGetRequest) -> BatchGetResponse {
         if request.need_commit_ts {
             clear_committed_locks(&mut request.context);
         }
+
         let keys = Arc::new(request.keys);
         let target = ReadTarget::Keys(&keys);
         let keys_to_read = Arc::clone(&keys);
-        let read = move |_: &ReadBudget<'_>,
-                         read: &Read<'_>,
-                         snapshot: &dyn Snapshot,
-                         _: &Region| { read.batch_get(snapshot, &keys_to_read) };
         let region_id = region_of(request.context.as_ref());
         let wants_details = wants_details(request.context.as_ref());
-        let result = self.read_as_of(request.context, request.version, target, read);
-        match self.await_split_reports(pin!(result)).await {
-            Ok((Ok(found), reservation)) => {
-                let pair_of = |(key, found): FoundKey| {
-                    let commit_ts = match &found {
-                        Ok((found_ts, _)) if request.need_commit_ts => found_ts.0,
-                        Ok(_) | Err(_) => 0,
-                    };
-                    let pair = pair(key, found.map(|(_, value)| value));
-                    proto::kvrpcpb::KvPair { commit_ts, ..pair }
-                };
-                let mut pairs: Vec<_> = found.into_iter().map(pair_of).collect();
-                let served =
-                    Served { query: Query::Get, keys: keys.len(), bytes: size_of_pairs(&pairs) };
-                let exec_details_v2 = wants_details
-                    .then(|| details(&served, keys.len() as u64, Duration::ZERO).into());
-                let sample = |random| pick(&keys, random).map(|key| (key, key));
-                self.storage().count_txn_read(region_id, served, sample);
-                attach_reservation(&mut pairs, reservation);
-                BatchGetResponse { pairs, exec_details_v2, ..BatchGetResponse::default() }
-            }
-            Ok((Err(error), _)) => BatchGetResponse::from_key_error(error),
-            Err(error) => BatchGetResponse::failed(&error),
-        }
+        let result = self.read_as_of(
+            request.context,
+            request.version,
+            target,
+            move |_, read, snapshot, _| read.batch_get(snapshot, &keys_to_read),
+        );
+        let (found, reservation) = match self.await_split_reports(pin!(result)).await {
+            Ok((Ok(found), reservation)) => (found, reservation),
+            Ok((Err(error), _)) => return BatchGetResponse::from_key_error(error),
+            Err(error) => return BatchGetResponse::failed(&error),
+        };
+
+        let pair_of = |(key, found): FoundKey| {
+            let commit_ts = match &found {
+                Ok((found_ts, _)) if request.need_commit_ts => found_ts.0,
+                Ok(_) | Err(_) => 0,
+            };
+            let pair = pair(key, found.map(|(_, value)| value));
+            proto::kvrpcpb::KvPair { commit_ts, ..pair }
+        };
+        let mut pairs: Vec<_> = found.into_iter().map(pair_of).collect();
+
+        let served = Served { query: Query::Get, keys: keys.len(), bytes: size_of_pairs(&pairs) };
+        let exec_details_v2 =
+            wants_details.then(|| details(&served, keys.len() as u64, Duration::ZERO).into());
+        let sample = |random| pick(&keys, random).map(|key| (key, key));
+        self.storage().count_txn_read(region_id, served, sample);
+
+        attach_reservation(&mut pairs, reservation);
+        BatchGetResponse { pairs, exec_details_v2, ..BatchGetResponse::default() }
     }
 
     pub(crate) async fn kv_scan(&self, request: ScanRequest) -> ScanResponse {
         // In a reverse scan, `start_key` is the upper bound.
-        let range = if !request.reverse {
-            KeyRange { start: request.start_key, end: request.end_key }
-        } else {
+        let range = if request.reverse {
             KeyRange { start: request.end_key, end: request.start_key }
+        } else {
+            KeyRange { start: request.start_key, end: request.end_key }
         };
         let options = ScanOptions {
             limit: request.limit as usize,
@@ -197,6 +214,7 @@ impl KvService {
             key_only: request.key_only,
             sample_step: request.sample_step as usize,
         };
+
         let target = ReadTarget::Range(&range);
         let range_to_read = range.clone();
         let read =
@@ -206,26 +224,27 @@ impl KvService {
             };
         let region_id = region_of(request.context.as_ref());
         let scanned = self.read_as_of(request.context, request.version, target, read);
-        match self.await_split_reports(pin!(scanned)).await {
-            Ok((Ok(found), reservation)) => {
-                let found = found.into_iter().map(|found| match found {
-                    Ok(found) => pair(found.key, Ok(found.value)),
-                    Err(error) => pair(convert_txn::key_of(&error), Err(error)),
-                });
-                let mut pairs: Vec<_> = found.collect();
-                let served =
-                    Served { query: Query::Scan, keys: pairs.len(), bytes: size_of_pairs(&pairs) };
-                self.storage().count_txn_read(region_id, served, |_| {
-                    let one = &pairs.first()?.key;
-                    let other = &pairs.last()?.key;
-                    Some((one.min(other), one.max(other)))
-                });
-                attach_reservation(&mut pairs, reservation);
-                ScanResponse { pairs, ..ScanResponse::default() }
-            }
-            Ok((Err(error), _)) => ScanResponse::from_key_error(error),
-            Err(error) => ScanResponse::failed(&error),
-        }
+        let (found, reservation) = match self.await_split_reports(pin!(scanned)).await {
+            Ok((Ok(found), reservation)) => (found, reservation),
+            Ok((Err(error), _)) => return ScanResponse::from_key_error(error),
+            Err(error) => return ScanResponse::failed(&error),
+        };
+
+        let found = found.into_iter().map(|found| match found {
+            Ok(found) => pair(found.key, Ok(found.value)),
+            Err(error) => pair(convert_txn::key_of(&error), Err(error)),
+        });
+        let mut pairs: Vec<_> = found.collect();
+
+        let served = Served { query: Query::Scan, keys: pairs.len(), bytes: size_of_pairs(&pairs) };
+        self.storage().count_txn_read(region_id, served, |_| {
+            let first = &pairs.first()?.key;
+            let last = &pairs.last()?.key;
+            Some((first.min(last), first.max(last)))
+        });
+
+        attach_reservation(&mut pairs, reservation);
+        ScanResponse { pairs, ..ScanResponse::default() }
     }
 
     /// Runs `read` at the timestamp `version`. A short read runs inline, and a long read runs in
@@ -246,6 +265,7 @@ impl KvService {
         if let Err(error) = self.check_issued(TimeStamp(version)).await {
             return Ok((Err(error), self.reads().memory().empty_reservation()));
         }
+
         let route = convert::context(context.as_ref());
         let steps = match target {
             ReadTarget::Keys(keys) => GET_STEPS * keys.len(),
@@ -256,6 +276,7 @@ impl KvService {
         let context = Arc::new(context);
         let read = Arc::new(read);
         let span = target.span();
+
         let mut use_read_index = false;
         loop {
             let read_options = convert_txn::read((*context).as_ref(), version);
@@ -263,11 +284,13 @@ impl KvService {
                 Ok(view) => view,
                 Err(error) => return Ok((Err(error), self.reads().memory().empty_reservation())),
             };
+
             let keep_view = use_read_index || !view.is_leased();
             // If the read must queue for the read pool, drop the view now and take a new one under
             // the leader lease later. A snapshot held while waiting would keep all concurrent
             // writes in memory. A view that required a ReadIndex cannot be retaken, so it is kept.
             let mut retained_view = Some(view).filter(|_| keep_view || steps <= STEPS_INLINE);
+
             let context = Arc::clone(&context);
             let read = Arc::clone(&read);
             let storage = self.storage().clone();
@@ -288,6 +311,7 @@ impl KvService {
                     read(budget, read_options, snapshot, region)
                 })
             };
+
             match self.reads().run(steps, timeout, attempt).await {
                 Err(storage::Error::LeaseExpired) if !keep_view => use_read_index = true,
                 result => return result,
@@ -305,9 +329,11 @@ impl KvService {
                 return PrewriteResponse::from_key_error(KeyError::InvalidRequest(reason));
             }
         };
+
         if let Err(failure) = self.admit_prewrite(&context, &command).await {
             return failure.into_response();
         }
+
         self.run(&context, command, |result, response: &mut PrewriteResponse| {
             response.errors = result.errors.into_iter().map(key_error).collect();
             form.apply(&mut response.errors);
@@ -343,6 +369,7 @@ impl KvService {
             commit_ts: TimeStamp(request.commit_version),
             missing_is_success: on_missing == OnMissing::Succeed,
         };
+
         if let Some(limits) = self.limits() {
             let keys = &command.keys;
             let start_ts = command.start_ts;
@@ -353,6 +380,7 @@ impl KvService {
                 return failure.into_response();
             }
         }
+
         self.run(&context, command, |commit_ts, response: &mut CommitResponse| {
             response.commit_version = commit_ts.0;
         })
@@ -377,6 +405,7 @@ impl KvService {
                 return failure.into_response();
             }
         }
+
         self.run(&context, BatchRollback { keys: request.keys, start_ts }, |(), _| {}).await
     }
 
@@ -388,6 +417,7 @@ impl KvService {
                 Err(failure) => return failure.into_response(),
             }
         }
+
         let context = context(request.context.as_ref());
         let command = Cleanup {
             key: request.key,
@@ -441,6 +471,7 @@ impl KvService {
             verify_is_primary: request.verify_is_primary,
             ttl_rule,
         };
+
         self.run(&context, command, |status, response: &mut CheckTxnStatusResponse| {
             response.lock_ttl = status.lock_ttl;
             response.commit_version = status.commit_ts.0;
@@ -461,6 +492,7 @@ impl KvService {
             advise_ttl: request.advise_lock_ttl,
             min_commit_ts: TimeStamp(request.min_commit_ts),
         };
+
         if let Some(limits) = self.limits()
             && let Err(failure) =
                 Box::pin(self.require_confined(limits, &context, command.start_ts, &command.keys()))
@@ -468,6 +500,7 @@ impl KvService {
         {
             return failure.into_response();
         }
+
         self.run(&context, command, |ttl, response: &mut TxnHeartBeatResponse| {
             response.lock_ttl = ttl;
         })
@@ -508,38 +541,17 @@ impl KvService {
     /// `lock_waits.rs`).
     pub(crate) async fn kv_pessimistic_lock(
         &self,
-        request: PessimisticLockRequest,
+        mut request: PessimisticLockRequest,
     ) -> PessimisticLockResponse {
         let context = context(request.context.as_ref());
         let is_forced = request.wake_up_mode() == PessimisticLockWakeUpMode::WakeUpModeForceLock;
         let with_values = request.return_values;
         let with_existence = request.check_existence;
         let form = SharedLockForm::for_request(request.context.as_ref());
-        let command = PessimisticLock {
-            mode: lock_mode(&request.mutations, self.level()),
-            keys: request
-                .mutations
-                .into_iter()
-                .map(|mutation| PessimisticKey {
-                    should_not_exist: mutation.assertion() == Assertion::NotExist,
-                    key: mutation.key,
-                })
-                .collect(),
-            primary: request.primary_lock,
-            start_ts: TimeStamp(request.start_version),
-            for_update_ts: TimeStamp(request.for_update_ts),
-            ttl: request.lock_ttl,
-            min_commit_ts: TimeStamp(request.min_commit_ts),
-            is_first_lock: request.is_first_lock,
-            wait_timeout: match request.wait_timeout {
-                0 => WaitTimeout::Default,
-                millis => u64::try_from(millis).map_or(WaitTimeout::NoWait, WaitTimeout::Millis),
-            },
-            wake_up_mode: if is_forced { WakeUpMode::ForceLock } else { WakeUpMode::Normal },
-            return_values: request.return_values,
-            check_existence: request.check_existence,
-            lock_only_if_exists: request.lock_only_if_exists,
-        };
+        let tag =
+            request.context.take().map(|context| context.resource_group_tag).unwrap_or_default();
+        let command = pessimistic_lock(request, self.level());
+
         if let Some(limits) = self.limits() {
             if let Err(error) = self.check_issued(command.for_update_ts).await {
                 return PessimisticLockResponse::from_key_error(error);
@@ -549,11 +561,12 @@ impl KvService {
                 return failure.into_response();
             }
         }
-        let tag = request.context.map(|context| context.resource_group_tag).unwrap_or_default();
+
         let waiter = LockWaiter { kv: self, tag };
         let result = self
             .await_split_reports(pin!(self.storage().txn_lock(&context, command, &waiter)))
             .await;
+
         let mut response =
             into_response(result, |result, response: &mut PessimisticLockResponse| {
                 if is_forced {
@@ -569,6 +582,7 @@ impl KvService {
                     }
                 }
             });
+
         form.apply(&mut response.errors);
         if is_forced && response.errors.iter().any(|error| error.locked.is_some()) {
             // A ForceLock client expects a per-key result even if the lock wait timed out.
@@ -589,6 +603,7 @@ impl KvService {
             start_ts: TimeStamp(request.start_version),
             for_update_ts: TimeStamp(request.for_update_ts),
         };
+
         if let Some(limits) = self.limits() {
             let result =
                 Box::pin(self.guarded_pessimistic_rollback(limits, &context, command)).await;
@@ -597,6 +612,8 @@ impl KvService {
         if !command.keys.is_empty() {
             return self.run(&context, command, |(), _| {}).await;
         }
+
+        // Without keys, the request applies to all matching locks in the region.
         let matcher = command.clone();
         let make_command = |keys| PessimisticRollback { keys, ..command.clone() };
         self.resolve_region_locks(&context, move |lock| matcher.matches(lock), make_command).await
@@ -611,6 +628,7 @@ impl KvService {
                 |txn: &proto::kvrpcpb::TxnInfo| (TimeStamp(txn.txn), TimeStamp(txn.status));
             request.txn_infos.iter().map(to_entry).collect()
         };
+
         if let Some(limits) = self.limits() {
             let command = ResolveLocks { keys: request.keys, txns };
             let result = Box::pin(self.guarded_resolve(limits, &context, command)).await;
@@ -620,15 +638,13 @@ impl KvService {
             let command = ResolveLocks { keys: request.keys, txns };
             return self.run(&context, command, |_, _| {}).await;
         }
+
+        // Without keys, the request applies to all locks of the transactions in the region.
         let txns = Arc::new(txns);
         let target_txns = Arc::clone(&txns);
-        let to_entry = |keys| ResolveLocks { keys, txns: (*txns).clone() };
-        self.resolve_region_locks(
-            &context,
-            move |lock| target_txns.contains_key(&lock.start_ts),
-            to_entry,
-        )
-        .await
+        let filter = move |lock: &Lock| target_txns.contains_key(&lock.start_ts);
+        let make_command = |keys| ResolveLocks { keys, txns: (*txns).clone() };
+        self.resolve_region_locks(&context, filter, make_command).await
     }
 
     /// Runs `command` on all locks in the region that match `filter`, one batch at a time.
@@ -641,6 +657,7 @@ impl KvService {
         let mut from = KeyRange::all();
         let filter = Arc::new(filter);
         let mut batch_size = RESOLVE_BATCH_LOCKS;
+
         loop {
             let page_filter = Arc::clone(&filter);
             let found =
@@ -650,18 +667,18 @@ impl KvService {
                 Err(error) => return A::failed(&error),
             };
             batch_size = next_batch_size(&locks);
+
             let mut keys: Vec<_> = locks.into_iter().map(|(key, _)| key).collect();
             keys.dedup();
             if !keys.is_empty() {
-                match self
-                    .await_split_reports(pin!(self.storage().txn_write(context, command(keys))))
-                    .await
-                {
+                let write = pin!(self.storage().txn_write(context, command(keys)));
+                match self.await_split_reports(write).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) => return A::from_key_error(error),
                     Err(error) => return A::failed(&error),
                 }
             }
+
             match next {
                 Some(next) => from.start = next,
                 None => return A::default(),
@@ -674,6 +691,7 @@ impl KvService {
         let context = context(request.context.as_ref());
         let version = TimeStamp(request.max_version);
         let range = KeyRange { start: request.start_key, end: request.end_key };
+
         if let Err(error) = self.check_issued(version).await {
             return ScanLockResponse::from_key_error(error);
         }
@@ -682,6 +700,7 @@ impl KvService {
             Ok(Err(error)) => return ScanLockResponse::from_key_error(error),
             Err(error) => return ScanLockResponse::failed(&error),
         }
+
         let timeout = self.timeout_for(request.context.as_ref());
         let context = &context;
         let form = SharedLockForm::for_request(request.context.as_ref());
@@ -709,10 +728,9 @@ impl KvService {
         {
             return A::from_key_error(error);
         }
-        into_response(
-            self.await_split_reports(pin!(self.storage().txn_write(context, command))).await,
-            fill,
-        )
+
+        let write = pin!(self.storage().txn_write(context, command));
+        into_response(self.await_split_reports(write).await, fill)
     }
 }
 
@@ -744,10 +762,7 @@ fn size_of_pairs(pairs: &[proto::kvrpcpb::KvPair]) -> usize {
 }
 
 /// Converts the result of a command to a response.
-fn into_response<T, A: KeyErrorResponse>(
-    result: Result<Result<T, KeyError>, storage::Error>,
-    fill: impl FnOnce(T, &mut A),
-) -> A {
+fn into_response<T, A: KeyErrorResponse>(result: TxnResult<T>, fill: impl FnOnce(T, &mut A)) -> A {
     match result {
         Ok(Ok(result)) => {
             let mut response = A::default();
@@ -778,12 +793,14 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
             "pessimistic_actions must be empty or have an entry for each mutation".to_owned()
         );
     }
+
     let assertion_level = convert_txn::assertion_level(request.assertion_level());
     let mut mutations = Vec::with_capacity(request.mutations.len());
     for (index, mutation) in request.mutations.into_iter().enumerate() {
         let action = actions.get(index).copied().unwrap_or_default();
         mutations.push(convert_txn::mutation(mutation, action)?);
     }
+
     let constraints = request.for_update_ts_constraints.into_iter();
     Ok(Prewrite {
         mutations,
@@ -807,6 +824,34 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
         skip_constraint_check: request.skip_constraint_check,
         generation: 0,
     })
+}
+
+fn pessimistic_lock(request: PessimisticLockRequest, level: FeatureLevel) -> PessimisticLock {
+    let is_forced = request.wake_up_mode() == PessimisticLockWakeUpMode::WakeUpModeForceLock;
+    let mode = lock_mode(&request.mutations, level);
+    let keys = request.mutations.into_iter().map(|mutation| PessimisticKey {
+        should_not_exist: mutation.assertion() == Assertion::NotExist,
+        key: mutation.key,
+    });
+
+    PessimisticLock {
+        mode,
+        keys: keys.collect(),
+        primary: request.primary_lock,
+        start_ts: TimeStamp(request.start_version),
+        for_update_ts: TimeStamp(request.for_update_ts),
+        ttl: request.lock_ttl,
+        min_commit_ts: TimeStamp(request.min_commit_ts),
+        is_first_lock: request.is_first_lock,
+        wait_timeout: match request.wait_timeout {
+            0 => WaitTimeout::Default,
+            millis => u64::try_from(millis).map_or(WaitTimeout::NoWait, WaitTimeout::Millis),
+        },
+        wake_up_mode: if is_forced { WakeUpMode::ForceLock } else { WakeUpMode::Normal },
+        return_values: request.return_values,
+        check_existence: request.check_existence,
+        lock_only_if_exists: request.lock_only_if_exists,
+    }
 }
 
 /// Converts the result of locking a key in ForceLock mode to protobuf.

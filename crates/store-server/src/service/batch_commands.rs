@@ -239,10 +239,12 @@ impl BatchCommands {
         let now = self.kv.latency().now();
         let mut gets = 0;
         let view = self.view_for_gets(&batch);
+
         if now >= self.feedback_at {
             self.feedback_at = now + feedback::INTERVAL;
             self.ready.feedback = Some(self.kv.health());
         }
+
         let mut ids = batch.request_ids.into_iter();
         for request in batch.requests {
             // A batch with fewer IDs than requests is malformed. Skip the requests without an ID,
@@ -274,6 +276,7 @@ impl BatchCommands {
                 command => self.start_or_reject(id, command, permit, cx),
             }
         }
+
         if gets > 0 {
             self.kv.latency().record(KvMethod::RawGet, now, gets);
         }
@@ -341,7 +344,9 @@ impl BatchCommands {
                             self.kv.latency().count_errors(&response);
                             return Started::Completed(Some(Reply::$command(response)));
                         }
-                        let (kv, permit) = (Arc::clone(&self.kv), permit.clone());
+
+                        let kv = Arc::clone(&self.kv);
+                        let permit = permit.clone();
                         Started::Pending(Box::pin(async move {
                             let response = pin!(kv.$handler(request));
                             let response = kv.latency().timed(KvMethod::$method, response).await;
@@ -385,12 +390,16 @@ impl Stream for BatchCommands {
         let this = self.get_mut();
         loop {
             let mut progressed = false;
+
+            // Resume a message that was waiting to be decoded.
             if !this.undecoded.is_empty()
                 && let Poll::Ready(Some((message, permit))) = this.undecoded.poll_next_unpin(cx)
             {
                 this.on_message(message, Some(permit), cx);
                 progressed = true;
             }
+
+            // Start new requests.
             while this.can_read() {
                 match this.requests.poll_next_unpin(cx) {
                     Poll::Ready(Some(Ok(batch))) => {
@@ -403,6 +412,8 @@ impl Stream for BatchCommands {
                 }
                 progressed = true;
             }
+
+            // Collect the responses of completed requests.
             while !this.ready.is_full() {
                 match this.pending.poll_next_unpin(cx) {
                     Poll::Ready(Some((id, reply))) => this.ready.push(id, Some(reply)),
@@ -410,6 +421,7 @@ impl Stream for BatchCommands {
                 }
                 progressed = true;
             }
+
             if let Some(responses) = this.ready.take() {
                 return Poll::Ready(Some(Ok(responses)));
             }

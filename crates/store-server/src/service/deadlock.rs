@@ -12,7 +12,7 @@ use types::TimeStamp;
 
 use crate::{
     kv::txn::convert_txn::{wait_from_proto, wait_to_proto},
-    workers::deadlock_detector::DeadlockDetector,
+    workers::deadlock_detector::{DeadlockDetector, Session},
 };
 
 /// A store's deadlock detection service.
@@ -44,34 +44,40 @@ impl Deadlock for DeadlockService {
     ) -> Result<Response<BoxStream<DeadlockResponse>>, Status> {
         let detector = self.detector.clone();
         let mut session = self.detector.session();
+
         let responses = request.into_inner().filter_map(move |request| {
             let reply = match request {
                 Err(status) => Some(Err(status)),
                 Ok(_) if !detector.is_leader() => {
-                    let message = "this store is not the deadlock detector: it does not lead the first \
-                         region";
+                    let message = "this store is not the deadlock detector: it does not lead the \
+                                   first region";
                     Some(Err(Status::failed_precondition(message)))
                 }
-                Ok(request) => {
-                    let edge = request.entry.clone().unwrap_or_default();
-                    match request.tp() {
-                        DeadlockRequestType::Detect => {
-                            session.add_edge(wait_from_proto(edge.clone())).map(|cycle| Ok(response(edge, cycle)))
-                        }
-                        DeadlockRequestType::CleanUpWaitFor => {
-                            session.remove_edge(&wait_from_proto(edge));
-                            None
-                        }
-                        DeadlockRequestType::CleanUp => {
-                            session.remove_txn(TimeStamp(edge.txn));
-                            None
-                        }
-                    }
-                }
+                Ok(request) => apply(&mut session, request).map(Ok),
             };
             std::future::ready(reply)
         });
         Ok(Response::new(responses.boxed()))
+    }
+}
+
+/// Applies an update to the wait-for graph. Returns a response only if it would create a cycle.
+fn apply(session: &mut Session, request: DeadlockRequest) -> Option<DeadlockResponse> {
+    let kind = request.tp();
+    let edge = request.entry.unwrap_or_default();
+    match kind {
+        DeadlockRequestType::Detect => {
+            let cycle = session.add_edge(wait_from_proto(edge.clone()))?;
+            Some(response(edge, cycle))
+        }
+        DeadlockRequestType::CleanUpWaitFor => {
+            session.remove_edge(&wait_from_proto(edge));
+            None
+        }
+        DeadlockRequestType::CleanUp => {
+            session.remove_txn(TimeStamp(edge.txn));
+            None
+        }
     }
 }
 

@@ -14,10 +14,7 @@ use http::{HeaderName, Request, Response};
 use hyper::body::Incoming;
 use rpc::net::mux::forward;
 use tonic::{Status, body::Body, transport::Channel};
-use types::{
-    limits,
-    sync::{Mutex, MutexGuard},
-};
+use types::{limits, sync::Mutex};
 
 use crate::scheduler_client::SchedulerClient;
 
@@ -71,9 +68,10 @@ impl Forwarding {
     }
 
     async fn channel(&self, target: &str) -> Result<Channel, Status> {
-        if let Some(channel) = self.channels().get(target) {
+        if let Some(channel) = self.0.channels.lock().get(target) {
             return Ok(channel.clone());
         }
+
         let stores = self.0.scheduler.stores().await.map_err(|error| {
             Status::unavailable(format!("cannot fetch the store list from the scheduler: {error}"))
         })?;
@@ -82,14 +80,11 @@ impl Forwarding {
                 format!("cannot forward request to {target}: it is not a store of this cluster");
             return Err(Status::invalid_argument(reason));
         }
+
         let security = self.0.scheduler.security();
         let channel = client::dial::Dialer::to(target, limits::TRANSPORT_DIAL_TIMEOUT, security)
             .map_err(|error| Status::invalid_argument(error.to_string()))?
             .connect_lazy();
-        Ok(self.channels().entry(target.to_owned()).or_insert(channel).clone())
-    }
-
-    fn channels(&self) -> MutexGuard<'_, BTreeMap<String, Channel>> {
-        self.0.channels.lock()
+        Ok(self.0.channels.lock().entry(target.to_owned()).or_insert(channel).clone())
     }
 }

@@ -78,6 +78,8 @@ impl ImportService {
             Ok(request) => Ok(request?.map(|request| request.chunk)),
             Err(_) => Err(Status::deadline_exceeded("the upload has stalled")),
         };
+
+        // The first message describes the upload.
         let Some(Some(Chunk::Meta(mut meta))) = next().await? else {
             return Ok(Err(invalid("the upload does not start with a description")));
         };
@@ -85,7 +87,10 @@ impl ImportService {
             Ok(upload) => upload,
             Err(error) => return Ok(Err(error)),
         };
-        (meta.total_kvs, meta.total_bytes) = (0, 0);
+
+        // All other messages carry pairs.
+        meta.total_kvs = 0;
+        meta.total_bytes = 0;
         while let Some(chunk) = next().await? {
             let Some(Chunk::Batch(batch)) = chunk else {
                 return Ok(Err(invalid("a message after the description has no batch")));
@@ -99,6 +104,7 @@ impl ImportService {
                 return Ok(Err(error));
             }
         }
+
         if let Some(mut upload) = upload {
             if let Err(error) = upload.flush().await {
                 return Ok(Err(error));
@@ -174,6 +180,7 @@ impl ImportService {
             };
             let pairs = chunk.pairs.into_iter().map(pair).collect();
             let command = Ingest { pairs, commit_ts: TimeStamp(chunk.commit_ts), received_ts };
+
             let written = self.kv.storage().txn_write(context, command).await?;
             written.map_err(|error| Error::InvalidRequest(error.to_string()))?;
             upload.ingested += 1;
@@ -201,10 +208,15 @@ impl ImportService {
                 Ok(page) => page,
                 Err(error) => return (DuplicateDetectResponse::failed(&error), None),
             };
-            let has_more = next.map(|next| scan.range.start = next).is_some();
+
+            let has_more = next.is_some();
+            if let Some(next) = next {
+                scan.range.start = next;
+            }
             if found.is_empty() && has_more {
                 continue;
             }
+
             let pair = |txn::Duplicate { key, value, commit_ts }| import::KvPair {
                 key,
                 value,
@@ -262,6 +274,7 @@ impl ImportSst for ImportService {
         if self.kv.storage().ident().api == ApiMode::V2 && request.start_key.starts_with(b"x") {
             context.api_version = ApiVersion::V2;
         }
+
         let scan = DuplicateScan {
             range: KeyRange { start: request.start_key, end: request.end_key },
             since: TimeStamp(request.min_commit_ts),

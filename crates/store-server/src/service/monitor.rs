@@ -79,6 +79,7 @@ impl StoreMonitor for MonitorService {
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<StoreProbe>, Status> {
         let ProbeRequest { cluster_id, node_id, is_detailed } = *request.get_ref();
         self.check_cluster(cluster_id)?;
+
         let storage = self.kv.storage();
         let latency = self.kv.latency();
         let ident = *storage.ident();
@@ -86,6 +87,7 @@ impl StoreMonitor for MonitorService {
             let message = format!("store {} now uses this address", ident.store_id);
             return Err(Status::failed_precondition(message));
         }
+
         let has_txn_data = is_detailed && ident.api == ApiMode::V2 && self.has_txn_data().await;
         let totals = latency.totals();
         let uptime = latency.now().saturating_sub(self.started_at);
@@ -97,7 +99,7 @@ impl StoreMonitor for MonitorService {
             fsync_buckets: storage.statistics().sync_micros.buckets.into(),
             region_errors: totals.region_errors,
             other_errors: totals.other_errors,
-            memory_used_bytes: is_detailed.then(resident_bytes).flatten().unwrap_or(0),
+            memory_used_bytes: if is_detailed { resident_bytes().unwrap_or(0) } else { 0 },
             memory_limit_bytes: self.memory_limit_bytes,
             security: Some(node_security(&self.security, request.get_ref())),
             has_txn_data,
@@ -140,6 +142,7 @@ fn scan_locks(storage: &Storage, budget: &ReadBudget<'_>) -> Result<StoreTransac
     let mut holders = BTreeMap::new();
     let mut scanned_locks = 0;
     let mut next = Some(Bytes::new());
+
     while let Some(start) = next.take_if(|_| scanned_locks < SCANNED_LOCKS_MAX) {
         budget.check(0)?;
         let range = KeyRange { start, end: Bytes::new() };
@@ -147,12 +150,16 @@ fn scan_locks(storage: &Storage, budget: &ReadBudget<'_>) -> Result<StoreTransac
         (locks, next) =
             inspect(storage, |snapshot| txn::find_locks(snapshot, &range, |_| true, PAGE_LOCKS))?;
         scanned_locks += locks.len() as u64;
+
+        // Count only the locks of regions that this store leads, so that replicas are not counted
+        // twice.
         for (key, lock) in &locks {
             if views.at(&key::encode(key)).is_some_and(|view| view.is_leader()) {
                 add_lock(&mut holders, key, lock);
             }
         }
     }
+
     let holders = holders.into_values().collect();
     Ok(StoreTransactions { holders, waits: Vec::new(), scanned_locks, is_complete: next.is_none() })
 }

@@ -38,6 +38,7 @@ impl RawExport for RawExportService {
         check_scope(&request)?;
         let RawExportRequest { context, start_key, end_key } = request.into_inner();
         let context = convert::context(context.as_ref());
+
         let parts = match self.storage.view_by_index(&context).await {
             Ok(view) => {
                 let range = KeyRange { start: start_key, end: end_key };
@@ -72,6 +73,7 @@ impl Export {
         let context = self.context;
         let scan_range = range.clone();
         let timeout = self.reads.timeout();
+
         let read = self.reads.run(usize::MAX, timeout, move |budget| {
             view.metered(budget.meter).raw_page(&context, cf, &scan_range, PART_BYTES)
         });
@@ -83,10 +85,12 @@ impl Export {
                 return Some(RawExportPart::failed(&error));
             }
         };
-        if let (true, Some((last, _))) = (has_more, pairs.last()) {
+
+        if has_more && let Some((last, _)) = pairs.last() {
             let start = [&last.key[..], &[0]].concat().into();
             self.remaining.push_front((cf, KeyRange { start, end: range.end }));
         }
+
         Some(RawExportPart {
             cf: cf.name().to_owned(),
             records: pairs.into_iter().map(record).collect(),

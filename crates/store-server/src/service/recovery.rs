@@ -56,6 +56,7 @@ impl RecoveryService {
                 "recovery request is missing the region or its epoch",
             ));
         };
+
         let region = convert::region(region);
         let epoch = convert::epoch(&epoch);
         tracing::warn!(region = region.id.0, %epoch, after = %region.epoch, "starting unsafe recovery of region without quorum");

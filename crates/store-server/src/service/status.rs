@@ -41,6 +41,7 @@ pub(crate) fn router(
             }))
         }
     };
+
     // Clients read TiKV's numeric `storage.api-version` setting from this endpoint.
     let config = move || {
         let mut config_json = config_json.clone();
@@ -56,8 +57,10 @@ pub(crate) fn router(
         }
         async move { Json(config_json) }
     };
+
     let compaction_lock = Arc::new(Mutex::new(()));
     let compact = move || compact(Arc::clone(&engine), Arc::clone(&compaction_lock));
+
     probes::router(probes)
         .route("/status", get(status))
         .route("/config", get(config))

@@ -71,6 +71,7 @@ impl TinyKv for TinyKvService {
             ..kvrpcpb::RawScanRequest::default()
         });
         let scanned = self.kv.latency().timed(KvMethod::RawScan, pin!(response)).await;
+
         // TiKV's RawScan response reports an error as a key-value pair with an abort error. Move
         // the error to the `error` field of the course's response.
         let (failed, kvs): (Vec<_>, Vec<_>) =
@@ -145,15 +146,14 @@ impl TinyKv for TinyKvService {
             // Return a gRPC error, because the course's response has no error field.
             return Err(Status::failed_precondition(format!("{error:?}")));
         }
-        status.into_unary().map(|response| {
-            let status = response.into_inner();
-            Response::new(kvrpc::CheckTxnStatusResponse {
-                region_error: status.region_error,
-                lock_ttl: status.lock_ttl,
-                commit_version: status.commit_version,
-                action: status.action,
-            })
-        })
+
+        let status = status.into_unary()?.into_inner();
+        Ok(Response::new(kvrpc::CheckTxnStatusResponse {
+            region_error: status.region_error,
+            lock_ttl: status.lock_ttl,
+            commit_version: status.commit_version,
+            action: status.action,
+        }))
     }
 
     async fn kv_batch_rollback(

@@ -29,6 +29,7 @@ impl TxnExport for TxnExportService {
         check_scope(&request)?;
         let kv = self.0.for_caller(&request);
         let WrittenRequest { context, start_key, end_key, since, until } = request.into_inner();
+
         let range = KeyRange { start: start_key, end: end_key };
         let target = ReadTarget::Range(&range);
         let requested = range.clone();
@@ -39,6 +40,7 @@ impl TxnExport for TxnExportService {
             let range = requested.intersect(&storage::user_range(region));
             txn::written(snapshot, &range, TimeStamp(since), TimeStamp(until), KEYS_PER_RESPONSE)
         };
+
         // Run the scan as a read at `until`. Any transaction that can still commit at or below
         // `until` then already has its locks in the snapshot.
         let found = kv.read_as_of(context, until, target, read);

@@ -20,10 +20,7 @@ use txn::{
     KeyError, WaitFor,
     deadlock::{Cycle, Deadlocks},
 };
-use types::{
-    Code, TimeStamp,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Code, TimeStamp, sync::Mutex};
 
 use crate::{
     kv::txn::convert_txn,
@@ -98,19 +95,11 @@ impl DeadlockDetector {
 
     /// Returns all edges in the local graph.
     pub(crate) fn edges(&self) -> Vec<WaitFor> {
-        self.graph().edges()
-    }
-
-    fn graph(&self) -> MutexGuard<'_, Deadlocks> {
-        self.inner.graph.lock()
-    }
-
-    fn channel(&self) -> MutexGuard<'_, Option<Channel>> {
-        self.inner.channel.lock()
+        self.inner.graph.lock().edges()
     }
 
     fn reset_channel(&self) {
-        *self.channel() = None;
+        *self.inner.channel.lock() = None;
     }
 
     /// Sends `edges` to the store that leads the first region, and waits until that store reports a
@@ -122,9 +111,11 @@ impl DeadlockDetector {
             entry: Some(convert_txn::wait_to_proto(&edge)),
             ..DeadlockRequest::default()
         };
+
         // Keep the stream open after the last request, because closing it removes the edges.
         let requests = stream::iter(edges).map(request).chain(stream::pending());
         let mut responses = DeadlockClient::new(channel).detect(requests).await?.into_inner();
+
         match responses.next().await {
             Some(Ok(found)) => {
                 let chain =
@@ -142,18 +133,20 @@ impl DeadlockDetector {
 
     async fn connect(&self) -> Result<Channel, SchedulerError> {
         let Inner { scheduler, .. } = &*self.inner;
-        let cached = self.channel().clone();
+        let cached = self.inner.channel.lock().clone();
         if let Some(channel) = cached {
             return Ok(channel);
         }
+
         let unreachable = |reason: String| SchedulerError::new(Code::SchedulerUnreachable, reason);
         let leader = scheduler.first_region_leader().await?;
         let leader = leader.ok_or_else(|| unreachable("the first region has no leader".into()))?;
         let address = scheduler.store_address(leader).await?;
+
         let endpoint = client::dial::Dialer::to(&address, DIAL_TIMEOUT, scheduler.security())?;
         let channel = endpoint.connect().await;
         let channel = channel.map_err(|error| unreachable(client::dial::innermost(&error)))?;
-        *self.channel() = Some(channel.clone());
+        *self.inner.channel.lock() = Some(channel.clone());
         Ok(channel)
     }
 }
@@ -170,7 +163,7 @@ impl Session {
     /// cycle.
     pub(crate) fn add_edge(&mut self, edge: WaitFor) -> Option<Cycle> {
         let now = self.detector.inner.clock.monotonic().as_millis() as u64;
-        let cycle = self.detector.graph().wait(edge.clone(), now);
+        let cycle = self.detector.inner.graph.lock().wait(edge.clone(), now);
         if cycle.is_none() {
             self.edges.push(edge);
         }
@@ -183,7 +176,7 @@ impl Session {
             (other.start_ts, other.wait_for_ts, &other.key)
                 == (edge.start_ts, edge.wait_for_ts, &edge.key)
         };
-        let mut graph = self.detector.graph();
+        let mut graph = self.detector.inner.graph.lock();
         for added in self.edges.extract_if(.., is_same) {
             graph.remove_edge(&added);
         }
@@ -191,14 +184,14 @@ impl Session {
 
     /// Removes all outgoing edges of the transaction `start_ts`.
     pub(crate) fn remove_txn(&mut self, start_ts: TimeStamp) {
-        self.detector.graph().remove_txn(start_ts);
+        self.detector.inner.graph.lock().remove_txn(start_ts);
         self.edges.retain(|other| other.start_ts != start_ts);
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let mut graph = self.detector.graph();
+        let mut graph = self.detector.inner.graph.lock();
         for edge in &self.edges {
             graph.remove_edge(edge);
         }

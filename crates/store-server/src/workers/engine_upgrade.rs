@@ -37,6 +37,8 @@ pub(crate) async fn start(
     if level.get() >= LEVEL {
         return blocking(finalize).await;
     }
+
+    // Finalize in the background once the cluster reaches the level.
     let level = level.clone();
     let process = process.clone();
     tasks.spawn(async move {

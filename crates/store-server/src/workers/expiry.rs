@@ -21,6 +21,7 @@ pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) 
     let mut tick = timer::ticks(interval);
     let mut check = timer::ticks(CHECK_INTERVAL);
     let mut rest_until = Duration::ZERO;
+
     loop {
         tokio::select! {
             _ = tick.tick() => {}
@@ -31,6 +32,7 @@ pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) 
             }
             () = listen::until_draining(process.phase()) => return,
         }
+
         let started_at = process.clock.monotonic();
         loop {
             match storage.sweep_expired(SWEEP_KEYS).await {
@@ -45,6 +47,7 @@ pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) 
                 return;
             }
         }
+
         let now = process.clock.monotonic();
         rest_until = now + REST_FACTOR * now.saturating_sub(started_at);
     }

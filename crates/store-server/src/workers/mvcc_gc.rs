@@ -26,11 +26,13 @@ pub(crate) async fn run(
     let mut tick = timer::ticks(interval);
     let mut pass: Option<GcPass> = None;
     let mut safe_points = SafePoints::default();
+
     loop {
         tokio::select! {
             _ = tick.tick() => {}
             () = listen::until_draining(process.phase()) => return,
         }
+
         if let Err(error) = fetch_safe_points(&storage, &scheduler, &mut safe_points).await {
             tracing::debug!(%error, code = %error.code, "failed to fetch GC safe point from scheduler");
             continue;
@@ -44,12 +46,15 @@ pub(crate) async fn run(
         if safe_points.highest(KeySpan::ALL) == TimeStamp::ZERO {
             continue;
         }
+
+        // New safe points restart the pass. Otherwise only newly led regions need a visit.
         let pass = pass.get_or_insert_with(|| GcPass::new(&storage, safe_points.clone()));
         if *pass.safe_points() != safe_points {
             pass.restart(&storage, safe_points.clone());
         } else if pass.is_finished() {
             pass.queue_new_leaders(&storage);
         }
+
         let safe_point = safe_points.cluster;
         let mut keys = 0;
         let was_finished = pass.is_finished();
@@ -66,6 +71,7 @@ pub(crate) async fn run(
             }
             tokio::task::yield_now().await;
         }
+
         if pass.is_finished() && !was_finished {
             tracing::info!(%safe_point, keys, "MVCC GC finished");
         }

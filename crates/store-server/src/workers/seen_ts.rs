@@ -20,6 +20,7 @@ pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process)
         if level.get() < Seen::RECORDED_SINCE || !storage.has_transactions() {
             continue;
         }
+
         let Some(ts) = storage.ts_to_resolve().await else { continue };
         let recorder = storage.clone();
         let recorded = blocking(move || recorder.persist_seen(ts)).await;

@@ -43,9 +43,12 @@ where
     let deadline = reads.deadline_after(timeout);
     let mut listed = FoundLocks::new(reads.memory().empty_reservation());
     let mut rest = range.clone();
+
     while listed.locks.len() < limit {
         let (found, next) = scan_page(rest.clone(), limit - listed.locks.len()).await?;
         listed.extend(found, form);
+
+        // If the quota is exhausted, release the memory, wait for enough, and restart the scan.
         if !listed.reservation.grow(listed.bytes) {
             let bytes = listed.bytes;
             drop(listed);
@@ -53,6 +56,7 @@ where
             rest = range.clone();
             continue;
         }
+
         match next {
             Some(next) => rest.start = next,
             None => break,
@@ -88,6 +92,7 @@ impl FoundLocks {
             } else {
                 found_lock((key, lock))
             };
+
             self.bytes += size_of::<LockInfo>() + lock.encoded_len();
             self.locks.push(lock);
         }
@@ -138,6 +143,7 @@ mod tests {
         let timeout = Duration::from_secs(60);
         let reads = Reads::new(pool, clock, timeout, quota.clone());
         let mut cx = Context::from_waker(Waker::noop());
+
         let other_response = quota.charge(vec![0; 600 << 10].into());
         {
             let mut scan =
@@ -147,16 +153,19 @@ mod tests {
                 assert!(scan.as_mut().poll(&mut cx).is_pending());
             }
             assert_eq!(quota.reserved_bytes(), 600 << 10, "a waiting scan should hold no memory");
+
             drop(other_response);
-            let found = loop {
-                if let Poll::Ready(found) = scan.as_mut().poll(&mut cx) {
-                    break found.unwrap();
-                }
-            };
+            let polled = eventually::eventually_blocking(
+                "the scan finishes",
+                || scan.as_mut().poll(&mut cx),
+                Poll::is_ready,
+            );
+            let Poll::Ready(Ok(found)) = polled else { panic!("the scan failed: {polled:?}") };
             assert_eq!(found.len(), 3 * 16);
             assert!(quota.reserved_bytes() >= 3 << 18);
         }
         assert_eq!(quota.reserved_bytes(), 0);
+
         let rejected =
             list(&reads, timeout, KeyRange::all(), 0, SharedLockForm::Flat, pages(5)).await;
         assert!(matches!(rejected, Err(Error::InvalidRequest(_))), "{rejected:?}");

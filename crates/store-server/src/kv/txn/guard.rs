@@ -38,9 +38,7 @@ use txn::{
     commands::{PessimisticRollback, ResolveLocks},
 };
 use types::{
-    Bytes, KeyRange, Region, RequestContext, TimeStamp, key,
-    limits::KEY_BYTES_MAX,
-    sync::{Mutex, MutexGuard},
+    Bytes, KeyRange, Region, RequestContext, TimeStamp, key, limits::KEY_BYTES_MAX, sync::Mutex,
 };
 
 use super::{
@@ -88,7 +86,7 @@ impl GuardState {
     fn record_created(&self, scope: &KeyScope, start_ts: TimeStamp, keys: &[Bytes]) {
         for key in keys {
             let hash = self.hasher.hash_one((scope, start_ts.0, key));
-            let mut created = lock(&self.created);
+            let mut created = self.created.lock();
             if created.current.len() >= CREATED_LOCKS_MAX {
                 created.previous = std::mem::take(&mut created.current);
             }
@@ -100,14 +98,10 @@ impl GuardState {
     /// `scope`.
     fn was_created_in(&self, scope: &KeyScope, found: &LockInfo) -> bool {
         let hash = self.hasher.hash_one((scope, found.lock_version, &found.key));
-        let created = lock(&self.created);
+        let created = self.created.lock();
         is_inside(scope, found)
             && (created.current.contains(&hash) || created.previous.contains(&hash))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 /// Returns true if the key, primary and secondaries of `lock` are all in `scope`.
@@ -138,7 +132,7 @@ impl KvService {
         if self.limits().is_none() || ts == TimeStamp::MAX {
             return Ok(());
         }
-        let (fetched, fetched_at) = *lock(&self.guard().fetched);
+        let (fetched, fetched_at) = *self.guard().fetched.lock();
         let ahead =
             self.latency().now().saturating_sub(fetched_at).min(EXTRAPOLATE_FOR) + ESTIMATE_SLACK;
         if ts.physical_ms() <= fetched.physical_ms() + ahead.as_millis() as u64 {
@@ -154,7 +148,7 @@ impl KvService {
 
     async fn scheduler_time(&self) -> Result<TimeStamp, Failure> {
         let now = self.scheduler().timestamp().await.map_err(Failure::busy)?;
-        let mut fetched = lock(&self.guard().fetched);
+        let mut fetched = self.guard().fetched.lock();
         *fetched = (*fetched).max((now, self.latency().now()));
         Ok(now)
     }
@@ -257,10 +251,13 @@ impl KvService {
         let claimed = Arc::clone(&claims);
         let filter = move |lock: &Lock| claimed.contains_key(&lock.start_ts) && filter(lock);
         let mut searches = Searches::new();
+
         if !keys.is_empty() {
             let locks = self.locks_on(context, keys, filter).await?;
             return self.resolve_page(limits, context, locks, &claims, &mut searches).await;
         }
+
+        // Without keys, resolve the region's locks that the caller may access.
         let mut rest = KeyRange::all();
         let mut batch_size = RESOLVE_BATCH_LOCKS;
         loop {
@@ -270,6 +267,7 @@ impl KvService {
             let locks =
                 page.into_iter().filter(|(key, _)| self.may_access(key)).map(found_lock).collect();
             self.resolve_page(limits, context, locks, &claims, &mut searches).await?;
+
             let Some(next) = next else { return Ok(()) };
             rest.start = next;
             runtime::offload::enter_heavy().await;
@@ -288,14 +286,19 @@ impl KvService {
         for lock in locks {
             by_txn.entry(TimeStamp(lock.lock_version)).or_default().push(lock);
         }
+
         for (start_ts, locks) in by_txn {
             let claim = claims.get(&start_ts).copied().flatten();
             let Verified { decided, abandoned } =
                 self.verify(limits, locks, start_ts, claim, searches).await?;
-            if let Some(commit_ts) = claim.filter(|_| !decided.is_empty()) {
+
+            if let Some(commit_ts) = claim
+                && !decided.is_empty()
+            {
                 let txns = [(start_ts, commit_ts)].into();
                 self.write(context, ResolveLocks { keys: decided, txns }).await?;
             }
+
             // The transaction may have locked or prewritten these keys again since they were read.
             // PessimisticRollback is still safe, because it leaves newer locks in place.
             if let Some(latest) = abandoned.iter().map(|lock| lock.lock_for_update_ts).max() {
@@ -336,6 +339,7 @@ impl KvService {
             }
             return Ok(verified);
         }
+
         let now = self.scheduler_time().await?;
         // The pessimistic locks of one transaction may point to different primaries.
         let mut statuses: BTreeMap<(Bytes, bool), Status> = BTreeMap::new();
@@ -344,6 +348,7 @@ impl KvService {
             if !statuses.contains_key(&group) {
                 statuses.insert(group.clone(), self.status_of(&lock, TimeStamp::ZERO, now).await?);
             }
+
             match &statuses[&group] {
                 Status::Committed(commit_ts) if claim == Some(*commit_ts) => {
                     verified.decided.push(lock.key)
@@ -571,24 +576,9 @@ impl KvService {
         let context = context(request.context.as_ref());
         let start_ts = TimeStamp(request.start_version);
         let keys = self.checked_keys(&context, &request.keys)?;
-        // CheckSecondaryLocks stops at the first key without a prewrite lock. It rolls that key
-        // back, unless the key already has a commit or rollback record. Find the key that the
-        // command would roll back, if any.
+
         let read_fn = move |snapshot: &dyn Snapshot, _: &Region| {
-            let mut reader = Reader::new(snapshot);
-            for user_key in &keys {
-                let key = Key::new(user_key.clone());
-                let would_roll_back = match reader
-                    .load_lock_for(&key, start_ts)?
-                    .filter(|lock| lock.start_ts == start_ts)
-                {
-                    Some(lock) if !lock.is_pessimistic() => continue,
-                    Some(_) => true,
-                    None => matches!(reader.txn_record(&key, start_ts)?, TxnRecord::None { .. }),
-                };
-                return Ok(would_roll_back.then(|| user_key.clone()));
-            }
-            Ok(None)
+            first_key_to_roll_back(snapshot, &keys, start_ts)
         };
         let steps = GET_STEPS * request.keys.len();
         let Some(unwritten) = self.read_mvcc(&context, steps, read_fn).await? else {
@@ -597,6 +587,9 @@ impl KvService {
         if self.is_trusted(limits, start_ts, &[]).await? {
             return Ok(None);
         }
+
+        // The caller is not trusted with the rollback, so only report an outcome that the primary
+        // confirms.
         if let Some(primary) =
             self.find_lock(start_ts, |lock| lock.secondaries.contains(&unwritten)).await?
         {
@@ -679,6 +672,28 @@ fn direct_response(
     }
 }
 
+/// Returns the key that CheckSecondaryLocks would roll back, if any. The command stops at the first
+/// key without a prewrite lock. It rolls that key back, unless the key already has a commit or
+/// rollback record.
+fn first_key_to_roll_back(
+    snapshot: &dyn Snapshot,
+    keys: &[Bytes],
+    start_ts: TimeStamp,
+) -> Result<Option<Bytes>, txn::Error> {
+    let mut reader = Reader::new(snapshot);
+    for user_key in keys {
+        let key = Key::new(user_key.clone());
+        let lock = reader.load_lock_for(&key, start_ts)?.filter(|lock| lock.start_ts == start_ts);
+        let would_roll_back = match lock {
+            Some(lock) if !lock.is_pessimistic() => continue,
+            Some(_) => true,
+            None => matches!(reader.txn_record(&key, start_ts)?, TxnRecord::None { .. }),
+        };
+        return Ok(would_roll_back.then(|| user_key.clone()));
+    }
+    Ok(None)
+}
+
 fn finished_response(action: Action) -> CheckTxnStatusResponse {
     CheckTxnStatusResponse { action: action.into(), ..Default::default() }
 }
@@ -704,6 +719,7 @@ fn live_response(
         txn_size: lock.txn_size,
         ..LockInfo::default()
     };
+
     CheckTxnStatusResponse {
         lock_ttl,
         lock_info: Some(Box::new(lock)),

@@ -31,12 +31,15 @@ impl KvService {
         if let Err(error) = self.storage().check_cluster(&context(request.context.as_ref())) {
             return GetLockWaitInfoResponse::failed(&error);
         }
+
+        // A request for a keyspace sees only that keyspace's waits.
         let v2_context = request.context.filter(|context| context.api_version() == ApiVersion::V2);
         let prefix = match v2_context.and_then(|context| context.keyspace) {
             Some(Keyspace::KeyspaceId(id)) => [b"x", &id.to_be_bytes()[1..]].concat(),
             _ => Vec::new(),
         };
         let is_visible = |key: &[u8]| key.starts_with(&prefix) && self.may_access(key);
+
         let mut response = GetLockWaitInfoResponse::default();
         let mut bytes = 0;
         for (edge, waited) in self.storage().timed_lock_waits(is_visible, limits::LOCK_WAITS_MAX) {
@@ -85,6 +88,7 @@ impl LockWaitEnv for LockWaiter<'_> {
         // A lock is still valid in the last millisecond of its TTL, and expires in the next.
         let expires_at =
             |ttl: u64| locked.start_ts.physical_ms().saturating_add(ttl).saturating_add(1);
+
         Box::pin(async move {
             let mut now_ms = now.physical_ms();
             let mut expiry_ms = expires_at(locked.ttl);
@@ -93,6 +97,7 @@ impl LockWaitEnv for LockWaiter<'_> {
                     tokio::time::sleep(Duration::from_millis(expiry_ms - now_ms)).await;
                     now_ms = expiry_ms;
                 }
+
                 // Transaction heartbeats extend only the primary lock, so check the primary's TTL.
                 // A waiter must keep waiting while the transaction is live. If it woke up early, it
                 // would retry in a tight loop and deadlocks would go undetected.

@@ -35,6 +35,7 @@ impl KvService {
             let is_inside = region.range.contains(&stored);
             is_inside.then(|| mvcc::records_of(snapshot, &key)).transpose()
         });
+
         match self.await_split_reports(pin!(result)).await {
             // The key is outside this region. Return the region error so that the client can
             // reroute the request.
@@ -58,6 +59,7 @@ impl KvService {
         let context = context(request.context.as_ref());
         let start_ts = TimeStamp(request.start_ts);
         let mut range = KeyRange::all();
+
         loop {
             let result = self.storage().txn_inspect(&context, |snapshot, region| {
                 let range = range.intersect(&storage::user_range(region));
@@ -67,6 +69,7 @@ impl KvService {
                 Ok((key.zip(records), next))
             });
             let result = self.await_split_reports(pin!(result)).await;
+
             match result {
                 Ok((Some((key, mut records)), _)) => {
                     records.lock = records.lock.map(|lock| lock.seen_by(start_ts));
@@ -91,22 +94,18 @@ impl KvService {
         let max_ts = TimeStamp(request.max_ts);
         let range = KeyRange { start: request.start_key, end: Bytes::new() };
         let timeout = self.timeout_for(request.context.as_ref());
+
         let scan_page = |rest: KeyRange, remaining: usize| {
             let is_old = |lock: &Lock| lock.start_ts <= max_ts;
             std::future::ready(self.storage().txn_inspect_local(&context, |snapshot| {
                 txn::find_locks(snapshot, &rest, is_old, remaining.min(SCAN_BATCH_RECORDS))
             }))
         };
-        match found_locks::list(
-            self.reads(),
-            timeout,
-            range,
-            request.limit,
-            SharedLockForm::Flat,
-            scan_page,
-        )
-        .await
-        {
+
+        let form = SharedLockForm::Flat;
+        let listed =
+            found_locks::list(self.reads(), timeout, range, request.limit, form, scan_page);
+        match listed.await {
             Ok(locks) => PhysicalScanLockResponse { locks, ..Default::default() },
             Err(error) => PhysicalScanLockResponse::failed(&error),
         }
@@ -156,6 +155,7 @@ fn write_info((commit_ts, write): (TimeStamp, Write)) -> MvccWrite {
         WriteKind::Lock => Op::Lock,
         WriteKind::Rollback => Op::Rollback,
     };
+
     MvccWrite {
         r#type: kind.into(),
         start_ts: write.start_ts.0,

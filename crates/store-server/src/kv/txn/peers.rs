@@ -19,10 +19,7 @@ use rpc::convert;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use txn::commands::{ResolveLocks, TtlRule};
-use types::{
-    ApiMode, Bytes, KeyRange, RegionError, StoreId, TimeStamp, key, limits,
-    sync::{Mutex, MutexGuard},
-};
+use types::{ApiMode, Bytes, KeyRange, RegionError, StoreId, TimeStamp, key, limits, sync::Mutex};
 
 use crate::{
     kv::{
@@ -93,11 +90,7 @@ impl From<txn::KeyError> for Failure {
 #[derive(Debug, Default)]
 pub(crate) struct Channels(Mutex<BTreeMap<StoreId, Channel>>);
 
-impl Channels {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<StoreId, Channel>> {
-        self.0.lock()
-    }
-}
+impl Channels {}
 
 type Remote<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
 
@@ -165,6 +158,8 @@ impl KvService {
             if attempt > 0 {
                 sleep(RETRY_PAUSE).await;
             }
+
+            // Send the leading keys that are in the same region as the first key.
             let (context, range, store) = self.locate(&keys[0]).await.map_err(Failure::busy)?;
             let count = keys.iter().take_while(|key| range.contains(&key::encode(key))).count();
             let request = build(context, &keys[..count.max(1)]);
@@ -173,6 +168,7 @@ impl KvService {
             } else {
                 self.call_store(store, |client| request.send(client)).await
             };
+
             match response {
                 Ok(response) => match response.region_error() {
                     None => return Ok((response, count.max(1))),
@@ -227,6 +223,7 @@ impl KvService {
                 start_key,
                 limit: LOCKS_PER_PAGE,
             };
+
             let page = if store == self.storage().ident().store_id {
                 self.physical_scan_lock(request).await
             } else {
@@ -236,6 +233,8 @@ impl KvService {
             if !page.error.is_empty() {
                 return Err(page.error);
             }
+
+            // Continue only if the page is full and has no match.
             let found =
                 page.locks.iter().find(|lock| lock.lock_version == start_ts.0 && filter(lock));
             match (found, page.locks.get(LOCKS_PER_PAGE as usize - 1)) {
@@ -249,6 +248,8 @@ impl KvService {
     /// and the leader's store ID.
     async fn locate(&self, user_key: &[u8]) -> Result<(Context, KeyRange, StoreId), String> {
         let stored = key::encode(user_key);
+
+        // Ask the scheduler only if this store does not lead the region.
         let local = self.storage().raft().views().at(&stored).filter(|view| view.is_leader());
         let (region, leader) = match local {
             Some(view) => {
@@ -264,6 +265,7 @@ impl KvService {
                 found.region.zip(leader).ok_or("the key's region has no leader")?
             }
         };
+
         let store = StoreId(leader.store_id);
         let context = Context {
             region_id: region.id,
@@ -302,17 +304,17 @@ impl KvService {
             Err(_) => format!("no response within {RPC_TIMEOUT:?}"),
         };
         // Drop the cached channel, because the store's address may have changed.
-        self.channels().lock().remove(&store);
+        self.channels().0.lock().remove(&store);
         Err(format!("store {store} is unreachable: {cause}"))
     }
 
     async fn channel_to(&self, store: StoreId) -> Result<Channel, SchedulerError> {
-        if let Some(channel) = self.channels().lock().get(&store) {
+        if let Some(channel) = self.channels().0.lock().get(&store) {
             return Ok(channel.clone());
         }
         let address = self.scheduler().store_address(store).await?;
         let endpoint =
             client::dial::Dialer::to(&address, RPC_TIMEOUT, self.scheduler().security())?;
-        Ok(self.channels().lock().entry(store).or_insert_with(|| endpoint.connect_lazy()).clone())
+        Ok(self.channels().0.lock().entry(store).or_insert_with(|| endpoint.connect_lazy()).clone())
     }
 }

@@ -50,6 +50,7 @@ impl KvService {
             context.stale_read = false;
             context.set_isolation_level(IsolationLevel::Rc);
         }
+
         let keys = Arc::new(request.keys);
         let target = ReadTarget::Keys(&keys);
         let keys_to_read = Arc::clone(&keys);
@@ -58,16 +59,16 @@ impl KvService {
                 read_flushed(snapshot, read.version, &keys_to_read)
             };
         let result = self.read_as_of(context, request.version, target, read);
-        match self.await_split_reports(pin!(result)).await {
-            Ok((Ok(found), reservation)) => {
-                let pair = |found: txn::KvPair| convert_txn::pair(found.key, Ok(found.value));
-                let mut pairs: Vec<_> = found.into_iter().map(pair).collect();
-                attach_reservation(&mut pairs, reservation);
-                BufferBatchGetResponse { pairs, ..BufferBatchGetResponse::default() }
-            }
-            Ok((Err(error), _)) => BufferBatchGetResponse::from_key_error(error),
-            Err(error) => BufferBatchGetResponse::failed(&error),
-        }
+        let (found, reservation) = match self.await_split_reports(pin!(result)).await {
+            Ok((Ok(found), reservation)) => (found, reservation),
+            Ok((Err(error), _)) => return BufferBatchGetResponse::from_key_error(error),
+            Err(error) => return BufferBatchGetResponse::failed(&error),
+        };
+
+        let pair = |found: txn::KvPair| convert_txn::pair(found.key, Ok(found.value));
+        let mut pairs: Vec<_> = found.into_iter().map(pair).collect();
+        attach_reservation(&mut pairs, reservation);
+        BufferBatchGetResponse { pairs, ..BufferBatchGetResponse::default() }
     }
 
     /// Records how late pipelined transactions will commit, so that the resolved timestamp can pass
@@ -116,6 +117,7 @@ fn flush(request: FlushRequest, level: FeatureLevel) -> Result<Prewrite, String>
             request.start_ts
         ));
     };
+
     let assertion_level = convert_txn::assertion_level(request.assertion_level());
     let mutation = |mutation| convert_txn::mutation(mutation, Default::default());
     let prewrite = Prewrite {

@@ -143,6 +143,9 @@ impl KvService {
         let mut secondaries = primary.secondaries.clone();
         secondaries.sort_unstable();
         secondaries.dedup();
+
+        // Check the secondaries, one region at a time. If all of them are locked, the transaction
+        // commits at the highest `min_commit_ts`.
         let mut rest = &secondaries[..];
         let mut commit_version = primary.min_commit_ts;
         while !rest.is_empty() {
@@ -156,6 +159,7 @@ impl KvService {
             if let Some(error) = found.error {
                 return Err(Failure::Key(error));
             }
+
             if found.locks.len() < count {
                 // A secondary has no lock. Either it is already committed, or it has been rolled
                 // back and `commit_ts` is zero.
@@ -165,17 +169,16 @@ impl KvService {
             if found.locks.iter().any(|lock| !lock.use_async_commit) {
                 // The transaction fell back to two-phase commit, so the primary alone determines
                 // the outcome.
-                return self
-                    .send_status_request(CheckTxnStatusRequest {
-                        force_sync_commit: true,
-                        ..status
-                    })
-                    .await;
+                let request = CheckTxnStatusRequest { force_sync_commit: true, ..status };
+                return self.send_status_request(request).await;
             }
+
             commit_version =
                 found.locks.iter().map(|lock| lock.min_commit_ts).fold(commit_version, u64::max);
             rest = &rest[count..];
         }
+
+        // Record the outcome at the primary, and read it back.
         let (resolved, _) = self
             .call_leader(std::slice::from_ref(&primary.key), |context, keys| ResolveLockRequest {
                 context: Some(context),
@@ -198,6 +201,7 @@ impl KvService {
         };
         let (response, _) =
             self.call_leader(std::slice::from_ref(&request.primary_key), build).await?;
+
         let action = response.action();
         if let Some(mut error) = response.error {
             return match error.primary_mismatch.take().and_then(|mismatch| mismatch.lock_info) {
@@ -206,6 +210,7 @@ impl KvService {
                 None => Err(Failure::Key(error)),
             };
         }
+
         Ok(match (response.lock_info, response.commit_version, action) {
             (Some(lock), ..) => Status::Live { lock, action },
             (None, 0, Action::TtlExpirePessimisticRollback) => Status::Released,

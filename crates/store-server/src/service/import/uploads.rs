@@ -19,7 +19,7 @@ use types::{
         KEY_BYTES_MAX, RETRY_STOPPED_AFTER, UPLOAD_BYTES_MAX, UPLOAD_TIMEOUT, UPLOADS_MAX,
         VALUE_BYTES_MAX,
     },
-    sync::{Mutex, MutexGuard},
+    sync::Mutex,
 };
 
 /// The target size of a chunk. Each chunk is ingested as one Raft entry.
@@ -86,11 +86,11 @@ impl Uploads {
         // Copy the UUID, because it is a slice of a receive buffer.
         let uuid = Bytes::copy_from_slice(&uuid);
         let finished = Arc::downgrade(&self.finished);
-        let mut uploads = lock(&self.finished);
+        let mut uploads = self.finished.lock();
         let expired = uuid.clone();
         let expiry = tokio::spawn(async move {
             tokio::time::sleep(UPLOAD_TIMEOUT).await;
-            finished.upgrade().map(|finished| lock(&finished).remove(&expired));
+            finished.upgrade().map(|finished| finished.lock().remove(&expired));
         });
         if let Some((_, replaced)) = uploads.insert(uuid, (upload, expiry.abort_handle())) {
             replaced.abort();
@@ -99,7 +99,7 @@ impl Uploads {
 
     /// Removes the upload `uuid` and returns it.
     pub(super) fn take(&self, uuid: &[u8]) -> Option<Upload> {
-        let (upload, expiry) = lock(&self.finished).remove(uuid)?;
+        let (upload, expiry) = self.finished.lock().remove(uuid)?;
         expiry.abort();
         Some(upload)
     }
@@ -115,6 +115,7 @@ impl Upload {
             self.flush().await?;
             self.pending.commit_ts = batch.commit_ts;
         }
+
         for pair in batch.pairs {
             self.check(&pair)?;
             self.last_key = pair.key.clone();
@@ -148,16 +149,20 @@ impl Upload {
         if self.pending.pairs.is_empty() {
             return Ok(());
         }
+
         let data = self.pending.encode_to_vec();
-        (self.pending.pairs, self.pending_bytes) = (Vec::new(), 0);
+        self.pending.pairs = Vec::new();
+        self.pending_bytes = 0;
         // Release the receive buffer that the key is a slice of.
         self.last_key = Bytes::copy_from_slice(&self.last_key);
+
         let offset = self.chunks.last().map_or(0, |last| last.offset + last.len as u64);
         // Count every chunk as full, so that tiny chunks cannot grow the list without bound.
         if (offset + data.len() as u64).max(self.chunks_bytes()) > UPLOAD_BYTES_MAX {
             let limit = UPLOAD_BYTES_MAX >> 20;
             return Err(invalid(format!("the upload exceeds {limit} MiB; send smaller uploads")));
         }
+
         self.chunks.push(ChunkLocation { offset, len: data.len(), crc: crc32c::crc32c(&data) });
         let file = Arc::clone(&self.file);
         blocking(move || file.write_all_at(&data, offset)).await
@@ -183,10 +188,6 @@ impl Upload {
         })
         .await
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 async fn blocking<T: Send + 'static>(
