@@ -115,10 +115,9 @@ pub(crate) async fn write<C: Connection>(
         }
 
         let Some(joined) = batches.join_next().await else { return Ok(()) };
-        if let Ok((connection, result)) = joined {
-            result.map_err(|error| Error::Load(error.to_string()))?;
-            idle.push(connection);
-        }
+        let (connection, result) = joined.map_err(|error| Error::Load(error.to_string()))?;
+        result.map_err(|error| Error::Load(error.to_string()))?;
+        idle.push(connection);
         progress.count(written.get(), count);
     }
 }

@@ -63,8 +63,7 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
 
 impl fmt::Display for Gates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let engine = if self.engine == "fjall" { "lsm" } else { &self.engine };
-        write!(f, "engine {engine}")?;
+        write!(f, "engine {}", self.engine)?;
         if self.scale_down != 1 {
             write!(
                 f,
@@ -127,7 +126,7 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "engine lsm",
+                "engine fjall",
                 "G6 throughput relative to etcd >= 2.5 2.250 MISSED 2.1 to 2.4",
                 "p50 relative to the normal disk - 3.000",
             ]
