@@ -40,11 +40,13 @@ pub(crate) fn columns(all: &Regions, window: Range<usize>, found: &[usize]) -> V
     let count = window.len().min(COLUMNS_MAX);
     let start_of = |column: usize| window.start + column * window.len() / count;
     let spans: Vec<_> = (0..count).map(|column| start_of(column)..start_of(column + 1)).collect();
+
     let traffic = |span: &Range<usize>| {
         all.regions[span.clone()].iter().map(Region::traffic).fold(0, u64::saturating_add)
     };
     let busiest = spans.iter().map(traffic).max().unwrap_or(0).max(1);
     let label_step = count.div_ceil(LABELS_MAX);
+
     let column = |(index, span): (usize, &Range<usize>)| {
         let regions = &all.regions[span.clone()];
         let (first, last) = (&regions[0], &regions[regions.len() - 1]);
@@ -53,6 +55,7 @@ pub(crate) fn columns(all: &Regions, window: Range<usize>, found: &[usize]) -> V
             n => (n.counted("region"), format!("/dashboard/regions?from={}&count={n}", span.start)),
         };
         let (start, end) = (all.start_key(first), all.end_key(last));
+
         Column {
             id: first.id,
             url,

@@ -49,9 +49,13 @@ pub(crate) fn lay_out(waits: &[Wait]) -> Graph {
     let waiters: BTreeSet<u64> = waits.iter().map(|wait| wait.waiter_ts).collect();
     let holders: BTreeSet<u64> = waits.iter().map(|wait| wait.holder_ts).collect();
     let mut layout = Layout { waits, waiters: &waiters, nodes: BTreeMap::new(), rows: 0 };
+
+    // Place the roots first. A holder that is still unplaced afterwards waits in or behind a
+    // deadlock.
     for &root in holders.difference(&waiters).chain(&holders) {
         layout.place(root, 0);
     }
+
     let edge = |wait: &Wait| {
         let waiter = layout.nodes[&wait.waiter_ts];
         let holder = layout.nodes[&wait.holder_ts];
@@ -63,6 +67,7 @@ pub(crate) fn lay_out(waits: &[Wait]) -> Graph {
         Edge { path, label, x: x - MARGIN, y: y - 6 }
     };
     let edges = waits.iter().map(edge).collect();
+
     let nodes: Vec<Node> = layout.nodes.into_values().collect();
     let width = nodes.iter().map(|node| node.x + BOX_WIDTH + 32).max().unwrap_or(0);
     Graph { width, height: layout.rows * ROW_STEP + MARGIN, nodes, edges }

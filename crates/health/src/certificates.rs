@@ -56,6 +56,7 @@ impl Reports {
                 reporters.entry(certificate).or_default().push(holder);
             }
         }
+
         // A node certificate can also be reported as a client certificate: nodes connect to each
         // other as clients, and an operator may run commands with a node's certificate. Drop these
         // duplicate client entries.
@@ -108,6 +109,7 @@ impl Reports {
                 });
             }
         }
+
         let mut defects = BTreeMap::<&str, Vec<&str>>::new();
         for (holder, report) in self.all() {
             for defect in &report.defects {

@@ -105,6 +105,7 @@ impl Health {
         let (regions, counts) = count_regions(snapshot, up_stores, &mut machines);
 
         let mut problems: Vec<Finding> = store_problems(snapshot).collect();
+
         // A lost store cannot be decommissioned while a region needs that store for its quorum.
         // Omit the scheduler's decommission advice for such stores, because the advice would not
         // work.
@@ -113,6 +114,7 @@ impl Health {
         let blockers =
             snapshot.removal_blockers.iter().filter(|(store, _)| !needed.contains(store));
         problems.extend(blockers.map(|(store, reason)| removal_problem(*store, reason)));
+
         problems.extend(scheduler_problems(snapshot));
         if !snapshot.tso_available {
             problems.push(Finding::new(
@@ -122,24 +124,30 @@ impl Health {
             ));
         }
         problems.extend(region_problems(snapshot, &regions, replicas));
+
         let mut notes = Vec::new();
+        // With too few machines, no placement avoids the risk, so it is only a note.
         if machines.count() < replicas {
-            notes.extend(machines.findings("add a store on another machine"))
+            notes.extend(machines.findings("add a store on another machine"));
         } else {
             problems.extend(machines.findings(
                 "wait for the scheduler to move the replicas, and check that the other machines \
                  have free disk space; `tinykv regions --check one-machine` lists the regions",
-            ))
+            ));
         }
+
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
         notes.extend(decommissioning(snapshot, &counts).map(Finding::without_remedy));
         notes.extend(upgrade_notes(snapshot));
         notes.extend(plaintext_note(&snapshot.plaintext_ports));
+
         let warnings = snapshot.tls.warnings(Duration::from_millis(snapshot.now_ms));
         for warning in warnings.into_iter().chain(snapshot.tls.roles_warning()) {
-            if warning.is_critical { &mut problems } else { &mut notes }.push(warning.to_finding());
+            let findings = if warning.is_critical { &mut problems } else { &mut notes };
+            findings.push(warning.to_finding());
         }
         notes.extend(gc_notes(snapshot));
+
         let store = |(info, stats): &(StoreInfo, StoreStats)| {
             let (replicas, leaders) = counts.get(&info.id).copied().unwrap_or_default();
             StoreHealth { condition: store_condition(snapshot, info, stats), replicas, leaders }
@@ -161,21 +169,19 @@ pub fn node_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
 
 fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     let has_leader = snapshot.members.iter().any(|member| member.is_leader);
-    let restart = "start the scheduler, or check its log and the network";
-    let unreachable = snapshot.members.iter().filter_map(|member| {
+    let mut problems = Vec::new();
+
+    for member in &snapshot.members {
         let id = member.id;
-        let reason = snapshot.unreachable_members.get(&member.id)?;
-        Some(Finding::new(
-            format!("scheduler {id} is unreachable: {reason}"),
-            // Removing a member needs a quorum.
-            if has_leader {
-                format!("{restart}; if its machine is lost, run `tinykv scheduler remove {id}`")
-            } else {
-                restart.to_owned()
-            },
-        ))
-    });
-    let mut problems: Vec<Finding> = unreachable.collect();
+        let Some(reason) = snapshot.unreachable_members.get(&id) else { continue };
+        let mut remedy = "start the scheduler, or check its log and the network".to_owned();
+        // Removing a member needs a quorum.
+        if has_leader {
+            remedy += &format!("; if its machine is lost, run `tinykv scheduler remove {id}`");
+        }
+        problems.push(Finding::new(format!("scheduler {id} is unreachable: {reason}"), remedy));
+    }
+
     if !has_leader {
         problems.push(Finding::new(
             "the scheduler has no leader",
@@ -198,6 +204,7 @@ fn region_problems(
              leader within seconds",
         ));
     }
+
     // Base the recovery advice on the surviving stores instead of the available stores. A store
     // that this machine cannot reach may still be running.
     problems.extend(quorum_loss_advice(&snapshot.regions, &snapshot.surviving()));
@@ -208,6 +215,7 @@ fn region_problems(
             "start the stores that are down; after a split, the gap closes within seconds",
         ));
     }
+
     if regions.read_only > 0 {
         let read_only = count(regions.read_only, "region");
         problems.push(Finding::new(
@@ -217,6 +225,7 @@ fn region_problems(
             "free up disk space, delete data or add a store",
         ));
     }
+
     if regions.under_replicated > 0 {
         let under_replicated = count(regions.under_replicated, "region");
         let shortfall = if snapshot.replica_overrides.0.is_empty() {
@@ -284,6 +293,7 @@ fn count_regions(
     let full =
         snapshot.stores.iter().filter(|(_, stats)| is_full(stats)).map(|(store, _)| store.id);
     let full: BTreeSet<StoreId> = full.collect();
+
     let mut regions = RegionCounts { count: snapshot.regions.len(), ..RegionCounts::default() };
     let mut counts = StoreCounts::new();
     // The end key of the previous region, for detecting gaps. `None` after a region with no upper
@@ -297,10 +307,12 @@ fn count_regions(
         let replicas = snapshot.replica_overrides.replicas(&info.region.range, snapshot.replicas);
         regions.under_replicated += usize::from(live < replicas.min(up_stores));
         regions.on_one_machine += usize::from(machines.check_region(info));
+
         let start = &info.region.range.start[..];
         let end = &info.region.range.end[..];
         regions.unknown_ranges += usize::from(previous_end.is_some_and(|known| known < start));
         previous_end = Some(end).filter(|end| !end.is_empty());
+
         for peer in &info.region.peers {
             counts.entry(peer.store_id).or_default().0 += 1;
         }
@@ -308,6 +320,7 @@ fn count_regions(
             counts.entry(leader).or_default().1 += 1;
         }
     }
+
     regions.unknown_ranges += usize::from(previous_end.is_some());
     (regions, counts)
 }
@@ -317,32 +330,25 @@ fn store_condition(
     store: &StoreInfo,
     stats: &StoreStats,
 ) -> StoreCondition {
+    let is_disconnected = snapshot.is_disconnected(store);
+    let is_unreachable = snapshot.unreachable_stores.contains_key(&store.id);
+    let exceeds_down_time = match (snapshot.heartbeat_age_ms(store), snapshot.max_store_down_time) {
+        (Some(age_ms), Some(down_time)) => Duration::from_millis(age_ms) > down_time,
+        _ => false,
+    };
+
     // Mark a store as down only if it is also disconnected or unreachable. The configured
     // `max-store-down-time` may be shorter than the interval between a healthy store's heartbeats.
-    let is_unavailable =
-        snapshot.is_disconnected(store) || snapshot.unreachable_stores.contains_key(&store.id);
+    let is_down = exceeds_down_time && (is_disconnected || is_unreachable);
+
     match store.state {
         StoreState::Offline => StoreCondition::Decommissioning,
         StoreState::Tombstone => StoreCondition::Tombstone,
-        StoreState::Up => {
-            match snapshot
-                .heartbeat_age_ms(store)
-                .map(Duration::from_millis)
-                .zip(snapshot.max_store_down_time)
-            {
-                Some((heartbeat_age, down_after))
-                    if is_unavailable && down_after < heartbeat_age =>
-                {
-                    StoreCondition::Down
-                }
-                _ if snapshot.is_disconnected(store) => StoreCondition::Disconnected,
-                _ if snapshot.unreachable_stores.contains_key(&store.id) => {
-                    StoreCondition::Unreachable
-                }
-                _ if stats.is_busy => StoreCondition::Busy,
-                _ => StoreCondition::Up,
-            }
-        }
+        StoreState::Up if is_down => StoreCondition::Down,
+        StoreState::Up if is_disconnected => StoreCondition::Disconnected,
+        StoreState::Up if is_unreachable => StoreCondition::Unreachable,
+        StoreState::Up if stats.is_busy => StoreCondition::Busy,
+        StoreState::Up => StoreCondition::Up,
     }
 }
 
@@ -361,8 +367,10 @@ fn store_problem(
     stats: &StoreStats,
     needed: &BTreeSet<StoreId>,
 ) -> Option<Finding> {
-    let free = stats.available as f64 / stats.capacity.max(1) as f64;
-    let unreachable = snapshot.unreachable_stores.get(&store.id);
+    if store.state == StoreState::Tombstone {
+        return None;
+    }
+
     let mut restart = "start the store, or check its log and the network".to_owned();
     // A decommission cannot move the replicas of a region that has no quorum.
     if store.state == StoreState::Up && !needed.contains(&store.id) {
@@ -371,25 +379,25 @@ fn store_problem(
             store.id
         );
     }
-    let (problem, remedy) = match store.state {
-        StoreState::Tombstone => return None,
-        _ if snapshot.is_disconnected(store) => {
-            let heartbeat_age =
-                Duration::from_millis(snapshot.heartbeat_age_ms(store).unwrap_or_default());
-            (format!("no heartbeat for {}", format::duration(heartbeat_age)), &*restart)
-        }
-        _ if unreachable.is_some() => {
-            (format!("unreachable at {}: {}", store.address, unreachable?), &*restart)
-        }
-        _ if stats.is_busy => (
+
+    let free = stats.available as f64 / stats.capacity.max(1) as f64;
+    let (problem, remedy) = if snapshot.is_disconnected(store) {
+        let age = Duration::from_millis(snapshot.heartbeat_age_ms(store).unwrap_or_default());
+        (format!("no heartbeat for {}", format::duration(age)), restart.as_str())
+    } else if let Some(reason) = snapshot.unreachable_stores.get(&store.id) {
+        (format!("unreachable at {}: {reason}", store.address), restart.as_str())
+    } else if stats.is_busy {
+        (
             "overloaded".to_owned(),
             "reduce the load or add a store; `tinykv regions --hot` lists the busiest regions",
-        ),
-        _ if stats.capacity > 0 && free < LOW_DISK => (
+        )
+    } else if stats.capacity > 0 && free < LOW_DISK {
+        (
             format!("only {} of disk space left", format::bytes(stats.available)),
             "free up disk space or add a store; a store rejects writes when its disk is full",
-        ),
-        _ => return None,
+        )
+    } else {
+        return None;
     };
     Some(Finding::new(format!("store {}: {problem}", store.id), remedy))
 }
@@ -414,19 +422,21 @@ fn decommissioning<'a>(
 /// Returns a note that lists the addresses that accept plaintext connections, if there are any.
 fn plaintext_note(ports: &[String]) -> Option<Finding> {
     const NAMED: usize = 3;
+    if ports.is_empty() {
+        return None;
+    }
+
     let (named, more) = ports.split_at(ports.len().min(NAMED));
     let more = match more.len() {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
     let (verb, pronoun) = if ports.len() == 1 { ("accepts", "it") } else { ("accept", "them") };
-    (!ports.is_empty()).then(|| {
-        Finding::joined(
-            &format!("{}{more} {verb} unauthenticated plaintext connections", named.join(", ")),
-            ": ",
-            &format!("see `tinykv cert --help` to secure {pronoun} with TLS"),
-        )
-    })
+    Some(Finding::joined(
+        &format!("{}{more} {verb} unauthenticated plaintext connections", named.join(", ")),
+        ": ",
+        &format!("see `tinykv cert --help` to secure {pronoun} with TLS"),
+    ))
 }
 
 /// Returns notes about an unfinished upgrade: mixed store versions, or a feature level that can be
@@ -438,6 +448,7 @@ fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<Finding> {
         let version = binary.unwrap_or(&store.version);
         stores_by_version.entry(version).or_default().push(store.id.to_string());
     }
+
     let mut notes = Vec::new();
     if stores_by_version.len() > 1 {
         let groups = stores_by_version.iter().map(|(version, stores)| {
@@ -450,9 +461,10 @@ fn upgrade_notes(snapshot: &ClusterSnapshot) -> Vec<Finding> {
         let groups = groups.collect::<Vec<_>>().join("; ");
         notes.push(Finding::without_remedy(format!("mixed versions: {groups}")));
     }
+
     if let Some(levels) = &snapshot.levels
         && levels.cluster < levels.newest
-        && levels.stores.iter().all(|store| levels.newest <= store.knows)
+        && levels.stores.iter().all(|store| store.knows >= levels.newest)
     {
         notes.push(Finding::joined(
             "all nodes are upgraded",
@@ -472,7 +484,7 @@ pub fn is_available(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
 /// Returns whether a majority of the region's voters is on available stores.
 pub fn has_quorum(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
     let (all, live) = voters(info, available);
-    all < 2 * live
+    2 * live > all
 }
 
 fn has_leader(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {

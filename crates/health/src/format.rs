@@ -61,6 +61,7 @@ pub fn escape(bytes: &[u8]) -> String {
         out.push_str("\\x30"); // so the key is not parsed back as hexadecimal
         rest = &rest[1..];
     }
+
     for chunk in rest.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
@@ -113,6 +114,7 @@ mod tests {
             b"half \xe6\x97",
             b"\"quoted' \\",
         ];
+
         for key in keys {
             let text = escape(key);
             assert!(!text.contains(['\n', '\t', '\u{202e}', '\0']), "{text:?}");

@@ -1,5 +1,8 @@
 //! The state of garbage collection (GC), and the advice that follows from it.
 
+#[doc(hidden)]
+pub mod fixture;
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -248,7 +251,10 @@ impl GcState {
             });
         }
 
-        self.last_round.as_ref().filter(|round| round.skipped.is_none())?;
+        if self.last_round.as_ref().is_none_or(|round| round.skipped.is_some()) {
+            return None;
+        }
+
         // A nightly backup routinely holds a life time of one day back by a little.
         let holder = self.holder(2)?;
         Some(Advice {
@@ -335,31 +341,10 @@ fn parse_barriers(list: &Value, now_ms: u64) -> Vec<Barrier> {
 mod tests {
     use serde_json::json;
 
-    use super::*;
-
-    const NOW: u64 = 1_763_800_000_000;
-    const DAY: u64 = 86_400;
-
-    fn ago(seconds: u64) -> u64 {
-        TimeStamp::compose(NOW - seconds * 1000, 0).0
-    }
-
-    fn barrier(name: &str, age_seconds: u64) -> Value {
-        json!([{ "service_id": name, "safe_point": ago(age_seconds), "expired_at": NOW / 1000 + 9 }])
-    }
-
-    /// Returns the state of a cluster with a life time of one day, with `changes` applied.
-    fn collecting(changes: Value) -> GcState {
-        let mut response = json!({
-            "life_time_ms": DAY * 1000,
-            "round_interval_ms": 600_000,
-            "min_service_gc_safe_point": ago(DAY),
-            "gc_safe_point": ago(DAY),
-            "last_round": { "seconds_ago": 70, "duration_ms": 12, "locks_resolved": 2 },
-        });
-        response.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-        GcState::parse(&response, NOW)
-    }
+    use super::{
+        fixture::{DAY, NOW, ago, barrier, collecting},
+        *,
+    };
 
     #[test]
     fn missing_collector_matters_only_with_data() {

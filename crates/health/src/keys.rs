@@ -33,10 +33,10 @@ impl KeyFormat {
     pub fn boundary(&self, boundary: &[u8]) -> String {
         let is_raw =
             self.state.api_mode == ApiMode::V1Ttl || self.state.key_mode == Some(KeyMode::Raw);
-        match (!is_raw).then(|| decode(boundary)).flatten() {
-            Some(request_key) => self.request_key(&request_key),
-            None => shorten(boundary),
+        if !is_raw && let Some(request_key) = decode(boundary) {
+            return self.request_key(&request_key);
         }
+        shorten(boundary)
     }
 
     /// Formats a key as it appears in requests and locks.
@@ -46,6 +46,7 @@ impl KeyFormat {
             (ApiMode::V2, [b'x', a, b, c, rest @ ..]) => ("txn", [0, *a, *b, *c], rest),
             _ => return shorten(key),
         };
+
         let id = u32::from_be_bytes(id);
         let keyspace = self.keyspaces.get(&id).cloned().unwrap_or(format!("keyspace {id}"));
         let separator = if user_key.is_empty() { "" } else { " " };
@@ -68,6 +69,7 @@ fn shorten(key: &[u8]) -> String {
     if key.len() <= SHOWN_BYTES_MAX {
         return escape(key);
     }
+
     // Do not cut inside a UTF-8 character, which has at most three continuation bytes.
     let is_start = |at: &usize| key[*at] & 0xc0 != 0x80;
     let end = (SHOWN_BYTES_MAX - 3..=SHOWN_BYTES_MAX).rfind(is_start).unwrap_or(SHOWN_BYTES_MAX);

@@ -41,16 +41,19 @@ impl Machines {
         if self.count <= 1 {
             return false;
         }
+
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let hosts: Vec<&String> =
             voters.filter_map(|peer| self.hosts.get(&peer.store_id)).collect();
+        if hosts.len() <= 2 {
+            return false;
+        }
+
         let voters_on = |host: &String| hosts.iter().filter(|other| **other == host).count();
-        let critical_host =
-            hosts.iter().copied().find(|host| hosts.len() <= 2 * voters_on(host)).cloned();
-        let Some(host) = critical_host.filter(|_| hosts.len() > 2) else {
+        let Some(&host) = hosts.iter().find(|host| 2 * voters_on(host) >= hosts.len()) else {
             return false;
         };
-        *self.at_risk.entry(host).or_default() += 1;
+        *self.at_risk.entry(host.clone()).or_default() += 1;
         true
     }
 

@@ -48,6 +48,7 @@ pub(crate) fn quorum_loss_advice(
         }
         _ => format!("{affected} without a quorum, {without_replicas} with no replica left"),
     };
+
     let store_ids: Vec<String> =
         needed_stores(regions, surviving).iter().map(ToString::to_string).collect();
     let restart_hint =
@@ -82,14 +83,17 @@ mod tests {
         let regions = [region(&[1, 2, 3]), region(&[1, 4, 5])];
         let surviving = |ids: &[u64]| ids.iter().copied().map(StoreId).collect();
         assert_eq!(quorum_loss_advice(&regions, &surviving(&[1, 3, 4, 5])), None);
+
         let message = quorum_loss_advice(&regions, &surviving(&[])).unwrap().line;
         let advice = "start a new store, then run tinykv recover regions --without-store 1,2,3,4,5";
         assert!(message.ends_with(advice), "{message}");
+
         let message = quorum_loss_advice(&regions, &surviving(&[2])).unwrap().line;
         assert!(
             message.starts_with("2 regions without a quorum, 1 with no replica left"),
             "{message}"
         );
+
         let message = quorum_loss_advice(&regions, &surviving(&[1, 4, 5])).unwrap().line;
         assert!(
             message.starts_with("1 region without a quorum: start store 2 or 3 again"),

@@ -98,49 +98,45 @@ impl ClusterSnapshot {
         let members = client.members().await?;
         let learners = client.learner_members().await?;
         let unreachable_members = client.unreachable_members(&members).await;
+
         // Continue without a timestamp if the request fails. After a restart, the scheduler may
         // withhold timestamps while it waits for stores that are down.
         let timestamp = client.timestamp().await.ok();
         let now_ms = timestamp.map_or_else(|| RealClock::new().wall_ms(), TimeStamp::physical_ms);
         let replicas = client.max_peer_count().await?;
+
         let infos = client.stores().await?;
         let mut unreachable_stores = client.unreachable_stores(&infos).await;
         unreachable_stores.extend(replaced_stores(&infos));
-        // A single-member scheduler may advertise an address that this machine cannot reach, so use
-        // the configured endpoint for that member.
-        let schedulers =
-            members.iter().filter(|member| !unreachable_members.contains_key(&member.id));
-        let schedulers = schedulers.filter_map(|member| {
-            let urls =
-                if members.len() == 1 { endpoints.to_vec() } else { member.client_urls.clone() };
-            Some((format!("scheduler {}", member.id), urls.into_iter().next()?))
-        });
-        let reachable_stores = infos.iter().filter(|store| {
-            store.state != StoreState::Tombstone && !unreachable_stores.contains_key(&store.id)
-        });
-        let reachable_stores =
-            reachable_stores.map(|store| (format!("store {}", store.id), store.address.clone()));
+
+        // These requests add optional details, so their failures do not fail the snapshot.
+        let mut reachable = reachable_stores(&infos, &unreachable_stores);
+        reachable.extend(reachable_schedulers(&members, &unreachable_members, endpoints));
         let (plaintext_ports, tls, down_after, replica_overrides, gc) = tokio::join!(
             client.plaintext_ports(&members, &infos),
-            tls_reports(client, reachable_stores.chain(schedulers).collect()),
+            tls_reports(client, reachable),
             max_store_down_time(&get),
             replica_overrides(&get),
             get("gc/safepoint"),
         );
         let gc = gc.map(|response| GcState::parse(&response, now_ms));
+
         let mut stores = Vec::new();
         let mut removal_blockers = Vec::new();
         for store in infos {
-            if store.state == StoreState::Offline {
-                removal_blockers
-                    .extend(removal_blocker(&get, store.id).await.map(|reason| (store.id, reason)));
+            if store.state == StoreState::Offline
+                && let Some(reason) = removal_blocker(&get, store.id).await
+            {
+                removal_blockers.push((store.id, reason));
             }
             let stats = client.store_stats(store.id).await?;
             stores.push((store, stats));
         }
+
         let has_much_txn_data = gc.as_ref().is_ok_and(GcState::has_no_collector)
             && stores.iter().any(|(_, stats)| stats.used > NEARLY_EMPTY_BYTES)
             && has_txn_data(client, state, timestamp).await;
+
         Ok(ClusterSnapshot {
             cluster_id: client.cluster_id().0,
             state,
@@ -199,6 +195,7 @@ impl ClusterSnapshot {
         let stores: Vec<StoreInfo> = self.stores.iter().map(|(store, _)| store.clone()).collect();
         let replaced = replaced_stores(&stores);
         let mut surviving = self.connected_stores();
+
         for store in &stores {
             let is_missing =
                 store.last_heartbeat_ms == 0 && self.unreachable_stores.contains_key(&store.id);
@@ -218,6 +215,37 @@ impl ClusterSnapshot {
     }
 }
 
+/// Returns the name and address of each reachable store.
+fn reachable_stores(
+    stores: &[StoreInfo],
+    unreachable: &BTreeMap<StoreId, String>,
+) -> Vec<(String, String)> {
+    stores
+        .iter()
+        .filter(|store| store.state != StoreState::Tombstone)
+        .filter(|store| !unreachable.contains_key(&store.id))
+        .map(|store| (format!("store {}", store.id), store.address.clone()))
+        .collect()
+}
+
+/// Returns the name and address of each reachable scheduler member.
+fn reachable_schedulers(
+    members: &[MemberInfo],
+    unreachable: &BTreeMap<u64, String>,
+    endpoints: &[String],
+) -> Vec<(String, String)> {
+    let mut nodes = Vec::new();
+    for member in members.iter().filter(|member| !unreachable.contains_key(&member.id)) {
+        // A single-member scheduler may advertise an address that this machine cannot reach, so use
+        // the configured endpoint for that member.
+        let urls = if members.len() == 1 { endpoints } else { &member.client_urls };
+        if let Some(url) = urls.first() {
+            nodes.push((format!("scheduler {}", member.id), url.clone()));
+        }
+    }
+    nodes
+}
+
 /// Collects the TLS reports of this command and of `nodes`, which are given as `(name, address)`
 /// pairs.
 async fn tls_reports(client: &Client, nodes: Vec<(String, String)>) -> Reports {
@@ -233,6 +261,7 @@ async fn has_txn_data(client: &Client, state: ClusterState, now: Option<TimeStam
     if state.api_mode != ApiMode::V2 {
         return !state.txn_ranges().is_empty();
     }
+
     let search = async {
         let client = client.with_full_keys();
         for mut range in state.txn_ranges() {
@@ -287,6 +316,7 @@ pub fn replaced_stores(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
         let newest = newest.entry(&store.address).or_insert(store.id);
         *newest = store.id.max(*newest);
     }
+
     let newer = |store: &StoreInfo| newest.get(&*store.address).filter(|newer| store.id < **newer);
     registered
         .filter_map(|store| {
@@ -301,7 +331,8 @@ async fn all_regions(client: &Client) -> client::Result<Vec<RegionInfo>> {
     let mut start = Bytes::new();
     loop {
         let page = client.regions(KeyRange { start, end: Bytes::new() }, REGIONS_PAGE).await?;
-        let (Some(last), is_last) = (page.last(), page.len() < REGIONS_PAGE) else { break };
+        let Some(last) = page.last() else { break };
+        let is_last = page.len() < REGIONS_PAGE;
         start = last.region.range.end.clone();
         regions.extend(page);
         if is_last || start.is_empty() {

@@ -29,10 +29,12 @@ pub(crate) async fn show(source: Cluster, params: Params) -> Response {
     let (frame, operators) = Frame::around(&source, "Events", source.operators()).await;
     let topic = Topic::ALL.into_iter().find(|topic| topic.name() == param(&params, "topic"));
     let is_shown = |other| topic.is_none_or(|topic| topic == other);
+
     let problem = operators.as_ref().err().cloned();
     let mut operators = operators.unwrap_or_default();
     let running = operators.len();
     operators.truncate(if is_shown(Topic::Operator) { OPERATORS_MAX } else { 0 });
+
     let events = source.events().await.into_iter().filter(|event| is_shown(event.topic));
     let events = events.take(EVENTS_MAX).collect();
     let topic = topic.map_or("", |topic| topic.name());

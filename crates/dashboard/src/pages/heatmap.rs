@@ -73,6 +73,7 @@ fn busiest(heatmap: &Heatmap) -> Vec<BusyRange> {
             peak: rates.max().filter(|peak| *peak > 0)?,
         })
     };
+
     let mut ranges: Vec<BusyRange> = heatmap.starts.iter().enumerate().filter_map(range).collect();
     ranges.sort_by_key(|range| Reverse((range.mean, range.peak)));
     ranges.truncate(RANGES_MAX);

@@ -35,6 +35,7 @@ pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: Heade
         (frame, Ok(all)) => (frame, all),
         (frame, Err(problem)) => return frame.fail(problem),
     };
+
     let number = id.parse::<u64>().ok();
     let Some(position) = all.regions.iter().position(|region| Some(region.id) == number) else {
         let message = match number {
@@ -47,7 +48,9 @@ pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: Heade
         let status = if is_refresh { StatusCode::OK } else { StatusCode::NOT_FOUND };
         return (status, frame.fail(problem)).into_response();
     };
+
     let region = &all.regions[position];
+    // The region is worth showing without its operators. The Events page reports this failure.
     let mut operators = source.operators().await.unwrap_or_default();
     operators.retain(|operator| operator.region == region.id);
     let events = source.events().await.into_iter().filter(|event| event.region == Some(region.id));

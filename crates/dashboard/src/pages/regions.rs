@@ -58,6 +58,7 @@ pub(crate) async fn list(source: Cluster, params: Params) -> Response {
         (frame, Ok(all)) => (frame, all),
         (frame, Err(problem)) => return frame.fail(problem),
     };
+
     let mut query = Selection::parse(&params, all.regions.len());
     let (found, search_problem) = match query.search {
         "" => (None, None),
@@ -67,6 +68,7 @@ pub(crate) async fn list(source: Cluster, params: Params) -> Response {
         },
     };
     let columns = region_map::columns(&all, query.window.clone(), found.as_deref().unwrap_or(&[]));
+
     let mut rows: Vec<&Region> = match &found {
         Some(found) => found.iter().map(|&position| &all.regions[position]).collect(),
         None => all.regions[query.window.clone()].iter().collect(),
@@ -77,6 +79,7 @@ pub(crate) async fn list(source: Cluster, params: Params) -> Response {
         "traffic" => rows.sort_by_key(|region| Reverse(region.traffic())),
         _ => {}
     }
+
     let matches = rows.len();
     query.page = query.page.clamp(1, page_count(matches));
     let rows = rows.into_iter().skip((query.page - 1) * ROWS_PER_PAGE).take(ROWS_PER_PAGE);
@@ -91,6 +94,7 @@ fn find(regions: &[Region], search: &str, keys: &[Bytes]) -> Vec<usize> {
         let end = &regions[position].end;
         (end.is_empty() || key < end).then_some(position)
     });
+
     let id = search.parse::<u64>().ok();
     let by_id = id.and_then(|id| regions.iter().position(|region| region.id == id));
     let mut found: Vec<usize> = containing.chain(by_id).collect();

@@ -22,7 +22,8 @@ pub(crate) async fn show(source: Cluster, params: Params) -> Response {
     let (frame, settings) = Frame::around(&source, "Settings", source.settings()).await;
     let search = param(&params, "q");
     let needle = search.trim().to_lowercase();
-    let (defaults, changed) = (settings.into_iter())
+    let (defaults, changed) = settings
+        .into_iter()
         .filter(|s| s.name.contains(&needle) || s.description.to_lowercase().contains(&needle))
         .partition(|setting| setting.is_default);
     render(&Page { frame, search, groups: [("Configured", changed), ("Defaults", defaults)] })

@@ -43,6 +43,7 @@ fn to_text(state: &GcState) -> String {
         0 => "0 (never advanced)".to_owned(),
         _ => format!("{safe_point} ({} ago)", age(state.age_seconds(safe_point))),
     };
+
     let mut rows = vec![
         ("life time", life_time),
         ("txn safe point", safe_point(state.txn_safe_point)),
@@ -62,6 +63,7 @@ fn to_text(state: &GcState) -> String {
     }
     let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
     let mut text = table(&[("", Align::Left); 2], rows);
+
     if !state.keyspaces.is_empty() {
         let columns = ["KEYSPACE", "ID", "TXN SAFE POINT", "GC SAFE POINT"];
         let rows = state.keyspaces.iter().map(|keyspace| {
@@ -72,12 +74,11 @@ fn to_text(state: &GcState) -> String {
         });
         text += &table(&columns.map(|name| (name, Align::Left)), rows);
     }
-    text + &barriers::show(&state.all_barriers(), Format::Table)
-        + &barriers::show_as(
-            "CLIENT WITH OPEN TRANSACTIONS",
-            &all_transactions(state),
-            Format::Table,
-        )
+
+    text += &barriers::show(&state.all_barriers(), Format::Table);
+    let transactions = all_transactions(state);
+    text += &barriers::show_as("CLIENT WITH OPEN TRANSACTIONS", &transactions, Format::Table);
+    text
 }
 
 fn all_transactions(state: &GcState) -> Vec<Barrier> {
@@ -95,6 +96,7 @@ fn to_plain(state: &GcState) -> String {
         ("held_by", escape(state.held_by.as_deref().unwrap_or_default().as_bytes())),
     ];
     let mut out: String = fields.map(|(name, value)| format!("{name}\t{value}\n")).concat();
+
     for (kind, list) in
         [("barrier", state.all_barriers()), ("transaction", all_transactions(state))]
     {
@@ -110,34 +112,11 @@ fn to_plain(state: &GcState) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use health::gc::fixture::{DAY, ago, barrier, collecting};
+    use serde_json::json;
     use types::TimeStamp;
 
     use super::*;
-
-    const NOW: u64 = 1_763_800_000_000;
-    const DAY: u64 = 86_400;
-
-    fn ago(seconds: u64) -> u64 {
-        TimeStamp::compose(NOW - seconds * 1000, 0).0
-    }
-
-    fn barrier(name: &str, age_seconds: u64) -> Value {
-        json!([{ "service_id": name, "safe_point": ago(age_seconds), "expired_at": NOW / 1000 + 9 }])
-    }
-
-    /// Returns the state of a cluster with a life time of one day, with `changes` applied.
-    fn collecting(changes: Value) -> GcState {
-        let mut response = json!({
-            "life_time_ms": DAY * 1000,
-            "round_interval_ms": 600_000,
-            "min_service_gc_safe_point": ago(DAY),
-            "gc_safe_point": ago(DAY),
-            "last_round": { "seconds_ago": 70, "duration_ms": 12, "locks_resolved": 2 },
-        });
-        response.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
-        GcState::parse(&response, NOW)
-    }
 
     #[test]
     fn status_shows_tidb_and_keyspaces() {
@@ -154,6 +133,7 @@ mod tests {
                 "service_gc_safe_points": barrier("tinykv-keyspace/7/cdc", 90),
             }],
         }));
+
         insta::assert_snapshot!(show(&state, Format::Table), @r"
         life time        TiDB's tidb_gc_life_time; gc.life-time does not apply
         txn safe point   462346937958400000 (1d 0h ago)
@@ -167,6 +147,7 @@ mod tests {
         CLIENT WITH OPEN TRANSACTIONS  SAFE POINT          AGE    EXPIRES IN
         tidb-server/a1                 462346937958400000  1d 0h  9s
         ");
+
         let holder = state.keyspace_holder_below("shop", TimeStamp::MAX).unwrap();
         assert_eq!(holder.barrier().name, "tinykv-keyspace/7/cdc");
     }
