@@ -214,7 +214,7 @@ impl Db {
     }
 
     /// Waits for writes in flight and closes the database. Its snapshots, iterators, batches and
-    /// transactions return errors from then on. Dropping a `Db` also closes it, but ignores any
+    /// transactions return errors from then on. Dropping a `Db` also closes it, but only logs an
     /// error.
     pub fn close(mut self) -> Result<()> {
         self.stop()
@@ -235,8 +235,8 @@ impl fmt::Debug for Db {
 
 impl Drop for Db {
     fn drop(&mut self) {
-        // Ignore the error. If a failure affected a write, the caller of that write has already
-        // received the error.
-        let _ = self.stop();
+        if let Err(error) = self.stop() {
+            tracing::warn!(%error, "failed to close the database");
+        }
     }
 }

@@ -41,9 +41,13 @@ impl Drop for Background {
         match runtime::task::spawn("tinykv-close", move || drop(receiver.recv())) {
             Ok(thread) => {
                 let _ = sender.send(runtime);
+                // The panic hook has already reported a panic of the thread.
                 let _ = thread.join();
             }
-            Err(_) => runtime.shutdown_background(),
+            Err(error) => {
+                tracing::warn!(%error, "cannot wait for the database's background tasks to stop");
+                runtime.shutdown_background();
+            }
         }
     }
 }

@@ -58,18 +58,22 @@ pub(super) async fn serve(cluster: &Cluster) -> Result<(), CliError> {
     let (sender, mut lines) = mpsc::channel(1);
     // The thread is never joined, because a read from stdin cannot be cancelled.
     runtime::task::spawn("stdin", move || {
-        let mut stdin = io::stdin().lock();
-        while let Ok(Some(line)) = read_line(&mut stdin)
-            && sender.blocking_send(line).is_ok()
-        {}
+        if let Err(error) = forward_stdin(&sender) {
+            tracing::warn!(%error, "cannot read fault commands from stdin");
+        }
     })?;
+
     while let Some(line) = lines.recv().await {
         if line.as_ref().is_ok_and(|line| line.trim_ascii().is_empty()) {
             continue;
         }
         let response = respond(cluster, line).await;
         let written = spawn_blocking(move || writeln!(io::stdout().lock(), "{response}")).await;
-        if !matches!(written, Ok(Ok(()))) {
+        if let Err(error) = written.map_err(io::Error::from).flatten() {
+            // A closed pipe is the normal way for the parent to leave.
+            if error.kind() != io::ErrorKind::BrokenPipe {
+                tracing::warn!(%error, "cannot write the response to a fault command");
+            }
             break;
         }
     }
@@ -85,6 +89,17 @@ pub(super) fn parent_exit() -> impl Future<Output = ()> {
             tokio::time::sleep(PARENT_CHECK_INTERVAL).await;
         }
     }
+}
+
+/// Sends each line of stdin to `lines`, until stdin or the channel is closed.
+fn forward_stdin(lines: &mpsc::Sender<Result<Vec<u8>>>) -> io::Result<()> {
+    let mut stdin = io::stdin().lock();
+    while let Some(line) = read_line(&mut stdin)? {
+        if lines.blocking_send(line).is_err() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Reads the next line, or returns `None` at the end of the input. A line that is too long is
@@ -110,6 +125,7 @@ async fn respond(cluster: &Cluster, line: Result<Vec<u8>>) -> Value {
         let timeout = fields.remove("timeout").as_ref().map(parse_timeout).transpose()?;
         execute(cluster, serde_json::from_value(fields.into()).map_err(invalid)?, timeout).await
     };
+
     match result.await {
         Ok(result) => json!({ "id": id, "result": result }),
         Err(error) => {
@@ -125,6 +141,7 @@ async fn execute(cluster: &Cluster, command: Command, timeout: Option<Duration>)
     let nodes =
         |names: &[String]| names.iter().map(|name| name.parse()).collect::<Result<Vec<_>>>();
     let names = |nodes: &[Node]| nodes.iter().map(Node::to_string).collect::<Value>();
+
     match command {
         Command::Crash { node } => faults.crash(node.parse()?).await?,
         Command::Restart { node } => faults.restart(node.parse()?).await?,
@@ -173,7 +190,10 @@ fn parse_key(text: &str, mode: Option<Mode>, keyspace: Option<String>) -> Result
         Some(Mode::Raw) => Key::raw(bytes),
         Some(Mode::Txn) => Key::txn(bytes),
     };
-    Ok(keyspace.into_iter().fold(key, Key::in_keyspace))
+    Ok(match keyspace {
+        Some(name) => key.in_keyspace(name),
+        None => key,
+    })
 }
 
 fn parse_timeout(seconds: &Value) -> Result<Duration> {
