@@ -115,6 +115,7 @@ impl Global {
         if !from_flag.is_empty() {
             return from_flag;
         }
+
         // If the settings are invalid, return no endpoints. The caller gets the error later, when
         // it loads the TLS settings.
         config::client_settings(self)
@@ -193,6 +194,7 @@ pub fn main() -> ExitCode {
     if let Some(entry_point) = course::entry_point_for_argv0() {
         return entry_point();
     }
+
     let cli = Cli::parse();
     let global = &cli.global;
     let result = match cli.command {
@@ -230,6 +232,7 @@ pub fn main() -> ExitCode {
         Command::Man(args) => explain::man::<Cli>(&args),
         Command::Version => explain::version(global),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => error.report(global),
@@ -253,6 +256,7 @@ mod tests {
         };
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "pd.endpoints = ['http://a:1', 'b:2']\nnonsense = 1").unwrap();
+
         for args in [
             &["-e", "a:1,b:2"][..],
             &["-e", " http://a:1/ , http://b:2"],

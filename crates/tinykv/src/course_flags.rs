@@ -26,6 +26,7 @@ pub fn normalise(command: &Command, args: impl IntoIterator<Item = OsString>) ->
             normalised.extend(args);
             break;
         };
+
         let flag = if flag == "h" { "help" } else { flag };
         let mut long = OsString::from(format!("--{flag}"));
         if !flag.contains('=')

@@ -179,6 +179,7 @@ fn show(summary: &BackupSummary, format: Format) -> String {
         BackupType::Incremental(base) => (Some(base), None),
         BackupType::BaseExpired(base) => (None, Some(base)),
     };
+
     match format {
         Format::Json => {
             let summary = json!({
@@ -348,6 +349,7 @@ mod tests {
             chunks: 5,
             new_chunks: 2,
         };
+
         insta::assert_snapshot!(show(&backup, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 chunks new; resumed an interrupted backup");
         assert_eq!(show(&backup, Format::Plain), "20260131-081500-123\n");
         let json: serde_json::Value = serde_json::from_str(&show(&backup, Format::Json)).unwrap();
@@ -356,6 +358,7 @@ mod tests {
             (&json["since"], &json["lapsed"]),
             (&"20260130-081500-123".into(), &json!(null))
         );
+
         let backup_type = BackupType::BaseExpired("20260130-081500-123".to_owned());
         let summary = show(&BackupSummary { backup_type, ..backup }, Format::Table);
         let explanation = "garbage collection may have removed MVCC versions written since backup \

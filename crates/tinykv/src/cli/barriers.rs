@@ -46,6 +46,7 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
     let Some(Action::Remove { name }) = args.action else {
         return Ok(io::stdout().lock().write_all(show(&barriers, global.output).as_bytes())?);
     };
+
     // The table shows names escaped, so accept both the escaped and the raw name.
     let is_named =
         |candidate: &&Barrier| candidate.name == name || escape(candidate.name.as_bytes()) == name;
@@ -54,6 +55,7 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
             .with_cause("The name is misspelled, or the barrier has expired or was removed.")
             .with_remedy("run `tinykv barriers` to list the barriers"));
     };
+
     let encoded: String = barrier.name.bytes().map(|byte| format!("%{byte:02X}")).collect();
     block_on(pd::request(global, Method::Delete, &format!("gc/safepoint/{encoded}")))?;
     if !global.quiet {
@@ -82,6 +84,7 @@ pub(super) fn show_as(heading: &str, barriers: &[Barrier], format: Format) -> St
             barrier.expires_in_seconds.map_or_else(|| "never".to_owned(), seconds),
         ]
     };
+
     match format {
         Format::Json => {
             let line = |barrier| {

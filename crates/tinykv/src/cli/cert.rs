@@ -105,27 +105,17 @@ enum Role {
 pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
     let now = RealClock::new().wall();
     let validity = |days: u32| now.saturating_sub(BACKDATE)..now + DAY * days;
+
     let files = match args.command {
         CertCommand::Ca { dir, days } => {
             let certificate = authority::create(&dir, validity(days)).map_err(cert_error)?;
             vec![("ca", certificate)]
         }
         CertCommand::Issue { dir, name, role, prefix, mut hosts, days } => {
-            match &prefix {
-                // Reject an empty prefix. It usually comes from an unset shell variable, and would
-                // silently grant access to all keys.
-                Some(Key(key)) if key.is_empty() => {
-                    return Err(CliError::usage(
-                        "--prefix must not be empty; omit it to grant access to all keys",
-                    ));
-                }
-                Some(_) if !matches!(role, Role::Read | Role::Write) => {
-                    let message = "--prefix requires the read or write role; the admin and peer roles \
-                         always cover all keys";
-                    return Err(CliError::usage(message));
-                }
-                _ => {}
+            if let Some(prefix) = &prefix {
+                check_prefix(prefix, role)?;
             }
+
             let purpose = match role {
                 Role::Peer => Purpose::Node,
                 Role::Read | Role::Write | Role::Admin => Purpose::Client,
@@ -139,6 +129,7 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
             write_role(&roles, &spec.name, role, prefix.as_ref()).map_err(|error| {
                 cert_error(tls::Error::new(format!("{}: {error}", roles.display())))
             })?;
+
             if !global.quiet {
                 let files =
                     Files { ca: dir.join("ca.pem"), cert: certificate.clone(), key: key.clone() };
@@ -147,7 +138,26 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
             vec![("cert", certificate), ("key", key), ("roles", roles)]
         }
     };
+
     io::stdout().lock().write_all(format_files(&files, global.output).as_bytes())?;
+    Ok(())
+}
+
+/// Checks that `role` can be restricted to the keys under `prefix`.
+fn check_prefix(Key(prefix): &Key, role: Role) -> Result<(), CliError> {
+    // Reject an empty prefix. It usually comes from an unset shell variable, and would silently
+    // grant access to all keys.
+    if prefix.is_empty() {
+        return Err(CliError::usage(
+            "--prefix must not be empty; omit it to grant access to all keys",
+        ));
+    }
+    if !matches!(role, Role::Read | Role::Write) {
+        return Err(CliError::usage(
+            "--prefix requires the read or write role; the admin and peer roles always cover all \
+             keys",
+        ));
+    }
     Ok(())
 }
 

@@ -56,6 +56,7 @@ pub(super) fn run(global: &Global, args: CompetitionArgs) -> Result<(), CliError
         writeln!(stdout, "{json}")?;
         return Ok(());
     }
+
     let Report { tasks, gets, seconds, tasks_per_second, put_p50_ms, put_p99_ms, .. } = report;
     writeln!(
         stdout,
@@ -96,6 +97,7 @@ async fn run_workload(args: CompetitionArgs) -> Result<Report, CliError> {
     for number in 0..args.clients {
         clients.spawn(run_client(client.raw(), number, Arc::clone(&shared)));
     }
+
     let mut gets = 0;
     let mut puts = Vec::new();
     while let Some(stats) = clients.join_next().await {
@@ -104,6 +106,7 @@ async fn run_workload(args: CompetitionArgs) -> Result<Report, CliError> {
         puts.extend(stats.puts);
     }
     let seconds = (clock.monotonic() - start).as_secs_f64();
+
     puts.sort_unstable();
     let percentile_ms = |quantile: f64| {
         let index = ((puts.len() as f64 * quantile) as usize).min(puts.len().saturating_sub(1));
@@ -120,6 +123,7 @@ async fn run_workload(args: CompetitionArgs) -> Result<Report, CliError> {
         regions,
         resident_bytes: server::resident_bytes().unwrap_or(0),
     };
+
     cluster.shutdown().await?;
     Ok(report)
 }
@@ -149,12 +153,14 @@ async fn run_client(
     loop {
         let start = shared.clock.monotonic();
         let task = shared.next_task.fetch_add(1, Ordering::Relaxed);
-        if shared.tasks <= task || shared.deadline.is_some_and(|deadline| deadline <= start) {
+        if task >= shared.tasks || shared.deadline.is_some_and(|deadline| start >= deadline) {
             return Ok(stats);
         }
+
         let key = Bytes::from(format!("{number:02}{task:08}"));
         raw.put(key.clone(), format!("x {task} y")).await?;
         stats.puts.push(shared.clock.monotonic() - start);
+
         // Read back every second key. The workload requires reading half of the keys, but does not
         // specify which half.
         if task.is_multiple_of(2) {

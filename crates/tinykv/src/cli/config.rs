@@ -94,6 +94,7 @@ pub(super) fn load(
         (false, 1) => flags.push(Flag::new("-v", "log.level", "debug")),
         (false, _) => flags.push(Flag::new("-vv", "log.level", "trace")),
     }
+
     let machine = Machine::detect();
     let mut loaded = config::load(Sources { machine, ..sources(global, base, roles, flags)? })?;
     loaded.recall();
@@ -132,9 +133,11 @@ fn sources(
         ("--cert", "security.cert-path", &global.cert_path),
         ("--key", "security.key-path", &global.key_path),
     ] {
-        let path = path.as_ref().map(|path| path.display().to_string());
-        flags.extend(path.map(|path| Flag::new(flag, setting, path)));
+        if let Some(path) = path {
+            flags.push(Flag::new(flag, setting, path.display().to_string()));
+        }
     }
+
     Ok(Sources {
         base,
         machine: Machine::default(),
@@ -222,6 +225,7 @@ fn show(loaded: &Loaded, with_origin: bool, format: Format) -> String {
 fn format_check_result(file: &Path, loaded: &Loaded, format: Format) -> String {
     let setting_count =
         loaded.origins.values().filter(|origin| matches!(origin, config::Origin::File(_))).count();
+
     match format {
         Format::Json => {
             let warnings: Vec<_> = loaded
@@ -281,11 +285,13 @@ mod tests {
         scheduler.advertise-addr                      ""               default
         memory.limit                                  1GiB             file tinykv.toml:2
         "#);
+
         let plain = show(&loaded, false, Format::Plain);
         assert!(
             plain.contains("memory.limit\t1GiB\n") && plain.contains("log.file\t\n"),
             "{plain}"
         );
+
         let json: serde_json::Value =
             serde_json::from_str(&show(&loaded, true, Format::Json)).unwrap();
         assert_eq!(json["config"]["memory"]["limit"], "1GiB");

@@ -18,6 +18,7 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
             .with_remedy("rerun the command with --yes")
             .with_exit(Exit::Refused)
     };
+
     match prompt(&format!("{question} Type yes to confirm:"))?.as_deref() {
         Some("yes") => Ok(()),
         Some(_) => Err(rejected("aborted; nothing was changed")),

@@ -276,8 +276,8 @@ fn expand_wildcard_addr(addr: String) -> String {
     if addr.starts_with(':') { format!("0.0.0.0{addr}") } else { addr }
 }
 
-fn run(program: Invocation) -> ExitCode {
-    match try_run(program) {
+fn run(invocation: Invocation) -> ExitCode {
+    match try_run(invocation) {
         Ok(code) => code,
         Err(error) => {
             // The original Go binaries exit with 1 on any failure. Do the same, except for usage
@@ -291,22 +291,24 @@ fn run(program: Invocation) -> ExitCode {
     }
 }
 
-fn try_run(program: Invocation) -> Result<ExitCode, CliError> {
+fn try_run(invocation: Invocation) -> Result<ExitCode, CliError> {
     let mut out = io::stdout().lock();
-    if program.version {
-        writeln!(out, "{} {}", program.name, env!("CARGO_PKG_VERSION"))?;
+    if invocation.version {
+        writeln!(out, "{} {}", invocation.name, env!("CARGO_PKG_VERSION"))?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let mut loaded = config::load(Sources {
         machine: Machine::detect(),
-        roles: program.roles,
-        file: program.config.as_deref().map(read).transpose()?,
+        roles: invocation.roles,
+        file: invocation.config.as_deref().map(read).transpose()?,
         environment: environment(),
-        flags: program.flags,
+        flags: invocation.flags,
         ..Sources::new(Base::Course)
     })?;
     loaded.recall();
-    if program.config_check {
+
+    if invocation.config_check {
         for warning in &loaded.warnings {
             out.write_all(warning_text(warning).as_bytes())?;
         }
@@ -314,14 +316,15 @@ fn try_run(program: Invocation) -> Result<ExitCode, CliError> {
         return Ok(ExitCode::SUCCESS);
     }
     drop(out);
+
     let launch = Launch {
         loaded,
-        roles: program.roles,
-        ready_file: program.ready_file,
+        roles: invocation.roles,
+        ready_file: invocation.ready_file,
         print_ready: false,
         interactive: false,
         color: Color::Auto.stderr() == Style::Coloured,
-        flags: program.flag_names,
+        flags: invocation.flag_names,
     };
     Ok(match process::run(&launch)? {
         StopSignal::Terminated => ExitCode::SUCCESS,
@@ -351,16 +354,16 @@ fn default_global() -> Global {
 mod tests {
     use super::*;
 
-    fn program<F: CommandFactory + FromArgMatches + Into<Invocation>>(line: &str) -> Invocation {
+    fn invocation<F: CommandFactory + FromArgMatches + Into<Invocation>>(line: &str) -> Invocation {
         let args =
             std::iter::once("program").chain(line.split_ascii_whitespace()).map(OsString::from);
         parse::<F>(args).unwrap().into()
     }
 
-    fn load_config(program: Invocation) -> Result<config::Loaded, config::LoadError> {
+    fn load_config(invocation: Invocation) -> Result<config::Loaded, config::LoadError> {
         config::load(Sources {
-            roles: program.roles,
-            flags: program.flags,
+            roles: invocation.roles,
+            flags: invocation.flags,
             ..Sources::new(Base::Course)
         })
     }
@@ -369,18 +372,18 @@ mod tests {
     fn store_flags_map_to_settings() {
         let line = "-scheduler http://10.0.0.1:2379,10.0.0.2:2379 --addr=127.0.0.1:20161 -path=d \
              -loglevel warn";
-        let config = load_config(program::<StoreFlags>(line)).unwrap().config;
+        let config = load_config(invocation::<StoreFlags>(line)).unwrap().config;
         assert_eq!(config.scheduler.endpoints, ["10.0.0.1:2379", "10.0.0.2:2379"]);
         assert_eq!(config.server.addr, "127.0.0.1:20161");
         assert_eq!(config.node.data_dir, PathBuf::from("d"));
         assert_eq!(config.log.level, config::LogLevel::Warn);
 
-        let config = load_config(program::<StoreFlags>("-addr= -path=")).unwrap().config;
+        let config = load_config(invocation::<StoreFlags>("-addr= -path=")).unwrap().config;
         assert_eq!(
             (config.server.addr.as_str(), config.node.data_dir),
             ("127.0.0.1:20160", "./tinykv-data".into())
         );
-        let everywhere = load_config(program::<StoreFlags>("-addr :20160")).unwrap().config;
+        let everywhere = load_config(invocation::<StoreFlags>("-addr :20160")).unwrap().config;
         assert_eq!(everywhere.server.addr, "0.0.0.0:20160");
     }
 
@@ -390,9 +393,9 @@ mod tests {
              http://h:1234 -peer-urls http://127.0.0.1:2380 -initial-cluster \
              pd=http://127.0.0.1:2380 -L debug -log-file f -force-new-cluster=false -config-check \
              -cacert=";
-        let program = program::<SchedulerFlags>(line);
-        assert!(program.config_check);
-        let loaded = load_config(program).unwrap();
+        let invocation = invocation::<SchedulerFlags>(line);
+        assert!(invocation.config_check);
+        let loaded = load_config(invocation).unwrap();
         assert_eq!(loaded.config.node.name, "pd");
         assert_eq!(loaded.config.scheduler.addr, "127.0.0.1:1234");
         assert_eq!(loaded.config.scheduler.advertise_addr, "h:1234");
@@ -403,7 +406,7 @@ mod tests {
     #[test]
     fn multi_member_initial_cluster_is_rejected() {
         let line = "-initial-cluster a=http://h:1,b=http://h:2";
-        let error = CliError::from(load_config(program::<SchedulerFlags>(line)).unwrap_err());
+        let error = CliError::from(load_config(invocation::<SchedulerFlags>(line)).unwrap_err());
         assert_eq!(error.exit(), Exit::Refused);
     }
 

@@ -272,25 +272,33 @@ fn delete_keys(
     yes: bool,
 ) -> Result<(), CliError> {
     if !yes {
-        let key_count = block_on(async {
-            let client = scope.connect(global).await?;
-            let page = limits::CLIENT_SCAN_PAGE;
-            let direction = Direction::Forward;
-            Ok(match scope.mode(&client).await? {
-                KeyMode::Raw => {
-                    let raw = client.raw().with_cf(scope.cf);
-                    raw.scan_with(range.clone(), page, direction, true).await?.len()
-                }
-                KeyMode::Txn => {
-                    let txn = client.txn().begin().await?;
-                    txn.scan_with(range.clone(), page, direction, true).await?.len()
-                }
-            })
-        })?;
+        let key_count = block_on(count_first_page(global, scope, range.clone()))?;
         let qualifier = if key_count < limits::CLIENT_SCAN_PAGE { "" } else { "more than " };
         confirm(yes, &format!("Delete {qualifier}{}?", output::count(key_count, "key")))?;
     }
     run(global, scope, Op::DeleteRange { range })
+}
+
+/// Counts the keys in `range`, up to one scan page.
+async fn count_first_page(
+    global: &Global,
+    scope: &ScopeArgs,
+    range: KeyRange,
+) -> Result<usize, CliError> {
+    let client = scope.connect(global).await?;
+    let page = limits::CLIENT_SCAN_PAGE;
+
+    let keys = match scope.mode(&client).await? {
+        KeyMode::Raw => {
+            let raw = client.raw().with_cf(scope.cf);
+            raw.scan_with(range, page, Direction::Forward, true).await?
+        }
+        KeyMode::Txn => {
+            let txn = client.txn().begin().await?;
+            txn.scan_with(range, page, Direction::Forward, true).await?
+        }
+    };
+    Ok(keys.len())
 }
 
 /// Runs `tinykv scan [START] [END]`.
@@ -434,6 +442,7 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
         connect_timeout: defaults.connect_timeout.min(global.timeout),
         ..defaults
     };
+
     match Client::with_security(&global.endpoints(), options, config::security(global)?).await {
         Ok(client) => Ok(client),
         Err(error) if error.code() == Code::SchedulerUnreachable && error.cause().is_none() => {
@@ -522,13 +531,15 @@ pub(super) async fn scan_pages(
             Source::Raw(raw) => raw.scan_with(range.clone(), page, direction, keys_only).await?,
             Source::Txn(txn) => txn.scan_with(range.clone(), page, direction, keys_only).await?,
         };
+
         write_pairs(out, format, &pairs, keys_only, printed == 0)?;
         out.flush()?;
         printed += pairs.len();
-        let Some(last) = pairs.last().filter(|_| pairs.len() == page && Some(printed) != limit)
-        else {
+
+        if pairs.len() != page || Some(printed) == limit {
             return Ok(printed);
-        };
+        }
+        let Some(last) = pairs.last() else { return Ok(printed) };
         match direction {
             Direction::Forward => range.start = [&last.key[..], &[0]].concat().into(),
             // The reverse scan ends at the empty key. Using that key as the next end key would make
@@ -543,8 +554,6 @@ pub(super) fn not_found(key: &[u8]) -> CliError {
     CliError::new(Code::KeyNotFound, format!("key not found: {}", escape(key)))
 }
 
-/// Builds the error for a failed compare-and-swap. The message omits the values, because errors are
-/// often logged and values may be sensitive.
 /// Prints the outcome of a compare-and-swap, and turns a mismatch into an error.
 pub(super) fn report_swap(
     out: &mut impl Write,
@@ -559,6 +568,8 @@ pub(super) fn report_swap(
     if swapped { Ok(1) } else { Err(cas_mismatch(key, previous)) }
 }
 
+/// Builds the error for a failed compare-and-swap. The message omits the values, because errors are
+/// often logged and values may be sensitive.
 fn cas_mismatch(key: &[u8], previous: Option<&[u8]>) -> CliError {
     let cause = match previous {
         Some(_) => "The key's current value differs from the expected value.",
@@ -613,7 +624,9 @@ fn write_swap(out: &mut impl Write, swapped: bool, previous: Option<&[u8]>) -> i
     object.insert("swapped".to_owned(), swapped.into());
     match previous {
         Some(previous) => json_bytes(&mut object, "previous", previous),
-        None => drop(object.insert("previous".to_owned(), Value::Null)),
+        None => {
+            object.insert("previous".to_owned(), Value::Null);
+        }
     }
     writeln!(out, "{}", Value::Object(object))
 }
@@ -717,16 +730,19 @@ mod tests {
         user/22
         user/\x00\xff
         ");
+
         let plain = text(|out| write_pairs(out, Format::Plain, &pairs(), false, true));
         assert_eq!(
             plain,
             "user/1\t{\"name\":\"ada\"}\nuser/22\ttwo\\nlines\nuser/\\x00\\xff\t\\xff\n"
         );
+
         insta::assert_snapshot!(text(|out| write_pairs(out, Format::Json, &pairs(), false, true)), @r#"
         {"key":"user/1","value":"{\"name\":\"ada\"}"}
         {"key":"user/22","value":"two\nlines"}
         {"key_hex":"0x757365722f00ff","value_hex":"0xff"}
         "#);
+
         assert_eq!(
             text(|out| write_pairs(out, Format::Table, &[], false, true)),
             "",
@@ -770,6 +786,7 @@ mod tests {
     fn parses_data_command_arguments() {
         let Cli::Get(args) = Cli::try_parse_from(["t", "get", "0x00ff"]).unwrap() else { panic!() };
         assert_eq!(args.key.0, &[0, 0xff][..]);
+
         let Cli::Put(args) =
             Cli::try_parse_from(["t", "put", "a\\x00", "b\\n", "--ttl", "10s"]).unwrap()
         else {
@@ -779,6 +796,7 @@ mod tests {
             (args.key.0, args.value.as_str(), args.ttl),
             ("a\0".into(), "b\\n", Some(Duration::from_secs(10)))
         );
+
         let Cli::Scan(args) =
             Cli::try_parse_from(["t", "scan", "--prefix", "a", "--cf", "write"]).unwrap()
         else {
@@ -787,6 +805,7 @@ mod tests {
         assert_eq!(args.scope.cf, Cf::Write);
         assert_eq!(prefix_range(args.prefix.unwrap().0), KeyRange::new("a", "b"));
         assert_eq!(prefix_range(Bytes::from_static(b"\xff")), KeyRange::new(&b"\xff"[..], ""));
+
         for invalid_args in [
             vec!["t", "get", "0xzz"],
             vec!["t", "get", "a", "--cf", "nope"],

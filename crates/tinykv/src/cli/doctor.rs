@@ -92,26 +92,9 @@ impl Finding {
 
 /// Runs `tinykv doctor`.
 pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
-    let flag = |data: PathBuf| Flag::new("--data", "node.data-dir", data.display().to_string());
     let mut findings = vec![check_open_files(getrlimit(Resource::Nofile).maximum)];
-    match config::load(global, Base::Server, Roles::ALL, args.data.map(flag).into_iter().collect())
-    {
-        Ok(loaded) => {
-            findings.extend(
-                loaded.warnings.iter().map(|warning| {
-                    Finding::failed("settings", warning.to_string(), warning.remedy())
-                }),
-            );
-            findings.push(Finding::passed("settings", "the configuration is valid"));
-            findings.push(check_memory(&loaded.config, &Machine::detect()));
-            findings.extend(probe_disk(&loaded.config.node.data_dir));
-        }
-        Err(error) => findings.push(Finding::failed(
-            "settings",
-            error.to_string(),
-            "run `tinykv config check FILE` to list all problems",
-        )),
-    }
+    findings.extend(probe_node(global, args.data));
+
     // Check the local certificates even if the cluster is unreachable, because a bad certificate
     // may have caused the connection failure.
     let local_report = config::security(global).ok().and_then(|security| security.report());
@@ -131,6 +114,7 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
         Err(error) => findings.push(Finding::failed("cluster", error.to_string(), error.remedy())),
     }
     findings.extend(check_certificates(&tls, RealClock::new().wall()));
+
     let text = match global.output {
         Format::Json => {
             let line = |finding| {
@@ -142,11 +126,33 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
         Format::Plain => to_text(&findings, Style::Plain),
     };
     io::stdout().lock().write_all(text.as_bytes())?;
+
     if findings.iter().all(|finding| finding.good) {
         Ok(())
     } else {
         Err(CliError::silent(Exit::Unhealthy))
     }
+}
+
+/// Checks the configuration that `tinykv start` would use, and the memory and disk that it selects.
+fn probe_node(global: &Global, data: Option<PathBuf>) -> Vec<Finding> {
+    let flag = data.map(|data| Flag::new("--data", "node.data-dir", data.display().to_string()));
+    let loaded = match config::load(global, Base::Server, Roles::ALL, Vec::from_iter(flag)) {
+        Ok(loaded) => loaded,
+        Err(error) => {
+            let remedy = "run `tinykv config check FILE` to list all problems";
+            return vec![Finding::failed("settings", error.to_string(), remedy)];
+        }
+    };
+
+    let mut findings = Vec::new();
+    for warning in &loaded.warnings {
+        findings.push(Finding::failed("settings", warning.to_string(), warning.remedy()));
+    }
+    findings.push(Finding::passed("settings", "the configuration is valid"));
+    findings.push(check_memory(&loaded.config, &Machine::detect()));
+    findings.extend(probe_disk(&loaded.config.node.data_dir));
+    findings
 }
 
 fn to_text(findings: &[Finding], style: Style) -> String {
@@ -155,6 +161,7 @@ fn to_text(findings: &[Finding], style: Style) -> String {
         vec![verdict.to_owned(), finding.check.to_owned(), finding.found.clone()]
     };
     let columns = [("", Align::Left); 3];
+
     let mut out = String::new();
     for (line, finding) in table(&columns, findings.iter().map(row)).lines().zip(findings) {
         out += &if finding.good { line.to_owned() } else { style.warning(line) };
@@ -186,7 +193,7 @@ fn check_memory(config: &Config, machine: &Machine) -> Finding {
     let limit = config.memory.limit;
     // Round the total down to whole MiB, so that it prints as a readable size.
     match machine.memory.map(|memory| ByteSize::mib(memory.0 >> 20)) {
-        Some(memory) if memory.share(3, 4) < limit => Finding::failed(
+        Some(memory) if limit > memory.share(3, 4) => Finding::failed(
             "memory",
             format!("memory.limit is {limit}, more than 75% of the {memory} available"),
             "lower memory.limit to leave memory for the operating system and the page cache",
@@ -271,6 +278,7 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
     // Move the TLS reports out of `snapshot`. Certificate problems get their own findings, and
     // should not also be listed as cluster problems.
     *tls = std::mem::take(&mut snapshot.tls);
+
     let mut findings = Vec::new();
     if snapshot.tso_available {
         let mut round_trips = Vec::new();
@@ -283,6 +291,7 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
         findings.push(check_round_trip(median(round_trips)));
         findings.push(check_clock_skew(clock.wall_ms(), scheduler_ms));
     }
+
     let problems = Health::of(&snapshot).problems;
     findings.extend(problems.iter().map(|problem| {
         let remedy = problem.separate_remedy().unwrap_or("run `tinykv status` to see each store");
@@ -291,6 +300,7 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
     if problems.is_empty() {
         findings.push(Finding::passed("cluster", "all keys are available for reads and writes"));
     }
+
     // Keeping old versions is valid and costs only space. Print the advice, but mark the finding as
     // passed.
     findings.extend(snapshot.gc_advice().map(|advice| Finding {
@@ -310,9 +320,12 @@ fn check_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
         Finding::failed("tls", warning.message, remedy)
     };
     let mut findings: Vec<Finding> = tls.warnings(now).into_iter().map(finding).collect();
-    if let (true, Some(first)) = (findings.is_empty(), tls.first_to_expire()) {
+    if findings.is_empty()
+        && let Some(first) = tls.first_to_expire()
+    {
         findings.push(Finding::passed("tls", first.describe(now)));
     }
+
     // Running without roles is valid and matches TiKV. Print the warning, but mark the finding as
     // passed.
     findings.extend(tls.roles_warning().map(|warning| Finding { good: true, ..finding(warning) }));
@@ -365,6 +378,7 @@ mod tests {
         let disk = Path::new("d");
         let gib = 1 << 30;
         let ms = Duration::from_millis;
+
         for (good, bad) in [
             (check_open_files(Some(65_536)), check_open_files(Some(1024))),
             (check_memory(&config, &machine(8)), check_memory(&config, &machine(5))),

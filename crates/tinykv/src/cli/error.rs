@@ -256,6 +256,7 @@ impl CliError {
                 "retryable": report.retryable,
             })
         };
+
         let Some((first, more)) = self.reports.split_first() else { return String::new() };
         let mut error = json!({ "error": object(first) });
         if !more.is_empty() {

@@ -79,7 +79,7 @@ pub(super) struct ExportArgs {
     prefix: Option<Key>,
 }
 
-async fn space(client: &client::Client, args: &ScopeArgs) -> Result<KeySet, CliError> {
+async fn key_set(client: &client::Client, args: &ScopeArgs) -> Result<KeySet, CliError> {
     Ok(match args.mode(client).await? {
         KeyMode::Raw => KeySet::Raw(args.cf),
         KeyMode::Txn => KeySet::Txn,
@@ -98,7 +98,9 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
     let range = args.prefix.map_or_else(KeyRange::all, |key| data::prefix_range(key.0));
     block_on(async {
         let client = text.scope.connect(global).await?;
-        let mut pairs = PairReader::new(&client, space(&client, &text.scope).await?, range).await?;
+        let mut pairs =
+            PairReader::new(&client, key_set(&client, &text.scope).await?, range).await?;
+
         let (out, pending): (Box<dyn Write>, _) = match text.file() {
             Some(path) => {
                 let (file, pending) =
@@ -111,6 +113,7 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
             TextFormat::Jsonl => Sink::Jsonl(BufWriter::new(out)),
             TextFormat::Csv => Sink::Csv(Box::new(csv::Writer::new(out)?)),
         };
+
         let mut written = 0;
         while let Some(page) = pairs.next().await? {
             for pair in &page {
@@ -121,6 +124,7 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
             }
             written += page.len();
         }
+
         match &mut out {
             Sink::Jsonl(out) => out.flush()?,
             Sink::Csv(out) => out.flush()?,

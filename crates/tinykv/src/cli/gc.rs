@@ -63,6 +63,7 @@ pub(super) fn run(global: &Global, args: GcArgs) -> Result<(), CliError> {
             .with_cause("The option applies only to a round.")
             .with_remedy(format!("omit {option}")));
     }
+
     let text = block_on(async {
         let scope = ScopeArgs { keyspace: args.keyspace.clone(), ..ScopeArgs::default() };
         let client = scope.connect(global).await?;
@@ -102,23 +103,42 @@ async fn run_round(
         Some(life_time) => life_time,
         None => default_life_time(&fetch_state(global, client).await?, keyspace)?,
     };
+
     let round = match keyspace {
         Some(_) => Some(client.collect_keyspace_garbage(life_time).await?),
         None => client.collect_garbage(life_time).await?,
     };
-    let held_by = match round.filter(|round| round.safe_point < round.target) {
-        Some(round) => {
-            let state = fetch_state(global, client).await;
-            let state = state.inspect_err(|error| output::warn(global, &error.to_string())).ok();
-            let holder = state.as_ref().and_then(|state| match keyspace {
-                Some(name) => state.keyspace_holder_below(name, round.target),
-                None => state.holder_below(round.target),
-            });
-            holder.map(Holder::describe)
+
+    let held_by = match round {
+        Some(round) if round.safe_point < round.target => {
+            describe_holder(global, client, keyspace, round.target).await
         }
-        None => None,
+        _ => None,
     };
     Ok(show_round(round, life_time, held_by, global.output))
+}
+
+/// Describes what keeps the safe point below `target`. The round has already succeeded, so a failed
+/// lookup is only a warning.
+async fn describe_holder(
+    global: &Global,
+    client: &Client,
+    keyspace: Option<&str>,
+    target: TimeStamp,
+) -> Option<String> {
+    let state = match fetch_state(global, client).await {
+        Ok(state) => state,
+        Err(error) => {
+            output::warn(global, &error.to_string());
+            return None;
+        }
+    };
+
+    let holder = match keyspace {
+        Some(name) => state.keyspace_holder_below(name, target),
+        None => state.holder_below(target),
+    };
+    holder.map(Holder::describe)
 }
 
 /// Returns `gc.life-time`, unless another collector manages the keys.

@@ -61,13 +61,14 @@ fn show(levels: &FeatureLevels, format: Format) -> String {
         }
         Format::Plain => format!("{cluster}\n"),
         Format::Table => {
-            let next = match () {
-                () if newest <= cluster => "up to date",
-                () if stores.iter().all(|store| store.knows >= *newest) => {
-                    "run `tinykv level raise` to finalize the upgrade"
-                }
-                () => "some stores run an older version than the scheduler",
+            let next = if cluster >= newest {
+                "up to date"
+            } else if stores.iter().all(|store| store.knows >= *newest) {
+                "run `tinykv level raise` to finalize the upgrade"
+            } else {
+                "some stores run an older version than the scheduler"
             };
+
             let rows = stores.iter().map(|store| {
                 vec![store.id.to_string(), store.address.clone(), store.knows.to_string()]
             });

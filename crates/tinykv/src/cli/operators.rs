@@ -105,6 +105,7 @@ pub(super) fn run(global: &Global, args: OperatorsArgs) -> Result<(), CliError> 
             .await
             .map_err(|error| error.with_remedy_if_invalid(remedy))
     })?;
+
     let text = match (global.output, &response) {
         (Format::Json, _) => format!("{response}\n"),
         (_, Value::Array(lines)) => lines.iter().map(line).collect(),
@@ -147,6 +148,7 @@ async fn request_body(global: &Global, action: Action) -> Result<Value, CliError
                     "pass --raw or --txn; the split permanently fixes the cluster to that key mode",
                 ));
             }
+
             let layout = match scope.mode(&client).await? {
                 KeyMode::Raw => client.layout(),
                 KeyMode::Txn => client.txn_layout(),

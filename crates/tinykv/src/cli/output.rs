@@ -136,7 +136,7 @@ pub(crate) fn json_bytes(
         Err(_) => {
             let mut hex = String::with_capacity(2 + 2 * bytes.len());
             hex.push_str("0x");
-            for byte in bytes.iter() {
+            for byte in bytes {
                 write!(hex, "{byte:02x}").expect("writing to a string cannot fail");
             }
             object.insert(format!("{name}_hex"), hex.into())
@@ -165,6 +165,7 @@ pub(crate) fn table(
     let Some((last, others)) = columns.split_last() else { return String::new() };
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
+
     let mut last_cells = Vec::new();
     if columns.iter().any(|(heading, _)| !heading.is_empty()) {
         table.set_header(others.iter().map(|(heading, _)| *heading));
@@ -174,6 +175,7 @@ pub(crate) fn table(
         last_cells.push(row.pop().unwrap_or_default());
         table.add_row(row);
     }
+
     for (column, (_, align)) in table.column_iter_mut().zip(others) {
         column.set_padding((0, 2));
         column.set_cell_alignment(match align {
@@ -181,6 +183,8 @@ pub(crate) fn table(
             Align::Right => CellAlignment::Right,
         });
     }
+
+    // Append the last column here, because the table would pad its cells.
     let mut lines: Box<dyn Iterator<Item = String>> =
         if others.is_empty() { Box::new(std::iter::empty()) } else { Box::new(table.lines()) };
     let mut out = String::new();

@@ -33,7 +33,10 @@ pub(super) async fn request(
 /// Like [`request`] with `GET`, but returns `None` if the scheduler responds with 404 Not Found.
 pub(super) async fn find(global: &Global, path: &str) -> Result<Option<Value>, CliError> {
     let response = send(global, Method::Get, path).await?;
-    (response.status != 404).then(|| parse_response(&response)).transpose()
+    if response.status == 404 {
+        return Ok(None);
+    }
+    parse_response(&response).map(Some)
 }
 
 async fn send(global: &Global, method: Method, path: &str) -> Result<http::Response, CliError> {
@@ -44,6 +47,7 @@ async fn send(global: &Global, method: Method, path: &str) -> Result<http::Respo
     };
     let request_line = format!("{verb} /pd/api/v1/{path}");
     let security = config::security(global)?;
+
     let mut failures = Vec::new();
     for address in global.endpoints() {
         let address = host_port_for(&address, &security)?;
@@ -72,6 +76,7 @@ fn parse_response(response: &http::Response) -> Result<Value, CliError> {
     if response.is_success() {
         return Ok(value);
     }
+
     // An error response has the form `message [TK1234]`.
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let coded = text.strip_suffix(']').and_then(|text| text.rsplit_once(" ["));

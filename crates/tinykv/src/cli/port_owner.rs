@@ -7,6 +7,7 @@
 use std::{
     fmt, fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::Path,
 };
 
 /// The process that owns a listening socket.
@@ -34,17 +35,22 @@ pub(super) fn owner(addr: SocketAddr) -> Option<Owner> {
     if links.is_empty() {
         return None;
     }
+
     fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
         let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-        let owns_socket = fs::read_dir(process.path().join("fd")).ok()?.flatten().any(|file| {
-            fs::read_link(file.path())
-                .is_ok_and(|to| to.to_str().is_some_and(|to| links.iter().any(|link| link == to)))
-        });
-        let name = || {
-            fs::read_to_string(process.path().join("comm")).ok().map(|name| name.trim().to_owned())
-        };
-        owns_socket.then(|| Owner { pid, name: name().unwrap_or_else(|| "unknown".to_owned()) })
+        if !has_open_file(&process.path(), &links) {
+            return None;
+        }
+        let name = fs::read_to_string(process.path().join("comm"));
+        Some(Owner { pid, name: name.as_deref().map_or("unknown", str::trim).to_owned() })
     })
+}
+
+/// Returns whether a file descriptor in the `/proc` directory `process` links to one of `targets`.
+fn has_open_file(process: &Path, targets: &[String]) -> bool {
+    let Ok(files) = fs::read_dir(process.join("fd")) else { return false };
+    let mut links = files.flatten().filter_map(|file| fs::read_link(file.path()).ok());
+    links.any(|link| targets.iter().any(|target| link == Path::new(target)))
 }
 
 /// Parses a `/proc/net/tcp` table, and returns the inodes of the listening sockets whose address

@@ -134,6 +134,7 @@ where
     // Do not wait for the remaining tasks. After a graceful shutdown they are idle, and after a
     // forced exit they may be blocked.
     runtime.shutdown_background();
+
     if let Err(error) = &result
         && let Some(code) = error.code()
         && !launch.logs_to_console()
@@ -155,6 +156,7 @@ async fn serve(
         started = start(launch) => started.map_err(|error| explain_start(launch, &error))?,
     };
     announce(launch, server.ready(), elapsed())?;
+
     match wait_for_stop(launch, &mut signals, server.stopped()).await {
         Ok(stopped) => {
             shut_down(launch, &mut signals, server.shutdown(DRAIN_TIMEOUT)).await.map(|()| stopped)
@@ -177,11 +179,13 @@ async fn serve_with_faults(
         started = starting => started.map_err(|error| explain_start(launch, &error))?,
     };
     announce(launch, cluster.ready().clone(), elapsed())?;
+
     let stopped = tokio::select! {
         stopped = wait_for_stop(launch, &mut signals, cluster.failure()) => stopped,
         () = orphaned => Ok(StopSignal::Terminated),
         served = fault_commands::serve(&cluster) => served.map(|()| StopSignal::Terminated),
     };
+
     match stopped {
         Ok(stopped) => {
             shut_down(launch, &mut signals, cluster.shutdown()).await??;
@@ -246,6 +250,8 @@ fn explain_start(launch: &Launch, error: &StartError) -> CliError {
     if error.code() != Code::AddressInUse {
         return generic_error;
     }
+
+    // Find the listener that failed, by the address in the error message.
     let config = &launch.loaded.config;
     let listeners = [
         (launch.roles.scheduler, &config.scheduler.addr, launch.flags.scheduler_addr),
@@ -259,6 +265,7 @@ fn explain_start(launch: &Launch, error: &StartError) -> CliError {
     else {
         return generic_error;
     };
+
     let owner = addr.to_socket_addrs().ok().and_then(|mut addrs| addrs.find_map(port_owner::owner));
     let reason = owner.map_or_else(
         || "in use by another process".to_owned(),
@@ -296,6 +303,7 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
     if launch.print_ready {
         std::io::Write::write_all(&mut std::io::stdout().lock(), json.as_bytes())?;
     }
+
     if launch.prints_messages() {
         let banner = Banner {
             version: env!("CARGO_PKG_VERSION"),
@@ -309,6 +317,7 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
         };
         launch.print_message(&banner.to_string());
     }
+
     let Addresses { stores, status, .. } = &addresses;
     let scheduler = addresses.scheduler.as_deref().unwrap_or_default();
     let elapsed = output::duration(elapsed);
@@ -532,6 +541,7 @@ impl std::fmt::Display for Banner<'_> {
             None => "data in memory, lost on exit".to_owned(),
         };
         writeln!(f, "tinykv {} · dev cluster {} · {data}\n", self.version, self.cluster_id)?;
+
         let schedulers = self.addresses.schedulers.join("  ");
         writeln!(f, "  scheduler  {schedulers:<18} PD endpoint for TiKV clients")?;
         if let Some(url) = &self.addresses.dashboard {
@@ -546,6 +556,7 @@ impl std::fmt::Display for Banner<'_> {
             Some(used) => writeln!(f, " · {} used\n", output::bytes(used))?,
             None => writeln!(f, "\n")?,
         }
+
         let endpoint = match self.addresses.scheduler.as_deref() {
             None | Some("127.0.0.1:2379") => String::new(),
             // Quote an IPv6 address, because a shell would treat its brackets as a glob pattern.

@@ -83,17 +83,20 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
                 None => args.key = Some(Key(Bytes::from_static(b"merge"))),
             }
         }
+
         let client = args.scope.connect(global).await?;
         let layout = match args.scope.mode(&client).await? {
             KeyMode::Raw => client.layout(),
             KeyMode::Txn => client.txn_layout(),
         };
+
         let matching_ids = match &args.check {
             None => None,
             Some(condition) => Some(check(global, condition).await?),
         };
         let hot = if args.hot { Some(check(global, "hot-region").await?) } else { None };
         let key = args.key.map(|Key(key)| layout.region_key(&layout.request_key(key)));
+
         let mut snapshot = status::snapshot(global, &client).await?;
         snapshot.regions.retain(|info| {
             let region = &info.region;
@@ -102,17 +105,20 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
                 && matching_ids.as_ref().is_none_or(|ids| ids.contains_key(&region.id.0))
                 && hot.as_ref().is_none_or(|hot| hot.contains_key(&region.id.0))
         });
+
         if let Some(hot) = &hot {
-            let total = |info: &RegionInfo, unit: &str| {
-                let rates = RATES.map(|rate| &hot[&info.region.id.0][rate][unit]);
-                rates.into_iter().filter_map(Value::as_u64).fold(0, u64::saturating_add)
-            };
-            let load = |info: &RegionInfo| (total(info, "queries"), total(info, "bytes"));
-            snapshot.regions.sort_by_key(|info| Reverse(load(info)));
+            snapshot.regions.sort_by_key(|info| Reverse(total_load(&hot[&info.region.id.0])));
         }
         Ok(show(&snapshot, hot.as_ref(), layout, global.output))
     })?;
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
+}
+
+/// Returns a region's queries and bytes per second, summed over reads and writes.
+fn total_load(region: &Value) -> [u64; 2] {
+    ["queries", "bytes"].map(|unit| {
+        RATES.iter().filter_map(|rate| region[rate][unit].as_u64()).fold(0, u64::saturating_add)
+    })
 }
 
 /// Returns the regions that are in the given condition.
@@ -155,6 +161,7 @@ fn show(
         }
         row
     };
+
     let json_line = |info: &RegionInfo| {
         let mut object = region_object(info);
         if let Some(all) = traffic {
@@ -163,6 +170,7 @@ fn show(
         }
         format!("{}\n", Value::Object(object))
     };
+
     match format {
         Format::Json => snapshot.regions.iter().map(json_line).collect(),
         Format::Plain => snapshot.regions.iter().map(|info| row(info).join("\t") + "\n").collect(),

@@ -65,6 +65,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         };
         let remedy = "run `tinykv scheduler members` to list the members with their IDs and roles";
         result.map_err(|error| CliError::from(error).with_remedy_if_invalid(remedy))?;
+
         let members = client.members().await?;
         Ok(if wants_leader {
             Members { members, ..Members::default() }
@@ -76,6 +77,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
             }
         })
     })?;
+
     let text = if wants_leader {
         show_leader(&members.members, global.output)
     } else {
@@ -138,6 +140,7 @@ impl Members {
             let id = member.id.to_string();
             vec![id, member.name.clone(), address(member).to_owned(), self.role(member, format)]
         };
+
         match format {
             Format::Json => {
                 let member_json = |member: &MemberInfo| {

@@ -62,6 +62,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
         let mode = args.scope.mode(&client).await?;
         Ok((client, mode))
     }))?;
+
     let is_interactive = io::stdin().is_terminal();
     let mut repl = Repl {
         raw: client.raw().with_cf(args.scope.cf),
@@ -75,6 +76,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
         timing_enabled: is_interactive,
         clock: RealClock::new(),
     };
+
     let result = if is_interactive {
         repl.run_interactive()
     } else {
@@ -116,6 +118,7 @@ impl Repl {
             "connected to {endpoints} · cluster {} · mode {mode} · help: \\?",
             self.client.cluster_id()
         );
+
         let config = Config::builder().history_ignore_space(true).build();
         let terminal_failed = |error: ReadlineError| CliError::from(io::Error::other(error));
         let mut editor =
@@ -127,6 +130,7 @@ impl Repl {
             let _ = path.parent().map(std::fs::create_dir_all);
             let _ = editor.load_history(path);
         }
+
         loop {
             let prompt = match &self.txn {
                 Some(_) => "txn*> ".to_owned(),
@@ -138,6 +142,7 @@ impl Repl {
                 Err(ReadlineError::Eof) => break,
                 Err(error) => return Err(terminal_failed(error)),
             };
+
             let _ = editor.add_history_entry(&line);
             match self.execute(&line) {
                 Ok(Next::Line) => {}
@@ -145,9 +150,12 @@ impl Repl {
                 Err(error) if error.exit() == Exit::Interrupted => {
                     eprintln!("interrupted; an in-flight write may still be applied")
                 }
-                Err(error) => drop(error.report(&self.global)),
+                Err(error) => {
+                    error.report(&self.global);
+                }
             }
         }
+
         if let Some(path) = &history {
             let _ = editor.save_history(path);
         }
@@ -163,6 +171,7 @@ impl Repl {
                 Ok(Next::Quit) => break,
                 Err(error) => error.at(&format!("line {}", number + 1)),
             };
+
             // An error without a code means that the user pressed Ctrl-C or that stdout was closed.
             // Stop the script in these cases, even with `--keep-going`.
             if !keep_going || error.code().is_none() {
@@ -180,6 +189,7 @@ impl Repl {
         let command = parse::parse(line).map_err(|message| {
             syntax_error(message).with_remedy("type \\? to list the commands")
         })?;
+
         let format = self.global.output;
         match command {
             None => {}
@@ -264,6 +274,7 @@ impl Repl {
         let started = self.clock.monotonic();
         let mut out = io::BufWriter::new(io::stdout().lock());
         let format = self.global.output;
+
         let mut txn = self.txn.take();
         let result = self.wait(async {
             match (&mut txn, self.mode) {
@@ -275,9 +286,11 @@ impl Repl {
             }
         });
         self.txn = txn;
+
         let pairs = result?;
         out.flush()?;
         drop(out);
+
         if self.timing_enabled {
             self.note(&summary_line(op, pairs, self.clock.monotonic() - started));
         } else if self.is_interactive && reached_limit(op, pairs) {
@@ -386,16 +399,11 @@ fn complete(line: &str) -> (usize, Vec<String>) {
         Some(("scan", _)) => &["limit", "prefix", "reverse", "keys"],
         Some(_) => &[],
     };
+
     let start = line.rfind(char::is_whitespace).map_or(0, |at| at + 1);
     let word = &line[start..];
-    (
-        start,
-        candidates
-            .iter()
-            .filter(|candidate| candidate.starts_with(word))
-            .map(ToString::to_string)
-            .collect(),
-    )
+    let matches = candidates.iter().filter(|candidate| candidate.starts_with(word));
+    (start, matches.map(ToString::to_string).collect())
 }
 
 #[cfg(test)]
@@ -414,6 +422,7 @@ mod tests {
             direction: client::Direction::Forward,
             keys_only: false,
         };
+
         assert_eq!(
             summary_line(&Op::Put { key: key.clone(), value: key.clone(), ttl: None }, 1, elapsed),
             "ok (1.9 ms)"

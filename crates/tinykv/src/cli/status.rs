@@ -207,10 +207,12 @@ impl Status {
             count(self.stores.len(), "store"),
             count(self.regions.count, "region"),
         );
+
         if !self.stores.is_empty() {
             out.push_str(&self.stores_table(format));
         }
         out.push_str(&barriers::show(&self.gc_barriers, Format::Table));
+
         for problem in &self.findings {
             out.push_str(&style.warning(&format!("! {}", problem.line)));
             out.push('\n');
@@ -252,6 +254,7 @@ impl Status {
         if has_memory {
             columns.insert(6, ("MEM", Align::Left));
         }
+
         let row = |store: &Store| {
             let mut row = vec![
                 store.id.to_string(),
@@ -483,6 +486,7 @@ mod tests {
         ! 3 regions with fewer than 3 live replicas
           try  start the stores that are down, or wait for the scheduler to add replicas; `tinykv operators` shows its progress
         ");
+
         let counts = status.regions;
         assert_eq!((counts.count, counts.leaderless, counts.under_replicated), (3, 1, 3));
     }
@@ -494,6 +498,7 @@ mod tests {
         for killed in [2, 3] {
             snapshot.unreachable_stores.insert(StoreId(killed), "Connection refused".to_owned());
         }
+
         let status = Status::new(&snapshot);
         assert!(!status.healthy);
         assert_eq!((status.regions.unavailable, status.regions.leaderless), (2, 1));
@@ -512,6 +517,7 @@ mod tests {
         ! 2 regions with fewer than 3 live replicas
           try  start the stores that are down, or wait for the scheduler to add replicas; `tinykv operators` shows its progress
         ");
+
         // Thirty seconds later, the heartbeats of stores 2 and 3 are also overdue, so the stores
         // count as lost.
         let later = self::status(vec![store(1, 3), store(2, 35), store(3, 35)], &regions);
@@ -575,12 +581,14 @@ mod tests {
             (StoreInfo { address: format!("10.0.0.1:{id}"), ..info }, stats)
         };
         let regions = [region(1, Some(1), &[])];
+
         let mut stores = vec![on_first_machine(1), on_first_machine(2), on_first_machine(3)];
         let one_machine = status(stores.clone(), &regions);
         assert!(
             one_machine.healthy && one_machine.notes.is_empty(),
             "a single-machine cluster should get no warning"
         );
+
         stores[2] = store(3, 0);
         let two_machines = status(stores.clone(), &regions);
         assert!(
@@ -588,6 +596,7 @@ mod tests {
             "two machines allow no better placement, so the cluster should be healthy"
         );
         assert_eq!(two_machines.notes, ["1 region would lose quorum if machine 10.0.0.1 failed"]);
+
         stores.push(store(4, 0));
         let three_machines = status(stores, &regions);
         assert!(!three_machines.healthy && three_machines.problems == two_machines.notes);
@@ -679,6 +688,7 @@ mod tests {
         let mut snapshot =
             make_snapshot(vec![store(1, 0), store(2, 0), store(3, 0)], &[region(1, Some(1), &[])]);
         snapshot.gc = Ok(GcState::parse(&response, NOW));
+
         let status = Status::new(&snapshot);
         assert!(status.healthy);
         let text = status.to_text(Format::Table, Style::Plain);
@@ -688,6 +698,7 @@ mod tests {
         tinykv-backup-a  462368564838400000  1h 5m    1d 22h
         · a GC barrier retains old MVCC versions until it expires; if it is no longer needed, remove it with `tinykv barriers remove NAME`
         ");
+
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
         let expected = serde_json::json!({
             "name": "tinykv-backup-a", "safe_point": ago(3900), "age_seconds": 3900, "expires_in_seconds": 168_900,
@@ -715,10 +726,12 @@ mod tests {
             let status = status(kind, days);
             (status.problems.len(), status.notes.len())
         };
+
         for kind in [Kind::Node, Kind::Intermediate, Kind::Ca] {
             assert_eq!([31, 29, 6].map(|days| counts(kind, days)), [(0, 0), (0, 1), (1, 0)]);
         }
         assert_eq!([Kind::Client, Kind::OtherCa].map(|kind| counts(kind, 1)), [(0, 1); 2]);
+
         let problem = &status(Kind::Node, 3).problems[0];
         let expected = "node certificate \"n\" expires in 3 days (2025-11-25T08:26:40Z), reported by store \
              1, store 2: reissue";

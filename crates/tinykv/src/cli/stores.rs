@@ -68,6 +68,7 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
             (Method::Delete, path, "deleted the records of decommissioned stores\n".to_owned())
         }
     };
+
     block_on(pd::request(global, method, &path)).map_err(|error| {
         error.with_remedy_if_invalid("run `tinykv stores` to list the stores and their IDs")
     })?;

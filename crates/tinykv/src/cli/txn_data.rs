@@ -77,6 +77,7 @@ pub(super) async fn perform_autocommit(
         let previous = commit_swap(txns, key, expected, new).await?;
         return data::report_swap(out, format, key, previous == *expected, previous.as_deref());
     }
+
     let mut total = 0;
     loop {
         let mut txn = txns.begin().await?;

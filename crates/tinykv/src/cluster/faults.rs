@@ -124,6 +124,7 @@ impl Faults {
             if let Some(node) = left.iter().find(|node| right.contains(node)) {
                 return Err(faults.wait(action).invalid(&format!("{node} is on both sides")));
             }
+
             faults.wait_to_inject(action).await?;
             faults.topology.cut(&left, &right);
             Ok(())
@@ -178,6 +179,7 @@ impl Faults {
             faults.check_transferee(store, topology.stores(), "a store", &action)?;
             let wait = faults.wait_to_inject(action).await?;
             let key = topology.region_key(&key, &wait).await?;
+
             let mut requests = Requests::default();
             loop {
                 let (region, leader) = wait.until(|| topology.region_leader(&key)).await?;
@@ -188,12 +190,14 @@ impl Faults {
                     }
                     continue;
                 }
+
                 let is_transferee = |id| topology.store_by_id(id) == Some(store);
                 let Some(&peer) = region.peers.iter().find(|peer| is_transferee(peer.store_id))
                 else {
                     let replicas = list(faults.placement(&region, leader).replicas);
                     return Err(wait.invalid(&format!("the region's replicas are on {replicas}")));
                 };
+
                 if requests.is_due() {
                     let request = topology.ask_store(leader, move |leader| {
                         leader.request_leader_transfer(&region, peer.id);
@@ -216,12 +220,14 @@ impl Faults {
             faults.check_transferee(scheduler, topology.schedulers(), "a scheduler", &action)?;
             let wait = faults.wait_to_inject(action).await?;
             let id = topology.get(scheduler)?.identity().id;
+
             let mut requests = Requests::default();
             loop {
                 let leader = wait.until(|| topology.scheduler_leader()).await?;
                 if leader == scheduler {
                     return Ok(());
                 }
+
                 if requests.is_due() {
                     let request = topology
                         .ask_scheduler(leader, move |it| ready(it.request_leader_transfer(id)));
@@ -248,12 +254,14 @@ impl Faults {
                 return Err(wait.invalid("the key is empty"));
             }
             let key = topology.region_key(&key, &wait).await?;
+
             let mut requests = Requests::default();
             loop {
                 let (region, _) = wait.until(|| topology.region_leader(&key)).await?;
                 if region.range.start == key {
                     return wait.until(|| topology.route_is_current(&key)).await;
                 }
+
                 let scheduler = wait.until(|| topology.scheduler_leader()).await?;
                 let reason = format!("region {} has not split", region.id);
                 if requests.is_due() {
@@ -333,6 +341,7 @@ impl Faults {
         if self.topology.cluster.ready().schedulers.is_empty() {
             return Err(wait.invalid("scheduler.addr is empty, so the nodes share no network"));
         }
+
         let reason = "another call is waiting for the regions to be replicated";
         let mut has_formed = wait.limit(self.topology.has_formed.lock(), reason).await?;
         if !std::mem::replace(&mut *has_formed, true) {

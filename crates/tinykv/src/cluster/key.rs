@@ -50,6 +50,7 @@ impl Key {
                 format!("cannot use a keyspace: the cluster is in API mode {api}, not v2");
             return Err(Error::new(Code::ApiVersionMismatch, message));
         }
+
         let held = match api {
             ApiMode::V1 => pinned,
             ApiMode::V1Ttl => Some(KeyMode::Raw),
@@ -63,6 +64,7 @@ impl Key {
                 format!("cannot use the {mode} key {self}: the cluster holds {held} data");
             return Err(Error::new(Code::KeyModeConflict, message));
         }
+
         let layout = match (api, mode) {
             (ApiMode::V2, _) => KeyLayout::in_keyspace(mode, keyspace),
             (_, KeyMode::Raw) => KeyLayout::RawV1,

@@ -1,4 +1,4 @@
-//! Finds out who leads and what is replicated, by asking the running nodes directly.
+//! Finds the leaders and the replication progress by querying the running nodes directly.
 //!
 //! A node's claim to be the leader is not enough. An isolated or resumed leader keeps its claim
 //! until it learns of its successor. A leader therefore counts only if a majority of the voters are
@@ -92,6 +92,7 @@ impl Topology {
     pub(super) async fn region_key(&self, key: &Key, wait: &Wait<'_>) -> Result<Bytes> {
         let api = self.cluster.stores().first().and_then(|store| store.identity().api);
         let api = api.ok_or_else(|| wait.invalid("the cluster has no stores"))?;
+
         // Any node that knows the key mode is right, because the mode never changes once it is set.
         let mut pinned = None;
         for node in self.nodes() {
@@ -101,6 +102,7 @@ impl Topology {
             };
             pinned = pinned.or(found.ok().flatten());
         }
+
         let in_default_keyspace = key.region_key(api, pinned, 0)?;
         let Some(name) = &key.keyspace else { return Ok(in_default_keyspace) };
         let id = wait.until(|| self.keyspace_id(name)).await?;
@@ -114,14 +116,20 @@ impl Topology {
         for store in self.stores() {
             let key = key.clone();
             let found = self.ask_store(store, move |store| ready(store.replica_at(&key))).await;
-            replicas.extend(found.ok().flatten().map(|replica| (store, replica)));
+            // A store that is down or paused does not count towards a majority.
+            if let Ok(Some(replica)) = found {
+                replicas.insert(store, replica);
+            }
         }
+
         for (&leader, claim) in replicas.iter().filter(|(_, replica)| replica.is_serving) {
             let follows = |store: Node| {
-                let replica = replicas.get(&store).filter(|_| self.are_connected(store, leader));
-                replica
-                    .is_some_and(|it| (it.region.id, it.leader) == (claim.region.id, claim.leader))
+                self.are_connected(store, leader)
+                    && replicas.get(&store).is_some_and(|replica| {
+                        replica.region.id == claim.region.id && replica.leader == claim.leader
+                    })
             };
+
             // During a joint conf change, both the old and the new voters need a majority.
             let has_quorum = [PeerRole::IncomingVoter, PeerRole::DemotingVoter].map(|joint| {
                 let peers = claim.region.peers.iter();
@@ -141,12 +149,16 @@ impl Topology {
         let mut views = BTreeMap::new();
         for member in self.schedulers() {
             let found = self.ask_scheduler(member, |member| ready(member.member_view().ok())).await;
-            views.extend(found.ok().flatten().map(|view| (member, view)));
+            // A member that is down or paused does not count towards a majority.
+            if let Ok(Some(view)) = found {
+                views.insert(member, view);
+            }
         }
+
         for (&leader, claim) in views.iter().filter(|(_, view)| view.is_serving) {
             let follows = |member: Node| {
-                let view = views.get(&member).filter(|_| self.are_connected(member, leader));
-                view.is_some_and(|view| view.leader == claim.leader)
+                self.are_connected(member, leader)
+                    && views.get(&member).is_some_and(|view| view.leader == claim.leader)
             };
             let member = |id: &u64| self.schedulers().find(|member| self.id(*member) == Some(*id));
             if is_majority(claim.voters.iter().map(|id| member(id).is_none_or(follows))) {
@@ -232,10 +244,12 @@ impl Topology {
         let MemberView { voters, learners, .. } = members.map_err(|error| error.to_string())?;
         // The last of an even number of members stays a learner, because its vote would add no
         // fault tolerance.
-        let (voters, members) = (voters.len(), voters.len() + learners.len());
+        let members = voters.len() + learners.len();
+        let voters = voters.len();
         if voters + usize::from(members.is_multiple_of(2)) < members {
             return Err(format!("only {voters} of {members} scheduler members vote"));
         }
+
         if self.cluster.stores().is_empty() {
             return Ok(());
         }
@@ -244,6 +258,7 @@ impl Topology {
         if view.regions.is_empty() {
             return Err("the scheduler knows no region yet".to_owned());
         }
+
         for region in &view.regions {
             if !replicated.contains(&region.id) {
                 self.check_region(region, view.replicas).await?;
@@ -260,6 +275,7 @@ impl Topology {
         if voters.len() < replicas {
             return Err(format!("region {id} has {} of {replicas} replicas", voters.len()));
         }
+
         for store in voters.into_iter().filter_map(|id| self.store_by_id(id)).collect::<Vec<_>>() {
             let region = region.clone();
             let caught_up = self.ask_store(store, move |store| store.catch_up(&region)).await;

@@ -4,10 +4,7 @@ use std::collections::BTreeSet;
 
 use server::isolated::{IsolatedCluster, IsolatedNode, State};
 use tokio::runtime::Handle;
-use types::{
-    Code, StoreId,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Code, StoreId, sync::Mutex};
 
 use super::{Node, NodeInfo, NodeState};
 use crate::{Error, Result};
@@ -75,12 +72,12 @@ impl Topology {
 
     /// Returns whether no partition separates `a` from `b`.
     pub(super) fn are_connected(&self, a: Node, b: Node) -> bool {
-        !self.cuts().contains(&(a, b))
+        !self.cuts.lock().contains(&(a, b))
     }
 
     /// Cuts every link between a node of `left` and a node of `right`.
     pub(super) fn cut(&self, left: &[Node], right: &[Node]) {
-        let mut cuts = self.cuts();
+        let mut cuts = self.cuts.lock();
         for &a in left {
             cuts.extend(right.iter().flat_map(|&b| [(a, b), (b, a)]));
         }
@@ -88,7 +85,7 @@ impl Topology {
     }
 
     pub(super) fn heal(&self) {
-        let mut cuts = self.cuts();
+        let mut cuts = self.cuts.lock();
         cuts.clear();
         self.update_firewalls(&cuts);
     }
@@ -118,10 +115,6 @@ impl Topology {
                 found.separate_from(others.flat_map(|(_, to)| self.get(*to)));
             }
         }
-    }
-
-    fn cuts(&self) -> MutexGuard<'_, BTreeSet<(Node, Node)>> {
-        self.cuts.lock()
     }
 }
 

@@ -119,6 +119,7 @@ impl Batch {
     fn add(&mut self, key: Bytes, change: RawChange) -> Result<()> {
         self.store.check_open()?;
         change.check(self.store.api(), &key).map_err(Batch::explain)?;
+
         let size = |change: &RawChange| {
             CHANGE_OVERHEAD_BYTES + key.len() + change.value().map_or(0, Bytes::len)
         };
@@ -129,6 +130,7 @@ impl Batch {
             );
             return Err(Error::new(Code::BatchTooLarge, message));
         }
+
         self.bytes = bytes;
         self.changes.insert(key, change);
         Ok(())

@@ -52,6 +52,7 @@ pub(super) fn half_open(range: &impl KeyBounds) -> Result<KeyRange> {
         return Err(Error::new(Code::InvalidRequest, message)
             .with_help("pass the smaller key first, and call rev() to iterate backwards"));
     }
+
     let start = match start {
         Included(key) => Bytes::copy_from_slice(key),
         Excluded(key) => successor(key),

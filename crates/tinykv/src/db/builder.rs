@@ -59,11 +59,13 @@ impl DbBuilder {
         check_schedulers(&self.config)?;
         let writers =
             if self.config.server.addr.is_empty() { Writers::Local } else { Writers::Network };
+
         let background = Background::start()?;
         let server = background.run(Server::start(self.config, Roles::ALL))??;
         let Some(storage) = server.storage().cloned() else {
             return Err(Error::new(Code::InvalidSetting, "node.stores must be at least 1"));
         };
+
         let store = Arc::new(Store::new(storage, writers));
         let db = Db { store, server: Some((server, background)) };
         db.store.wait_until_recovered()?;

@@ -84,7 +84,7 @@ impl History {
         if since < self.first_round {
             return Err(Conflict::TooOld);
         }
-        for (round, written) in self.writes.iter().rev().take_while(|(round, _)| since <= *round) {
+        for (round, written) in self.writes.iter().rev().take_while(|(round, _)| *round >= since) {
             if let Some(key) = written.find_in(keys) {
                 return Err(Conflict::Key { key: key.clone(), round: *round });
             }

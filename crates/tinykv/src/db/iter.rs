@@ -86,6 +86,8 @@ impl Iter {
     fn advance(&mut self, end: End) -> Option<Result<(Bytes, Bytes)>> {
         // Fail as soon as the database is closed, even if pairs are buffered.
         let next = self.snapshot.as_ref()?.read(|_| Ok(())).and_then(|()| self.next_pair(end));
+
+        // A transaction depends on every key from this end of the range up to the returned pair.
         if let (Some(reads), Ok(pair)) = (&self.reads, &next) {
             let mut consumed = self.range.clone();
             match (pair, end) {
@@ -95,6 +97,7 @@ impl Iter {
             }
             reads.add(consumed);
         }
+
         if !matches!(next, Ok(Some(_))) {
             self.snapshot = None;
         }
@@ -111,12 +114,18 @@ impl Iter {
                 End::Back if self.back.is_empty() => &mut self.front,
                 End::Front | End::Back => &mut self.back,
             };
+
             match (end.peek(stored), end.peek(&self.writes)) {
+                // The write replaces the stored pair.
                 (Some(pair), Some((key, _))) if pair.key == *key => _ = end.pop(stored),
+                // The write comes first.
                 (Some(pair), Some((key, _))) if end.is_before(key, &pair.key) => {}
                 (None, Some(_)) => {}
+                // The stored pair comes first, or nothing is left.
                 _ => return Ok(end.pop(stored).map(|pair| (pair.key, pair.value))),
             }
+
+            // Return the write, or skip it if it is a deletion.
             if let Some((key, Some(value))) = end.pop(&mut self.writes) {
                 return Ok(Some((key, value)));
             }
@@ -126,11 +135,13 @@ impl Iter {
     /// Reads the next page at `end` if that end's buffer is empty.
     fn fill(&mut self, end: End) -> Result<()> {
         let buffer = if end == End::Front { &mut self.front } else { &mut self.back };
-        let (Some(snapshot), Some(unread), true) =
-            (&self.snapshot, &mut self.unread, buffer.is_empty())
-        else {
+        if !buffer.is_empty() {
+            return Ok(());
+        }
+        let (Some(snapshot), Some(unread)) = (&self.snapshot, &mut self.unread) else {
             return Ok(());
         };
+
         let (mut pairs, has_more) = snapshot.read(|view| match end {
             End::Front => view.local_first(unread, self.page),
             End::Back => view.local_last(unread, self.page),
@@ -140,6 +151,7 @@ impl Iter {
             (Some(last), End::Back) => unread.end = last.key.clone(),
             (None, _) => self.unread = None,
         }
+
         if end == End::Back {
             pairs.reverse();
         }

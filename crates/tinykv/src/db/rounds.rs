@@ -47,6 +47,7 @@ const PRIORITY_DURATION: Duration = Duration::from_secs(1);
 
 /// The rounds of one database.
 pub(super) struct Rounds {
+    /// No application code runs under this lock, so a panic cannot leave the state inconsistent.
     state: Mutex<State>,
     changed: Condvar,
     /// The data as of the start of the current round, or `None` between rounds. It changes only
@@ -109,8 +110,12 @@ pub(super) struct Priority {
 
 impl Default for Rounds {
     fn default() -> Rounds {
-        let (state, changed, frozen) = Default::default();
-        Rounds { state, changed, frozen, clock: RealClock::new() }
+        Rounds {
+            state: Mutex::default(),
+            changed: Condvar::default(),
+            frozen: RwLock::default(),
+            clock: RealClock::new(),
+        }
     }
 }
 
@@ -127,7 +132,7 @@ impl Rounds {
 
     /// Registers a transaction. Returns its view, and the first round that the view lacks.
     pub(super) fn begin_transaction(&self, storage: &Storage) -> Result<(View, u64)> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let view = self.view(storage)?;
         let round = state.round;
         state.history.begin_transaction(round);
@@ -136,17 +141,18 @@ impl Rounds {
 
     /// Unregisters a transaction that started at `round`.
     pub(super) fn end_transaction(&self, round: u64) {
-        self.state().history.end_transaction(round);
+        self.state.lock().history.end_transaction(round);
     }
 
     /// Admits a write that depends on no reads.
     pub(super) fn join(&self, storage: &Storage, written: Written) -> Result<Permit<'_>> {
-        let mut state = self.wait_to_join(self.state());
+        let mut state = self.wait_to_join(self.state.lock());
         if state.writing == 0 && matches!(&written, Written::Keys(keys) if keys.len() == 1) {
             let ticket = state.next_ticket();
             state.standalone.insert(ticket, written);
             return Ok(Permit { rounds: self, role: Role::Standalone(ticket) });
         }
+
         let follows_transaction = written.find_in(&state.committed_keys).is_some();
         self.add_member(&mut state, storage, written)?;
         while follows_transaction && state.committing > 0 {
@@ -166,10 +172,13 @@ impl Rounds {
         reads: Reads<'_>,
         priority: Option<&Priority>,
     ) -> Result<Permit<'_>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(priority) = priority {
             self.release(&mut state, priority.ticket);
         }
+
+        // Validate against the history. A standalone write enters the history only when it
+        // finishes, so wait for those that touch the transaction's keys, and validate again.
         loop {
             state = self.wait_to_join(state);
             if let Err(conflict) = state.history.validate(reads.since, reads.keys) {
@@ -183,6 +192,8 @@ impl Rounds {
             }
             state = self.wait(state);
         }
+
+        // Join the round. Later writes to the same keys wait for this transaction.
         let keys = match &written {
             Written::Keys(keys) => keys.iter().map(|key| bounds::single(key)).collect(),
             Written::Range(range) => vec![range.clone()],
@@ -201,6 +212,7 @@ impl Rounds {
         if can_join(&state) {
             return state;
         }
+
         let ticket = state.enqueue();
         while !can_join(&state) {
             state = self.wait(state);
@@ -241,11 +253,6 @@ impl Rounds {
         }
         self.changed.wait_timeout(state, remaining)
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // No application code runs under the lock, so a panic cannot leave the state inconsistent.
-        self.state.lock()
-    }
 }
 
 impl State {
@@ -264,7 +271,7 @@ impl State {
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let rounds = self.rounds;
-        let mut state = rounds.state();
+        let mut state = rounds.state.lock();
         let round = state.round;
         if let Role::Standalone(ticket) = self.role {
             // The write counts as a part of the current round, or else as a round of its own.
@@ -275,6 +282,8 @@ impl Drop for Permit<'_> {
             state.committing -= usize::from(self.role == Role::Transaction);
             state.is_full = state.writing > 0;
         }
+
+        // The last write ends the round, which makes all of its writes visible.
         if state.writing == 0 {
             let frozen = rounds.frozen.write().take();
             state.round += 1;
@@ -283,8 +292,11 @@ impl Drop for Permit<'_> {
             drop(state);
             rounds.changed.notify_all();
             // Dropping a view can free memory and delete files, so it happens outside the locks.
-            return drop(frozen);
+            drop(frozen);
+            return;
         }
+
+        // Wake the writes that follow the round's transactions, and wait for the round to end.
         if self.role == Role::Transaction && state.committing == 0 {
             rounds.changed.notify_all();
         }
@@ -299,21 +311,26 @@ impl Priority {
     /// every write, and cannot conflict before the priority lapses.
     pub(super) fn take(store: &Arc<Store>) -> Priority {
         let rounds = &store.rounds;
-        let mut state = rounds.state();
+        let mut state = rounds.state.lock();
         let ticket = state.enqueue();
         while state.priority.is_some() || state.queue.first() != Some(&ticket) {
             state = rounds.wait(state);
         }
+
         state.queue.remove(&ticket);
         state.priority = Some((ticket, rounds.clock.monotonic() + PRIORITY_DURATION));
         // Waiting callers must learn of the deadline.
         rounds.changed.notify_all();
+
+        // Wait for the writes that were admitted earlier.
         while state.priority.is_some_and(|(holder, _)| holder == ticket)
             && (state.writing > 0 || !state.standalone.is_empty())
         {
             state = rounds.wait(state);
         }
-        if let Some((_, deadline)) = state.priority.as_mut().filter(|(it, _)| *it == ticket) {
+        if let Some((holder, deadline)) = &mut state.priority
+            && *holder == ticket
+        {
             // The wait for other writes does not count against the transaction.
             *deadline = rounds.clock.monotonic() + PRIORITY_DURATION;
         }
@@ -324,7 +341,7 @@ impl Priority {
 impl Drop for Priority {
     fn drop(&mut self) {
         let rounds = &self.store.rounds;
-        rounds.release(&mut rounds.state(), self.ticket);
+        rounds.release(&mut rounds.state.lock(), self.ticket);
     }
 }
 

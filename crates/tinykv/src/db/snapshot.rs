@@ -8,7 +8,7 @@ use std::{collections::HashMap, fmt, sync::Arc};
 use storage::View;
 use types::{
     Bytes,
-    sync::{Mutex, MutexGuard, RwLock},
+    sync::{Mutex, RwLock},
 };
 
 use super::{
@@ -35,12 +35,14 @@ struct Registered {
 
 /// The views of a database's open snapshots, by address.
 #[derive(Default)]
-pub(super) struct OpenSnapshots(Mutex<HashMap<usize, Arc<Revocable>>>);
+pub(super) struct OpenSnapshots {
+    views: Mutex<HashMap<usize, Arc<Revocable>>>,
+}
 
 impl Snapshot {
     pub(super) fn new(store: &Arc<Store>, view: View) -> Snapshot {
         let view = Arc::new(RwLock::new(Some(view)));
-        store.snapshots.views().insert(Arc::as_ptr(&view).addr(), Arc::clone(&view));
+        store.snapshots.views.lock().insert(Arc::as_ptr(&view).addr(), Arc::clone(&view));
         Snapshot(Arc::new(Registered { store: Arc::clone(store), view }))
     }
 
@@ -85,20 +87,16 @@ impl Drop for Registered {
     fn drop(&mut self) {
         // Release the view first, so that a concurrent close cannot return while it exists.
         revoke(&self.view);
-        self.store.snapshots.views().remove(&Arc::as_ptr(&self.view).addr());
+        self.store.snapshots.views.lock().remove(&Arc::as_ptr(&self.view).addr());
     }
 }
 
 impl OpenSnapshots {
     /// Waits for the reads in flight, and releases all engine snapshots.
     pub(super) fn revoke_all(&self) {
-        for view in self.views().values() {
+        for view in self.views.lock().values() {
             revoke(view);
         }
-    }
-
-    fn views(&self) -> MutexGuard<'_, HashMap<usize, Arc<Revocable>>> {
-        self.0.lock()
     }
 }
 

@@ -38,6 +38,7 @@ impl Churn {
             self.merges += usize::from(regions.len() < self.regions);
         }
         self.regions = regions.len();
+
         let at = pick(rng, regions.len());
         let kind = match regions.get(at + 1) {
             Some(source) if regions.len() > 3 && pick(rng, 3) == 0 => {
@@ -152,10 +153,12 @@ fn step(db: &Db, model: &mut Model, random: &mut Generator) {
                 }
                 apply(&mut written, (key, value));
             }
+
             let bounds = random.bounds();
             let prefix = random.key();
             random.check(txn.range(bounds.clone()).unwrap(), &written, within(&bounds));
             random.check(txn.prefix(&prefix).unwrap(), &written, |key| key.starts_with(&prefix));
+
             if pick(&mut random.rng, 4) > 0 {
                 txn.commit().unwrap();
                 *model = written;
@@ -205,6 +208,8 @@ fn database_matches_a_btree_map_while_regions_split_and_merge() {
         let mut churn = Churn::default();
         let mut random = Generator { rng: Rng::new(seed), api };
         let mut readers = Vec::new();
+
+        // Keep snapshots and iterators open while later steps change the data and the regions.
         for number in 0.. {
             assert!(number < 20_000, "{} splits and {} merges", churn.splits, churn.merges);
             if number >= 200 && churn.is_enough() {
@@ -220,10 +225,12 @@ fn database_matches_a_btree_map_while_regions_split_and_merge() {
                 readers.push((db.snapshot().unwrap(), iter, first, model.clone()));
             }
         }
+
         for (snapshot, iter, first, model) in readers {
             random.check(snapshot.iter().unwrap(), &model, |_| true);
             random.check(iter, &model, |key| Some(key) != first.as_ref());
         }
+
         db.close().unwrap();
         random.check(open(&dir, api).iter().unwrap(), &model, |_| true);
     }
@@ -273,6 +280,7 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
     }
 
     thread::scope(|scope| {
+        // Three threads transfer money, one rewrites all epochs, and one fills and deletes a range.
         for seed in 0..3 {
             let db = &db;
             let transfers = &transfers;
@@ -296,7 +304,9 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
         }
         scope.spawn(|| {
             let _stop = Stop(&is_done);
-            (1..).take_while(|_| is_running()).for_each(set_epoch);
+            for epoch in (1..).take_while(|_| is_running()) {
+                set_epoch(epoch);
+            }
         });
         scope.spawn(|| {
             let _stop = Stop(&is_done);
@@ -309,6 +319,8 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
                 db.delete_range("range/", "").unwrap();
             }
         });
+
+        // This thread splits and merges regions, and checks that it sees only complete writes.
         let _stop = Stop(&is_done);
         let mut churn = Churn::default();
         let mut rng = Rng::new(9);
@@ -319,6 +331,7 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
                 next_step += 8;
                 churn.step(&db, &mut rng);
             }
+
             let pairs = db.range(.."range/").unwrap().map(Result::unwrap);
             let (epochs, balances): (Vec<_>, Vec<_>) = pairs.partition(|(key, _)| key.len() > 2);
             assert_eq!(balances.into_iter().map(|(_, value)| number(value)).sum::<i64>(), 0);
@@ -327,6 +340,7 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
                 let snapshot = db.snapshot().unwrap();
                 assert_eq!(snapshot.get("range/0").unwrap(), snapshot.get("range/99").unwrap());
             }
+
             // Two separate reads must not go back in time either.
             for keys in [["00/epoch", "39/epoch"], ["39/epoch", "00/epoch"]] {
                 let [earlier, later] = keys.map(|key| db.get(key).unwrap().map(number));

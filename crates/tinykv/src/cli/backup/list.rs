@@ -27,6 +27,7 @@ pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliErr
         }
         Ok((backups, corrupt))
     })?;
+
     io::stdout().lock().write_all(show(&backups, global.output).as_bytes())?;
     if let Some(partial) = backups.iter().rfind(|backup| backup.header.is_partial()) {
         super::warn_if_partial(global, &partial.header);
@@ -44,6 +45,7 @@ fn show(backups: &[Manifest], format: Format) -> String {
         let cluster = backup.header.cluster.to_string();
         vec![pairs.to_string(), output::bytes(bytes), cluster, backup.header.name()]
     });
+
     match format {
         Format::Json => {
             let line = |backup: &Manifest| {

@@ -25,12 +25,14 @@ pub(super) async fn with_progress_bar<T>(
     if global.quiet || !io::stderr().is_terminal() {
         return work.await;
     }
+
     let bar = ProgressBar::new(0).with_prefix(label);
     // The template is a constant, so parsing should not fail. If it does, keep indicatif's default
     // style.
     if let Ok(style) = ProgressStyle::with_template("{prefix} [{bar:30}] {percent:>3} % {msg}") {
         bar.set_style(style.progress_chars("=> "));
     }
+
     let mut work = pin!(work);
     loop {
         tokio::select! {

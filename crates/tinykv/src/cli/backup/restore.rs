@@ -78,6 +78,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     };
     let options =
         RestoreOptions { target: Target { from, to }, keyspace: args.keyspace, on_conflict };
+
     let candidates = block_on(async { Ok(repository.candidates(args.backup.as_deref()).await?) })?;
     let manifest = choose(candidates, args.cluster)?;
     let name = manifest.header.name();
@@ -85,12 +86,14 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     if args.overwrite {
         confirm(args.yes, &format!("Overwrite the cluster's data with backup {name}?"))?;
     }
+
     let summary = block_on(async {
         let client = connect(global).await?;
         let progress = Progress::default();
         let work = backup::restore(&client, &repository, &manifest, &options, &progress);
         Ok(with_progress_bar(global, "restore", &progress, work).await?)
     })?;
+
     if !summary.skipped_keyspaces.is_empty() {
         let names = summary.skipped_keyspaces.join(", ");
         output::warn(
@@ -102,12 +105,17 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         let what = "the backup's resource groups, placement rules and label rules";
         output::warn(global, &format!("did not restore {what}: {reason}"));
     }
+
     let text = match global.output {
         Format::Json => {
-            format!(
-                "{}\n",
-                json!({ "backup": name, "written": summary.written, "removed": summary.removed, "created_keyspaces": summary.created_keyspaces, "skipped_policies": summary.skipped_policies })
-            )
+            let json = json!({
+                "backup": name,
+                "written": summary.written,
+                "removed": summary.removed,
+                "created_keyspaces": summary.created_keyspaces,
+                "skipped_policies": summary.skipped_policies,
+            });
+            format!("{json}\n")
         }
         Format::Table | Format::Plain => match summary.removed {
             0 => format!("restored {name}: {} written\n", keys(summary.written)),
@@ -133,6 +141,7 @@ fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliE
     };
     let chosen =
         newest.into_iter().find(|backup| cluster.is_none_or(|id| id == backup.header.cluster.0));
+
     match (chosen, unreadable) {
         // Fail if a newer backup is unreadable, because the user probably expects that newer backup
         // to be restored.
@@ -163,6 +172,7 @@ fn ask_for_cluster(newest: &[Manifest]) -> Result<u64, CliError> {
         "Found backups of several clusters:\n  {}\nID of the cluster to restore:",
         clusters.join("\n  ")
     );
+
     prompt(&question)?.and_then(|typed| typed.parse().ok()).ok_or_else(|| {
         let message = format!("found backups of several clusters: {}", clusters.join(", "));
         CliError::new(Code::InvalidRequest, message)

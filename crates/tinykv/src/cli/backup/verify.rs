@@ -47,6 +47,7 @@ pub(super) fn run(global: &Global, args: &VerifyArgs) -> Result<(), CliError> {
         }
         Ok(verified)
     })?;
+
     io::stdout().lock().write_all(show(&verified, global.output).as_bytes())?;
     match verified.corrupt.iter().take(REPORTED_FILES_MAX).map(report).reduce(CliError::and) {
         None => Ok(()),

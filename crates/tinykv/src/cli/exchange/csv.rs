@@ -60,11 +60,13 @@ fn escape_formula(text: &str) -> String {
     let Some(first) = rest.chars().next().filter(|first| FORMULA_PREFIXES.contains(first)) else {
         return text.to_owned();
     };
+
     let is_number = rest.bytes().all(|byte| byte.is_ascii_digit() || b"+-.".contains(&byte))
         && rest.parse::<f64>().is_ok();
     if is_number {
         return text.to_owned();
     }
+
     let mut buffer = [0; 4];
     let escaped = first.encode_utf8(&mut buffer).bytes().map(|byte| format!("\\x{byte:02x}"));
     whitespace.to_owned() + &escaped.collect::<String>() + &rest[first.len_utf8()..]

@@ -28,6 +28,7 @@ pub(super) fn create(path: &Path) -> io::Result<(File, Option<PendingFile>)> {
         // An export contains user data, so make a new file readable only by its owner.
         Err(_) => Permissions::from_mode(0o600),
     };
+
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let dir = dir.unwrap_or(Path::new("."));
     match Builder::new().permissions(permissions).tempfile_in(dir) {

@@ -18,7 +18,7 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, limits};
 
-use super::{TextArgs, TextFormat, csv, json, open_error, space};
+use super::{TextArgs, TextFormat, csv, json, key_set, open_error};
 use crate::cli::{
     CliError, Global,
     data::block_on,
@@ -119,11 +119,13 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
         ),
         None => ("standard input".to_owned(), Box::new(io::stdin().lock())),
     };
+
+    // The outer result reports a cluster error, and the inner result reports a bad record.
     let mut warnings = Warnings::default();
     let mut written = 0;
     let imported = block_on(async {
         let client = args.text.scope.connect(global).await?;
-        let space = space(&client, &args.text.scope).await?;
+        let key_set = key_set(&client, &args.text.scope).await?;
         let api = client.cluster_state().await?.api_mode;
         let options =
             csv::Options { is_literal: args.literal, allows_empty_key: api == ApiMode::V2 };
@@ -132,18 +134,21 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
                 Ok(records) => records,
                 Err(bad_record) => return Ok(Err(bad_record)),
             };
-        let limits = Limits { api, space, now_ms: RealClock::new().wall_ms() };
+
+        // Write the records that precede a bad record before reporting that record.
+        let limits = Limits { api, key_set, now_ms: RealClock::new().wall_ms() };
         loop {
             let mut batch = BTreeMap::new();
             let filled = fill(&mut batch, &mut *records, limits, &mut warnings);
             let pairs = batch.len();
-            backup::write(&client, space, batch.into_values().collect(), Vec::new()).await?;
+            backup::write(&client, key_set, batch.into_values().collect(), Vec::new()).await?;
             written += pairs;
             if filled.is_err() || pairs == 0 {
                 return Ok(filled);
             }
         }
     });
+
     for (line, text) in &warnings.0 {
         output::warn(global, &format!("{name}:{line}: {text}"));
     }
@@ -174,6 +179,8 @@ pub(super) fn open<'a>(
     // readers need to see those sequences to reject them.
     let encoding = encoding.filter(|encoding| *encoding != encoding_rs::UTF_8);
     let mut input = decoder.encoding(encoding).utf8_passthru(true).strip_bom(true).build(input);
+
+    // Detect the file type from the first bytes.
     let mut head = Vec::new();
     input
         .by_ref()
@@ -192,6 +199,7 @@ pub(super) fn open<'a>(
     if let Some(reason) = unreadable {
         return Err(BadRecord::new(1, reason));
     }
+
     let is_json = matches!(head.trim_ascii_start(), [] | [b'{' | b'[', ..]);
     Ok(match format.unwrap_or(if is_json { TextFormat::Jsonl } else { TextFormat::Csv }) {
         TextFormat::Csv if !head.trim_ascii().is_empty() => {
@@ -215,6 +223,7 @@ pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
     // the column has missing values.
     let digits =
         text.split_once('.').filter(|(_, fraction)| fraction.bytes().all(|digit| digit == b'0'));
+
     match digits.map_or(text, |(digits, _)| digits).parse() {
         Ok(ms) => Ok(Some(ms)),
         Err(_) if text.is_empty() => Ok(None),
@@ -241,7 +250,7 @@ pub(super) fn excerpt(text: &str) -> String {
 #[derive(Clone, Copy)]
 struct Limits {
     api: ApiMode,
-    space: KeySet,
+    key_set: KeySet,
     now_ms: u64,
 }
 
@@ -253,13 +262,14 @@ impl Limits {
         // In API mode v2, the 4-byte keyspace prefix counts towards the key size limit.
         let key_max = limits::KEY_BYTES_MAX - if self.api == ApiMode::V2 { 4 } else { 0 };
         let expires = pair.expire_at_ms.is_some();
+
         let (code, reason) = if pair.key.is_empty() && self.api != ApiMode::V2 {
             (Code::InvalidRequest, "key must not be empty".to_owned())
         } else if pair.key.len() > key_max {
             (Code::KeyTooLarge, too_long("key", pair.key.len(), key_max))
         } else if pair.value.len() > limits::VALUE_BYTES_MAX {
             (Code::ValueTooLarge, too_long("value", pair.value.len(), limits::VALUE_BYTES_MAX))
-        } else if expires && self.space == KeySet::Txn {
+        } else if expires && self.key_set == KeySet::Txn {
             (
                 Code::TtlNotEnabled,
                 format!("{EXPIRE_AT_MS} is set, but transactional keys never expire"),
@@ -291,6 +301,7 @@ fn fill(
                 "keys whose expire_at_ms (Unix milliseconds) is in the past expire immediately",
             );
         }
+
         bytes += pair.key.len() + pair.value.len();
         batch.insert(pair.key.clone(), pair);
     }

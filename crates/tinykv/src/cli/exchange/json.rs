@@ -79,6 +79,9 @@ impl<R: BufRead> Objects<R> {
         let mut depth = 0usize;
         let mut in_string = false;
         let mut is_escaped = false;
+
+        // Count the braces outside strings. A line break inside a string is invalid, so it also
+        // ends the object.
         loop {
             let buffer = self.input.fill_buf()?;
             let last = buffer.iter().position(|&byte| {
@@ -93,6 +96,7 @@ impl<R: BufRead> Objects<R> {
                 }
                 depth == 0
             });
+
             let length = last.map_or(buffer.len(), |last| last + 1);
             text.extend_from_slice(&buffer[..length]);
             self.input.consume(length);
@@ -113,9 +117,11 @@ impl<R: BufRead> Records for Objects<R> {
         if !self.seek()? {
             return Ok(None);
         }
+
         let line = self.line;
         let text = self.object().map_err(|error| BadRecord::new(line, error))?;
         self.line += text.iter().filter(|&&byte| byte == b'\n').count() as u64;
+
         let text = str::from_utf8(&text).map_err(|_| BadRecord::new(line, NOT_UTF8))?;
         let fields = serde_json::from_str(text).map_err(|error| {
             // Strip the line and column from the parser's message, because they are relative to the
@@ -125,6 +131,7 @@ impl<R: BufRead> Records for Objects<R> {
                 message.rsplit_once(" at line ").map_or(&*message, |(message, _)| message);
             BadRecord::new(line, format!("the object that starts here is invalid JSON: {message}"))
         })?;
+
         let pair =
             parse(fields, |name| warnings.add(line, &format!("ignored field {}", excerpt(name))));
         Ok(Some((line, pair.map_err(|reason| BadRecord::new(line, reason))?)))
@@ -139,6 +146,7 @@ fn parse(
     let mut value = None;
     let mut expire_at_ms = None;
     let mut unknown = Vec::new();
+
     for (field, json) in &fields {
         let name = field.trim().to_ascii_lowercase();
         let slot = match name.strip_suffix("_hex").unwrap_or(&name) {
@@ -154,6 +162,7 @@ fn parse(
                 continue;
             }
         };
+
         let text = scalar(&name, json)?;
         let bytes = if name.ends_with("_hex") {
             let digits = text.strip_prefix("0x").and_then(parse::bytes::from_hex);
@@ -167,13 +176,16 @@ fn parse(
             return Err(format!("the object has {name} in two forms"));
         }
     }
+
     let missing = |name| {
         let found: Vec<String> = fields.keys().take(5).map(|field| excerpt(field)).collect();
         format!("the object has no field {name}; its fields are [{}]", found.join(", "))
     };
     let key = key.ok_or_else(|| missing(KEY))?;
     let value = value.ok_or_else(|| missing(VALUE))?;
-    unknown.into_iter().for_each(&mut ignore);
+    for field in unknown {
+        ignore(field);
+    }
     Ok(ExpiringPair { key, value, expire_at_ms })
 }
 

@@ -35,6 +35,7 @@ pub(super) async fn watch(limit: ByteSize) -> Infallible {
         // any part of it is in use. Ignore the error on systems that do not support this call.
         let _ = disable_transparent_huge_pages(true);
     }
+
     let mut ticks = tokio::time::interval(INTERVAL);
     let mut was_under_pressure = false;
     loop {
@@ -51,7 +52,7 @@ pub(super) async fn watch(limit: ByteSize) -> Infallible {
 /// Returns whether the process is under memory pressure. The threshold is 75% of the limit, which
 /// leaves headroom for allocations until the next check.
 fn is_under_pressure(limit: ByteSize, resident: u64) -> bool {
-    limit < SMALL_LIMIT || limit.0 / 4 * 3 < resident
+    limit < SMALL_LIMIT || resident > limit.0 / 4 * 3
 }
 
 #[cfg(test)]

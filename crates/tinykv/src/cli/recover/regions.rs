@@ -41,6 +41,7 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     let recovery =
         RegionsRecovery::new(&global.endpoints(), global.timeout, config::security(global)?)?;
     let assessment = block_on(async { Ok(recovery.plan(&failed_stores).await?) })?;
+
     let plan = match global.output {
         Format::Json => to_json(&assessment),
         Format::Table | Format::Plain => to_text(&assessment, &failed_stores),
@@ -51,6 +52,7 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
             format!("cannot recover without store {alive}: the store is still responding");
         return Err(CliError::new(Code::StoreAlive, message));
     }
+
     confirm(
         args.yes,
         &format!(
@@ -58,6 +60,7 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
             format_stores(&failed_stores)
         ),
     )?;
+
     // Reconnect, because each `block_on` call has its own runtime and connections do not outlive
     // it.
     let recovery =
@@ -90,11 +93,11 @@ async fn print_progress(recovery: &RegionsRecovery, earlier_stages: usize) -> Re
 fn stage_text(stage: &Stage) -> String {
     let mut out = format!("{}\n", stage.info);
     for (store, lines) in &stage.actions {
-        for line in lines.iter() {
+        for line in lines {
             out += &format!("  store {store}: {line}\n");
         }
     }
-    for line in stage.details.iter() {
+    for line in &stage.details {
         out += &format!("  {line}\n");
     }
     out
@@ -110,6 +113,7 @@ fn to_text(assessment: &Assessment, failed_stores: &[StoreId]) -> String {
         count(plan.empty.len(), "range"),
         count(plan.healthy, "region"),
     );
+
     for force_leader in &plan.force_leaders {
         let region = &force_leader.region;
         let last = force_leader.last;
@@ -132,6 +136,7 @@ fn to_text(assessment: &Assessment, failed_stores: &[StoreId]) -> String {
             "! {keys} has no replica left: all its data is lost, and the range is recreated empty"
         );
     }
+
     for waiting in &plan.waiting {
         let _ = writeln!(
             out,
@@ -152,8 +157,12 @@ fn to_json(assessment: &Assessment) -> String {
     let ids = |stores: &[StoreId]| stores.iter().map(|id| id.0).collect::<Vec<_>>();
     let force_leader = plan.force_leaders.iter().map(|force_leader| {
         json!({
-            "region": force_leader.region.id.0, "keys": format_range(&force_leader.region.range), "store": force_leader.store.0,
-            "last_index": force_leader.last.index, "last_term": force_leader.last.term, "lost": ids(&force_leader.lost),
+            "region": force_leader.region.id.0,
+            "keys": format_range(&force_leader.region.range),
+            "store": force_leader.store.0,
+            "last_index": force_leader.last.index,
+            "last_term": force_leader.last.term,
+            "lost": ids(&force_leader.lost),
         })
     });
     let empty = plan
@@ -164,6 +173,7 @@ fn to_json(assessment: &Assessment) -> String {
         .waiting
         .iter()
         .map(|waiting| json!({ "region": waiting.region.0, "stores": ids(&waiting.stores) }));
+
     let plan = json!({
         "alone": force_leader.collect::<Vec<_>>(),
         "empty": empty.collect::<Vec<_>>(),

@@ -67,6 +67,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
             }
         }
     }
+
     let rebuilt = recovery::rebuild(&survivors).map_err(|error| {
         let error = CliError::new(Code::SchedulerLost, error.to_string())
             .with_cause(
@@ -78,6 +79,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
             );
         failures.iter().cloned().fold(error, CliError::and)
     })?;
+
     let plan = match global.output {
         Format::Json => to_json(&rebuilt, &survivors),
         Format::Table | Format::Plain => to_text(&rebuilt, &survivors),
@@ -87,6 +89,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         let text = failure.to_text(global.color.stderr());
         io::stderr().lock().write_all(text.as_bytes())?;
     }
+
     confirm(
         args.yes,
         &format!("Write the recovered scheduler state to {}/scheduler?", data.display()),
@@ -145,6 +148,7 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
         count(rebuilt.stores.len() + rebuilt.missing.len(), "store"),
         count(rebuilt.regions.len(), "region"),
     );
+
     let columns = [("STORE", Align::Left), ("REGIONS", Align::Right), ("ADDRESS", Align::Left)];
     let region_count = |id: StoreId| {
         let regions = rebuilt.regions.iter().filter(|region| region.peer_on(id).is_some());
@@ -161,6 +165,7 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
         vec![id.to_string(), region_count(*id), "not queried, or did not respond".to_owned()]
     });
     out += &table(&columns, known.chain(missing));
+
     for hole in &rebuilt.gaps {
         out += &format!("! no queried store has the key range {}\n", format_range(hole));
     }

@@ -39,6 +39,7 @@ pub(super) async fn run(global: &Global, (source, target): (u64, u64)) -> Result
     let started = pd::request(global, Method::Post(body), "operators").await;
     started.map_err(|error| error.with_remedy_if_invalid(remedy))?;
     let failure = wait(global, source).await?;
+
     // The regions decide the outcome. Stores may finish a merge whose operator has ended.
     let (kept, removed) = match (exists(global, source).await?, exists(global, target).await?) {
         (true, false) => (source, target),
@@ -51,6 +52,7 @@ pub(super) async fn run(global: &Global, (source, target): (u64, u64)) -> Result
                 .with_exit(Exit::Refused));
         }
     };
+
     Ok(match global.output {
         Format::Json => format!("{}\n", json!({ "id": kept, "removed_id": removed })),
         Format::Plain => format!("{kept}\n"),

@@ -92,10 +92,12 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
     }
+
     let mut words = Words(words(line)?.into());
     let Some(Word::Bare(first)) = words.0.pop_front() else {
         return Err("expected a command name; type \\? to list the commands".to_owned());
     };
+
     let command = match first.to_ascii_lowercase().as_str() {
         "get" => Command::Data(Op::Get { key: words.key("get KEY")?, bare: false }),
         "delete" | "del" => Command::Data(Op::Delete { key: words.key("delete KEY")? }),
@@ -150,6 +152,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         "\\q" | "\\quit" | "quit" | "exit" => Command::Quit,
         _ => return Err(format!("unknown command \"{first}\"; type \\? to list the commands")),
     };
+
     match words.0.front() {
         None => Ok(Some(command)),
         Some(_) => Err(format!(
@@ -165,6 +168,7 @@ fn scan(words: &mut Words) -> Result<Op, String> {
     let mut limit = SCAN_LIMIT;
     let mut direction = Direction::Forward;
     let mut keys_only = false;
+
     while !words.0.is_empty() {
         if words.take_option("limit") {
             let number = words.bare().unwrap_or_default();
@@ -183,6 +187,7 @@ fn scan(words: &mut Words) -> Result<Op, String> {
             return Err(format!("too many arguments; usage: {usage}"));
         }
     }
+
     let mut bounds = bounds.into_iter();
     let range = match (prefix, bounds.next()) {
         (Some(_), Some(_)) => return Err("prefix cannot be combined with START or END".to_owned()),
@@ -277,6 +282,7 @@ fn words(line: &str) -> Result<Vec<Word>, String> {
                 &rest[end..]
             }
         };
+
         if !after.is_empty() && !after.starts_with(char::is_whitespace) {
             return Err("expected a space after the closing quote".to_owned());
         }

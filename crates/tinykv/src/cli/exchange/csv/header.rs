@@ -40,6 +40,7 @@ impl Header {
         let mut titles = Vec::new();
         let mut start = 0;
         let mut line = 1;
+
         while start < text.len() && titles.len() <= TITLE_LINES_MAX {
             let length = text[start..].iter().position(|byte| b"\r\n".contains(byte));
             let end = length.map_or(text.len(), |length| start + length);
@@ -52,18 +53,20 @@ impl Header {
                     return Ok(header);
                 }
             }
+
+            // The row is not the header. It is a `sep=` line, a blank row or a title.
             match row.trim_matches('"').as_bytes() {
                 [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', delimiter, ..] => {
                     delimiters = vec![*delimiter]
                 }
-                row if row
-                    .iter()
-                    .all(|byte| b" \"".contains(byte) || DELIMITERS.contains(byte)) => {}
+                row if is_blank(row) => {}
                 _ => titles.push((line, excerpt(&row))),
             }
+
             start = end + if text[end..].starts_with(b"\r\n") { 2 } else { 1 };
             line += 1;
         }
+
         let (line, first) = titles.into_iter().next().unwrap_or((1, "empty".to_owned()));
         let reason =
             format!("found no header row with the columns key and value; the first row is {first}");
@@ -76,6 +79,7 @@ impl Header {
         let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(row.as_bytes());
         let Ok(cells) = reader.headers() else { return Ok(None) };
         let names: Vec<String> = cells.iter().map(column_name).collect();
+
         let column = |expected_name: &str| {
             let mut found = (0..names.len()).filter(|&column| names[column] == expected_name);
             match (found.next(), found.next()) {
@@ -89,6 +93,7 @@ impl Header {
         let (Some(key), Some(value)) = (column(COLUMN_NAMES[0])?, column(COLUMN_NAMES[1])?) else {
             return Ok(None);
         };
+
         // If there is no `expire_at_ms` column, use the third column as the expiry time, provided
         // that it has a similar name such as `expires`.
         let third = names.get(2).is_some_and(|name| name.starts_with("expir")).then_some(2);
@@ -104,6 +109,11 @@ impl Header {
             names,
         }))
     }
+}
+
+/// Returns whether `row` consists only of spaces, quotes and delimiters.
+fn is_blank(row: &[u8]) -> bool {
+    row.iter().all(|byte| b" \"".contains(byte) || DELIMITERS.contains(byte))
 }
 
 /// Normalises a header cell for comparison: trims it, converts it to lower case, and replaces

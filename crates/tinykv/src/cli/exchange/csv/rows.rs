@@ -48,10 +48,11 @@ impl<R: Read> Rows<R> {
 
     /// Parses the current row into a pair. Returns `None` if the row should be skipped.
     fn pair(&self, line: u64, warnings: &mut Warnings) -> Result<Option<ExpiringPair>, String> {
-        let Rows { header, options, row, .. } = self;
+        let Rows { header, row, .. } = self;
         if self.is_blank(line) {
             return Ok(None);
         }
+
         let is_header = || row.iter().map(column_name).eq(header.names.iter().map(String::as_str));
         if row[0].trim_start_matches('\u{feff}').trim().eq_ignore_ascii_case(&header.names[0])
             && is_header()
@@ -59,6 +60,7 @@ impl<R: Read> Rows<R> {
             warnings.add(line, "skipped a repeated header row");
             return Ok(None);
         }
+
         // If the header has only two columns, treat a third cell as `expire_at_ms` only if the cell
         // looks like a timestamp. A short number more likely comes from an unquoted value with a
         // comma, such as `1,500`.
@@ -67,12 +69,30 @@ impl<R: Read> Rows<R> {
         };
         let unnamed = (header.names.len() == 2 && row.get(2).is_some_and(is_time)).then_some(2);
         let expiry = header.expiry.or(unnamed);
+        self.check_extra_cells(expiry, line, warnings)?;
+
+        let key = self.decode_cell(header.key, line, warnings)?;
+        let value = self.decode_cell(header.value, line, warnings)?;
+        let expire_at_ms = parse_expiry(expiry.and_then(|column| row.get(column)).unwrap_or(""))?;
+        Ok(Some(ExpiringPair { key, value, expire_at_ms }))
+    }
+
+    /// Warns about the cells that the import ignores, and rejects a cell that has no column in the
+    /// header. `expiry` is the column of the expiry time.
+    fn check_extra_cells(
+        &self,
+        expiry: Option<usize>,
+        line: u64,
+        warnings: &mut Warnings,
+    ) -> Result<(), String> {
+        let Rows { header, row, .. } = self;
         for (column, cell) in row.iter().enumerate() {
             if cell.trim().is_empty()
                 || [Some(header.key), Some(header.value), expiry].contains(&Some(column))
             {
                 continue;
             }
+
             let name = match header.names.get(column) {
                 Some(name) if name.is_empty() => (column + 1).to_string(),
                 Some(name) => excerpt(name),
@@ -88,35 +108,42 @@ impl<R: Read> Rows<R> {
             };
             warnings.add(line, &format!("ignored column {name}"));
         }
-        let mut bytes = |column: usize| -> Result<Bytes, String> {
-            let missing =
-                || format!("the row has no {} cell: {}", header.names[column], excerpt(&row[0]));
-            let mut cell = row.get(column).ok_or_else(missing)?;
-            if header.is_padded && column != 0 {
-                cell = cell.trim_start_matches(' ');
-                if cell.starts_with('"') {
-                    return Err(
-                        "a space precedes an opening quote; remove the spaces after the delimiters"
-                            .to_owned(),
-                    );
-                }
-            }
-            if options.is_literal || !cell.contains('\\') {
-                return Ok(Bytes::copy_from_slice(cell.as_bytes()));
-            }
-            let decoded = parse::bytes::unescape(cell)
-                .map_err(|reason| format!("{reason}, or use --literal to keep all backslashes"))?;
-            warnings.add(
-                line,
-                "decoded backslash escapes such as \\n; unless tinykv exported this file, you may \
-                 want --literal",
-            );
-            Ok(decoded.into())
+        Ok(())
+    }
+
+    /// Returns the bytes of the current row's cell in `column`, without padding or escapes.
+    fn decode_cell(
+        &self,
+        column: usize,
+        line: u64,
+        warnings: &mut Warnings,
+    ) -> Result<Bytes, String> {
+        let Rows { header, options, row, .. } = self;
+        let Some(mut cell) = row.get(column) else {
+            let name = &header.names[column];
+            return Err(format!("the row has no {name} cell: {}", excerpt(&row[0])));
         };
-        let key = bytes(header.key)?;
-        let value = bytes(header.value)?;
-        let expire_at_ms = parse_expiry(expiry.and_then(|column| row.get(column)).unwrap_or(""))?;
-        Ok(Some(ExpiringPair { key, value, expire_at_ms }))
+
+        if header.is_padded && column != 0 {
+            cell = cell.trim_start_matches(' ');
+            if cell.starts_with('"') {
+                let reason =
+                    "a space precedes an opening quote; remove the spaces after the delimiters";
+                return Err(reason.to_owned());
+            }
+        }
+        if options.is_literal || !cell.contains('\\') {
+            return Ok(Bytes::copy_from_slice(cell.as_bytes()));
+        }
+
+        let decoded = parse::bytes::unescape(cell)
+            .map_err(|reason| format!("{reason}, or use --literal to keep all backslashes"))?;
+        warnings.add(
+            line,
+            "decoded backslash escapes such as \\n; unless tinykv exported this file, you may want \
+             --literal",
+        );
+        Ok(decoded.into())
     }
 
     fn is_blank(&self, line: u64) -> bool {
@@ -142,6 +169,7 @@ impl<R: Read> Records for Rows<R> {
                 .rows
                 .pop_front()
                 .unwrap_or(ScannedRow { line: scanner.line, quoting_error: None });
+
             let reject = |reason: &str| Err(BadRecord::new(line, reason));
             match (read, quoting_error) {
                 (_, Some(quoting_error)) => return reject(quoting_error),
@@ -152,6 +180,7 @@ impl<R: Read> Records for Rows<R> {
                 (Ok(false), _) => return Ok(None),
                 (Ok(true), _) => {}
             }
+
             if let Some(pair) =
                 self.pair(line, warnings).map_err(|reason| BadRecord::new(line, reason))?
             {
@@ -212,10 +241,11 @@ impl<R> Scanner<R> {
         let is_newline = byte == b'\r' || byte == b'\n';
         if self.state == State::RowStart {
             self.row_bytes = 0;
-            self.rows.extend(
-                (!is_newline).then_some(ScannedRow { line: self.line, quoting_error: None }),
-            );
+            if !is_newline {
+                self.rows.push_back(ScannedRow { line: self.line, quoting_error: None });
+            }
         }
+
         self.state = match (self.state, byte) {
             (State::Quoted, b'"') => State::Quote,
             (State::RowStart | State::CellStart | State::Quote, b'"') | (State::Quoted, _) => {
@@ -231,6 +261,8 @@ impl<R> Scanner<R> {
             }
             _ => State::Unquoted,
         };
+
+        // A CR LF pair is one line break.
         self.line += u64::from(is_newline && (self.previous, byte) != (b'\r', b'\n'));
         self.previous = byte;
         self.row_bytes += 1;
@@ -250,8 +282,9 @@ impl<R: Read> Read for Scanner<R> {
                 "the row exceeds the maximum record size; is a quote missing?",
             ));
         }
+
         let read = self.input.read(buffer)?;
-        for &byte in buffer[..read].iter() {
+        for &byte in &buffer[..read] {
             self.scan(byte);
         }
         if read == 0 && !buffer.is_empty() && self.state == State::Quoted {

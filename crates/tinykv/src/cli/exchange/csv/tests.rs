@@ -14,14 +14,16 @@ fn formulas_are_escaped_and_round_trip() {
         pair(b"0x41", b"\\x41"),
         pair(b"a;=1+1;-2", b" =1"),
     ];
+
     let mut text = Vec::new();
     let mut writer = Writer::new(&mut text).unwrap();
-    for pair in pairs.iter() {
+    for pair in &pairs {
         writer.write(pair).unwrap();
     }
     writer.write(&ExpiringPair { expire_at_ms: Some(7), ..pair(b"z", b"1") }).unwrap();
     writer.flush().unwrap();
     drop(writer);
+
     let exported = String::from_utf8(text.clone()).unwrap().replace('\r', "");
     insta::assert_snapshot!(exported, @r#"
         key,value,expire_at_ms
@@ -34,6 +36,7 @@ fn formulas_are_escaped_and_round_trip() {
         a;\x3d1+1;-2, \x3d1,
         z,1,7
         "#);
+
     let (mut found, _, bad) = read(&text, Options::default());
     assert_eq!(found.pop().unwrap().expire_at_ms, Some(7));
     assert_eq!((found, bad), (pairs.to_vec(), None));
@@ -116,7 +119,7 @@ fn rows_resembling_blanks_or_headers_round_trip() {
     let pairs = [pair("", ""), pair(" ", " "), pair("key", "value")];
     let mut text = Vec::new();
     let mut writer = Writer::new(&mut text).unwrap();
-    for pair in pairs.iter() {
+    for pair in &pairs {
         writer.write(pair).unwrap();
     }
     drop(writer);
