@@ -47,6 +47,7 @@ fn cluster_on(host: &str) {
     let tls = certificates(root, &[host.trim_matches(['[', ']']).to_owned()]);
     let node =
         |name, args: &str| start(TINYKV, root, name, &format!("start --memory {tls} {args}"));
+
     let scheduler = format!("--roles scheduler --scheduler-addr {host}:0");
     let (_first, ready) = node("first", &scheduler);
     let first = ready["scheduler"].as_str().unwrap();
@@ -57,6 +58,7 @@ fn cluster_on(host: &str) {
     for list in ["schedulers", "stores", "status"] {
         assert!(ready[list][0].as_str().unwrap().starts_with(&format!("{host}:")), "{ready}");
     }
+
     run(root, &format!("put key value {tls} -e {endpoints}"));
     assert_eq!(
         run(root, &format!("get key {tls} --config scheduler.endpoints={endpoints}")),
@@ -96,6 +98,7 @@ fn tls_cluster_restarts_on_new_addresses() {
     let hosts: Vec<String> = (241..=246).map(unique_loopback_host).collect();
     let tls = certificates(root, &hosts);
     let roles = format!("--config security.roles-path={}/tls/roles.toml", root.display());
+
     for (hosts, command, expected) in
         [(&hosts[..3], "put key value", ""), (&hosts[3..], "get key", "value\n")]
     {
@@ -111,6 +114,7 @@ fn tls_cluster_restarts_on_new_addresses() {
             let started: Vec<_> = hosts.iter().enumerate().map(|n| scope.spawn(node(n))).collect();
             started.into_iter().map(|node| node.join().unwrap()).collect()
         });
+
         let printed = run(root, &format!("{command} {tls} -e {all} --timeout 60s"));
         assert!(printed.ends_with(expected), "{printed}");
         drop(nodes);

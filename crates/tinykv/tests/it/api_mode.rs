@@ -19,6 +19,7 @@ fn role_prefixes_follow_adopted_api_mode() {
         .unwrap();
     let node = format!("start --memory {tls} --config security.roles-path=../tls/roles.toml");
     let v2 = "--config-file ../tikv.toml";
+
     for (scheduler, store) in [("", v2), (v2, "")] {
         let args = format!("{node} --roles scheduler --scheduler-addr 127.0.0.1:0 {scheduler}");
         let (_scheduler, ready) = start(TINYKV, root, "scheduler", &args);
@@ -39,6 +40,7 @@ fn role_prefixes_follow_adopted_api_mode() {
                 client.raw().put("users/1", "value").await.unwrap_err().code(),
                 Code::RoleMissing
             );
+
             let layout = client.layout();
             let stored = |key: &'static str| [layout.region_key(&layout.request_key(key.into()))];
             client.split_regions(&stored("orders/5")).await.unwrap();

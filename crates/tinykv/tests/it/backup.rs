@@ -17,6 +17,7 @@ use backup::{
     Repository, RestoreOptions, RestoreSummary, Storage, Target, back_up, prune, restore, verify,
 };
 use client::{Client, Pair, Security, TimeToLive, dial::Dialer, scheduler::Scheduler};
+use eventually::eventually;
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use proto::{
     kvrpcpb::UnsafeDestroyRangeRequest, pdpb::UpdateGcSafePointRequest,
@@ -79,9 +80,8 @@ pub(crate) fn numbered(count: usize, value: &str) -> Vec<(String, String)> {
 }
 
 async fn wait_for_splits(client: &Client) {
-    while client.regions(KeyRange::all(), 4).await.unwrap().len() < 4 {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let regions = async || client.regions(KeyRange::all(), 4).await.unwrap().len();
+    eventually("there are four regions", regions, |count| *count >= 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -100,6 +100,7 @@ async fn backup_preserves_transaction_atomicity() {
     let mut long_txn = client.txn().begin_pessimistic().await.unwrap();
     long_txn.put("across/1", "1").await.unwrap();
     long_txn.put("zz/across/2", "2").await.unwrap();
+
     let workers = (0..4).map(|worker| {
         let txns = client.txn();
         tokio::spawn(async move {
@@ -121,6 +122,7 @@ async fn backup_preserves_transaction_atomicity() {
         })
     });
     let workers: Vec<_> = workers.collect();
+
     let dir = tempfile::tempdir().unwrap();
     let repository = local_repository(dir.path());
     let mut backup_timestamps = Vec::new();
@@ -129,7 +131,7 @@ async fn backup_preserves_transaction_atomicity() {
     }
     long_txn.commit().await.unwrap();
     take_backup(&client, &repository).await.unwrap();
-    for worker in workers.iter() {
+    for worker in &workers {
         worker.abort();
     }
 
@@ -140,6 +142,7 @@ async fn backup_preserves_transaction_atomicity() {
         let options = RestoreOptions::default();
         let progress = Progress::default();
         restore(&client, &repository, &manifest, &options, &progress).await.unwrap();
+
         let mut pairs = scan_all(&client).await;
         let long_txn = pairs.extract_if(.., |pair| !pair.key.starts_with(b"account-")).count();
         assert_eq!(
@@ -156,6 +159,7 @@ async fn backup_preserves_transaction_atomicity() {
         );
         snapshots.push(pairs);
     }
+
     snapshots.dedup();
     assert!(snapshots.len() > 1, "the backups should differ, because transfers ran concurrently");
 }
@@ -179,6 +183,7 @@ async fn raw_restore_preserves_column_families_and_ttls() {
     let (_cluster, restored) = cluster(ApiMode::V2).await;
     let summary = restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap();
     assert_eq!(summary, RestoreSummary { written: 53, ..RestoreSummary::default() });
+
     let sums =
         (raw.checksum(KeyRange::all()).await, restored.raw().checksum(KeyRange::all()).await);
     assert_eq!(sums.0, sums.1);
@@ -206,6 +211,7 @@ async fn raw_backup_is_consistent_within_region() {
             raw.batch_put(batch, None).await.unwrap();
         }
     });
+
     let dir = tempfile::tempdir().unwrap();
     let repository = local_repository(dir.path());
     let mut values = Vec::new();
@@ -215,6 +221,7 @@ async fn raw_backup_is_consistent_within_region() {
         let options = BackupOptions { bytes_per_second: Some(20 << 20) };
         let summary = back_up(&client, &repository, &options, &Progress::default()).await.unwrap();
         assert_eq!(summary.pairs, 42);
+
         let manifest = repository.manifest(&summary.name).await.unwrap();
         let mut pairs = Vec::new();
         for chunk in manifest.chunks() {
@@ -225,6 +232,7 @@ async fn raw_backup_is_consistent_within_region() {
         assert_eq!(first.value, last.value);
         values.push(first.value.clone());
     }
+
     writer.abort();
     values.dedup();
     assert!(values.len() > 1, "the backups should differ, because writes ran concurrently");
@@ -288,7 +296,7 @@ fn failing_after(dir: &Path, writes: usize) -> Repository {
     Repository::new(Arc::new(Hooked(
         LocalStorage::new(dir),
         move |access: Access<'_>| match access {
-            Access::Write if writes <= write_count.fetch_add(1, Ordering::Relaxed) => {
+            Access::Write if write_count.fetch_add(1, Ordering::Relaxed) >= writes => {
                 Err(Error::Storage { name: "killed".to_owned(), reason: String::new() })
             }
             _ => Ok(()),
@@ -304,6 +312,7 @@ async fn interrupted_backup_is_invisible_until_resumed() {
     let before = scan_all(&client).await;
     let dir = tempfile::tempdir().unwrap();
     let repository = local_repository(dir.path());
+
     let mut interruptions = 0;
     let summary = loop {
         // Allow one more write than in the previous attempt.
@@ -312,6 +321,7 @@ async fn interrupted_backup_is_invisible_until_resumed() {
             Err(error) => assert_eq!(error.code(), Code::BackupStorage),
         }
         interruptions += 1;
+        assert!(interruptions < 1000, "the backup never finished");
         if let Ok(name) = repository.find(None).await {
             // The backup is complete, and only the cleanup was interrupted.
             let verified = verify(&repository, &[name], &Progress::default()).await.unwrap();
@@ -322,9 +332,11 @@ async fn interrupted_backup_is_invisible_until_resumed() {
         // the new value.
         put_all(&client, &numbered(1, &format!("later {interruptions}"))).await;
     };
+
     assert!(interruptions > 2);
     assert!(summary.resumed);
     assert_eq!(repository.names().await.unwrap(), std::slice::from_ref(&summary.name));
+
     let manifest = repository.manifest(&summary.name).await.unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
     let options = RestoreOptions::default();
@@ -390,6 +402,7 @@ async fn incremental_backup_reads_only_changes() {
         let summary = back_up(&client, &repository, &options, &progress).await.unwrap();
         (summary, progress.get().2)
     };
+
     let (first, all_bytes) = backup().await;
     assert_eq!(first.backup_type, BackupType::Full);
 
@@ -405,18 +418,17 @@ async fn incremental_backup_reads_only_changes() {
     let (second, bytes) = backup().await;
     assert_eq!(second.backup_type, BackupType::Incremental(first.name.clone()));
     assert!(bytes > 0 && bytes < all_bytes / 10, "{bytes} of {all_bytes} bytes were read");
+
     let mut previous_name = second.name.clone();
-    let third = loop {
-        let (third, bytes) = backup().await;
-        assert_eq!((&third.backup_type, bytes), (&BackupType::Incremental(previous_name), 0));
-        assert_eq!(third.pairs, second.pairs);
-        if third.new_chunks == 0 {
-            break third;
-        }
-        // Regions were still splitting, so the chunk boundaries changed. Repeat the backup until
-        // the boundaries are stable.
-        previous_name = third.name;
+    let repeat_backup = async || {
+        let (next, bytes) = backup().await;
+        let base = std::mem::replace(&mut previous_name, next.name.clone());
+        assert_eq!((&next.backup_type, bytes), (&BackupType::Incremental(base), 0));
+        assert_eq!(next.pairs, second.pairs);
+        next
     };
+    // The chunk boundaries change for as long as regions are still splitting.
+    let third = eventually("no chunk is new", repeat_backup, |next| next.new_chunks == 0).await;
     assert_restorable(&client, &repository).await;
 
     // `UnsafeDestroyRange` leaves no MVCC delete markers, but the incremental backup must still
@@ -425,12 +437,14 @@ async fn incremental_backup_reads_only_changes() {
     let destroyed = KeyRange::new("key/0050", "key/0060");
     let remaining_keys =
         scan_all(&client).await.iter().filter(|pair| !destroyed.contains(&pair.key)).count();
+
     let store = Dialer::to(&cluster.stores()[0], RPC_TIMEOUT, &Security::default()).unwrap();
     let KeyRange { start: start_key, end: end_key } = destroyed;
     let request = UnsafeDestroyRangeRequest { start_key, end_key, ..Default::default() };
     let mut store = TikvClient::new(store.connect().await.unwrap());
     let response = store.unsafe_destroy_range(request).await.unwrap();
     assert_eq!(response.into_inner().error, "");
+
     let (fourth, _) = backup().await;
     assert_eq!(
         (fourth.backup_type, fourth.pairs),
@@ -468,6 +482,7 @@ async fn corruption_is_detected_and_never_restored() {
     let summary = take_backup(&client, &repository).await.unwrap();
     let files = std::fs::read_dir(dir.path().join("pieces")).unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
+
     for file in files.map(|entry| entry.unwrap().path()) {
         let intact = std::fs::read(&file).unwrap();
         for at in [0, intact.len() / 2, intact.len() - 1] {
@@ -481,14 +496,17 @@ async fn corruption_is_detected_and_never_restored() {
             let error = restore_newest(&restored, &repository, RestoreOptions::default()).await;
             assert_eq!(error.unwrap_err().code(), Code::BackupDamaged);
         }
+
         std::fs::remove_file(&file).unwrap();
         let error = restore_newest(&restored, &repository, RestoreOptions::default()).await;
         assert_eq!(error.unwrap_err().code(), Code::BackupDamaged);
         assert_eq!(scan_all(&restored).await, []);
+
         let next_backup = take_backup(&client, &repository).await.unwrap();
         assert_eq!(next_backup.new_chunks, 1, "the next backup should rewrite the missing chunk");
         assert_eq!(std::fs::read(&file).unwrap(), intact);
     }
+
     restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap();
     assert_eq!(scan_all(&restored).await, scan_all(&client).await);
 }
@@ -509,6 +527,7 @@ async fn corrupt_backup_is_removable_and_does_not_hide_others() {
     let (code, listed, stderr) = run(&cluster, &["backup", "list", at, "-o", "plain"], b"");
     assert_eq!((code, listed), (Some(1), format!("{intact}\n")), "{stderr}");
     assert!(stderr.contains("TK8002") && stderr.contains(&lost), "{stderr}");
+
     let prune = ["backup", "prune", at, "--keep", "1d"];
     assert!(
         run(&cluster, &prune, b"").2.contains("TK8002"),
@@ -517,6 +536,7 @@ async fn corrupt_backup_is_removable_and_does_not_hide_others() {
     run(&cluster, &["backup", "verify", at, "--remove-damaged"], b"");
     assert!(tinykv(&cluster, &prune).ends_with("1 backup left\n"));
     assert_eq!(tinykv(&cluster, &["backup", "list", at, "-o", "plain"]), format!("{intact}\n"));
+
     let (code, _, stderr) = run(&cluster, &["backup", "list", "/no/such/folder"], b"");
     assert_eq!(code, Some(5), "{stderr}");
 }
@@ -557,10 +577,12 @@ async fn v1_cluster_restores_one_key_mode_of_mixed_backup() {
     let dir = tempfile::tempdir().unwrap();
     let repository = local_repository(dir.path());
     take_backup(&client, &repository).await.unwrap();
+
     let (_cluster, restored) = cluster(ApiMode::V1).await;
     let error =
         restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::KeyModeConflict);
+
     let target = Target { from: "user/".into(), to: "user/".into() };
     let options = RestoreOptions { target, ..RestoreOptions::default() };
     assert_eq!(restore_newest(&restored, &repository, options).await.unwrap().written, 1);
@@ -632,6 +654,7 @@ async fn rerunning_command_resumes_killed_backup() {
     let dir = tempfile::tempdir().unwrap();
     let location = dir.path().join("new/backups");
     let path = location.to_str().unwrap();
+
     // At one byte per second, the backup reads its first page and then stalls for hours.
     let mut slow = command(&from, &["backup", path, "--rate", "1"]).spawn().unwrap();
     let checkpoints = || -> Vec<PathBuf> {
@@ -640,15 +663,12 @@ async fn rerunning_command_resumes_killed_backup() {
     };
     // Ignore temporary files. A checkpoint survives the kill only after it has been renamed to its
     // final name.
-    while checkpoints()
-        .iter()
-        .filter(|checkpoint| checkpoint.extension().is_some_and(|end| end != "tmp"))
-        .count()
-        < 2
-    {
+    let is_final = |file: &PathBuf| file.extension().is_some_and(|end| end != "tmp");
+    let final_checkpoints = async || {
         assert_eq!(slow.try_wait().unwrap(), None);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        checkpoints().into_iter().filter(is_final).count()
+    };
+    eventually("the backup has two checkpoints", final_checkpoints, |count| *count >= 2).await;
     slow.kill().unwrap();
     slow.wait().unwrap();
     assert_eq!(tinykv(&from, &["backup", "list", path, "-o", "plain"]), "");
@@ -658,6 +678,7 @@ async fn rerunning_command_resumes_killed_backup() {
     assert_eq!((&summary["keys"], &summary["continued"]), (&60.into(), &true.into()));
     assert_eq!(checkpoints(), [] as [PathBuf; 0]);
     assert!(tinykv(&from, &["backup", "verify", path]).ends_with(": all intact\n"));
+
     let (to, restored) = cluster(ApiMode::V1).await;
     let name = summary["backup"].as_str().unwrap();
     let stdout = tinykv(&to, &["restore", path, "--backup", &name[..8]]);

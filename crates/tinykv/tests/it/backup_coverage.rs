@@ -13,6 +13,7 @@ use client::{
     dial::Dialer,
     wire::{epoch_to_proto, peer_to_proto},
 };
+use eventually::eventually;
 use proto::{
     kvrpcpb::{self as pb, ApiVersion},
     tikvpb::tikv_client::TikvClient,
@@ -62,6 +63,7 @@ impl TestCluster {
         let bound = self.bound(key);
         let mut regions = self.regions().await.into_iter();
         let region = regions.find(|region| region.range.contains(&bound)).unwrap();
+
         for version in VERSIONS {
             let context = context(&region, version);
             let key = key.clone();
@@ -99,15 +101,13 @@ impl TestCluster {
 
     async fn split_at(&self, keys: &[Bytes]) {
         let bounds: Vec<Bytes> = keys.iter().map(|key| self.bound(key)).collect();
-        while self.client.split_regions(&bounds).await.unwrap() < 100 {}
+        let split = async || self.client.split_regions(&bounds).await.unwrap();
+        eventually("the regions have split", split, |percent| *percent >= 100).await;
     }
 
     async fn contents(&mut self) -> Contents {
-        loop {
-            if let Some(contents) = self.read_regions().await {
-                return contents;
-            }
-        }
+        let read = async || self.read_regions().await;
+        eventually("a scan has no region error", read, Option::is_some).await.unwrap()
     }
 
     /// Scans every region, with one scan per possible first key byte. Returns `None` after a region
@@ -122,6 +122,7 @@ impl TestCluster {
                     bound.clone()
                 }
             };
+
             let keys =
                 KeyRange { start: bound(&region.range.start), end: bound(&region.range.end) };
             for first in 0..=u8::MAX {
@@ -163,10 +164,13 @@ impl TestCluster {
             };
             let Ok(response) = self.store.raw_scan(request).await else { return Some(false) };
             let response = response.into_inner();
-            response.region_error.is_none().then_some(())?;
+            if response.region_error.is_some() {
+                return None;
+            }
             if response.kvs.iter().any(|kv| kv.error.is_some()) {
                 return Some(false);
             }
+
             for pb::KvPair { key, value, .. } in response.kvs {
                 let context = context.clone();
                 let cf = cf_name.to_owned();
@@ -192,6 +196,7 @@ impl TestCluster {
             version: self.client.timestamp().await.unwrap().0,
             ..Default::default()
         };
+
         let Ok(response) = self.store.kv_scan(request).await else { return Some(()) };
         let pb::ScanResponse { region_error, pairs, .. } = response.into_inner();
         let pairs = pairs.into_iter().filter(|pair| pair.error.is_none());
@@ -252,6 +257,7 @@ async fn round_trip(seed: u64) {
     if api == ApiMode::V2 {
         create_random_keyspaces(rng, &source.client).await;
     }
+
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().to_str().unwrap();
     let mut written = Contents::new();
@@ -269,6 +275,7 @@ async fn round_trip(seed: u64) {
             tinykv(&source.cluster, &["backup", dir]);
         }
     }
+
     source.split_at(&(0..rng.u64() % 6).map(|_| random_key(rng)).collect::<Vec<_>>()).await;
     assert!(written.len() > 30, "seed {seed}: the store accepted only {} keys", written.len());
     assert_eq!(

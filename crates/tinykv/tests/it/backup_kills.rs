@@ -68,6 +68,7 @@ impl TestCluster {
         std::fs::create_dir_all(&dir).unwrap();
         let scheduler = format!("{scheduler}:2379");
         let [addr, status] = [20160, 20180].map(|port| format!("{host}:{port}"));
+
         let mut process = command(TINYKV, &dir);
         process.args(["start", "--data", "data"]);
         match nth {
@@ -78,6 +79,7 @@ impl TestCluster {
         };
         process.args(["--config", &format!("replication.max-replicas={stores}")]);
         process.args(SETTINGS.iter().flat_map(|setting| ["--config", setting]));
+
         let ready_file = dir.join("ready.json");
         process.arg("--ready-file").arg(&ready_file);
         let mut process = Process::spawn(process, ready_file, dir.join("log")).unwrap();
@@ -129,6 +131,7 @@ impl Killer {
         let mut child = cluster.tinykv(args).spawn().unwrap();
         let max_delay = u64::try_from(self.max_delay.as_micros()).unwrap();
         tokio::time::sleep(Duration::from_micros(self.rng.range(0..max_delay))).await;
+
         if child.try_wait().unwrap().is_some() {
             self.max_delay = self.max_delay * 3 / 4;
         } else {
@@ -210,6 +213,7 @@ async fn backup_and_restore_stay_consistent_across_kills() {
     let max_delay = Duration::from_millis(500);
     let mut killer = Killer { rng, max_delay, command_kills: 0, store_kills: 0 };
     let mut snapshots = Vec::new();
+
     while killer.kills() < kills {
         killer.run_with_kill(&mut from, &backup).await;
         // Every listed backup must be intact, regardless of what was interrupted.
@@ -226,6 +230,7 @@ async fn backup_and_restore_stay_consistent_across_kills() {
         }
         txn.put("later", "and in no backup").await.unwrap();
         txn.commit().await.unwrap();
+
         killer.run_with_kill(&mut to, &restore).await;
         assert_success(&restore, &to.tinykv(&restore).output().unwrap());
         let name = repository.find(None).await.unwrap();
@@ -237,7 +242,8 @@ async fn backup_and_restore_stay_consistent_across_kills() {
         assert_eq!(money, INITIAL_BALANCE * ACCOUNTS as i64, "{name}");
         snapshots.push(pairs);
     }
-    for worker in workers.iter() {
+
+    for worker in &workers {
         worker.abort();
     }
     println!("killed {} commands and {} stores", killer.command_kills, killer.store_kills);

@@ -82,9 +82,11 @@ async fn partial_backup_restores_default_keyspace_with_warning() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, types::parse::bytes::from_hex(hex).unwrap()).unwrap();
     }
+
     let (target, client) = cluster(ApiMode::V2).await;
     client.create_keyspace(&Keyspace::new(1, "shop")).await.unwrap();
     tinykv(&target, &["put", "kept", "1", "--keyspace", "shop"]);
+
     let args = ["restore", dir.path().to_str().unwrap(), "--overwrite", "--yes"];
     let (code, _, stderr) = run(&target, &args, b"");
     assert!(code == Some(0) && stderr.contains("only the keyspace DEFAULT"), "{stderr}");
@@ -103,10 +105,12 @@ async fn only_missing_restores_deleted_keys_and_keeps_newer_writes() {
             tinykv(&live, &["put", key, "old", kind]);
         }
         tinykv(&live, &["backup", dir]);
+
         for key in ["added", "changed"] {
             tinykv(&live, &["put", key, "new"]);
         }
         tinykv(&live, &["delete", "deleted"]);
+
         assert!(failure(&live, &["restore", dir]).contains("--only-missing"));
         assert!(tinykv(&live, &["restore", dir, "--only-missing"]).ends_with(": 1 key written\n"));
         assert_eq!(scan(&live, &[]), "added\tnew\nchanged\tnew\ndeleted\told\n");
@@ -143,6 +147,7 @@ async fn prune_keeps_backup_that_is_being_read() {
         put_all(&client, &numbered(5, value)).await;
         tinykv(&source, &["backup", &path]);
     }
+
     // Run a prune in another process just before each chunk is read.
     let prunes = Arc::new(AtomicUsize::new(0));
     let prune_count = Arc::clone(&prunes);
@@ -154,6 +159,7 @@ async fn prune_keeps_backup_that_is_being_read() {
         }
         Ok(())
     };
+
     let repository = Repository::new(Arc::new(Hooked(LocalStorage::new(dir.path()), hook)));
     let old = &repository.names().await.unwrap()[..1];
     let manifest = repository.manifest(&old[0]).await.unwrap();
@@ -189,6 +195,7 @@ async fn keys_with_different_ttls_are_restored_in_batches() {
         (Pair::new(format!("{number:04}"), "v"), ttl)
     });
     source.client().await.unwrap().raw().batch_put_with_ttls(pairs).await.unwrap();
+
     tinykv(&source, &["backup", dir]);
     tinykv(&target, &["restore", dir]);
     assert!(requests(&target, "raw_batch_put").await < 20);
@@ -220,6 +227,7 @@ async fn data_backups_and_exports_are_private_to_owner() {
         std::fs::create_dir_all(path).unwrap();
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
+
     let cluster = Cluster::builder().data_dir(&data).start().await.unwrap();
     tinykv(&cluster, &["put", "password", "secret"]);
     tinykv(&cluster, &["backup", backups.to_str().unwrap()]);

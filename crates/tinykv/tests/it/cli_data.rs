@@ -6,6 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use eventually::eventually_blocking;
 use tinykv::{ApiMode, Cluster};
 
 struct Fixture {
@@ -68,14 +69,17 @@ fn put_get_scan_and_delete_round_trip() {
         fixture.ok(&["get", "0x68656c6c6f", "-o", "json"]),
         "{\"key\":\"hello\",\"value\":\"world\"}\n"
     );
+
     let every_byte: Vec<u8> = (0..=255).collect();
     assert_eq!(fixture.run_with(&every_byte, &["put", "\\x00\\xff", "-"]).code, Some(0));
     assert_eq!(fixture.run(&["get", "\\x00\\xff"]).stdout, [&every_byte[..], b"\n"].concat());
+
     fixture.ok(&["put", "empty", ""]);
     assert_eq!(fixture.ok(&["get", "empty"]), "\n");
     assert_eq!(fixture.ok(&["scan", "--keys-only", "-o", "plain"]), "\\x00\\xff\nempty\nhello\n");
     assert_eq!(fixture.ok(&["scan", "e", "h", "--limit", "5"]), "KEY    VALUE\nempty\n");
     assert_eq!(fixture.ok(&["scan", "--prefix", "h", "--reverse"]), "KEY    VALUE\nhello  world\n");
+
     fixture.ok(&["delete", "hello"]);
     let missing = fixture.run(&["get", "hello"]);
     assert_eq!((missing.code, missing.stdout.len()), (Some(5), 0));
@@ -84,6 +88,7 @@ fn put_get_scan_and_delete_round_trip() {
         "{}",
         missing.stderr
     );
+
     fixture.ok(&["put", "hello", "elsewhere", "--cf", "write"]);
     assert_eq!(
         fixture.run(&["get", "hello"]).code,
@@ -97,6 +102,7 @@ fn failed_cas_exits_with_code_6() {
     let fixture = Fixture::start(ApiMode::V1);
     fixture.ok(&["cas", "--absent", "k", "1"]);
     fixture.ok(&["cas", "k", "1", "2"]);
+
     let failed_cas = fixture.run(&["cas", "k", "1", "3", "-o", "json"]);
     assert_eq!(failed_cas.code, Some(6));
     assert_eq!(failed_cas.stdout, b"{\"previous\":\"2\",\"swapped\":false}\n");
@@ -106,6 +112,7 @@ fn failed_cas_exits_with_code_6() {
         failed_cas.stderr
     );
     assert_eq!(fixture.ok(&["get", "k"]), "2\n");
+
     // Negative numbers must be parsed as values, not as flags.
     fixture.ok(&["cas", "k", "2", "-3"]);
     fixture.ok(&["cas", "k", "-3", "-0.5"]);
@@ -140,8 +147,10 @@ fn script_stops_at_first_error_unless_keep_going() {
         "{}",
         result.stderr
     );
+
     let result = fixture.run_with(script, &["shell", "--keep-going"]);
     assert_eq!((result.code, &result.stdout[..]), (Some(5), &b"1 2\n"[..]));
+
     let script = b"put t v ttl 100s\nttl t\nttl a\n\\out json\nttl a\n\\q\nget nope\n";
     let result = fixture.run_with(script, &["shell"]);
     assert_eq!(
@@ -158,12 +167,14 @@ fn bare_get_and_range_deletes_work_in_both_modes() {
         let every_byte: Vec<u8> = (0..=255).collect();
         assert_eq!(fixture.run_with(&every_byte, &["put", "b", "-", mode]).code, Some(0));
         assert_eq!(fixture.run(&["get", "b", "--bare", mode]).stdout, every_byte);
+
         for key in ["a/1", "a/2", "a0", "c"] {
             fixture.ok(&["put", key, "x", mode]);
         }
         let unconfirmed = fixture.run(&["delete", "--prefix", "a/", mode]);
         assert_eq!(unconfirmed.code, Some(7), "{}", unconfirmed.stderr);
         assert!(unconfirmed.stderr.contains("--yes is required"), "{}", unconfirmed.stderr);
+
         let keys = || fixture.ok(&["scan", "--keys-only", "-o", "plain", mode]);
         assert_eq!(keys(), "a/1\na/2\na0\nb\nc\n");
         fixture.ok(&["delete", "--prefix", "a/", "--yes", mode]);
@@ -198,7 +209,7 @@ fn admin_commands_manage_stores_regions_and_operators() {
         fixture.ok(&["operators", "split", &region, "m\\xff"]),
         "The operator is created.\n"
     );
-    assert!((0..600).any(|_| regions().lines().count() == 2), "the region did not split");
+    eventually_blocking("the region has split", regions, |list| list.lines().count() == 2);
     let upper = fixture.ok(&["regions", "z", "-o", "plain"]);
     assert!(upper.contains("\tm\\xff\t∞\t"), "{upper}");
     assert_eq!(fixture.ok(&["regions", "--check", "down-peer"]), "");
@@ -255,6 +266,7 @@ fn status_reports_healthy_cluster_as_json_and_text() {
         (&status["regions"]["leaderless"], &status["regions"]["under_replicated"]),
         (&0.into(), &0.into())
     );
+
     let text = fixture.ok(&["status"]);
     assert!(text.contains(" · 1 store · 5 regions · healthy\nSTORE  ADDRESS"), "{text}");
 }
@@ -277,6 +289,7 @@ fn shell_supports_transactions() {
     b	2
     c	3
     ");
+
     // The script pinned the cluster's key mode to transactional, so commands no longer need
     // `--txn`.
     assert_eq!(fixture.ok(&["get", "c"]), "3\n");

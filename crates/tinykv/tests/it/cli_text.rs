@@ -77,6 +77,7 @@ fn invalid_arguments_exit_with_code_2() {
     ] {
         assert_eq!(failure(args).0, Some(2), "{args:?}");
     }
+
     insta::assert_snapshot!(failure(&["get", "a", "-e", "nowhere"]).1, @r#"
     error[TK4108]: invalid address "nowhere": expected HOST:PORT
       cause  A scheduler address must be a host name or IP address followed by a port.

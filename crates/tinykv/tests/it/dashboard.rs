@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use client::shell::http;
+use eventually::eventually;
 use serde_json::Value;
 use tinykv::Cluster;
 use types::ApiMode;
@@ -12,15 +13,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fetches a page below `/dashboard` until `is_ready` accepts it, and returns the page.
 async fn page_where(scheduler: &str, path: &str, is_ready: impl Fn(&str) -> bool) -> String {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
-        let page = http::get(scheduler, &format!("/dashboard{path}"), TIMEOUT).await.unwrap().body;
-        if is_ready(&page) {
-            return page;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{scheduler}/dashboard{path}:\n{page}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let path = format!("/dashboard{path}");
+    let fetch = async || http::get(scheduler, &path, TIMEOUT).await.unwrap().body;
+    eventually(&format!("{scheduler}{path} is ready"), fetch, |page| is_ready(page)).await
 }
 
 async fn page_with(scheduler: &str, path: &str, texts: &[&str]) -> String {
@@ -35,6 +30,7 @@ async fn every_member_keeps_the_records_across_a_leader_change() {
     client.raw().put("a", "1").await.unwrap();
     let layout = client.layout();
     client.split_regions(&[layout.region_key(&layout.request_key("m".into()))]).await.unwrap();
+
     let has_writes = |page: &str| {
         let history: Value = serde_json::from_str(page).unwrap();
         let mut samples = history.as_array().unwrap().iter();
@@ -55,11 +51,9 @@ async fn every_member_keeps_the_records_across_a_leader_change() {
 
     let members = client.members().await.unwrap();
     let successor = members.iter().find(|member| !member.is_leader).unwrap().id;
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !client.learner_members().await.unwrap().is_empty() {
-        assert!(tokio::time::Instant::now() < deadline, "the members were not promoted");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let learners = async || client.learner_members().await.unwrap();
+    eventually("all members are promoted", learners, Vec::is_empty).await;
+
     // The old leader is deposed before it has passed this event on.
     let body = r#"{"leader-schedule-limit": 17}"#;
     let changed = http::post(&cluster.endpoints()[0], "/pd/api/v1/config", body, TIMEOUT).await;

@@ -34,6 +34,7 @@ fn example_writes_the_keys_that_the_command_line_shows() {
     let (process, scheduler) = dev(dir.path());
     let printed = shell(dir.path(), &scheduler, &[EXAMPLE, &format!("http://{scheduler}")]);
     let responses: Vec<&str> = printed.lines().filter(|line| !line.starts_with('#')).collect();
+
     assert_eq!(
         responses,
         [
@@ -48,6 +49,7 @@ fn example_writes_the_keys_that_the_command_line_shows() {
             "404",
         ]
     );
+
     let (code, value, _) = output(TINYKV, dir.path(), &["-e", &scheduler, "get", "accounts/grace"]);
     assert_eq!((code, &value[..]), (0, "30\n"));
     process.stop();
@@ -61,6 +63,7 @@ fn manual_transcripts_match_actual_output() {
     let blocks = page.split("```console").skip(1).map(|rest| rest.split("```").next().unwrap());
     let exchanges: Vec<&str> = blocks.flat_map(|block| block.split("\n$ ").skip(1)).collect();
     assert!(exchanges.len() > 8, "too few commands were found");
+
     for exchange in exchanges {
         // A command continues on indented lines.
         let mut lines = exchange.lines();

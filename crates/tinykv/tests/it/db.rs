@@ -3,6 +3,7 @@
 
 use std::{sync::Barrier, thread};
 
+use eventually::eventually_blocking;
 use tempfile::TempDir;
 use tinykv::{ApiMode, Batch, Bytes, Cluster, Db, Iter, Result, Snapshot, Transaction};
 use types::{
@@ -69,6 +70,7 @@ fn transaction_conflicts_with_every_kind_of_write_to_its_reads() -> Result<()> {
         &|| db.delete("k"),
         &|| db.delete_range("a", "l"),
     ];
+
     for write in writes {
         let mut reader = db.begin()?;
         let mut writer = db.begin()?;
@@ -77,6 +79,7 @@ fn transaction_conflicts_with_every_kind_of_write_to_its_reads() -> Result<()> {
         let before = db.get("k")?;
         write()?;
         assert_eq!((reader.get("k")?, read_only.get("k")?), (before.clone(), before));
+
         reader.put("out", "1")?;
         writer.put("k", "lost update")?;
         increment(&mut unrelated, "unrelated")?;
@@ -141,6 +144,7 @@ fn concurrent_counters_lose_no_update() {
     let (db, _dir) = open();
     let db = &db;
     let start = &Barrier::new(THREADS as usize);
+
     thread::scope(|scope| {
         for thread in 0..THREADS {
             scope.spawn(move || {
@@ -162,6 +166,7 @@ fn concurrent_counters_lose_no_update() {
             });
         }
     });
+
     assert_eq!(number(db.get("counter").unwrap()), THREADS * INCREMENTS);
 }
 
@@ -210,6 +215,7 @@ fn invalid_input_is_rejected_and_changes_nothing() -> Result<()> {
     let (db, _dir) = open();
     let long = vec![b'k'; KEY_BYTES_MAX + 1];
     let huge = vec![0; VALUE_BYTES_MAX + 1];
+
     let mut txn = db.begin()?;
     assert_eq!(code(txn.put("", "v")), Code::InvalidRequest);
     assert_eq!(code(txn.put(long.clone(), "v")), Code::KeyTooLarge);
@@ -219,6 +225,7 @@ fn invalid_input_is_rejected_and_changes_nothing() -> Result<()> {
     assert!(txn.put_with_ttl("k", "v", 1).unwrap_err().help().contains("with_ttl()"));
     txn.put(long[1..].to_vec(), "the longest key")?;
     txn.commit()?;
+
     assert_eq!(code(db.delete("")), Code::InvalidRequest);
     assert_eq!(
         code(db.compare_and_swap("k", None, Some(huge.clone().into()))),
@@ -267,9 +274,8 @@ fn keys_expire_in_the_database_but_not_in_a_snapshot() -> Result<()> {
     txn.commit()?;
     let snapshot = db.snapshot()?;
     let before = keys(snapshot.iter()?);
-    while db.get("brief")?.is_some() {
-        thread::park_timeout(std::time::Duration::from_millis(20));
-    }
+
+    eventually_blocking("the key has expired", || db.get("brief").unwrap(), Option::is_none);
     assert_eq!(keys(db.begin()?.iter()?), ["lasting"]);
     assert_eq!(keys(snapshot.iter()?), before);
     Ok(())
@@ -280,7 +286,13 @@ fn transactions_span_keyspaces_but_range_deletions_do_not() -> Result<()> {
     let dir = TempDir::new().unwrap();
     let db = Db::builder().configure(|config| config.storage.api = ApiMode::V2).open(&dir)?;
     let all = ["r\0\0\0a", "r\0\0\x01a", "r\0\0\x02a"];
-    db.transaction(|txn| all.iter().try_for_each(|key| txn.put_with_ttl(*key, "v", 3600)))?;
+    db.transaction(|txn| {
+        for key in all {
+            txn.put_with_ttl(key, "v", 3600)?;
+        }
+        Ok(())
+    })?;
+
     assert_eq!(keys(db.iter()?), all);
     assert_eq!(db.scan("r\0\0\x01", "", 10)?.len(), 1);
     assert_eq!(code(db.batch().put("x\0\0\0a", "v")), Code::KeyspacePrefix);
@@ -366,26 +378,37 @@ mod kill {
             config.raftstore.raft_base_tick_interval = Duration::from_millis(10);
             config.raftstore.split_region_check_tick_interval = Duration::from_millis(10);
         });
+
         let db = &builder.open(dir).unwrap();
         thread::scope(|scope| {
             for writer in WRITERS {
                 scope.spawn(move || {
-                    let keys = || (0..KEYS).map(|at| format!("{at:03}/{writer}"));
                     for next in number(db.get(format!("000/{writer}")).unwrap()) + 1.. {
-                        let value = || format!("{next:0500}");
-                        if writer == "batch" {
-                            let mut batch = db.batch();
-                            keys().try_for_each(|key| batch.put(key, value())).unwrap();
-                            batch.commit().unwrap();
-                        } else {
-                            db.transaction(|txn| keys().try_for_each(|key| txn.put(key, value())))
-                                .unwrap();
-                        }
+                        set_all_keys(db, writer, &format!("{next:0500}")).unwrap();
                         println!("\n{writer} {next}");
                     }
                 });
             }
         });
+    }
+
+    /// Atomically sets all keys of `writer` to `value`, by the method that `writer` names.
+    fn set_all_keys(db: &Db, writer: &str, value: &str) -> Result<()> {
+        let keys = || (0..KEYS).map(|at| format!("{at:03}/{writer}"));
+        if writer == "batch" {
+            let mut batch = db.batch();
+            for key in keys() {
+                batch.put(key, value.to_owned())?;
+            }
+            return batch.commit();
+        }
+
+        db.transaction(|txn| {
+            for key in keys() {
+                txn.put(key, value.to_owned())?;
+            }
+            Ok(())
+        })
     }
 
     /// Kills a writing process after `commits` commits. Returns each writer's last acknowledged
@@ -397,6 +420,7 @@ mod kill {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
+
         let mut acknowledged = [0; 2];
         let mut seen = 0;
         for line in BufReader::new(child.stdout.take().unwrap()).lines().map_while(|it| it.ok()) {
@@ -408,8 +432,9 @@ mod kill {
                 child.kill().unwrap();
             }
         }
+
         child.wait().unwrap();
-        assert!(commits <= seen, "the writer exited by itself");
+        assert!(seen >= commits, "the writer exited by itself");
         acknowledged
     }
 

@@ -5,12 +5,13 @@
 use std::{path::Path, thread};
 
 use client::{CertificateFiles, Client, Options, Security};
+use eventually::{eventually, eventually_blocking};
 use tokio::sync::watch;
 use types::{Code, KeyRange, PeerRole};
 
 use crate::{
     processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on, output},
-    schedulers::{run_counter, unique_loopback_host},
+    schedulers::{run_counter, unique_loopback_host, wait_for_progress, wait_for_promotions},
 };
 
 #[test]
@@ -30,7 +31,7 @@ fn issued_certificates_enforce_tls_and_roles() {
     let node = ok(&[&issue[..], &["node", "--role", "peer"]].concat());
     assert_eq!(node, "tls/node.pem\ntls/node-key.pem\ntls/roles.toml\n");
     ok(&[&issue[..], &["app", "--role", "write"]].concat());
-    ok(&[&issue[..], &["look", "--role", "read"]].concat());
+    ok(&[&issue[..], &["reader", "--role", "read"]].concat());
     ok(&[&issue[..], &["ops", "--role", "admin"]].concat());
     let no_prefix = [&issue[..], &["some", "--role", "read", "--prefix", ""]].concat();
     let (code, _, stderr) = output(TINYKV, dir, &no_prefix);
@@ -56,18 +57,18 @@ fn issued_certificates_enforce_tls_and_roles() {
         output(TINYKV, dir, &args)
     };
     assert_eq!(run("app", &["put", "hello", "world"]).0, 0);
-    assert_eq!(run("look", &["get", "hello"]), (0, "world\n".to_owned(), String::new()));
-    assert_eq!(run("look", &["regions"]).0, 0);
-    let (code, status, _) = run("look", &["status"]);
+    assert_eq!(run("reader", &["get", "hello"]), (0, "world\n".to_owned(), String::new()));
+    assert_eq!(run("reader", &["regions"]).0, 0);
+    let (code, status, _) = run("reader", &["status"]);
     assert_eq!(code, 0, "{status}");
     assert!(status.contains("healthy") && !status.contains("roles-path"), "{status}");
 
-    assert!(run("look", &["scheduler"]).1.contains("leader"));
-    assert_eq!(run("look", &["export", "all.jsonl"]).1, "1 key written\n");
+    assert!(run("reader", &["scheduler"]).1.contains("leader"));
+    assert_eq!(run("reader", &["export", "all.jsonl"]).1, "1 key written\n");
     assert_eq!(run("app", &["import", "all.jsonl"]).1, "1 key imported\n");
     assert_eq!(run("app", &["backup", "backups"]).0, 0);
     assert_eq!(run("app", &["restore", "backups", "--prefix", "hello", "--to", "old"]).0, 0);
-    assert_eq!(run("look", &["get", "old"]).1, "world\n");
+    assert_eq!(run("reader", &["get", "old"]).1, "world\n");
 
     // A GC barrier appears in the status output, and only the admin role can remove the barrier.
     let name = "change feed/1?";
@@ -80,18 +81,17 @@ fn issued_certificates_enforce_tls_and_roles() {
         let ttl = std::time::Duration::from_secs(7200);
         assert!(client.txn().set_service_safe_point(name, at, ttl).await.unwrap());
     });
-    let status = run("look", &["status"]).1;
+    let status = run("reader", &["status"]).1;
     assert!(status.contains(name) && status.contains("tinykv barriers remove NAME"), "{status}");
     assert_eq!(run("app", &["barriers", "remove", name]).0, 7);
-    assert!(run("look", &["barriers"]).1.contains(name));
+    assert!(run("reader", &["barriers"]).1.contains(name));
     assert_eq!(run("ops", &["barriers", "remove", name]).0, 0);
-    assert!(!run("look", &["status"]).1.contains(name));
+    assert!(!run("reader", &["status"]).1.contains(name));
     assert!(run("ops", &["barriers", "remove", name]).2.contains("no GC barrier is named"));
 
-    let (code, _, stderr) = run("look", &["put", "hello", "you"]);
+    let (code, _, stderr) = run("reader", &["put", "hello", "you"]);
     assert_eq!(code, 7);
-    let rejected =
-        "error[TK2013]: permission denied: role write is required, but the role of look is read\n";
+    let rejected = "error[TK2013]: permission denied: role write is required, but the role of reader is read\n";
     assert!(stderr.starts_with(rejected), "{stderr}");
     let (code, _, stderr) = run("app", &["stores", "forget"]);
     assert_eq!(code, 7);
@@ -119,12 +119,13 @@ fn issued_certificates_enforce_tls_and_roles() {
         output(TINYKV, dir, &["get", "hello", "-e", endpoint, "--cert", "tls/app.pem"]);
     assert_eq!(code, 3);
     assert!(stderr.starts_with("error[TK1032]: "), "{stderr}");
+
     // The TLS settings can also come from environment variables.
     let mut command = crate::processes::command(TINYKV, dir);
     command.args(["get", "hello", "-e", &format!("https://{endpoint}")]);
     command.env("TINYKV_SECURITY__CA_PATH", "tls/ca.pem");
-    command.env("TINYKV_SECURITY__CERT_PATH", "tls/look.pem");
-    command.env("TINYKV_SECURITY__KEY_PATH", "tls/look-key.pem");
+    command.env("TINYKV_SECURITY__CERT_PATH", "tls/reader.pem");
+    command.env("TINYKV_SECURITY__KEY_PATH", "tls/reader-key.pem");
     assert_eq!(command.output().unwrap().stdout, b"world\n");
 }
 
@@ -137,6 +138,7 @@ fn log_status_and_doctor_warn_about_expiry_and_roles() {
     let (_, _, stderr) = run("cert issue --dir . --name node --role peer --days 1");
     assert!(stderr.contains("warning: CA certificate"), "{stderr}");
     assert_eq!(run("cert issue --dir . --name app --role read --days 10").0, 0);
+
     let start = "dev --memory --ca ca.pem --cert node.pem --key node-key.pem --config log.file=log";
     let start: Vec<&str> = start.split(' ').chain(EPHEMERAL_PORTS).collect();
     let (_cluster, ready) = Running::start(TINYKV, dir, &start);
@@ -154,25 +156,21 @@ fn log_status_and_doctor_warn_about_expiry_and_roles() {
         let (code, text, _) = run(&format!("{command} {connect}"));
         assert!(code == 8 && expected.iter().all(|part| text.contains(part)), "{text}");
     }
+
     let json = run(&format!("status -o json {connect}")).1;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json["roles_enforced"], false);
     assert_eq!(json["certificates"][0]["reported_by"].as_array().unwrap().len(), 2, "{json}");
+
+    let read_log = || std::fs::read_to_string(dir.join("log")).unwrap().replace('\\', "");
     let wait_for_log = |part: &str| {
-        block_on(async {
-            let logged = async {
-                while !std::fs::read_to_string(dir.join("log"))
-                    .unwrap()
-                    .replace('\\', "")
-                    .contains(part)
-                {
-                    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-                }
-            };
-            tokio::time::timeout(std::time::Duration::from_secs(60), logged).await.expect(part);
+        eventually_blocking(&format!("the log contains {part}"), read_log, |log| {
+            log.contains(part)
         });
     };
-    expected.into_iter().for_each(wait_for_log);
+    for part in expected {
+        wait_for_log(part);
+    }
 
     // The node's certificate file now holds a client certificate. The node must reject the new file
     // and keep its previous certificate.
@@ -218,11 +216,10 @@ async fn wait_until_replicated(client: &Client) {
         let voters = region.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
         voters.count() == NODES
     };
-    while !client.learner_members().await.unwrap().is_empty()
-        || !client.regions(KeyRange::all(), 100).await.unwrap().iter().all(is_replicated)
-    {
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+
+    wait_for_promotions(client).await;
+    let regions = async || client.regions(KeyRange::all(), 100).await.unwrap();
+    eventually("all regions are replicated", regions, |all| all.iter().all(is_replicated)).await;
 }
 
 #[test]
@@ -235,6 +232,7 @@ fn rolling_migration_to_tls_fails_no_request() {
     for args in [&["cert", "ca", "--dir", "tls"][..], &issue] {
         assert_eq!(output(TINYKV, dir, args).0, 0);
     }
+
     let tls = dir.join("tls");
     let files = CertificateFiles {
         ca: tls.join("ca.pem"),
@@ -257,6 +255,7 @@ fn rolling_migration_to_tls_fails_no_request() {
         let handles: Vec<_> = (0..NODES).map(spawn_node).collect();
         handles.into_iter().map(|node| node.join().unwrap()).collect()
     });
+
     block_on(async {
         // In the first pass, nodes enable TLS but still accept plaintext clients. In the second
         // pass, clients use TLS and nodes stop accepting plaintext.
@@ -268,20 +267,18 @@ fn rolling_migration_to_tls_fails_no_request() {
                 .await
                 .unwrap();
             wait_until_replicated(&client).await;
+
             let (progress, mut progress_rx) = watch::channel(0);
             let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
             for node in 0..NODES {
                 nodes.remove(0).stop();
                 nodes.push(cluster.run(node, settings));
-                let before = *progress_rx.borrow_and_update();
-                progress_rx
-                    .wait_for(|&now| before + 20 < now)
-                    .await
-                    .expect("the load task should keep running without a failed request");
+                wait_for_progress(&mut progress_rx).await;
             }
             drop(progress_rx);
             load.await.unwrap();
         }
+
         let error = Client::connect(&cluster.schedulers, Options::default()).await.unwrap_err();
         assert_eq!(error.code(), Code::TlsMismatch, "{error}");
     });

@@ -19,6 +19,7 @@ async fn export_and_import_round_trip_exactly() {
     }
     raw.put_with_ttl("ends", "later", Some(Duration::from_secs(5000))).await.unwrap();
     let sum = raw.checksum(KeyRange::all()).await.unwrap();
+
     let dir = tempfile::tempdir().unwrap();
     for name in ["pairs.csv", "pairs.jsonl"] {
         let file = dir.path().join(name);
@@ -31,6 +32,7 @@ async fn export_and_import_round_trip_exactly() {
         let ttl = raw.ttl("ends").await.unwrap();
         assert!(matches!(ttl, TimeToLive::Seconds(4000..=5000)), "{ttl:?}");
     }
+
     assert_eq!(
         tinykv(&from, &["export", "--raw", "--prefix", "end", "--format", "csv"]).lines().count(),
         2

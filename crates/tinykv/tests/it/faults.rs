@@ -131,9 +131,11 @@ async fn cluster_on_disk_keeps_its_writes_across_a_crash_and_a_drop() {
     let faults = cluster.faults();
     faults.pause(Node::Store(1)).await.unwrap();
     drop(cluster);
+
     for name in ["scheduler", "scheduler-2", "scheduler-3", "store-1", "store-2", "store-3"] {
         assert!(dir.path().join(name).join("FORMAT").exists(), "{name}");
     }
+
     // The drop has released the directories, although `faults` is still alive.
     let cluster = builder.start().await.unwrap();
     let raw = cluster.client().await.unwrap().raw();
@@ -147,6 +149,7 @@ async fn paused_node_accepts_connections_and_responds_only_after_resuming() {
     let cluster = three_stores().start().await.unwrap();
     let faults = cluster.faults();
     let leader = cluster.leader_of("k").await.unwrap();
+
     for node in [Node::Scheduler(1), leader] {
         faults.pause(node).await.unwrap();
         let mut connection = greet(&cluster.node_info(node).unwrap().address).await;
@@ -160,6 +163,7 @@ async fn paused_node_accepts_connections_and_responds_only_after_resuming() {
         faults.resume(node).await.unwrap();
         connection.read_u8().await.unwrap();
     }
+
     faults.transfer_leader("k", leader).await.unwrap();
     let raw = cluster.client().await.unwrap().raw();
     assert_eq!(raw.get("k").await.unwrap(), Some("new".into()));
@@ -229,6 +233,7 @@ async fn scheduler_fails_over_under_each_fault() {
     let faults = cluster.faults();
     let client = cluster.client().await.unwrap();
     let mut last = client.timestamp().await.unwrap();
+
     for fault in ["crash", "isolate", "pause"] {
         let leader = cluster.scheduler_leader().await.unwrap();
         match fault {
@@ -240,6 +245,7 @@ async fn scheduler_fails_over_under_each_fault() {
         let next = client.timestamp().await.unwrap();
         assert!(last < next, "{fault}");
         last = next;
+
         faults.recover().await.unwrap();
         faults.transfer_scheduler_leader(leader).await.unwrap();
         assert_eq!(cluster.scheduler_leader().await.unwrap(), leader, "{fault}");
@@ -255,7 +261,7 @@ async fn scheduler_client_notices_that_a_paused_leader_was_replaced() {
     let mut failover = std::pin::pin!(scheduler.until_failover());
     assert!(futures_util::FutureExt::now_or_never(&mut failover).is_none());
     cluster.faults().pause(cluster.scheduler_leader().await.unwrap()).await.unwrap();
-    failover.await;
+    tokio::time::timeout(Duration::from_secs(120), failover).await.unwrap();
     assert!(scheduler.is_bootstrapped(Default::default()).await.unwrap().bootstrapped);
 }
 
@@ -313,6 +319,7 @@ async fn faults_apply_to_a_cluster_with_tls_and_roles() {
     for command in [&["cert", "ca", "--dir", "."][..], &issue] {
         assert_eq!(output(TINYKV, dir.path(), command).0, 0);
     }
+
     let builder = three_stores().schedulers(3).configure(|config| {
         let security = &mut config.security;
         [security.ca_path, security.cert_path, security.key_path, security.roles_path] =
@@ -323,14 +330,17 @@ async fn faults_apply_to_a_cluster_with_tls_and_roles() {
         cluster.dashboard_url(),
         Some(format!("https://{}/dashboard", cluster.endpoints()[0]))
     );
+
     let faults = cluster.faults();
     let raw = cluster.client().await.unwrap().raw();
     raw.put("k", "v").await.unwrap();
     let leader = cluster.leader_of("k").await.unwrap();
+
     faults.isolate(leader).await.unwrap();
     faults.crash(Node::Scheduler(1)).await.unwrap();
     assert_ne!(cluster.leader_of("k").await.unwrap(), leader);
     faults.crash(leader).await.unwrap();
+
     faults.recover().await.unwrap();
     faults.split("m").await.unwrap();
     faults.transfer_leader("k", leader).await.unwrap();
@@ -354,6 +364,7 @@ async fn misuse_is_an_error_and_shutdown_works_under_any_fault() {
     invalid(faults.transfer_leader("k", scheduler).await, "scheduler-1 is not a store");
     invalid(faults.transfer_scheduler_leader(first).await, "store-1 is not a scheduler");
     invalid(faults.split("").await, "the key is empty");
+
     cluster.wait_for_replication().await.unwrap();
     let replicas = cluster.region_of("k").await.unwrap().replicas;
     let spare = cluster.store_nodes().into_iter().find(|store| !replicas.contains(store));

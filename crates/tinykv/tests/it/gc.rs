@@ -2,6 +2,7 @@
 //! collection.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
+use eventually::eventually_blocking;
 use proto::pdpb::{self, pd_client::PdClient};
 use serde_json::Value;
 
@@ -27,9 +28,8 @@ fn status_advises_gc_until_a_round_has_run() {
     let lines = (0..300).map(|n| format!("{{\"key\":\"k{n}\",\"value\":\"{}\"}}\n", value()));
     std::fs::write(dir.path().join("pairs"), lines.collect::<String>()).unwrap();
     assert_eq!(run("import --raw pairs").0, 0);
-    assert!(
-        (0..1000).any(|_| json("status -o json")["stores"][0]["used"].as_u64() > Some(8 << 20))
-    );
+    let used = || json("status -o json")["stores"][0]["used"].as_u64();
+    eventually_blocking("the store reports the data", used, |used| *used > Some(8 << 20));
     assert!(!is_advised("status"), "raw data has no old versions");
 
     assert_eq!(run("put --txn a 1").0, 0);

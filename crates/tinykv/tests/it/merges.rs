@@ -11,6 +11,7 @@ use chaos::{
     network::Network,
 };
 use client::{Client, Options, Pair, RegionInfo, TxnClient, shell::http};
+use eventually::eventually;
 use serde_json::json;
 use types::{Bytes, KeyRange, TimeStamp};
 
@@ -54,6 +55,7 @@ impl TestCluster {
             settings,
         })
         .unwrap();
+
         let network = Network::start(&nodes).await.unwrap();
         for node_id in nodes.node_ids() {
             nodes.start(node_id).unwrap();
@@ -61,6 +63,7 @@ impl TestCluster {
         nodes.wait_until_ready().await.unwrap();
         let client = Client::connect([nodes.endpoints()], Options::default()).await.unwrap();
         let cluster = TestCluster { nodes, _network: network, client, regions: Regions::default() };
+
         let is_replicated = |info: &RegionInfo| {
             let peers = &info.region.peers;
             peers.len() == stores && peers.iter().all(|peer| peer.role == types::PeerRole::Voter)
@@ -103,7 +106,7 @@ impl TestCluster {
         self.wait_until("the regions have split", is_split).await;
         let before = self.merges().await;
         self.set_merge_limit(CONCURRENT_MERGES).await;
-        let has_started = async || before < self.merges().await && self.is_merging().await;
+        let has_started = async || self.merges().await > before && self.is_merging().await;
         self.wait_until("regions merge", has_started).await;
     }
 
@@ -113,6 +116,7 @@ impl TestCluster {
         tokio::task::block_in_place(|| self.nodes.run_cli(&args)).map_err(|error| error.to_string())
     }
 
+    /// Polls until `condition` holds. Unlike [`eventually`], prints the nodes' logs on a timeout.
     async fn wait_until(&self, description: &str, condition: impl AsyncFn() -> bool) {
         let poll = async {
             while !condition().await {
@@ -178,7 +182,7 @@ async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
         cluster.start_merges().await;
         let before = cluster.merges().await;
         cluster.tinykv(&["backup", path]).unwrap();
-        before < cluster.merges().await
+        cluster.merges().await > before
     };
     cluster.wait_until("regions merge during a backup", overlaps_merge).await;
     let repository = Repository::new(Arc::new(LocalStorage::new(&location)));
@@ -238,12 +242,14 @@ async fn cached_route_of_a_merged_region_works_without_the_scheduler() {
     let raw = cluster.client().await.unwrap().raw();
     raw.put("a", "1").await.unwrap();
     cluster.wait_for_replication().await.unwrap();
+
     // The client learns the address of every store, and the route to the source.
     cluster.faults().split("m").await.unwrap();
     for store in cluster.store_nodes() {
         cluster.faults().transfer_leader("z", store).await.unwrap();
         raw.put("z", "1").await.unwrap();
     }
+
     let region_of = async |key: &'static str| cluster.region_of(key).await.unwrap().id;
     let target = region_of("a").await;
     let source = region_of("z").await;
@@ -251,14 +257,12 @@ async fn cached_route_of_a_merged_region_works_without_the_scheduler() {
         json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target });
     let endpoint = &cluster.endpoints()[0];
     let body = body.to_string();
-    let merged = async {
-        while region_of("z").await != target {
-            // The scheduler rejects the request while another operator is running.
-            http::post(endpoint, "/pd/api/v1/operators", &body, TIMEOUT).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+    let merge = async || {
+        // The scheduler rejects the request while another operator is running.
+        http::post(endpoint, "/pd/api/v1/operators", &body, TIMEOUT).await.unwrap();
+        region_of("z").await
     };
-    tokio::time::timeout(TIMEOUT, merged).await.unwrap();
+    eventually("the regions have merged", merge, |region| *region == target).await;
 
     cluster.faults().crash(tinykv::Node::Scheduler(1)).await.unwrap();
     raw.put("z", "2").await.unwrap();

@@ -79,6 +79,7 @@ fn manual_procedures_work_as_written() {
         }
         None
     };
+
     let failed: Vec<String> = thread::scope(|scope| {
         let sites = (1..)
             .zip(PROCEDURES)
@@ -87,6 +88,7 @@ fn manual_procedures_work_as_written() {
         sites.into_iter().filter_map(|site| site.join().unwrap()).collect()
     });
     assert!(failed.is_empty(), "docs/operating: these procedures failed: {failed:?}");
+
     let executed: BTreeSet<&str> = page.iter().flat_map(Section::executed_commands).collect();
     let untested = page
         .iter()

@@ -1,8 +1,6 @@
 //! Tests the binaries as real processes: output streams, the ready file, signals and exit codes.
 //!
 //! Every process listens on ephemeral ports, and keeps its data in its own directory or in memory.
-//! The tests never sleep. They wait only for a process to report that it is ready, or for it to
-//! exit.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use std::{
@@ -12,6 +10,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
+use eventually::eventually_blocking;
 use proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     kvrpcpb::{RawGetRequest, RawGetResponse},
@@ -146,9 +145,11 @@ fn dev_reports_addresses_and_exits_0_on_signal() {
             std::net::TcpStream::connect(addr).unwrap();
         }
         assert_eq!(ready["scheduler"], ready["schedulers"][0]);
+
         process.signal(signal);
         assert_eq!(process.exit_code(), 0);
     }
+
     assert_eq!(
         std::fs::read_dir(dir.path()).unwrap().count(),
         1,
@@ -181,6 +182,7 @@ fn dev_schedulers_transfer_leadership_and_survive_restart() {
         let args: Vec<&str> = start.iter().copied().chain(EPHEMERAL_PORTS).collect();
         let (process, ready) = Running::start(TINYKV, dir.path(), &args);
         let endpoint = ready["schedulers"][1].as_str().unwrap();
+
         let run = |words: &str| {
             let words = words.split(' ').chain(["-e", endpoint, "-o", "json"]);
             let (code, stdout, stderr) = output(TINYKV, dir.path(), &Vec::from_iter(words));
@@ -196,10 +198,13 @@ fn dev_schedulers_transfer_leadership_and_survive_restart() {
             assert_eq!((ids.len(), &ids), (3, &*members.get_or_insert(ids.clone())));
             leader.map(|leader| leader["id"].as_u64().unwrap())
         };
+
         run("put key value --txn");
         let before = leader();
         run("scheduler transfer");
-        while leader().is_none_or(|now| Some(now) == before) {}
+        eventually_blocking("the leader has changed", leader, |now| {
+            now.is_some() && *now != before
+        });
         assert!(run("get key --txn").contains("value"));
         process.signal(Signal::TERM);
         assert_eq!(process.exit_code(), 0);
@@ -264,6 +269,7 @@ fn second_signal_exits_immediately() {
         let path = "/tikvpb.Tikv/RawGet".parse().unwrap();
         let codec = tonic_prost::ProstCodec::<RawGetRequest, RawGetResponse>::default();
         let stuck = std::pin::pin!(store.client_streaming(request, path, codec));
+
         let mut health = HealthClient::new(channel);
         tokio::select! {
             biased;
@@ -272,6 +278,7 @@ fn second_signal_exits_immediately() {
             // proves that the server has received the stuck call.
             healthy = health.check(HealthCheckRequest::default()) => drop(healthy.unwrap()),
         }
+
         // Keep the stuck call's future alive during the shutdown, because dropping the future would
         // cancel the call.
         process.signal(Signal::TERM);
@@ -395,6 +402,7 @@ fn config_errors_report_location_and_exit_3() {
         "[server]\nadr = \"127.0.0.1:1\"\n\n[log]\nlevel = 3\n",
     )
     .unwrap();
+
     for args in [&["config", "check", "wrong.toml"][..], &["dev", "--config-file", "wrong.toml"]] {
         let (code, stdout, stderr) = output(TINYKV, dir.path(), args);
         assert_eq!((code, stdout.as_str()), (3, ""), "{args:?}");
@@ -407,6 +415,7 @@ fn config_errors_report_location_and_exit_3() {
             "{stderr}"
         );
     }
+
     let (code, _, stderr) = output(TINYKV, dir.path(), &["dev", "--schedulers", "8"]);
     assert_eq!(code, 3, "{stderr}");
     let (code, _, stderr) = output(SCHEDULER, dir.path(), &["-L", "info", "word"]);

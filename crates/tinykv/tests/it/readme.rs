@@ -27,13 +27,13 @@ fn transcripts(text: &str) -> Vec<Exchange> {
     for (index, line) in text.lines().enumerate() {
         if line.starts_with("```") {
             inside = line == "```console";
-        } else if let (true, Some(command)) = (inside, line.strip_prefix("$ ")) {
+        } else if inside && let Some(command) = line.strip_prefix("$ ") {
             exchanges.push(Exchange {
                 line: index + 1,
                 command: command.into(),
                 output: String::new(),
             });
-        } else if let (true, Some(exchange)) = (inside, exchanges.last_mut()) {
+        } else if inside && let Some(exchange) = exchanges.last_mut() {
             exchange.output += line;
             exchange.output += "\n";
         }

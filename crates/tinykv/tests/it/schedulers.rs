@@ -8,6 +8,7 @@
 use std::{thread, time::Duration};
 
 use client::{Client, Options, RawClient, TxnClient, shell::http};
+use eventually::eventually;
 use tokio::sync::watch;
 
 use crate::processes::{Running, TINYKV, block_on};
@@ -99,22 +100,30 @@ impl TestCluster {
     /// Waits until all running members agree on the membership and on a running leader, and returns
     /// the leader's index.
     async fn leader(&self) -> usize {
-        loop {
-            let mut responses = Vec::new();
+        let member_lists = async || {
+            let mut lists = Vec::new();
             for member in 0..MEMBERS {
-                responses.extend(self.member_list(member).await);
+                lists.extend(self.member_list(member).await);
             }
-            let url = responses[0]["leader"]["client_urls"][0].as_str().unwrap_or_default();
-            let leader =
-                self.addresses.iter().position(|address| url == format!("http://{address}"));
-            let agree = responses.iter().all(|response| *response == responses[0]);
-            if let Some(leader) = leader.filter(|&leader| agree && self.members[leader].is_some())
-                && responses[0]["members"].as_array().unwrap().len() == MEMBERS
-            {
-                return leader;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            lists
+        };
+
+        let agree = |lists: &Vec<_>| self.agreed_leader(lists).is_some();
+        let lists = eventually("the members agree on a leader", member_lists, agree).await;
+        self.agreed_leader(&lists).unwrap()
+    }
+
+    /// Returns the leader's index, if `lists` are equal and complete and the leader is running.
+    fn agreed_leader(&self, lists: &[serde_json::Value]) -> Option<usize> {
+        let first = &lists[0];
+        let url = first["leader"]["client_urls"][0].as_str()?;
+        let leader =
+            self.addresses.iter().position(|address| url == format!("http://{address}"))?;
+
+        let is_agreed = lists.iter().all(|list| list == first)
+            && self.members[leader].is_some()
+            && first["members"].as_array().unwrap().len() == MEMBERS;
+        is_agreed.then_some(leader)
     }
 }
 
@@ -134,10 +143,12 @@ pub(crate) async fn run_counter(raw: RawClient, txns: TxnClient, progress: watch
             "timestamps should never go backwards"
         );
         latest = txn.start_ts();
+
         if number > 1 {
             assert_eq!(txn.get("count").await.unwrap().unwrap(), before.as_bytes());
             assert_eq!(raw.get("count").await.unwrap().unwrap(), before.as_bytes());
         }
+
         txn.put("count", now.clone()).await.unwrap();
         committed = txn.commit().await.unwrap().unwrap();
         raw.put("count", now).await.unwrap();
@@ -145,6 +156,21 @@ pub(crate) async fn run_counter(raw: RawClient, txns: TxnClient, progress: watch
             return;
         }
     }
+}
+
+/// Waits until [`run_counter`] has finished more than 20 further rounds.
+pub(crate) async fn wait_for_progress(progress: &mut watch::Receiver<u64>) {
+    let before = *progress.borrow_and_update();
+    progress
+        .wait_for(|&now| now > before + 20)
+        .await
+        .expect("the load task should keep running without a failed request");
+}
+
+/// Waits until no scheduler member is a learner.
+pub(crate) async fn wait_for_promotions(client: &Client) {
+    let learners = async || client.learner_members().await.unwrap();
+    eventually("all members are promoted", learners, Vec::is_empty).await;
 }
 
 #[test]
@@ -155,18 +181,16 @@ fn transactions_survive_scheduler_leader_kills() {
         let client = Client::connect(&cluster.addresses, Options::default()).await.unwrap();
         let (progress, mut progress_rx) = watch::channel(0);
         let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
-        while !client.learner_members().await.unwrap().is_empty() {}
+        wait_for_promotions(&client).await;
+
         for _ in 0..MEMBERS {
             let leader = cluster.leader().await;
             cluster.members[leader] = None;
-            let before = *progress_rx.borrow_and_update();
-            progress_rx
-                .wait_for(|&now| before + 20 < now)
-                .await
-                .expect("the load task should keep running without a failed request");
+            wait_for_progress(&mut progress_rx).await;
             assert_ne!(cluster.leader().await, leader);
             cluster.members[leader] = Some(cluster.run_member(leader));
         }
+
         drop(progress_rx);
         load.await.unwrap();
     });
@@ -188,23 +212,22 @@ fn first_scheduler_can_fail_after_others_join() {
             .wait_for(|&now| now > 0)
             .await
             .expect("the load task should keep running without a failed request");
+
         for member in 1..MEMBERS {
             cluster.members.push(Some(cluster.run_with(member, &["--join", &first])));
         }
         assert_eq!(cluster.leader().await, 0);
-        while !client.learner_members().await.unwrap().is_empty() {}
+        wait_for_promotions(&client).await;
+
         // Clients and stores refresh their member list after five seconds. Wait eight seconds, so
         // that the client and the store know the new members.
         let joined = cluster.last_heartbeat().await;
-        while cluster.last_heartbeat().await < joined + 8_000_000_000 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let heartbeat = async || cluster.last_heartbeat().await;
+        eventually("eight seconds have passed", heartbeat, |at| *at >= joined + 8_000_000_000)
+            .await;
+
         cluster.members[0] = None;
-        let before = *progress_rx.borrow_and_update();
-        progress_rx
-            .wait_for(|&now| before + 20 < now)
-            .await
-            .expect("the load task should keep running without a failed request");
+        wait_for_progress(&mut progress_rx).await;
         drop(progress_rx);
         load.await.unwrap();
     });

@@ -7,6 +7,7 @@ use client::{
     error::Kind,
     txn::{CommitMode, Locking},
 };
+use eventually::eventually;
 use tinykv::{ApiMode, Cluster};
 use types::{Bytes, KeyRange};
 
@@ -128,6 +129,7 @@ async fn transfer(
         Locking::Optimistic => txns.begin().await?,
         Locking::Pessimistic => txns.begin_pessimistic().await?,
     };
+
     // Lock the accounts in a fixed order to avoid deadlocks.
     let (low, high) = (from.min(to), from.max(to));
     let mut balance = [0; 2];
@@ -144,12 +146,14 @@ async fn transfer(
             }
         }
     }
+
     let change = if from == low { -money } else { money };
     let new_balances = [balance[0] + change, balance[1] - change];
     if new_balances.iter().any(|&balance| balance < 0) {
         txn.rollback();
         return Ok(false);
     }
+
     txn.put(account(low), new_balances[0].to_string()).await?;
     txn.put(account(high), new_balances[1].to_string()).await?;
     txn.commit().await.map(|_| true)
@@ -173,11 +177,13 @@ async fn concurrent_transfers_preserve_total_balance() {
     // several regions.
     let client = cluster.client().await.unwrap();
     let mut random = 99;
-    while client.regions(KeyRange::all(), 3).await.unwrap().len() < 3 {
+    let transfer_and_count_regions = async || {
         let from = next_random(&mut random) % 20;
         let to = 20 + next_random(&mut random) % 20;
         transfer(&txns, Locking::Optimistic, (from, to), 1).await.unwrap();
-    }
+        client.regions(KeyRange::all(), 3).await.unwrap().len()
+    };
+    eventually("there are three regions", transfer_and_count_regions, |count| *count >= 3).await;
 
     let mut clients = tokio::task::JoinSet::new();
     for worker in 0..6 {
@@ -200,6 +206,7 @@ async fn concurrent_transfers_preserve_total_balance() {
             }
         });
     }
+
     let readers = txns.clone();
     let sums = tokio::spawn(async move {
         for _ in 0..20 {
@@ -210,6 +217,7 @@ async fn concurrent_transfers_preserve_total_balance() {
             assert_eq!(sum, INITIAL_BALANCE * ACCOUNTS as i64, "at {}", snapshot.version());
         }
     });
+
     while let Some(result) = clients.join_next().await {
         result.unwrap();
     }

@@ -69,11 +69,13 @@ fn crashed_nodes_leave_no_threads_and_no_open_files() {
     cluster.run(json!({ "op": "split", "key": "m" }));
     cluster.run(json!({ "op": "pause", "node": "store-1" }));
     assert!(!cluster.node_threads().is_empty() && !cluster.open_files(&data).is_empty());
+
     for node in cluster.run(json!({ "op": "nodes" })).as_array().unwrap() {
         cluster.run(json!({ "op": "crash", "node": node }));
     }
     assert_eq!(cluster.open_files(&data), [] as [&Path; 0]);
     assert_eq!(cluster.node_threads(), [""; 0]);
+
     cluster.run(json!({ "op": "recover" }));
     let region = cluster.run(json!({ "op": "region_of", "key": "0x6d", "mode": "raw" }));
     assert_eq!(region["replicas"], json!(["store-1", "store-2", "store-3"]));
@@ -98,6 +100,7 @@ fn invalid_commands_get_errors_and_the_end_of_stdin_stops_the_cluster() {
         assert_eq!(error["code"], "TK4108");
         assert!(error["message"].as_str().unwrap().contains(expected), "{error}");
     }
+
     let response = cluster.send(json!({ "id": 7, "op": "pause", "node": "store-1" }));
     assert_eq!(response, json!({ "id": 7, "result": null }));
     let response = cluster.send(json!({ "op": "region_of", "key": "k", "timeout": 0.05 }));

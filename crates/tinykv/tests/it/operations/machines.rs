@@ -20,6 +20,7 @@ pub(super) fn start_and_stop(_: &Section, site: &mut Site) {
         site.wait_ready(&node(nth));
     }
     site.wait_until_replicated(3);
+
     for nth in 1..=3 {
         site.stop(&node(nth));
         site.ok(&format!("tinykv put restarted {nth}"));
@@ -61,12 +62,14 @@ pub(super) fn run_operators(section: &Section, site: &mut Site) {
         "replica-schedule-limit": 0, "region-schedule-limit": 0, "leader-schedule-limit": 0
     }));
     site.wait_until("no operator is running", |site| site.api("operators") == json!([]));
+
     let region = || site.api("regions")["regions"][0].clone();
     let store_id = |nth: usize| site.store_id(nth).parse::<u64>().unwrap();
     let has_voter = |nth: usize| {
         let peers = region()["peers"].as_array().unwrap().clone();
         peers.iter().any(|peer| peer["store_id"] == store_id(nth) && peer["is_learner"] == false)
     };
+
     let operators = "curl -s -X POST http://10.0.0.1:2379/pd/api/v1/operators -d";
     // The manual uses store IDs 1 to 4 and region ID 2. Substitute the actual IDs.
     let submit = |name: &str| {
@@ -81,6 +84,7 @@ pub(super) fn run_operators(section: &Section, site: &mut Site) {
         // is still running.
         site.wait_until(name, |site| site.run_at("shell", &text).out.contains("is created"));
     };
+
     submit("transfer-leader");
     site.wait_until("store 3 is the leader", |_| region()["leader"]["store_id"] == store_id(3));
     submit("transfer-peer");
@@ -94,6 +98,7 @@ pub(super) fn run_operators(section: &Section, site: &mut Site) {
     submit("split-region");
     site.wait_until("the region has split", |site| site.api("regions/count")["count"] == 2);
     submit("split-region");
+
     site.set_schedule_limits(json!({
         "replica-schedule-limit": 64, "region-schedule-limit": 2048, "leader-schedule-limit": 4
     }));
@@ -158,6 +163,7 @@ pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
     site.kill("store-2");
     site.kill("store-3");
     let recover = section.command("tinykv recover regions").replace("2,3", &lost);
+
     site.wait_until("the killed stores count as lost", |site| {
         let rejected = site.run_at("shell", &recover);
         assert_eq!(rejected.code, 7, "{rejected:?}");
@@ -168,6 +174,7 @@ pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
         assert!(rejected.err.contains("TK3021"), "{rejected:?}");
         false
     });
+
     let mut recovery = site.command("shell", &format!("{recover} --yes")).spawn().unwrap();
     let mut lines = BufReader::new(recovery.stderr.take().unwrap()).lines().map_while(Result::ok);
     assert!(lines.any(|line| line.contains("Unsafe recovery started")));
@@ -234,6 +241,7 @@ pub(super) fn disk_space(_: &Section, site: &mut Site) {
         println!("SKIPPED: full-disk test: {why}");
         return;
     }
+
     site.start_scheduler();
     let disk = site.put_on_small_disk("store-1", 512);
     let filler = disk.path().join("filler");
@@ -241,11 +249,13 @@ pub(super) fn disk_space(_: &Section, site: &mut Site) {
     for key in ["old", "kept"] {
         site.ok(&format!("tinykv put {key} 1"));
     }
+
     site.fill_disk(&filler, 40 << 20);
     let put = "tinykv put new 1 --timeout 1s";
     site.wait_until("writes are rejected", |site| site.run_at("shell", put).err.contains("TK6002"));
     assert_eq!(site.ok("tinykv get kept"), "1\n");
     site.ok("tinykv delete old");
+
     fs::remove_file(filler).unwrap();
     site.wait_until("writes are accepted again", |site| site.run_at("shell", put).code == 0);
 }
@@ -256,6 +266,7 @@ pub(super) fn encryption(section: &Section, site: &mut Site) {
     while section.untested_commands().any(|command| command.starts_with("tinykv cert")) {
         site.ok(section.command("tinykv cert"));
     }
+
     let tls = site.dir("shell").join("tls").display().to_string();
     let files = |name: &str| {
         format!("--ca {tls}/ca.pem --cert {tls}/{name}.pem --key {tls}/{name}-key.pem")

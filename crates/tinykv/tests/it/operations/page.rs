@@ -76,6 +76,7 @@ fn sections(page: &str) -> Vec<Section> {
                 _ => found.extend(block_commands(part)),
             }
         }
+
         let mentioned = prose.split('`').skip(1).step_by(2).map(|code| code.replace('\n', " "));
         let is_command = |code: &String| code.starts_with("tinykv ") && code.split(' ').count() > 2;
         found.extend(mentioned.filter(is_command));

@@ -3,21 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use client::{Client, Security, shell::http};
+use eventually::eventually;
 use serde_json::Value;
 use tinykv::{ApiMode, Cluster};
 use types::{Bytes, KeyRange};
 
 use crate::backup::{run, tinykv};
-
-/// Polls until `condition` holds. The time limit only keeps a broken test from hanging.
-async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let polling = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    assert!(tokio::time::timeout(Duration::from_secs(120), polling).await.is_ok(), "{what}");
-}
 
 async fn api(cluster: &Cluster, method: &str, path: &str, body: &str) -> Value {
     let address = &cluster.endpoints()[0];
@@ -40,7 +31,8 @@ async fn split(client: &Client, keys: &[&'static str]) {
         client.raw().put(*key, *key).await.unwrap();
         bounds.push(layout.region_key(&layout.request_key(Bytes::from(*key))));
     }
-    wait_until("regions split", async || client.split_regions(&bounds).await.unwrap() == 100).await;
+    let split = async || client.split_regions(&bounds).await.unwrap();
+    eventually("the regions have split", split, |percent| *percent == 100).await;
 }
 
 /// Starts a cluster in which regions have one replica, and move only on request.
@@ -55,10 +47,10 @@ async fn unbalanced_cluster(api: ApiMode, stores: usize) -> (Cluster, Client) {
     });
     let cluster = builder.start().await.unwrap();
     let client = cluster.client().await.unwrap();
-    wait_until("all stores report", async || {
-        client.stores().await.unwrap().iter().all(|store| store.last_heartbeat_ms > 0)
-    })
-    .await;
+
+    let stores = async || client.stores().await.unwrap();
+    let has_reported = |store: &client::StoreInfo| store.last_heartbeat_ms > 0;
+    eventually("all stores report", stores, |stores| stores.iter().all(has_reported)).await;
     (cluster, client)
 }
 
@@ -70,13 +62,14 @@ async fn scattered_regions_merge_on_request_and_automatically() {
     // The first two regions and the last three are initial regions.
     let ids: Vec<_> = regions(&client).await.iter().map(|info| info.region.id).collect();
     let mut remaining = ids[2..8].to_vec();
-    wait_until("scattering starts", async || {
+    let scatter = async || {
         remaining = client.scatter_regions(&remaining, "test").await.unwrap();
-        remaining.is_empty()
-    })
-    .await;
+        remaining.clone()
+    };
+    eventually("scattering starts", scatter, Vec::is_empty).await;
     for id in &ids {
-        wait_until("scattering ends", async || !client.is_scattering(*id).await.unwrap()).await;
+        let is_scattering = async || client.is_scattering(*id).await.unwrap();
+        eventually("scattering ends", is_scattering, |is_scattering| !is_scattering).await;
     }
     let stores: Vec<_> = regions(&client).await[2..8].iter().map(|info| info.leader).collect();
     for store in client.stores().await.unwrap() {
@@ -97,12 +90,12 @@ async fn scattered_regions_merge_on_request_and_automatically() {
     for (source, target) in [(2, 3), (5, 4)] {
         let kept = ids[source.min(target)];
         let removed = ids[source.max(target)];
-        let mut outcome = Default::default();
         // A slow store may decline the merge.
-        wait_until("the merge is not declined", async || {
-            outcome = merge(source, target);
-            !outcome.2.contains("declined")
-        })
+        let outcome = eventually(
+            "the merge is not declined",
+            async || merge(source, target),
+            |(_, _, stderr)| !stderr.contains("declined"),
+        )
         .await;
         assert_eq!(
             outcome.1,
@@ -114,8 +107,8 @@ async fn scattered_regions_merge_on_request_and_automatically() {
     assert_eq!(regions(&client).await.len(), 9);
 
     api(&cluster, "POST", "config", r#"{"split-merge-interval":"0s"}"#).await;
-    wait_until("only the initial regions are left", async || regions(&client).await.len() == 5)
-        .await;
+    let list = async || regions(&client).await;
+    eventually("only the initial regions are left", list, |regions| regions.len() == 5).await;
     for key in keys {
         assert_eq!(client.raw().get(key).await.unwrap(), Some(key.into()));
     }
@@ -131,13 +124,15 @@ async fn hot_regions_are_listed_with_their_rates() {
     client.raw().put("read", value.clone()).await.unwrap();
     let all = regions(&client).await;
     let store = all[0].leader.unwrap().to_string();
+
     let is_listed = async |direction: &str, nth: usize| {
         let hot = api(&cluster, "GET", &format!("hotspot/regions/{direction}"), "").await;
         let peers = hot["as_leader"][&store]["statistics"].as_array().unwrap().iter();
         let mut peers = peers.filter(|peer| peer["flow_bytes"].as_f64() > Some(8192.0));
         peers.any(|peer| peer["region_id"] == all[nth].region.id.0)
     };
-    wait_until("the traffic is reported", async || {
+
+    let is_reported = async || {
         client.raw().get("read").await.unwrap();
         client.raw().put("write", value.clone()).await.unwrap();
         let stores = api(&cluster, "GET", "hotspot/stores", "").await;
@@ -150,8 +145,8 @@ async fn hot_regions_are_listed_with_their_rates() {
             assert_ne!(region["id"], all[0].region.id.0, "an idle region should not be listed");
             region["start"] == "read" && region["read_rate"]["bytes"].as_u64() > Some(8192)
         })
-    })
-    .await;
+    };
+    eventually("the traffic is reported", is_reported, |is_reported| *is_reported).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -163,6 +158,7 @@ async fn restore_fills_all_stores() {
         client.raw().put(format!("key/{number:02}"), vec![b'v'; 256 << 10]).await.unwrap();
     }
     tinykv(&source, &["backup", dir]);
+
     let (target, client) = unbalanced_cluster(ApiMode::V1, 3).await;
     tinykv(&target, &["restore", dir]);
     let restored = regions(&client).await;
@@ -172,6 +168,7 @@ async fn restore_fills_all_stores() {
         tinykv(&target, &["scan", "--keys-only", "--limit", "100", "-o", "plain"]).lines().count(),
         96
     );
+
     tinykv(&target, &["restore", dir]);
     assert_eq!(regions(&client).await, restored, "a second restore should move nothing");
 }

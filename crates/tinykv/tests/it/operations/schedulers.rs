@@ -27,10 +27,12 @@ pub(super) fn recover_lost_scheduler(section: &Section, site: &mut Site) {
     assert!(plan.code == 7 && plan.err.contains("--yes is required"), "{plan:?}");
     assert!(plan.out.contains("3 stores · 1 region"), "{plan:?}");
     assert!(!site.dir("scheduler-1").join("sched/scheduler").exists());
+
     let first_run = site.run_at("scheduler-1", &format!("{recover} --yes"));
     assert_eq!(first_run.code, 0, "{first_run:?}");
     let second_run = site.run_at("scheduler-1", &format!("{recover} --yes"));
     assert!(second_run.code == 1 && second_run.err.contains("already contains"), "{second_run:?}");
+
     site.start_scheduler();
     assert_eq!(site.ok("tinykv get x"), "3\n");
     site.ok("tinykv put y 1");
@@ -66,6 +68,7 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     }
     site.start_store(1);
     site.ok("tinykv put x 1 --txn");
+
     let leader = |site: &Site| {
         let members = members(site);
         members.iter().find(|member| member["leads"] == true).map(|member| member["id"].clone())

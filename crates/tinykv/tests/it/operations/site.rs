@@ -114,12 +114,14 @@ impl Site {
         let words = text.strip_prefix("tinykv ").unwrap().split_whitespace();
         let mut process = command(TINYKV, &self.dir(node));
         process.args(words).args(FAST_HEARTBEATS);
+
         // Bind the status server to the node's own address, because the default port on 127.0.0.1
         // may be in use.
         if let Some((_, address)) = text.split_once("--addr ") {
             let host = address.split_once(':').unwrap().0;
             process.args(["--status-addr", &format!("{host}:20180")]);
         }
+
         let ready_file = self.dir(node).join("ready.json");
         process.arg("--ready-file").arg(&ready_file);
         let process = Process::spawn(process, ready_file, self.dir(node).join("log")).unwrap();
@@ -213,6 +215,7 @@ impl Site {
             words.last().unwrap().strip_prefix("http://").unwrap().split_once('/').unwrap();
         let path = format!("/{path}");
         let body = body.trim_matches('\'');
+
         let response = match words[1..] {
             ["-s", _] if body.is_empty() => block_on(http::get(address, &path, TIMEOUT)),
             ["-s", "-X", "POST", _] => block_on(http::post(address, &path, body, TIMEOUT)),
@@ -239,8 +242,8 @@ impl Site {
         self.ok(&format!("curl -s -X POST {url} -d '{limits}'"));
     }
 
-    /// Polls until `condition` holds, and panics on timeout. `description` names the condition in
-    /// the panic message.
+    /// Polls until `condition` holds. On a timeout, panics with `description` and the output of
+    /// `tinykv status`.
     pub(super) fn wait_until(&self, description: &str, condition: impl Fn(&Site) -> bool) {
         for _ in 0..2400 {
             if condition(self) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use client::{Client, Options};
+use eventually::eventually_blocking;
 
 use super::{page::Section, site::Site};
 use crate::processes::{Running, TINYKV, block_on, output};
@@ -58,16 +59,15 @@ fn status_reports_down_store_and_suggests_recovery() {
     let store =
         format!("start --roles store -e {endpoint} --status-addr 127.0.0.1:0 --addr {address}");
     let status = || output(TINYKV, dirs[0].path(), &["status", "-e", endpoint]).1;
-    let wait_for = |condition: &dyn Fn(&str) -> bool| {
-        assert!((0..1000).any(|_| condition(&status())), "{}", status());
-    };
 
     let (first, _) = start(1, &store);
     // Wait for the store's first heartbeat, which reports its disk size.
-    wait_for(&|text| text.contains("healthy") && text.contains("B / "));
+    eventually_blocking("the store reports", status, |text| {
+        text.contains("healthy") && text.contains("B / ")
+    });
     assert!(!status().contains(" down "), "a responsive store should not be shown as down");
     drop(first);
-    wait_for(&|text| text.contains(" down "));
+    eventually_blocking("the store is down", status, |text| text.contains(" down "));
     for (format, state) in [("table", "  unavailable\n"), ("plain", "\tstands still\n")] {
         let args = ["regions", "-e", endpoint, "-o", format];
         let (_, regions, _) = output(TINYKV, dirs[0].path(), &args);

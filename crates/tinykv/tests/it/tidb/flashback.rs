@@ -1,5 +1,6 @@
 //! Tests the two RPCs of `FLASHBACK CLUSTER`.
 
+use eventually::eventually;
 use proto::{
     kvrpcpb::{self, FlashbackToVersionResponse, PrepareFlashbackToVersionResponse},
     tikvpb::tikv_client::TikvClient,
@@ -12,19 +13,16 @@ use super::{contents, contents_at, leader_of, put};
 /// Sends a request to the leader for a key, and retries while the cluster is changing.
 macro_rules! call {
     ($cluster:expr, $key:expr, $method:ident, $request:expr) => {{
-        let attempts = async {
-            loop {
-                let (channel, context) = leader_of($cluster, $key).await;
-                let mut request = $request;
-                request.context = Some(context);
-                let response =
-                    TikvClient::new(channel).$method(request).await.unwrap().into_inner();
-                if response.region_error.as_deref().is_none_or(is_about_flashback) {
-                    return response;
-                }
-            }
+        let send = async || {
+            let (channel, context) = leader_of($cluster, $key).await;
+            let mut request = $request;
+            request.context = Some(context);
+            TikvClient::new(channel).$method(request).await.unwrap().into_inner()
         };
-        tokio::time::timeout(std::time::Duration::from_secs(60), attempts).await.unwrap()
+        eventually("the leader handles the request", send, |response| {
+            response.region_error.as_deref().is_none_or(is_about_flashback)
+        })
+        .await
     }};
 }
 
