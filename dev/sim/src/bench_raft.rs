@@ -102,6 +102,7 @@ pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Compa
             variants.push(Variant { name, batch, group, throughputs: Vec::new(), messages: 0.0 });
         }
     }
+
     // The first round is a warm-up and is not recorded.
     for round in 0..=rounds {
         for variant in &mut variants {
@@ -111,6 +112,7 @@ pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Compa
             }
         }
     }
+
     let find = |name: &str, batch: usize| {
         variants
             .iter()
@@ -127,6 +129,7 @@ pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Compa
         proposals: median(variant.throughputs.clone()),
         messages: variant.messages,
     };
+
     Comparison {
         rounds,
         batch1_ratio: ratio("raft-rs batch_append", 1),
@@ -148,6 +151,7 @@ fn compare_idle(
     let pairs: Vec<(IdleResult, IdleResult)> = (0..rounds.min(3))
         .map(|_| (idle(Kind::Ours, groups), idle(Kind::RaftRs, groups)))
         .collect();
+
     let median_of =
         |metric: fn(&(IdleResult, IdleResult)) -> f64| median(pairs.iter().map(metric).collect());
     IdleComparison {

@@ -192,6 +192,7 @@ fn mutants<S: Simulation>(
 ) -> bool {
     let results = runner::mutants::<S>(chosen, from, seeds, threads);
     let caught = results.iter().filter(|result| result.caught_by.is_some()).count();
+
     match output {
         Output::Json => {
             let json = serde_json::json!({
@@ -221,5 +222,6 @@ fn mutants<S: Simulation>(
             println!("{table}\n\ncaught {caught} of {}", results.len());
         }
     }
+
     caught == results.len() && !results.is_empty()
 }

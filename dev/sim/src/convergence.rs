@@ -154,8 +154,10 @@ impl Scenario for Clusters {
         if is_chaos && self.phase != Phase::Chaos {
             return Ok(());
         }
+
         let is_tick = matches!(event, Event::Tick);
         self.cluster.handle(event);
+
         match self.phase {
             Phase::Converging if is_tick && self.cluster.has_converged() => {
                 self.enter(Phase::Converged, MINUTE + 5 * SECOND);

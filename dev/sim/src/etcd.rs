@@ -14,7 +14,7 @@ use types::{ApiMode, ClusterId, FeatureLevel};
 
 use self::{
     checker::Checker,
-    clients::{Answer, Client, Session},
+    clients::{Client, EtcdResponse, Session},
 };
 use crate::{
     checker::{Verdict, Violation},
@@ -40,7 +40,7 @@ pub(crate) struct Member(SchedulerProcess<Member>);
 /// The output of the members since the scenario last looked.
 #[derive(Default)]
 pub(crate) struct Harness {
-    answers: Vec<(Call, Answer)>,
+    responses: Vec<(Call, EtcdResponse)>,
     elected: Vec<MachineId>,
     failure: Option<String>,
     faults_ended: bool,
@@ -188,12 +188,14 @@ impl Scenario for Etcd {
             Record::LevelRaised(FeatureLevel::SCHEDULER_METADATA),
         ];
         let core = Scheduler::recover(records, LogPosition(3)).expect("the records are consistent");
+
         let machines = self.world.len();
         let members: Vec<u64> = (1..=machines as u64).filter(|_| machines > 1).collect();
         for machine in 0..machines {
             machine::bootstrap(self.world.disk(machine), &core, &members);
             self.boot(machine)?;
         }
+
         for client in 0..self.sessions.len() {
             self.world.schedule(0, Action::Wake(Call { client, number: 0 }));
         }
@@ -229,6 +231,7 @@ impl Scenario for Etcd {
         if let Some(failure) = self.world.harness.failure.take() {
             return Err(Violation::new("scheduler keeps running", failure));
         }
+
         for machine in std::mem::take(&mut self.world.harness.elected) {
             count("leaders_elected");
             self.nemesis.on_elected(&mut self.world, machine);
@@ -237,15 +240,17 @@ impl Scenario for Etcd {
             let delay = self.rng.range(1_000..2 * SECOND);
             self.world.schedule(delay, NemesisAction::Boot(machine).into());
         }
-        for (call, answer) in std::mem::take(&mut self.world.harness.answers) {
+
+        for (call, response) in std::mem::take(&mut self.world.harness.responses) {
             let session = &mut self.sessions[call.client];
             let now = self.world.now();
             if session.number == call.number {
-                session.receive(answer, now, &mut self.checker)?;
+                session.receive(response, now, &mut self.checker)?;
                 let next = Call { number: session.number, ..call };
                 self.world.schedule(session.client.pause(&mut self.rng), Action::Wake(next));
             }
         }
+
         if self.phase == Phase::Progress && self.sessions.iter().all(|s| s.has_progressed) {
             self.enter(Phase::Converging, SECOND);
         }
@@ -261,7 +266,9 @@ impl Scenario for Etcd {
             Phase::Chaos => {
                 self.nemesis.stop(&mut self.world, &self.swarm);
                 self.world.harness.faults_ended = true;
-                (0..self.world.len()).try_for_each(|machine| self.boot(machine))?;
+                for machine in 0..self.world.len() {
+                    self.boot(machine)?;
+                }
                 for session in &mut self.sessions {
                     session.has_progressed = false;
                 }
@@ -290,7 +297,8 @@ impl Scenario for Etcd {
 
 impl Etcd {
     fn enter(&mut self, phase: Phase, duration: Time) {
-        (self.phase, self.deadline) = (phase, self.world.now() + duration);
+        self.phase = phase;
+        self.deadline = self.world.now() + duration;
     }
 
     fn leaders(&self) -> Vec<MachineId> {
@@ -303,10 +311,12 @@ impl Etcd {
         if self.world.process(machine).is_some() {
             return Ok(());
         }
+
         let member = machine::initial_member(machine as u64 + 1);
         let rng = self.world.fork_rng(machine);
         let settings = machine::settings(member, ScheduleConfig::default(), false, rng);
         let now = machine::now(self.world.monotonic(machine), self.world.wall(machine));
+
         match SchedulerProcess::open(self.world.disk(machine), settings, now) {
             Ok(process) => self.world.start(machine, Member(process), Input::Tick),
             Err(_) if self.world.disk(machine).is_faulty() => {
@@ -332,9 +342,9 @@ impl Etcd {
         let request = session.send(self.world.now(), &mut self.checker, &mut self.rng);
         let call = Call { number: session.number, ..call };
         let input = Input::CoreRequest(Box::new(move |core, now| {
-            let (after, answer) = request.run(core, now)?;
+            let (after, response) = request.run(core, now)?;
             let respond: Respond<Member> =
-                Box::new(move |context| context.harness.answers.push((call, answer)));
+                Box::new(move |context| context.harness.responses.push((call, response)));
             Some((after, respond))
         }));
         let member = index(&mut self.rng, self.world.len());
@@ -351,14 +361,18 @@ impl Etcd {
         if let Some(other) = (0..self.world.len()).find(|&m| state(m).as_ref() != Some(&leader)) {
             return Some(format!("the state of m{other} differs from the leader's"));
         }
+
         let mut keys = Vec::new();
         for record in &leader {
             match record {
-                Record::Etcd(Change::Grant { id, .. }) => return Some(format!("lease {id} lives")),
+                Record::Etcd(Change::Grant { id, .. }) => {
+                    return Some(format!("lease {id} remains"));
+                }
                 Record::Etcd(Change::RestoreKey(kv)) => keys.push(kv),
                 _ => {}
             }
         }
+
         let mut mirrors = self.sessions.iter().filter_map(|session| session.client.mirror());
         let stale = mirrors.find(|mirror| !mirror.matches(&keys));
         stale.map(|mirror| format!("{mirror:?} differs from {keys:?}"))

@@ -242,14 +242,17 @@ impl Cluster {
         };
         let harness = Stores { regions, ..Stores::default() };
         let world = World::new(Seed(1), options, harness);
+
         let members: Vec<u64> = (1..=MEMBERS).collect();
         for machine in 0..world.len() {
             machine::bootstrap(world.disk(machine), core, &members);
         }
+
         let mut cluster = Cluster { world, stores, next: vec![0; stores as usize] };
         for machine in 0..cluster.world.len() {
             cluster.start(machine);
         }
+
         for store in 0..stores {
             cluster.world.schedule(store * STORE_HEARTBEAT_INTERVAL / stores, Action::Store(store));
             cluster.world.schedule(store * SECOND / stores, Action::Regions(store));
@@ -272,16 +275,18 @@ impl Cluster {
         let end = self.world.now() + bound;
         let mut next_check = self.world.now();
         loop {
-            if next_check <= self.world.now() {
+            if self.world.now() >= next_check {
                 next_check = self.world.now() + SECOND / 10;
                 if condition(self) {
                     return self.world.now();
                 }
             }
+
             assert!(self.world.now() < end, "{stage} did not complete within {} s", bound / SECOND);
             if let Some(action) = self.world.step() {
                 self.act(action);
             }
+
             for number in std::mem::take(&mut self.world.harness.changed_regions) {
                 self.report_region(number);
             }

@@ -155,47 +155,46 @@ fn bench_raft(rounds: usize, output: Output) -> bool {
         });
     match output {
         Output::Json => println!("{:#}", serde_json::json!(result)),
-        Output::Table => {
-            let mut table = Table::new();
-            table.load_style(presets::ASCII_MARKDOWN).set_header([
-                "variant",
-                "batch",
-                "proposals/s",
-                "messages/proposal",
-            ]);
-            for speed in &result.proposals_per_second {
-                table.add_row([
-                    speed.name.clone(),
-                    speed.batch.to_string(),
-                    format!("{:.0}", speed.proposals),
-                    format!("{:.3}", speed.messages),
-                ]);
-            }
-            println!("{table}\n");
-            println!("batch 1, relative to raft-rs with batch_append:  {:.2}", result.batch1_ratio);
-            println!(
-                "batch 64, relative to default raft-rs:           {:.2}",
-                result.batch64_ratio
-            );
-            println!(
-                "batch 64, relative to raft-rs with batch_append: {:.2}",
-                result.batch64_append_ratio
-            );
-            for idle in &result.idle {
-                println!(
-                    "{} idle groups: {:.0} ns per group per tick (raft-rs {:.0}, ratio {:.2}), \
-                     {:.0} bytes per peer (raft-rs {:.0})",
-                    idle.groups,
-                    idle.ours.nanoseconds,
-                    idle.theirs.nanoseconds,
-                    idle.time_ratio,
-                    idle.ours.bytes,
-                    idle.theirs.bytes
-                );
-            }
-        }
+        Output::Table => print_comparison(&result),
     }
     true
+}
+
+#[cfg(not(feature = "marks"))]
+fn print_comparison(result: &sim::bench_raft::Comparison) {
+    let mut table = Table::new();
+    table.load_style(presets::ASCII_MARKDOWN).set_header([
+        "variant",
+        "batch",
+        "proposals/s",
+        "messages/proposal",
+    ]);
+    for speed in &result.proposals_per_second {
+        table.add_row([
+            speed.name.clone(),
+            speed.batch.to_string(),
+            format!("{:.0}", speed.proposals),
+            format!("{:.3}", speed.messages),
+        ]);
+    }
+    println!("{table}\n");
+
+    println!("batch 1, relative to raft-rs with batch_append:  {:.2}", result.batch1_ratio);
+    println!("batch 64, relative to default raft-rs:           {:.2}", result.batch64_ratio);
+    println!("batch 64, relative to raft-rs with batch_append: {:.2}", result.batch64_append_ratio);
+
+    for idle in &result.idle {
+        println!(
+            "{} idle groups: {:.0} ns per group per tick (raft-rs {:.0}, ratio {:.2}), \
+                     {:.0} bytes per peer (raft-rs {:.0})",
+            idle.groups,
+            idle.ours.nanoseconds,
+            idle.theirs.nanoseconds,
+            idle.time_ratio,
+            idle.ours.bytes,
+            idle.theirs.bytes
+        );
+    }
 }
 
 /// Runs the scheduler benchmark and prints the results.

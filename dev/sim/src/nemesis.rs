@@ -240,6 +240,7 @@ impl Nemesis {
         else {
             return;
         };
+
         if self.rng.chance(0.5 * SECOND as f64 / *mean_interval as f64) {
             let delay = match self.rng.range(0..3) {
                 // Depose the leader before its first entry is replicated.
@@ -405,29 +406,15 @@ impl Nemesis {
         // Faults on leaders are more likely to expose bugs.
         let machine = leader.filter(|_| self.rng.chance(0.5)).unwrap_or(random_machine);
         let duration = self.pick_duration();
-        let is_running = world.process(machine).is_some();
+        if !Self::can_inject(world, view, kind, machine) {
+            return FollowUp::Nothing;
+        }
+
+        // An arm returns early if it has not injected its fault, so that the fault is not counted.
         let mut follow_up = FollowUp::Nothing;
         match kind {
-            FaultKind::Partition | FaultKind::IsolateLeader if machines < 2 => return follow_up,
-            FaultKind::Crash
-            | FaultKind::CutPower
-            | FaultKind::Kill
-            | FaultKind::CrashLoop
-            | FaultKind::LongOutage
-            | FaultKind::Freeze
-            | FaultKind::SyncError
-            | FaultKind::Wipe
-            | FaultKind::CloneDisk
-                if !is_running =>
-            {
-                return follow_up;
-            }
-            FaultKind::Wipe if !view.wipeable.contains(&machine) => return follow_up,
-            FaultKind::CloneDisk if view.schedulers.contains(&machine) => return follow_up,
-            FaultKind::LongOutage if view.schedulers == (machine..machine + 1) => return follow_up,
-            FaultKind::RollBackDisk if view.schedulers.len() > 1 => return follow_up,
             // This fault is injected by `on_elected`.
-            FaultKind::NewLeader => return follow_up,
+            FaultKind::NewLeader => return FollowUp::Nothing,
             FaultKind::Crash => crash_and_restart(world, machine, duration),
             FaultKind::CutPower => {
                 let operations = self.rng.range(0..60);
@@ -437,30 +424,8 @@ impl Nemesis {
                 world.kill(machine);
                 world.schedule(duration / 10 + 1, NemesisAction::Boot(machine).into());
             }
-            FaultKind::PowerLoss => {
-                let probability = if self.rng.chance(0.7) { 1.0 } else { 0.6 };
-                for machine in 0..machines {
-                    if world.process(machine).is_some() && self.rng.chance(probability) {
-                        // Restart the machines either at widely spread times or almost
-                        // simultaneously.
-                        let max_delay =
-                            if self.rng.chance(0.5) { duration } else { duration / 50 + 1 };
-                        let delay = self.rng.range(0..=max_delay);
-                        crash_and_restart(world, machine, delay);
-                    }
-                }
-            }
-            FaultKind::CrashLoop => {
-                world.crash(machine);
-                let mut at = 1;
-                for _ in 0..1 + index(&mut self.rng, 5) {
-                    world.schedule(at, NemesisAction::Boot(machine).into());
-                    at += 1 + self.rng.range(0..300_000);
-                    world.schedule(at, NemesisAction::Crash(machine).into());
-                    at += 1;
-                }
-                world.schedule(at, NemesisAction::Boot(machine).into());
-            }
+            FaultKind::PowerLoss => self.power_loss(world, duration),
+            FaultKind::CrashLoop => self.crash_loop(world, machine),
             FaultKind::LongOutage => {
                 world.kill(machine);
                 let duration = self.timeouts.machine + self.rng.range(0..2 * self.timeouts.machine);
@@ -471,7 +436,7 @@ impl Nemesis {
                 let is_running = |machine: &MachineId| {
                     view.schedulers.contains(machine) && world.process(*machine).is_some()
                 };
-                let Some(machine) = machines.find(is_running) else { return follow_up };
+                let Some(machine) = machines.find(is_running) else { return FollowUp::Nothing };
                 crash_and_restart(world, machine, duration);
                 if kind == FaultKind::RollBackDisk {
                     follow_up = FollowUp::RollBackDisk(machine);
@@ -483,42 +448,16 @@ impl Nemesis {
                 world.schedule(duration, NemesisAction::Heal.into());
             }
             FaultKind::IsolateLeader => {
-                let Some(leader) = leader else { return follow_up };
+                let Some(leader) = leader else { return FollowUp::Nothing };
                 let side = *pick(&mut self.rng, &[Side::Both, Side::Both, Side::In, Side::Out]);
                 world.network.set_isolated(leader, side, true);
                 world.schedule(duration, NemesisAction::Heal.into());
             }
-            FaultKind::Clog => {
-                let until = world.now() + duration;
-                if self.rng.chance(0.4) {
-                    let other = index(&mut self.rng, machines);
-                    world.network.clog(machine, other, until);
-                } else {
-                    // Delay the messages to one machine, usually a leader, so that they arrive in a
-                    // burst.
-                    let to = leader.filter(|_| self.rng.chance(0.8)).unwrap_or(machine);
-                    let probability = if self.rng.chance(0.5) { 1.0 } else { 0.6 };
-                    for from in 0..machines {
-                        if self.rng.chance(probability) {
-                            world.network.clog(from, to, until);
-                        }
-                    }
-                }
-            }
-            FaultKind::Freeze => {
-                // Pause for about one leader timeout, or for the usual fault duration.
-                let duration = if self.rng.chance(0.5) {
-                    self.rng.range(self.timeouts.leader / 2..2 * self.timeouts.leader)
-                } else {
-                    duration
-                };
-                let scope =
-                    if self.rng.chance(0.4) { FreezeScope::Core } else { FreezeScope::Process };
-                world.freeze(machine, duration, scope);
-            }
+            FaultKind::Clog => self.clog(world, machine, leader, duration),
+            FaultKind::Freeze => self.freeze(world, machine, duration),
             FaultKind::PauseLeader => {
                 self.trigger = leader.map(Trigger::Response).or(self.trigger);
-                return follow_up;
+                return FollowUp::Nothing;
             }
             FaultKind::WallJump => {
                 let by = self.rng.range(0..=2 * self.timeouts.clock_jump) as i64;
@@ -540,12 +479,12 @@ impl Nemesis {
             }
             FaultKind::ForceElection => {
                 let Some(leader) = leader.filter(|&leader| leader != random_machine) else {
-                    return follow_up;
+                    return FollowUp::Nothing;
                 };
                 world.network.set_blocked(leader, random_machine, true);
                 self.trigger = Some(Trigger::Campaign(leader, random_machine));
                 self.writes_paused_until = world.now() + 3 * self.timeouts.leader;
-                return follow_up;
+                return FollowUp::Nothing;
             }
             FaultKind::Wipe => {
                 crash_and_restart(world, machine, duration);
@@ -553,8 +492,104 @@ impl Nemesis {
                 follow_up = FollowUp::DiskLost(machine);
             }
         }
+
         count(kind.counter_name());
         follow_up
+    }
+
+    fn can_inject<N: Node>(
+        world: &World<N>,
+        view: &View,
+        kind: FaultKind,
+        machine: MachineId,
+    ) -> bool {
+        let is_running = world.process(machine).is_some();
+        match kind {
+            FaultKind::Partition | FaultKind::IsolateLeader => world.len() >= 2,
+            FaultKind::Crash
+            | FaultKind::CutPower
+            | FaultKind::Kill
+            | FaultKind::CrashLoop
+            | FaultKind::Freeze
+            | FaultKind::SyncError => is_running,
+            FaultKind::Wipe => is_running && view.wipeable.contains(&machine),
+            FaultKind::CloneDisk => is_running && !view.schedulers.contains(&machine),
+            FaultKind::LongOutage => is_running && view.schedulers != (machine..machine + 1),
+            FaultKind::RollBackDisk => view.schedulers.len() <= 1,
+            _ => true,
+        }
+    }
+
+    fn freeze<N: Node>(&mut self, world: &mut World<N>, machine: MachineId, duration: u64) {
+        // Pause for about one leader timeout, or for the usual fault duration.
+        let duration = if self.rng.chance(0.5) {
+            self.rng.range(self.timeouts.leader / 2..2 * self.timeouts.leader)
+        } else {
+            duration
+        };
+        let scope = if self.rng.chance(0.4) { FreezeScope::Core } else { FreezeScope::Process };
+        world.freeze(machine, duration, scope);
+    }
+
+    /// Delays the messages on one link from `machine`, or on several links to one machine.
+    fn clog<N: Node>(
+        &mut self,
+        world: &mut World<N>,
+        machine: MachineId,
+        leader: Option<MachineId>,
+        duration: u64,
+    ) {
+        let machines = world.len();
+        let until = world.now() + duration;
+        if self.rng.chance(0.4) {
+            let other = index(&mut self.rng, machines);
+            world.network.clog(machine, other, until);
+        } else {
+            // Delay the messages to one machine, usually a leader, so that they arrive in a
+            // burst.
+            let to = leader.filter(|_| self.rng.chance(0.8)).unwrap_or(machine);
+            let probability = if self.rng.chance(0.5) { 1.0 } else { 0.6 };
+            for from in 0..machines {
+                if self.rng.chance(probability) {
+                    world.network.clog(from, to, until);
+                }
+            }
+        }
+    }
+
+    /// Crashes a machine, and crashes it again shortly after each of its next few restarts.
+    fn crash_loop<N: Node<Action: From<NemesisAction>>>(
+        &mut self,
+        world: &mut World<N>,
+        machine: MachineId,
+    ) {
+        world.crash(machine);
+        let mut at = 1;
+        for _ in 0..1 + index(&mut self.rng, 5) {
+            world.schedule(at, NemesisAction::Boot(machine).into());
+            at += 1 + self.rng.range(0..300_000);
+            world.schedule(at, NemesisAction::Crash(machine).into());
+            at += 1;
+        }
+        world.schedule(at, NemesisAction::Boot(machine).into());
+    }
+
+    /// Crashes all running machines, or a random subset of them.
+    fn power_loss<N: Node<Action: From<NemesisAction>>>(
+        &mut self,
+        world: &mut World<N>,
+        duration: u64,
+    ) {
+        let probability = if self.rng.chance(0.7) { 1.0 } else { 0.6 };
+        for machine in 0..world.len() {
+            if world.process(machine).is_some() && self.rng.chance(probability) {
+                // Restart the machines either at widely spread times or almost
+                // simultaneously.
+                let max_delay = if self.rng.chance(0.5) { duration } else { duration / 50 + 1 };
+                let delay = self.rng.range(0..=max_delay);
+                crash_and_restart(world, machine, delay);
+            }
+        }
     }
 
     fn pause_leader<N: Node<Action: From<NemesisAction>>>(

@@ -32,6 +32,7 @@ pub fn catch<T>(body: impl FnOnce() -> thread::Result<T>) -> Result<T, String> {
             }
         }));
     });
+
     CAUGHT.set(Some(String::new()));
     let result = body();
     let message = CAUGHT.take().unwrap_or_default();

@@ -149,6 +149,7 @@ impl Totals {
                 table.add_row([name.replace('_', " "), count.to_string()]);
             }
         }
+
         let mut text = table.to_string();
         text.push_str("\n\nCoverage probes:\n");
         let mut table = Table::new();

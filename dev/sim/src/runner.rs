@@ -121,15 +121,16 @@ pub(crate) fn run_scenario<P: Scenario>(seed: u64, settings: Settings) -> Run {
     let root = Seed(seed);
     counts::take();
     switches::set(buggify(root), settings.mutant);
+
     let mut scenario = P::new(root, Swarm::sample(root, settings.machines, P::FAULTS), settings);
     let verdict =
         panics::catch(|| catch_unwind(AssertUnwindSafe(|| event_loop(&mut scenario, settings))));
     let probes = switches::reset();
     let violation = match verdict {
-        Ok(Ok(())) => None,
-        Ok(Err(violation)) => Some(violation),
+        Ok(verdict) => verdict.err(),
         Err(panic) => Some(Violation::new("no panic", panic)),
     };
+
     let mut counts = counts::take();
     counts.extend(scenario.counts());
     let world = scenario.world();
@@ -144,12 +145,14 @@ pub(crate) fn run_scenario<P: Scenario>(seed: u64, settings: Settings) -> Run {
         ("messages_blocked", world.network.counters.blocked),
         ("messages_doubled", world.network.counters.duplicated),
     ]);
+
     if let Some(violation) = &violation {
         let now = world.now();
         let state = scenario.describe();
         let trace = &scenario.world().trace;
         trace.line(now, || format!("VIOLATION {violation}{state}"));
     }
+
     let violation = violation.map(|violation| (violation, event));
     Run { seed, hash, violation, counts, probes }
 }
@@ -157,23 +160,26 @@ pub(crate) fn run_scenario<P: Scenario>(seed: u64, settings: Settings) -> Run {
 fn event_loop<P: Scenario>(scenario: &mut P, settings: Settings) -> Verdict {
     scenario.start()?;
     scenario.observe()?;
+
     while let Some(deadline) = scenario.deadline() {
         let world = scenario.world();
         let events = world.trace.events();
-        if settings.until.is_some_and(|until| until <= events) {
+        if settings.until.is_some_and(|until| events >= until) {
             return Ok(());
         }
         if events > P::EVENTS_MAX {
             let details = format!("still running after {events} events{}", scenario.describe());
             return Err(Violation::new("run terminates", details));
         }
-        if world.next_time().is_none_or(|time| deadline < time) {
+
+        if world.next_time().is_none_or(|time| time > deadline) {
             scenario.on_deadline()?;
         } else if let Some(action) = world.step() {
             scenario.act(action)?;
         }
         scenario.observe()?;
     }
+
     scenario.finish()
 }
 
@@ -237,6 +243,7 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
     let next = Arc::new(AtomicU64::new(0));
     let failed = Arc::new(AtomicU64::new(0));
     let totals = Arc::new(Mutex::new(Totals::new(seeds.from, S::REQUIRED)));
+
     let worker = |number: usize| {
         let clock = Arc::clone(&clock);
         let next = Arc::clone(&next);
@@ -246,12 +253,13 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
             loop {
                 let started_at = clock.monotonic();
                 let offset = next.fetch_add(1, Ordering::Relaxed);
-                let should_stop = seeds.count <= offset
-                    || seeds.time_limit.is_some_and(|time| time <= started_at)
+                let should_stop = offset >= seeds.count
+                    || seeds.time_limit.is_some_and(|limit| started_at >= limit)
                     || failed.load(Ordering::Relaxed) >= seeds.failures_max;
                 if should_stop {
                     return;
                 }
+
                 let run = S::run(seeds.from.wrapping_add(offset), settings);
                 failed.fetch_add(u64::from(run.violation.is_some()), Ordering::Relaxed);
                 let busy = clock.monotonic().saturating_sub(started_at);
@@ -261,10 +269,12 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
         };
         runtime::task::spawn(&format!("seeds-{number}"), body).expect("worker thread should spawn")
     };
+
     let workers: Vec<thread::JoinHandle<()>> = (0..threads.max(1)).map(worker).collect();
     for worker in workers {
         worker.join().expect("worker should catch panics in the code under test");
     }
+
     let totals = std::mem::take(&mut *totals.lock());
     totals.with_elapsed(clock.monotonic())
 }
@@ -320,6 +330,8 @@ fn test_mutant<S: Simulation>(
         let settings = Settings { mutant: Some(name), ..S::DEFAULT_SETTINGS };
         let totals = run::<S>(seeds, settings, threads);
         result.seeds += totals.seeds;
+
+        // A failure counts only if the same seed passes without the mutant.
         let passes = |seed| S::run(seed, S::DEFAULT_SETTINGS).violation.is_none();
         if let Some(failure) = totals.violations.into_iter().find(|failure| passes(failure.seed)) {
             result.caught_by = Some(failure.seed);

@@ -311,19 +311,7 @@ where
                     self.defer(after, respond, context);
                 }
             }
-            Input::CoreRequest(request) => {
-                if let Some(leader) = self.member.leader() {
-                    let to = N::machine_of(leader, context.harness);
-                    if let Some(time) = arrival(to, context) {
-                        count("questions_passed_on");
-                        context.schedule_input(
-                            time - context.now(),
-                            to,
-                            Input::ForLeader(request).into(),
-                        );
-                    }
-                }
-            }
+            Input::CoreRequest(request) => self.forward_to_leader(request, context),
             Input::ForLeader(_) => {}
             Input::MembershipChange(change) => {
                 if let Some((after, respond)) = change(&mut self.member, now) {
@@ -359,7 +347,18 @@ where
             Input::SnapshotSent(to) => self.member.report_snapshot(to, true, now)?,
             Input::Removed => return Err(Error::MemberRemoved { id: self.id }),
         }
+
         self.advance(context)
+    }
+
+    /// Forwards a request, or drops it if the leader is unknown or the message is lost.
+    fn forward_to_leader(&self, request: CoreRequest<N>, context: &mut Context<'_, N>) {
+        let Some(leader) = self.member.leader() else { return };
+        let to = N::machine_of(leader, context.harness);
+        let Some(time) = arrival(to, context) else { return };
+
+        count("questions_passed_on");
+        context.schedule_input(time - context.now(), to, Input::ForLeader(request).into());
     }
 
     /// Runs `act` on the leader's core and starts persisting the resulting changes.
@@ -435,9 +434,11 @@ where
             }
             self.start_task(context)?;
         }
+
         for message in self.member.take_messages() {
             send(message, context);
         }
+
         if self.member.needs_reload() {
             // Leadership was lost, so drop the deferred responses.
             self.deferred.clear();
@@ -446,7 +447,10 @@ where
         for (_, respond) in self.deferred.extract_if(.., |(after, _)| *after <= committed) {
             respond(context);
         }
-        if !std::mem::replace(&mut self.is_serving, self.member.is_serving()) && self.is_serving {
+
+        let was_serving = self.is_serving;
+        self.is_serving = self.member.is_serving();
+        if self.is_serving && !was_serving {
             N::on_leader_ready(context);
         }
         Ok(())

@@ -52,6 +52,7 @@ impl Swarm {
         let sampled = *pick(rng, &[1, 2, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
         let machines = machines.unwrap_or(sampled);
         let tie_break = if rng.chance(0.5) { TieBreak::Fifo } else { TieBreak::Random };
+
         let healthy_network = NetworkOptions::healthy(
             log_uniform(rng, 20.0, 1_000.0) as u64,
             log_uniform(rng, 50.0, 3_000.0) as u64,
@@ -63,6 +64,7 @@ impl Swarm {
             reorder: zero_or_log_uniform(rng, 0.01, 1.0),
             ..healthy_network.clone()
         };
+
         let healthy_disk = DiskOptions {
             latency_min: log_uniform(rng, 10.0, 500.0) as u64,
             latency_mean: log_uniform(rng, 20.0, 5_000.0) as u64,
@@ -70,8 +72,10 @@ impl Swarm {
         };
         let disk =
             DiskOptions { slow: zero_or_log_uniform(rng, 0.001, 0.05), ..healthy_disk.clone() };
+
         let drift_percent = if rng.chance(0.5) { rng.range(1..=10) as u32 } else { 0 };
         let clocks = (0..machines).map(|_| clock(rng, drift_percent)).collect();
+
         // Some runs get no nemesis faults, so that message loss and reordering are also tested on
         // their own.
         let probability = *pick(rng, &[0.0, 0.25, 0.5, 0.5, 0.75]);
@@ -84,6 +88,7 @@ impl Swarm {
             })
             .collect();
         let fault_duration = (log_uniform(rng, 0.05, 4.0) * SECOND as f64) as u64;
+
         Swarm {
             machines,
             tie_break,

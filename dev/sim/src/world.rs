@@ -433,6 +433,7 @@ impl<N: Node> World<N> {
         let (time, event) = self.queue.pop()?;
         debug_assert!(self.now <= time, "virtual time went backwards");
         self.now = time;
+
         match event {
             Event::Input { to, pid, input } => {
                 self.trace.event(time, 1, [to as u64, input.number()]);
@@ -481,6 +482,7 @@ impl<N: Node> World<N> {
         let pid = self.pid(machine);
         let slot = &mut self.machines[machine];
         let process = slot.process.as_mut()?;
+
         let mut stop_requested = false;
         let mut freeze_for = None;
         let mut context = Context {
@@ -497,6 +499,7 @@ impl<N: Node> World<N> {
             freeze_for: &mut freeze_for,
         };
         let result = act(process, &mut context);
+
         if stop_requested {
             self.kill(machine);
             self.stopped.push(machine);

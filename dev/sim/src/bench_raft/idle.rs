@@ -41,12 +41,16 @@ fn measure_with<G>(groups: usize, new: impl Fn() -> G, tick: impl Fn(&mut G)) ->
     let mut all: Vec<G> = (0..groups).map(|_| new()).collect();
     // Warm up, so that all buffers reach their steady-state size.
     for _ in 0..10 {
-        all.iter_mut().for_each(&tick);
+        for group in &mut all {
+            tick(group);
+        }
     }
     let bytes = resident_bytes().saturating_sub(before) as f64 / (groups * 3) as f64;
     let clock = RealClock::new();
     for _ in 0..TICKS {
-        all.iter_mut().for_each(&tick);
+        for group in &mut all {
+            tick(group);
+        }
     }
     let elapsed = clock.monotonic().as_secs_f64();
     IdleResult { nanoseconds: elapsed * 1e9 / (groups * TICKS) as f64, bytes }

@@ -44,6 +44,7 @@ impl Ours {
             messages: 0,
             applied: 0,
         };
+
         group.nodes[0].campaign();
         group.run_until_idle();
         assert_eq!(group.nodes[0].status().role, RoleKind::Leader);
@@ -86,9 +87,11 @@ impl Ours {
         if let Some(hard_state) = ready.hard_state {
             storage.set_hard_state(hard_state);
         }
+
         self.outbox.append(&mut ready.messages);
         node.persisted(ready.number);
         self.outbox.append(&mut ready.messages_after_persist);
+
         if let Some(last) = ready.committed.last() {
             if id == self.leader {
                 let proposals = ready.committed.iter().filter(|entry| !entry.data.is_empty());

@@ -36,6 +36,7 @@ impl Theirs {
             let storage = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
             RawNode::new(&config, storage, &logger).expect("node should start")
         };
+
         let mut group = Theirs {
             nodes: (1..=3).map(node).collect(),
             outbox: Vec::new(),
@@ -46,6 +47,7 @@ impl Theirs {
             applied: 0,
             applied_since_compaction: vec![0; 3],
         };
+
         group.nodes[0].campaign().expect("follower should be able to campaign");
         group.run_until_idle();
         assert_eq!(group.nodes[0].raft.state, StateRole::Leader);
@@ -85,6 +87,7 @@ impl Theirs {
         let mut ready = node.ready();
         self.outbox.extend(ready.take_messages());
         let mut committed = ready.take_committed_entries();
+
         {
             let mut storage = node.store().wl();
             storage.append(ready.entries()).expect("new entries should be contiguous with the log");
@@ -93,18 +96,21 @@ impl Theirs {
             }
         }
         self.outbox.extend(ready.take_persisted_messages());
+
         let mut light = node.advance(ready);
         if let Some(commit) = light.commit_index() {
             node.store().wl().mut_hard_state().set_commit(commit);
         }
         self.outbox.extend(light.take_messages());
         committed.extend(light.take_committed_entries());
+
         if id == self.leader {
             let proposals = committed.iter().filter(|entry| !entry.data.is_empty());
             self.applied += proposals.count() as u64;
         }
         self.applied_since_compaction[id] += committed.len() as u64;
         node.advance_apply();
+
         // Compact the log periodically, as a store would.
         if self.applied_since_compaction[id] > 3072 {
             self.applied_since_compaction[id] = 0;

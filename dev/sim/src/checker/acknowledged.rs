@@ -59,7 +59,7 @@ impl Acknowledged {
     pub fn check(&self, last: u64, id_at: impl Fn(u64) -> Option<u64>) -> Verdict {
         for (id, index) in &self.acknowledged {
             let actual = id_at(*index);
-            if last < *index || actual != Some(*id) {
+            if *index > last || actual != Some(*id) {
                 let details = format!(
                     "proposal {id} was acknowledged at index {index}, but that index holds \
                      proposal {actual:?}"
@@ -67,6 +67,7 @@ impl Acknowledged {
                 return Err(Violation::new("acknowledged proposals are durable", details));
             }
         }
+
         for index in 1..=last {
             if let Some(id) = id_at(index).filter(|id| self.lost.contains_key(id)) {
                 let details =

@@ -74,6 +74,8 @@ impl Committed {
             self.entries.push(Entry { term, fingerprint, reported_term, first_peer: peer });
             return Ok(());
         }
+
+        // Any other index must already be known, with the same entry.
         let last = self.last();
         let Some(entry) = self.offset(index).and_then(|offset| self.entries.get_mut(offset)) else {
             let details =
@@ -84,6 +86,7 @@ impl Committed {
         if (entry.term, entry.fingerprint) == (term, fingerprint) {
             return Ok(());
         }
+
         let details = format!(
             "conflicting commits at index {index}: peer {} has term {} ({:016x}), peer {peer} has \
              term {term} ({fingerprint:016x})",

@@ -55,7 +55,8 @@ impl Cluster {
     /// Ends the chaos phase. Heals partitions, and adds stores until every replica can be placed.
     /// Permanently failed machines stay down.
     pub(crate) fn end_chaos(&mut self) {
-        (self.has_faults, self.last_activity) = (false, self.now);
+        self.has_faults = false;
+        self.last_activity = self.now;
         for machine in self.machines.values_mut() {
             machine.partitioned_until = self.now;
         }
@@ -102,6 +103,7 @@ impl Cluster {
             self.make_durable();
         }
         self.use_id(id.0, format!("store {id}"));
+
         let store = Store { id, address: id.to_string(), ..Store::default() };
         let request = JoinRequest {
             store,
@@ -112,6 +114,7 @@ impl Cluster {
         };
         let _ = self.call(|core, _| core.join(request, ClusterConfig::default())).unwrap();
         self.make_durable();
+
         count("stores joined");
         self.start_machine(id);
     }
@@ -232,9 +235,11 @@ impl Cluster {
         if group.is_joint() || group.info.region.peer_on(store_id).is_some() {
             return;
         }
+
         let Response { value, .. } = self.call(|core, _| core.alloc_id(1)).unwrap();
         self.make_durable();
         self.use_id(value.first, format!("a peer of region {id} on store {store_id}"));
+
         let peer = Peer { id: PeerId(value.first), store_id, role: PeerRole::Learner };
         let group = self.groups.get_mut(&id).unwrap();
         group.info.region.peers.push(peer);
@@ -242,6 +247,7 @@ impl Cluster {
         group.track_conf_change(now);
         self.external_peers.insert(peer.id);
         count("regions changed by others");
+
         let seconds = self.random_seconds(2..40);
         self.after(seconds, Event::CatchUp(id, peer.id));
         self.send_region_heartbeat(id);
@@ -298,11 +304,13 @@ impl Cluster {
             self.after(4 * MINUTE, Event::StressReplicaRemoval);
             return;
         };
+
         let stores: Vec<StoreId> = group.peers().iter().map(|peer| peer.store_id).collect();
         let leader = group.info.leader.map(|leader| leader.store_id);
         let followers: Vec<StoreId> =
             stores.into_iter().filter(|store| Some(*store) != leader).collect();
         let &[a, b, c, ..] = &followers[..] else { return };
+
         let are_alive = self.machines[&a].is_alive() && self.machines[&b].is_alive();
         if are_alive && self.can_tolerate_loss_of(&[a, b]) {
             count("squeezes");
@@ -311,6 +319,7 @@ impl Cluster {
             if self.store_state(c) == Some(StoreState::Up) {
                 let _ = self.call(|core, _| core.remove_store(c)).unwrap();
             }
+
             // Wait until the two stores are considered disconnected, but not yet down.
             self.run_for(40 * SECOND);
             self.set_max_replicas(3);

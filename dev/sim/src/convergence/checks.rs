@@ -54,10 +54,13 @@ impl Cluster {
             let is_dead = self.machines[&to.store_id].stream_closed;
             assert!(!is_dead, "leader transfer to a dead store: {step:?}");
         }
+
         let Some(group) = self.groups.get(&step.region) else { return };
         if group.info.region.epoch != step.epoch {
             return; // The leader ignores steps with a stale epoch.
         }
+
+        // Execute the step on a copy of the group, and check the result.
         let mut changed = group.clone();
         if testing::execute(&mut changed.info, &step.instruction, false).is_err() {
             if let Instruction::ChangePeer(PeerChange { kind, peer }) = step.instruction {
@@ -69,6 +72,7 @@ impl Cluster {
             }
             return;
         }
+
         for peer in changed.peers() {
             let is_voter = peer.role != PeerRole::Learner;
             let was_voter =
@@ -79,6 +83,7 @@ impl Cluster {
                 "step promotes a peer that has no data: {step:?}, {group:?}"
             );
         }
+
         let voters = |group: &Group| {
             group.peers().iter().filter(|peer| peer.role != PeerRole::Learner).count()
         };
@@ -88,6 +93,7 @@ impl Cluster {
                 "step leaves too few voters: {step:?}, {group:?}"
             );
         }
+
         let seems_available = |peer: &Peer| {
             let recently = |since: Duration| self.now - since < GRACE_PERIOD;
             let alive = self.machines[&peer.store_id].died_at.is_none_or(recently);
@@ -138,6 +144,7 @@ impl Cluster {
             let KeyRange { start, .. } = &pair[1].region.range;
             assert!(!end.is_empty() && end <= start, "regions overlap: {pair:?}");
         }
+
         for info in regions {
             let epoch = info.region.epoch;
             let known = self.known_epochs.entry(info.region.id).or_insert(epoch);
@@ -149,6 +156,7 @@ impl Cluster {
             );
             *known = epoch;
         }
+
         // Splits and merges both raise the version of the region that contains a given key. The
         // start keys of regions that were merged away are still checked.
         for group in self.groups.values() {
@@ -163,6 +171,7 @@ impl Cluster {
                 version <= group.info.region.epoch.version,
                 "scheduler has a newer region version than the region itself: {found:?}"
             );
+
             let known = self.known_versions.entry(key.clone()).or_insert(version);
             assert!(
                 *known <= version,
@@ -177,12 +186,14 @@ impl Cluster {
         let mut adding: BTreeMap<StoreId, usize> = BTreeMap::new();
         self.check_merges(&running);
         self.check_balancers(&running);
+
         if !running.is_empty() {
             self.last_activity = self.now;
         }
         if running.iter().any(|operator| operator.kinds.contains(&"hot-region")) {
             self.last_hot_move = Some(self.now);
         }
+
         // Scatter operators may be waiting for their turn.
         for operator in running.iter().filter(|operator| operator.desc != "scatter-region") {
             if let (0, Some(Step::AddLearner { peer })) =
@@ -191,12 +202,14 @@ impl Cluster {
                 *adding.entry(peer.store_id).or_default() += 1;
             }
         }
+
         for operator in running.iter().filter(|operator| operator.desc == "replace-down-replica") {
             self.check_replacement(operator);
         }
         for operator in running.iter().filter(|operator| operator.desc == "remove-extra-replica") {
             self.check_removal(operator);
         }
+
         for (store, count) in adding {
             let limit = self.config.store_add_limit;
             assert!(
@@ -236,6 +249,7 @@ impl Cluster {
         if !self.checked.insert(removed.id) {
             return;
         }
+
         let known = self.scheduler().get_region_by_id(operator.region).unwrap().value.unwrap();
         let voters = known.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
         let dead: Vec<&Peer> = voters
@@ -246,6 +260,7 @@ impl Cluster {
                     .is_some_and(|died| self.now - died.max(machine.last_heartbeat) > GRACE_PERIOD)
             })
             .collect();
+
         let machine = &self.machines[&removed.store_id];
         let was_healthy = machine.is_alive()
             && self.now - machine.last_heartbeat < 15 * SECOND
@@ -274,45 +289,11 @@ impl Cluster {
     pub(crate) fn convergence_blocker(&self) -> Option<String> {
         let in_service = self.in_service();
         for group in self.groups.values() {
-            let region = &group.info.region;
-            if region.peers.iter().any(|peer| peer.role != PeerRole::Voter) {
-                return Some(format!("region {} has non-voter peers: {group:?}", region.id));
-            }
-            if self.rule_bounds().any(|key| region.range.contains(key) && region.range.start != key)
-            {
-                return Some(format!("region {} spans a bound of {:?}", region.id, self.rule));
-            }
-            let desired = self.desired_replicas(&region.range);
-            if region.peers.len() != desired {
-                return Some(format!(
-                    "region {} does not have {desired} replicas: {group:?}",
-                    region.id
-                ));
-            }
-            if let Some(peer) =
-                region.peers.iter().find(|peer| !in_service.contains(&peer.store_id))
-            {
-                return Some(format!(
-                    "region {} has {peer:?} on a store that is not in service",
-                    region.id
-                ));
-            }
-            if !region.peers.iter().all(|peer| group.has_data(peer.id)) {
-                return Some(format!("region {} has lagging peers", region.id));
-            }
-            let known = self.scheduler().get_region_by_id(region.id).unwrap().value;
-            let is_current = |known: &RegionInfo| {
-                let size = group.info.approximate_size;
-                let leader = group.info.leader;
-                (&known.region, known.leader, known.approximate_size) == (region, leader, size)
-            };
-            if !known.is_some_and(|known| is_current(&known)) {
-                return Some(format!(
-                    "scheduler's view of region {} is stale: {group:?}",
-                    region.id
-                ));
+            if let Some(blocker) = self.region_blocker(group, &in_service) {
+                return Some(blocker);
             }
         }
+
         let offline =
             self.machines.keys().find(|id| self.store_state(**id) == Some(StoreState::Offline));
         if let Some(id) = offline {
@@ -324,8 +305,48 @@ impl Cluster {
         if self.now < self.last_activity + self.merge_delay().max(self.sampling_delay()) {
             return Some("the scheduler was active recently".to_owned());
         }
+
         let blocker = self.missing_merge().or_else(|| self.traffic_blocker(&in_service));
         blocker.or_else(|| self.imbalance(&in_service))
+    }
+
+    /// Returns the reason why a region has not converged, if there is one.
+    fn region_blocker(&self, group: &Group, in_service: &[StoreId]) -> Option<String> {
+        let region = &group.info.region;
+        if region.peers.iter().any(|peer| peer.role != PeerRole::Voter) {
+            return Some(format!("region {} has non-voter peers: {group:?}", region.id));
+        }
+        if self.rule_bounds().any(|key| region.range.contains(key) && region.range.start != key) {
+            return Some(format!("region {} spans a bound of {:?}", region.id, self.rule));
+        }
+
+        let desired = self.desired_replicas(&region.range);
+        if region.peers.len() != desired {
+            return Some(format!(
+                "region {} does not have {desired} replicas: {group:?}",
+                region.id
+            ));
+        }
+        if let Some(peer) = region.peers.iter().find(|peer| !in_service.contains(&peer.store_id)) {
+            return Some(format!(
+                "region {} has {peer:?} on a store that is not in service",
+                region.id
+            ));
+        }
+        if !region.peers.iter().all(|peer| group.has_data(peer.id)) {
+            return Some(format!("region {} has lagging peers", region.id));
+        }
+
+        let known = self.scheduler().get_region_by_id(region.id).unwrap().value;
+        let is_current = |known: &RegionInfo| {
+            let size = group.info.approximate_size;
+            let leader = group.info.leader;
+            (&known.region, known.leader, known.approximate_size) == (region, leader, size)
+        };
+        if !known.is_some_and(|known| is_current(&known)) {
+            return Some(format!("scheduler's view of region {} is stale: {group:?}", region.id));
+        }
+        None
     }
 
     /// Describes a peer move or leader transfer that is still needed to balance the stores. Returns
@@ -342,6 +363,7 @@ impl Cluster {
                 |group: &&Group| group.info.leader.is_some_and(|l| l.store_id == store);
             self.groups.values().filter(is_led_by_store).count() as u64
         };
+
         for &from in in_service {
             for &to in in_service {
                 // A region with traffic stays where it is if moving it would unbalance the traffic.
@@ -358,6 +380,7 @@ impl Cluster {
                             region.id
                         ));
                     }
+
                     let is_leader = group.info.leader.is_some_and(|leader| leader.store_id == from);
                     let tolerance = self.config.leader_tolerance;
                     if is_leader

@@ -148,11 +148,13 @@ impl Cluster {
             change_style: if rng.chance(0.6) { ChangeStyle::Joint } else { ChangeStyle::OneByOne },
             ..ScheduleConfig::default()
         };
+
         let options = WorldOptions {
             disk: DiskOptions { latency_min: 1_000, latency_mean: 500_000, slow: 0.0 },
             clocks: vec![MachineClock::new(0, 0, 0)],
             ..swarm.world_options(settings.text)
         };
+
         let mut cluster = Cluster {
             world: World::new(seed, options, Vec::new()),
             now: Duration::ZERO,
@@ -224,6 +226,7 @@ impl Cluster {
             epoch: RegionEpoch::FIRST,
             peers: vec![peer],
         };
+
         let mut core = Scheduler::new(CLUSTER, ApiMode::V1);
         let ids = core.alloc_id(3).unwrap().value;
         assert_eq!((ids.first, ids.last), (1, 3));
@@ -234,11 +237,13 @@ impl Cluster {
         let _ = core.bootstrap(store, vec![region.clone()], ApiMode::V1).unwrap();
         machine::bootstrap(self.world.disk(SCHEDULER), &core, &[]);
         self.boot();
+
         let leader = Some(peer);
         let size = self.random_size();
         let info =
             RegionInfo { region, leader, term: 1, approximate_size: size, ..RegionInfo::default() };
         self.groups.insert(RegionId(2), Group::new(info, self.now));
+
         self.start_machine(StoreId(1));
         self.after(Duration::ZERO, Event::SendRegionHeartbeat(RegionId(2)));
         self.after(Duration::ZERO, Event::Tick);
@@ -288,7 +293,8 @@ impl Cluster {
             }
             Event::StoreHeartbeat(stats) => {
                 let machine = self.machines.get_mut(&stats.store_id).unwrap();
-                (machine.last_heartbeat, machine.stream_closed) = (self.now, false);
+                machine.last_heartbeat = self.now;
+                machine.stream_closed = false;
                 // Heartbeats from tombstone stores are rejected, so ignore errors.
                 let _ = self.call(|core, now| core.store_heartbeat(now, stats));
             }
@@ -498,6 +504,7 @@ impl Cluster {
         if !self.has_majority(group) {
             return;
         }
+
         if let Instruction::Merge { source } = &step.instruction {
             return self.merge(step.region, source);
         }
@@ -506,6 +513,7 @@ impl Cluster {
             count("splits at a rule's bound");
             return self.ask_split_at(group.info.region.clone(), keys.first().cloned());
         }
+
         if testing::execute(&mut changed.info, &step.instruction, false).is_err() {
             return;
         }
@@ -516,6 +524,7 @@ impl Cluster {
             changed.info.term += 1;
             count("transfers");
         }
+
         let new = changed.track_conf_change(self.now);
         // Unlike the scheduler, the leader knows which peers are responding right now, so it
         // rejects a step that would cause quorum loss.
@@ -523,6 +532,7 @@ impl Cluster {
             count("orders that a leader refused for its majority");
             return;
         }
+
         count("orders done");
         self.groups.insert(step.region, changed);
         for peer in new {
@@ -576,13 +586,17 @@ impl Cluster {
             return;
         }
         let Some(middle) = key.or_else(|| split_key(&requested.range)) else { return };
+
         let now = self.now;
         let before = group.heartbeat(self.now, |store| self.machines[&store].died_at);
         let mut old = group.clone();
         let loses_report = std::mem::take(&mut old.loses_split_report);
         old.info.region.epoch.version += 1;
         old.info.approximate_size = (old.info.approximate_size / 2).max(1);
-        (old.split_at, old.rates) = (now, old.rates.map(|rate| rate / 2));
+        old.split_at = now;
+        old.rates = old.rates.map(|rate| rate / 2);
+
+        // Divide the range. The new region takes either half.
         let mut new = old.info.clone();
         new.region.id = ids.region;
         let new_is_left = self.rng.chance(0.5);
@@ -598,6 +612,8 @@ impl Cluster {
             peer.id = id;
         }
         let matching_peer = |old: &Peer| new.region.peer_on(old.store_id).copied();
+
+        // A new peer has data only if the old peer on its store had. The others catch up later.
         let had_data = old.peers().iter().filter(|peer| old.has_data(peer.id));
         let had_data = had_data.filter_map(matching_peer).map(|peer| peer.id).collect();
         new.leader = old.info.leader.and_then(|leader| matching_peer(&leader));
@@ -609,10 +625,12 @@ impl Cluster {
                 self.after(5 * SECOND, Event::CatchUp(ids.region, id));
             }
         }
+
         count("splits");
         self.groups.insert(ids.region, new);
         self.groups.insert(requested.id, old);
         self.after(Duration::ZERO, Event::SendRegionHeartbeat(ids.region));
+
         if self.rng.chance(0.3) || loses_report {
             // Skip the split report and deliver a stale pre-split heartbeat for the old region
             // instead.
@@ -620,6 +638,7 @@ impl Cluster {
             self.after(late_delay, Event::RegionHeartbeat(Box::new(before)));
             return;
         }
+
         if !self.is_lost() {
             let delay = self.random_delay();
             self.after(delay, Event::SplitReport(regions));
@@ -648,6 +667,8 @@ impl Cluster {
         }
         machine.restarted_at = self.now;
         count("machines back");
+
+        // The machine's followers lag until they have caught up.
         let regions: Vec<RegionId> = self.groups.keys().copied().collect();
         for region in regions {
             let now = self.now;

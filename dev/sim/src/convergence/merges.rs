@@ -45,19 +45,22 @@ impl Cluster {
         let mut merged = self.groups[&left].clone();
         let result = testing::merge(&mut merged.info, &right.info);
         assert_eq!(result, Ok(()), "invalid merge of {right:?} into {merged:?}");
-        let is_whole =
+
+        let is_healthy =
             |group: &Group| group.peers().iter().all(|peer| self.is_available(group, peer));
-        if !is_whole(&merged) || !is_whole(&right) || self.rng.chance(0.15) {
+        if !is_healthy(&merged) || !is_healthy(&right) || self.rng.chance(0.15) {
             count("merges declined");
             self.raise_conf_ver(source.id);
             let delay = self.random_seconds(0..5);
             self.after(delay, Event::CancelMerge(left));
             return;
         }
+
         count("merges");
         merged.rates = [0, 1].map(|index| merged.rates[index] + right.rates[index]);
         let late = [&self.groups[&left], &right]
             .map(|group| group.heartbeat(self.now, |store| self.machines[&store].died_at));
+
         // Sometimes let heartbeats from before the merge arrive while the merged region splits.
         if self.has_faults && self.rng.chance(0.5) {
             merged.loses_split_report = true;
@@ -68,6 +71,7 @@ impl Cluster {
                 }
             }
         }
+
         self.groups.remove(&source.id);
         self.groups.insert(left, merged);
         self.send_region_heartbeat(left);
@@ -105,6 +109,7 @@ impl Cluster {
         assert!(self.fits(&known[0], &known[1]), "merge of large or unmeasured regions: {known:?}");
         let boundary = &known[1].region.range.start;
         assert!(self.rule_bounds().all(|key| key != boundary), "merge across a rule: {known:?}");
+
         for info in &known {
             let id = info.region.id;
             let group = self.groups.get(&id);
@@ -114,6 +119,7 @@ impl Cluster {
                 let age = self.now - group.split_at + 2 * SECOND;
                 assert!(age >= self.config.split_merge_interval, "merge {age:?} after a split");
             }
+
             for direction in Direction::ALL {
                 let queries = |id| scheduler.region_traffic(id).rate(direction).queries;
                 let all = (1..self.id_window_end()).map(RegionId);

@@ -55,11 +55,12 @@ impl Cluster {
             let rate = |id| scheduler.region_traffic(id).rate(direction).queries;
             let mut moving = running.iter().filter(|operator| rate(operator.region) > 0.0);
             let (Some(operator), None) = (moving.next(), moving.next()) else { continue };
+
             let is_new = earlier.iter().all(|old| old.steps != operator.steps);
+            if !is_new || !scheduler.region_traffic(operator.region).is_hot(direction) {
+                continue;
+            }
             let (from, to) = match (direction, operator.desc, &operator.steps[..]) {
-                _ if !is_new || !scheduler.region_traffic(operator.region).is_hot(direction) => {
-                    continue;
-                }
                 (Direction::Read, "balance-leader", &[Step::TransferLeader { from, to }]) => {
                     (from, to)
                 }
@@ -70,6 +71,7 @@ impl Cluster {
                 ) => (old.store_id, new.store_id),
                 _ => continue,
             };
+
             let known = self.groups.keys().map(|id| scheduler.get_region_by_id(*id).unwrap().value);
             let Some(known) = known.collect::<Option<Vec<_>>>() else { continue };
             let load = |store| -> f64 {
@@ -89,6 +91,7 @@ impl Cluster {
         if self.last_hot_move.is_some_and(|at| self.now < at + HOT_REST) {
             return Some("hot regions are still moving".to_owned());
         }
+
         for direction in [READ, WRITE] {
             let carries = |group: &Group, store| match direction {
                 READ => group.info.leader.is_some_and(|leader| leader.store_id == store),
@@ -98,6 +101,7 @@ impl Cluster {
                 let groups = self.groups.values().filter(|group| carries(group, store));
                 groups.map(|group| group.rates[direction]).sum()
             };
+
             for group in self.groups.values().filter(|group| group.rates[direction] > HOT_RATE) {
                 let is_target = |store: &&StoreId| {
                     group.info.region.peer_on(**store).is_some() == (direction == READ)
@@ -126,6 +130,7 @@ impl Cluster {
         let group = format!("{:?}", self.now);
         let mut peers: BTreeMap<StoreId, usize> = BTreeMap::new();
         let running = self.scheduler().operators().value;
+
         // Scattering ignores the limits on concurrent moves, but not the other filters.
         for &store in self.machines.keys() {
             let [as_peer, _, as_leader] = testing::filter_reasons(self.scheduler(), store);
@@ -133,6 +138,7 @@ impl Cluster {
                 peers.insert(store, 0);
             }
         }
+
         let mut is_comparable = true;
         for id in self.groups.keys().copied().collect::<Vec<_>>() {
             if running.iter().any(|operator| operator.region == id)
@@ -141,6 +147,8 @@ impl Cluster {
                 continue;
             }
             count("regions scattered");
+
+            // Count the region's peers on the stores that will hold them after the operator.
             let known = self.scheduler().get_region_by_id(id).unwrap().value.unwrap();
             let mut stores: Vec<StoreId> =
                 known.region.peers.iter().map(|peer| peer.store_id).collect();
@@ -157,6 +165,7 @@ impl Cluster {
                     _ => {}
                 }
             }
+
             for store in stores {
                 match peers.get_mut(&store) {
                     Some(count) => *count += 1,
@@ -165,8 +174,10 @@ impl Cluster {
                 }
             }
         }
-        if let (true, Some(min), Some(max)) =
-            (is_comparable, peers.values().min(), peers.values().max())
+
+        if is_comparable
+            && let Some(min) = peers.values().min()
+            && let Some(max) = peers.values().max()
         {
             assert!(max - min <= 1, "scattered peers are uneven: {peers:?}");
         }

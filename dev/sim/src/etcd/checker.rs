@@ -35,18 +35,20 @@ pub(super) fn ensure(
 }
 
 impl Checker {
-    /// Checks the revision of a response. `floor` was the highest revision when the request began.
+    /// Checks the revision of a response. `min_revision` was the highest revision when the request
+    /// began.
     pub(super) fn on_revision(
         &mut self,
-        floor: Revision,
+        min_revision: Revision,
         revision: Revision,
         now: Time,
     ) -> Verdict {
         if self.revision < revision {
-            (self.revision, self.last_change) = (revision, now);
+            self.revision = revision;
+            self.last_change = now;
         }
-        ensure(floor <= revision, "revisions never go back", || {
-            format!("got revision {revision} after a client had seen {floor}")
+        ensure(min_revision <= revision, "revisions never go back", || {
+            format!("got revision {revision} after a client had seen {min_revision}")
         })
     }
 

@@ -35,7 +35,7 @@ pub(super) enum Request {
 }
 
 /// The response to a [`Request`].
-pub(crate) enum Answer {
+pub(crate) enum EtcdResponse {
     Txn(Reply<Outcome>),
     /// The response to a grant or a renewal.
     Renewed(Reply<i64>),
@@ -53,7 +53,7 @@ pub(super) struct Session {
     pub(super) has_progressed: bool,
     sent_at: Time,
     /// The highest revision that any client had seen at `sent_at`.
-    floor: Revision,
+    min_revision: Revision,
 }
 
 /// A workload.
@@ -91,33 +91,39 @@ pub(super) struct Mirror {
 
 impl Request {
     /// Runs the request on the leader. Returns the log position to wait for, and the response.
-    pub(super) fn run(self, core: &mut Scheduler, now: Now) -> Option<(LogPosition, Answer)> {
+    pub(super) fn run(self, core: &mut Scheduler, now: Now) -> Option<(LogPosition, EtcdResponse)> {
         fn wrap<T>(
             response: scheduler::Result<Response<T>>,
-            kind: fn(T) -> Answer,
-        ) -> Option<(LogPosition, Answer)> {
+            kind: fn(T) -> EtcdResponse,
+        ) -> Option<(LogPosition, EtcdResponse)> {
             response.ok().map(|Response { value, after }| (after, kind(value)))
         }
         match self {
-            Request::Txn(txn) => wrap(core.etcd_txn(now, None, &txn), Answer::Txn),
+            Request::Txn(txn) => wrap(core.etcd_txn(now, None, &txn), EtcdResponse::Txn),
             Request::Grant(id) => {
-                wrap(core.etcd_grant(now, None, id, TTL_SECONDS), Answer::Renewed)
+                wrap(core.etcd_grant(now, None, id, TTL_SECONDS), EtcdResponse::Renewed)
             }
-            Request::KeepAlive(id) => wrap(core.etcd_keep_alive(now, None, id), Answer::Renewed),
-            Request::Revoke(id) => wrap(core.etcd_revoke(now, None, id), Answer::Done),
-            Request::Compact(revision) => wrap(core.etcd_compact(now, revision), Answer::Done),
-            Request::Changes(first) => wrap(core.etcd_changes(now, first), Answer::Changes),
+            Request::KeepAlive(id) => {
+                wrap(core.etcd_keep_alive(now, None, id), EtcdResponse::Renewed)
+            }
+            Request::Revoke(id) => wrap(core.etcd_revoke(now, None, id), EtcdResponse::Done),
+            Request::Compact(revision) => {
+                wrap(core.etcd_compact(now, revision), EtcdResponse::Done)
+            }
+            Request::Changes(first) => wrap(core.etcd_changes(now, first), EtcdResponse::Changes),
         }
     }
 }
 
 impl Session {
     pub(super) fn new(client: Client) -> Session {
-        Session { client, number: 0, has_progressed: false, sent_at: 0, floor: 0 }
+        Session { client, number: 0, has_progressed: false, sent_at: 0, min_revision: 0 }
     }
 
     pub(super) fn send(&mut self, now: Time, checker: &mut Checker, rng: &mut Rng) -> Request {
-        (self.number, self.sent_at, self.floor) = (self.number + 1, now, checker.revision);
+        self.number += 1;
+        self.sent_at = now;
+        self.min_revision = checker.revision;
         match &mut self.client {
             Client::Counter(last) => Request::Txn(increment(last.as_deref())),
             Client::Candidate(candidacy) => campaign(candidacy, checker, rng),
@@ -133,19 +139,26 @@ impl Session {
         }
     }
 
-    pub(super) fn receive(&mut self, answer: Answer, now: Time, checker: &mut Checker) -> Verdict {
+    pub(super) fn receive(
+        &mut self,
+        response: EtcdResponse,
+        now: Time,
+        checker: &mut Checker,
+    ) -> Verdict {
         self.number += 1;
-        let (revision, kvs) = match &answer {
-            Answer::Txn(reply) => (reply.revision, last_read(reply)),
-            Answer::Renewed(Reply { revision, .. }) | Answer::Done(Reply { revision, .. }) => {
-                (*revision, Vec::new())
-            }
-            Answer::Changes(changes) => (changes.revision, Vec::new()),
+        let (revision, kvs) = match &response {
+            EtcdResponse::Txn(reply) => (reply.revision, last_read(reply)),
+            EtcdResponse::Renewed(Reply { revision, .. })
+            | EtcdResponse::Done(Reply { revision, .. }) => (*revision, Vec::new()),
+            EtcdResponse::Changes(changes) => (changes.revision, Vec::new()),
         };
-        checker.on_revision(self.floor, revision, now)?;
-        kvs.iter().try_for_each(|kv| checker.on_version(kv))?;
-        match (&mut self.client, answer) {
-            (Client::Counter(last), Answer::Txn(reply)) => {
+        checker.on_revision(self.min_revision, revision, now)?;
+        for kv in &kvs {
+            checker.on_version(kv)?;
+        }
+
+        match (&mut self.client, response) {
+            (Client::Counter(last), EtcdResponse::Txn(reply)) => {
                 check_counters(kvs.iter())?;
                 *last = kvs.first().cloned();
                 if matches!(reply.result, Ok(Outcome::Txn { succeeded: true, .. })) {
@@ -153,15 +166,15 @@ impl Session {
                     self.has_progressed = true;
                 }
             }
-            (Client::Candidate(slot), answer) => {
+            (Client::Candidate(slot), response) => {
                 // A candidate that has resigned ignores the response to its revocation.
                 let Some(candidacy) = slot else { return Ok(()) };
                 let Candidacy { lease, valid_until, has_won } = candidacy;
-                match answer {
-                    Answer::Renewed(Reply { result: Ok(_), .. }) => {
+                match response {
+                    EtcdResponse::Renewed(Reply { result: Ok(_), .. }) => {
                         *valid_until = self.sent_at + RELIABLE_FOR;
                     }
-                    Answer::Txn(Reply { result: Ok(_), .. }) => {
+                    EtcdResponse::Txn(Reply { result: Ok(_), .. }) => {
                         let wins = kvs.first().is_some_and(|oldest| oldest.lease == *lease);
                         if wins && !*has_won {
                             count("elections_won");
@@ -182,7 +195,7 @@ impl Session {
                     checker.on_winner(*lease, now, *valid_until)?;
                 }
             }
-            (Client::Watcher(mirror), Answer::Changes(changes)) => {
+            (Client::Watcher(mirror), EtcdResponse::Changes(changes)) => {
                 self.has_progressed = true;
                 mirror.on_changes(changes, checker)?;
             }
@@ -242,7 +255,8 @@ impl Mirror {
         let watcher = Watcher { keys, next: revision + 1, prev_kv: true, ..Watcher::default() };
         watchers.create(None, watcher).expect("the watcher should be valid");
         self.keys = kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-        (self.watchers, self.revision) = (Some(watchers), revision);
+        self.watchers = Some(watchers);
+        self.revision = revision;
     }
 
     fn on_changes(&mut self, changes: Changes, checker: &mut Checker) -> Verdict {
@@ -258,9 +272,12 @@ impl Mirror {
                     format!("a watcher at {needed} was cancelled with revision {revision}")
                 })
             }
-            Some((_, Notification::Events(events))) => events
-                .chunk_by(|a, b| a.revision() == b.revision())
-                .try_for_each(|events| self.apply(events, checker)),
+            Some((_, Notification::Events(events))) => {
+                for batch in events.chunk_by(|a, b| a.revision() == b.revision()) {
+                    self.apply(batch, checker)?;
+                }
+                Ok(())
+            }
         }
     }
 
@@ -272,6 +289,7 @@ impl Mirror {
         let is_next = if self.prefix == "/" { last + 1 == next } else { last < next };
         ensure(is_next, "a watcher misses nothing", || format!("revision {next} follows {last}"))?;
         self.revision = next;
+
         for event in events {
             count("events_watched");
             checker.on_version(&event.kv)?;
@@ -284,6 +302,7 @@ impl Mirror {
                 format!("{event:?} follows {known:?}")
             })?;
         }
+
         check_counters(COUNTERS.iter().filter_map(|key| self.keys.get(key.as_bytes())))
     }
 }
@@ -317,6 +336,7 @@ fn campaign(slot: &mut Option<Candidacy>, checker: &mut Checker, rng: &mut Rng) 
         *slot = Some(Candidacy { lease, valid_until: 0, has_won: false });
         return Request::Grant(lease);
     };
+
     if has_won && rng.chance(0.1) {
         *slot = None;
         // Sometimes the winner abandons its lease, and keeps acting until the lease may expire.
@@ -326,9 +346,11 @@ fn campaign(slot: &mut Option<Candidacy>, checker: &mut Checker, rng: &mut Rng) 
         checker.on_resigned(lease);
         return Request::Revoke(lease);
     }
+
     if rng.chance(0.5) {
         return Request::KeepAlive(lease);
     }
+
     let key = format!("{ELECTION}{lease:x}");
     let oldest = Range { sort: Sort::Ascending(SortTarget::Create), limit: 1, ..read(ELECTION) };
     Request::Txn(Txn {

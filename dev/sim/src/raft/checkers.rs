@@ -104,10 +104,10 @@ impl Checkers {
                 }
             }
             Report::BecameFollower | Report::BecameCandidate | Report::ConfirmedLeader { .. } => {}
-            Report::Committed { peer, reported_term: known_in, entry } => {
+            Report::Committed { peer, reported_term, entry } => {
                 let known = self.committed.last();
                 let fingerprint = entry_fingerprint(&entry);
-                self.committed.commit(peer, known_in, entry.index, entry.term, fingerprint)?;
+                self.committed.commit(peer, reported_term, entry.index, entry.term, fingerprint)?;
                 if known < self.committed.last() {
                     let value = Command::from_entry(&entry).map(|command| command.value);
                     self.writes_at.push(value);

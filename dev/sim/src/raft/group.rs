@@ -146,6 +146,7 @@ impl Scenario for RaftGroup {
             ConfState::of_voters((0..options.voters).map(|machine| peer_id(machine, 0)));
         let world = World::new(root, swarm.world_options(settings.text), Vec::new());
         world.trace.line(0, || format!("{swarm:#?}\n{options:#?}"));
+
         let leader = options.election_min();
         // This scenario has no timeout for dead machines and does not depend on the wall clock.
         let timeouts = Timeouts { leader, machine: 0, clock_jump: 3_600 * SECOND };
@@ -195,6 +196,7 @@ impl Scenario for RaftGroup {
         if self.mean_interval(&action).is_none() && !matches!(action, Action::Fault(_)) {
             return Ok(());
         }
+
         match &action {
             Action::Fault(NemesisAction::Boot(machine)) => {
                 let machine = *machine;
@@ -209,6 +211,7 @@ impl Scenario for RaftGroup {
             Action::TransferLeader => self.transfer_leader(),
             Action::CheckPhase => self.check_phase()?,
         }
+
         if !matches!(action, Action::Fault(_)) {
             self.reschedule(action);
         }
@@ -249,9 +252,11 @@ impl Scenario for RaftGroup {
                 Report::Read { id, .. } => self.on_success(*id, false),
                 _ => {}
             }
+
             let log = self.world.process(machine).map(RaftNode::log);
             self.checkers.observe(report, log)?;
         }
+
         for machine in self.world.take_stopped() {
             let delay = self.rng.range(1_000..2 * SECOND);
             self.world.schedule(delay, Action::Fault(NemesisAction::Boot(machine)));
@@ -295,6 +300,7 @@ impl Scenario for RaftGroup {
         let (index, conf) = self.checkers.members();
         let mut text =
             format!("; configuration at index {index}: {conf:?}; lost peers: {:?}", self.lost);
+
         for (machine, process) in self.world.processes() {
             let status = process.status();
             let differs = if process.conf() == conf { "" } else { " (different configuration)" };
@@ -357,6 +363,7 @@ impl RaftGroup {
             }
             _ => Vec::new(),
         };
+
         let disk = self.world.disk(machine);
         let recovered = match DiskLog::open(disk, &initial_voters) {
             Ok(recovered) => recovered,
@@ -369,6 +376,7 @@ impl RaftGroup {
                 return Err(Violation::new("log recovers after a crash", details));
             }
         };
+
         let rng = self.world.fork_rng(machine);
         let peer = peer_id(machine, slot.disk_generation);
         let process = RaftNode::new(peer, &self.options, recovered, rng).map_err(|error| {
@@ -437,6 +445,7 @@ impl RaftGroup {
         if self.world.process(machine).is_none_or(|process| process.backlog() > BACKLOG_MAX) {
             return;
         }
+
         let count = self.rng.range(1..=self.options.batch);
         let mut commands = Vec::new();
         for _ in 0..count {
@@ -446,6 +455,7 @@ impl RaftGroup {
             self.checkers.write_started(command);
             commands.push((command, self.rng.range(0..=self.options.padding) as usize));
         }
+
         let delay = self.rng.range(10..1_000);
         self.world.schedule_input(delay, machine, Input::Request(Request::Write(commands)));
     }
@@ -474,6 +484,7 @@ impl RaftGroup {
         if self.world.freeze_scope(leader).is_some() {
             return;
         }
+
         let conf = process.conf().clone();
         let others: Vec<u64> = self
             .world
@@ -582,16 +593,21 @@ impl RaftGroup {
         self.observe()?;
         let (_, conf) = self.checkers.members();
         let conf = conf.clone();
+
         // If the membership is not stable, a peer may still be using an older configuration, whose
         // quorum can include removed peers. In that case, keep all machines reachable.
         let is_membership_stable = self.is_membership_stable();
         let quorum = random_quorum(&mut self.rng, &conf, &self.lost, !is_membership_stable);
+
+        // Start each reachable machine, and crash or isolate the others.
         for machine in 0..self.machines.len() {
             let peer = peer_id(machine, self.machines[machine].disk_generation);
-            let is_reachable = match conf.contains(peer) {
-                true => quorum.contains(&peer),
-                false if !is_membership_stable => true,
-                false => !self.is_disruptive(machine) && self.rng.chance(0.5),
+            let is_reachable = if conf.contains(peer) {
+                quorum.contains(&peer)
+            } else if is_membership_stable {
+                !self.is_disruptive(machine) && self.rng.chance(0.5)
+            } else {
+                true
             };
             if is_reachable {
                 if self.world.process(machine).is_none() {
@@ -606,6 +622,7 @@ impl RaftGroup {
                 self.world.network.set_isolated(machine, Side::Both, true);
             }
         }
+
         self.phase =
             Phase::Quorum { after_id: self.last_operation_id, written: false, read: false };
         self.deadline = self.world.now() + self.options.liveness_bound();

@@ -84,6 +84,7 @@ impl DiskLog {
         let meta = SnapshotMeta::decode(&mut checkpoint)?;
         let data = Bytes::copy_from_slice(checkpoint.bytes()?);
         let state = State::decode(&data)?;
+
         let bounds = self.log.bounds(GROUP).unwrap_or_default();
         let index = bounds.base_index;
         let term = bounds.base_term;
@@ -95,6 +96,7 @@ impl DiskLog {
             let result = memory.apply_snapshot(Snapshot { meta, data: data.clone() });
             result.expect("empty storage should accept any snapshot");
         }
+
         let entries = self.log.entries(GROUP, index + 1, bounds.last_index + 1, usize::MAX);
         let entries = entries.expect("log entries should be readable").into_iter().map(from_log);
         memory.append_owned(entries.collect());
@@ -102,6 +104,7 @@ impl DiskLog {
             let snapshot = memory.create_snapshot(state.applied, meta.conf.clone(), data);
             snapshot.expect("checkpoint index should be within the log");
         }
+
         memory.set_conf_state(meta.conf);
         let hard_state =
             self.log.state(GROUP).expect("hard state should exist once there is a checkpoint");

@@ -25,6 +25,7 @@ pub(crate) fn random_change(
         // configuration.
         return (!conf.auto_leave || rng.chance(0.1)).then(ConfChange::leave);
     }
+
     let mut changes = Vec::new();
     let mut lost_members: Vec<u64> =
         conf.members().into_iter().filter(|peer| lost.contains(peer)).collect();
@@ -46,19 +47,23 @@ pub(crate) fn random_change(
         shuffle(rng, &mut peers);
         let count = *pick(rng, &[1, 1, 2, 3]);
         for &id in peers.iter().take(count) {
-            let kinds: &[ConfChangeKind] = match conf.contains(id) {
-                true if conf.is_learner(id) => &[ConfChangeKind::AddVoter, ConfChangeKind::Remove],
-                true => &[ConfChangeKind::AddLearner, ConfChangeKind::Remove],
-                false => &[ConfChangeKind::AddVoter, ConfChangeKind::AddLearner],
+            let kinds: &[ConfChangeKind] = if !conf.contains(id) {
+                &[ConfChangeKind::AddVoter, ConfChangeKind::AddLearner]
+            } else if conf.is_learner(id) {
+                &[ConfChangeKind::AddVoter, ConfChangeKind::Remove]
+            } else {
+                &[ConfChangeKind::AddLearner, ConfChangeKind::Remove]
             };
             changes.push(ConfChangeSingle { kind: kinds[index(rng, kinds.len())], id });
         }
     }
+
     let transition = *pick(
         rng,
         &[Transition::Auto, Transition::Auto, Transition::JointImplicit, Transition::JointExplicit],
     );
     let change = ConfChange { transition, changes, context: bytes::Bytes::new() };
+
     // The group must keep at least one live voter.
     let after = conf.after(&change).ok()?;
     after.voters.iter().any(|peer| !lost.contains(peer)).then_some(change)

@@ -146,11 +146,13 @@ impl RaftNode {
             committed: hard_state.commit,
             last: log.last_index(),
         };
+
         let mut config = Config { id: peer, applied: state.applied, ..options.core.clone() };
         if options.priorities {
             config.priority = (peer % (u64::from(Config::PRIORITY_MAX) + 1)) as u8;
         }
         let core = raft::Node::new(config, log, CoreRng(rng.fork()))?;
+
         Ok(RaftNode {
             core,
             peer,
@@ -286,6 +288,7 @@ impl RaftNode {
             [(command, padding)] => self.core.propose(command.encode(*padding)),
             _ => self.core.propose_batch(data).map(|(range, term)| (range.start, term)),
         };
+
         if proposed == Err(ProposeError::TransferInProgress)
             && self.is_transfer_stuck(context.monotonic())
         {
@@ -293,6 +296,7 @@ impl RaftNode {
                 "leader rejects writes during a transfer to an unresponsive peer".to_owned();
             report(context, Report::ContractViolation { peer: self.peer, error });
         }
+
         for (offset, (command, _)) in (0..).zip(commands) {
             let value = command.value;
             match proposed {
@@ -314,7 +318,7 @@ impl RaftNode {
         let raft::Status { transferee, conf, .. } = self.core.status();
         let last_message_at = self.last_message_at.get(&transferee).copied().unwrap_or(0);
         transferee != 0
-            && last_message_at + self.transfer_max < now
+            && now > last_message_at + self.transfer_max
             && conf.is_voter(self.peer)
             && !has_conf_change(self.log(), self.state.applied)
     }
@@ -335,15 +339,18 @@ impl RaftNode {
     fn on_persisted(&mut self, context: &mut Context<'_, RaftNode>) {
         let pending = self.pending_readies.pop_front().expect("a Ready should be pending");
         if pending.sync.is_some() {
+            // Entries that a later Ready overwrites do not count as durable.
             let replaced = self.pending_readies.iter().filter_map(|later| later.entries.0).min();
             let (_, last) = pending.entries;
             self.durable_last = replaced.map_or(last, |first| last.min(first - 1));
         }
+
         self.core.persisted(pending.number);
         context.line(|| format!("{} persisted {}", self.peer, pending.number));
         for message in pending.messages {
             self.send(&message, context);
         }
+
         if let Some(snapshot) = pending.snapshot
             && self.installing == Some(pending.number)
         {
@@ -360,6 +367,7 @@ impl RaftNode {
             self.core.applied(index);
             self.complete_reads(context);
         }
+
         self.is_dirty = true;
     }
 
@@ -374,6 +382,7 @@ impl RaftNode {
             self.process_ready(ready, context);
             self.is_dirty = true;
         }
+
         if self.apply_lag == 0 {
             self.apply(usize::MAX, context);
         } else if !self.to_apply.is_empty() && !self.apply_timer {
@@ -381,6 +390,7 @@ impl RaftNode {
             context.timer(self.apply_lag, Input::Timer(APPLY));
         }
         self.maintain(context);
+
         // While a snapshot is being installed, the log is ahead of the state machine, so skip the
         // report.
         if self.is_dirty && self.installing.is_none() {
@@ -394,6 +404,7 @@ impl RaftNode {
         let peer = self.peer;
         let term = ready.hard_state.map(|hard_state| hard_state.term);
         self.persist(&ready, context);
+
         if let Some(role) = ready.role {
             let term = term.unwrap_or_else(|| self.core.storage().hard_state().term);
             match role.role {
@@ -404,12 +415,14 @@ impl RaftNode {
                 }
             }
         }
+
         for message in &ready.messages {
             self.send(message, context);
         }
+
         let reported_term = self.core.storage().hard_state().term;
         for entry in ready.committed {
-            if self.durable_last < entry.index {
+            if entry.index > self.durable_last {
                 let error =
                     format!("entry {} was released for apply before it was durable", entry.index);
                 report(context, Report::ContractViolation { peer, error });
@@ -417,6 +430,7 @@ impl RaftNode {
             report(context, Report::Committed { peer, reported_term, entry: entry.clone() });
             self.to_apply.push_back(entry);
         }
+
         for read in ready.reads {
             if let Some(key) = self.reads.remove(&read.context) {
                 self.reads_awaiting_apply.push((read.index, read.context, key));
@@ -443,6 +457,7 @@ impl RaftNode {
         } else {
             log.append(ready.hard_state, ready.entries.clone());
         }
+
         let must_sync = ready.must_sync || ready.snapshot.is_some();
         let sync = must_sync.then(|| self.sync(context));
         let first = ready.entries.first().map(|entry| entry.index);
@@ -456,6 +471,8 @@ impl RaftNode {
             messages: ready.messages_after_persist.clone(),
             snapshot: ready.snapshot.clone(),
         });
+
+        // A Ready that needs no fsync is complete as soon as the earlier ones are.
         while self.pending_readies.front().is_some_and(|pending| pending.sync.is_none()) {
             self.on_persisted(context);
         }
@@ -525,9 +542,12 @@ impl RaftNode {
             context.line(|| format!("{} configuration at {index}: {:?}", self.peer, self.conf));
             report(context, Report::Members { index, conf: self.conf.clone() });
         }
+
         let peer = self.peer;
         let fingerprint = self.state.fingerprint();
         report(context, Report::Applied { peer, index, fingerprint });
+
+        // A proposal is lost if a different entry was committed at its index.
         let command = Command::from_entry(entry);
         for PendingProposal { term, value } in self.proposals.remove(&index).unwrap_or_default() {
             let is_match =
@@ -564,6 +584,7 @@ impl RaftNode {
         if self.installing.is_some() {
             return;
         }
+
         let log = self.core.storage();
         let applied = self.state.applied;
         let applied_in_log = (applied + 1).saturating_sub(log.first_index());
@@ -571,6 +592,7 @@ impl RaftNode {
             self.snapshot_timer = true;
             context.timer(self.snapshot_delay, Input::Timer(SNAPSHOT));
         }
+
         let is_durable = self.syncs.front().is_none_or(|(next, _)| self.checkpoint < *next);
         if applied_in_log > self.log_limit && is_durable {
             // Keep some entries, so that slightly lagging followers do not need a snapshot.
@@ -605,6 +627,7 @@ impl Node for RaftNode {
 
     fn handle(&mut self, input: Input, context: &mut Context<'_, RaftNode>) {
         self.deliver_due_ticks(context.monotonic());
+
         match input {
             Input::Started => self.start(context),
             Input::Timer(TICK) => context.timer(self.tick, Input::Timer(TICK)),
@@ -629,6 +652,7 @@ impl Node for RaftNode {
             Input::Synced(false) => return context.stop(),
             Input::Request(request) => self.on_request(request, context),
         }
+
         self.process_pending_work(context);
     }
 

@@ -56,6 +56,7 @@ impl Options {
         // the term before a node with a longer election timeout gets to campaign.
         let priorities = core.pre_vote && rng.chance(0.4);
         let voters = if rng.chance(0.6) { swarm.machines } else { 1 + below(rng, swarm.machines) };
+
         Options {
             tick,
             core,
@@ -105,6 +106,7 @@ fn core(rng: &mut Rng, swarm: &Swarm) -> Config {
     core.heartbeat_ticks = 1 + below(rng, 2.min(core.election_ticks as usize / 3)) as u32;
     core.pre_vote = rng.chance(0.75);
     core.check_quorum = rng.chance(0.8);
+
     if core.check_quorum && rng.chance(0.6) {
         let max_ticks = core.election_ticks - 1;
         // Favour the longest lease, because it has the smallest safety margin.
@@ -112,6 +114,7 @@ fn core(rng: &mut Rng, swarm: &Swarm) -> Config {
             if rng.chance(0.6) { max_ticks } else { rng.range(1..=u64::from(max_ticks)) as u32 };
         core.read_mode = ReadMode::Lease { ticks, drift_percent: swarm.drift_percent };
     }
+
     core.max_message_bytes = *pick(rng, &[0, 100, 1_000, 1 << 20]);
     core.max_apply_bytes = *pick(rng, &[0, 1_000, 1 << 20]);
     core.max_inflight_messages = *pick(rng, &[1, 2, 8, 256]);

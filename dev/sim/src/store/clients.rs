@@ -162,24 +162,8 @@ impl Clients {
         if self.clients[client_index].in_flight.is_some() {
             return;
         }
-        let (key, wants_read) =
-            match (&self.clients[client_index].scan, self.required_keys.is_empty()) {
-                (Some(range), true) => {
-                    let start = range.start.clone();
-                    (self.names.partition_point(|name| *name < start), true)
-                }
-                (_, true) => (index(&mut self.rng, self.names.len()), self.rng.chance(0.45)),
-                (_, false) => {
-                    self.clients[client_index].scan = None;
-                    let at = index(&mut self.rng, self.required_keys.len());
-                    let (key, (written, _)) = self
-                        .required_keys
-                        .iter()
-                        .nth(at)
-                        .expect("index should be within the required keys");
-                    (*key, *written)
-                }
-            };
+
+        let (key, wants_read) = self.pick_key(client_index);
         let Some(name) = self.names.get(key).cloned() else {
             self.clients[client_index].scan = None;
             return self.schedule_next(world, client_index);
@@ -187,10 +171,31 @@ impl Clients {
         let Some(route) = self.route(world, client_index, &name) else {
             return self.schedule_next(world, client_index);
         };
+
         if wants_read {
             self.read(world, client_index, key, route);
         } else {
             self.write(world, client_index, key, route);
+        }
+    }
+
+    /// Returns the index of a client's next key, and whether to read the key rather than write it.
+    fn pick_key(&mut self, client_index: usize) -> (usize, bool) {
+        // Required keys take precedence over a scan. Each is written first, and then read.
+        if !self.required_keys.is_empty() {
+            self.clients[client_index].scan = None;
+            let at = index(&mut self.rng, self.required_keys.len());
+            let (key, (written, _)) = self
+                .required_keys
+                .iter()
+                .nth(at)
+                .expect("index should be within the required keys");
+            return (*key, *written);
+        }
+
+        match &self.clients[client_index].scan {
+            Some(range) => (self.names.partition_point(|name| *name < range.start), true),
+            None => (index(&mut self.rng, self.names.len()), self.rng.chance(0.45)),
         }
     }
 
@@ -208,6 +213,7 @@ impl Clients {
                 return Some((*pick(&mut self.rng, &old)).clone());
             }
         }
+
         let cached = client
             .routes
             .values()
@@ -216,6 +222,7 @@ impl Clients {
         if let Some(route) = cached {
             return Some(route.clone());
         }
+
         let (region, leader) = world.route(key)?;
         let route = Route { region, leader: Some(leader) };
         self.cache_route(client_index, route.clone());
@@ -249,8 +256,10 @@ impl Clients {
             }
             _ => (HistoryAction::Put(value), Command::Put(value)),
         };
+
         let begin = self.next_time();
         let operation = self.histories[key].begin(action, begin);
+
         let name = self.names[key].clone();
         let command = command.encode(&name);
         let kind = RequestKind::Write {
@@ -275,6 +284,7 @@ impl Clients {
             let end = self.names.get(key + width).cloned().unwrap_or_default();
             self.clients[client_index].scan = Some(KeyRange::new(first.clone(), end));
         }
+
         let range = match &self.clients[client_index].scan {
             Some(range) => KeyRange::new(first, range.end.clone()).intersect(&route.region.range),
             // A point read uses the smallest range that contains the key.
@@ -284,11 +294,13 @@ impl Clients {
                 KeyRange::new(first, end)
             }
         };
+
         let begin = self.next_time();
         let last = self.names.partition_point(|name| range.end.is_empty() || *name < range.end);
         let keys: Vec<(usize, Operation)> = (key..last)
             .map(|key| (key, self.histories[key].begin(HistoryAction::Read, begin)))
             .collect();
+
         let replica_read = self.rng.chance(self.options.follower_reads);
         let region = route.region.clone();
         let end = range.end.clone();
@@ -315,11 +327,13 @@ impl Clients {
             Some(leader) if !any_peer => leader.store_id,
             _ => *pick(&mut self.rng, &members),
         };
+
         let region = &route.region;
         let store_id = if self.rng.chance(0.5) { store } else { StoreId(0) };
         let request = Request { token, region_id: region.id, epoch: region.epoch, store_id, kind };
         self.pending.insert(token, pending);
         self.clients[client_index].in_flight = Some(token);
+
         let mut delay = exponential(&mut self.rng, self.options.request_delay) + 1;
         if self.rng.chance(0.01) {
             delay *= 100;
@@ -348,6 +362,7 @@ impl Clients {
         let end = self.next_time();
         let client_index = pending.client_index;
         self.record(world, &pending, outcome, end);
+
         if let Outcome::Error(error) = outcome {
             self.on_region_error(client_index, &pending.region, error);
         }
@@ -357,6 +372,7 @@ impl Clients {
             let old = client.routes.remove(&pending.region.range.start);
             client.keep_stale_route(old);
         }
+
         if client.in_flight == Some(token) {
             client.in_flight = None;
             if let PendingOp::Read { end, .. } = pending.op
@@ -406,12 +422,14 @@ impl Clients {
                     self.likely_values[*key] = value.unwrap_or(0);
                     self.record_progress(*key, |done| done.1 = true);
                 }
+
                 if let Some((key, _)) = found.next() {
                     world.harness.checker.fail(
                         "scans return only client keys",
                         format!("scan returned unexpected key {key:?}"),
                     );
                 }
+
                 count("reads_answered");
                 count_by("scans", u64::from(keys.len() > 1));
                 count_by("reads_by_followers", u64::from(*is_follower_read));

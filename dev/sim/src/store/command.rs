@@ -91,6 +91,7 @@ impl StateMachine for Kv {
             self.history.record(changes.pushed());
             return Ok(0);
         }
+
         let parse = |reader: &mut Reader<'_>| {
             let kind = reader.u8()?;
             let key = reader.owned()?;
@@ -102,6 +103,7 @@ impl StateMachine for Kv {
             Ok::<_, types::codec::DecodeError>((key, expected, new))
         };
         let (key, expected, new) = parse(&mut Reader::new(command)).expect("command should decode");
+
         let cf = Cf::Default;
         let before = changes.get(cf, &key)?.map_or(0, |bytes| decode_value(&bytes));
         if expected.is_none_or(|expected| expected == before) {

@@ -24,6 +24,8 @@ impl World {
     /// Returns the reason why the cluster has not converged, or `None` if it has.
     pub(super) fn find_divergence(&self) -> Option<String> {
         let regions = self.regions();
+
+        // The regions must cover the key space exactly once.
         let mut end = Some(Bytes::new());
         for (_, region) in regions.values() {
             if Some(&region.range.start) != end.as_ref() {
@@ -34,6 +36,8 @@ impl World {
         if end.is_some() {
             return Some("regions do not cover the end of the key space".to_owned());
         }
+
+        // Each store must hold exactly its own peers, in the same state as their leaders.
         let mut members: BTreeMap<(StoreId, RegionId), &Region> = BTreeMap::new();
         for (_, region) in regions.values() {
             members.extend(region.peers.iter().map(|peer| ((peer.store_id, region.id), region)));
@@ -54,6 +58,7 @@ impl World {
                 if process.store.merge_state(*id).is_some() {
                     return Some(format!("region {id} on store {store} is still merging"));
                 }
+
                 let (leader, _) = &regions[&region.range.start];
                 let Some(leader_store) = self.store(*leader) else { continue };
                 if process.store.applied(*id) != leader_store.store.applied(*id) {
@@ -67,12 +72,14 @@ impl World {
                     ));
                 }
             }
+
             let missing = members.keys().find(|(store_id, id)| {
-                *store_id == store && local_peers.iter().all(|(local_peers, _)| local_peers != id)
+                *store_id == store && local_peers.iter().all(|(local_id, _)| local_id != id)
             });
             if let Some((_, id)) = missing {
                 return Some(format!("store {store} is missing its peer of region {id}"));
             }
+
             // Every key on the store must belong to one of its regions.
             let ranges: Vec<&KeyRange> =
                 process.store.regions().map(|region| &region.range).collect();
@@ -83,6 +90,7 @@ impl World {
                 return Some(format!("store {store} has key {key:?} outside all of its regions"));
             }
         }
+
         self.find_scheduler_divergence(regions.values().map(|(_, region)| region))
     }
 }

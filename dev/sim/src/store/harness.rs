@@ -133,7 +133,8 @@ impl Harness {
         self.reported_seen.insert(store);
         if self.is_rolled_back && self.stores.iter().all(|store| self.reported_seen.contains(store))
         {
-            (self.is_rolled_back, self.recovered_at) = (false, now);
+            self.is_rolled_back = false;
+            self.recovered_at = now;
         }
     }
 

@@ -124,13 +124,17 @@ impl Checker {
             self.fail("timestamps are unique", format!("timestamp {timestamp} was issued twice"));
         }
         self.timestamp = self.timestamp.max(timestamp);
+
+        // Compare the progress of the timestamps with the clock of the process that issued them.
         self.first_timestamp = self.first_timestamp.filter(|(known, ..)| *known == pid);
         let (_, since, first) = *self.first_timestamp.get_or_insert((pid, now, timestamp));
         // Responses may be reordered, so the subtraction saturates.
         let advanced = timestamp.physical_ms().saturating_sub(first.physical_ms());
         let advanced = Duration::from_millis(advanced);
         let time = now.saturating_sub(since);
-        if advanced + TSO_STALL_MAX < time * 9 / 10 || time * 11 / 10 + TSO_JUMP_MAX < advanced {
+        let has_stalled = advanced + TSO_STALL_MAX < time * 9 / 10;
+        let has_jumped = advanced > time * 11 / 10 + TSO_JUMP_MAX;
+        if has_stalled || has_jumped {
             let details =
                 format!("timestamp {timestamp} was issued {time:?} after timestamp {first}");
             self.fail("timestamps track physical time", details);
@@ -264,11 +268,13 @@ impl Checker {
                     Effect::MergeStep { .. } | Effect::Merged { .. } => {}
                 }
             }
+
             let index = applied.state.index;
             if index.is_multiple_of(COMPARE_INTERVAL) && index > 0 {
                 self.compare_content(store_id, &*snapshot, applied);
             }
         }
+
         if regions_changed {
             self.check_engine(store_id, &*snapshot);
         }
@@ -299,6 +305,7 @@ impl Checker {
         if found.state != PeerState::Normal || current_state != Some(applied.state) {
             return;
         }
+
         let content = content_hash(snapshot, &found.region.range)
             ^ mix(found.region.epoch.version ^ found.region.epoch.conf_ver << 32);
         let index = applied.state.index;
@@ -322,6 +329,7 @@ impl Checker {
             .map(|found| found.region)
             .collect();
         live.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+
         for pair in live.windows(2) {
             let end = &pair[0].range.end;
             if end.is_empty() || pair[1].range.start < *end {
@@ -330,6 +338,7 @@ impl Checker {
                 self.fail("regions on a store never overlap", details);
             }
         }
+
         for region in live {
             self.check_region(store_id, &region);
         }
@@ -352,6 +361,7 @@ impl Checker {
         self.latest_peers.retain(|(store, region), latest| {
             *store != store_id || latest.had_data || exists(*region)
         });
+
         for (region, peer) in store.peers() {
             let new = LatestPeer { peer, had_data: false };
             let latest = self.latest_peers.entry((store_id, region)).or_insert(new);
@@ -370,6 +380,7 @@ impl Checker {
                 *latest = new;
             }
         }
+
         for region in store.regions() {
             if let Some(latest) = self.latest_peers.get_mut(&(store_id, region.id)) {
                 latest.had_data = true;
@@ -386,6 +397,7 @@ impl Checker {
             );
         }
         self.check_peers(store_id, store);
+
         let regions: Vec<Region> = store.regions().cloned().collect();
         for region in regions {
             self.check_region(store_id, &region);
@@ -418,6 +430,7 @@ impl Checker {
                 self.regions.insert((region.id, region.epoch), region.clone());
             }
         }
+
         for peer in &region.peers {
             let location = (region.id, peer.store_id);
             let known = *self.peers.entry(peer.id).or_insert(location);

@@ -127,25 +127,13 @@ impl World {
             }
             return;
         };
+
         match (step, members.by_machine.get(&machine).copied()) {
             (Step::Removing, Some(member)) if members.removed.contains(&member) => {
                 count("schedulers_sent_away");
                 self.wipe_scheduler(machine);
             }
-            (Step::Removing, Some(member)) => {
-                self.send_membership_change(Box::new(move |group, now| {
-                    let after = match group.remove_member(now, member) {
-                        Ok(Response { after, .. }) => after,
-                        // An earlier attempt succeeded, but its response was lost.
-                        Err(_) if group.is_removed(member) => LogPosition::default(),
-                        Err(_) => return None,
-                    };
-                    let respond = move |context: &mut ProcessContext<'_>| {
-                        context.harness.members.removed.insert(member);
-                    };
-                    Some((after, Box::new(respond)))
-                }));
-            }
+            (Step::Removing, Some(member)) => self.request_member_removal(member),
             (Step::Joining(Some(since)), _) if now < since + JOIN_TIMEOUT => {
                 let Some((_, added)) =
                     members.join_response.take_if(|(sent_at, _)| *sent_at == since)
@@ -164,18 +152,7 @@ impl World {
             (Step::Joining(_), _) => {
                 members.replacement = Some((machine, Step::Joining(Some(now))));
                 let address = members.initial_member_on(machine).address;
-                self.send_membership_change(Box::new(move |group, time| {
-                    let added = group.add_member(time, "", &address);
-                    let (member, after) = match added {
-                        Ok(Response { value, after }) => (Some(value.id), after),
-                        Err(_) => (None, LogPosition::default()),
-                    };
-                    let respond = move |context: &mut ProcessContext<'_>| {
-                        context.harness.checker.on_ids(member.into_iter().collect());
-                        context.harness.members.join_response = Some((now, member));
-                    };
-                    Some((after, Box::new(respond)))
-                }));
+                self.request_member_add(address, now);
             }
             (Step::CatchingUp, member) => {
                 if member.is_some_and(|member| voters.contains(&member)) {
@@ -185,6 +162,39 @@ impl World {
             }
             (Step::Removing, None) => unreachable!("a member keeps its data until it is removed"),
         }
+    }
+
+    fn request_member_removal(&mut self, member: u64) {
+        self.send_membership_change(Box::new(move |group, now| {
+            let after = match group.remove_member(now, member) {
+                Ok(Response { after, .. }) => after,
+                // An earlier attempt succeeded, but its response was lost.
+                Err(_) if group.is_removed(member) => LogPosition::default(),
+                Err(_) => return None,
+            };
+
+            let respond = move |context: &mut ProcessContext<'_>| {
+                context.harness.members.removed.insert(member);
+            };
+            Some((after, Box::new(respond)))
+        }));
+    }
+
+    /// Asks the scheduler leader to add a member. `sent_at` identifies the response.
+    fn request_member_add(&mut self, address: String, sent_at: u64) {
+        self.send_membership_change(Box::new(move |group, time| {
+            let added = group.add_member(time, "", &address);
+            let (member, after) = match added {
+                Ok(Response { value, after }) => (Some(value.id), after),
+                Err(_) => (None, LogPosition::default()),
+            };
+
+            let respond = move |context: &mut ProcessContext<'_>| {
+                context.harness.checker.on_ids(member.into_iter().collect());
+                context.harness.members.join_response = Some((sent_at, member));
+            };
+            Some((after, Box::new(respond)))
+        }));
     }
 
     /// Sends a membership change to the scheduler leader.

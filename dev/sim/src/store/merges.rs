@@ -73,6 +73,7 @@ impl Merges {
             }
             _ => {}
         }
+
         let abandoned = self.sealed.iter().find(|(_, merge)| self.cancelled.contains(merge));
         match abandoned.filter(|_| !self.is_recovering) {
             Some((source, (target, _))) => {

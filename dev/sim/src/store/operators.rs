@@ -56,6 +56,7 @@ pub(super) fn send_region_heartbeat(report: RegionReport, context: &mut ProcessC
         approximate_keys: report.approximate_keys,
         ..RegionInfo::default()
     };
+
     let request = move |core: &mut Scheduler, _| -> Deferred {
         let Response { value: step, after } = core.region_heartbeat(info).ok()?;
         let respond = move |context: &mut ProcessContext<'_>| {
@@ -109,12 +110,14 @@ pub(super) fn split(
     let starts = operator::split_keys(&region, starts);
     let Response { value: ids, after } =
         core.ask_batch_split(&region, u32::try_from(starts.len()).ok()?).ok()?;
+
     let flatten_ids = |ids: &scheduler::SplitIds| {
         let peer_ids = ids.peers.iter().map(|peer| peer.0);
         peer_ids.chain([ids.region.0]).collect::<Vec<u64>>()
     };
     let allocated = ids.iter().flat_map(flatten_ids).collect();
     let children = operator::split_children(starts, ids);
+
     let respond = move |context: &mut ProcessContext<'_>| {
         context.harness.checker.on_ids(allocated);
         send_admin_request(

@@ -116,34 +116,14 @@ impl Options {
             _ => *pick(rng, &[1, 3, 3, 3, 3, 5]),
         };
         let tick = 100_000;
-        let log_gc_entries = log_uniform(rng, 5.0, 500.0) as u64;
-        let max_keys = log_uniform(rng, 6.0, 300.0) as u64;
-        let store = StoreConfig {
-            report_ticks: rng.range(5..=100) as u32,
-            log_gc_bytes: log_uniform(rng, 1_000.0, 1e6) as u64,
-            snapshots_generating_max: 1 + index(rng, 3),
-            snapshots_sending_max: 1 + index(rng, 4),
-            snapshots_receiving_max: 1 + index(rng, 3),
-            snapshot_ticks: rng.range(5..=100),
-            down_ticks: rng.range(20..=200),
-            split_check_ticks: rng.range(1..=50) as u32,
-            split: SplitLimits {
-                max_bytes: log_uniform(rng, 200.0, 100_000.0) as u64,
-                split_bytes: log_uniform(rng, 100.0, 200.0) as u64,
-                max_keys,
-                split_keys: 1 + max_keys / 2,
-            },
-            split_checks_max: 1 + index(rng, 4),
-            log_gc_ticks: rng.range(1..=20) as u32,
-            log_gc_entries,
-            log_gc_retain_entries: (log_gc_entries as f64 * rng.f64()) as u64,
-            ..store(rng, swarm)
-        };
+        let store = Self::sample_store(rng, swarm);
+
         let client_timeout = log_uniform(rng, 0.2e6, 3e6) as u64;
         let [apply_lag, applied_delay, read_delay] =
             [500_000.0, 100_000.0, 100_000.0].map(|max| lag(rng, max));
         let txn_rpc_timeout = client_timeout + 6 * (apply_lag + applied_delay + 2 * read_delay);
         let txn_timeout = 2 * txn_rpc_timeout + log_uniform(rng, 1e6, 6e6) as u64;
+
         let mut options = Options {
             tick,
             store,
@@ -201,41 +181,78 @@ impl Options {
             persist_timestamp_interval: SECOND,
             ends_with_quorum_loss: false,
         };
+        options.sample_from_other_streams(seed, swarm);
+        options
+    }
+
+    fn sample_store(rng: &mut Rng, swarm: &Swarm) -> StoreConfig {
+        let log_gc_entries = log_uniform(rng, 5.0, 500.0) as u64;
+        let max_keys = log_uniform(rng, 6.0, 300.0) as u64;
+
+        StoreConfig {
+            report_ticks: rng.range(5..=100) as u32,
+            log_gc_bytes: log_uniform(rng, 1_000.0, 1e6) as u64,
+            snapshots_generating_max: 1 + index(rng, 3),
+            snapshots_sending_max: 1 + index(rng, 4),
+            snapshots_receiving_max: 1 + index(rng, 3),
+            snapshot_ticks: rng.range(5..=100),
+            down_ticks: rng.range(20..=200),
+            split_check_ticks: rng.range(1..=50) as u32,
+            split: SplitLimits {
+                max_bytes: log_uniform(rng, 200.0, 100_000.0) as u64,
+                split_bytes: log_uniform(rng, 100.0, 200.0) as u64,
+                max_keys,
+                split_keys: 1 + max_keys / 2,
+            },
+            split_checks_max: 1 + index(rng, 4),
+            log_gc_ticks: rng.range(1..=20) as u32,
+            log_gc_entries,
+            log_gc_retain_entries: (log_gc_entries as f64 * rng.f64()) as u64,
+            ..store(rng, swarm)
+        }
+    }
+
+    /// Samples the groups of options that have their own random streams.
+    fn sample_from_other_streams(&mut self, seed: Seed, swarm: &Swarm) {
         let rng = &mut seed.stream("schedule");
-        options.executes_operators = rng.chance(0.7);
-        options.schedule = schedule(rng, options.down_after);
-        options.store.hibernate_ticks = *pick(rng, &[2, 24, 24]);
+        self.executes_operators = rng.chance(0.7);
+        self.schedule = schedule(rng, self.down_after);
+        self.store.hibernate_ticks = *pick(rng, &[2, 24, 24]);
+
         let rng = &mut seed.stream("log gc");
-        options.purge_segments = *pick(rng, &[4, 8]);
-        options.flush_probability = *pick(rng, &[0.0, 0.02, 0.2]);
-        options.store.log_idle_ticks = rng.range(2..=50);
-        options.store.log_idle_bytes = log_uniform(rng, 100.0, 100_000.0) as u64;
+        self.purge_segments = *pick(rng, &[4, 8]);
+        self.flush_probability = *pick(rng, &[0.0, 0.02, 0.2]);
+        self.store.log_idle_ticks = rng.range(2..=50);
+        self.store.log_idle_bytes = log_uniform(rng, 100.0, 100_000.0) as u64;
+
         let rng = &mut seed.stream("losses");
-        options.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
-        options.ends_with_quorum_loss = swarm.machines > 1 && rng.chance(0.25);
+        self.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
+        self.ends_with_quorum_loss = swarm.machines > 1 && rng.chance(0.25);
+
         let rng = &mut seed.stream("merges");
         if rng.chance(0.75) {
-            options.merge_interval = log_uniform(rng, 0.1e6, 4e6) as u64;
+            self.merge_interval = log_uniform(rng, 0.1e6, 4e6) as u64;
         }
         if rng.chance(0.3) {
             // The scheduler merges small regions too, soon after they have split.
-            options.schedule.split_merge_interval = Duration::from_secs(rng.range(1..=10));
+            self.schedule.split_merge_interval = Duration::from_secs(rng.range(1..=10));
         }
-        options.merge_fault_probability = *pick(rng, &[0.0, 0.3, 0.9]);
-        options.store.merge_pause_ticks = *pick(rng, &[3, 10, 10, 40]);
+        self.merge_fault_probability = *pick(rng, &[0.0, 0.3, 0.9]);
+        self.store.merge_pause_ticks = *pick(rng, &[3, 10, 10, 40]);
+
         let rng = &mut seed.stream("replacements");
-        if options.schedulers > 1 && rng.chance(0.6) {
-            options.replace_interval = log_uniform(rng, 1e6, 20e6) as u64;
+        if self.schedulers > 1 && rng.chance(0.6) {
+            self.replace_interval = log_uniform(rng, 1e6, 20e6) as u64;
         }
+
         let rng = &mut seed.stream("watchers");
-        options.store.resolve_ticks = 0;
-        if options.txn_clients > 0 {
+        self.store.resolve_ticks = 0;
+        if self.txn_clients > 0 {
             // Vary the resolved-ts interval. Frequent updates keep each leader's max timestamp
             // high. A high max timestamp would hide bugs that let a transaction commit below the
             // timestamp of an earlier read.
-            options.store.resolve_ticks = *pick(rng, &[0, 1, 10, 50]);
+            self.store.resolve_ticks = *pick(rng, &[0, 1, 10, 50]);
         }
-        options
     }
 
     /// Returns the maximum election timeout.
@@ -270,12 +287,14 @@ fn store(rng: &mut Rng, swarm: &Swarm) -> StoreConfig {
         let ticks = core.election_ticks - 1;
         core.read_mode = ReadMode::Lease { ticks, drift_percent: swarm.drift_percent };
     }
+
     core.max_message_bytes = *pick(rng, &[0, 1_000, 1 << 20]);
     core.max_apply_bytes = *pick(rng, &[0, 1_000, 1 << 20]);
     core.max_inflight_messages = *pick(rng, &[1, 8, 256]);
     core.max_uncommitted_bytes = *pick(rng, &[10_000, 1 << 20]);
     core.snapshot_ticks = rng.range(10..=60) as u32;
     core.lazy_commit = rng.chance(0.7);
+
     config.stale_ticks = core.election_ticks * (2 + index(rng, 4) as u32);
     config.early_votes_max = *pick(rng, &[1, 8, 256]);
     config.hibernate_recheck_ticks = *pick(rng, &[100, 600]);

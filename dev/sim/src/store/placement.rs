@@ -72,6 +72,7 @@ impl Placement {
             epoch: RegionEpoch::FIRST,
             peers: (1..=self.options.replicas as u64).map(member).collect(),
         };
+
         for peer in &region.peers {
             let machine = world
                 .harness
@@ -81,6 +82,7 @@ impl Placement {
             let written = raftstore::store::bootstrap(engine, std::slice::from_ref(&region));
             written.expect("bootstrapping an empty engine should succeed");
         }
+
         let mut core = Scheduler::new(CLUSTER.0, CLUSTER.1);
         let config = ClusterConfig { max_peer_count: self.options.replicas as u32 };
         let leader = region.peers.first().copied();
@@ -94,6 +96,7 @@ impl Placement {
             Ok(())
         };
         initialise().expect("bootstrapping the scheduler should succeed");
+
         let members: Vec<u64> = if world.harness.has_scheduler_group() {
             (1..=self.options.schedulers as u64).collect()
         } else {
@@ -120,7 +123,7 @@ impl Placement {
         let timeout = self.options.down_after / 2;
         others.all(|(_, last_heartbeat)| now <= last_heartbeat + timeout)
             && world.schedulers_have_no_deferred()
-            && world.harness.last_admin_request + RPC_LATENCY_MAX < now
+            && now > world.harness.last_admin_request + RPC_LATENCY_MAX
     }
 
     /// Replaces a permanently lost store and returns the new store's ID.
@@ -202,6 +205,7 @@ impl Placement {
         if inside.is_empty() {
             return None;
         }
+
         let count = if self.rng.chance(0.2) { 2 } else { 1 };
         let mut starts: BTreeSet<Bytes> = BTreeSet::new();
         for _ in 0..count {
@@ -210,6 +214,7 @@ impl Placement {
         let first = starts.first().cloned();
         let leader = known.leader?.store_id;
         let starts = starts.into_iter().collect();
+
         world.harness.last_admin_request = world.now();
         world.call_scheduler(Box::new(move |core, _| {
             operators::split(core, leader, region, starts)
@@ -221,19 +226,21 @@ impl Placement {
     /// the same stores, and leaves it to the stores to reject the others.
     pub(super) fn merge(&mut self, world: &mut World) {
         let regions = world.scheduler_regions();
-        let is_careless = self.rng.chance(0.1);
+        let ignores_placement = self.rng.chance(0.1);
         let is_colocated = |pair: &&[Arc<RegionInfo>]| {
             pair[0].region.peers.iter().all(|peer| pair[1].region.peer_on(peer.store_id).is_some())
         };
         let pairs: Vec<_> =
-            regions.windows(2).filter(|pair| is_careless || is_colocated(pair)).collect();
+            regions.windows(2).filter(|pair| ignores_placement || is_colocated(pair)).collect();
         if pairs.is_empty() {
             return;
         }
+
         let [target, source] = pick(&mut self.rng, &pairs) else { return };
         let Some(leader) = target.leader else { return };
         let kind = RequestKind::Merge { source: source.region.clone() };
         world.send_admin_request(leader.store_id, (target.region.id, target.region.epoch), kind);
+
         // Sometimes split either region during or just after the merge.
         if self.rng.chance(0.3) {
             let delay = log_uniform(&mut self.rng, 1e3, 2e6) as u64;
@@ -305,6 +312,8 @@ impl Placement {
         if !region.peers.iter().all(is_not_joint) {
             return None;
         }
+
+        // Remove or promote an existing learner first.
         let (voters, learners): (Vec<Peer>, Vec<Peer>) =
             region.peers.iter().copied().partition(is_voter);
         if !learners.is_empty() {
@@ -316,15 +325,22 @@ impl Placement {
                 _ => vec![promotion, (Some(PeerRole::Learner), *pick(&mut self.rng, &voters))],
             });
         }
-        if self.options.replicas < voters.len() {
+
+        if voters.len() > self.options.replicas {
             let removed = *pick(&mut self.rng, &voters);
             return self.can_remove(region, &removed, now).then(|| vec![(None, removed)]);
         }
+
+        // Otherwise add a learner on a store that has no peer of the region.
         let is_free = |store: &StoreId| region.peer_on(*store).is_none() && self.is_up(*store, now);
         let free: Vec<StoreId> = self.last_heartbeat.keys().copied().filter(is_free).collect();
+        if free.is_empty() {
+            return None;
+        }
+
         let id = PeerId(0);
         let role = PeerRole::Learner;
-        let store_id = (!free.is_empty()).then(|| *pick(&mut self.rng, &free))?;
+        let store_id = *pick(&mut self.rng, &free);
         Some(vec![(Some(role), Peer { id, store_id, role })])
     }
 

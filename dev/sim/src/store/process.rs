@@ -116,6 +116,7 @@ impl StoreProcess {
         let options = &harness.options;
         let fs: Arc<dyn Fs> = Arc::new(disks.files.fs().clone());
         let engine = Arc::clone(&disks.engine) as Arc<dyn Engine>;
+
         let log_options = raft_log::Options {
             segment_bytes: options.segment_bytes,
             cache_bytes: 16 << 10,
@@ -126,6 +127,7 @@ impl StoreProcess {
         let dir = Path::new("/store");
         let (log, log_writer) = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options)?;
         let snapshots = Snapshots::open(fs, &dir.join("snapshots"))?;
+
         let config = StoreConfig { store_id, ..options.store.clone() };
         // Compute the lease duration in the same way as the store's production shell.
         let lease = match config.core.read_mode {
@@ -135,6 +137,7 @@ impl StoreProcess {
             ReadMode::Index => Duration::ZERO,
         };
         let store = Store::open(config, Arc::clone(&engine), log.clone(), &snapshots, rng)?;
+
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         clock.advance(Duration::from_micros(now));
         let views = Arc::new(Views::new(Arc::clone(&clock) as Arc<dyn Clock>, lease));
@@ -146,9 +149,11 @@ impl StoreProcess {
         };
         let dyn_clock = Arc::clone(&clock) as Arc<dyn Clock>;
         let storage = open_storage(store_id, &engine, dyn_clock, driven, storage_options);
+
         let mut registration = registration::load(disks);
         registration.on_registered(FeatureLevel::NEWEST);
         let machine = Kv { padding: options.padding, entries, history: harness.history.clone() };
+
         Ok(StoreProcess {
             store_id,
             store,
@@ -291,6 +296,7 @@ impl StoreProcess {
         for region in self.store.regions().map(|region| region.id) {
             harness.checker.check_indexes(self.store_id, region, self);
         }
+
         if let Some(gc) = harness.options.gc {
             let body = txn::run_gc(self.storage.clone(), harness.port.clone(), gc);
             self.futures.spawn(0, Box::pin(body));
@@ -300,6 +306,7 @@ impl StoreProcess {
         let interval = harness.options.persist_timestamp_interval;
         let body = txn::record_seen(self.storage.clone(), port, interval);
         self.futures.spawn(0, Box::pin(body));
+
         // Stagger the ticks of different stores.
         let first = context.rng.range(1..=context.harness.options.tick);
         context.after(first, Event::Tick.into());
@@ -326,33 +333,16 @@ impl StoreProcess {
     fn process_outputs(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
         let outputs = self.store.handle_ready().or_violates("store keeps running")?;
         // Publish state to readers before sending any messages or responses.
-        for output in &outputs {
-            match output {
-                Output::View(view) => {
-                    self.views.put((**view).clone(), &self.tick_times);
-                    if view.is_leader() {
-                        context.harness.checker.check_leader(view.region.id, self);
-                    }
-                }
-                Output::Lease { region_id, lease } => {
-                    self.views.renew(*region_id, *lease, &self.tick_times);
-                }
-                Output::PeerStopped { region_id } => {
-                    self.views.remove(*region_id);
-                    context.harness.checker.on_peer_destroyed(self.store_id, *region_id);
-                }
-                Output::Resolved { regions } => self.views.resolve(regions),
-                _ => {}
-            }
-        }
+        self.publish_views(&outputs, context);
+
         let mut cleared_reads = Vec::new();
         for output in outputs {
             match output {
+                // Views were published above, and log maintenance runs on every tick.
                 Output::View(_)
                 | Output::Lease { .. }
                 | Output::PeerStopped { .. }
                 | Output::Resolved { .. }
-                // Log maintenance runs on every tick.
                 | Output::MaintainLog
                 | Output::ReportSplit { .. }
                 | Output::LeadersDrained { .. } => {}
@@ -367,7 +357,9 @@ impl StoreProcess {
                 }
                 Output::Report(report) => operators::send_region_heartbeat(*report, context),
                 Output::AskSplit { region, keys } => operators::ask_split(region, keys, context),
-                Output::FetchRegion { region_id, start_key } => operators::fetch_region(region_id, start_key, context),
+                Output::FetchRegion { region_id, start_key } => {
+                    operators::fetch_region(region_id, start_key, context)
+                }
                 Output::CheckSplit(job) => {
                     let delay = disk_delay(context);
                     context.after(delay, Event::CheckSplit(job).into());
@@ -417,9 +409,33 @@ impl StoreProcess {
                 }
             }
         }
-        cleared_reads
-            .into_iter()
-            .try_for_each(|number| self.input(Input::ReadCleared(number), context))
+
+        for number in cleared_reads {
+            self.input(Input::ReadCleared(number), context)?;
+        }
+        Ok(())
+    }
+
+    fn publish_views(&mut self, outputs: &[Output<WriteResult>], context: &mut ProcessContext<'_>) {
+        for output in outputs {
+            match output {
+                Output::View(view) => {
+                    self.views.put((**view).clone(), &self.tick_times);
+                    if view.is_leader() {
+                        context.harness.checker.check_leader(view.region.id, self);
+                    }
+                }
+                Output::Lease { region_id, lease } => {
+                    self.views.renew(*region_id, *lease, &self.tick_times);
+                }
+                Output::PeerStopped { region_id } => {
+                    self.views.remove(*region_id);
+                    context.harness.checker.on_peer_destroyed(self.store_id, *region_id);
+                }
+                Output::Resolved { regions } => self.views.resolve(regions),
+                _ => {}
+            }
+        }
     }
 }
 

@@ -46,46 +46,56 @@ impl Recovery {
             }));
             return false;
         }
+
         let known: Vec<Region> =
             world.scheduler_regions().iter().map(|known| known.region.clone()).collect();
         let Some(survivors) = self.inventories(world) else { return false };
         let plan = plan_regions(&removed, &survivors, &known);
         let is_complete = plan.is_complete();
         world.trace.line(world.now(), || format!("recovery plan: {plan:?}"));
+
         for ForceLeader { store, epoch, region, .. } in &plan.force_leaders {
             world.harness.checker.allow_force_leader(region.id);
             let kind = RequestKind::ForceLeader { region: region.clone() };
             world.send_admin_request(*store, (region.id, *epoch), kind);
         }
+
+        // Fill a gap only if the previous plan had it too, and no region needs a forced leader.
         if plan.force_leaders.is_empty() {
-            for EmptyRegion { store, range, version } in
-                plan.empty.iter().filter(|empty| self.previous_gaps.contains(empty)).cloned()
-            {
-                world.call_scheduler(Box::new(move |core, _| {
-                    let ids = core.alloc_id(2).ok()?;
-                    let id = PeerId(ids.value.last);
-                    let region = Region {
-                        id: RegionId(ids.value.first),
-                        range,
-                        epoch: RegionEpoch { conf_ver: 1, version },
-                        peers: vec![Peer { id, store_id: store, role: PeerRole::Voter }],
-                    };
-                    let respond = move |context: &mut ProcessContext<'_>| {
-                        context.harness.checker.on_ids(vec![ids.value.first, ids.value.last]);
-                        let target = (region.id, region.epoch);
-                        operators::send_admin_request(
-                            store,
-                            target,
-                            RequestKind::CreateEmpty { region },
-                            context,
-                        );
-                    };
-                    Some((ids.after, Box::new(respond)))
-                }));
+            for empty in plan.empty.iter().filter(|empty| self.previous_gaps.contains(empty)) {
+                Self::create_empty_region(world, empty.clone());
             }
         }
+
         self.previous_gaps = plan.empty;
         is_complete
+    }
+
+    /// Allocates IDs for an empty region, and asks its store to create it.
+    fn create_empty_region(world: &mut World, empty: EmptyRegion) {
+        let EmptyRegion { store, range, version } = empty;
+        world.call_scheduler(Box::new(move |core, _| {
+            let ids = core.alloc_id(2).ok()?;
+            let id = PeerId(ids.value.last);
+            let region = Region {
+                id: RegionId(ids.value.first),
+                range,
+                epoch: RegionEpoch { conf_ver: 1, version },
+                peers: vec![Peer { id, store_id: store, role: PeerRole::Voter }],
+            };
+
+            let respond = move |context: &mut ProcessContext<'_>| {
+                context.harness.checker.on_ids(vec![ids.value.first, ids.value.last]);
+                let target = (region.id, region.epoch);
+                operators::send_admin_request(
+                    store,
+                    target,
+                    RequestKind::CreateEmpty { region },
+                    context,
+                );
+            };
+            Some((ids.after, Box::new(respond)))
+        }));
     }
 
     /// Returns the inventory of each surviving store, or `None` if any of them is unavailable.

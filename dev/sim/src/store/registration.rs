@@ -181,6 +181,7 @@ impl StoreProcess {
         if !self.registration.is_pending() && context.rng.chance(INCARNATION_PROBABILITY) {
             begin_incarnation(context.disk, &mut self.registration, context.rng);
         }
+
         let has_reported_seen = context.harness.reported_seen.contains(&store_id);
         let seen = if has_reported_seen { None } else { self.storage.seen().ok() };
         let registration_state = self.registration.state().cloned();
@@ -190,6 +191,7 @@ impl StoreProcess {
         let stats =
             StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() };
         let faults_ended = context.harness.faults_ended;
+
         let request: CoreRequest<Process> = Box::new(move |core, now| {
             // During the faults, the scheduler merges regions that the stores split again at once.
             // Stop those merges, so that the cluster can converge.
@@ -200,6 +202,7 @@ impl StoreProcess {
                     ..config
                 });
             }
+
             if let Some(seen) = seen {
                 let _ = core.report_seen(now, store_id, seen).ok()?;
             }
@@ -212,6 +215,7 @@ impl StoreProcess {
                 renewal = joined.map(|Response { after, .. }| Response { value: (), after });
             }
             let _ = core.store_heartbeat(now, stats);
+
             let after = renewal.as_ref().map_or(core.position(), |response| response.after);
             let respond = move |context: &mut ProcessContext<'_>| {
                 if reports_seen {
@@ -231,6 +235,7 @@ impl StoreProcess {
             };
             Some((after, Box::new(respond)))
         });
+
         // Use a fixed latency, so that heartbeats stay in order as they would on a single
         // connection.
         let scheduler = context.harness.scheduler();

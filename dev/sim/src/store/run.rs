@@ -141,8 +141,10 @@ impl Scenario for Cluster {
                 if options.schedulers > 1 { swarm.drift_percent as i32 * 10_000 } else { 0 };
             world_options.clocks.push(MachineClock::new(0, *pick(rng, &[0, drift]), 0));
         }
+
         let world = World::new(root, world_options, Harness::new(root, &options, stores));
         world.trace.line(0, || format!("{swarm:#?}\n{options:#?}"));
+
         let leader = options.election_max();
         let machine = options.down_after;
         let timeouts = Timeouts { leader, machine, clock_jump: CLOCK_JUMP_MAX };
@@ -176,6 +178,7 @@ impl Scenario for Cluster {
         self.nemesis.start(&mut self.world);
         self.clients.start(&mut self.world);
         self.txns.start(&mut self.world);
+
         for action in [
             Action::SendHeartbeats,
             Action::MovePeer,
@@ -185,6 +188,7 @@ impl Scenario for Cluster {
         ] {
             self.reschedule(action);
         }
+
         if self.options.merge_interval > 0 {
             self.reschedule(Action::Merge);
         }
@@ -262,6 +266,7 @@ impl Scenario for Cluster {
             Action::Fault(nemesis_action) => self.run_nemesis(nemesis_action),
             Action::CheckPhase => self.check_phase()?,
         }
+
         self.reschedule(action);
         Ok(())
     }
@@ -372,6 +377,7 @@ impl Cluster {
             wipeable: stores.filter(|&machine| wipes && self.tolerates_loss_of(machine)).collect(),
             schedulers: self.world.harness.schedulers(),
         };
+
         match self.nemesis.act(&mut self.world, &view, nemesis_action) {
             FollowUp::Nothing => {}
             FollowUp::RollBackDisk(machine) => self.world.roll_back_scheduler(machine),
@@ -480,13 +486,14 @@ impl Cluster {
         {
             return false;
         }
+
         let mut known: BTreeMap<RegionId, Region> = BTreeMap::new();
         for (_, store, process) in self.world.stores() {
             for region in process.store.regions() {
-                let is_not_joint = region
+                let is_joint = region
                     .peers
                     .iter()
-                    .all(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner));
+                    .any(|peer| !matches!(peer.role, PeerRole::Voter | PeerRole::Learner));
                 // Count a learner on the store to be lost as a voter, because the learner may be
                 // about to be promoted.
                 let counts_as_voter =
@@ -496,16 +503,14 @@ impl Cluster {
                     .clone()
                     .filter(|peer| peer.store_id != lost_store && stores.contains(&peer.store_id))
                     .count();
-                let keeps_quorum = voters.count() < 2 * remaining;
+                let keeps_quorum = 2 * remaining > voters.count();
+
                 let epochs_agree =
                     known.get(&region.id).is_none_or(|known| known.epoch == region.epoch);
                 let applied = process.store.applied(region.id).map_or(0, |applied| applied.index);
                 let is_affected = region.peer_on(lost_store).is_some() || store == lost_store;
                 let has_pending_change = has_conf_change(&process.log, region.id, applied);
-                if (is_affected && !keeps_quorum)
-                    || !is_not_joint
-                    || !epochs_agree
-                    || has_pending_change
+                if (is_affected && !keeps_quorum) || is_joint || !epochs_agree || has_pending_change
                 {
                     return false;
                 }
@@ -520,6 +525,7 @@ impl Cluster {
     fn enter_survivors_phase(&mut self) {
         self.heal();
         self.boot_all();
+
         // A scheduler group tolerates the loss of one member.
         if self.world.harness.has_scheduler_group() && self.rng.chance(0.5) {
             let random_member =
@@ -531,14 +537,18 @@ impl Cluster {
             self.world.crash(machine);
             self.dead.insert(machine);
         }
+
         // Pick a store to take down later, once the cluster can tolerate its loss.
         if self.rng.chance(0.6) {
             self.to_take_down = Some(index(&mut self.rng, self.world.harness.stores.len()));
         }
+
         for machine in 0..self.world.harness.stores.len() {
             self.world.input(machine, Event::Store(Box::new(Input::ReportAll)).into());
         }
-        (self.world.harness.executes_operators, self.world.harness.faults_ended) = (true, true);
+        self.world.harness.executes_operators = true;
+        self.world.harness.faults_ended = true;
+
         self.require_progress();
         self.phase = Phase::Survivors;
         self.deadline = self.world.now() + self.options.liveness_bound();
@@ -609,12 +619,15 @@ impl Cluster {
             // Some data is about to be lost, so check the client histories now.
             self.finish()?;
         }
+
         self.phase = Phase::Loss;
         self.deadline = self.world.now() + self.options.liveness_bound();
         if self.options.merge_interval == 0 {
             self.lose_quorum();
             return Ok(());
         }
+
+        // Start merges, so that the loss can interrupt them.
         self.world.harness.executes_operators = false;
         for _ in 0..4 {
             self.placement.merge(&mut self.world);
@@ -643,6 +656,7 @@ impl Cluster {
             self.phase = Phase::All;
             return;
         }
+
         let mut survivors: BTreeSet<_> = self.world.harness.stores.iter().copied().collect();
         for machine in lost {
             let store = self.world.harness.stores[machine];
@@ -651,6 +665,7 @@ impl Cluster {
             self.placement.forget(store);
             survivors.remove(&store);
         }
+
         count("majorities_lost");
         self.recovery = Recovery::new(survivors);
     }
@@ -701,8 +716,7 @@ impl Cluster {
                     self.world.schedule(SECOND / 10, NemesisAction::Boot(machine).into());
                 }
             }
-            Phase::All => {}
-            Phase::Chaos | Phase::Done => {}
+            Phase::All | Phase::Chaos | Phase::Done => {}
         }
         Ok(())
     }

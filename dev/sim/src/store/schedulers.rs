@@ -112,10 +112,12 @@ impl World {
         if let Some(machine) = self.harness.members.machine_being_replaced() {
             return Some(format!("scheduler member on m{machine} is still being replaced"));
         }
+
         let known = self.scheduler_regions();
         if !known.iter().map(|known| &known.region).eq(regions) {
             return Some(format!("scheduler's regions differ from the stores': {known:?}"));
         }
+
         for (scheduler, machine) in self.schedulers().zip(self.harness.schedulers()) {
             let Some(scheduler) = scheduler else { return Some(format!("m{machine} is down")) };
             let core = scheduler.core();

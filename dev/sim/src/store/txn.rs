@@ -259,6 +259,7 @@ impl Txns {
             for machine in 0..world.harness.stores.len() {
                 ran |= world.poll(machine);
             }
+
             for waker in switches::take_paused() {
                 let delay = exponential(&mut self.rng, self.options.read_delay) + 1;
                 world.run_after(delay, Box::new(|| waker.wake()));
@@ -266,6 +267,7 @@ impl Txns {
             for (owner, body) in self.spawn_queue.take() {
                 self.futures.spawn(owner, body);
             }
+
             let effects = world.harness.port.take();
             if !ran && effects.is_empty() {
                 return;
@@ -339,10 +341,13 @@ impl Txns {
             }
             Effect::CrashClient(client) => {
                 self.futures.cancel(client);
-                match self.is_stopped {
-                    true => {}
-                    false if client == self.gc_client => self.spawn_gc_client(world),
-                    false => self.spawn_client(world),
+                if self.is_stopped {
+                    return;
+                }
+                if client == self.gc_client {
+                    self.spawn_gc_client(world);
+                } else {
+                    self.spawn_client(world);
                 }
             }
         }

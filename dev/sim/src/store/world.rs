@@ -58,6 +58,7 @@ impl World {
                 scheduler.map(|scheduler| (scheduler, Input::Tick.into()))
             }
         };
+
         match opened {
             Ok((process, first_input)) => {
                 self.start(machine, process, first_input);
@@ -84,6 +85,7 @@ impl World {
             self.harness.saved_scheduler_disk = Some((self.now(), self.disk_mut(machine).copy()));
             return;
         };
+
         let Harness {
             stores, persisted_timestamps: recorded, is_rolled_back, recovered_at, ..
         } = &self.harness;
@@ -95,6 +97,7 @@ impl World {
                 since < requested_at && latest <= ts.physical_ms() + CLOCK_JUMP_MS
             })
         };
+
         if !is_rolled_back && stores.iter().all(is_recorded) {
             *self.disk_mut(machine) = disks.copy();
             self.harness.is_rolled_back = true;

@@ -136,7 +136,8 @@ impl Files {
     pub fn crash(&mut self) {
         self.fs = self.fs.crash(&mut self.rng);
         self.fs.set_capacity(self.capacity);
-        (self.stalled_until, self.is_faulty) = (0, false);
+        self.stalled_until = 0;
+        self.is_faulty = false;
     }
 
     /// Returns a crash-consistent copy of the files.

@@ -87,9 +87,11 @@ fn world(seed: u64, tie_break: TieBreak, faulty: bool) -> World<Counter> {
     if faulty {
         // Each received message triggers another message, so the loss rate must exceed the
         // duplication rate to keep traffic bounded.
-        (network.loss, network.duplicate) = (0.07, 0.03);
+        network.loss = 0.07;
+        network.duplicate = 0.03;
         network.reorder = 0.1;
     }
+
     let options = WorldOptions {
         tie_break,
         network,
@@ -101,6 +103,7 @@ fn world(seed: u64, tie_break: TieBreak, faulty: bool) -> World<Counter> {
         ],
         text: TraceText::Off,
     };
+
     let mut world = World::new(Seed(seed), options, Vec::new());
     for machine in 0..3 {
         world.start(machine, Counter::default(), Input::Started);
@@ -125,14 +128,17 @@ fn trace_hash_is_deterministic_per_seed() {
                 Input::Request(byte),
             );
         }
+
         run_until(&mut world, 1_000_000);
         world.crash(1);
         world.start(1, Counter::default(), Input::Started);
         world.freeze(2, 500_000, FreezeScope::Process);
         run_until(&mut world, 3_000_000);
+
         assert!(world.trace.events() > 800);
         world.trace.hash()
     };
+
     for tie_break in [TieBreak::Fifo, TieBreak::Random] {
         assert_eq!(hash(1, tie_break), hash(1, tie_break));
         assert_ne!(hash(1, tie_break), hash(2, tie_break));

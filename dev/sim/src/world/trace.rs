@@ -97,6 +97,7 @@ mod tests {
             }
             trace.hash()
         };
+
         let base = hash(&[(1, 2, [3, 4]), (5, 6, [7, 8])]);
         assert_eq!(base, hash(&[(1, 2, [3, 4]), (5, 6, [7, 8])]));
         for other in [

@@ -100,6 +100,7 @@ fn run(scenario: Scenario) {
         println!("{outcome:#?}");
         return;
     }
+
     let seeds = env_number("RAFT_MIXED_SEEDS").unwrap_or(scenario.rounds * ROUND);
     let mut coverage = Coverage::default();
     let mut recovery_ticks = 0;
@@ -109,6 +110,7 @@ fn run(scenario: Scenario) {
         coverage.add(&outcome.coverage);
         recovery_ticks = recovery_ticks.max(outcome.recovery_ticks);
     }
+
     println!("{name}: {seeds} seeds, converged within {recovery_ticks} ticks, {:#?}", coverage.0);
     for event in COMMON_EVENTS.iter().chain(scenario.required_events) {
         assert!(

@@ -69,10 +69,12 @@ impl Placement {
         else {
             return Some(trip);
         };
+
         let old = regions.iter().find(|known| known.region.id == trip.parent)?;
         if let Some(peer) = old.region.peer_on(trip.store).copied() {
             self.remove(world, old, peer);
         }
+
         match new.region.peer_on(trip.store).copied() {
             Some(peer) if !trip.has_left => self.remove(world, new, peer),
             Some(_) => return None,

@@ -38,12 +38,14 @@ impl StoreProcess {
         let region_id = message.region_id;
         let peer = message.to.id;
         let failed = Event::SnapshotSent { region_id, to: peer, arrived: false };
+
         let path = self.snapshots.generated_path(descriptor.region.id, descriptor.applied);
         let file = context.disk.files.fs().read(&path);
         let is_over_limit = self.snapshots_in_flight > context.harness.options.snapshots_max;
         let (Ok(Some(bytes)), Some(to), false) = (file, to, is_over_limit) else {
             return context.after(1, failed.into());
         };
+
         let transfer_time = exponential(context.rng, context.harness.options.snapshot_delay);
         match context.network.send(context.now(), context.machine(), to).first() {
             None => context.after(SNAPSHOT_TIMEOUT, failed.into()),

@@ -238,6 +238,7 @@ impl Client {
         let Some(Ok(Route::Region { region, .. })) = self.route(query).await else {
             return ReplicaRead::Failed;
         };
+
         let peer = *pick(&mut self.rng(), &region.peers);
         let context = RequestContext {
             region_id: region.id,
@@ -248,6 +249,7 @@ impl Client {
             stale_read: is_stale,
             ..RequestContext::default()
         };
+
         let (reply, response) = port::oneshot();
         let at = ReadAt { version, resolved: Vec::new() };
         let command = Command::Get { key: key.clone(), at };
@@ -255,18 +257,19 @@ impl Client {
         let call = TxnCall { context, command, extension, reply, is_cancellable: false };
         let delay = exponential(&mut self.rng(), self.config.delay) + 1;
         self.port.emit(Effect::Send(delay, peer.store_id, Box::new(call)));
+
         let deadline = self.port.sleep(micros(self.config.rpc_timeout));
-        match port::either(response, deadline).await {
-            Ok(Some(Ok(TxnResponse { reply: txn::command::Reply::Pairs(mut pairs), .. }))) => {
+        let Ok(Some(result)) = port::either(response, deadline).await else {
+            return ReplicaRead::Failed;
+        };
+        match result {
+            Ok(TxnResponse { reply: txn::command::Reply::Pairs(mut pairs), .. }) => {
                 ReplicaRead::Value(pairs.pop().map(|pair| pair.value))
             }
-            Ok(Some(Err(CallError::Store(storage::Error::Region(
-                RegionError::DataIsNotReady { safe_ts, .. },
-            )))))
-                if safe_ts != TimeStamp::ZERO =>
-            {
-                ReplicaRead::NotReady(safe_ts)
-            }
+            Err(CallError::Store(storage::Error::Region(RegionError::DataIsNotReady {
+                safe_ts,
+                ..
+            }))) if safe_ts != TimeStamp::ZERO => ReplicaRead::NotReady(safe_ts),
             _ => ReplicaRead::Failed,
         }
     }
@@ -310,6 +313,7 @@ impl Client {
         let mut in_flight: Vec<Pin<Box<dyn Future<Output = Input>>>> = Vec::new();
         let mut input = Input::Start;
         let mut outputs = Vec::new();
+
         loop {
             call.step(self.now(), input, &mut self.routes.borrow_mut(), &mut outputs);
             for output in outputs.drain(..) {
@@ -340,6 +344,7 @@ impl Client {
                     }),
                 });
             }
+
             input = port::next(&mut in_flight).await;
         }
     }
@@ -375,6 +380,7 @@ impl Client {
             // Delay the request so much that it may arrive after the client has timed out.
             delay += exponential(&mut self.rng(), 2 * micros(self.config.rpc_timeout));
         }
+
         if self.rng().chance(0.02) {
             // Send a delayed duplicate whose response is discarded.
             let (reply, _) = port::oneshot();
@@ -383,9 +389,11 @@ impl Client {
             let call = TxnCall { context, command, extension, reply, is_cancellable: false };
             self.port.emit(Effect::Send(delay + extra_delay, store, Box::new(call)));
         }
+
         let is_cancellable = self.rng().chance(0.7);
         let call = Box::new(TxnCall { context, command, extension, reply, is_cancellable });
         self.port.emit(Effect::Send(delay, store, call));
+
         let result = async {
             let response = response.await;
             self.network_delay().await;
@@ -394,20 +402,22 @@ impl Client {
         let response = port::either(result, self.port.sleep(micros(timeout))).await;
         // Drop some responses.
         let response = if self.rng().chance(0.01) { Err(()) } else { response };
+
         let no_response = |reason: &str| Failure::NoAnswer(reason.to_owned());
-        match response {
-            Ok(Some(Ok(result))) => {
-                Input::Reply(sub_request, Reply::Ok(Response::Txn(Box::new(result))))
-            }
-            Ok(Some(Err(CallError::Undelivered))) => {
+        let result = match response {
+            Ok(Some(result)) => result,
+            Ok(None) => return Input::Failed(sub_request, no_response("connection closed")),
+            Err(()) => return Input::Failed(sub_request, no_response("request timed out")),
+        };
+        match result {
+            Ok(result) => Input::Reply(sub_request, Reply::Ok(Response::Txn(Box::new(result)))),
+            Err(CallError::Undelivered) => {
                 Input::Failed(sub_request, Failure::NotSent("connection refused".to_owned()))
             }
-            Ok(Some(Err(CallError::Store(error)))) => match store_error(error) {
+            Err(CallError::Store(error)) => match store_error(error) {
                 Ok(error) => Input::Reply(sub_request, Err(error)),
                 Err(reason) => Input::Failed(sub_request, Failure::NoAnswer(reason)),
             },
-            Ok(None) => Input::Failed(sub_request, no_response("connection closed")),
-            Err(()) => Input::Failed(sub_request, no_response("request timed out")),
         }
     }
 }
@@ -433,6 +443,7 @@ pub(super) fn route(core: &Scheduler, query: RouteQuery) -> Option<SchedulerResp
         }),
         after: known.after,
     };
+
     match query {
         RouteQuery::RegionOf(key) => core.get_region(&key).ok().map(region),
         RouteQuery::RegionBefore(key) => core.get_prev_region(&key).ok().map(region),

@@ -116,6 +116,7 @@ pub(in crate::store) async fn run_gc(storage: Storage, port: TxnPort, options: G
         if safe_point <= last_safe_point {
             continue;
         }
+
         let mut pass = GcPass::new(&storage, safe_point);
         while !pass.is_finished() {
             if pass.step(&storage).await.is_err() {

@@ -73,19 +73,23 @@ impl History {
         let (key, ts) = split
             .and_then(|(key, ts)| Some((Bytes::from(types::key::decode_exact(key)?), ts)))
             .ok_or_else(corrupt)?;
+
         if cf == Cf::Default {
             self.values.insert((key, ts), value.clone());
             return Ok(());
         }
+
         let write = Write::decode(value).map_err(|_| corrupt())?;
         if write.kind == WriteKind::Rollback {
             return Ok(());
         }
+
         let value = (write.kind == WriteKind::Put).then(|| {
             let long_value = || self.values.get(&(key.clone(), write.start_ts)).cloned();
             write.short_value.or_else(long_value).unwrap_or_default()
         });
         let version = Version { start_ts: write.start_ts, kind: write.kind, value };
+
         let versions = self.versions.entry(key.clone()).or_default();
         let known = versions.entry(ts).or_insert_with(|| version.clone());
         if known.start_ts != version.start_ts || known.kind != version.kind {

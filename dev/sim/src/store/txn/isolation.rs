@@ -42,14 +42,18 @@ pub(super) fn check_all(
     resolve_locks(&mut history, stored)?;
     {
         let checker = TxnChecker::new(&history, &recorder.records, safe_point);
-        recorder.records.iter().try_for_each(|record| checker.check_txn(record))?;
+        for record in &recorder.records {
+            checker.check_txn(record)?;
+        }
         checker.check_lost_updates(&recorder.jobs)?;
     }
     recorder.jobs.check(&history)?;
     bank::check(&history, keys)?;
     read_all(&history, recorder, keys);
     recorder.lists.check()?;
-    recorder.registers.iter().try_for_each(check::history::History::check)?;
+    for register in &recorder.registers {
+        register.check()?;
+    }
     write_skew::check(&history, keys)
 }
 
@@ -83,12 +87,16 @@ fn check_gc(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict
     };
     let writes = keys_in_cf(Cf::Write);
     let values = keys_in_cf(Cf::Default);
+
     for (key, versions) in &history.versions {
         let key = txn::Key::new(key.clone());
+
+        // GC must keep all versions above the safe point, and the value visible at it.
         let old = versions.range(..=safe_point).rev();
         let newest = old.filter(|(_, version)| version.kind != WriteKind::Lock).take(1);
         let newest = newest.filter(|(_, version)| version.kind == WriteKind::Put);
         let recent = versions.range((Excluded(safe_point), Unbounded));
+
         for (commit_ts, version) in recent.chain(newest) {
             let has_write = writes.contains(&key.at(*commit_ts));
             let has_value = !version.has_long_value() || values.contains(&key.at(version.start_ts));
@@ -115,6 +123,7 @@ fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
         let key = types::key::decode_exact(stored_key).ok_or_else(corrupt)?;
         locks.insert(Bytes::from(key), Lock::decode(value).map_err(|_| corrupt())?);
     }
+
     let mut committed = Vec::new();
     let holders = locks
         .iter()
@@ -130,6 +139,7 @@ fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
             committed.push((key, commit_ts, Version { start_ts: lock.start_ts, kind, value }));
         }
     }
+
     for (key, commit_ts, version) in committed {
         history.versions.entry(key.clone()).or_default().insert(commit_ts, version);
     }
@@ -173,15 +183,8 @@ impl<'a> TxnChecker<'a> {
 
     /// Checks one transaction, as recorded by its client, against the history.
     fn check_txn(&self, record: &Record) -> Verdict {
-        let Record {
-            start_ts,
-            last_acknowledged,
-            reads,
-            locked,
-            writes,
-            flushed_reads,
-            outcome: end,
-        } = record;
+        let Record { start_ts, last_acknowledged, reads, locked, flushed_reads, .. } = record;
+
         if start_ts < last_acknowledged {
             let details = format!(
                 "transaction {start_ts} started after the commit at {last_acknowledged} was \
@@ -194,27 +197,22 @@ impl<'a> TxnChecker<'a> {
             let details = format!("transaction {start_ts} flushed {flushed:?}, but read {read:?}");
             return Err(Violation::new("transactions read their last flush", details));
         }
-        let check_read = |key: &Bytes, read: &Option<Bytes>, read_ts: TimeStamp| {
-            let actual = self.history.value_at(key, read_ts);
-            if actual == read.as_ref() {
-                return Ok(());
+
+        for (key, value) in reads {
+            self.check_read(*start_ts, key, value.as_ref(), *start_ts)?;
+        }
+        for lock in locked {
+            if let Some(value) = &lock.value {
+                self.check_read(*start_ts, &lock.key, value.as_ref(), lock.for_update_ts)?;
             }
-            let details = format!(
-                "transaction {start_ts} read {read:?} from {key:?} at {read_ts}, but the value \
-                 was {actual:?}"
-            );
-            Err(Violation::new("transactions read a consistent snapshot", details))
-        };
-        reads.iter().try_for_each(|(key, value)| check_read(key, value, *start_ts))?;
-        let locked_reads = || {
-            let locked_reads =
-                locked.iter().map(|lock| (&lock.key, &lock.value, lock.for_update_ts));
-            locked_reads.filter_map(|(key, value, for_update_ts)| {
-                Some((key, value.as_ref()?, for_update_ts))
-            })
-        };
-        locked_reads()
-            .try_for_each(|(key, value, for_update_ts)| check_read(key, value, for_update_ts))?;
+        }
+
+        self.check_commit(record)
+    }
+
+    /// Checks that a transaction committed all of its writes or none, as its client was told.
+    fn check_commit(&self, record: &Record) -> Verdict {
+        let Record { start_ts, locked, writes, outcome, .. } = record;
         let commits: Vec<Option<TimeStamp>> =
             writes.iter().map(|(key, _)| self.history.commit_of(key, *start_ts)).collect();
         let violation = |property, problem: &str| {
@@ -224,26 +222,36 @@ impl<'a> TxnChecker<'a> {
         if commits.iter().any(|commit| *commit != commits[0]) {
             return violation("transactions are atomic", "partially committed");
         }
+
         let found = commits.first().copied().flatten();
         if let Some(commit_ts) = found {
+            // Locked values must not have changed before the commit.
             let before = TimeStamp(commit_ts.0 - 1);
-            locked_reads().try_for_each(|(key, value, _)| check_read(key, value, before))?;
+            for lock in locked {
+                if let Some(value) = &lock.value {
+                    self.check_read(*start_ts, &lock.key, value.as_ref(), before)?;
+                }
+            }
+
             if writes
                 .iter()
                 .any(|(key, value)| self.history.value_at(key, commit_ts) != value.as_ref())
             {
                 return violation("transactions commit their last writes", "wrong value committed");
             }
+
             // Below the safe point, GC may have removed the primary's commit record before a lock
             // without a value was resolved.
             let is_lost = |lock: &LockedKey| {
                 lock.is_shared && self.history.commit_of(&lock.key, *start_ts) != Some(commit_ts)
             };
-            if self.safe_point < commit_ts && locked.iter().any(is_lost) {
+            if commit_ts > self.safe_point && locked.iter().any(is_lost) {
                 return violation("shared locks are held until the commit", "shared lock lost");
             }
         }
-        match (end, found) {
+
+        // The outcome that the client saw must match the history.
+        match (outcome, found) {
             _ if writes.is_empty() => Ok(()),
             (TxnOutcome::Committed(at), Some(found)) if *at == found => Ok(()),
             (TxnOutcome::Committed(_), _) => {
@@ -254,6 +262,25 @@ impl<'a> TxnChecker<'a> {
             }
             (TxnOutcome::Aborted, None) | (TxnOutcome::Unknown, _) => Ok(()),
         }
+    }
+
+    fn check_read(
+        &self,
+        start_ts: TimeStamp,
+        key: &Bytes,
+        read: Option<&Bytes>,
+        read_ts: TimeStamp,
+    ) -> Verdict {
+        let actual = self.history.value_at(key, read_ts);
+        if actual == read {
+            return Ok(());
+        }
+
+        let details = format!(
+            "transaction {start_ts} read {read:?} from {key:?} at {read_ts}, but the value was \
+             {actual:?}"
+        );
+        Err(Violation::new("transactions read a consistent snapshot", details))
     }
 
     /// Checks that no transaction overwrote a version that it had not seen. Only the holders of a
@@ -275,6 +302,7 @@ impl<'a> TxnChecker<'a> {
                     );
                     return Err(Violation::new("no lost updates", details));
                 }
+
                 last = *commit_ts;
                 if !is_shared {
                     last_exclusive = *commit_ts;

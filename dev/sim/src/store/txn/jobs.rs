@@ -110,6 +110,7 @@ impl Job {
                     Ok(())
                 }
             };
+
             if let Err(violation) = verdict {
                 self.recorder.borrow_mut().jobs.violation.get_or_insert(violation);
             }

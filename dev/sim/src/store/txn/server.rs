@@ -254,12 +254,14 @@ impl Store<'_> {
             };
             let locks;
             (locks, next) = self.storage.txn_inspect(self.context, find).await?;
+
             let keys = locks.into_iter().map(|(key, _)| key).collect();
             let resolve = commands::ResolveLocks { keys, txns: [(start_ts, commit_ts)].into() };
             if let Err(error) = self.storage.txn_write(self.context, resolve).await? {
                 return Ok(Err(error));
             }
         }
+
         count("txn_regions_resolved");
         Ok(Ok(()))
     }
@@ -312,9 +314,11 @@ async fn deadlock(port: &TxnPort, edges: Vec<WaitFor>) -> KeyError {
             self.0.emit(Effect::RemoveWaitEdge(self.1.clone()));
         }
     }
+
     if edges.len() > 1 {
         count("txn_waits_for_several_holders");
     }
+
     let mut guards = Vec::new();
     for edge in edges {
         let (reply, response) = port::oneshot();

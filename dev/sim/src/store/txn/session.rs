@@ -211,6 +211,8 @@ impl Session {
             self.client.drive_as(Lock::new(plan.clone(), timeout, seed), extension).await;
         self.client.run_in_background(finished.then, Extension::None);
         let locked = finished.result?;
+
+        // The first lock starts the heartbeat, which runs until the guard is dropped.
         if self.heartbeat_guard.is_none() {
             let (heartbeat_guard, stopped) = port::oneshot();
             self.heartbeat_guard = Some(heartbeat_guard);
@@ -222,6 +224,7 @@ impl Session {
                 let _ = port::either(stopped, client.drive(heartbeat)).await;
             });
         }
+
         let for_update_ts = locked.for_update_ts;
         self.core.on_locked(plan, locked);
         let value =
@@ -270,9 +273,11 @@ impl Session {
         let heartbeat = Command::HeartBeat { primary, start_ts, ttl_ms };
         let response = self.client.run_once(heartbeat, Extension::MinCommitTs(now)).await?;
         let min_commit_ts = if response.errors.is_empty() { now } else { TimeStamp::ZERO };
+
         let command = Command::BatchGet { keys: keys_of(flush), at: read::at(start_ts) };
         let response =
             self.client.run_once(command, Extension::ReadFlushed { min_commit_ts }).await?;
+
         // Keys are missing if another client has rolled the transaction back.
         let Reply::Pairs(pairs) = response.reply else { return Ok(()) };
         let reads = pairs.into_iter().map(|pair| {
@@ -294,9 +299,11 @@ impl Session {
             0 => (Extension::None, Extension::None),
             flushes => (flush_extension(flushes), Extension::WholeRegions),
         };
+
         let finished = self.client.drive_as(Commit::new(plan, timeout, seed), prewrite_as).await;
         self.heartbeat_guard = None;
         self.client.run_in_background(finished.then, clean_up_as);
+
         let outcome = match &finished.result {
             Ok(commit_ts) => TxnOutcome::Committed(commit_ts.unwrap_or_default()),
             Err(Error::Undetermined { .. }) => TxnOutcome::Unknown,

@@ -60,6 +60,7 @@ impl Keys {
             names.truncate(count);
             names.into_iter().map(|name| format!("k{name:04}{kind}").into()).collect()
         };
+
         let accounts = pick_keys(options.accounts, 'a');
         let lists = pick_keys(4, 'l');
         let registers = pick_keys(2, 'r');

@@ -122,6 +122,7 @@ impl Checker {
             self.committed.push((entry.clone(), state));
             self.first_applied(entry);
         }
+
         let position = (entry.index, entry.term);
         if self.proposed.get(&position).is_some_and(|(proposer, _)| *proposer == id)
             && self.acknowledged.insert(entry.index)

@@ -58,6 +58,7 @@ impl Machine {
             let snapshot = Snapshot { meta, data: number_to_bytes(0) };
             durable.apply_snapshot(snapshot).expect("empty storage should accept a snapshot");
         }
+
         Machine {
             id,
             kind,
@@ -105,7 +106,8 @@ impl Machine {
         work.write(&mut self.durable);
         let mut restored = None;
         if let Some(snapshot) = &work.snapshot {
-            (self.applied, self.conf) = (snapshot.meta.index, snapshot.meta.conf.clone());
+            self.applied = snapshot.meta.index;
+            self.conf = snapshot.meta.conf.clone();
             self.state = bytes_to_number(&snapshot.data);
             restored = Some(snapshot.meta.clone());
         }
@@ -119,7 +121,8 @@ impl Machine {
     /// Records an applied entry. `conf` is the new configuration if the entry was a conf change.
     pub(crate) fn record_applied(&mut self, entry: &Entry, state: u64, conf: Option<ConfState>) {
         assert_eq!(entry.index, self.applied + 1, "node {} should apply entries in order", self.id);
-        (self.applied, self.state) = (entry.index, state);
+        self.applied = entry.index;
+        self.state = state;
         self.conf = conf.unwrap_or_else(|| self.conf.clone());
     }
 

@@ -43,6 +43,7 @@ impl World {
         }
         envelopes
             .extend(self.translator.for_theirs(for_theirs).into_iter().map(AnyMessage::Theirs));
+
         for payload in envelopes {
             let to = match &payload {
                 AnyMessage::Ours(message) => message.to,
@@ -86,6 +87,7 @@ impl World {
         if self.blocked_links.contains(&(from, to)) || self.machines[&to].node.is_none() {
             return self.lose(&envelope);
         }
+
         let from_kind = self.machines[&from].kind;
         if envelope.is_snapshot() {
             if from_kind == Kind::Theirs || self.chance(0.75) {
@@ -93,6 +95,7 @@ impl World {
             }
             self.machine(to).snapshot_from = Some(from_kind);
         }
+
         let term = self.view(to).map_or(0, |view| view.term);
         let responds_to_leaders = self.plan.settings.pre_vote || self.plan.settings.check_quorum;
         if let AnyMessage::Theirs(message) = &envelope.payload
@@ -100,6 +103,7 @@ impl World {
         {
             self.send(to, vec![AnyMessage::Theirs(response)]);
         }
+
         let transfer_term = envelope.timeout_now_term();
         let machine = self.machine(to);
         if let Some(term) = transfer_term {

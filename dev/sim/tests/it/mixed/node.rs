@@ -278,6 +278,7 @@ impl AnyNode {
                 if !node.has_ready() {
                     return None;
                 }
+
                 let ready = node.ready();
                 let wrap = |messages: Vec<Message>| {
                     messages.into_iter().map(AnyMessage::Ours).collect::<Vec<_>>()
@@ -363,6 +364,7 @@ impl TheirNode {
         // raft-rs requires the stored commit index to be at least the applied index.
         let hard_state = log.hard_state();
         log.set_hard_state(HardState { commit: hard_state.commit.max(applied), ..hard_state });
+
         let config = TheirConfig {
             id,
             election_tick: ELECTION_TICKS as usize,
@@ -376,6 +378,7 @@ impl TheirNode {
             skip_bcast_commit: settings.is_lazy,
             ..TheirConfig::default()
         };
+
         let logger = Logger::root(Discard, o!());
         let raw =
             RawNode::new(&config, Disk::new(log), &logger).expect("raft-rs node should start");
@@ -412,6 +415,7 @@ impl TheirNode {
         if !self.raw.has_ready() {
             return None;
         }
+
         let mut ready = self.raw.ready();
         let wrap = |messages: Vec<pb::Message>| {
             messages.into_iter().map(AnyMessage::Theirs).collect::<Vec<_>>()
@@ -433,6 +437,7 @@ impl TheirNode {
                 .collect(),
             has_replaced: false,
         };
+
         let work = work.written(&mut self.raw.mut_store().log);
         self.raw.advance_append_async(ready);
         Some(work)

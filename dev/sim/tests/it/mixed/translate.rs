@@ -37,7 +37,8 @@ impl Translator {
                     .iter_mut()
                     .rfind(|earlier| earlier.to == message.to && is_vote_rejection(earlier))
                     .expect("a Committed message should follow a vote rejection");
-                (rejection.commit, rejection.commit_term) = (index, term);
+                rejection.commit = index;
+                rejection.commit_term = term;
                 continue;
             }
             translated.extend(self.one_for_theirs(message));
@@ -48,6 +49,7 @@ impl Translator {
     fn one_for_theirs(&mut self, message: Message) -> Option<Theirs> {
         let Message { from, to, term, body } = message;
         let plain = |msg_type| Theirs { msg_type, from, to, term, ..Theirs::default() };
+
         Some(match body {
             MessageBody::Append { index, log_term, entries, commit } => {
                 let entries: Vec<_> = entries.iter().map(entry_to_theirs).collect();
@@ -144,6 +146,7 @@ impl Translator {
         let term = message.term;
         let plain = |body| Message { from: sender, to, term, body };
         let granted = !message.reject;
+
         let mut translated = vec![plain(match message.msg_type {
             Type::MsgAppend => MessageBody::Append {
                 index: message.index,
@@ -201,6 +204,7 @@ impl Translator {
             | Type::MsgSnapStatus
             | Type::MsgCheckQuorum => unreachable!("local messages are never sent"),
         })];
+
         // raft-rs includes the commit index in a vote rejection. Our core expects the commit index
         // in a separate message.
         if is_vote_rejection(message) && message.commit != 0 && message.commit_term != 0 {
@@ -270,7 +274,8 @@ pub(crate) fn stale_term_response(
         }
         _ => return None,
     };
-    let (from, to) = (message.to, message.from);
+    let from = message.to;
+    let to = message.from;
     (message.term < term).then(|| Theirs { msg_type, from, to, term, reject, ..Theirs::default() })
 }
 

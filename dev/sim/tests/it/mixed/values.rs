@@ -44,6 +44,7 @@ pub(crate) fn entry_to_ours(entry: &pb::Entry) -> Entry {
             })
         }
     };
+
     let (kind, data) = match change {
         Some(change) => (EntryKind::ConfChange, change.encode()),
         None => (EntryKind::Normal, entry.data.clone()),
@@ -212,9 +213,11 @@ mod tests {
             let entry = Entry { term: 3, index: 7, kind, data: change.encode() };
             assert_eq!(entry_to_ours(&entry_to_theirs(&entry)), entry);
         }
+
         let data = Bytes::from_static(b"data");
         let entry = Entry { term: 2, index: 6, kind: EntryKind::Normal, data: data.clone() };
         assert_eq!(entry_to_ours(&entry_to_theirs(&entry)), entry);
+
         let conf = ConfState {
             voters: vec![1, 2, 4],
             voters_outgoing: vec![1, 2, 3],

@@ -140,6 +140,7 @@ impl World {
             }
             return;
         }
+
         let count = if is_joint { 1 + self.up_to(2) } else { 1 };
         let mut changes = Vec::new();
         let mut ids = self.ids();
@@ -156,12 +157,14 @@ impl World {
             let kind = self.pick(kinds);
             changes.push(ConfChangeSingle { kind, id });
         }
+
         let transition = if is_joint {
             self.pick(&[Transition::Auto, Transition::JointImplicit, Transition::JointExplicit])
         } else {
             Transition::Auto
         };
         let change = ConfChange { transition, changes, context: bytes::Bytes::new() };
+
         // Never make a raft-rs node the only voter. Such a node would become leader before its vote
         // and log are durable, so after a power loss it could lead the same term again with
         // different entries.
@@ -218,20 +221,23 @@ impl World {
             if self.checker.is_acknowledged(position) {
                 self.liveness.acknowledged += 1;
                 self.liveness.proposal = None;
-            } else if since + PROPOSAL_TIMEOUT < now {
+            } else if now > since + PROPOSAL_TIMEOUT {
                 self.liveness.proposal = None;
             }
         }
+
         let Some(leader) = self.newest_leader() else { return };
         if self.liveness.proposal.is_none() && self.liveness.acknowledged < LIVENESS_PROPOSALS {
             self.liveness.proposal = self.propose(leader).map(|position| (position, now));
         }
+
         let conf = self.machines[&leader].conf.clone();
         if !conf.is_joint() {
             self.stop_removed_nodes(leader, &conf);
         } else if !conf.auto_leave {
             self.propose_change(leader, &ConfChange::leave());
         }
+
         for member in conf.members() {
             let is_pending = self.reads.values().any(|(reader, _)| *reader == member);
             if !self.liveness.readers.contains(&member) && (!is_pending || self.chance(0.5)) {
@@ -268,6 +274,7 @@ impl World {
         }
         let Some(leader) = self.newest_leader() else { return false };
         let Some(view) = self.view(leader) else { return false };
+
         let conf = &self.machines[&leader].conf;
         let state = self.machines[&leader].state;
         let is_done = |id: &u64| {
@@ -277,6 +284,7 @@ impl World {
                 && machine.conf == *conf
                 && self.liveness.readers.contains(id)
         };
+
         !conf.is_joint()
             && conf.members().iter().all(is_done)
             && self

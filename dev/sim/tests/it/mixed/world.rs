@@ -88,6 +88,7 @@ impl World {
     pub(crate) fn new(scenario: Scenario, seed: u64, trace: Trace) -> World {
         let mut rng = Seed(seed).stream(scenario.name);
         let plan = Plan::sample(&scenario, seed, &mut rng);
+
         let conf = ConfState::of_voters(1..=plan.members.len() as u64);
         let mut machines = BTreeMap::new();
         let members = plan.members.iter().map(|&kind| (kind, conf.clone()));
@@ -95,6 +96,7 @@ impl World {
         for ((kind, conf), id) in members.chain(spares).zip(1..) {
             machines.insert(id, Machine::new(id, kind, plan.settings, &conf));
         }
+
         let mut world = World {
             scenario,
             plan,
@@ -113,6 +115,7 @@ impl World {
             trace,
             trace_hash: 0,
         };
+
         for id in world.ids() {
             world.start(id);
             let phase = world.up_to(TICK);
@@ -128,6 +131,7 @@ impl World {
         while self.now < fault_ticks * TICK {
             self.next();
         }
+
         self.heal();
         let healed_at = self.now;
         while !self.has_converged() {
@@ -139,6 +143,7 @@ impl World {
             );
             self.next();
         }
+
         let leader = self.newest_leader().expect("converged group should have a leader");
         self.checker.check_final_log(self.machines[&leader].applied);
         let recovery_ticks = (self.now - healed_at) / TICK;
@@ -285,6 +290,7 @@ impl World {
         for (context, index) in std::mem::take(&mut work.reads) {
             self.complete_read(id, context, index);
         }
+
         if work.has_replaced
             && let Some(view) = self.view(id)
             && view.leader != 0
@@ -293,6 +299,7 @@ impl World {
             let from = self.machines[&view.leader].kind;
             self.checker.coverage.record(format!("{from:?} replaces entries of {kind:?}"));
         }
+
         let has_snapshot = work.snapshot.is_some();
         let committed = std::mem::take(&mut work.committed);
         let delay = if work.must_sync { self.delay(self.plan.sync_max) } else { 0 };
@@ -305,6 +312,8 @@ impl World {
         }
         let has_committed = !committed.is_empty();
         machine.to_apply.extend(committed);
+
+        // Writes become durable in order.
         let due = machine.writes.back().map_or(0, |write| write.due).max(now + delay);
         machine.queue_write(due, work);
         if now >= due || (has_snapshot && kind == Kind::Theirs) {
@@ -313,6 +322,7 @@ impl World {
         } else {
             self.after(due - now, Event::Synced(id, incarnation));
         }
+
         if has_committed {
             match self.delay(self.plan.apply_max) {
                 0 => self.apply(id),
@@ -348,6 +358,7 @@ impl World {
         let kind = machine.kind;
         let state = machine.state;
         let from = machine.snapshot_from;
+
         if let Some(hard_state) = synced.hard_state
             && let Some(candidate) = self.checker.persisted(id, hard_state)
         {
@@ -359,6 +370,7 @@ impl World {
             let from = from.expect("snapshot should have a sender");
             self.checker.coverage.record(format!("{from:?} gives a snapshot to {kind:?}"));
         }
+
         self.send(id, synced.messages);
     }
 
@@ -371,6 +383,7 @@ impl World {
             let Some(node) = &mut machine.node else { return };
             let state = state_after(machine.state, &entry);
             checker.applied(id, machine.kind, &entry, state);
+
             let mut conf = None;
             if entry.kind == EntryKind::ConfChange {
                 let change =
@@ -388,9 +401,11 @@ impl World {
                 }
                 conf = Some(members);
             }
+
             node.applied(entry.index);
             machine.record_applied(&entry, state, conf);
         }
+
         machine.refresh_snapshot();
         machine.compact(keep);
     }

@@ -92,10 +92,12 @@ async fn flush_drafts(client: &Rc<Client>, txn: &mut Session, accounts: &[Bytes]
             return Ok(false);
         }
     }
+
     if client.rng().chance(0.5) {
         let repeated = index(&mut client.rng(), drafts);
         txn.send_flush(repeated).await;
     }
+
     txn.read_flushed().await?;
     Ok(client.rng().chance(0.9))
 }

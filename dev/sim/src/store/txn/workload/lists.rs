@@ -53,6 +53,7 @@ async fn read_and_append(
         lists.truncate(1 + index(rng, keys.lists.len()));
         index(rng, lists.len() + 1)
     };
+
     for (at, number) in lists.into_iter().enumerate() {
         let key = &keys.lists[number];
         // Locking reads see a newer snapshot than non-locking reads, so a transaction must use only
@@ -61,6 +62,7 @@ async fn read_and_append(
             Locking::Optimistic => txn.get(key).await?.unwrap_or_default(),
             Locking::Pessimistic => txn.get_for_update(key).await?.unwrap_or_default(),
         };
+
         let element = {
             let recorder = &mut *recorder.borrow_mut();
             recorder.lists.read(recorded_txn, number as u64, elements(&value));

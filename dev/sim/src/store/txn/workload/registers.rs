@@ -24,6 +24,7 @@ pub(super) async fn random_op(
         let rng = &mut *client.rng();
         (index(rng, keys.registers.len()), rng.range(0..3))
     };
+
     let started_at = recorder.borrow_mut().next_time();
     let mut txn = begin(client, recorder).await;
     let (action, seen) = match act(&mut txn, keys, recorder, register, kind).await {
@@ -33,10 +34,12 @@ pub(super) async fn random_op(
             return Err(error);
         }
     };
+
     // Record the operation before committing, because the commit may take effect even if the client
     // crashes.
     let operation = recorder.borrow_mut().registers[register].begin(action, started_at);
     let result = commit_or_rollback(txn, Ok(())).await;
+
     let recorder = &mut *recorder.borrow_mut();
     let finished_at = recorder.next_time();
     match &result {
@@ -59,6 +62,7 @@ async fn act(
         let seen = txn.get(key).await?.as_ref().map(number);
         return Ok((Action::Read, Observation::Equals(seen)));
     }
+
     let (action, seen, new) = match kind {
         1 => {
             let new = recorder.borrow_mut().next_time();
@@ -70,6 +74,7 @@ async fn act(
             (Action::Swap { expected, new }, Observation::Equals(expected), new)
         }
     };
+
     txn.put(key, value(new, txn.start_ts())).await?;
     Ok((action, seen))
 }

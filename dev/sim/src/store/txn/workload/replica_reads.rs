@@ -43,6 +43,7 @@ pub(super) async fn read_accounts(
             TimeStamp::compose(record.start_ts.physical_ms().saturating_sub(staleness), 0);
         record = Record { start_ts, ..Record::default() };
     }
+
     let mut remaining = keys.accounts.clone();
     shuffle(&mut client.rng(), &mut remaining);
     let mut failures = 0;
@@ -63,5 +64,6 @@ pub(super) async fn read_accounts(
         }
         client.think().await;
     }
+
     recorder.borrow_mut().records.push(record);
 }
