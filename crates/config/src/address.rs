@@ -22,6 +22,7 @@ impl Config {
             let text = host_port(text).unwrap_or(text);
             text.parse::<SocketAddr>().map_or_else(|_| text.to_owned(), |addr| addr.to_string())
         };
+
         for addr in [
             &mut self.server.addr,
             &mut self.server.advertise_addr,
@@ -31,6 +32,7 @@ impl Config {
         ] {
             *addr = normalize(addr.trim());
         }
+
         let scheduler = &mut self.scheduler;
         for list in [&mut scheduler.endpoints, &mut scheduler.initial_cluster, &mut scheduler.join]
         {

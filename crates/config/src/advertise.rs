@@ -23,11 +23,14 @@ pub async fn reachable_address(config: &Config, bound: SocketAddr) -> String {
     if !bound.ip().is_unspecified() {
         return advertised(&as_configured(&config.server.addr, bound), bound);
     }
+
+    // For a wildcard listener, prefer the local address that routes to a scheduler.
     let mut remote = Vec::new();
     for endpoint in &config.scheduler.endpoints {
         // Ignore DNS errors here. They are reported when the store dials the endpoint.
         remote.extend(tokio::net::lookup_host(endpoint).await.into_iter().flatten());
     }
+
     // An IPv6 socket accepts both IPv4 and IPv6 connections.
     let mut remote = remote.into_iter().filter(|remote| bound.is_ipv6() || remote.is_ipv4());
     let likely_ipv6 = || bound.is_ipv6().then(likely_ipv6_address).flatten();

@@ -117,7 +117,8 @@ mod tests {
         let flags = vec![Flag::new("--stores", "node.stores", "2")];
         let loaded = load(Sources { flags, ..Sources::new(Base::Dev) }).unwrap().config;
         for mut config in [Config::default(), loaded] {
-            (config.node.stores, config.node.schedulers) = (3, 3);
+            config.node.stores = 3;
+            config.node.schedulers = 3;
             for name in ["node.stores", "node.schedulers"] {
                 assert_eq!(row(&config, name), ("3".into(), SET_BY_PROGRAM.into(), false));
             }

@@ -119,6 +119,7 @@ pub(crate) fn translate(name: &str, input: &Input) -> Translation {
     if ALWAYS_ON.contains(&name) && is_zero(input) {
         return Translation::NoEffect { why: Some("this timer cannot be disabled") };
     }
+
     if let Some(setting) = find(name) {
         return Translation::Native { setting, input: input.clone() };
     }
@@ -131,16 +132,19 @@ pub(crate) fn translate(name: &str, input: &Input) -> Translation {
         let setting = find(native_name).expect("alias should refer to an existing setting");
         return Translation::Native { setting, input: convert(input) };
     }
+
     if let Some(rejection) = reject_unsafe(name, input) {
         return rejection;
     }
     if name == "storage.enable-ttl" {
         return if is_set(input) { Translation::TimeToLive } else { Translation::NotSet };
     }
+
     let names = || NAMES.lines().filter(|line| !line.starts_with('#'));
     if names().any(|known| is_nested_under(known, name)) {
         return Translation::NoEffect { why: None };
     }
+
     // Some TiKV and PD sections accept any name, to allow for settings from later releases. Even in
     // those sections, a name within one edit of a tinykv setting is reported as a typo.
     let mut sections = names().filter_map(|line| line.strip_suffix(".*"));

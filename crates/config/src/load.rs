@@ -96,10 +96,13 @@ impl File {
             [0xef, 0xbb, 0xbf, rest @ ..] => std::str::from_utf8(rest).ok().map(str::to_owned),
             _ => std::str::from_utf8(bytes).ok().map(str::to_owned),
         };
+
         // TOML never contains NUL bytes, so they indicate UTF-16 without a byte order mark.
         if let Some(text) = text.filter(|text| !text.contains('\0')) {
             return Ok(File { name, text });
         }
+
+        // Report the position of the first invalid or NUL byte.
         let valid = std::str::from_utf8(bytes).map_or_else(|error| error.valid_up_to(), str::len);
         let valid = bytes[..valid].iter().position(|byte| *byte == 0).unwrap_or(valid);
         let before = String::from_utf8_lossy(&bytes[..valid]);
@@ -316,6 +319,7 @@ impl Layers {
                 config.node.name = format!("pd-{hostname}");
             }
         }
+
         if let (Base::Server | Base::Course, Some(memory)) = (base, machine.memory) {
             config.memory.limit = default_memory_limit(memory);
             let source =
@@ -327,6 +331,7 @@ impl Layers {
                 )),
             );
         }
+
         Layers {
             config,
             origins,
@@ -377,6 +382,7 @@ impl Layers {
                 });
             }
         };
+
         match (setting.set)(&mut self.config, &input) {
             Ok(()) => {
                 self.origins.insert(setting.name, origin);
@@ -409,9 +415,11 @@ impl Layers {
                 _ => self.errors.push(problem),
             }
         }
+
         self.config.normalize_addresses();
         self.derive();
         self.detect_advertised(machine);
+
         for finding in validate::errors(&self.config, machine, roles) {
             self.errors.push(finding.at(&self.origins));
         }
@@ -419,11 +427,13 @@ impl Layers {
             self.errors.sort_by_key(source_order);
             return Err(LoadError { problems: self.errors });
         }
+
         self.warnings.extend(self.ignored.into_problems());
         for finding in validate::warnings(&self.config, roles) {
             self.warnings.push(finding.at(&self.origins));
         }
         self.warnings.sort_by_key(source_order);
+
         let Layers { config, origins, warnings, .. } = self;
         let mut loaded = Loaded { config, origins, warnings };
         loaded.record_origins();
@@ -440,10 +450,12 @@ impl Layers {
             // same machine would all have that name.
             node.name = Config::default().node.name;
         }
+
         if let Some(origin) = self.time_to_live.take().filter(|_| storage.api == ApiMode::V1) {
             storage.api = ApiMode::V1Ttl;
             self.origins.insert("storage.api", origin);
         }
+
         // The scheduler stops assigning leaders and replicas to a store that has sent no heartbeat
         // for twice this interval.
         const STORE_HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
@@ -453,6 +465,8 @@ impl Layers {
             let origin = Origin::Detected(why.to_owned());
             self.origins.insert("raftstore.pd-store-heartbeat-tick-interval", origin);
         }
+
+        // An unset limit follows a related setting that is set.
         let origins = &mut self.origins;
         let mut derive_from = |setting, from, explanation: &str| {
             let is_derived = !origins.contains_key(setting) && origins.contains_key(from);
@@ -472,6 +486,7 @@ impl Layers {
         ) {
             regions.region_split_size = regions.region_max_size.share(2, 3);
         }
+
         let keys = "coprocessor.region-split-keys";
         if derive_from(keys, "coprocessor.region-max-keys", SMALLER) {
             regions.region_split_keys = regions.region_max_keys / 3 * 2;
@@ -482,6 +497,7 @@ impl Layers {
         if derive_from("coprocessor.region-max-keys", keys, LARGER) {
             regions.region_max_keys = regions.region_split_keys.saturating_mul(3) / 2;
         }
+
         let election = "raftstore.raft-election-timeout-ticks";
         let heartbeat = "raftstore.raft-heartbeat-ticks";
         if derive_from(election, heartbeat, "four times") {
@@ -503,6 +519,7 @@ impl Layers {
         if !listen.is_wildcard() || !scheduler.advertise_addr.is_empty() {
             return;
         }
+
         // A listener on `[::]` accepts both IPv4 and IPv6. Advertise the IPv6 address if the other
         // members use IPv6 or if this machine has no IPv4 address.
         let is_ipv6 = listen.host.contains(':');
@@ -513,6 +530,7 @@ impl Layers {
         } else {
             machine.address.or(ipv6)
         };
+
         let (host, explanation) = match address {
             Some(ip) => (ip.to_string(), "the primary IP address of this machine"),
             None => {

@@ -32,6 +32,7 @@ pub struct Machine {
 impl Machine {
     /// Inspects the machine. This takes well under a millisecond and sends no packets.
     pub fn detect() -> Machine {
+        // Which files exist depends on the platform and the cgroup version, so errors are expected.
         let read = |path: &Path| std::fs::read_to_string(path).ok();
         let (memory, is_memory_limited) = usable_memory(read);
         Machine {
@@ -122,6 +123,7 @@ fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<ByteSize> {
         else {
             continue;
         };
+
         let (root, file) = if controllers.is_empty() {
             ("/sys/fs/cgroup", "memory.max")
         } else if controllers.split(',').any(|controller| controller == "memory") {
@@ -129,6 +131,7 @@ fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<ByteSize> {
         } else {
             continue;
         };
+
         let group = PathBuf::from(root).join(path.trim_start_matches('/'));
         // In a container, the path may point outside the mounted hierarchy. The mount root is then
         // the container's own cgroup.
@@ -160,6 +163,7 @@ mod tests {
     fn memory_is_smallest_ancestor_cgroup_limit() {
         assert_eq!(memory(&[]), (None, false));
         assert_eq!(memory(&[MEMINFO]), (Some(ByteSize::gib(8)), false));
+
         let nested = [
             MEMINFO,
             ("/proc/self/cgroup", "0::/system.slice/tinykv.service\n"),
@@ -167,12 +171,14 @@ mod tests {
             ("/sys/fs/cgroup/system.slice/memory.max", "1073741824\n"),
         ];
         assert_eq!(memory(&nested), (Some(ByteSize::gib(1)), true));
+
         let container = [
             MEMINFO,
             ("/proc/self/cgroup", "0::/../other\n"),
             ("/sys/fs/cgroup/memory.max", "536870912\n"),
         ];
         assert_eq!(memory(&container), (Some(ByteSize::mib(512)), true));
+
         let version_1 = [
             MEMINFO,
             ("/proc/self/cgroup", "7:cpu,cpuacct:/a\n5:memory:/a\n"),

@@ -162,23 +162,27 @@ mod tests {
                 memory.writes(),
                 memory.messages(),
             ];
+
             let store =
                 REQUEST.0 + memory.indexes().0 + shares.iter().map(|share| share.0).sum::<u64>();
             let all = PROCESS_BASELINE.0 + stores as u64 * store;
             assert!(all <= mib << 20, "shares total {all} bytes, which exceeds {mib} MiB");
             let least = ByteSize::mib(4).share(1, stores as u64);
             assert!(
-                shares.iter().all(|share| least <= *share),
+                shares.iter().all(|share| *share >= least),
                 "a share is too small with a limit of {mib} MiB: {shares:?}"
             );
         }
+
         let dev = MemorySettings { limit: ByteSize::mib(512) };
         assert!(
             dev.row_cache(1) >= ByteSize::mib(48),
             "row cache is too small for fast point reads"
         );
+
         let one_of_three = MemorySettings { limit: dev.limit.share(1, 3) };
         assert!(one_of_three.row_cache(3) >= ByteSize::mib(16));
+
         let small = MemorySettings { limit: ByteSize::mib(48) };
         assert_eq!((small.block_cache(1), small.responses()), (ByteSize(768 << 10), RESPONSES_MIN));
     }

@@ -38,6 +38,7 @@ impl Loaded {
         };
         let stores = found.iter().filter_map(engine).count();
         let schedulers = found.len() - stores;
+
         let mut set = |name: &'static str, change: &dyn Fn(&mut Config)| {
             if matches!(self.origin(name), Origin::Default | Origin::Detected(_)) {
                 change(&mut self.config);
@@ -45,6 +46,7 @@ impl Loaded {
                 self.origins.insert(name, Origin::Detected(explanation));
             }
         };
+
         if let Some(identity) = found.first() {
             set("storage.api", &|config| config.storage.api = identity.api_mode);
         }
@@ -63,6 +65,7 @@ impl Loaded {
         if schedulers > 1 {
             set("node.schedulers", &|config| config.node.schedulers = schedulers);
         }
+
         self.record_origins();
     }
 }
@@ -90,14 +93,17 @@ mod tests {
             let origin = loaded.origin("storage.api").to_string();
             (storage.api, storage.engine, [node.schedulers, node.stores], origin)
         };
+
         let known = "detected: from the data directory d".to_owned();
         assert_eq!(
             restored(&[], &found),
             (ApiMode::V2, EngineKind::RocksDb, [2, 3], known.clone())
         );
+
         let flags = [("storage.api", "v1"), ("node.stores", "1")];
         let overridden = (ApiMode::V1, EngineKind::RocksDb, [2, 1], "flag --x".to_owned());
         assert_eq!(restored(&flags, &found), overridden);
+
         let new = (ApiMode::V1, EngineKind::Lsm, [1, 1], "default".to_owned());
         assert_eq!(restored(&[], &[]), new);
     }

@@ -20,6 +20,7 @@ pub fn sample() -> String {
          shows where\n\
          ## each value comes from. Size units are powers of 1024, so 96MB equals 96MiB.\n",
     );
+
     for (field, section_doc) in SECTIONS {
         let section = field.replace('_', "-");
         let _ = writeln!(text, "\n{}[{section}]", comment(section_doc));

@@ -91,6 +91,7 @@ impl ScheduleSettings {
             low_space_ratio,
             enable_joint_consensus,
         } = *self;
+
         *schedule = ScheduleConfig {
             max_store_down_time,
             leader_schedule_limit,
@@ -182,6 +183,7 @@ pub fn restore_placement(schedule: &mut ScheduleConfig, persisted: &BTreeMap<Str
         let known = persisted.iter().filter(|(name, _)| section.find(name).is_some());
         let values = known.map(|(name, text)| (name.clone(), Value::String(text.clone())));
         let values: serde_json::Map<String, Value> = values.collect();
+
         // Apply the values together, because some depend on others. If the combined change fails,
         // apply the values one by one.
         let mut attempts = vec![values.clone()];
@@ -194,6 +196,7 @@ pub fn restore_placement(schedule: &mut ScheduleConfig, persisted: &BTreeMap<Str
             }
         }
     }
+
     for (name, value) in persisted {
         if Section::ALL.iter().any(|section| section.find(name).is_some()) {
             tracing::info!(name, value, "found persisted placement setting")
@@ -311,6 +314,7 @@ mod tests {
         config.coprocessor.region_split_size = crate::ByteSize::mib(2);
         let mut schedule = ScheduleConfig::default();
         config.apply_placement(&mut schedule);
+
         for size in [json!(54), json!("54"), json!("54MiB")] {
             let values = json!({ "max-merge-region-size": size, "split-merge-interval": "0h1m0s" });
             change(&mut schedule, values).unwrap();
@@ -319,11 +323,13 @@ mod tests {
         }
         assert_eq!(placement_to_json(&schedule, Section::Schedule)["max-merge-region-size"], 54);
         assert_eq!(schedule.split_thresholds.size, 2 << 20, "a change should keep other settings");
+
         for size in [json!(-1), json!(0.5), json!("1KiB"), json!(true)] {
             let error =
                 change(&mut schedule, json!({ "max-merge-region-size": size })).unwrap_err();
             assert!(error.contains("whole number of MiB"), "{error}");
         }
+
         change(&mut schedule, json!({ "max-merge-region-size": 0 })).unwrap();
         assert_eq!(schedule.max_merge_region_size, 0);
     }
@@ -355,6 +361,7 @@ mod tests {
             let values = values.as_object().expect("values should be a JSON object");
             change_placement(&mut schedule, Section::Replication, values)
         };
+
         let error =
             change(json!({ "isolation-level": "zone" })).expect_err("zone is not a location label");
         assert!(error.contains("one of"), "{error}");
@@ -362,10 +369,12 @@ mod tests {
             change(json!({ "max-replicas": 3 })).is_err(),
             "max-replicas is not a placement setting"
         );
+
         let values = json!({ "location-labels": "zone,host", "isolation-level": "zone" });
         let persisted = change(values.clone()).expect("both settings should be valid");
         let settings = json!(placement_to_json(&schedule, Section::Replication));
         assert_eq!(settings, values);
+
         let mut again = ScheduleConfig::default();
         restore_placement(&mut again, &persisted);
         assert_eq!(again, schedule);

@@ -46,6 +46,7 @@ impl SecuritySettings {
                 return Err(StartError::new(Code::InvalidCertificate, message));
             }
         }
+
         let files = Files { ca: ca.clone(), cert: cert.clone(), key: key.clone() };
         let security =
             open(files).map_err(|error| StartError::new(error.code(), error.to_string()))?;

@@ -78,6 +78,7 @@ fn accepts_all_table_and_value_syntaxes() {
         assert_eq!(config.node.labels.len(), 2);
         assert_eq!(config.node.labels["zone"], "a");
     }
+
     let flags = Sources {
         settings: vec![
             "node.labels=zone=a,host=h".to_owned(),
@@ -92,6 +93,7 @@ fn accepts_all_table_and_value_syntaxes() {
     assert_eq!(config.scheduler.endpoints, ["a:1", "b:2"]);
     assert_eq!(config.server.addr, "0.0.0.0:7");
     assert_eq!(config.storage.ttl_check_poll_interval, Duration::from_secs(90));
+
     let file = load(with_file("[gc]\npoll-safe-point-interval = 1.5\n")).unwrap().config;
     assert_eq!(file.gc.poll_safe_point_interval, Duration::from_millis(1500));
 }
@@ -223,6 +225,7 @@ ca-path = \"\"
 cert-path = \"\"
 redact-info-log = \"marker\"
 ";
+
     let loaded = load(with_file(text)).unwrap();
     let config = &loaded.config;
     assert_eq!(config.log.level, LogLevel::Warn);
@@ -261,6 +264,7 @@ fn accepts_settings_from_any_tikv_or_pd_release() {
         let loaded = load(with_file(text)).unwrap();
         assert_eq!(loaded.warnings.len(), 1, "{text}: {}", report(&loaded.warnings));
     }
+
     for text in [
         "memory-usage-limit = \"0B\"\n",
         "memory-usage-limit = 0\n",
@@ -272,6 +276,7 @@ fn accepts_settings_from_any_tikv_or_pd_release() {
     ] {
         assert_eq!(load(with_file(text)).unwrap().config, load(with_file("")).unwrap().config);
     }
+
     assert!(
         load(with_file("[server]\nof-a-later-release = 1\n")).is_err(),
         "unknown names in [server] should be rejected"
@@ -329,6 +334,7 @@ fn decodes_by_bom_and_rejects_other_encodings() {
     let units = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| {
         [mark.to_vec(), text.encode_utf16().flat_map(bytes).collect()].concat()
     };
+
     for bytes in [
         text.as_bytes().to_vec(),
         [b"\xef\xbb\xbf", text.as_bytes()].concat(),
@@ -337,6 +343,7 @@ fn decodes_by_bom_and_rejects_other_encodings() {
     ] {
         assert_eq!(File::decode("f", &bytes).unwrap().text, text);
     }
+
     let latin_1: Vec<u8> = text.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect();
     let unmarked = units([0xff, 0xfe], u16::to_le_bytes)[2..].to_vec();
     for (bytes, location) in [(latin_1, "f:2:19"), (unmarked, "f:1:2")] {
@@ -368,6 +375,7 @@ type = \"balance-region\"
 max-replicas = 5
 location-labels = []
 ";
+
     let loaded = load(with_file(text)).unwrap();
     assert_eq!(loaded.config.node.name, "pd-1");
     assert_eq!(loaded.config.scheduler.addr, "127.0.0.1:1234");
@@ -397,11 +405,13 @@ cert = \"a.pem\"
             .iter()
             .all(|problem| problem.code == Code::NotAvailableYet)
     );
+
     let names = "[security]\ncert-allowed-cn = [\"store\"]\ncacert-path = \"\"\n";
     let loaded = load(with_file(names)).unwrap();
     assert_eq!(loaded.warnings.len(), 1, "cert-allowed-cn should only warn without TLS");
     let names = names.replace("\"\"", "\"ca.pem\"\ncert-path = \"c.pem\"\nkey-path = \"k.pem\"");
     insta::assert_snapshot!(errors_of(&names), @r#"TK1023: tinykv.toml:2:1 security.cert-allowed-cn is not supported, use security.roles-path instead / add the line "NAME" = "peer" to the roles file for each allowed name"#);
+
     let encrypted = "[security.encryption]\ndata-encryption-method = \"aes256-ctr\"\n";
     insta::assert_snapshot!(errors_of(encrypted), @"TK1023: tinykv.toml:2:1 security.encryption.data-encryption-method is set, but tinykv does not support encryption at rest / use disk encryption and remove this setting");
     load(with_file(&encrypted.replace("aes256-ctr", "plaintext"))).unwrap();
@@ -492,6 +502,7 @@ fn address_lists_preserve_ipv6_brackets() {
         assert_eq!(scheduler.endpoints, ["[::1]:1", "pd:2", "[fd00::3]:3"], "{list}");
         assert_eq!(scheduler.initial_cluster, scheduler.endpoints, "{list}");
     }
+
     for wrong in ["[::1]", "::1:2379", "[::x]:2379"] {
         let errors = errors_of(&format!("scheduler.join = '{wrong}'"));
         assert!(errors.contains(&format!("must be HOST:PORT, got \"{wrong}\"")), "{errors}");
@@ -536,6 +547,7 @@ pd-heartbeat-tick-interval = \"1ms\"
     TK1022: tinykv.toml:9:1 memory.limit must be at least 32MiB, got 1MiB / run `tinykv config sample` to see the description and default of each setting
     TK1022: tinykv.toml:11:1 raftstore.pd-heartbeat-tick-interval must be at least 10ms / run `tinykv config sample` to see the description and default of each setting
     "#);
+
     // Only the listeners that this process runs can conflict.
     let standalone = Sources {
         roles: Roles { scheduler: false, store: true },
@@ -543,6 +555,7 @@ pd-heartbeat-tick-interval = \"1ms\"
         ..Sources::new(Base::Server)
     };
     assert!(load(standalone).is_ok());
+
     // Listeners on port 0 never conflict.
     let free = "server.addr = \"127.0.0.1:0\"\n\
          server.status-addr = \"127.0.0.1:0\"\n\

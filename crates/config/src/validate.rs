@@ -163,6 +163,7 @@ fn intervals(config: &Config, findings: &mut Vec<Finding>) {
             findings.push(Finding::invalid(setting, "must be at least 10ms"));
         }
     }
+
     for (setting, interval) in [
         ("resolved-ts.advance-ts-interval", config.resolved_ts.advance_ts_interval),
         (
@@ -187,6 +188,7 @@ fn replication(config: &Config, findings: &mut Vec<Finding>) {
         );
         findings.push(Finding::invalid("raftstore.raft-election-timeout-ticks", message));
     }
+
     let regions = &config.coprocessor;
     for (setting, split, max) in [
         ("coprocessor.region-split-size", regions.region_split_size.0, regions.region_max_size.0),
@@ -215,6 +217,7 @@ fn security(config: &Config, findings: &mut Vec<Finding>) {
         ("security.key-path", &security.key_path),
     ];
     let is_set = |(_, path): &(&'static str, &PathBuf)| !path.as_os_str().is_empty();
+
     let Some((named, _)) = files.into_iter().find(is_set) else {
         if !security.roles_path.as_os_str().is_empty() {
             let reason = "requires TLS, but no certificates are configured";
@@ -225,6 +228,7 @@ fn security(config: &Config, findings: &mut Vec<Finding>) {
         }
         return;
     };
+
     for (missing, _) in files.into_iter().filter(|file| !is_set(file)) {
         findings.push(
             Finding::invalid(missing, format_args!("is required because {named} is set"))
@@ -235,37 +239,37 @@ fn security(config: &Config, findings: &mut Vec<Finding>) {
 
 /// Checks that the listen addresses are valid and do not conflict.
 fn listen_addresses(config: &Config, roles: Roles, findings: &mut Vec<Finding>) {
+    let has_status_port = roles.store && !config.server.status_addr.is_empty();
     let mut listeners: Vec<(&'static str, Address)> = Vec::new();
-    let mut listen = |setting: &'static str, text: &str, findings: &mut Vec<Finding>| match text
-        .parse::<Address>(
-    ) {
-        Err(why) => findings.push(Finding::invalid_address(setting, &why)),
-        Ok(address) => {
-            let clash = listeners.iter().find(|(_, other)| {
-                let same_host =
-                    other.host == address.host || other.is_wildcard() || address.is_wildcard();
-                address.port != 0 && other.port == address.port && same_host
-            });
-            if let Some((other, _)) = clash {
-                findings.push(
-                    Finding::invalid(setting, format_args!("({text}) conflicts with {other}"))
-                        .with_remedy(
-                            "give each listener its own port, or use port 0 to pick a free one",
-                        ),
-                );
+    for (is_enabled, setting, text) in [
+        (roles.scheduler, "scheduler.addr", &config.scheduler.addr),
+        (roles.store, "server.addr", &config.server.addr),
+        (has_status_port, "server.status-addr", &config.server.status_addr),
+    ] {
+        if !is_enabled {
+            continue;
+        }
+        let address = match text.parse::<Address>() {
+            Ok(address) => address,
+            Err(why) => {
+                findings.push(Finding::invalid_address(setting, &why));
+                continue;
             }
-            listeners.push((setting, address));
+        };
+
+        if let Some((other, _)) = listeners.iter().find(|(_, other)| conflicts(&address, other)) {
+            let finding =
+                Finding::invalid(setting, format_args!("({text}) conflicts with {other}"));
+            let remedy = "give each listener its own port, or use port 0 to pick a free one";
+            findings.push(finding.with_remedy(remedy));
         }
-    };
-    if roles.scheduler {
-        listen("scheduler.addr", &config.scheduler.addr, findings);
+        listeners.push((setting, address));
     }
-    if roles.store {
-        listen("server.addr", &config.server.addr, findings);
-        if !config.server.status_addr.is_empty() {
-            listen("server.status-addr", &config.server.status_addr, findings);
-        }
-    }
+}
+
+fn conflicts(address: &Address, other: &Address) -> bool {
+    let same_host = other.host == address.host || other.is_wildcard() || address.is_wildcard();
+    address.port != 0 && other.port == address.port && same_host
 }
 
 /// Checks the addresses that other nodes dial.
@@ -352,6 +356,7 @@ pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
             });
         }
     }
+
     if config.storage.sync == SyncMode::Os && config.storage.engine != EngineKind::Memory {
         findings.push(Finding {
             setting: "storage.sync",
