@@ -118,6 +118,7 @@ impl Cluster {
         let stores = launch.stores + usize::from(launch.has_spare);
         let schedulers = (1..=launch.schedulers).map(NodeId::Scheduler);
         let node_ids = schedulers.chain((1..=stores).map(NodeId::Store));
+
         let mut taken = BTreeSet::new();
         let mut port = || -> anyhow::Result<String> {
             for _ in 0..1000 {
@@ -130,6 +131,7 @@ impl Cluster {
             }
             bail!("no free port in {PORTS:?}")
         };
+
         let version = if launch.older.is_some() { Version::Older } else { Version::Newer };
         let mut nodes = Vec::new();
         for node_id in node_ids {
@@ -219,6 +221,7 @@ impl Cluster {
             (Version::Older, Some(older)) => older,
             _ => &launch.binary,
         };
+
         let mut command = tinykv_command(binary);
         command
             .arg(if launch.schedulers == 0 { "dev" } else { "start" })
@@ -250,6 +253,7 @@ impl Cluster {
         for setting in &launch.settings {
             command.args(["--config", setting]);
         }
+
         node.process = Some(Process::spawn(command, node.ready_file.clone(), node.log.clone())?);
         Ok(())
     }

@@ -193,6 +193,7 @@ impl Txns for Tinykv {
     ) -> CallResult<(u64, Vec<Option<Bytes>>)> {
         let ts = self.client.timestamp().await.map_err(failure)?;
         let snapshot = self.client.txn().snapshot(ts);
+
         let mut found: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         let pairs = match (method, keys) {
             (ReadMethod::Scan, [first, .., last]) => {
@@ -209,6 +210,7 @@ impl Txns for Tinykv {
             }
             _ => snapshot.batch_get(keys.to_vec()).await.map_err(failure)?,
         };
+
         found.extend(pairs.into_iter().map(|pair| (pair.key, pair.value)));
         Ok((ts.0, keys.iter().map(|key| found.remove(key)).collect()))
     }

@@ -281,6 +281,7 @@ impl<K: Kv> Reader<K> {
         let mut reads: JoinSet<bool> = JoinSet::new();
         let mut completed = 0;
         let mut interval = tokio::time::interval(READ_INTERVAL);
+
         loop {
             tokio::select! {
                 biased;
@@ -297,6 +298,7 @@ impl<K: Kv> Reader<K> {
                         });
                         continue;
                     }
+
                     let read_as = if rng.bool() { ReadAs::Leader } else { ReadAs::Replica };
                     // Leader reads use hot keys, which change often enough to expose a stale read.
                     let key = match read_as {

@@ -48,6 +48,7 @@ pub fn check_supported() -> Result<(), String> {
     if !Path::new("/dev/loop-control").exists() {
         return Err("needs loop devices (/dev/loop-control)".into());
     }
+
     // A container may block mounts or the shutdown ioctl, so try both on a small disk.
     let probe = || -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
@@ -75,12 +76,14 @@ impl LoopDisk {
         let file = fs::File::create(&image)?;
         file.set_len(mib << 20)?;
         drop(file);
+
         // Disable reserved blocks and lazy initialisation, so that free space is exact and there
         // are no background writes.
         run(
             &["mkfs.ext4", "-q", "-F", "-m", "0", "-E", "lazy_itable_init=0,lazy_journal_init=0"],
             &[&image],
         )?;
+
         let mount = dir.join("disk");
         fs::create_dir_all(&mount)?;
         let device = PathBuf::from(run(&["losetup", "--find", "--show"], &[&image])?.trim());
@@ -89,6 +92,7 @@ impl LoopDisk {
             "losetup returned an invalid device: {}",
             device.display()
         );
+
         let mut disk = LoopDisk { device, mount, mounted: false };
         disk.mount_device()?;
         Ok(disk)

@@ -66,17 +66,20 @@ impl Stage {
         let last = region_key(RAW, &PROBE_KEY);
         let count = || self.regions.neighbours(&first, &last).len() + 1;
         let before = count();
-        ensure!(regions as usize <= before, "only {before} of {regions} full regions exist");
+        ensure!(before >= regions as usize, "only {before} of {regions} full regions exist");
+
         for index in 0..regions {
             let deleted = self.client.delete_all(filler_keys(index, regions)).await;
             deleted.map_err(|failure| anyhow!("cannot delete the filler keys: {failure}"))?;
         }
+
         let mut fewest = before;
         let mut progress_at = Instant::now();
         while fewest > REMAINING_MAX {
             sleep(POLL_INTERVAL).await;
             if count() < fewest {
-                (fewest, progress_at) = (count(), Instant::now());
+                fewest = count();
+                progress_at = Instant::now();
             }
             ensure!(
                 progress_at.elapsed() < STALL_TIMEOUT,

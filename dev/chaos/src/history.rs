@@ -150,6 +150,8 @@ impl Recorder {
     /// previous content.
     pub fn completed(&self, invocation: Invocation, observed: Observation) {
         let mut records = self.records();
+
+        // Once a power cut has begun, the operation stays indeterminate.
         if records.power != Power::On {
             let has_written = match records.keys[&invocation.key][invocation.number].action {
                 Action::Read => false,
@@ -164,6 +166,7 @@ impl Recorder {
             }
             return;
         }
+
         let end = self.next_time(&mut records);
         records.counts.unknown -= 1;
         let ops =
@@ -260,6 +263,7 @@ impl Recorder {
         let records = self.records();
         let mut result = records.result.clone();
         let mut dumped_keys = if result.dump.is_empty() { 0 } else { DUMPED_KEYS_MAX };
+
         for (key, ops) in &records.keys {
             let name = String::from_utf8_lossy(key);
             let history = history(ops);
@@ -276,6 +280,7 @@ impl Recorder {
                 result.violations.push(format!("{name}: {violation}"));
                 is_valid = false;
             }
+
             if !is_valid && dumped_keys < DUMPED_KEYS_MAX {
                 dumped_keys += 1;
                 dump_history(&mut result.dump, &name, ops);

@@ -144,6 +144,7 @@ pub(crate) mod fake {
             let mut state = self.state.lock();
             state.calls += 1;
             state.deletes += u64::from(value.is_none());
+
             let dropped = match self.fault {
                 Fault::DropsPuts => value.is_some() && state.calls.is_multiple_of(100),
                 Fault::DropsDeletes => value.is_none() && state.deletes.is_multiple_of(10),
@@ -158,6 +159,7 @@ pub(crate) mod fake {
                     None => state.data.remove(&key),
                 };
             }
+
             if self.fault == Fault::IndeterminateWrites {
                 Err(Failure::Unknown("injected failure".into()))
             } else {

@@ -197,6 +197,7 @@ impl RawLoad {
         let mut tasks = JoinSet::new();
         let mut seeds = fastrand::Rng::with_seed(seed);
         let mut task_id = 0;
+
         for client in clients {
             for _ in 0..tasks_per_client {
                 let task = Task {
@@ -212,6 +213,7 @@ impl RawLoad {
                 tasks.spawn(task.run());
             }
         }
+
         if let Some(client) = clients.first() {
             tasks.spawn(poll_scheduler(
                 client.clone(),
@@ -312,12 +314,14 @@ impl<K: Kv> Task<K> {
         let Some(expected) = self.read(key.clone()).await? else {
             return Err(Failure::Unknown("corrupt value".into()));
         };
+
         let new = self.recorder.new_value();
         let previous = expected.map(|value| Recorder::bytes(&key, value));
         let bytes = Recorder::bytes(&key, new);
         let invocation = self.recorder.invoke(self.task_id, &key, Action::Swap { expected, new });
         let target = key.clone();
         let swap = |kv: K| async move { kv.compare_and_swap(target, previous, bytes).await };
+
         match self.call(swap).await {
             Ok(swapped) => {
                 let Some(content) = self.recorder.decode_value(&key, swapped.previous.as_deref())
@@ -413,6 +417,7 @@ mod tests {
             let recorder = Recorder::new(monitor.clone());
             let load =
                 RawLoad::start(&[Fake::new(fault)], 0, &recorder, &monitor, Profile::NO_DELAY, 7);
+
             let found = async {
                 while !monitor.violations().iter().any(is_expected) {
                     tokio::task::yield_now().await;

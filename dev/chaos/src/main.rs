@@ -138,6 +138,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(binary) => binary,
         None => std::env::current_exe()?.with_file_name("tinykv"),
     };
+
     let mode = match (options.one_store, options.losses, options.emptied_regions) {
         (Some(scenario), ..) => {
             Mode::OneStore { scenario, rounds: options.rounds, writers: options.writers }
@@ -158,6 +159,7 @@ fn main() -> anyhow::Result<ExitCode> {
         settings: engine.chain(options.settings.clone()).collect(),
         older: options.older.as_deref().map(existing).transpose()?,
     };
+
     let runtime = runtime()?;
     let run = run(run_options, |event, planned| {
         eprintln!(
@@ -166,6 +168,7 @@ fn main() -> anyhow::Result<ExitCode> {
             event.at_ms, event.nemesis, event.whom, event.took_ms, event.gap_ms, event.pause_ms
         );
     });
+
     // Dropping the `run` future kills the node processes and releases the loop devices.
     let outcome = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
@@ -176,6 +179,7 @@ fn main() -> anyhow::Result<ExitCode> {
         }
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
+
     let mut report = outcome?;
     let is_ok = report.passed() || report.is_skipped();
     if !is_ok {

@@ -32,6 +32,7 @@ impl Stage {
         // for all three voters, because a group of two voters cannot tolerate a failure.
         self.wait_for_voters().await?;
         let leader = self.scheduler_leader().await?;
+
         match nemesis {
             Nemesis::KillSchedulerLeader => self.cluster.kill(&[leader])?,
             Nemesis::PauseSchedulerLeader => {
@@ -48,10 +49,12 @@ impl Stage {
                 }
             }
         }
+
         if !self.tso_probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
             bail!("TSO unavailable for {AVAILABILITY_TIMEOUT:?} after losing {leader}");
         }
         sleep(self.random_delay(200, 2000)).await;
+
         match nemesis {
             Nemesis::KillSchedulerLeader => self.start(&[leader])?,
             Nemesis::PauseSchedulerLeader => self.cluster.process(leader)?.resume()?,
@@ -97,11 +100,13 @@ impl Stage {
                 members.map_err(|failure| anyhow!("cannot list scheduler members: {failure}"))?;
             let member = members.into_iter().find(|member| member.client_urls.contains(&url));
             let id = member.with_context(|| format!("{node_id} is not a scheduler member"))?.id;
+
             let removed = self.client.remove_member(id).await;
             removed.map_err(|failure| {
                 anyhow!("cannot remove scheduler member {node_id}: {failure}")
             })?;
             self.await_removal(*node_id, EXIT_TIMEOUT).await?;
+
             self.start(&[*node_id])?;
             self.wait_available().await.with_context(|| format!("after replacing {node_id}"))?;
             // Wait until the new member is a voter before removing the next member.
@@ -115,9 +120,11 @@ impl Stage {
         let victim = self.any_store();
         let spare = self.cluster.nodes().iter().find(|node| !node.is_member);
         let spare = spare.context("no spare store is available")?.node_id;
+
         self.cluster.node_mut(spare).is_member = true;
         self.start(&[spare])?;
         self.wait_available().await.with_context(|| format!("after adding {spare}"))?;
+
         let connection = self.direct.iter().find(|store| store.node_id == victim);
         let id =
             connection.context("no direct connection to the store to decommission")?.id.to_string();
@@ -129,6 +136,7 @@ impl Stage {
         })
         .await
         .with_context(|| format!("cannot decommission {victim}"))?;
+
         self.await_removal(victim, DRAIN_TIMEOUT).await?;
         self.cluster.node_mut(victim).is_member = false;
         self.direct = dial_stores(&self.cluster, &self.client).await?;

@@ -89,6 +89,7 @@ impl MergeCounter {
                 *entry = None;
             }
         }
+
         for region in regions {
             self.seen.entry(region.id).or_insert_with(|| Some(region.clone()));
         }
@@ -129,6 +130,7 @@ pub(crate) async fn reshape(
             let _ = client.split(&[keys[rng.usize(1..keys.len())].clone()]).await;
             continue;
         }
+
         let mut pair = pairs[rng.usize(0..pairs.len())];
         rng.shuffle(&mut pair);
         let [source, target] = pair.map(|id| id.0);
@@ -159,14 +161,17 @@ impl Stage {
         if level >= FeatureLevel::REGION_MERGE {
             return Ok(None);
         }
+
         // These keys sort after the workload's keys, so `reshape` leaves their regions alone.
         let keys = region_keys(RAW, (0..4).map(|number| format!("chaos/unused/{number}").into()));
         wait_for(async || Ok(self.client.split(&keys).await?.then_some(())))
             .await
             .context("cannot create empty regions")?;
+
         sleep(UNMERGED_PERIOD).await;
         let merges = self.regions.merges().total();
         ensure!(merges == 0, "{merges} regions were merged at feature level {level}");
+
         let pairs = self.regions.neighbours(&keys[0], &keys[keys.len() - 1]);
         let pair = pairs.first().context("the empty regions are not listed")?;
         let [left, right] = pair.map(|id| id.0.to_string());

@@ -310,6 +310,7 @@ pub fn partition(
     let from = |others: &[NodeId]| others.iter().map(|other| (*other, center)).collect::<Vec<_>>();
     let to = |others: &[NodeId]| others.iter().map(|other| (center, *other)).collect::<Vec<_>>();
     let and_scheduler = [&others[..], schedulers].concat();
+
     let (name, links) = match rng.u32(0..6) {
         0 => (format!("{center} isolated from stores"), isolate(center, &others)),
         1 => (

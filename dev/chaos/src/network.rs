@@ -207,6 +207,7 @@ mod tests {
                 let _ = tokio::io::copy(&mut read, &mut write).await;
             }
         });
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let dialled = listener.local_addr().unwrap();
         let (links, link_states) = watch::channel(Links::new());

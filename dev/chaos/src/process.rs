@@ -76,6 +76,7 @@ impl Launch {
         fs::create_dir_all(&self.scratch)
             .with_context(|| format!("cannot create {}", self.scratch.display()))?;
         let ready_file = self.scratch.join("ready.json");
+
         let mut command = Command::new(&self.binary);
         command.arg("dev").arg("--data").arg(&self.data).arg("--ready-file").arg(&ready_file);
         command.args(["--scheduler-addr", "127.0.0.1:0"]);
@@ -91,6 +92,7 @@ impl Launch {
         for setting in &self.settings {
             command.arg("--config").arg(setting);
         }
+
         Process::spawn(command, ready_file, self.log())
     }
 }

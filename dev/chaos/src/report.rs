@@ -235,6 +235,7 @@ impl Report {
         self.lost_commits = txn_result.lost.len() as u64;
         self.anomalies = txn_result.anomalies.len() as u64;
         self.other_violations = others.len() as u64;
+
         self.violations = raw_result.violations;
         let txn_result = txn_result.lost.iter().chain(&txn_result.anomalies);
         self.violations.extend(txn_result.take(VIOLATIONS_SHOWN_MAX).map(ToString::to_string));
@@ -244,6 +245,7 @@ impl Report {
             self.violations.extend(self.first_errors.iter().map(describe));
         }
         self.violations.truncate(VIOLATIONS_SHOWN_MAX);
+
         let mut gaps: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for event in &self.events {
             gaps.entry(event.nemesis.clone()).or_default().push(event.gap_ms);
@@ -253,12 +255,14 @@ impl Report {
         let leader_gaps = self.gaps.get(Nemesis::KillLeader.name()).copied().unwrap_or_default();
         self.unavailable_p50_ms = leader_gaps.p50_ms;
         self.unavailable_p99_ms = leader_gaps.p99_ms;
+
         let is_leader_fault = |event: &&Event| {
             Nemesis::SCHEDULER_LEADER_FAULTS.iter().any(|n| n.name() == event.nemesis)
         };
         let pauses =
             summary(self.events.iter().filter(is_leader_fault).map(|e| e.pause_ms).collect());
-        (self.pause_p50_ms, self.pause_p99_ms) = (pauses.p50_ms, pauses.p99_ms);
+        self.pause_p50_ms = pauses.p50_ms;
+        self.pause_p99_ms = pauses.p99_ms;
     }
 
     /// Returns true if all requested faults were injected, the workloads made progress, a cluster's
@@ -285,6 +289,7 @@ impl Report {
         for reason in &self.skipped {
             text += &format!("SKIPPED: {reason}\n");
         }
+
         let quiet_periods = (QUIET_PERIODS, self.quiet_gaps_ms.len() as u64);
         for (nemesis, count) in
             self.nemeses.iter().map(|(nemesis, count)| (*nemesis, *count)).chain([quiet_periods])
@@ -299,32 +304,9 @@ impl Report {
             }
             text.push('\n');
         }
-        let counts = self.counts;
-        text += &format!(
-            "operations: {}, acknowledged writes: {}, reads: {}, indeterminate: {}, rejected: {}\n\
-             direct reads: {}, final replica reads: {}, regions: {}\n",
-            counts.operations,
-            counts.acknowledged_writes,
-            counts.reads,
-            counts.unknown,
-            counts.refused,
-            self.direct_reads,
-            self.replica_reads,
-            self.regions
-        );
-        let txns = self.txn_counts;
-        text += &format!(
-            "transactions: {}, aborted: {}, indeterminate: {}, snapshot reads: {}\n",
-            txns.transactions, txns.transactions_aborted, txns.transactions_unknown, txns.snapshots
-        );
-        text += &format!(
-            "timestamps: {}, ids: {}, client errors: {}\n",
-            self.timestamps, self.ids, self.client_errors
-        );
-        if self.rounds_requested == 0 {
-            let MergeCounts { raw_merges, txn_merges } = self.merges;
-            text += &format!("region merges: {raw_merges} raw, {txn_merges} transactional\n");
-        }
+
+        text += &self.counts_text();
+
         if !self.violations.is_empty() {
             for event in &self.events {
                 text += &format!(
@@ -339,40 +321,77 @@ impl Report {
         if let Some(kept_in) = &self.kept_in {
             text += &format!("logs and data are kept in {kept_in}\n");
         }
+
         if self.losses_requested > 0 {
             text += &format!(
                 "scheduler leader faults: {}, TSO unavailable: p50 {} ms, p99 {} ms\n",
                 self.losses, self.pause_p50_ms, self.pause_p99_ms
             );
         }
-        if self.emptied_regions > 0 {
-            return text
-                + &format!(
-                    "emptied regions: {}, merged after: {} ms, longest request: {} ms, failed \
-                     requests: {}, lost: {}, linearizable: {}, other violations: {}\n",
-                    self.emptied_regions,
-                    self.merged_after_ms,
-                    self.latency_max_ms,
-                    self.client_errors,
-                    self.lost,
-                    self.linearizable,
-                    self.other_violations
-                );
-        }
-        if self.rounds_requested > 0 {
-            return text
-                + &format!(
-                    "rounds: {}, startup: p50 {} ms, max {} ms, lost: {}, linearizable: {}, other \
-                     violations: {}\n",
-                    self.rounds_executed,
-                    self.start_ms_p50,
-                    self.start_ms_max,
-                    self.lost,
-                    self.linearizable,
-                    self.other_violations
-                );
-        }
+
+        text + &self.summary_line()
+    }
+
+    fn counts_text(&self) -> String {
+        let counts = self.counts;
+        let mut text = format!(
+            "operations: {}, acknowledged writes: {}, reads: {}, indeterminate: {}, rejected: {}\n\
+             direct reads: {}, final replica reads: {}, regions: {}\n",
+            counts.operations,
+            counts.acknowledged_writes,
+            counts.reads,
+            counts.unknown,
+            counts.refused,
+            self.direct_reads,
+            self.replica_reads,
+            self.regions
+        );
+
+        let txns = self.txn_counts;
         text += &format!(
+            "transactions: {}, aborted: {}, indeterminate: {}, snapshot reads: {}\n",
+            txns.transactions, txns.transactions_aborted, txns.transactions_unknown, txns.snapshots
+        );
+        text += &format!(
+            "timestamps: {}, ids: {}, client errors: {}\n",
+            self.timestamps, self.ids, self.client_errors
+        );
+        if self.rounds_requested == 0 {
+            let MergeCounts { raw_merges, txn_merges } = self.merges;
+            text += &format!("region merges: {raw_merges} raw, {txn_merges} transactional\n");
+        }
+        text
+    }
+
+    fn summary_line(&self) -> String {
+        if self.emptied_regions > 0 {
+            return format!(
+                "emptied regions: {}, merged after: {} ms, longest request: {} ms, failed \
+                 requests: {}, lost: {}, linearizable: {}, other violations: {}\n",
+                self.emptied_regions,
+                self.merged_after_ms,
+                self.latency_max_ms,
+                self.client_errors,
+                self.lost,
+                self.linearizable,
+                self.other_violations
+            );
+        }
+
+        if self.rounds_requested > 0 {
+            return format!(
+                "rounds: {}, startup: p50 {} ms, max {} ms, lost: {}, linearizable: {}, other \
+                 violations: {}\n",
+                self.rounds_executed,
+                self.start_ms_p50,
+                self.start_ms_max,
+                self.lost,
+                self.linearizable,
+                self.other_violations
+            );
+        }
+
+        format!(
             "kills: {}, lost: {}, linearizable: {}, lost commits: {}, anomalies: {}, other \
              violations: {}, unavailable after leader kill: p50 {} ms, p99 {} ms\n",
             self.kills,
@@ -383,8 +402,7 @@ impl Report {
             self.other_violations,
             self.unavailable_p50_ms,
             self.unavailable_p99_ms
-        );
-        text
+        )
     }
 }
 
@@ -463,11 +481,13 @@ mod tests {
     #[test]
     fn scheduler_run_fails_on_client_errors() {
         let mut report = Report::new(1, 0, 1);
-        (report.counts.acknowledged_writes, report.txn_counts.transactions) = (1, 1);
+        report.counts.acknowledged_writes = 1;
+        report.txn_counts.transactions = 1;
         report.merges = MergeCounts { raw_merges: 1, txn_merges: 1 };
         report.record_event(Nemesis::ReplaceSchedulers, event(Nemesis::ReplaceSchedulers, 900));
         finish(&mut report);
         assert!(!report.passed(), "a run without a scheduler leader fault should fail");
+
         report.record_event(
             Nemesis::PartitionSchedulerLeader,
             event(Nemesis::PartitionSchedulerLeader, 10),
@@ -475,6 +495,7 @@ mod tests {
         finish(&mut report);
         assert!(report.passed());
         assert_eq!((report.pause_p50_ms, report.pause_p99_ms), (20, 20));
+
         let errors = vec!["unavailable".to_owned()];
         report.record_failures(Tally { rejected: 1, errors, ..Tally::default() });
         finish(&mut report);
@@ -486,7 +507,8 @@ mod tests {
     fn emptied_regions_run_fails_on_client_errors() {
         let mut report = Report::emptied_regions(1, 10);
         let nemesis = Nemesis::EmptyRegions(10);
-        (report.counts.acknowledged_writes, report.txn_counts.transactions) = (1, 1);
+        report.counts.acknowledged_writes = 1;
+        report.txn_counts.transactions = 1;
         report.merges.raw_merges = 9;
         report.record_event(nemesis, event(nemesis, 10));
         finish(&mut report);
@@ -498,7 +520,8 @@ mod tests {
     #[test]
     fn one_store_run_needs_all_rounds_and_writes() {
         let mut report = Report::one_store(1, Scenario::Kill, 2);
-        (report.counts.acknowledged_writes, report.linearizable) = (1, true);
+        report.counts.acknowledged_writes = 1;
+        report.linearizable = true;
         report.record_event(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
         assert!(!report.passed(), "a run with a missing round should fail");
         report.record_event(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));

@@ -203,12 +203,14 @@ pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
             Report::one_store(options.seed, scenario, rounds)
         }
     };
+
     let monitor = Monitor::default();
     let recorder = Recorder::new(monitor.clone());
     let txns = TxnRecorder::new(monitor.clone());
     let plan = Vec::new();
     let last = BTreeMap::new();
     let mut run = Run { options, plan, report, recorder, txns, monitor, last, last_txns: None };
+
     let begin = Instant::now();
     let outcome = run.execute(&progress).await;
     run.report.seconds = begin.elapsed().as_secs();
@@ -256,6 +258,7 @@ impl Run {
         if self.report.is_skipped() {
             return Ok(None);
         }
+
         let network = Network::start(&cluster).await?;
         for node_id in cluster.node_ids() {
             cluster.start(node_id)?;
@@ -263,6 +266,7 @@ impl Run {
             network.update_pids(&cluster);
         }
         let starts = vec![millis(cluster.wait_until_ready().await?)];
+
         let mut clients =
             dial_all(&cluster.endpoints(), self.options.seed, 1, self.dialer()).await?;
         Ok(Some(Stage {
@@ -435,11 +439,13 @@ impl Run {
             if self.options.limit.is_some_and(|limit| stage.begin.elapsed() > limit) {
                 break;
             }
+
             self.report
                 .record_quiet_period(stage.quiet_period(next, self.options.quiet_ms()).await?);
             if let Mode::SchedulerFaults { interval, .. } = self.options.mode {
                 next = Instant::now() + interval;
             }
+
             let event = stage
                 .execute(*nemesis)
                 .await
@@ -458,11 +464,13 @@ impl Run {
         report.txn_counts = self.txns.counts();
         report.timestamps = self.monitor.oracle().timestamps();
         report.ids = self.monitor.oracle().ids();
+
         let raw_result = self.recorder.check(&self.last);
         let txn_result = self.txns.check(self.last_txns.as_ref());
         let mut others: Vec<String> =
             self.monitor.violations().iter().map(ToString::to_string).collect();
         others.extend(outcome.err().map(|error| format!("{error:#}")));
+
         // Ignore errors when writing the dumps, because the report already lists the violations.
         if !raw_result.violations.is_empty() || !others.is_empty() {
             let text = format!("{}\n{}", raw_result.violations.join("\n"), raw_result.dump);
@@ -471,6 +479,7 @@ impl Run {
         if txn_result != TxnCheckResult::default() || !others.is_empty() {
             let _ = std::fs::write(self.options.dir.join("transactions.txt"), self.txns.dump());
         }
+
         report.finish(raw_result, &txn_result, &others);
         report
     }
@@ -486,6 +495,7 @@ impl Run {
             // The scheduler's list has a gap until both halves of a split have reported.
             let region = wait_for(async || Ok(regions.locate(RAW, key))).await;
             let region = region.with_context(|| format!("no region contains {key:?}"))?;
+
             let invocation = self.recorder.invoke(HARNESS_TASK, key, Action::Read);
             match store.get(&region, key.clone(), ReadAs::Replica, AVAILABILITY_TIMEOUT).await {
                 Ok(found) => {

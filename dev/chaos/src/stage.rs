@@ -97,6 +97,7 @@ impl Stage {
         let at = Instant::now();
         self.probe.open_window();
         self.tso_probe.open_window();
+
         let target = match nemesis {
             Nemesis::KillLeader => {
                 let leader = self.leader().await?;
@@ -143,6 +144,7 @@ impl Stage {
             Nemesis::DiskNearlyFull => self.disk_nearly_full().await?,
             Nemesis::DiskCompletelyFull => self.disk_completely_full().await?,
         };
+
         self.wait_available()
             .await
             .with_context(|| format!("after {} {target}", nemesis.name()))?;
@@ -347,6 +349,7 @@ impl Stage {
         let disks = self.disks()?;
         disks.fill(node_id, completely)?;
         sleep(self.random_delay(1000, 3000)).await;
+
         let mut details = if completely { "completely full" } else { "nearly full" }.to_owned();
         let exited = self.cluster.process(node_id)?.wait_exit(Duration::ZERO).await?;
         if let Some(status) = exited {
@@ -362,6 +365,7 @@ impl Stage {
             self.cluster.kill(&[node_id])?;
             details += ", killed";
         }
+
         self.disks()?.free(node_id)?;
         if !self.cluster.is_running(node_id) {
             self.start(&[node_id])?;

@@ -105,6 +105,7 @@ pub async fn fill<T: Txns>(txns: &T, recorder: &TxnRecorder) -> CallResult<()> {
         let newest = recorder.newest_commit();
         let mut txn = txns.begin(Locking::Optimistic, CommitMode::default()).await?;
         let writer = recorder.begin(newest, txn.start_ts());
+
         let mut changes = Vec::new();
         for number in numbers.iter().copied() {
             if txn.get(key(number)).await?.is_none() {
@@ -113,6 +114,7 @@ pub async fn fill<T: Txns>(txns: &T, recorder: &TxnRecorder) -> CallResult<()> {
                 txn.put(key(number), TxnValue { writer, amount }.bytes(number)).await?;
             }
         }
+
         if !changes.is_empty() {
             commit(txn, recorder, writer, &changes).await?;
         }
@@ -176,6 +178,7 @@ async fn advance_safe_point<T: Txns>(
             Ok((ts, _)) => snapshots.push_back((Instant::now(), ts)),
             Err(failure) => tally.record(Err(failure), &stopped),
         }
+
         let mut safe_point = None;
         while let Some((_, ts)) = snapshots.pop_front_if(|(when, _)| when.elapsed() > GC_LIFETIME) {
             safe_point = Some(ts);
@@ -184,6 +187,7 @@ async fn advance_safe_point<T: Txns>(
             // A failed update is not retried, because the next update uses a later safe point.
             tally.record(txns.advance_safe_point(ts).await, &stopped);
         }
+
         let _ = timeout(GC_INTERVAL, stopped.wait_for(|stopped| *stopped)).await;
     }
     tally
@@ -240,6 +244,7 @@ impl<T: Txns> Task<T> {
                 accounts.push(account);
             }
         }
+
         let mut changes: Vec<(Key, i64)> = accounts.iter().map(|account| (*account, 1)).collect();
         if count > 2 && self.rng.bool() {
             changes[1].1 = 0;
@@ -295,6 +300,7 @@ async fn change<T: Txns>(
             return Err(failure);
         }
     };
+
     match end {
         End::Commit => commit(txn, recorder, writer, &changes).await,
         End::Rollback => {
@@ -304,6 +310,7 @@ async fn change<T: Txns>(
             Ok(())
         }
         End::Crash(after) => {
+            // Dropping the commit part of the way through simulates a client crash.
             let _ = timeout(after, commit(txn, recorder, writer, &changes)).await;
             Ok(())
         }
@@ -331,6 +338,7 @@ async fn prepare<T: Txn>(
             Locking::Pessimistic => recorder.decode_value(number, found.as_deref()),
         };
         let current = current.ok_or_else(|| Failure::Unknown("corrupt value".into()))?;
+
         if by != 0 {
             changes.push((number, current.writer));
             let value = TxnValue { writer, amount: current.amount + by }.bytes(number);

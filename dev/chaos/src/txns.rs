@@ -210,6 +210,7 @@ pub(crate) mod fake {
             tokio::task::yield_now().await;
             let fault = self.txns.fault;
             let mut state = self.txns.state();
+
             let is_newer = |key: &Bytes| {
                 let for_update_ts = self.for_update_ts.get(key).copied().unwrap_or(self.start_ts);
                 let versions = state.versions.get(key);
@@ -219,6 +220,7 @@ pub(crate) mod fake {
             if fault != Fault::IgnoresConflicts && self.writes.keys().any(is_newer) {
                 return Err(Failure::Conflict("write conflict".into()));
             }
+
             let commit_ts = state.tick();
             state.commits += 1;
             let is_fiftieth = state.commits.is_multiple_of(50);
@@ -231,6 +233,7 @@ pub(crate) mod fake {
             for (key, value) in self.writes.into_iter().take(keys_to_apply) {
                 state.versions.entry(key).or_default().insert(commit_ts, value);
             }
+
             match fault {
                 Fault::AppliesRejectedCommits if is_fiftieth => {
                     Err(Failure::Rejected("injected failure".into()))

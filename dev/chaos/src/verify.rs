@@ -47,6 +47,7 @@ pub async fn read_back(
     let failed = |failure| anyhow!("cannot read the keys back: {failure}");
     let mut scanned = scan_all(kv).await.map_err(failed)?;
     scanned.remove(&PROBE_KEY);
+
     let mut contents = BTreeMap::new();
     let mut keys = recorder.keys().into_iter();
     let mut gets = JoinSet::new();
@@ -56,6 +57,7 @@ pub async fn read_back(
             let invocation = recorder.invoke(HARNESS_TASK, &key, Action::Read);
             gets.spawn(async move { (kv.get(key.clone()).await, key, invocation) });
         }
+
         let Some((found, key, invocation)) = gets.join_next().await.transpose()? else { break };
         let found = found.map_err(failed)?;
         // A pending write may apply between the scan and the get.
@@ -65,6 +67,7 @@ pub async fn read_back(
         }
         contents.extend(recorder.read(invocation, found.as_deref()).map(|content| (key, content)));
     }
+
     for key in scanned.keys() {
         recorder.report(format!("a scan returned {key:?}, which was never written"));
     }

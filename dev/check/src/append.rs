@@ -146,6 +146,7 @@ impl History {
                 );
                 Err(Violation::new(property, details))
             };
+
             let mut seen = BTreeSet::new();
             for (at, element) in list.iter().enumerate() {
                 let Some((writer, is_last)) = writers.get(&(key, *element)) else {
@@ -173,6 +174,8 @@ impl History {
                     );
                 }
             }
+
+            // The longest read of a list defines the order of its elements.
             let longest = orders.entry(key).or_default();
             if !longest.starts_with(list) && !list.starts_with(longest) {
                 return violation(
@@ -212,11 +215,13 @@ impl History {
     fn graph(&self, writers: &Writers, orders: &BTreeMap<u64, &[u64]>) -> Graph {
         let mut graph = Graph::new(self.entries.len());
         let writer = |key: u64, element: u64| writers[&(key, element)].0;
+
         for (key, order) in orders {
             for pair in order.windows(2) {
                 graph.add(writer(*key, pair[0]), writer(*key, pair[1]), Edge::WriteWrite);
             }
         }
+
         for (reader, key, list) in self.reads() {
             if let Some(last) = list.last() {
                 graph.add(writer(key, *last), reader, Edge::WriteRead);
@@ -225,6 +230,7 @@ impl History {
                 graph.add(reader, writer(key, *next), Edge::ReadWrite);
             }
         }
+
         let times = self.entries.iter().map(|entry| match entry.state {
             State::Committed(end) => (entry.begin, Some(end)),
             State::Indeterminate | State::Aborted => (entry.begin, None),

@@ -113,6 +113,7 @@ impl History {
         let has_not_equals = self.entries.iter().any(|entry| {
             matches!(entry.state, State::Completed { observed: Observation::NotEquals(_), .. })
         });
+
         let mut operations: BTreeMap<usize, Candidate> = BTreeMap::new();
         // The invocation and completion events, as `(time, is_completion, operation)`.
         let mut events: Vec<(u64, bool, usize)> = Vec::new();
@@ -132,6 +133,7 @@ impl History {
                 (State::Indeterminate, None) if action == Action::Read => continue,
                 (State::Indeterminate, None) => (u64::MAX, Observation::Nothing),
             };
+
             operations.insert(index, Candidate { action, observed, end });
             events.push((begin, false, index));
             if end != u64::MAX {
@@ -139,6 +141,7 @@ impl History {
             }
         }
         events.sort_unstable();
+
         let search = Search::new(operations, &events);
         search.run().map_err(|failure| match failure {
             SearchFailure::NotLinearizable { completion, prior_states } => {
@@ -180,6 +183,7 @@ impl History {
                 latest = latest.max(Some(end));
             }
         }
+
         // If `last` was never written, this is not a lost write. `check` reports the impossible
         // value instead.
         let Some(latest) = latest else { return Ok(()) };
@@ -190,8 +194,9 @@ impl History {
                 Action::Put(_) | Action::Delete => true,
                 Action::Swap { expected, .. } => observed == Observation::Equals(expected),
             };
-            has_written && latest < entry.begin
+            has_written && entry.begin > latest
         });
+
         match lost {
             None => Ok(()),
             Some(entry) => {
@@ -214,12 +219,14 @@ impl History {
                 assert!(before.is_none(), "value {value} was written more than once");
             }
         }
+
         let mut observed_at: BTreeMap<u64, u64> = BTreeMap::new();
         for entry in &self.entries {
             let State::Completed { end, observed: Observation::Equals(Some(value)) } = entry.state
             else {
                 continue;
             };
+
             let (property, reason) = match writers.get(&value) {
                 None => ("reads return written values", "it was never written".to_owned()),
                 Some(Entry { state: State::Rejected, action, .. }) => (
@@ -240,6 +247,7 @@ impl History {
                 format!("value {value} was observed at {end} by {:?}, but {reason}", entry.action);
             return Err(Violation::new(property, details));
         }
+
         // If the new value of an indeterminate swap was observed, the swap succeeded. The swap's
         // expected value therefore counts as observed too.
         let mut stack: Vec<u64> = observed_at.keys().copied().collect();
@@ -276,6 +284,7 @@ impl History {
                 !matches!(other.state, State::Rejected) && entry.begin < end && other.begin < time
             })
             .collect();
+
         let last = &concurrent[concurrent.len().saturating_sub(12)..];
         let details = format!(
             "cannot linearize {entry:?}, completed at {time}; possible prior states: \

@@ -157,7 +157,8 @@ impl Transactions {
         };
         self.changes.extend(changes.iter().map(change));
         let entry = self.entry_mut(writer);
-        (entry.first, entry.count) = (first, changes.len());
+        entry.first = first;
+        entry.count = changes.len();
     }
 
     /// Records that the commit of `writer` was acknowledged with timestamp `commit_ts`.
@@ -288,6 +289,7 @@ impl<'a> VersionOrders<'a> {
             let describe = |state: &str| {
                 format!("transaction {writer} {state}: {}", self.history.describe_changes(indexes))
             };
+
             match entry.state {
                 State::Aborted if applied > 0 || was_read => {
                     let details = describe("was rolled back, but its writes are visible");
@@ -319,6 +321,7 @@ impl<'a> VersionOrders<'a> {
     fn check_commit_timestamps(&mut self) {
         let history = self.history;
         let count = history.entries.len();
+
         // Visit transactions in topological order. For each transaction, track the number of
         // unvisited predecessors and the earliest possible commit timestamp.
         let mut in_degree = vec![0_u32; count];
@@ -336,6 +339,7 @@ impl<'a> VersionOrders<'a> {
                 earliest[writer] = earliest[writer].max(reads.last + 1);
             }
         }
+
         let mut ready: Vec<usize> =
             (0..count).filter(|writer| is_pending[*writer] && in_degree[*writer] == 0).collect();
         while let Some(writer) = ready.pop() {
@@ -348,7 +352,7 @@ impl<'a> VersionOrders<'a> {
                 State::Committed(at) => at,
                 State::Indeterminate | State::Aborted => earliest[writer],
             };
-            if commit_ts < earliest[writer] || latest < commit_ts {
+            if commit_ts < earliest[writer] || commit_ts > latest {
                 let details = format!(
                     "transaction {} ({:?}) must have committed at or after {} and at or before \
                      {latest}: {}",
@@ -359,6 +363,7 @@ impl<'a> VersionOrders<'a> {
                 );
                 self.anomaly("reads see a consistent snapshot", details);
             }
+
             for index in indexes {
                 let Some(next) = self.next[index] else { continue };
                 let successor = history.changes[next].writer as usize - 1;
@@ -370,6 +375,7 @@ impl<'a> VersionOrders<'a> {
                 }
             }
         }
+
         let cycle: Vec<usize> = (1..=count).filter(|writer| is_pending[writer - 1]).collect();
         if !cycle.is_empty() {
             let some = &cycle[..cycle.len().min(REPORTED_MAX)];

@@ -55,6 +55,7 @@ const CLIENTS: [Client; 2] = [
 /// installed.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
+
     let mut programs = Vec::new();
     let mut missing = Vec::new();
     let mut examples = 0;
@@ -68,10 +69,12 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         programs.push((name, build(&root.join("tests/clients"), &out_dir)?));
         examples += run_examples(root, &binary, &out_dir)?;
     }
+
     let checks = in_parallel(&programs, |program| {
         let with_tls = encrypted(root, &binary, program, TLS_TRANSFERS)?;
         Ok(with_tls + run_script(root, "bank.py", &binary, program)?)
     })?;
+
     let skipped = (!missing.is_empty()).then(|| missing.join(", "));
     let description = format!("transfers and other checks, including {examples} examples");
     Ok(Executed { skipped, ..Executed::new(checks + examples, description) })
@@ -89,7 +92,8 @@ fn go(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {
 /// Runs `gofmt` and `go vet` on the bank program and on the benchmark against etcd. Does not
 /// compile the etcd server, which is a separate module.
 fn lint_go(source: &Path) -> anyhow::Result<()> {
-    ["go", "go-bench"].iter().try_for_each(|module| go_clients::lint(&source.join(module)))
+    go_clients::lint(&source.join("go"))?;
+    go_clients::lint(&source.join("go-bench"))
 }
 
 fn java(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {

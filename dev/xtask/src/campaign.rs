@@ -131,6 +131,7 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
     let is_chosen =
         |suite: &&Suite| args.only.is_empty() || args.only.iter().any(|name| name == suite.name);
     let chosen: Vec<&Suite> = SUITES.iter().filter(is_chosen).collect();
+
     let mut table = "| suite | executed | minutes | result |\n|---|---|---|---|\n".to_owned();
     let begin = now();
     let mut next = args.from;
@@ -143,6 +144,7 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
         let share = allocate_budget(&chosen[index..], remaining, args.from);
         let result = (suite.run)(root, share);
         let minutes = (now() - started).as_secs_f64() / 60.0;
+
         let (executed, verdict) = match &result {
             Ok(executed) if executed.count == 0 => (executed.to_string(), "**nothing executed**"),
             Ok(executed) => (executed.to_string(), "passed"),
@@ -150,6 +152,7 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
         };
         println!("=== {}: {verdict} after {minutes:.1} min: {executed}", suite.name);
         table += &format!("| `{}` | {executed} | {minutes:.0} | {verdict} |\n", suite.name);
+
         match result {
             Ok(executed) if suite.name.starts_with(SIM_PREFIX) => {
                 next = next.max(args.from.saturating_add(executed.count));
@@ -158,6 +161,7 @@ pub(crate) fn run(root: &Path, args: &CampaignArgs) -> anyhow::Result<()> {
             Err(_) => failed += 1,
         }
     }
+
     println!("\n{table}\nStart the next soak run with `--from {next}`.");
     if failed == 0 { Ok(()) } else { bail!("{failed} of the suites failed") }
 }

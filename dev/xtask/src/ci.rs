@@ -50,8 +50,8 @@ pub(crate) struct CiArgs {
 /// Runs the steps selected by `args`.
 pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
     if args.list {
-        for Step { name, description, minutes, trigger: layer, .. } in STEPS {
-            let when = match layer {
+        for Step { name, description, minutes, trigger, .. } in STEPS {
+            let when = match trigger {
                 Trigger::EveryRun => "every run",
                 Trigger::WhenChanged(_) => "when changed",
             };
@@ -59,11 +59,13 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
         }
         return Ok(());
     }
+
     if let Some(unknown) =
         args.only.iter().find(|name| STEPS.iter().all(|step| step.name != **name))
     {
         bail!("unknown step {unknown}; see cargo xtask ci --list");
     }
+
     let mut run = Run {
         root,
         keep_going: args.keep_going,
@@ -81,6 +83,7 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
     } else {
         run.all(STEPS.iter().filter(|step| args.only.iter().any(|name| name == step.name)))?;
     }
+
     println!("\n{}\n", run.summary.join("\n"));
     println!("steps: {} passed, {} failed", run.passed, run.failed);
     if run.failed == 0 { Ok(()) } else { bail!("{} of the steps failed", run.failed) }
@@ -123,6 +126,7 @@ impl Run<'_> {
             if self.should_stop() {
                 break;
             }
+
             let candidate = candidates[index];
             let hash = self.hash(candidate)?.unwrap_or_default();
             let status = self.stamps.status(candidate.name, hash)?;
@@ -132,6 +136,7 @@ impl Run<'_> {
             // minute, because even a cached build takes some time.
             let spare = remaining.saturating_sub(Duration::from_mins(candidate.minutes));
             let spare = spare.max(Duration::from_mins(1));
+
             match selection::should_run(
                 status,
                 candidate.minutes,
@@ -176,6 +181,7 @@ impl Run<'_> {
             Ok(executed)
         });
         let seconds = (now() - begin).as_secs_f64();
+
         match result {
             Ok(executed) => {
                 println!("=== {name}: executed {executed} in {seconds:.1} s");

@@ -96,6 +96,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let surrealdb = surrealdb(&binary, &cache)?;
     let python = python(root, &binary, &cache)?;
     let examples = rust_examples(root, &binary, &cache)? + python_examples(root, &binary, &cache)?;
+
     let program = surrealdb_program(root, &cache)?;
     let command = |script: &str, package| -> anyhow::Result<[OsString; 2]> {
         let script = root.join("tests/clients").join(script);
@@ -104,6 +105,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let (script, package) = WITH_TLS;
     let encrypted = encrypted(root, &binary, &program, 0)?
         + encrypted(root, &binary, &command(script, package)?, 0)?;
+
     // The scheduler tests mostly wait, so the bank test runs beside them.
     let bank = [&program[..], &["--bank".into()]].concat();
     let mut jobs =
@@ -113,6 +115,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     }
     let disturbed =
         in_parallel(&jobs, |(script, program)| run_script(root, script, &binary, program))?;
+
     Ok(Executed::new(
         surrealdb + python + examples + encrypted + disturbed,
         format!(
@@ -320,6 +323,8 @@ fn crate_source(cache: &Path, name: &str, version: &str) -> anyhow::Result<PathB
     if complete.exists() {
         return Ok(source);
     }
+
+    // Have cargo download the crate as the dependency of an empty package.
     let fetch = cache.join("fetch");
     fs::create_dir_all(fetch.join("src"))?;
     fs::write(fetch.join("src/lib.rs"), "")?;
@@ -330,6 +335,7 @@ fn crate_source(cache: &Path, name: &str, version: &str) -> anyhow::Result<PathB
     fs::write(fetch.join("Cargo.toml"), manifest)?;
     let metadata =
         capture(cargo(&fetch, BUILD_TIMEOUT).args(["metadata", "--format-version", "1"]))?;
+
     #[derive(Deserialize)]
     struct Package {
         name: String,
@@ -347,6 +353,7 @@ fn crate_source(cache: &Path, name: &str, version: &str) -> anyhow::Result<PathB
         .context("the fetched crate is missing from cargo metadata")?;
     let original =
         package.manifest_path.parent().context("the manifest path has no parent directory")?;
+
     let _ = fs::remove_dir_all(&source);
     copy_dir(original, &source)?;
     // Remove the crate's toolchain file, because it pins a Rust version that may not be installed.

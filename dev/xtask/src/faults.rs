@@ -94,6 +94,7 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     let arguments = [format!("--kills={kills}")];
     let report: ClusterReport =
         chaos(root, Engine::Default, harness, "cluster", &arguments, limit)?;
+
     let missing: Vec<_> = report
         .nemeses
         .iter()
@@ -101,13 +102,15 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
             **count == 0 && !report.skipped.iter().any(|skipped| skipped.starts_with(*name))
         })
         .collect();
-    ensure!(kills <= report.kills, "only {} of {kills} kills were executed", report.kills);
+    ensure!(report.kills >= kills, "only {} of {kills} kills were executed", report.kills);
     ensure!(missing.is_empty(), "these fault types were never injected: {missing:?}");
+
     // Some fault types need root privileges, and are skipped without them. Report the skipped
     // types, but do not fail the run.
     for reason in &report.skipped {
         println!("SKIPPED: {reason}");
     }
+
     let others = report.nemeses.values().sum::<u64>() - report.kills;
     let description = format!(
         "kills, {others} other faults, {} fault types skipped, {} region merges, {} writes \
@@ -157,8 +160,9 @@ pub(crate) fn schedulers(
     let arguments = [format!("--losses={losses}"), format!("--every={}", interval.as_secs())];
     let report: SchedulerReport =
         chaos(root, Engine::Default, harness, "schedulers", &arguments, limit)?;
+
     ensure!(
-        losses <= report.losses,
+        report.losses >= losses,
         "only {} of {losses} scheduler leader faults were injected",
         report.losses
     );
@@ -171,6 +175,7 @@ pub(crate) fn schedulers(
         harness == Harness::Debug || report.pause_p99_ms < PAUSE_P99_MAX_MS,
         "the TSO was unavailable for too long: {pause}"
     );
+
     let description = format!(
         "scheduler leader faults, all scheduler members replaced, a store decommissioned, {} \
          timestamps and {} IDs checked for uniqueness, {} client errors, TSO downtime {pause}",
@@ -192,12 +197,14 @@ pub(crate) fn upgrade(
         let reason = "the older release is not in this clone's git history";
         return Ok(Executed { skipped: Some(reason.to_owned()), ..Executed::new(0, "upgrades") });
     };
+
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}"), format!("--older={}", older.display())];
     let report: ClusterReport =
         chaos(root, Engine::Default, harness, "upgrade", &arguments, limit)?;
     let count = |name: &str| report.nemeses.get(name).copied().unwrap_or_default();
     ensure!(count("raise-level") > 0, "the feature level was not raised");
+
     let description = format!(
         "rolling upgrades and downgrades, {} kills, {} region merges, {} writes acknowledged, {} \
          lost, linearizable: {}, {} transactions committed, {} lost, {} anomalies",

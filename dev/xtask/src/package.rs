@@ -101,12 +101,14 @@ pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Pac
         deps: SystemDeps::of(binary)?,
         date: commit_date(root),
     };
+
     fs::create_dir_all(out)?;
     // Make the path absolute, because some tools run in another working directory.
     let out = &out.canonicalize()?;
     let files = out.join("files");
     let _ = fs::remove_dir_all(&files);
     release.install(&files)?;
+
     let packages = Packages {
         archive: release.archive(&files, out)?,
         deb: release.deb(&files, out)?,

@@ -88,21 +88,26 @@ pub(crate) fn release(root: &Path, commit: &str) -> anyhow::Result<Option<PathBu
     if kept.exists() {
         return Ok(Some(kept));
     }
-    let (source, archive) = (dir.join("source"), dir.join("source.tar"));
+
+    let source = dir.join("source");
+    let archive = dir.join("source.tar");
     let mut git = with_timeout(BUILD_TIMEOUT, "git");
     git.current_dir(root).args(["archive", "--format=tar", "--output"]).arg(&archive).arg(commit);
     if capture(&mut git).is_err() {
         return Ok(None);
     }
+
     if source.exists() {
         fs::remove_dir_all(&source)?;
     }
     fs::create_dir_all(&source)?;
     capture(with_timeout(BUILD_TIMEOUT, "tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
+
     let target = source.join("target");
     let mut command = cargo(&source, BUILD_TIMEOUT);
     command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv", "--target-dir"]);
     stream(command.arg(&target))?;
+
     // Copy the binary to a temporary name and then rename it, so that an interrupted copy never
     // leaves a partial binary in the cache.
     let built = dir.join("tinykv.new");

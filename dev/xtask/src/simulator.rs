@@ -104,6 +104,7 @@ pub(crate) fn seeds(
     let minutes = seeds.minutes.map(|minutes| Duration::from_secs_f64(60.0 * minutes));
     let by_count = if harness == Harness::Release { 24 * TIMEOUT } else { TIMEOUT };
     let limit = minutes.map_or(by_count, |minutes| minutes + TIMEOUT);
+
     let mut command = simulator(root, world, harness, limit)?;
     let from = seeds.from.to_string();
     let count = seeds.count.to_string();
@@ -111,12 +112,14 @@ pub(crate) fn seeds(
     if let Some(minutes) = seeds.minutes {
         command.args(["--minutes", &minutes.to_string()]);
     }
+
     let report: SeedsReport = serde_json::from_str(&stream(&mut command)?)?;
     ensure!(
         report.violations == 0,
         "the simulator found {} violations; the output above has the replay command for each",
         report.violations
     );
+
     let description = format!(
         "seeds starting at {from}, {:.1} simulated hours, no violations",
         report.virtual_hours

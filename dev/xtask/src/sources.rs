@@ -137,10 +137,12 @@ mod tests {
         contents.add("crates/raft/src/lib.rs", b"1");
         let hash = |contents: &FileHashes| contents.hash_files(&packages, RAFT);
         let before = hash(&contents);
+
         for path in ["crates/raft/tests/it/main.rs", "crates/raftstore/src/lib.rs", "docs/a.md"] {
             contents.add(path, b"1");
             assert_eq!(hash(&contents), before, "{path}");
         }
+
         let changes: [(&str, &[u8]); 4] = [
             ("crates/raft/src/lib.rs", b"2"),
             ("crates/raft/Cargo.toml", b"1"),
@@ -153,6 +155,7 @@ mod tests {
             assert_ne!(hash(&contents), last, "{path}");
             last = hash(&contents);
         }
+
         assert_ne!(
             contents.hash_files(&BTreeSet::new(), RAFT),
             last,

@@ -99,6 +99,7 @@ fn files(root: &Path) -> anyhow::Result<Vec<File>> {
         "--others",
         "--exclude-standard",
     ]);
+
     let mut files = Vec::new();
     for path in capture(&mut command)?.split('\0').filter(|path| !path.is_empty()) {
         let full: PathBuf = root.join(path);
@@ -111,6 +112,7 @@ fn files(root: &Path) -> anyhow::Result<Vec<File>> {
             String::from_utf8(fs::read(&full).with_context(|| format!("cannot read {path}"))?).ok();
         files.push(File { path: path.into(), bytes: metadata.len(), text });
     }
+
     files.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(files)
 }

@@ -117,11 +117,13 @@ impl Graph {
             OnStack,
             Done,
         }
+
         let mut visited = vec![[VisitState::Unvisited; 2]; self.edges.len()];
         for start in 0..self.edges.len() {
             if visited[start][0] != VisitState::Unvisited {
                 continue;
             }
+
             // The DFS stack. Each entry holds a search state and the index of the next edge to try.
             let mut stack: Vec<(Visit, usize)> = vec![((start, false), 0)];
             visited[start][0] = VisitState::OnStack;
@@ -134,10 +136,12 @@ impl Graph {
                     continue;
                 };
                 *tried += 1;
+
                 let is_rw = edge == Edge::ReadWrite;
                 if !kinds.contains(&edge) || (is_rw && after_rw) {
                     continue;
                 }
+
                 match visited[next][usize::from(is_rw)] {
                     VisitState::Done => {}
                     VisitState::Unvisited => {

@@ -177,6 +177,7 @@ fn accepts_random_valid_histories_and_detects_stale_read() {
         state ^= state << 17;
         state % bound
     };
+
     for _ in 0..300 {
         let mut lists: Vec<Vec<u64>> = vec![Vec::new(); 3];
         let mut history = History::default();
@@ -190,6 +191,7 @@ fn accepts_random_valid_histories_and_detects_stale_read() {
             for key in keys {
                 history.read(transaction, key, snapshots[at][key as usize].clone());
             }
+
             let key = keys[0] as usize;
             if snapshots[at][key] == lists[key] && below(2) == 0 {
                 history.append(transaction, key as u64, number);
@@ -198,12 +200,15 @@ fn accepts_random_valid_histories_and_detects_stale_read() {
             snapshots.push(lists.clone());
             history.committed(transaction, 100 * (snapshots.len() as u64 - 1));
         }
+
         let last = history.begin(1_000_000);
         for (key, list) in lists.iter().enumerate() {
             history.read(last, key as u64, list.clone());
         }
         history.committed(last, 1_000_001);
         history.check().unwrap();
+
+        // A later read that misses the last element is stale.
         let Some(key) = (0..3).find(|key| !lists[*key].is_empty()) else { continue };
         lists[key].pop();
         let stale = history.begin(1_000_002);

@@ -116,6 +116,7 @@ impl Search {
                 observers.entry(value).or_default().push(*index);
             }
         }
+
         let mut completions = Vec::new();
         let mut pending: BTreeSet<(u64, usize)> = BTreeSet::new();
         let mut deletes = 0;
@@ -142,25 +143,30 @@ impl Search {
         let begin = Configuration { content: None, linearized: Vec::new() };
         let mut path = Vec::new();
         let mut entered = Some(Frame { completion: 0, config: begin, deletes_used: 0, next: 0 });
+
         loop {
             if let Some(mut frame) = entered.take() {
                 self.advance(&mut frame);
                 if frame.completion == self.completions.len() {
                     return Ok(());
                 }
-                if furthest < frame.completion {
+
+                // Track the furthest completion for the failure report.
+                if frame.completion > furthest {
                     furthest = frame.completion;
                     prior_states.clear();
                 }
                 if furthest == frame.completion {
                     prior_states.insert(frame.config.content);
                 }
+
+                // Revisit a configuration only if this path has used fewer indeterminate deletes.
                 let before = visited.get(&(frame.completion, frame.config.clone()));
                 if before.is_none_or(|deletes_used| frame.deletes_used < *deletes_used) {
                     visited.insert((frame.completion, frame.config.clone()), frame.deletes_used);
                     path.push(frame);
                 }
-                if self.completions.len() + CONFIGURATIONS_MAX < visited.len() {
+                if visited.len() > self.completions.len() + CONFIGURATIONS_MAX {
                     let completion = &self.completions[furthest];
                     return Err(SearchFailure::LimitExceeded {
                         configurations: visited.len(),
@@ -168,6 +174,8 @@ impl Search {
                     });
                 }
             }
+
+            // Try the next successor of the deepest frame, or backtrack.
             let Some(frame) = path.last_mut() else {
                 return Err(SearchFailure::NotLinearizable {
                     completion: &self.completions[furthest],
@@ -212,6 +220,7 @@ impl Search {
             {
                 continue;
             }
+
             let content = effect(operation.action, config.content);
             if content == config.content || self.may_overwrite(config, *other, *time) {
                 let mut config = Configuration { content, linearized: config.linearized.clone() };
@@ -224,7 +233,9 @@ impl Search {
                 });
             }
         }
-        let is_tried = pending.len() < *next;
+
+        // The last alternative is that an indeterminate delete takes effect.
+        let is_tried = *next > pending.len();
         *next = pending.len() + 1;
         let is_possible = *deletes_used < *deletes && config.content.is_some();
         if is_tried || !is_possible || !self.may_overwrite(config, usize::MAX, *time) {

@@ -127,6 +127,7 @@ fn brute_force_check(history: &History) -> bool {
         if remaining.iter().all(|entry| matches!(entry.state, State::Indeterminate)) {
             return true;
         }
+
         let end = |entry: &Entry| match entry.state {
             State::Completed { end, .. } => end,
             _ => u64::MAX,
@@ -142,6 +143,7 @@ fn brute_force_check(history: &History) -> bool {
             if entry.begin > first_end || !is_consistent(certain, content) {
                 continue;
             }
+
             let taken = remaining.remove(at);
             let found = search(remaining, effect(taken.action, content));
             remaining.insert(at, taken);
@@ -151,6 +153,7 @@ fn brute_force_check(history: &History) -> bool {
         }
         false
     }
+
     let is_rejected = |entry: &Entry| matches!(entry.state, State::Rejected);
     search(&mut history.entries.iter().copied().filter(|entry| !is_rejected(entry)).collect(), None)
 }
@@ -178,6 +181,7 @@ fn matches_brute_force_on_random_histories() {
             let at = rng.below(2 * count - 1) as usize;
             times.swap(at, at + 1);
         }
+
         let mut history = History::default();
         for number in 0..count {
             let pair = &times[2 * number as usize..][..2];
@@ -195,6 +199,7 @@ fn matches_brute_force_on_random_histories() {
             if rng.below(5) == 0 {
                 continue;
             }
+
             let observed = content(rng.below(count));
             let observed = match (action, rng.below(4)) {
                 (Action::Read, _) | (_, 0) => equals(observed),
@@ -204,10 +209,12 @@ fn matches_brute_force_on_random_histories() {
             };
             history.completed(operation, end, observed);
         }
+
         let verdict = history.check().is_ok();
         assert_eq!(verdict, brute_force_check(&history), "{history:#?}");
         verdicts[usize::from(verdict)] += 1;
     }
+
     assert!(verdicts.iter().all(|count| *count > 3000), "{verdicts:?}");
 }
 
@@ -223,6 +230,7 @@ fn checks_long_history_efficiently() {
             now += 1;
             continue;
         }
+
         let read = history.begin(Action::Read, now + 2);
         history.completed(put, now + 3, equals(last));
         history.completed(read, now + 4, equals(Some(value)));
@@ -232,6 +240,7 @@ fn checks_long_history_efficiently() {
         last = Some(value);
         now += 5;
     }
+
     history.check().unwrap();
 }
 
@@ -246,6 +255,7 @@ fn checks_many_concurrent_no_ops_efficiently() {
         };
         late.push(history.begin(action, 1 + number));
     }
+
     for value in 0..10 {
         let put = history.begin(Action::Put(10 + value), 100 + 4 * value);
         let begin = 100 + 4 * value;
@@ -253,9 +263,11 @@ fn checks_many_concurrent_no_ops_efficiently() {
         let delete = history.begin(Action::Delete, begin + 2);
         history.completed(delete, begin + 3, equals(Some(10 + value)));
     }
+
     for (number, operation) in (0..).zip(late) {
         history.completed(operation, 200 + number, equals(None));
     }
+
     history.check().unwrap();
 }
 
@@ -277,6 +289,7 @@ fn checks_many_delayed_responses_efficiently() {
             late.push((history.begin(action, 1 + late.len() as u64), observed));
         }
     }
+
     // Complete the operations in roughly their linearization order.
     let count = late.len();
     for at in (0..count - 3).step_by(3) {
@@ -285,6 +298,7 @@ fn checks_many_delayed_responses_efficiently() {
     for (time, (operation, observed)) in (1000..).zip(late) {
         history.completed(operation, time, equals(observed));
     }
+
     history.check().unwrap();
 }
 

@@ -65,6 +65,7 @@ fn readme(root: &Path, dir: &Path, deb: &Path) -> anyhow::Result<(u64, Option<St
             ),
         ));
     }
+
     let mut command = unshare();
     command.arg(interpreter()?).arg(root.join("tests/package/machines.py"));
     command.arg(deb).arg(root.join("docs/operating/deploy.md")).arg(dir.join("machines"));

@@ -121,6 +121,7 @@ fn compare(table: &Graph, graph: &Graph) -> Vec<Finding> {
             uses.iter().cloned().collect::<Vec<_>>().join(", ")
         }
     };
+
     for (krate, uses) in graph {
         match table.get(krate) {
             None => findings.push(Finding::new(
@@ -138,6 +139,7 @@ fn compare(table: &Graph, graph: &Graph) -> Vec<Finding> {
             Some(_) => {}
         }
     }
+
     for krate in table.keys().filter(|krate| !graph.contains_key(*krate)) {
         findings.push(Finding::new(
             ARCHITECTURE,

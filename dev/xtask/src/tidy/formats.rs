@@ -19,6 +19,7 @@ const CRATES: [&str; 8] =
 pub(super) fn check(files: &[File]) -> Vec<Finding> {
     let formats =
         files.iter().find(|file| file.path == FORMATS).and_then(|file| file.text.as_deref());
+
     let mut findings = Vec::new();
     for file in files.iter().filter(|file| file.is_rust()) {
         let inside =
@@ -26,6 +27,7 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
         if !inside {
             continue;
         }
+
         for (line, name) in encoded_types(file.text.as_deref().unwrap_or_default()) {
             if !formats.is_some_and(|formats| formats.contains(&format!("`{name}`"))) {
                 let location = format!("{}:{line}", file.path);
@@ -51,6 +53,7 @@ fn encoded_types(source: &str) -> Vec<(usize, String)> {
         } else if line.starts_with('}') {
             current = None;
         }
+
         let defines =
             ["fn encode(&self", "fn encode(self", "fn encode_to(&self", "fn encode_into(&self"];
         if let Some(name) = &current

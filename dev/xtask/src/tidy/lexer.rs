@@ -23,6 +23,8 @@ pub(crate) fn code_only(source: &str) -> String {
             rest = &rest[first.len_utf8()..];
             continue;
         };
+
+        // Blank out the comment or literal, but keep its newlines.
         code.extend(rest[..taken].chars().map(|c| if c == '\n' { '\n' } else { ' ' }));
         rest = &rest[taken..];
     }

@@ -43,6 +43,7 @@ const ITEM_KEYWORDS: [&str; 9] =
 pub(super) fn check(files: &[File]) -> Vec<Finding> {
     let sources = Sources::new(files);
     let mut findings = Vec::new();
+
     for file in files.iter().filter(|file| file.is_rust() && !is_page(&file.path)) {
         for (number, line) in file.lines().filter(|(_, line)| is_comment(line)) {
             let pages = paths_in(line).filter(|path| path.starts_with("docs/"));
@@ -51,6 +52,7 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
             findings.extend(missing.map(|message| Finding::new(&location, message)));
         }
     }
+
     for page in files.iter().filter(|file| is_page(&file.path)) {
         let mut is_example = false;
         for (number, line) in page.lines() {
@@ -109,6 +111,7 @@ impl<'a> Sources<'a> {
     /// message for each file or identifier that does not exist.
     fn check_line(&self, page: &str, line: &str) -> Vec<String> {
         let mut missing = self.check_links(page, line);
+
         // `scope` holds the files or directories that match the most recent path on this line. If
         // an identifier directly follows that path, the identifier must be defined within `scope`.
         let mut scope: Vec<String> = Vec::new();
@@ -139,11 +142,13 @@ impl<'a> Sources<'a> {
         if page.ends_with(".rs") {
             return missing; // rustdoc already checks links in Rust files.
         }
+
         for link in line.split("](").skip(1) {
             let target = link.split([')', '#']).next().unwrap_or_default();
             if target.is_empty() || target.contains("://") {
                 continue;
             }
+
             let mut dir: Vec<&str> = page.split('/').collect();
             dir.pop();
             for step in target.split('/') {
@@ -198,6 +203,7 @@ impl<'a> Sources<'a> {
         if self.has(quoted).is_ok() {
             return Ok(vec![quoted.to_owned()]);
         }
+
         let in_crate = |krate: &str, rest: &str| {
             let path = format!("{}/src/{rest}", self.crate_dir(krate)?);
             self.has(&path).is_ok().then(|| vec![path])
@@ -211,6 +217,7 @@ impl<'a> Sources<'a> {
         if let Some(found) = krate.and_then(|krate| in_crate(krate, quoted)) {
             return Ok(found);
         }
+
         let end = format!("/{quoted}");
         let found = self.paths.iter().filter(|path| path.ends_with(&end));
         let found: Vec<String> = found.map(|path| (*path).to_owned()).collect();
@@ -227,12 +234,14 @@ impl<'a> Sources<'a> {
             let mut here = self.defined.iter().filter(|(path, _)| is_at(path, dir));
             here.any(|(_, defined)| defined.contains(name))
         };
+
         let is_from_crate = path.len() > 1 && self.is_crate(first);
         if !scope.is_empty() && !is_from_crate {
             let found = scope.iter().any(|scope| is_defined(scope, last));
             let missing = || format!("{last} is not defined in {}", scope.join(" or "));
             return if found { Ok(()) } else { Err(missing()) };
         }
+
         if path.len() == 1 {
             let is_plain = !first.contains('_') && !is_camel_case(first);
             let found = is_plain || self.words.contains(first);
@@ -242,6 +251,7 @@ impl<'a> Sources<'a> {
                 Err(format!("{first} does not appear in the code"))
             };
         }
+
         if let Some(dir) = self.crate_dir(first) {
             let missing = path[1..].iter().find(|name| !is_defined(&dir, name));
             return missing.map_or(Ok(()), |name| Err(format!("{name} is not defined in {dir}")));
@@ -249,6 +259,7 @@ impl<'a> Sources<'a> {
         if !first.starts_with(|c: char| c.is_ascii_uppercase()) {
             return Ok(()); // Assume that the path belongs to an external crate.
         }
+
         let mut crates = self.paths.iter().filter_map(|path| path.strip_suffix("/Cargo.toml"));
         let found = crates.any(|dir| path.iter().all(|name| is_defined(dir, name)));
         if found { Ok(()) } else { Err(format!("no crate defines {}", path.join("::"))) }
@@ -320,12 +331,14 @@ fn definitions(code: &str) -> HashSet<String> {
             }
             before = word;
         }
+
         let line = line.trim_start();
         let line = ["pub(crate) ", "pub(super) ", "pub "]
             .iter()
             .find_map(|visible| line.strip_prefix(visible))
             .unwrap_or(line);
         let Some(word) = words(line).next().filter(|word| line.starts_with(word)) else { continue };
+
         let rest = line[word.len()..].trim_start();
         let is_field = rest.starts_with(':') && !rest.starts_with("::");
         let is_variant = word.starts_with(|c: char| c.is_ascii_uppercase())
@@ -359,6 +372,7 @@ mod tests {
             File::fake("README.md", ""),
             File::fake(page, text),
         ];
+
         let findings = check(&files);
         findings
             .into_iter()

@@ -36,6 +36,7 @@ pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>>
         ensure!(tree.lines().count() > 50, "unexpected output format from cargo tree");
         findings.extend(test_features(&tree));
     }
+
     let lock =
         files.iter().find(|file| file.path == "Cargo.lock").and_then(|file| file.text.as_deref());
     match lock {
@@ -55,6 +56,7 @@ fn test_features(tree: &str) -> Vec<Finding> {
         .filter(|line| line.contains(" (/"))
         .filter_map(|line| line.split(' ').next())
         .collect();
+
     let mut findings = Vec::new();
     for line in tree.lines() {
         let mut words = line.split(' ');
@@ -63,6 +65,7 @@ fn test_features(tree: &str) -> Vec<Finding> {
         else {
             continue;
         };
+
         let feature = feature.trim_matches('"');
         if workspace_crates.contains(&krate) && TEST_FEATURES.contains(&feature) {
             findings.push(Finding::new(
@@ -83,6 +86,7 @@ fn versions(lock: &str) -> Vec<Finding> {
             lines.next().and_then(|line| line.strip_prefix("version = ")).unwrap_or_default();
         versions.entry(name.trim_matches('"')).or_default().push(version.trim_matches('"'));
     }
+
     let duplicates = ONE_VERSION
         .iter()
         .filter_map(|name| versions.get_key_value(name))

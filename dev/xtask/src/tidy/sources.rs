@@ -59,6 +59,7 @@ fn check_file(file: &File) -> Vec<Finding> {
             ),
         ));
     }
+
     first_line(file, &mut findings);
     todo_markers(file, &mut findings);
     machine_paths(file, &mut findings);
@@ -100,6 +101,7 @@ fn todo_markers(file: &File, findings: &mut Vec<Finding>) {
                 });
                 let is_word = !line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_')
                     && !end.starts_with(|c: char| c.is_alphanumeric() || c == '_');
+
                 if is_word && !has_issue {
                     let location = format!("{}:{number}", file.path);
                     findings.push(Finding::new(
@@ -163,6 +165,7 @@ fn core(file: &File, code: &str, findings: &mut Vec<Finding>) {
     if is_shell || is_test {
         return;
     }
+
     for (number, name) in names(without_tests(code)).filter(|(_, name)| NOT_IN_CORES.contains(name))
     {
         let location = format!("{}:{number}", file.path);
@@ -212,6 +215,7 @@ mod tests {
             "//! A\nuse std::thread;",
             "a core module uses `thread`",
         );
+
         let large = File { bytes: FILE_BYTES_MAX + 1, ..File::fake("docs/a.md", "") };
         assert!(check(&[large])[0].message.contains("bytes"));
     }
