@@ -96,7 +96,7 @@ impl Simulation for Clusters {
     const REQUIRED: &'static [Required] = &[Required {
         min_seeds: 16,
         probes: REQUIRED_PROBES,
-        counts: &["merges", "hot ranges", "regions scattered", "splits at a rule's bound"],
+        counts: &["merges", "hot_ranges", "regions_scattered", "rule_boundary_splits"],
     }];
     #[cfg(feature = "marks")]
     const MUTANTS: &'static [&'static [runner::Mutant]] = &[scheduler::MUTANTS];

@@ -186,7 +186,7 @@ fn print_comparison(result: &sim::bench_raft::Comparison) {
     for idle in &result.idle {
         println!(
             "{} idle groups: {:.0} ns per group per tick (raft-rs {:.0}, ratio {:.2}), \
-                     {:.0} bytes per peer (raft-rs {:.0})",
+             {:.0} bytes per peer (raft-rs {:.0})",
             idle.groups,
             idle.ours.nanoseconds,
             idle.theirs.nanoseconds,

@@ -143,7 +143,7 @@ pub(crate) fn run_scenario<P: Scenario>(seed: u64, settings: Settings) -> Run {
         ("messages_sent", world.network.counters.sent),
         ("messages_lost", world.network.counters.lost),
         ("messages_blocked", world.network.counters.blocked),
-        ("messages_doubled", world.network.counters.duplicated),
+        ("messages_duplicated", world.network.counters.duplicated),
     ]);
 
     if let Some(violation) = &violation {

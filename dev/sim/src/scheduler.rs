@@ -322,7 +322,7 @@ where
                 if generation == self.generation && self.member.may_respond(after, now.monotonic) {
                     respond(context);
                 } else {
-                    count("answers_too_late");
+                    count("stale_responses_dropped");
                 }
             }
             // The recipient's machine now hosts a different member.
@@ -357,7 +357,7 @@ where
         let to = N::machine_of(leader, context.harness);
         let Some(time) = arrival(to, context) else { return };
 
-        count("questions_passed_on");
+        count("scheduler_requests_forwarded");
         context.schedule_input(time - context.now(), to, Input::ForLeader(request).into());
     }
 

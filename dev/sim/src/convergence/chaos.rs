@@ -115,7 +115,7 @@ impl Cluster {
         let _ = self.call(|core, _| core.join(request, ClusterConfig::default())).unwrap();
         self.make_durable();
 
-        count("stores joined");
+        count("stores_joined");
         self.start_machine(id);
     }
 
@@ -174,7 +174,7 @@ impl Cluster {
     }
 
     fn stop(&mut self, id: StoreId) {
-        count("machines killed");
+        count("machines_killed");
         self.stop_machine(id);
         let led = |group: &Group| group.info.leader.is_some_and(|leader| leader.store_id == id);
         let led: Vec<RegionId> =
@@ -189,7 +189,7 @@ impl Cluster {
     fn partition_one(&mut self) {
         let all: Vec<StoreId> = self.machines.keys().copied().collect();
         if let Some(id) = self.pick(&all) {
-            count("machines cut off");
+            count("machines_partitioned");
             let seconds = self.random_seconds(20..MAX_STORE_DOWN_TIME.as_secs() - 20);
             self.machines.get_mut(&id).unwrap().partitioned_until = self.now + seconds;
         }
@@ -201,7 +201,7 @@ impl Cluster {
             return;
         }
         if let Some(id) = self.pick(&in_service) {
-            count("stores sent away");
+            count("decommissions_started");
             let _ = self.call(|core, _| core.remove_store(id)).unwrap();
         }
     }
@@ -211,7 +211,7 @@ impl Cluster {
         let offline = all.iter().filter(|info| info.store.state == StoreState::Offline);
         let offline: Vec<StoreId> = offline.map(|info| info.store.id).collect();
         if let Some(id) = self.pick(&offline) {
-            count("stores called back");
+            count("decommissions_cancelled");
             let _ = self.call(|core, _| core.restore_store(id)).unwrap();
         }
     }
@@ -219,7 +219,7 @@ impl Cluster {
     fn change_replicas(&mut self) {
         let max = [3, 3, 5, 5, 2][self.rng.range(0..5) as usize];
         if self.in_service().len() >= max {
-            count("changes of the number of replicas");
+            count("replica_count_changes");
             self.set_max_replicas(max);
             self.make_durable();
         }
@@ -246,7 +246,7 @@ impl Cluster {
         group.info.region.epoch.conf_ver += 1;
         group.track_conf_change(now);
         self.external_peers.insert(peer.id);
-        count("regions changed by others");
+        count("external_conf_changes");
 
         let seconds = self.random_seconds(2..40);
         self.after(seconds, Event::CatchUp(id, peer.id));
@@ -313,7 +313,7 @@ impl Cluster {
 
         let are_alive = self.machines[&a].is_alive() && self.machines[&b].is_alive();
         if are_alive && self.can_tolerate_loss_of(&[a, b]) {
-            count("squeezes");
+            count("replica_removals_stressed");
             self.stop(a);
             self.stop(b);
             if self.store_state(c) == Some(StoreState::Up) {

@@ -383,7 +383,7 @@ impl Cluster {
     /// Cuts the power of the scheduler's machine and restarts it. Running operators and all other
     /// non-durable state are lost.
     pub(crate) fn crash_scheduler(&mut self) {
-        count("crashes of the scheduler");
+        count("scheduler_crashes");
         self.world.crash(SCHEDULER);
         self.boot();
         self.known_epochs.clear();
@@ -510,7 +510,7 @@ impl Cluster {
         }
         if let Instruction::Split { keys } = &step.instruction {
             // The model splits at one key at a time. The scheduler asks again for the others.
-            count("splits at a rule's bound");
+            count("rule_boundary_splits");
             return self.ask_split_at(group.info.region.clone(), keys.first().cloned());
         }
 
@@ -529,11 +529,11 @@ impl Cluster {
         // Unlike the scheduler, the leader knows which peers are responding right now, so it
         // rejects a step that would cause quorum loss.
         if !self.has_majority(&changed) {
-            count("orders that a leader refused for its majority");
+            count("operator_steps_rejected_for_quorum");
             return;
         }
 
-        count("orders done");
+        count("operator_steps_executed");
         self.groups.insert(step.region, changed);
         for peer in new {
             let seconds = self.random_seconds(2..40);
@@ -666,7 +666,7 @@ impl Cluster {
             return;
         }
         machine.restarted_at = self.now;
-        count("machines back");
+        count("machines_restarted");
 
         // The machine's followers lag until they have caught up.
         let regions: Vec<RegionId> = self.groups.keys().copied().collect();

@@ -49,7 +49,7 @@ impl Cluster {
         let is_healthy =
             |group: &Group| group.peers().iter().all(|peer| self.is_available(group, peer));
         if !is_healthy(&merged) || !is_healthy(&right) || self.rng.chance(0.15) {
-            count("merges declined");
+            count("merges_declined");
             self.raise_conf_ver(source.id);
             let delay = self.random_seconds(0..5);
             self.after(delay, Event::CancelMerge(left));

@@ -28,7 +28,7 @@ impl Cluster {
         let bundles = [("table".to_owned(), bundle)].into();
         let _ = self.call(|core, _| core.put_rule_bundles(bundles)).unwrap();
         self.make_durable();
-        count("placement rules changed");
+        count("placement_rules_changed");
         let former = std::mem::replace(&mut self.rule, rule);
         self.former_rules.push((former, self.now + OPERATOR_LIFETIME));
 

@@ -24,7 +24,7 @@ const HOT_REST: Duration = Duration::from_secs(12 * 60 + 30);
 impl Cluster {
     /// Makes a few adjacent regions read-hot or write-hot, and ends all other traffic of that kind.
     pub(super) fn heat_range(&mut self, first: RegionId) {
-        count("hot ranges");
+        count("hot_ranges");
         let direction = if self.rng.chance(0.5) { READ } else { WRITE };
         let start = self.groups[&first].info.region.range.start.clone();
         let mut groups: Vec<&mut Group> = self.groups.values_mut().collect();
@@ -146,7 +146,7 @@ impl Cluster {
             {
                 continue;
             }
-            count("regions scattered");
+            count("regions_scattered");
 
             // Count the region's peers on the stores that will hold them after the operator.
             let known = self.scheduler().get_region_by_id(id).unwrap().value.unwrap();

@@ -145,20 +145,20 @@ impl Checkers {
                 self.registers.write_acknowledged(value);
             }
             Report::Lost { value, index } => {
-                count("writes_lost_for_certain");
+                count("writes_reported_lost");
                 self.acknowledged.record_lost(value, index)?;
                 self.registers.write_failed(value);
             }
             Report::Rejected { value } => {
-                count("requests_refused");
+                count("requests_rejected");
                 self.registers.write_failed(value);
             }
             Report::Read { id, value } => {
-                count("reads_answered");
+                count("reads_completed");
                 self.registers.read(id, value)?;
             }
             Report::ReadRejected { id } => {
-                count("requests_refused");
+                count("requests_rejected");
                 self.registers.read_failed(id);
             }
         }

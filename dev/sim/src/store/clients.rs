@@ -410,7 +410,7 @@ impl Clients {
             }
             (PendingOp::Write { key, operation }, Outcome::Error(_) | Outcome::Undelivered) => {
                 self.histories[*key].rejected(*operation);
-                count("requests_refused");
+                count("requests_rejected");
             }
             (PendingOp::Read { keys, is_follower_read, .. }, Outcome::Read(pairs)) => {
                 let mut found = pairs.iter().peekable();
@@ -430,15 +430,15 @@ impl Clients {
                     );
                 }
 
-                count("reads_answered");
+                count("reads_completed");
                 count_by("scans", u64::from(keys.len() > 1));
-                count_by("reads_by_followers", u64::from(*is_follower_read));
+                count_by("follower_reads", u64::from(*is_follower_read));
             }
             (PendingOp::Read { keys, .. }, Outcome::Error(_) | Outcome::Undelivered) => {
                 for (key, operation) in keys {
                     self.histories[*key].rejected(*operation);
                 }
-                count("requests_refused");
+                count("requests_rejected");
             }
             (PendingOp::Read { .. }, Outcome::Written(_) | Outcome::Done(_))
             | (PendingOp::Write { .. }, Outcome::Read(_) | Outcome::Done(_)) => {

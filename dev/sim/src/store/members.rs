@@ -121,7 +121,7 @@ impl World {
                 let machine = members.machines.start + index(rng, voters.len());
                 members.replacement = Some((machine, Step::Removing));
                 if rng.chance(0.5) {
-                    count("disks_of_schedulers_lost");
+                    count("scheduler_disks_lost");
                     self.wipe_scheduler(machine);
                 }
             }
@@ -130,7 +130,7 @@ impl World {
 
         match (step, members.by_machine.get(&machine).copied()) {
             (Step::Removing, Some(member)) if members.removed.contains(&member) => {
-                count("schedulers_sent_away");
+                count("schedulers_removed");
                 self.wipe_scheduler(machine);
             }
             (Step::Removing, Some(member)) => self.request_member_removal(member),

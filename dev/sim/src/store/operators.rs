@@ -60,7 +60,7 @@ pub(super) fn send_region_heartbeat(report: RegionReport, context: &mut ProcessC
     let request = move |core: &mut Scheduler, _| -> Deferred {
         let Response { value: step, after } = core.region_heartbeat(info).ok()?;
         let respond = move |context: &mut ProcessContext<'_>| {
-            count("reports");
+            count("region_heartbeats");
             if let Some(step) = step {
                 deliver(step, context);
             }
@@ -153,7 +153,7 @@ pub(super) fn deliver(step: DispatchedStep, context: &mut ProcessContext<'_>) {
     else {
         return;
     };
-    count("orders_of_the_scheduler");
+    count("operator_steps_delivered");
     match action {
         Action::Submit(kind) => send_admin_request(leader.store_id, (id, epoch), kind, context),
         Action::SplitAt(keys) => {

@@ -63,7 +63,7 @@ impl Clones {
     /// Discards a clone whose registration was rejected.
     pub(super) fn on_rejected(&mut self, registrant: Registrant) {
         self.0.retain(|(copy, _)| *copy != registrant);
-        count("copies_refused");
+        count("disk_clones_rejected");
     }
 }
 

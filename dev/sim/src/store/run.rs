@@ -205,7 +205,7 @@ impl Scenario for Cluster {
     /// the async tasks.
     fn observe(&mut self) -> Verdict {
         for (token, outcome) in self.world.harness.take_responses() {
-            count_by("orders_done", u64::from(matches!(outcome, Outcome::Done(_))));
+            count_by("admin_requests_completed", u64::from(matches!(outcome, Outcome::Done(_))));
             self.clients.on_response(&mut self.world, token, &outcome);
         }
         for (registrant, joined) in std::mem::take(&mut self.world.harness.join_responses) {
@@ -666,7 +666,7 @@ impl Cluster {
             survivors.remove(&store);
         }
 
-        count("majorities_lost");
+        count("quorums_lost");
         self.recovery = Recovery::new(survivors);
     }
 

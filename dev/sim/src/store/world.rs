@@ -102,7 +102,7 @@ impl World {
             *self.disk_mut(machine) = disks.copy();
             self.harness.is_rolled_back = true;
             self.harness.checker.on_scheduler_rollback();
-            count("old_disks_put_back");
+            count("disk_rollbacks");
         }
         self.harness.saved_scheduler_disk = Some((copied_at, disks));
     }

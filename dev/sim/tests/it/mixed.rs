@@ -121,9 +121,10 @@ fn run(scenario: Scenario) {
 }
 
 #[test]
-fn they_elect_each_other() {
+fn elections_interoperate() {
     run(Scenario {
-        name: "they_elect_each_other",
+        name: "elections_interoperate",
+        stream: "they_elect_each_other",
         acts: &[(Act::Propose, 20), (Act::Crash, 2), (Act::Partition, 2), (Act::Heal, 3)],
         loss_max: 0.3,
         has_short_logs: false,
@@ -133,9 +134,10 @@ fn they_elect_each_other() {
 }
 
 #[test]
-fn they_replicate_over_a_network_that_loses_doubles_and_reorders() {
+fn replication_survives_an_unreliable_network() {
     run(Scenario {
-        name: "they_replicate_over_a_network_that_loses_doubles_and_reorders",
+        name: "replication_survives_an_unreliable_network",
+        stream: "they_replicate_over_a_network_that_loses_doubles_and_reorders",
         rounds: 1,
         acts: &[(Act::Propose, 20), (Act::Transfer, 1)],
         pause_max: 5 * TICK,
@@ -146,9 +148,10 @@ fn they_replicate_over_a_network_that_loses_doubles_and_reorders() {
 }
 
 #[test]
-fn they_give_each_other_snapshots() {
+fn snapshots_interoperate() {
     run(Scenario {
-        name: "they_give_each_other_snapshots",
+        name: "snapshots_interoperate",
+        stream: "they_give_each_other_snapshots",
         acts: &[
             (Act::Propose, 30),
             (Act::Crash, 2),
@@ -159,30 +162,35 @@ fn they_give_each_other_snapshots() {
         ],
         loss_max: 0.1,
         required_events: &[
-            "Ours gives a snapshot to Ours",
-            "Ours gives a snapshot to Theirs",
-            "Theirs gives a snapshot to Ours",
-            "Theirs gives a snapshot to Theirs",
+            "Ours sends a snapshot to Ours",
+            "Ours sends a snapshot to Theirs",
+            "Theirs sends a snapshot to Ours",
+            "Theirs sends a snapshot to Theirs",
         ],
         ..EVERYTHING
     });
 }
 
 #[test]
-fn they_hand_the_leadership_to_each_other() {
+fn leader_transfers_interoperate() {
     run(Scenario {
-        name: "they_hand_the_leadership_to_each_other",
+        name: "leader_transfers_interoperate",
+        stream: "they_hand_the_leadership_to_each_other",
         acts: &[(Act::Propose, 10), (Act::Transfer, 4), (Act::Crash, 1)],
         has_short_logs: false,
-        required_events: &["Ours hands over to Theirs", "Theirs hands over to Ours"],
+        required_events: &[
+            "Ours transfers leadership to Theirs",
+            "Theirs transfers leadership to Ours",
+        ],
         ..EVERYTHING
     });
 }
 
 #[test]
-fn they_change_the_members_one_at_a_time() {
+fn simple_conf_changes_interoperate() {
     run(Scenario {
-        name: "they_change_the_members_one_at_a_time",
+        name: "simple_conf_changes_interoperate",
+        stream: "they_change_the_members_one_at_a_time",
         acts: &[
             (Act::Propose, 10),
             (Act::SimpleConfChange, 10),
@@ -193,14 +201,14 @@ fn they_change_the_members_one_at_a_time() {
         ],
         loss_max: 0.1,
         required_events: &[
-            "Ours changes the members",
-            "Theirs changes the members",
-            "Ours proposes a step, AddLearner",
-            "Ours proposes a step, AddVoter",
-            "Ours proposes a step, Remove",
-            "Theirs proposes a step, AddLearner",
-            "Theirs proposes a step, AddVoter",
-            "Theirs proposes a step, Remove",
+            "Ours commits a conf change",
+            "Theirs commits a conf change",
+            "Ours proposes a simple change, AddLearner",
+            "Ours proposes a simple change, AddVoter",
+            "Ours proposes a simple change, Remove",
+            "Theirs proposes a simple change, AddLearner",
+            "Theirs proposes a simple change, AddVoter",
+            "Theirs proposes a simple change, Remove",
             "Ours loses its vote while it leads",
             "Theirs loses its vote while it leads",
         ],
@@ -209,9 +217,10 @@ fn they_change_the_members_one_at_a_time() {
 }
 
 #[test]
-fn they_change_the_members_through_joint_states() {
+fn joint_conf_changes_interoperate() {
     run(Scenario {
-        name: "they_change_the_members_through_joint_states",
+        name: "joint_conf_changes_interoperate",
+        stream: "they_change_the_members_through_joint_states",
         acts: &[
             (Act::Propose, 10),
             (Act::JointConfChange, 10),
@@ -222,8 +231,8 @@ fn they_change_the_members_through_joint_states() {
         ],
         loss_max: 0.1,
         required_events: &[
-            "Ours changes the members",
-            "Theirs changes the members",
+            "Ours commits a conf change",
+            "Theirs commits a conf change",
             "Ours is in a joint state",
             "Theirs is in a joint state",
             "Ours proposes a joint change, JointImplicit",
@@ -240,9 +249,10 @@ fn they_change_the_members_through_joint_states() {
 }
 
 #[test]
-fn they_answer_each_others_reads() {
+fn read_index_interoperates() {
     run(Scenario {
-        name: "they_answer_each_others_reads",
+        name: "read_index_interoperates",
+        stream: "they_answer_each_others_reads",
         acts: &[
             (Act::Propose, 10),
             (Act::Read, 12),
@@ -254,17 +264,18 @@ fn they_answer_each_others_reads() {
         loss_max: 0.1,
         has_short_logs: false,
         required_events: &[
-            "Ours answers a read of Ours, itself",
-            "Theirs answers a read of Theirs, itself",
-            "Ours answers a read of Theirs, a follower",
-            "Theirs answers a read of Ours, a follower",
+            "Ours serves a read for Ours, itself",
+            "Theirs serves a read for Theirs, itself",
+            "Ours serves a read for Theirs, a follower",
+            "Theirs serves a read for Ours, a follower",
         ],
         ..EVERYTHING
     });
 }
 
 const EVERYTHING: Scenario = Scenario {
-    name: "they_agree_when_everything_happens",
+    name: "replicas_agree_under_all_faults",
+    stream: "they_agree_when_everything_happens",
     rounds: 2,
     acts: &[
         (Act::Propose, 24),
@@ -281,15 +292,15 @@ const EVERYTHING: Scenario = Scenario {
     loss_max: 0.2,
     has_short_logs: true,
     required_events: &[
-        "Ours gives a snapshot to Theirs",
-        "Theirs gives a snapshot to Ours",
-        "Ours changes the members",
-        "Theirs changes the members",
+        "Ours sends a snapshot to Theirs",
+        "Theirs sends a snapshot to Ours",
+        "Ours commits a conf change",
+        "Theirs commits a conf change",
     ],
 };
 
 #[test]
-fn they_agree_when_everything_happens() {
+fn replicas_agree_under_all_faults() {
     run(EVERYTHING);
 }
 

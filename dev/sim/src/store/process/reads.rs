@@ -77,7 +77,7 @@ impl StoreProcess {
         let Some(range) = range else { return false };
         if let Some(read_range) = context.harness.read_ranges.get(&request.token) {
             let found = raw(pairs(snapshot, &read_range.intersect(&range)));
-            count("reads_by_lease");
+            count("lease_reads");
             respond(request.token, Outcome::Read(found), context);
         }
         true

@@ -129,7 +129,7 @@ impl Checker {
         {
             self.coverage.record(match entry.kind {
                 EntryKind::Normal => format!("{kind:?} commits"),
-                EntryKind::ConfChange => format!("{kind:?} changes the members"),
+                EntryKind::ConfChange => format!("{kind:?} commits a conf change"),
             });
         }
     }

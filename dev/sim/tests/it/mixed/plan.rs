@@ -28,11 +28,13 @@ pub(crate) enum Act {
     LateSnapshot,
 }
 
-/// A test scenario. `name` seeds the random stream. It must match the test's name for the replay
-/// command to work.
+/// A test scenario.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scenario {
+    /// The test's name, for the replay command.
     pub(crate) name: &'static str,
+    /// The name of the random stream. Changing it changes the run of every seed.
+    pub(crate) stream: &'static str,
     /// The actions and their relative weights.
     pub(crate) acts: &'static [(Act, u64)],
     /// How many times each group shape runs with each combination of pre-vote and check-quorum. See

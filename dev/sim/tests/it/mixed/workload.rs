@@ -188,7 +188,9 @@ impl World {
         self.checker.coverage.record(match (change.is_joint(), change.changes.is_empty()) {
             (true, _) => format!("{kind:?} proposes a joint change, {:?}", change.transition),
             (false, true) => format!("{kind:?} proposes to leave"),
-            (false, false) => format!("{kind:?} proposes a step, {:?}", change.changes[0].kind),
+            (false, false) => {
+                format!("{kind:?} proposes a simple change, {:?}", change.changes[0].kind)
+            }
         });
     }
 

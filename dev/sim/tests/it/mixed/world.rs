@@ -86,7 +86,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(scenario: Scenario, seed: u64, trace: Trace) -> World {
-        let mut rng = Seed(seed).stream(scenario.name);
+        let mut rng = Seed(seed).stream(scenario.stream);
         let plan = Plan::sample(&scenario, seed, &mut rng);
 
         let conf = ConfState::of_voters(1..=plan.members.len() as u64);
@@ -279,7 +279,7 @@ impl World {
                 && let Some((from, term)) = transfer_from
                 && view.term == term + 1
             {
-                self.checker.coverage.record(format!("{from:?} hands over to {kind:?}"));
+                self.checker.coverage.record(format!("{from:?} transfers leadership to {kind:?}"));
             }
             self.record_trace(&view);
         }
@@ -368,7 +368,7 @@ impl World {
         if let Some(meta) = &synced.restored {
             self.checker.restored(id, meta, state);
             let from = from.expect("snapshot should have a sender");
-            self.checker.coverage.record(format!("{from:?} gives a snapshot to {kind:?}"));
+            self.checker.coverage.record(format!("{from:?} sends a snapshot to {kind:?}"));
         }
 
         self.send(id, synced.messages);
@@ -425,7 +425,7 @@ impl World {
             let kind = self.machines[&id].kind;
             let from = self.machines[&leader].kind;
             let role = if leader == id { "itself" } else { "a follower" };
-            self.checker.coverage.record(format!("{from:?} answers a read of {kind:?}, {role}"));
+            self.checker.coverage.record(format!("{from:?} serves a read for {kind:?}, {role}"));
         }
     }
 

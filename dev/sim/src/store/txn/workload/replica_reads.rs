@@ -52,7 +52,7 @@ pub(super) async fn read_accounts(
     {
         match client.read_replica(key, record.start_ts, is_stale).await {
             ReplicaRead::Value(value) => {
-                count(if is_stale { "txn_looks_back" } else { "txn_looks_at_followers" });
+                count(if is_stale { "txn_stale_reads" } else { "txn_replica_reads" });
                 record.reads.extend(remaining.pop().map(|key: Bytes| (key, value)));
             }
             // Retry exactly at the replica's safe timestamp, to test that boundary case.
