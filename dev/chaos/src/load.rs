@@ -364,9 +364,15 @@ mod tests {
         let recorder = Recorder::new(monitor.clone());
         let load =
             RawLoad::start(&[kv.clone(), kv.clone()], 4, &recorder, &monitor, Profile::NO_DELAY, 7);
-        while recorder.counts().operations < 6_000 {
-            tokio::task::yield_now().await;
-        }
+
+        let finished = async {
+            while recorder.counts().operations < 6_000 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(120), finished)
+            .await
+            .expect("the load should finish");
         load.stop().await;
         // Scans are compared with gets only for keys that have no pending writes.
         let pending =

@@ -369,9 +369,13 @@ mod tests {
         let is_done = |counts: crate::txn_history::TxnCounts| {
             counts.transactions + counts.transactions_unknown > 3_000 && counts.snapshots > 500
         };
-        while !is_done(recorder.counts()) {
-            tokio::task::yield_now().await;
-        }
+
+        let finished = async {
+            while !is_done(recorder.counts()) {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(Duration::from_secs(120), finished).await.expect("the load should finish");
         load.stop().await;
         let last = read_snapshot(&txns, &recorder, ReadMethod::Batch).await.unwrap();
         let result = recorder.check(Some(&last));
