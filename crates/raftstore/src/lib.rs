@@ -51,6 +51,7 @@ pub mod message;
 #[cfg(feature = "mutants")]
 mod mutants;
 mod peer;
+mod region_event;
 mod replicas;
 mod report;
 mod request;
@@ -74,6 +75,7 @@ pub use message::StoreMessage;
 #[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
 pub use peer::view::{Lease, PeerView};
+pub use region_event::{RegionEvent, RegionEventKind};
 pub use replicas::replicas;
 pub use report::RegionReport;
 pub use store::Store;

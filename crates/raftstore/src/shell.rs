@@ -54,7 +54,7 @@ pub use views::{ReadStamp, Replica, TickTimes, Views};
 
 use types::{Bytes, KeyRange, Region, RegionError, RegionId, TimeStamp};
 
-use crate::{RegionReport, store::Response};
+use crate::{RegionEvent, RegionReport, store::Response};
 
 /// A callback for the result of a request.
 pub trait Waiter<A>: Send + 'static {
@@ -85,6 +85,12 @@ pub trait Events: std::fmt::Debug + Send + Sync {
 
     /// Called when this store's peer is no longer the leader of a region.
     fn leadership_lost(&self, _region_id: RegionId) {}
+
+    /// Called after a split, a merge step or another change to one of this store's peers.
+    fn region_changed(&self, _event: RegionEvent) {}
+
+    /// Called when a snapshot could not be generated. The leader retries after a backoff.
+    fn snapshot_failed(&self, _region_id: RegionId, _error: &crate::Error) {}
 
     /// Fetches a region from the scheduler, or the region that contains `start_key` if the
     /// scheduler does not know the ID. The implementation must pass the result to

@@ -19,6 +19,7 @@ mod merger;
 mod messages;
 mod open;
 mod reads;
+mod region_events;
 mod region_map;
 mod reports;
 mod requests;
@@ -45,6 +46,7 @@ use crate::{
     error::Result,
     merge_state::{MergePoint, MergeState},
     message::StoreMessage,
+    region_event::RegionEvent,
     state::ApplyState,
 };
 
@@ -102,6 +104,8 @@ pub struct Store<A> {
     atomic_writes: atomic_writes::AtomicWrites<A>,
     /// The leader drain. It is `None` until the store starts shutting down.
     drain: Option<drain::LeaderDrain>,
+    /// The events that the driver has not taken yet, or `None` if the driver wants no events.
+    region_events: Option<Vec<RegionEvent>>,
 }
 
 /// The peers that need follow-up work after a tick, grouped by reason.
@@ -394,6 +398,7 @@ impl<A> Store<A> {
 
         // Track merges even if the peer has stopped, because the applier may still commit them.
         for effect in &effects {
+            self.record_effect(&applied, effect);
             self.merger.observe(region_id, effect, self.cx.ticks);
             if let Effect::Merged { region, source } = effect {
                 self.post_apply_merge(region, source);

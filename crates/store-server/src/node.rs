@@ -9,6 +9,7 @@ mod leader_transfer;
 mod leadership;
 mod metrics;
 pub(crate) mod offline;
+mod region_log;
 mod replicas;
 mod services;
 mod settings;

@@ -20,6 +20,7 @@ mod counters;
 mod handshake;
 mod outbox;
 mod receive;
+mod snapshot_log;
 mod snapshots;
 pub(crate) mod wire;
 
@@ -38,6 +39,7 @@ use raftstore::{
     snapshot::{Descriptor, Snapshots},
 };
 use runtime::Rng;
+use snapshot_log::SnapshotLog;
 use snapshots::SendLimiter;
 use tls::Security;
 use tokio::{runtime::Handle, sync::watch};
@@ -107,6 +109,7 @@ struct Shared {
     remotes: RemoteStores,
     options: Options,
     counters: Arc<Counters>,
+    snapshot_log: SnapshotLog,
     lifecycle: watch::Sender<Lifecycle>,
     /// One outbox per destination store. Entries are never removed, so the size is bounded by the
     /// number of stores that the cluster has ever had.
@@ -155,6 +158,7 @@ impl StoreTransport {
             remotes: RemoteStores::default(),
             options,
             counters: Arc::default(),
+            snapshot_log: SnapshotLog::new(),
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             outboxes: RwLock::default(),
         });

@@ -31,6 +31,7 @@ use crate::{
     error::{Error, Result},
     merge_state::{MergePoint, MergeState},
     peer::Peer,
+    region_event::RegionEventKind,
     request::{Admission, Token},
     state::{self, PeerState, RegionState, get_region, put_region},
     store::{AfterSync, Store},
@@ -267,6 +268,8 @@ impl<A> Store<A> {
     pub(crate) fn post_apply_merge(&mut self, target: &Region, source: &Region) {
         if let Some(peer) = self.cx.peers.get_mut(&source.id) {
             peer.reject_proposals(&mut self.cx.out);
+            let peer_id = peer.id;
+            self.record_event(source, peer_id, RegionEventKind::Removed);
         }
 
         let applied = self.stop_peer(source.id).map(|peer| peer.applied).unwrap_or_default();

@@ -18,6 +18,7 @@ use crate::{
     events::Output,
     known_ids::is_id_collision,
     peer::{Peer, resolved::Progress},
+    region_event::RegionEventKind,
     request::{Admission, Token},
     state::{self, ApplyState, FIRST_INDEX, PeerState},
     store::{AfterSync, Store, initial_log},
@@ -156,7 +157,7 @@ impl<A> Store<A> {
         for child in &regions[1..] {
             self.regions.reserve_unsynced(child.range.clone());
             self.after_sync.push(AfterSync::ReleaseRange(child.range.clone()));
-            self.create_child(child, is_leader, resolved_ts)?;
+            self.create_child(regions[0].id, child, is_leader, resolved_ts)?;
         }
         if is_leader {
             let regions = regions.iter().map(|region| Region::clone(region)).collect();
@@ -168,6 +169,7 @@ impl<A> Store<A> {
     /// Creates this store's peer of a region that a split produced.
     fn create_child(
         &mut self,
+        parent: RegionId,
         region: &Arc<Region>,
         should_campaign: bool,
         resolved_ts: TimeStamp,
@@ -204,6 +206,7 @@ impl<A> Store<A> {
         if should_campaign || region.peers.len() == 1 {
             peer.node.campaign();
         }
+        self.record_event(region, local_peer.id, RegionEventKind::CreatedBySplit { parent });
 
         // Deliver the vote requests of peers on stores that applied the split earlier.
         let (for_child, other): (VecDeque<_>, VecDeque<_>) =

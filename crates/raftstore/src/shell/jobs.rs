@@ -6,7 +6,10 @@ use std::sync::{Arc, mpsc};
 use engine::Engine;
 use types::RegionId;
 
-use super::inbox::{Inbox, InboxItem};
+use super::{
+    Events,
+    inbox::{Inbox, InboxItem},
+};
 use crate::{
     error::Result,
     snapshot::Snapshots,
@@ -36,6 +39,7 @@ pub(super) struct JobContext {
     pub(super) snapshots: Snapshots,
     pub(super) limits: SplitLimits,
     pub(super) key_encoding: KeyEncodingFn,
+    pub(super) events: Arc<dyn Events>,
 }
 
 /// Runs jobs in order, until the channel is closed or a job fails.
@@ -57,7 +61,7 @@ pub(super) fn run<A, W>(
 }
 
 fn run_job<A>(job: Job, context: &JobContext) -> Result<Option<Input<A>>> {
-    let JobContext { engine, snapshots, limits, key_encoding } = context;
+    let JobContext { engine, snapshots, limits, key_encoding, events } = context;
     match job {
         Job::SyncEngine => {
             engine.sync()?;
@@ -69,7 +73,11 @@ fn run_job<A>(job: Job, context: &JobContext) -> Result<Option<Input<A>>> {
                 // A failure to write the file, for example on a full disk, is not fatal, and the
                 // peer retries later. An engine failure is fatal. A failed engine fails every later
                 // call too, so take an engine snapshot to tell the two cases apart.
-                Err(_) => engine.snapshot().map(|_| None)?,
+                Err(error) => {
+                    events.snapshot_failed(region_id, &error);
+                    engine.snapshot()?;
+                    None
+                }
             };
             Ok(Some(Input::SnapshotGenerated { region_id, descriptor }))
         }

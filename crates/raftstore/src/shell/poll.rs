@@ -111,6 +111,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     /// Performs the store's initial outputs, so that the peers' views are published before startup
     /// completes.
     pub(super) fn start(&mut self) -> Result<()> {
+        self.store.record_region_events();
         self.process_outputs()
     }
 
@@ -228,6 +229,9 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.perform(output);
             }
             self.flush();
+            for event in self.store.take_region_events() {
+                self.events.region_changed(event);
+            }
 
             // Each step below can feed the store a result, which may produce more outputs.
             if !self.state.cleared_reads.is_empty() {

@@ -170,7 +170,8 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         // no thread holding the store's files open.
         poll.start()?;
 
-        let context = JobContext { engine, snapshots, limits, key_encoding };
+        let events = Arc::clone(&poll.events);
+        let context = JobContext { engine, snapshots, limits, key_encoding, events };
         let queues = [("raft-jobs", jobs_rx), ("raft-sync", syncs_rx)];
         let threads = Self::spawn_threads(&handle, poll, queues, &context)?;
         Ok(StoreShell { handle, threads })

@@ -92,11 +92,13 @@ fn split_never_separates_versions_of_a_key() {
     }
     let engine = engine(pairs);
     let all = KeyRange::all();
+
     // Each user key takes 584 bytes across all versions and column families.
     let found = check(&engine, &all, &limits(1000, 590), KeyEncoding::Encoded).unwrap();
     assert_eq!((found.size, found.keys), (3 * 584, 3));
     assert_eq!(found.split_keys, [key::encode(b"b"), key::encode(b"c")]);
     assert_eq!(halve(&engine, &all, KeyEncoding::Encoded).unwrap().split_keys, [key::encode(b"b")]);
+
     // A single user key cannot be split, regardless of the size of its versions.
     let single_key_range = KeyRange::new(key::encode(b"a"), key::encode(b"b"));
     let found = check(&engine, &single_key_range, &limits(10, 5), KeyEncoding::Encoded).unwrap();

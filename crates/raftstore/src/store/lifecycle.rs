@@ -14,6 +14,7 @@ use crate::{
     apply::Task,
     error::Result,
     peer::Peer,
+    region_event::RegionEventKind,
     state::{ApplyState, FIRST_INDEX, FIRST_TERM},
 };
 
@@ -73,9 +74,11 @@ impl<A> Store<A> {
             // earlier split to apply, and that split creates regions in the peer's old range.
             let old_range = is_initialized.then(|| peer.region.range.clone());
             let region = with_local_peer(snapshot.region.clone(), local_peer);
+            self.record_event(&region, local_peer.id, RegionEventKind::Removed);
             self.remove_data(region, snapshot.applied, old_range);
         } else if is_initialized {
             let region = with_local_peer(Arc::unwrap_or_clone(peer.region), local_peer);
+            self.record_event(&region, local_peer.id, RegionEventKind::Removed);
             self.remove_data(region, peer.applied, None);
         } else {
             // An uninitialized peer has no data to delete. Its votes stay in the log.

@@ -143,6 +143,7 @@ impl<A> Store<A> {
             follower_reads: Default::default(),
             atomic_writes: Default::default(),
             drain: None,
+            region_events: None,
         }
     }
 

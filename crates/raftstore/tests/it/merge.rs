@@ -6,6 +6,7 @@
 mod basic;
 mod crashes;
 mod decision;
+mod events;
 mod leftovers;
 mod reads;
 mod recovery;

@@ -11,7 +11,7 @@ use std::{
 
 use config::StopCause;
 use engine::Engine;
-use raftstore::{RegionReport, shell::Events, traffic::TrafficReport};
+use raftstore::{RegionEvent, RegionReport, shell::Events, traffic::TrafficReport};
 use rpc::process::Process;
 use storage::{RaftHandle, Storage};
 use tokio::{
@@ -26,6 +26,7 @@ use crate::{
     node::{
         leader_transfer::{LeaderTransfer, Outcome},
         leadership::Leadership,
+        region_log::RegionLog,
     },
     scheduler_client::{
         SchedulerClient, StoreReport,
@@ -52,6 +53,7 @@ pub(super) struct StoreEvents {
     /// The outcome of the leader transfers during graceful shutdown.
     transfer_outcome: watch::Sender<Option<Outcome>>,
     leadership: Leadership,
+    region_log: RegionLog,
 }
 
 /// The components that handle raftstore events.
@@ -73,6 +75,14 @@ impl Events for StoreEvents {
 
     fn leadership_lost(&self, region: RegionId) {
         self.leadership.on_leadership_lost(region);
+    }
+
+    fn region_changed(&self, event: RegionEvent) {
+        self.region_log.on_event(&event);
+    }
+
+    fn snapshot_failed(&self, region: RegionId, error: &raftstore::Error) {
+        self.region_log.on_snapshot_failed(region, error);
     }
 
     fn fetch_region(&self, region: RegionId, start_key: Bytes) {
@@ -135,6 +145,7 @@ impl StoreEvents {
             receivers: OnceLock::new(),
             transfer_outcome: watch::Sender::new(None),
             leadership: Leadership::new(context.meta.id, context.process.clock.clone()),
+            region_log: RegionLog::new(context.meta.id, context.process.clock.clone()),
         }
     }
 
@@ -149,7 +160,7 @@ impl StoreEvents {
     ) -> LeaderTransfer {
         let &Context { config, process, ref scheduler, .. } = context;
         let raft = storage.raft().clone();
-        let operators = OperatorRunner::new(scheduler.clone(), {
+        let operators = OperatorRunner::new(context.meta.id, scheduler.clone(), {
             let raft = raft.clone();
             Arc::new(move |region, epoch, kind| raft.admin(region, epoch, kind))
         });

@@ -1,18 +1,17 @@
 //! Logs when a store gains or loses leadership of a region.
 //!
 //! A restart or failover can cause thousands of leader changes per second, so logging is rate
-//! limited. The first few changes in each period are logged individually, and the rest are
-//! summarized as a count.
+//! limited. The next message that is logged has the number of suppressed messages.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, num::NonZeroU64, sync::Arc, time::Duration};
 
 use raftstore::RegionReport;
-use runtime::Clock;
+use runtime::{Clock, LogLimiter};
 use types::{RegionId, StoreId, sync::Mutex};
 
 /// The maximum number of leadership changes that are logged individually per [`PERIOD`]. Gains and
 /// losses are counted separately.
-const LOGGED_PER_PERIOD: usize = 16;
+const LOGGED_PER_PERIOD: u32 = 16;
 
 /// The length of a rate limit period.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -25,29 +24,19 @@ pub(crate) struct Leadership {
     state: Mutex<LeaderState>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct LeaderState {
     /// The term of each region that this store currently leads.
     terms: HashMap<RegionId, u64>,
-    gained: RateLimiter,
-    lost: RateLimiter,
+    gained: LogLimiter,
+    lost: LogLimiter,
 }
 
-/// The log rate limiter for either leadership gains or leadership losses.
-#[derive(Debug, Default)]
-struct RateLimiter {
-    /// The start of the current period. `count` is the number of changes since then.
-    period_start: Duration,
-    count: usize,
-}
-
-/// What to log for a leadership change.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct LogDecision {
-    /// The number of changes in the previous period that were not logged individually.
-    suppressed: usize,
-    /// Whether to log this change individually.
-    should_log: bool,
+impl Default for LeaderState {
+    fn default() -> LeaderState {
+        let limiter = LogLimiter::new(LOGGED_PER_PERIOD, PERIOD);
+        LeaderState { terms: HashMap::new(), gained: limiter.clone(), lost: limiter }
+    }
 }
 
 impl Leadership {
@@ -57,70 +46,43 @@ impl Leadership {
 
     /// Handles a report from a region that this store leads.
     pub(crate) fn on_report(&self, report: &RegionReport) {
-        let store = self.store;
         let region = report.region.id;
         let term = report.term;
-        let decision = self.update(|state, now| state.gain(region, term, now));
-        if decision.suppressed > 0 {
-            tracing::info!(
-                store,
-                regions = decision.suppressed,
-                "became leader of more regions (log rate limited)"
-            );
-        }
-        if decision.should_log {
-            tracing::info!(store, region = region.0, term, "became region leader");
-        }
+        let now = self.clock.monotonic();
+        let Some(suppressed) = self.state.lock().gain(region, term, now) else { return };
+
+        let suppressed = NonZeroU64::new(suppressed);
+        tracing::info!(
+            store = self.store,
+            region = region.0,
+            term,
+            suppressed,
+            "became region leader"
+        );
     }
 
     /// Handles the loss of a region's leadership.
     pub(crate) fn on_leadership_lost(&self, region: RegionId) {
-        let store = self.store;
-        let decision = self.update(|state, now| state.lose(region, now));
-        if decision.suppressed > 0 {
-            tracing::info!(
-                store,
-                regions = decision.suppressed,
-                "lost leadership of more regions (log rate limited)"
-            );
-        }
-        if decision.should_log {
-            tracing::info!(store, region = region.0, "lost region leadership");
-        }
-    }
-
-    fn update(&self, apply: impl FnOnce(&mut LeaderState, Duration) -> LogDecision) -> LogDecision {
         let now = self.clock.monotonic();
-        apply(&mut self.state.lock(), now)
+        let Some(suppressed) = self.state.lock().lose(region, now) else { return };
+
+        let suppressed = NonZeroU64::new(suppressed);
+        tracing::info!(store = self.store, region = region.0, suppressed, "lost region leadership");
     }
 }
 
+/// Both methods return `None` if there is nothing to log, like [`LogLimiter::admit`].
 impl LeaderState {
-    fn gain(&mut self, region: RegionId, term: u64, now: Duration) -> LogDecision {
+    fn gain(&mut self, region: RegionId, term: u64, now: Duration) -> Option<u64> {
         let is_new = self.terms.insert(region, term) != Some(term);
-        self.gained.record(is_new, now)
+        if is_new { self.gained.admit(now) } else { None }
     }
 
-    fn lose(&mut self, region: RegionId, now: Duration) -> LogDecision {
+    fn lose(&mut self, region: RegionId, now: Duration) -> Option<u64> {
         // If the leadership ended before the region sent a report, the gain was never logged. Do
         // not log the loss either.
-        let was_tracked = self.terms.remove(&region).is_some();
-        self.lost.record(was_tracked, now)
-    }
-}
-
-impl RateLimiter {
-    fn record(&mut self, is_change: bool, now: Duration) -> LogDecision {
-        let mut decision = LogDecision::default();
-        if now.saturating_sub(self.period_start) >= PERIOD {
-            decision.suppressed = self.count.saturating_sub(LOGGED_PER_PERIOD);
-            (self.period_start, self.count) = (now, 0);
-        }
-        if is_change {
-            self.count += 1;
-            decision.should_log = self.count <= LOGGED_PER_PERIOD;
-        }
-        decision
+        self.terms.remove(&region)?;
+        self.lost.admit(now)
     }
 }
 
@@ -132,32 +94,27 @@ mod tests {
     fn logs_each_gain_once_with_rate_limit() {
         let mut state = LeaderState::default();
         let mut report = |region, term, seconds| {
-            let decision = state.gain(RegionId(region), term, Duration::from_secs(seconds));
-            (decision.suppressed, decision.should_log)
+            state.gain(RegionId(region), term, Duration::from_secs(seconds))
         };
-        assert_eq!(report(1, 6, 10), (0, true));
-        assert_eq!(
-            report(1, 6, 20),
-            (0, false),
-            "a repeated report in the same term is not a change"
-        );
-        assert_eq!(report(1, 8, 30), (0, true), "a new term counts as a new leadership");
-        let logged = (100..1100).filter(|region| report(*region, 6, 40).1).count();
-        assert_eq!(logged, LOGGED_PER_PERIOD);
-        assert_eq!(report(1, 8, 41), (1000 - LOGGED_PER_PERIOD, false));
-        assert_eq!(report(1, 8, 42), (0, false));
+
+        assert_eq!(report(1, 6, 10), Some(0));
+        assert_eq!(report(1, 6, 20), None, "a repeated report in the same term is not a change");
+        assert_eq!(report(1, 8, 30), Some(0), "a new term counts as a new leadership");
+
+        let logged = (100..1100).filter(|region| report(*region, 6, 40).is_some()).count();
+        assert_eq!(logged, LOGGED_PER_PERIOD as usize);
+        assert_eq!(report(1, 9, 41), Some(1000 - u64::from(LOGGED_PER_PERIOD)));
+        assert_eq!(report(1, 10, 42), Some(0));
     }
 
     #[test]
     fn logs_loss_only_after_a_gain() {
         let mut state = LeaderState::default();
         let now = Duration::from_secs(10);
-        assert!(state.gain(RegionId(1), 6, now).should_log);
-        assert!(state.lose(RegionId(1), now).should_log);
-        assert!(!state.lose(RegionId(1), now).should_log);
-        assert!(
-            state.gain(RegionId(1), 6, now).should_log,
-            "regaining leadership should be logged"
-        );
+
+        assert!(state.gain(RegionId(1), 6, now).is_some());
+        assert!(state.lose(RegionId(1), now).is_some());
+        assert!(state.lose(RegionId(1), now).is_none());
+        assert!(state.gain(RegionId(1), 6, now).is_some(), "regaining leadership should be logged");
     }
 }

@@ -4,14 +4,15 @@
 //! This module never retries. The scheduler resends a step until a heartbeat shows that the step
 //! has finished, and the raftstore requests a split again at its next split check.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, num::NonZeroU64, sync::Arc};
 
 use raftstore::{SplitChild, store::RequestKind};
+use runtime::LogLimiter;
 use scheduler::DispatchedStep;
 use store_control::operator::{self, Action};
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, time::Instant};
 use types::{
-    Bytes, Code, Region, RegionEpoch, RegionId, limits::SPLITS_IN_FLIGHT_MAX, sync::Mutex,
+    Bytes, Code, Region, RegionEpoch, RegionId, StoreId, limits::SPLITS_IN_FLIGHT_MAX, sync::Mutex,
 };
 
 use super::{Result, SchedulerClient, SchedulerError};
@@ -28,20 +29,31 @@ pub(crate) struct OperatorRunner {
 }
 
 struct Inner {
+    store: StoreId,
     scheduler: SchedulerClient,
     admin: Admin,
     runtime: Handle,
     /// The regions whose split is waiting for IDs from the scheduler.
     splitting: Mutex<BTreeSet<RegionId>>,
+    /// Limits the warnings, because every split fails while the scheduler is down.
+    failure_log: Mutex<LogLimiter>,
+    started_at: Instant,
 }
 
 impl OperatorRunner {
     /// Creates a runner. Must be called on the Tokio runtime that should run the scheduler
     /// requests.
-    pub(crate) fn new(scheduler: SchedulerClient, admin: Admin) -> OperatorRunner {
-        let runtime = Handle::current();
-        let splitting = Mutex::default();
-        OperatorRunner { inner: Arc::new(Inner { scheduler, admin, runtime, splitting }) }
+    pub(crate) fn new(store: StoreId, scheduler: SchedulerClient, admin: Admin) -> OperatorRunner {
+        let inner = Inner {
+            store,
+            scheduler,
+            admin,
+            runtime: Handle::current(),
+            splitting: Mutex::default(),
+            failure_log: Mutex::default(),
+            started_at: Instant::now(),
+        };
+        OperatorRunner { inner: Arc::new(inner) }
     }
 
     /// Executes an operator step, unless the region's epoch has changed since the step was issued.
@@ -80,7 +92,7 @@ impl OperatorRunner {
         let split = split(Arc::clone(&inner));
         self.inner.runtime.spawn(async move {
             if let Err(error) = split.await {
-                tracing::debug!(region = region.0, %error, code = %error.code, "region split failed");
+                inner.log_failure(region, &error);
             }
             inner.splitting.lock().remove(&region);
         });
@@ -97,6 +109,20 @@ impl Inner {
         let children = split_children(&self.scheduler, &region, keys).await?;
         (self.admin)(region.id, region.epoch, RequestKind::Split { children });
         Ok(())
+    }
+
+    fn log_failure(&self, region: RegionId, error: &SchedulerError) {
+        let Some(suppressed) = self.failure_log.lock().admit(self.started_at.elapsed()) else {
+            return;
+        };
+        tracing::warn!(
+            store = self.store.0,
+            region = region.0,
+            %error,
+            code = %error.code,
+            suppressed = NonZeroU64::new(suppressed),
+            "region split failed"
+        );
     }
 }
 

@@ -4,6 +4,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use config::{Config, EngineKind, StopCause};
+use eventually::eventually;
 use raftstore::store::RequestKind;
 use rpc::{
     net::{acceptor::Access, listen::Phase},
@@ -78,7 +79,8 @@ fn region() -> Region {
 }
 
 fn report() -> raftstore::RegionReport {
-    let (region, leader) = (region(), region().peers[0]);
+    let region = region();
+    let leader = region.peers[0];
     raftstore::RegionReport { region, leader, term: 6, ..raftstore::RegionReport::default() }
 }
 
@@ -129,6 +131,7 @@ impl Reporter {
             resend: Box::new(move || on_resend.send(()).unwrap()),
             on_step: Box::new(move |step| drop(on_step.send(step))),
         };
+
         let process = Process::new(Access::default());
         let mut tasks = JoinSet::new();
         let heartbeats = Heartbeats::start(client, reporting, &process, &mut tasks);
@@ -137,7 +140,7 @@ impl Reporter {
 
     /// Waits for the next operator step and checks that it adds a learner to the region.
     async fn expect_learner(&mut self) {
-        let step = self.steps.recv().await.expect("expected an operator step");
+        let step = receive(&mut self.steps, "an operator step arrives").await;
         let Instruction::ChangePeer(PeerChange { kind: PeerChangeKind::Learner, peer }) =
             step.instruction
         else {
@@ -149,9 +152,14 @@ impl Reporter {
     }
 
     async fn stopped(&self) -> StopCause {
-        let mut stopped = self.process.stopped.subscribe();
-        stopped.wait_for(Option::is_some).await.unwrap().clone().unwrap()
+        let cause = async || self.process.stopped.borrow().clone();
+        eventually("the process stops", cause, Option::is_some).await.unwrap()
     }
+}
+
+/// Waits for the next value in `channel`, and fails the test if none arrives.
+async fn receive<T: std::fmt::Debug>(channel: &mut mpsc::UnboundedReceiver<T>, what: &str) -> T {
+    eventually(what, async || channel.recv().await, Option::is_some).await.unwrap()
 }
 
 #[tokio::test]
@@ -185,7 +193,7 @@ async fn resends_reports_after_scheduler_restart() {
 
     running.stop().await;
     let running = TestScheduler::start(config).await;
-    reporter.resends.recv().await.expect("expected a resend after reconnecting");
+    receive(&mut reporter.resends, "the store resends its reports").await;
     while reporter.steps.try_recv().is_ok() {}
     send_other_store_heartbeats(&running.local()).await;
     reporter.heartbeats.send(report());
@@ -262,7 +270,7 @@ fn operator_runner(
         let sender = sender.lock();
         sender.send((region, epoch, kind)).unwrap();
     };
-    (OperatorRunner::new(client, Arc::new(admin)), proposals)
+    (OperatorRunner::new(StoreId(1), client, Arc::new(admin)), proposals)
 }
 
 fn operator_step(instruction: Instruction) -> DispatchedStep {
@@ -279,9 +287,10 @@ async fn split_allocates_ids_and_is_visible_once_reported() {
         // Invalid and duplicate split keys are dropped, and the remaining keys are sorted.
         let keys: Vec<Bytes> = ["m", "", "d", "m"].map(Bytes::from).to_vec();
         runner.split(region(), keys.clone());
-        let from_split_check = proposals.recv().await.unwrap();
+        let from_split_check = receive(&mut proposals, "the split is proposed").await;
         runner.execute(operator_step(Instruction::Split { keys }));
-        let from_step = proposals.recv().await.unwrap();
+        let from_step = receive(&mut proposals, "the step is proposed").await;
+
         for (id, epoch, kind) in [from_split_check, from_step] {
             assert_eq!((id, epoch), (region().id, region().epoch));
             let RequestKind::Split { children } = kind else {
@@ -322,6 +331,7 @@ async fn admin_operators_reach_the_leader() {
     let mut reporter = Reporter::start(running.remote(), 1);
     reporter.heartbeats.send(report());
     reporter.expect_learner().await;
+
     let scheduler = running.node.local().scheduler.clone();
     let keys: Vec<Bytes> = vec!["k".into()];
     let split = Change::Split { keys: keys.clone() };
@@ -332,10 +342,10 @@ async fn admin_operators_reach_the_leader() {
         scheduler.add_operator(RegionId(10), split)
     });
     replace.await.unwrap();
-    let mut instruction = reporter.steps.recv().await.unwrap().instruction;
-    while matches!(instruction, Instruction::ChangePeer(_)) {
-        instruction = reporter.steps.recv().await.unwrap().instruction;
-    }
+
+    let next = async || reporter.steps.recv().await.unwrap().instruction;
+    let is_new = |instruction: &Instruction| !matches!(instruction, Instruction::ChangePeer(_));
+    let instruction = eventually("the new operator's step arrives", next, is_new).await;
     assert_eq!(instruction, Instruction::Split { keys });
     running.stop().await;
 }

@@ -124,11 +124,11 @@ pub(super) async fn send(
         Ok(()) => {
             outcome.arrived = true;
             shared.counters.add(Counter::SnapshotsSent, 1);
-            tracing::info!(%region, store = %to.store_id, bytes = descriptor.bytes, "sent snapshot");
+            shared.snapshot_log.on_sent(&message, &descriptor);
         }
         Err(problem) => {
             shared.counters.add(Counter::SnapshotsNotSent, 1);
-            tracing::warn!(%region, store = %to.store_id, problem, "failed to send snapshot");
+            shared.snapshot_log.on_send_failed(&message, &descriptor, &problem);
         }
     }
 }
@@ -301,8 +301,11 @@ pub(super) async fn receive(
     let Ok(_permit) = permits.try_acquire() else {
         return Err(Status::resource_exhausted("too many snapshots are being received"));
     };
-    let file = PartialFile::create(running.snapshots.clone(), descriptor.clone()).await?;
-    receive_file(shared, &mut parts, file, descriptor.bytes).await?;
+    if let Err(status) = receive_file(shared, &running.snapshots, &descriptor, &mut parts).await {
+        shared.snapshot_log.on_receive_failed(&message, &descriptor, status.message());
+        return Err(status);
+    }
+    shared.snapshot_log.on_received(&message, &descriptor);
 
     if running.inbox.deliver(vec![message]) == 0 {
         let reason = "cannot deliver snapshot: the store's message queue is full";
@@ -311,13 +314,14 @@ pub(super) async fn receive(
     Ok(())
 }
 
-/// Writes the remaining parts to `file`, verifies its length and checksum, and makes it durable.
+/// Writes the remaining parts to a file, verifies its length and checksum, and makes it durable.
 async fn receive_file(
     shared: &Shared,
+    snapshots: &Snapshots,
+    descriptor: &Descriptor,
     parts: &mut Streaming<SnapshotPart>,
-    mut file: PartialFile,
-    expected_bytes: u64,
 ) -> Result<(), Status> {
+    let mut file = PartialFile::create(snapshots.clone(), descriptor.clone()).await?;
     let mut file_crc32c = 0;
     let end = loop {
         match next_part(parts).await? {
@@ -337,7 +341,7 @@ async fn receive_file(
         }
     };
 
-    if end.bytes != expected_bytes {
+    if end.bytes != descriptor.bytes {
         return Err(Status::invalid_argument("snapshot length does not match its descriptor"));
     }
     if end.crc32c != file_crc32c {
@@ -437,7 +441,6 @@ impl Drop for PartialFile {
 }
 
 fn failed(error: &raftstore::Error) -> Status {
-    tracing::warn!(%error, "failed to receive snapshot");
     Status::internal(error.to_string())
 }
 

@@ -47,6 +47,7 @@ impl Model {
                 samples: Vec::new(),
             };
             let mut readings: Vec<_> = self.regions.iter().map(reading).collect();
+
             for number in second * rate..(second + 1) * rate {
                 let sample = request(number, &mut self.rng);
                 let at = self.regions.partition_point(|region| region.range.start <= sample.first);
@@ -57,6 +58,7 @@ impl Model {
                     reading.samples.push(sample);
                 }
             }
+
             for (parent, key) in self.splitter.advance(1, readings, self.encoding) {
                 self.split(&parent, &key);
                 keys.push(key);
