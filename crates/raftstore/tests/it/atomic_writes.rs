@@ -6,7 +6,7 @@ use raftstore::{
 };
 use types::{Cf, Region, RegionError, StoreId};
 
-use crate::common::{config, must_change_region, must_put, ticks};
+use crate::common::{config, must_change_region, must_put, random_steps_until, ticks};
 
 const STORE: StoreId = StoreId(1);
 const KEYS: [&str; 4] = ["a", "h", "p", "x"];
@@ -75,6 +75,7 @@ fn write_is_atomic_across_splits_merges_and_crashes() {
     let mut rejected = 0;
     let mut survived = 0;
     let mut lost = 0;
+
     for seed in 0..40 {
         let mut cluster = two_regions(seed);
         for number in 1..=20 {
@@ -85,6 +86,8 @@ fn write_is_atomic_across_splits_merges_and_crashes() {
                     cluster.random_step();
                 }
             };
+
+            // Race the write with splits and merges, and crash in every second round.
             change_regions(&mut cluster);
             run_briefly(&mut cluster);
             let token = write_all(&mut cluster, &value);
@@ -96,16 +99,15 @@ fn write_is_atomic_across_splits_merges_and_crashes() {
             } else {
                 cluster.run_until(100, "a response", |it| it.outcomes.contains_key(&token));
             }
+
             let barrier = cluster.request(STORE, &Region::default(), RequestKind::Barrier);
             // Take single steps, so that the check sees the data just as the barrier returns.
-            for _ in 0..100_000 {
-                if cluster.outcomes.contains_key(&barrier) {
-                    break;
-                }
-                cluster.random_step();
-            }
+            random_steps_until(&mut cluster, "the barrier returns", |cluster| {
+                cluster.outcomes.contains_key(&barrier)
+            });
             assert!(matches!(cluster.outcomes[&barrier], Outcome::Accepted), "seed {seed}");
             let after = common_value(&cluster, seed);
+
             let (expected, count) = match cluster.outcomes.get(&token) {
                 Some(Outcome::Written(_)) => (value, &mut written),
                 Some(Outcome::Error(
@@ -119,6 +121,7 @@ fn write_is_atomic_across_splits_merges_and_crashes() {
             *count += 1;
         }
     }
+
     let counts = [written, rejected, survived, lost];
     assert!(counts.iter().all(|count| *count > 0), "an outcome was never reached: {counts:?}");
 }

@@ -21,15 +21,12 @@ pub(crate) fn config() -> StoreConfig {
 pub(crate) fn must_put(cluster: &mut Cluster, key: &str, value: &str) {
     let mut token = None;
     cluster.run_until(200, "the put succeeds", |cluster| {
-        if let Some(token) = token
-            && let Some(outcome) = cluster.outcomes.get(&token)
-        {
-            if matches!(outcome, Outcome::Written(_)) {
-                return true;
-            }
-        } else if token.is_some() {
-            return false;
+        match token.and_then(|token| cluster.outcomes.get(&token)) {
+            Some(Outcome::Written(_)) => return true,
+            None if token.is_some() => return false,
+            _ => {}
         }
+
         token = cluster
             .leader_of(key.as_bytes())
             .map(|(leader, region)| cluster.put(leader, &region, key, value));
@@ -55,6 +52,7 @@ pub(crate) fn must_change_region(
             None if token.is_some() => return false,
             _ => {}
         }
+
         if let Some((leader, region)) = cluster.leader_of(key.as_bytes()) {
             let kind = kind(cluster, &region);
             token = Some(cluster.request(leader, &region, kind));
@@ -77,6 +75,7 @@ pub(crate) fn must_get(cluster: &mut Cluster, key: &str) -> Option<String> {
             None if token.is_some() => return false,
             _ => {}
         }
+
         token = cluster
             .leader_of(key.as_bytes())
             .map(|(leader, region)| cluster.get(leader, &region, key, false));
@@ -94,6 +93,22 @@ pub(crate) fn ticks(cluster: &mut Cluster, count: u32) {
     });
 }
 
+/// Takes random steps, and stops at the first step after which `done` returns true.
+#[track_caller]
+pub(crate) fn random_steps_until(
+    cluster: &mut Cluster,
+    condition: &str,
+    done: impl Fn(&Cluster) -> bool,
+) {
+    for _ in 0..100_000 {
+        if done(cluster) {
+            return;
+        }
+        cluster.random_step();
+    }
+    panic!("timed out waiting until {condition}\n{}", cluster.describe());
+}
+
 /// Returns the metadata of a peer with the given ID, store and role.
 pub(crate) fn member(id: u64, store: u64, role: PeerRole) -> Peer {
     Peer { id: PeerId(id), store_id: StoreId(store), role }
@@ -102,21 +117,19 @@ pub(crate) fn member(id: u64, store: u64, role: PeerRole) -> Peer {
 /// Runs the cluster until all replicas of each region have the same metadata, apply state and data.
 pub(crate) fn converge(cluster: &mut Cluster) {
     cluster.run_until(400, "all replicas converge", |cluster| {
-        let regions: Vec<Region> = cluster
-            .nodes
-            .values()
-            .flat_map(|node| node.store.regions().cloned().collect::<Vec<_>>())
-            .collect();
-        regions.iter().all(|region| {
-            region.peers.iter().all(|peer| {
-                let Some(node) = cluster.nodes.get(&peer.store_id) else { return false };
-                let leader = cluster.leader_of(&region.range.start);
-                let Some((leader, _)) = leader else { return false };
-                node.store.regions().any(|other| other == region)
-                    && node.store.applied(region.id)
-                        == cluster.nodes[&leader].store.applied(region.id)
-                    && cluster.pairs(peer.store_id, region) == cluster.pairs(leader, region)
-            })
+        let mut regions = cluster.nodes.values().flat_map(|node| node.store.regions());
+        regions.all(|region| {
+            region.peers.iter().all(|peer| matches_leader(cluster, region, peer.store_id))
         })
     });
+}
+
+/// Returns whether `store` has exactly `region`, with the same apply state and data as its leader.
+fn matches_leader(cluster: &Cluster, region: &Region, store: StoreId) -> bool {
+    let Some(node) = cluster.nodes.get(&store) else { return false };
+    let Some((leader, _)) = cluster.leader_of(&region.range.start) else { return false };
+
+    node.store.regions().any(|other| other == region)
+        && node.store.applied(region.id) == cluster.nodes[&leader].store.applied(region.id)
+        && cluster.pairs(store, region) == cluster.pairs(leader, region)
 }

@@ -17,6 +17,7 @@ fn cluster_with_one_leader_store(seed: u64) -> (Cluster, StoreId) {
             children: vec![cluster.split_child(region, key)],
         });
     }
+
     let leader_store = StoreId(1);
     cluster.run_until(200, "all leaders are on one store", |cluster| {
         let mut is_done = true;

@@ -28,6 +28,7 @@ fn recover(cluster: &mut Cluster) {
             let target = recovered_region(region, SURVIVOR);
             cluster.request(SURVIVOR, region, RequestKind::ForceLeader { region: target });
         }
+
         let is_leader = |region: &Region| {
             let status = cluster.nodes[&SURVIVOR].store.raft_status(region.id);
             status.is_some_and(|status| status.role == raft::RoleKind::Leader)
@@ -53,6 +54,7 @@ fn lost_majority(seed: u64) -> Cluster {
         must_put(&mut cluster, key, "v");
     }
     converge(&mut cluster);
+
     cluster.run_until(400, "the leader is on another store", |cluster| {
         let Some((leader, region)) = cluster.leader_of(b"k") else { return false };
         if leader != SURVIVOR {
@@ -62,6 +64,7 @@ fn lost_majority(seed: u64) -> Cluster {
         cluster.request(SURVIVOR, &region, RequestKind::TransferLeader { to });
         false
     });
+
     cluster.stalled.insert(SURVIVOR);
     for key in &keys[10..20] {
         must_put(&mut cluster, key, "v");
@@ -69,6 +72,7 @@ fn lost_majority(seed: u64) -> Cluster {
     must_change_region(&mut cluster, "k00", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "k20")],
     });
+
     // The parent keeps its ID and its log, so these writes follow the split in the same log with a
     // new epoch version.
     for key in &keys[..20] {
@@ -78,10 +82,12 @@ fn lost_majority(seed: u64) -> Cluster {
         changes: vec![(Some(PeerRole::Learner), member(44, 4, PeerRole::Learner))],
     });
     ticks(&mut cluster, 3);
+
     for lost in [2, 3, 4] {
         cluster.crash(StoreId(lost));
     }
     cluster.stalled.clear();
+
     let survivor = &cluster.nodes[&SURVIVOR].store;
     let region_count = survivor.regions().count();
     let log = survivor.raft_status(RegionId(1)).unwrap();
@@ -128,6 +134,7 @@ fn crash_at_any_recovery_step_loses_nothing() {
         let mut cluster = lost_majority(100 + steps);
         // Wait for the surviving peer to notice that it has no leader.
         ticks(&mut cluster, 60);
+
         let regions: Vec<Region> = cluster.nodes[&SURVIVOR].store.regions().cloned().collect();
         for region in &regions {
             let target = recovered_region(region, SURVIVOR);
@@ -138,8 +145,10 @@ fn crash_at_any_recovery_step_loses_nothing() {
         }
         cluster.crash(SURVIVOR);
         cluster.start(SURVIVOR);
+
         recover(&mut cluster);
         assert_nothing_is_lost(&mut cluster, &format!("after {steps} steps"));
+
         must_put(&mut cluster, "k30", "new");
         cluster.crash(SURVIVOR);
         cluster.start(SURVIVOR);

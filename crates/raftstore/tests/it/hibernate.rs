@@ -35,13 +35,16 @@ fn wait_all_hibernated(cluster: &mut Cluster) {
 fn idle_region_hibernates_and_wakes_on_request() {
     let (mut cluster, leader, region) = hibernated_cluster(1, config());
     let term = cluster.nodes[&leader].store.raft_status(region.id).unwrap().term;
+
     let before = cluster.sent;
     ticks(&mut cluster, 100);
     // The only traffic is pings. Every two ticks, each of the three stores pings the other two.
     assert_eq!(cluster.sent - before, 300);
+
     must_put(&mut cluster, "b", "2");
     assert_eq!(must_get(&mut cluster, "a").as_deref(), Some("1"));
     assert!(cluster.nodes.values().all(|node| node.store.hibernated_count() == 0));
+
     wait_all_hibernated(&mut cluster);
     let follower = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     let token = cluster.get(follower, &region, "b", true);
@@ -49,11 +52,13 @@ fn idle_region_hibernates_and_wakes_on_request() {
         cluster.outcomes.contains_key(&token)
     });
     assert_eq!(cluster.outcomes[&token], Outcome::Read(Some(Bytes::from_static(b"2"))));
+
     // A write sent to a follower is rejected without waking any peer.
     wait_all_hibernated(&mut cluster);
     let token = cluster.put(follower, &region, "c", "3");
     assert!(matches!(cluster.outcomes[&token], Outcome::Error(_)));
     assert!(cluster.nodes.values().all(|node| node.store.hibernated_count() == 1));
+
     let status = cluster.nodes[&leader].store.raft_status(region.id).unwrap();
     assert_eq!(status.term, term, "hibernation should not cause an election");
 }
@@ -134,16 +139,19 @@ fn unreachable_learner_of_hibernated_region_is_not_promoted() {
         |role| RequestKind::ConfChange { changes: vec![(Some(role), member(44, 4, role))] };
     must_change_region(&mut cluster, "a", |_, _| change(PeerRole::Learner));
     converge(&mut cluster);
+
     // The region cannot hibernate until the snapshot cached for the learner expires.
     ticks(&mut cluster, 80);
     wait_all_hibernated(&mut cluster);
     cluster.isolated.insert(StoreId(4));
     ticks(&mut cluster, 10);
+
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     assert_eq!(cluster.nodes[&leader].store.hibernated_count(), 1);
     let token = cluster.request(leader, &region, change(PeerRole::Voter));
     let outcome = &cluster.outcomes[&token];
     assert!(matches!(outcome, Outcome::Error(RegionError::ServerIsBusy { .. })), "{outcome:?}");
+
     cluster.isolated.clear();
     must_change_region(&mut cluster, "a", |_, _| change(PeerRole::Voter));
 }
@@ -159,6 +167,7 @@ fn woken_leader_confirms_leadership_before_reading() {
         let term =
             |cluster: &Cluster| cluster.nodes[&leader].store.raft_status(RegionId(1)).unwrap().term;
         let old_term = term(&cluster);
+
         cluster.isolated.insert(leader);
         let find_new_leader = |cluster: &Cluster| {
             let is_leader = |node: &raftstore::testing::Node| {
@@ -172,17 +181,20 @@ fn woken_leader_confirms_leadership_before_reading() {
         };
         cluster
             .run_until(40, "a new leader is elected", |cluster| find_new_leader(cluster).is_some());
+
         let other = find_new_leader(&cluster).unwrap();
         let token = cluster.put(other, &region, "a", "2");
         cluster
             .run_until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
         assert!(matches!(cluster.outcomes[&token], Outcome::Written(_)));
+
         assert_eq!(term(&cluster), old_term, "the isolated leader should still be in its old term");
         assert_eq!(cluster.nodes[&leader].store.hibernated_count(), 1);
         let token = cluster.get(leader, &region, "a", false);
         assert!(!matches!(cluster.outcomes.get(&token), Some(Outcome::Read(_))), "seed {seed}");
         ticks(&mut cluster, 40);
         assert!(!matches!(cluster.outcomes.get(&token), Some(Outcome::Read(_))), "seed {seed}");
+
         cluster.isolated.clear();
         converge(&mut cluster);
     }
@@ -211,6 +223,7 @@ fn write_to_hibernated_region_costs_four_raft_messages() {
     let mut cluster = Cluster::new(5, 3, 3, StoreConfig { hibernate_ticks: 1, ..config() });
     must_put(&mut cluster, "a", "1");
     wait_all_hibernated(&mut cluster);
+
     let counts = Rc::new(RefCell::new([0; 3]));
     let counting = counts.clone();
     cluster.add_filter(move |message, _| {
@@ -222,6 +235,7 @@ fn write_to_hibernated_region_costs_four_raft_messages() {
         counting.borrow_mut()[kind] += 1;
         false
     });
+
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let writes = 10;
     for _ in 0..writes {
@@ -232,6 +246,7 @@ fn write_to_hibernated_region_costs_four_raft_messages() {
         assert!(matches!(cluster.outcomes[&token], Outcome::Written(_)));
         wait_all_hibernated(&mut cluster);
     }
+
     let [raft, notices, _] = *counts.borrow();
     assert_eq!((raft, notices), (4 * writes, 2 * writes));
 }

@@ -128,6 +128,7 @@ fn repeated_compact_log_commands_run_in_turn() {
     let mut cluster = start(1, StoreConfig { log_gc_ticks: 50, hibernate_ticks: 0, ..config() });
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let applied = |cluster: &Cluster| cluster.nodes[&STORE].store.applied(region.id).unwrap().index;
+
     // Applies enough entries for a CompactLog command, and then runs until the command is applied.
     let compact = |cluster: &mut Cluster| {
         for _ in 0..30 {
@@ -138,13 +139,16 @@ fn repeated_compact_log_commands_run_in_turn() {
         cluster.run_until(60, "CompactLog is applied", |cluster| before < applied(cluster));
         before - 1
     };
+
     let initial = base(&cluster, STORE);
     let syncs = engine_syncs(&cluster);
     let first = compact(&mut cluster);
     assert_eq!(base(&cluster, STORE), initial);
+
     flush(&cluster);
     let second = compact(&mut cluster);
     assert_eq!((base(&cluster, STORE), engine_syncs(&cluster)), (first, syncs));
+
     cluster.run_until(60, "the log is truncated", |cluster| base(cluster, STORE) == second);
     assert_eq!(engine_syncs(&cluster), syncs + 1);
 }
@@ -166,7 +170,12 @@ fn busy_follower_truncates_only_a_large_log() {
     let follower = StoreId(2);
     let initial = base(&cluster, STORE);
     // Reads keep the region awake.
-    let read = |cluster: &mut Cluster| (0..30).for_each(|_| drop(must_get(cluster, "a")));
+    let read = |cluster: &mut Cluster| {
+        for _ in 0..30 {
+            must_get(cluster, "a");
+        }
+    };
+
     load(&mut cluster, "a", 3);
     read(&mut cluster);
     assert!(initial < base(&cluster, STORE));
@@ -185,16 +194,19 @@ fn hibernated_regions_are_truncated_without_waking() {
     split(&mut cluster, &keys);
     must_put(&mut cluster, "z", "1");
     load(&mut cluster, "z", 3);
+
     let is_hibernated = |cluster: &Cluster| {
         cluster.nodes.values().all(|node| node.store.hibernated_count() == keys.len() + 1)
     };
     cluster.run_until(100, "all regions hibernate", |cluster| is_hibernated(cluster));
+
     let entries = statistics(&cluster, STORE).entries;
     cluster.run_until(MINUTE, "no store has old entries", |cluster| {
         assert!(is_hibernated(cluster));
         cluster.nodes.values().all(|node| !node.log.has_old_entries(1))
     });
     assert_eq!(statistics(&cluster, STORE).entries, entries, "nothing should be proposed");
+
     for store in [1, 2, 3].map(StoreId) {
         cluster.crash(store);
         cluster.start(store);
@@ -282,6 +294,7 @@ fn steady_load_recycles_segments() {
         let regions = split(&mut cluster, &keys);
         let value = "v".repeat(1000);
         ticks(&mut cluster, 5);
+
         let syncs = engine_syncs(&cluster);
         let mut warm = Statistics::default();
         for tick in 0..750 {
@@ -298,6 +311,7 @@ fn steady_load_recycles_segments() {
                 warm = statistics(&cluster, STORE);
             }
         }
+
         let end = statistics(&cluster, STORE);
         assert_eq!(end.zeroed_bytes, warm.zeroed_bytes, "segments should be recycled");
         assert!(end.rewritten_bytes < end.appended_bytes / 32, "{end:?}");

@@ -29,6 +29,7 @@ fn test_one_partition_2b() {
     let mut others: Vec<u64> = (1..=5).filter(|store| *store != leader).collect();
     let minority = others.split_off(2);
     let majority = [leader, others[0], others[1]];
+
     // With the leader in the majority partition, clients are unaffected.
     course.partition(&majority, &minority);
     course.must_put("k1", "v1");
@@ -37,9 +38,11 @@ fn test_one_partition_2b() {
         course.must_have_none(*store, "k1");
     }
     course.heal();
+
     // With the leader in the minority partition, the majority elects a new leader. The old leader
     // misses the new write.
-    let (minority, majority) = ([leader, others[0]], [others[1], minority[0], minority[1]]);
+    let majority = [others[1], minority[0], minority[1]];
+    let minority = [leader, others[0]];
     course.partition(&minority, &majority);
     course.must_get("k1", "v1");
     course.must_put("k1", "changed");
@@ -50,6 +53,7 @@ fn test_one_partition_2b() {
         );
     }
     course.heal();
+
     // After the partition heals, the old leader catches up.
     course.must_put("k2", "v2");
     course.must_get("k2", "v2");

@@ -101,15 +101,18 @@ fn growing_region_splits_repeatedly() {
     }
     ticks(&mut cluster, 60);
     converge(&mut cluster);
+
     let regions: Vec<_> =
         cluster.nodes[&StoreId(1)].store.regions().map(|region| region.range.clone()).collect();
     assert!(regions.len() >= 5 && regions.len() <= 8, "{regions:?}");
+
     let reported: u64 =
         cluster.reports.values().map(|report| report.region.range.start.len() as u64).sum();
     assert!(reported > 0, "split children should send heartbeats");
     assert_eq!(cluster.reports.len(), regions.len());
     let children: usize = cluster.reported_splits.iter().map(|regions| regions.len() - 1).sum();
     assert_eq!(children, regions.len() - 1);
+
     // Wait for the next periodic heartbeats, which carry the region sizes.
     ticks(&mut cluster, 650);
     let size: u64 = cluster.reports.values().map(|report| report.approximate_size).sum();
@@ -123,15 +126,18 @@ fn large_region_splits_at_multiple_keys() {
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), "123456");
     }
+
     cluster
         .run_until(30, "the leader requests a split", |cluster| !cluster.split_requests.is_empty());
     ticks(&mut cluster, 10);
     let request_count = cluster.split_requests.len();
     let (region, keys) = cluster.split_requests[request_count - 1].clone();
     assert_eq!((keys.len(), &keys[0][..]), (4, &b"k020"[..]));
+
     // The scheduler allocated no IDs, so the leader repeats the request.
     ticks(&mut cluster, 10);
     assert_eq!(cluster.split_requests[request_count], (region, keys));
+
     cluster.splits = true;
     cluster.run_until(30, "the region splits", |cluster| {
         cluster.nodes[&StoreId(1)].store.regions().count() == 5
@@ -178,7 +184,8 @@ fn changed_size_is_reported_at_once() {
     }
     expect(&mut cluster, (80, 8));
     let range = KeyRange::new("k", "k006");
-    let (first, last) = (range.start.clone(), range.start.clone());
+    let first = range.start.clone();
+    let last = range.start.clone();
     let command = command(&[Modify::DeleteRange { cf: Cf::Default, range }]);
     let write = RequestKind::Write { first, last, command, term: None, is_urgent: true };
     cluster.request(leader, &region, write);

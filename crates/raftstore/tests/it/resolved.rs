@@ -43,9 +43,13 @@ fn lock_holds_back_only_its_own_region() {
         children: vec![cluster.split_child(region, "m"), cluster.split_child(region, "t")],
     });
     converge(&mut cluster);
+
     let leader = cluster.leader_of(b"a").unwrap().0;
     for key in ["m", "t"] {
+        let mut attempts = 0;
         while cluster.leader_of(key.as_bytes()).unwrap().0 != leader {
+            attempts += 1;
+            assert!(attempts <= 100, "the leader of {key} should move to store {leader}");
             let (other, region) = cluster.leader_of(key.as_bytes()).unwrap();
             let to = region.peer_on(leader).unwrap().id;
             cluster.request(other, &region, RequestKind::TransferLeader { to });
@@ -53,6 +57,7 @@ fn lock_holds_back_only_its_own_region() {
         }
         must_put(&mut cluster, key, "1");
     }
+
     // Lock one key of the middle region at timestamp 50, and its whole range at timestamp 70.
     let locked =
         [(KeyRange::new("n", "n\0"), TimeStamp(50)), (KeyRange::new("m", "t"), TimeStamp(70))];
@@ -141,12 +146,14 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
         children: keys.iter().map(|key| cluster.split_child(region, key)).collect(),
     });
     converge(&mut cluster);
+
     cluster.run_until(80, "all regions hibernate", |cluster| {
         let is_hibernated = |node: &raftstore::testing::Node| {
             node.store.hibernated_count() == node.store.regions().count()
         };
         cluster.nodes.values().all(is_hibernated)
     });
+
     let before = cluster.sent;
     let stores = cluster.nodes.keys().copied().collect::<Vec<_>>();
     let mut ts = 0;
@@ -158,9 +165,11 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
         }
         ts == 100
     });
+
     assert!(cluster.nodes.values().all(|node| node.store.hibernated_count() == 51));
     assert!(cluster.nodes.values().all(|node| node.resolved.len() == 51));
     assert!(cluster.nodes.values().all(|node| node.resolved.values().all(|ts| ts.0 > 45)));
+
     // Besides pings, each round costs at most three messages per pair of stores, regardless of the
     // number of regions. The bound is 2 rounds * 3 stores * 2 other stores * 3 messages.
     let round_messages = 2 * 3 * 2 * 3;
@@ -192,6 +201,7 @@ fn view_shows_snapshot_install_in_progress() {
     converge(&mut cluster);
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
+
     cluster.isolated.insert(lagging);
     for number in 0..60 {
         must_put(&mut cluster, &format!("b{number}"), "v");
@@ -200,6 +210,7 @@ fn view_shows_snapshot_install_in_progress() {
         let base = cluster.nodes[&leader].log.bounds(region.id.0).map(|bounds| bounds.base_index);
         base.is_some_and(|base| base > 30)
     });
+
     cluster.isolated.clear();
     cluster.stalled.insert(lagging);
     let installs = |cluster: &Cluster| cluster.nodes[&lagging].views[&region.id].installs;
@@ -207,6 +218,7 @@ fn view_shows_snapshot_install_in_progress() {
         .run_until(200, "the snapshot installation starts", |cluster| installs(cluster).is_none());
     ticks(&mut cluster, 5);
     assert_eq!(installs(&cluster), None, "the installation should still be in progress");
+
     cluster.stalled.clear();
     converge(&mut cluster);
     assert_eq!(installs(&cluster), Some(1));

@@ -6,13 +6,14 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Weak,
-        mpsc::{Receiver, Sender, channel},
+        mpsc::{Sender, channel},
     },
     task::Waker,
     time::Duration,
 };
 
 use engine::{ColumnFamily, Engine, MemoryEngine, Snapshot};
+use eventually::eventually_blocking;
 use raft_log::RaftLog;
 use raftstore::{
     PeerView, RegionReport, StoreConfig, StoreMessage,
@@ -30,6 +31,9 @@ use types::{
 
 type OldValue = Option<Bytes>;
 type Handle = StoreHandle<OldValue, ChannelWaiter>;
+
+/// The time after which a request without a response fails the test.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The outcome of a request.
 #[derive(Debug)]
@@ -149,6 +153,7 @@ impl Cluster {
             epoch: RegionEpoch::FIRST,
             peers: (1..=stores).map(member).collect(),
         };
+
         let mut cluster =
             Cluster { network: Arc::default(), nodes: BTreeMap::new(), disks: BTreeMap::new() };
         for id in 1..=stores {
@@ -172,6 +177,7 @@ impl Cluster {
             &raft_log::Options { segment_bytes: 1 << 20, ..Default::default() },
         )
         .unwrap();
+
         let parts = Parts {
             engine: Arc::clone(&engine) as Arc<dyn Engine>,
             log,
@@ -194,6 +200,7 @@ impl Cluster {
             key_encoding: Arc::new(|| KeyEncoding::Raw),
             disk_space: Arc::new(DiskSpace::default),
         };
+
         let shell = StoreShell::start(options, parts).unwrap();
         let handle = Arc::new(shell.handle().clone());
         self.network.stores.lock().insert(id, (Arc::downgrade(&handle), fs));
@@ -215,19 +222,15 @@ impl Cluster {
             let view = views.find(|view| view.region.range.contains(key))?;
             (view.leader?.id == view.peer_id).then_some((*id, view))
         };
-        loop {
-            if let Some(found) = self.nodes.iter().find_map(find_leader) {
-                return found;
-            }
-            std::thread::yield_now();
-        }
+        let probe = || self.nodes.iter().find_map(find_leader);
+        eventually_blocking("the region has a leader", probe, Option::is_some).unwrap()
     }
 
     /// Sends a request to the leader, and retries until it succeeds.
     fn request(&self, key: &[u8], kind: impl Fn(&Region) -> RequestKind) -> (StoreId, Outcome) {
-        loop {
+        let attempt = || {
             let (store, view) = self.leader(key);
-            let (sender, outcome): (_, Receiver<Outcome>) = channel();
+            let (sender, outcome) = channel();
             let region = &view.region;
             self.nodes[&store].handle.request(
                 region.id,
@@ -235,11 +238,11 @@ impl Cluster {
                 kind(region),
                 ChannelWaiter(sender),
             );
-            match outcome.recv().unwrap() {
-                Outcome::Responded(Err(_)) => std::thread::yield_now(),
-                outcome => return (store, outcome),
-            }
-        }
+            (store, outcome.recv_timeout(RESPONSE_TIMEOUT).unwrap())
+        };
+        eventually_blocking("the request succeeds", attempt, |(_, outcome)| {
+            !matches!(outcome, Outcome::Responded(Err(_)))
+        })
     }
 
     fn put(&self, key: &str, value: &str) {
@@ -261,23 +264,17 @@ impl Cluster {
 
     /// Waits until a store holds a valid lease for `key`, and reads the key locally on that store.
     fn get_by_lease(&self, key: &str) -> Option<Bytes> {
-        loop {
-            for node in self.nodes.values() {
-                let views = node.handle.views();
-                let read_stamp = views.read_stamp();
-                let snapshot = node.engine.snapshot().unwrap();
-                let all = views.all();
-                let Some(view) = all.iter().find(|view| view.region.range.contains(key.as_bytes()))
-                else {
-                    continue;
-                };
-                let id = view.region.id;
-                if views.check(id, read_stamp, |_, is_lease_valid| is_lease_valid) == Some(true) {
-                    return self.value(&*snapshot, key);
-                }
-            }
-            std::thread::yield_now();
-        }
+        let read_on = |node: &Node| {
+            let views = node.handle.views();
+            let read_stamp = views.read_stamp();
+            let snapshot = node.engine.snapshot().unwrap();
+            let view = views.at(key.as_bytes())?;
+            let is_lease_valid = views.check(view.region.id, read_stamp, |_, is_valid| is_valid)?;
+            is_lease_valid.then(|| self.value(&*snapshot, key))
+        };
+
+        let probe = || self.nodes.values().find_map(read_on);
+        eventually_blocking("a store has a lease", probe, Option::is_some).unwrap()
     }
 
     fn value(&self, snapshot: &dyn Snapshot, key: &str) -> Option<Bytes> {
@@ -325,15 +322,10 @@ fn idle_store_frees_its_log() {
     for _ in 0..50 {
         cluster.put("a", &value);
     }
+
     let (fs, _) = &cluster.disks[&StoreId(1)];
     let files = || fs.list(&dir("raft")).unwrap();
-    for _ in 0..3000 {
-        if files().len() == 1 {
-            return;
-        }
-        std::thread::park_timeout(Duration::from_millis(10));
-    }
-    panic!("only the open segment should remain: {:?}", files());
+    eventually_blocking("only the open segment remains", files, |files| files.len() == 1);
 }
 
 #[test]
@@ -341,6 +333,7 @@ fn both_regions_serve_after_split() {
     let cluster = Cluster::new(3);
     cluster.put("a", "1");
     cluster.put("m", "2");
+
     cluster.request(b"a", |region| RequestKind::Split {
         children: vec![raftstore::SplitChild {
             start: Bytes::from_static(b"m"),
@@ -348,13 +341,16 @@ fn both_regions_serve_after_split() {
             peer_ids: region.peers.iter().map(|peer| PeerId(peer.id.0 + 10)).collect(),
         }],
     });
+
     cluster.put("z", "3");
     for (key, value) in [("a", "1"), ("m", "2"), ("z", "3")] {
         assert_eq!(cluster.get_by_lease(key), Some(Bytes::from_static(value.as_bytes())));
     }
+
     let (_, view) = cluster.leader(b"z");
     assert_eq!((view.region.id, view.region.range.start.as_ref()), (RegionId(2), &b"m"[..]));
     assert_eq!(view.region.epoch.version, 2);
+
     let node = cluster.nodes.values().next().unwrap();
     let snapshot = node.engine.snapshot().unwrap();
     assert!(

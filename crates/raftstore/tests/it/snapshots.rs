@@ -1,6 +1,6 @@
 //! Tests for snapshot concurrency limits, file cleanup, and races with splits and conf changes.
 
-use crate::common::{config, converge, must_change_region, must_put};
+use crate::common::{config, converge, must_change_region, must_put, random_steps_until};
 use raftstore::{StoreConfig, store::RequestKind, testing::Cluster};
 use types::{Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
@@ -15,6 +15,7 @@ fn cluster_with_lagging_store(seed: u64, config: StoreConfig) -> (Cluster, Store
         });
     }
     converge(&mut cluster);
+
     let (leader, _) = cluster.leader_of(b"a").unwrap();
     let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     cluster.isolated.insert(lagging);
@@ -23,6 +24,7 @@ fn cluster_with_lagging_store(seed: u64, config: StoreConfig) -> (Cluster, Store
             must_put(&mut cluster, &format!("{prefix}{number}"), "v");
         }
     }
+
     cluster.run_until(100, "the logs are compacted", |cluster| {
         let bounds = |node: &raftstore::testing::Node| {
             let regions = node.store.regions().map(|region| region.id.0).collect::<Vec<_>>();
@@ -44,6 +46,7 @@ fn snapshot_concurrency_is_limited_and_files_are_deleted() {
         ..config()
     };
     let (mut cluster, _) = cluster_with_lagging_store(1, config);
+
     converge(&mut cluster);
     for node in cluster.nodes.values() {
         assert!(
@@ -52,6 +55,7 @@ fn snapshot_concurrency_is_limited_and_files_are_deleted() {
             node.max_snapshot_jobs
         );
     }
+
     cluster.run_until(100, "all snapshot files are deleted", |cluster| {
         cluster.snapshot_files().is_empty()
     });
@@ -103,6 +107,7 @@ fn split_before_the_snapshot(seed: u64, delay_child: bool) -> (Cluster, Region) 
     let mut cluster = Cluster::new(seed, 2, 1, config());
     must_put(&mut cluster, "a", "1");
     must_put(&mut cluster, "n", "1");
+
     cluster.slow_snapshots.insert(RegionId(1));
     must_change_region(&mut cluster, "a", |cluster, _| {
         let learner =
@@ -112,6 +117,7 @@ fn split_before_the_snapshot(seed: u64, delay_child: bool) -> (Cluster, Region) 
     cluster.run_until(100, "the parent's snapshot is in flight", |cluster| {
         cluster.late_snapshots.len() == 1
     });
+
     let regions = must_change_region(&mut cluster, "a", |cluster, region| {
         let child = cluster.split_child(region, "m");
         if delay_child {
@@ -141,21 +147,25 @@ fn split_does_not_recreate_removed_peer() {
     cluster.run_until(200, "the child exists on the second store", |cluster| {
         cluster.nodes[&SECOND].store.regions().any(|region| region.id == child.id)
     });
+
     let child_peer = *child.peer_on(SECOND).unwrap();
     must_change_region(&mut cluster, "n", |_, _| RequestKind::ConfChange {
         changes: vec![(None, child_peer)],
     });
     cluster.run_until(200, "the child's peer is destroyed", |cluster| !peer_exists(cluster));
+
     // The peer's log is removed after the next engine fsync. Until then, the store rejects
     // snapshots for the peer's range.
     cluster.run_until(200, "the child's log is removed", |cluster| {
         cluster.nodes[&SECOND].log.bounds(child.id.0).is_none()
     });
+
     cluster.end_slow_snapshots();
     cluster.run_until(200, "the split is applied", |cluster| {
         let leader_applied = cluster.nodes[&FIRST].store.applied(RegionId(1));
         cluster.nodes[&SECOND].store.applied(RegionId(1)) == leader_applied
     });
+
     assert!(!peer_exists(&cluster), "the split should not recreate the removed peer");
     cluster.run_until(100, "the child's data is deleted", |cluster| {
         cluster.pairs(SECOND, &child).is_empty()
@@ -188,9 +198,9 @@ fn conf_change_older_than_snapshot_is_ignored() {
     let changes = vec![(Some(PeerRole::Voter), added), (Some(PeerRole::Learner), demoted)];
     cluster.request(leader, &region, RequestKind::ConfChange { changes });
     let change = status(&cluster, leader).last_index;
-    while status(&cluster, lagging_store).committed < change {
-        cluster.random_step();
-    }
+    random_steps_until(&mut cluster, "the conf change is committed", |cluster| {
+        status(cluster, lagging_store).committed >= change
+    });
     cluster.isolated.insert(lagging_store);
     for number in 0..40 {
         must_put(&mut cluster, &format!("a{number}"), "v");

@@ -1,7 +1,9 @@
 //! Tests for replication, reads, splits, conf changes and crash recovery on the deterministic test
 //! cluster.
 
-use crate::common::{config, converge, member, must_change_region, must_get, must_put, ticks};
+use crate::common::{
+    config, converge, member, must_change_region, must_get, must_put, random_steps_until, ticks,
+};
 use raftstore::{
     SplitChild, StoreConfig, StoreMessage,
     message::MessageBody,
@@ -57,14 +59,17 @@ fn follower_returns_not_leader_with_hint() {
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let other = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
+
     let token = cluster.put(other, &region, "a", "2");
     let Outcome::Error(RegionError::NotLeader { leader: hint, .. }) = &cluster.outcomes[&token]
     else {
         panic!("{:?}", cluster.outcomes[&token]);
     };
     assert_eq!(hint.map(|peer| peer.store_id), Some(leader));
+
     let token = cluster.put(leader, &Region { id: RegionId(9), ..region.clone() }, "a", "2");
     assert!(matches!(cluster.outcomes[&token], Outcome::Error(RegionError::RegionNotFound { .. })));
+
     // A follower serves a replica read after getting a read index from the leader.
     let token = cluster.get(other, &region, "a", true);
     cluster.run_until(20, "the follower read completes", |cluster| {
@@ -80,6 +85,7 @@ fn read_waits_for_new_leaders_first_commit() {
         must_put(&mut cluster, "a", "1");
         let (old, _) = cluster.leader_of(b"a").unwrap();
         cluster.isolated.insert(old);
+
         // Drop all appends, so that the new leader cannot commit an entry in its term.
         cluster.add_filter(|message, _| match &message.body {
             MessageBody::Raft { message, .. } => {
@@ -90,9 +96,11 @@ fn read_waits_for_new_leaders_first_commit() {
         cluster.run_until(100, "a new leader is elected", |cluster| {
             cluster.leader_of(b"a").is_some_and(|(leader, _)| leader != old)
         });
+
         let (new, region) = cluster.leader_of(b"a").unwrap();
         let token = cluster.get(new, &region, "a", false);
         assert_eq!(cluster.outcomes.get(&token), None);
+
         if loses_leadership {
             cluster.isolated.insert(new);
         }
@@ -136,17 +144,20 @@ fn split_regions_both_serve() {
         must_put(&mut cluster, key, "1");
     }
     let (_, old) = cluster.leader_of(b"a").unwrap();
+
     let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
     assert_eq!(regions.len(), 2);
     assert_eq!(regions[0].range.end, regions[1].range.start);
     assert_eq!((regions[0].epoch.version, regions[1].epoch.version), (2, 2));
+
     must_put(&mut cluster, "b", "2");
     must_put(&mut cluster, "n", "2");
     for (key, value) in [("a", "1"), ("b", "2"), ("m", "1"), ("n", "2"), ("z", "1")] {
         assert_eq!(must_get(&mut cluster, key).as_deref(), Some(value), "{key}");
     }
+
     // A request with the old epoch fails, and the error lists both new regions.
     let (leader, _) = cluster.leader_of(b"a").unwrap();
     let token = cluster.put(leader, &old, "z", "3");
@@ -154,6 +165,7 @@ fn split_regions_both_serve() {
         panic!("{:?}", cluster.outcomes[&token]);
     };
     assert_eq!(regions.len(), 2);
+
     for id in 1..=3 {
         cluster.crash(StoreId(id));
         cluster.start(StoreId(id));
@@ -168,6 +180,7 @@ fn conf_change_adds_and_removes_peers() {
     for number in 0..30 {
         must_put(&mut cluster, &format!("k{number}"), "v");
     }
+
     let add = |role| {
         move |_: &mut Cluster, _: &Region| RequestKind::ConfChange {
             changes: vec![(Some(role), member(44, 4, role))],
@@ -179,6 +192,7 @@ fn conf_change_adds_and_removes_peers() {
     converge(&mut cluster);
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     assert_eq!(region.peers.len(), 4);
+
     let removed = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, removed)],
@@ -192,6 +206,7 @@ fn conf_change_adds_and_removes_peers() {
     );
     must_put(&mut cluster, "after", "v");
     converge(&mut cluster);
+
     // Add a new peer on the same store. The first request adds a learner, and the second promotes
     // it.
     let readded = member(55, removed.store_id.0, PeerRole::Voter);
@@ -244,6 +259,7 @@ fn isolated_peer_learns_of_removal_from_scheduler() {
     must_put(&mut cluster, "a", "1");
     let (leader, before) = cluster.leader_of(b"a").unwrap();
     let removed = *before.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+
     cluster.isolated.insert(removed.store_id);
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, removed)],
@@ -251,6 +267,7 @@ fn isolated_peer_learns_of_removal_from_scheduler() {
     cluster.run_until(200, "the peer queries the scheduler", |cluster| {
         cluster.fetched_regions.contains(&(removed.store_id, before.id))
     });
+
     let (_, after) = cluster.leader_of(b"a").unwrap();
     cluster.region_fetched(removed.store_id, before.clone());
     assert_eq!(
@@ -258,12 +275,14 @@ fn isolated_peer_learns_of_removal_from_scheduler() {
         1,
         "an old region state should not destroy the peer"
     );
+
     cluster.region_fetched(leader, after.clone());
     assert_eq!(
         cluster.nodes[&leader].store.regions().count(),
         1,
         "a current member should not be destroyed"
     );
+
     cluster.region_fetched(removed.store_id, after);
     cluster.run_until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&removed.store_id].store.regions().count() == 0
@@ -288,6 +307,7 @@ fn uninitialized_peer_learns_of_removal_from_scheduler() {
     let region_id = cluster.leader_of(b"a").unwrap().1.id;
     cluster.run_until(200, "the learner is created", |cluster| peer_exists(cluster, region_id));
     let (_, with_learner) = cluster.leader_of(b"a").unwrap();
+
     cluster.isolated.insert(StoreId(4));
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, learner)],
@@ -295,6 +315,7 @@ fn uninitialized_peer_learns_of_removal_from_scheduler() {
     cluster.run_until(200, "the learner queries the scheduler", |cluster| {
         cluster.fetched_regions.contains(&(StoreId(4), region_id))
     });
+
     let (_, without_learner) = cluster.leader_of(b"a").unwrap();
     let mut before = with_learner.clone();
     before.peers.pop();
@@ -306,6 +327,7 @@ fn uninitialized_peer_learns_of_removal_from_scheduler() {
             "an old region state should not destroy the peer"
         );
     }
+
     cluster.region_fetched(StoreId(4), without_learner);
     assert!(!peer_exists(&cluster, region_id));
 }
@@ -316,9 +338,11 @@ fn joint_conf_change_replaces_peer() {
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let old = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(Some(PeerRole::Learner), member(44, 4, PeerRole::Learner))],
     });
+
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![
             (Some(PeerRole::Voter), member(44, 4, PeerRole::Voter)),
@@ -329,11 +353,13 @@ fn joint_conf_change_replaces_peer() {
         let (_, region) = cluster.leader_of(b"a").unwrap();
         region.peers.iter().all(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner))
     });
+
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, old)],
     });
     must_put(&mut cluster, "b", "2");
     converge(&mut cluster);
+
     let (_, region) = cluster.leader_of(b"a").unwrap();
     assert_eq!(region.peers.len(), 3);
     assert!(region.peer_on(StoreId(4)).is_some());
@@ -347,16 +373,19 @@ fn unreachable_learner_is_not_promoted() {
         |role| RequestKind::ConfChange { changes: vec![(Some(role), member(44, 4, role))] };
     must_change_region(&mut cluster, "a", |_, _| change(PeerRole::Learner));
     ticks(&mut cluster, 20);
+
     cluster.isolated.insert(StoreId(4));
     for number in 0..40 {
         // Keep writing, so that the region does not hibernate.
         must_put(&mut cluster, "a", &number.to_string());
         ticks(&mut cluster, 1);
     }
+
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let token = cluster.request(leader, &region, change(PeerRole::Voter));
     let outcome = &cluster.outcomes[&token];
     assert!(matches!(outcome, Outcome::Error(RegionError::ServerIsBusy { .. })), "{outcome:?}");
+
     cluster.isolated.clear();
     must_change_region(&mut cluster, "a", |_, _| change(PeerRole::Voter));
     let (_, region) = cluster.leader_of(b"a").unwrap();
@@ -373,6 +402,7 @@ fn invalid_admin_requests_are_rejected_permanently() {
     let change = |changes| RequestKind::ConfChange { changes };
     let child = cluster.split_child(&region, "m");
     let all = region.peers.iter().map(|peer| (Some(PeerRole::Learner), *peer)).collect();
+
     for invalid in [
         // Invalid splits: no split key, a duplicate split key, and the wrong number of peers.
         RequestKind::Split { children: vec![] },
@@ -394,6 +424,7 @@ fn invalid_admin_requests_are_rejected_permanently() {
             "{description}: {outcome:?}"
         );
     }
+
     // A request to promote a learner that has not caught up may succeed later, so the request must
     // not be rejected as invalid.
     must_change_region(&mut cluster, "m", |_, _| change(vec![(Some(PeerRole::Voter), new)]));
@@ -418,16 +449,18 @@ fn readded_peer_keeps_acknowledged_entries_after_crash() {
         cluster.run_until(200, "the removed peer is destroyed", |cluster| {
             cluster.nodes[&removed.store_id].store.regions().count() == 0
         });
+
         let (leader, region) = cluster.leader_of(b"a").unwrap();
         let readded = Peer { id: PeerId(55), role: PeerRole::Learner, ..removed };
         let changes = vec![(Some(PeerRole::Learner), readded)];
         cluster.request(leader, &region, RequestKind::ConfChange { changes });
-        let mut matched = 0;
-        while matched == 0 {
-            cluster.random_step();
+        let matched = |cluster: &Cluster| {
             let peers = cluster.nodes[&leader].store.raft_status(region.id).unwrap().peers;
-            matched = peers.iter().find(|peer| peer.id == 55).map_or(0, |peer| peer.matched);
-        }
+            peers.iter().find(|peer| peer.id == 55).map_or(0, |peer| peer.matched)
+        };
+        random_steps_until(&mut cluster, "the new peer responds", |cluster| matched(cluster) > 0);
+        let matched = matched(&cluster);
+
         cluster.crash(removed.store_id);
         cluster.start(removed.store_id);
         let status = cluster.nodes[&removed.store_id].store.raft_status(region.id);
@@ -481,6 +514,7 @@ fn tombstone_blocks_removed_peer_but_not_newer_one() {
     cluster.run_until(200, "the removed peer is destroyed", |cluster| {
         cluster.nodes[&removed.store_id].store.regions().count() == 0
     });
+
     let (_, newer) = cluster.leader_of(b"a").unwrap();
     let peer_exists =
         |cluster: &Cluster| cluster.nodes[&removed.store_id].store.raft_status(region.id).is_some();
@@ -497,6 +531,7 @@ fn tombstone_blocks_removed_peer_but_not_newer_one() {
             );
         }
     }
+
     inject_heartbeat(&mut cluster, &newer, Peer { id: PeerId(77), ..removed });
     assert!(peer_exists(&cluster));
 }
@@ -508,17 +543,20 @@ fn message_does_not_create_peer_of_pending_split() {
         must_put(&mut cluster, key, "1");
     }
     converge(&mut cluster);
+
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let lagging = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     cluster.isolated.insert(lagging.store_id);
     let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
+
     let child = regions[1].clone();
     let child_peer = *child.peer_on(lagging.store_id).unwrap();
     inject_heartbeat(&mut cluster, &child, child_peer);
     let status = cluster.nodes[&lagging.store_id].store.raft_status(child.id);
     assert!(status.is_none(), "no peer should be created while the parent owns the range");
+
     cluster.isolated.clear();
     converge(&mut cluster);
     assert_eq!(cluster.nodes[&lagging.store_id].store.regions().count(), 2);
@@ -534,11 +572,13 @@ fn snapshot_waits_until_range_change_is_durable() {
         children: vec![cluster.split_child(region, "m")],
     });
     let child = regions[1].id;
+
     // Write enough that the child needs a snapshot. The parent still gets the split through its
     // log.
     for number in 0..60 {
         must_put(&mut cluster, &format!("n{number}"), "v");
     }
+
     cluster.engine_sync_paused.insert(third);
     cluster.isolated.clear();
     let base = |cluster: &Cluster| {
@@ -547,12 +587,14 @@ fn snapshot_waits_until_range_change_is_durable() {
     cluster.run_until(200, "the split is applied", |cluster| {
         cluster.nodes[&third].store.regions().any(|region| region.id == child)
     });
+
     let mut rounds = 0;
     cluster.run_until(100, "60 ticks have passed", |cluster| {
         rounds += 1;
         assert_eq!(base(cluster), 5, "the snapshot should be rejected until the split is durable");
         rounds == 60
     });
+
     // The crash may lose the split, in which case the parent replays it from its log.
     cluster.crash(third);
     cluster.start(third);
@@ -569,6 +611,7 @@ fn last_remaining_peer_leads_after_power_loss() {
         let mut cluster = Cluster::new(seed, 2, 2, config());
         must_put(&mut cluster, "a", "1");
         let (leader, region) = cluster.leader_of(b"a").unwrap();
+
         let removes_leader = seed % 2 == 0;
         let removed = region.peers.iter().find(|peer| (peer.store_id == leader) == removes_leader);
         let changes = vec![(None, *removed.unwrap())];
@@ -576,6 +619,7 @@ fn last_remaining_peer_leads_after_power_loss() {
         for _ in 0..(seed * 7 % 200) {
             cluster.random_step();
         }
+
         for store in [StoreId(1), StoreId(2)] {
             cluster.crash(store);
         }
@@ -601,6 +645,7 @@ fn log_is_compacted_by_size() {
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     let bytes = |cluster: &Cluster, id: StoreId| cluster.nodes[&id].log.bytes(region.id.0);
+
     cluster.isolated.insert(lagging);
     let value = "v".repeat(1000);
     for number in 0..100 {
@@ -609,10 +654,12 @@ fn log_is_compacted_by_size() {
     cluster.run_until(20, "the logs are compacted", |cluster| {
         cluster.nodes.keys().all(|id| *id == lagging || bytes(cluster, *id) <= 21_000)
     });
+
     // The leader retains up to the byte limit for the isolated follower.
     assert!(bytes(&cluster, leader) > 15_000);
     cluster.isolated.clear();
     converge(&mut cluster);
+
     // The log size is restored after a restart.
     let before = bytes(&cluster, leader);
     cluster.crash(leader);
@@ -631,9 +678,11 @@ fn low_disk_space_rejects_non_urgent_writes() {
         let store = &mut cluster.nodes.get_mut(&id).unwrap().store;
         store.step(Input::DiskSpace(space)).unwrap();
     };
+
     // A follower with a full disk does not block writes.
     set_space(&mut cluster, follower, DiskSpace::None);
     must_put(&mut cluster, "b", "2");
+
     set_space(&mut cluster, leader, DiskSpace::Low);
     let token = cluster.put(leader, &region, "c", "3");
     assert_eq!(
@@ -641,6 +690,7 @@ fn low_disk_space_rejects_non_urgent_writes() {
         Outcome::Error(RegionError::DiskFull { store: leader, region: region.id })
     );
     assert_eq!(must_get(&mut cluster, "b").as_deref(), Some("2"));
+
     let key = types::Bytes::from_static(b"b");
     let delete = types::Modify::Delete { cf: types::Cf::Default, key: key.clone() };
     let delete = command(&[delete]);
@@ -654,6 +704,7 @@ fn low_disk_space_rejects_non_urgent_writes() {
     let token = cluster.request(leader, &region, urgent_delete);
     cluster.run_until(20, "the delete completes", |cluster| cluster.outcomes.contains_key(&token));
     assert!(matches!(cluster.outcomes[&token], Outcome::Written(_)));
+
     // The same rules apply to a write that is bound to a term. At low disk space, it is accepted
     // only if it is urgent. A full disk rejects even urgent writes.
     let term = cluster.nodes[&leader].views[&region.id].leader_term.unwrap();
@@ -675,6 +726,7 @@ fn low_disk_space_rejects_non_urgent_writes() {
         let is_accepted = is_urgent && space == DiskSpace::Low;
         assert_eq!(matches!(cluster.outcomes[&token], Outcome::Written(_)), is_accepted);
     }
+
     must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
@@ -689,12 +741,14 @@ fn split_child_survives_destroyed_parent() {
     must_put(&mut cluster, "a", "1");
     must_put(&mut cluster, "z", "2");
     converge(&mut cluster);
+
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let slow = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     cluster.stalled.insert(slow.store_id);
     must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
+
     // Replace the stalled store's peer of the parent before that peer applies the split.
     must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(None, slow)],
@@ -707,6 +761,7 @@ fn split_child_survives_destroyed_parent() {
         let mut regions = cluster.nodes[&slow.store_id].store.regions();
         regions.all(|region| region.peer_on(slow.store_id).is_none_or(|peer| peer.id != slow.id))
     });
+
     cluster.stalled.clear();
     converge(&mut cluster);
     let (_, child) = cluster.leader_of(b"z").unwrap();

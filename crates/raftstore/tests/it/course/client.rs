@@ -92,6 +92,8 @@ impl Operation {
             self.last_error,
             cluster.describe()
         );
+
+        // Handle the outcome of the current attempt.
         if let Some(InFlight { token, sent_at, region }) = &self.in_flight {
             match cluster.outcomes.get(token).cloned() {
                 None if now < sent_at + TIMEOUT => return None,
@@ -115,6 +117,8 @@ impl Operation {
             }
             self.in_flight = None;
         }
+
+        // Start the next attempt, or continue a scan in the next region.
         if now < self.retry_at {
             return None;
         }

@@ -137,6 +137,7 @@ impl Client {
                 self.operation.insert(Operation::new(request, cluster.now()))
             }
         };
+
         if is_network_faulty {
             operation.reset_timeout(cluster.now());
         }
@@ -152,6 +153,7 @@ impl Client {
             }
             Some(Response::Value(_)) => unreachable!("this client never sends a get"),
         }
+
         self.operation = None;
         self.paused_until = cluster.now() + cluster.rng().range(0..=self.max_pause);
         true
@@ -225,6 +227,7 @@ impl Run {
     fn run_workload(&mut self) {
         let max_pause = PAUSE_PER_CLIENT * self.test.clients;
         self.clients = (0..self.test.clients).map(|id| Client::new(id, max_pause)).collect();
+
         if self.test.unreliable || self.test.partitions {
             self.advance(300, false);
             let now = self.course.cluster.now();
@@ -234,13 +237,16 @@ impl Run {
             self.advance(100, false);
             self.changer = Some(ConfChanger::new(self.course.cluster.now()));
         }
+
         self.advance(5 * SECOND, false);
         if self.chaos.take().is_some() {
             self.course.heal();
             self.advance(ELECTION, true);
         }
+
         // Wait for the pending operations. Each operation enforces its own timeout.
         while self.advance(1, true) {}
+
         let changes = self.changer.take().map_or(0, |changer| changer.completed);
         let (puts, scans) = self.clients.iter().fold((0, 0), |(puts, scans), client| {
             assert!(client.puts > 0, "client {} completed no puts", client.id);

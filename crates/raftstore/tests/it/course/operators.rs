@@ -42,7 +42,7 @@ pub(crate) fn resend_if_due(
     kind: &RequestKind,
 ) {
     let now = cluster.now();
-    if last_request.is_none_or(|(_, sent_at)| sent_at + HEARTBEAT <= now) {
+    if last_request.is_none_or(|(_, sent_at)| now >= sent_at + HEARTBEAT) {
         let token = cluster.request(leader, region, kind.clone());
         *last_request = Some((token, now));
     }
@@ -134,12 +134,14 @@ impl ConfChanger {
             }
             return;
         };
+
         let deadline = change.started_at.max(self.last_fault_at) + WAIT_TIMEOUT;
         assert!(
             now <= deadline,
             "conf change timed out: {change:?}\n{}",
             course.cluster.describe()
         );
+
         let Some((leader, region)) = leader_by_id(&course.cluster, change.region) else { return };
         let found = region.peers.iter().find(|peer| peer.id == change.peer.id);
         let is_done = if change.is_add {
@@ -153,6 +155,7 @@ impl ConfChanger {
             self.next = now + course.cluster.rng().range(1..=200);
             return;
         }
+
         let role = change.is_add.then_some(PeerRole::Voter);
         let kind = RequestKind::ConfChange { changes: vec![(role, change.peer)] };
         resend_if_due(&mut course.cluster, &mut change.last_request, leader, &region, &kind);
@@ -170,6 +173,7 @@ fn random_change(course: &mut Course) -> Option<Change> {
     let ids: Vec<RegionId> = regions.keys().copied().collect();
     let id = ids[course.cluster.rng().range(0..ids.len() as u64) as usize];
     let (_, region) = leader_by_id(&course.cluster, id)?;
+
     let voters = region.peers.iter().filter(|peer| peer.role == PeerRole::Voter).count();
     let store = course.cluster.rng().range(1..=course.stores);
     let (peer, is_add) = match region.peer_on(StoreId(store)) {
@@ -203,6 +207,7 @@ impl Splitter {
         if !cluster.now().is_multiple_of(SPLIT_CHECK) {
             return;
         }
+
         let mut found = Vec::new();
         for (store, node) in &cluster.nodes {
             for region in node.store.regions() {
@@ -216,6 +221,7 @@ impl Splitter {
                 }
             }
         }
+
         for (store, region, applied) in found {
             match self.split_key(&cluster.pairs(store, &region)) {
                 Some(key) if key != region.range.start => {
@@ -241,10 +247,10 @@ impl Splitter {
         let mut size = 0;
         for (name, value) in pairs {
             size += name.len() + value.len();
-            if self.split_bytes < size && key.is_none() {
+            if size > self.split_bytes && key.is_none() {
                 key = Some(name.clone());
             }
         }
-        key.filter(|_| self.max_bytes <= size)
+        if size >= self.max_bytes { key } else { None }
     }
 }

@@ -74,7 +74,8 @@ fn chain_of_three_regions_merges_from_the_left() {
         let (middle, right) = pair.split("t");
         converge(&mut pair);
         for source in [middle, right] {
-            (pair.target, pair.source) = (pair.region("a"), source);
+            pair.target = pair.region("a");
+            pair.source = source;
             pair.begin();
             pair.expect_merged("old");
         }
@@ -152,9 +153,11 @@ fn merging_target_serves_but_keeps_its_range_and_members() {
         RequestKind::ConfChange { changes },
         RequestKind::Merge { source: pair.source.clone() },
     ];
+
     pair.block(pair.source.id, FIRST);
     pair.block(pair.source.id, THIRD);
     let begin = pair.request_merge();
+
     // The applier rejects the first round, which follows `Begin` in the log. The leader rejects the
     // second round without proposing it.
     for _ in 0..2 {
@@ -163,6 +166,7 @@ fn merging_target_serves_but_keeps_its_range_and_members() {
             assert!(matches!(error, RegionError::ServerIsBusy { .. }), "{error:?}");
         }
     }
+
     assert!(matches!(pair.outcome(begin), Outcome::Changed(_)));
     must_put(&mut pair, "b", "new");
     assert!(pair.is_merging(FIRST));

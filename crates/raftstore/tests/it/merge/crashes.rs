@@ -11,6 +11,7 @@ fn merge_ends_after_a_restart_at_any_step() {
     let all = [FIRST, SECOND, THIRD];
     for (seed, stores) in (1..).zip([&[FIRST][..], &[SECOND], &[THIRD], &all]) {
         for steps in 0.. {
+            assert!(steps < 1000, "the merge should end");
             let mut pair = Pair::new(seed);
             pair.request_merge();
             for _ in 0..steps {
@@ -18,12 +19,14 @@ fn merge_ends_after_a_restart_at_any_step() {
             }
             let was_sealed = all.iter().any(|id| pair.is_sealed(*id) || pair.is_merged(*id));
             let is_last = pair.nodes.values().all(|it| it.log.bounds(pair.source.id.0).is_none());
+
             for store in stores {
                 pair.crash(*store);
             }
             for store in stores {
                 pair.start(*store);
             }
+
             pair.expect_either_outcome();
             if was_sealed {
                 pair.expect_merged("old");

@@ -108,6 +108,7 @@ fn merge_has_one_outcome_if_leaders_are_lost_at_any_step() {
     check(&["merge_is_cancelled_on_timeout"], |seed| {
         for order in [[FIRST, SECOND], [SECOND, FIRST]] {
             for steps in 0.. {
+                assert!(steps < 1000, "the merge should end");
                 let mut pair = Pair::new(seed);
                 pair.request_merge();
                 for _ in 0..steps {
@@ -116,6 +117,7 @@ fn merge_has_one_outcome_if_leaders_are_lost_at_any_step() {
                 if [FIRST, SECOND, THIRD].iter().all(|store| pair.is_merged(*store)) {
                     break;
                 }
+
                 for store in order {
                     pair.isolated.insert(store);
                     ticks(&mut pair, 20);

@@ -55,7 +55,7 @@ fn orphan_on_third(seed: u64) -> Pair {
 
 /// Invariant 5: a newer region with the orphan's start key destroys the orphan.
 #[test]
-fn orphan_gives_way_to_its_successor() {
+fn successor_destroys_the_orphan() {
     check(&["superseded_peer_is_kept"], |seed| {
         let mut pair = orphan_on_third(seed);
         pair.clear_filters();
@@ -99,16 +99,18 @@ fn orphan_of_a_removed_target_is_destroyed() {
 }
 
 #[test]
-fn target_that_is_removed_with_a_queued_commit_takes_the_source_along() {
+fn removing_a_target_with_a_queued_commit_removes_the_source() {
     check(&[], |seed| {
         let mut pair = Pair::new(seed);
         pair.propose_seal();
         pair.stalled.insert(THIRD);
         pair.until("a quorum has merged", |pair| pair.is_merged(FIRST) && pair.is_merged(SECOND));
         ticks(&mut pair, 3);
+
         let moved = pair.remove_peer("a", THIRD);
         pair.region_fetched(THIRD, moved);
         assert!(!pair.has_peer(THIRD, pair.target.id) && pair.has_peer(THIRD, pair.source.id));
+
         pair.stalled.clear();
         ticks(&mut pair, 1);
         for _ in 0..2 {

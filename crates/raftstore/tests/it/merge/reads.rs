@@ -66,6 +66,7 @@ fn sealed_source_serves_nothing() {
     check(&["sealed_source_serves_reads", "sealed_source_accepts_writes"], |seed| {
         let mut pair = Pair::new(seed);
         outlive_merge(&mut pair);
+
         let source = pair.source.clone();
         let tokens = [
             pair.get(SECOND, &source, "x", false),
@@ -78,6 +79,7 @@ fn sealed_source_serves_nothing() {
                 RegionError::NotLeader { region: source.id, leader: None }
             );
         }
+
         pair.clear_filters();
         pair.stalled.clear();
         pair.expect_merged("new");

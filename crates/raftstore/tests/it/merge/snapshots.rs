@@ -30,10 +30,12 @@ fn wide_snapshot_survives_a_power_loss_at_each_write() {
                 assert!(kept > 3, "an installation should take several writes");
                 break;
             }
+
             pair.crash_keeping(THIRD, kept);
             pair.engine_sync_paused.clear();
             pair.start(THIRD);
             pair.settle();
+
             assert!(!pair.has_peer(THIRD, pair.source.id));
             assert_eq!(pair.stored(THIRD, "x"), None);
             assert_eq!(pair.stored(THIRD, "y").as_deref(), Some("new"));
@@ -64,6 +66,7 @@ fn ignored_snapshot_leaves_the_source_alone() {
         let mut pair = Pair::new(seed);
         let target = pair.target.id;
         pair.commit_without_third();
+
         // The second store keeps its log, because its engine does not sync.
         pair.engine_sync_paused.insert(SECOND);
         pair.compact_past("b", THIRD);
@@ -71,10 +74,12 @@ fn ignored_snapshot_leaves_the_source_alone() {
         pair.stalled.insert(THIRD);
         pair.clear_filters();
         pair.until("the snapshot is in flight", |pair| !pair.late_snapshots.is_empty());
+
         pair.lead("a", SECOND);
         pair.until("the log has caught up", |pair| {
             pair.status(THIRD, target).committed == pair.status(SECOND, target).last_index
         });
+
         pair.end_slow_snapshots();
         pair.stalled.clear();
         pair.expect_merged("old");
@@ -124,18 +129,22 @@ fn old_wide_snapshot_does_not_replace_a_newer_region() {
         let mut pair = Pair::new(seed);
         pair.begin();
         pair.expect_merged("old");
+
         pair.cluster.slow_snapshots.insert(pair.target.id);
         pair.add_learner("a");
         pair.until("the snapshot is in flight", |pair| !pair.late_snapshots.is_empty());
+
         let (_, child) = pair.split("m");
         must_put(&mut pair, "x", "new");
         pair.until("the child has the write", |pair| {
             pair.stored(SPARE, "x").as_deref() == Some("new")
         });
+
         pair.end_slow_snapshots();
         while pair.work(SPARE) {}
         assert!(pair.has_peer(SPARE, child.id));
         assert_eq!(pair.stored(SPARE, "x").as_deref(), Some("new"));
+
         converge(&mut pair);
         assert_eq!(pair.pairs(SPARE, &pair.target).len(), 1);
         assert_eq!(pair.region("x").range, KeyRange::new("m", ""));

@@ -102,16 +102,19 @@ async fn missing_file_or_receiver_is_reported_as_failure() {
     sender.send_snapshot(&no_receiver);
     let events = sender.wait_for_events(|events| events.snapshots.len() == 1).await;
     assert_eq!(events.snapshots, [outcome(&no_receiver, false)]);
+
     let receiver = Node::start(OTHER, &addresses).await;
     let no_file = snapshot_metadata(2, OTHER, 5);
     sender.send_snapshot(&no_file);
     let events = sender.wait_for_events(|events| events.snapshots.len() == 2).await;
     assert_eq!(events.snapshots[1], outcome(&no_file, false));
+
     let mut wrong_size = sender.make_snapshot(3, OTHER, b"bytes");
     wrong_size.descriptor.bytes += 1;
     sender.send_snapshot(&wrong_size);
     let events = sender.wait_for_events(|events| events.snapshots.len() == 3).await;
     assert_eq!(events.snapshots[2], outcome(&wrong_size, false));
+
     assert!(receiver.files().is_empty());
     assert_eq!(sender.count(Counter::SnapshotsNotSent), 3);
 }
@@ -212,6 +215,7 @@ async fn rejects_snapshots_beyond_concurrency_limit() {
         streams.push((parts, response));
     }
     receiver.wait_until(|receiver| receiver.files().len() == streams.len()).await;
+
     let one_more = snapshot_metadata(9, OTHER, 10);
     let status = send_parts(&receiver, vec![begin(&receiver, &one_more)]).await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
@@ -219,6 +223,7 @@ async fn rejects_snapshots_beyond_concurrency_limit() {
     sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, false)]);
+
     // Finishing one transfer frees a slot.
     let (parts, response) = streams.remove(0);
     parts.send(data(0, b"0123456789")).await.unwrap();
@@ -240,12 +245,14 @@ async fn rejects_corrupt_missing_or_duplicate_parts() {
         assert_eq!(send_parts(&receiver, all).await.unwrap_err().code(), code);
         receiver.wait_until(|receiver| receiver.files().is_empty()).await;
     };
+
     let first = data(0, &bytes[..500]);
     let second = data(500, &bytes[500..]);
     let mut corrupt = second.clone();
     if let Some(Part::Data(data)) = &mut corrupt.part {
         data.crc32c ^= 1;
     }
+
     assert_rejected(vec![first.clone(), corrupt, end(&bytes)], Code::DataLoss).await;
     assert_rejected(vec![second.clone(), end(&bytes)], Code::InvalidArgument).await;
     assert_rejected(vec![first.clone(), first.clone(), end(&bytes)], Code::InvalidArgument).await;
@@ -258,6 +265,7 @@ async fn rejects_corrupt_missing_or_duplicate_parts() {
     assert_rejected(vec![begin(&receiver, &snap)], Code::InvalidArgument).await;
     assert_rejected(vec![SnapshotPart { part: None }], Code::InvalidArgument).await;
     assert!(receiver.events().messages.is_empty());
+
     let complete = vec![begin(&receiver, &snap), first, second, end(&bytes)];
     send_parts(&receiver, complete).await.unwrap();
     assert_eq!(receiver.events().messages.len(), 1);
@@ -274,6 +282,7 @@ async fn rejects_snapshot_that_mismatches_its_message() {
         let status = send_parts(&receiver, vec![begin(&receiver, &snap)]).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
     };
+
     fn snapshot(snap: &mut TestSnapshot) -> &mut raft::Snapshot {
         let StoreBody::Raft { message, .. } = &mut snap.message.body else {
             panic!("expected a Raft message")
@@ -283,12 +292,14 @@ async fn rejects_snapshot_that_mismatches_its_message() {
         };
         snapshot
     }
+
     assert_rejected(|snap| snapshot(snap).data = Bytes::from_static(b"garbage")).await;
     assert_rejected(|snap| snapshot(snap).meta.index += 1).await;
     assert_rejected(|snap| snap.message.region_id.0 += 1).await;
     assert_rejected(|snap| snap.message.to = peer(1, StoreId(3))).await;
     assert_rejected(|snap| snap.message.to.id.0 += 1).await;
     assert_rejected(|snap| snap.message.body = StoreBody::CheckStalePeer).await;
+
     let mut wrong = begin(&receiver, &snapshot_metadata(1, OTHER, 10));
     if let Some(Part::Begin(begin)) = &mut wrong.part {
         begin.hello.as_mut().unwrap().cluster_id += 1;

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use eventually::eventually;
 use futures_util::future::BoxFuture;
 use proto::internal::{StreamHello, store_transport_client::StoreTransportClient};
 use raft::MessageBody;
@@ -149,6 +150,7 @@ impl Node {
         let acceptor =
             Acceptor::new(Access::default(), phase.subscribe(), LargeRequestPool::default());
         let server = tokio::spawn(listen::serve(listener, Protocol::Http2, service, acceptor));
+
         let fs = SimFs::new();
         fs.create_dir_all(Path::new("/store")).unwrap();
         let snapshots = Snapshots::open(Arc::new(fs.clone()), Path::new(DIR)).unwrap();
@@ -250,17 +252,9 @@ impl Node {
         &self,
         mut condition: impl FnMut(&Node) -> bool,
     ) -> impl Future<Output = ()> {
-        let at = std::panic::Location::caller();
+        let what = format!("the condition at {} holds", std::panic::Location::caller());
         async move {
-            let mut ticker = interval(Duration::from_millis(1));
-            let wait = async {
-                while !condition(self) {
-                    ticker.tick().await;
-                }
-            };
-            if timeout(TIMEOUT, wait).await.is_err() {
-                panic!("{at}: timed out waiting for condition");
-            }
+            eventually(&what, async || condition(self), |holds| *holds).await;
         }
     }
 

@@ -79,6 +79,7 @@ async fn reports_unreachable_then_reconnects_to_new_address() {
     let (sender, receiver, addresses) = pair().await;
     sender.transport.send(vec![heartbeat(1, OTHER)]);
     receiver.wait_for_events(|events| !events.messages.is_empty()).await;
+
     receiver.kill().await;
     let events = sender
         .send_until(
@@ -87,6 +88,7 @@ async fn reports_unreachable_then_reconnects_to_new_address() {
         )
         .await;
     assert_eq!(events.unreachable[0], (heartbeat(1, OTHER).region_id, heartbeat(1, OTHER).to.id));
+
     let receiver = Node::start(OTHER, &addresses).await;
     sender
         .send_until(
@@ -143,6 +145,7 @@ async fn stalled_store_fills_queue_and_is_reported_unreachable() {
     // This listener accepts connections but never reads from them.
     let stalled = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     addresses.set(OTHER, stalled.local_addr().unwrap().to_string());
+
     let data = Bytes::from(vec![0; 1 << 20]);
     for region in 0..40 {
         sender.transport.send(vec![append(region, OTHER, data.clone())]);
@@ -152,6 +155,7 @@ async fn stalled_store_fills_queue_and_is_reported_unreachable() {
         (40 - 32..).contains(&dropped),
         "at most 32 MiB should fit in the queue, but only {dropped} messages were dropped"
     );
+
     let events =
         sender.wait_for_events(|events| dropped as usize <= events.unreachable.len()).await;
     let last = append(39, OTHER, data);
@@ -200,6 +204,7 @@ async fn rejects_invalid_hello_with_reason() {
             send_batches(&receiver, sent).await.expect_err("the stream should be rejected");
         assert_eq!((status.code(), status.message()), (code, reason));
     };
+
     let code = Code::FailedPrecondition;
     assert_rejected(
         |hello| hello.cluster_id = 8,
@@ -221,6 +226,7 @@ async fn rejects_invalid_hello_with_reason() {
     .await;
     let copied = "sender has an invalid or duplicate store ID 2: was a data directory copied?";
     assert_rejected(|hello| hello.from_store = 2, code, copied).await;
+
     let status =
         send_batches(&receiver, vec![batch(None, &[heartbeat(1, OTHER)])]).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
@@ -250,11 +256,13 @@ async fn invalid_message_ends_stream() {
     let mut wrong_source = heartbeat(1, OTHER);
     wrong_source.from.store_id = third;
     let snapshot = snapshot_metadata(1, OTHER, 10).message;
+
     for message in [heartbeat(1, third), wrong_source, snapshot] {
         let sent = batch(Some(receiver.hello()), &[heartbeat(9, OTHER), message]);
         let status = send_batches(&receiver, vec![sent]).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
     }
+
     let payload = Bytes::from_static(b"\x05garbage");
     let crc32c = crc32c::crc32c(&payload);
     let garbage = MessageBatch { hello: Some(receiver.hello()), payload, crc32c };

@@ -158,6 +158,7 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
         1 => merge_point().prop_map(StoreBody::CheckMergeResponse),
         14 => (raft, range()).prop_map(|(message, range)| StoreBody::Raft { message, range }),
     ];
+
     (any::<u64>(), any_peer(), any_peer(), epoch(), body).prop_map(
         |(region_id, from, to, epoch, body)| StoreMessage {
             region_id: RegionId(region_id),
@@ -266,15 +267,18 @@ fn rejects_invalid_messages() {
             },
         })
     };
+
     #[track_caller]
     fn assert_rejected(message: wire::StoreMessage, field: &'static str) {
         assert_eq!(from_wire(message), Err(WireError::Invalid(field)));
     }
+
     let with = |tamper: fn(&mut wire::StoreMessage)| {
         let mut message = good();
         tamper(&mut message);
         message
     };
+
     assert!(from_wire(good()).is_ok());
     assert_rejected(wire::StoreMessage::default(), "message body");
     assert_rejected(with(|message| message.from_role = 4), "peer role");
@@ -289,6 +293,7 @@ fn rejects_invalid_messages() {
         }),
         "Raft message body",
     );
+
     let raft = |body| {
         let mut message = good();
         let raft = wire::RaftMessage { body: Some(body), ..wire::RaftMessage::default() };
@@ -305,6 +310,7 @@ fn rejects_invalid_messages() {
     assert_rejected(raft(append(large)), "Raft entry length");
     let snapshot = raft_message::Body::Snapshot(wire::RaftSnapshot::default());
     assert_rejected(raft(snapshot), "snapshot conf state");
+
     let mut region = good();
     if let Some(store_message::Body::Gone(gone)) = &mut region.body {
         gone.region.as_mut().unwrap().peers[0].role = -1;
