@@ -215,7 +215,7 @@ mod tests {
         let expiring = ExpiringPair { expire_at_ms: Some(7), ..pair(b"\xff\0", "") };
         let pairs = [pair("a}", "{\\"), expiring, pair("\"\n", b"\xfe")];
         let mut text = Vec::new();
-        for pair in pairs.iter() {
+        for pair in &pairs {
             write(&mut text, pair).unwrap();
         }
         let (found, warnings, bad) = read(&text, Options::default());
