@@ -84,7 +84,7 @@ async fn queued_snapshots_are_each_reported_once() {
     let count = 3 * limits::SNAPSHOT_SENDS_MAX as u64;
     let all: Vec<TestSnapshot> =
         (1..=count).map(|region| sender.make_snapshot(region, OTHER, &content(100_000))).collect();
-    for snap in all.iter() {
+    for snap in &all {
         sender.send_snapshot(snap);
     }
     let mut events =
