@@ -128,10 +128,13 @@ impl Server {
             check_data_dir(&config)?;
             let config = Arc::new(config);
             let access = Access::open(&config.security, config.storage.api)?;
+
             // Start the monitor first, so that a store logs certificate warnings even while it
             // waits for the scheduler.
             let mut monitor = JoinSet::new();
             monitor.spawn(certificates::monitor(access.security.clone()));
+
+            // A process without a scheduler retries until a remote scheduler is available.
             let has_tls = access.security.has_tls();
             let mut waiting = None;
             loop {
@@ -167,6 +170,8 @@ impl Server {
             ..Process::new(access.clone())
         };
         let mut tasks = JoinSet::new();
+
+        // Start the schedulers first, because the stores register with them.
         let mut schedulers = Vec::new();
         if roles.scheduler {
             let first = SchedulerNode::start(config, 0, &process, &mut tasks).await?;
@@ -177,24 +182,30 @@ impl Server {
                 schedulers.push(SchedulerNode::start(&config, nth, &process, &mut tasks).await?);
             }
         }
+
         for scheduler in &schedulers {
-            for other in schedulers.iter() {
+            for other in &schedulers {
                 scheduler.add_route(other.member_id(), other.address());
             }
         }
-        if let (Some(scheduler), true) = (schedulers.first(), roles.store) {
+        if roles.store
+            && let Some(scheduler) = schedulers.first()
+        {
             scheduler.wait_for_leader().await;
         }
+
         let placement = match schedulers.first() {
             Some(scheduler) => SchedulerClient::Local(scheduler.local()),
             None => SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?,
         };
         let mut stores = Vec::new();
-        for nth in 0..if roles.store { config.node.stores } else { 0 } {
+        let store_count = if roles.store { config.node.stores } else { 0 };
+        for nth in 0..store_count {
             let config = Arc::new(config.of_store(nth));
             let placement = placement.clone();
             stores.push(StoreNode::start(&config, nth, &process, placement, &mut tasks).await?);
         }
+
         Ok(Server::assemble(process, tasks, schedulers, stores))
     }
 
@@ -218,6 +229,7 @@ impl Server {
             store_addresses: stores.iter().filter_map(StoreNode::address).collect(),
             statuses: stores.iter().filter_map(StoreNode::status_addr).collect(),
         };
+
         let store_addresses = ready.store_addresses.iter().map(String::as_str);
         for address in schedulers.iter().map(SchedulerNode::address).chain(store_addresses) {
             process.access.security.advertise(address);
@@ -273,14 +285,17 @@ impl Server {
         for store in &self.stores {
             store.disconnect();
         }
+
         let drained = tokio::time::timeout(deadline, async {
             while self.tasks.join_next().await.is_some() {}
         });
         if drained.await.is_err() {
             tracing::warn!(?deadline, "requests still in flight at the shutdown deadline");
         }
+
         self.process.phase.send_replace(Phase::Stopped);
         self.tasks.shutdown().await;
+
         let stores = std::mem::take(&mut self.stores);
         let schedulers = std::mem::take(&mut self.schedulers);
         let large_request_pool = self.process.large_request_pool.clone();
@@ -291,7 +306,9 @@ impl Server {
             for store in stores {
                 store.stop();
             }
-            schedulers.into_iter().for_each(SchedulerNode::stop);
+            for scheduler in schedulers {
+                scheduler.stop();
+            }
         });
         if let Err(error) = stopped.await {
             tracing::error!(%error, "component did not stop cleanly");

@@ -65,6 +65,7 @@ impl IsolatedCluster {
         let mut monitor = JoinSet::new();
         monitor.spawn(certificates::monitor(access.security.clone()));
         let shared = Shared { access, api_source, stopped: watch::Sender::new(None) };
+
         let schedulers = start_schedulers(config, &shared).await?;
         let link = link_to(config, &schedulers).await?;
         let mut stores = Vec::new();
@@ -72,6 +73,7 @@ impl IsolatedCluster {
             let role = Role::store(link.clone());
             stores.push(IsolatedNode::start(role, config.of_store(nth), nth, &shared).await?);
         }
+
         let mut ready = schedulers[0].identity().ready.clone();
         for node in schedulers[1..].iter().chain(&stores) {
             let other = node.identity().ready.clone();
@@ -80,6 +82,7 @@ impl IsolatedCluster {
             ready.store_addresses.extend(other.store_addresses);
             ready.statuses.extend(other.statuses);
         }
+
         Ok(IsolatedCluster { ready, shared, stores, schedulers, _monitor: monitor })
     }
 
@@ -125,7 +128,9 @@ impl IsolatedCluster {
     pub fn close(&self) {
         let nodes = self.stores.iter().chain(&self.schedulers);
         let threads: Vec<_> = nodes.filter_map(IsolatedNode::close).collect();
-        threads.into_iter().for_each(thread::NodeThread::join);
+        for thread in threads {
+            thread.join();
+        }
     }
 }
 
@@ -141,6 +146,7 @@ async fn start_schedulers(
         let config = config.of_scheduler(nth, &address);
         members.push(IsolatedNode::start(Role::scheduler(), config, nth, shared).await?);
     }
+
     for member in &members {
         for other in &members {
             let Identity { id, address, .. } = other.identity().clone();
@@ -151,6 +157,7 @@ async fn start_schedulers(
             added.await;
         }
     }
+
     if config.node.stores != 0 {
         members[0].on_scheduler(SchedulerNode::wait_for_leader).await;
     }

@@ -10,10 +10,7 @@ use scheduler_server::SchedulerNode;
 use store_server::{SchedulerClient, StoreMemory, StoreNode};
 use tls::Firewall;
 use tokio::{net::TcpSocket, sync::watch, task::JoinSet, time::Instant};
-use types::{
-    Code,
-    sync::{Mutex, MutexGuard},
-};
+use types::{Code, sync::Mutex};
 
 use crate::{Ready, Server};
 
@@ -118,26 +115,28 @@ impl Machine {
             socket.set_reuseaddr(true)?;
             socket.bind(*addr).map(|()| socket)
         };
-        let mut addresses = self.addresses();
+        let mut addresses = self.addresses.lock();
         // If a port has been taken in the meantime, the restart reports the conflict.
         addresses.reservations = addresses.bound.iter().flat_map(reserve).collect();
     }
 
     async fn start_server(&self, clock: Arc<dyn Clock>) -> Result<Server, StartError> {
         let config = {
-            let mut addresses = self.addresses();
+            let mut addresses = self.addresses.lock();
             // Linux lets a listener share its address with a socket that does not listen.
             if cfg!(not(target_os = "linux")) {
                 addresses.reservations.clear();
             }
             Arc::clone(&addresses.config)
         };
+
         let Shared { access, api_source, stopped } = self.shared.clone();
         let response_quota = MemoryQuota::new(bytes(config.response_memory_quota()));
         let process =
             Process { clock, api_source, stopped, response_quota, ..Process::new(access) };
         // Keep all connections on the node's thread, so that a pause stops all of them.
         process.large_request_pool.stop();
+
         let mut tasks = JoinSet::new();
         let mut schedulers = Vec::new();
         let mut stores = Vec::new();
@@ -159,6 +158,7 @@ impl Machine {
                 stores.push(store.await?);
             }
         }
+
         Ok(Server::assemble(process, tasks, schedulers, stores))
     }
 
@@ -169,7 +169,7 @@ impl Machine {
 
     /// Replaces the configured listen addresses, whose port may be 0, with the bound addresses.
     fn pin_ports(&self, ready: &Ready) {
-        let Addresses { config, bound, reservations } = &mut *self.addresses();
+        let Addresses { config, bound, reservations } = &mut *self.addresses.lock();
         let config = Arc::make_mut(config);
         bound.clear();
         reservations.clear();
@@ -183,9 +183,5 @@ impl Machine {
                 bound.push(addr);
             }
         }
-    }
-
-    fn addresses(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock()
     }
 }

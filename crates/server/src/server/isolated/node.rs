@@ -10,10 +10,7 @@ use scheduler_server::SchedulerNode;
 use store_server::StoreNode;
 use tls::Firewall;
 use tokio::sync::oneshot;
-use types::{
-    ApiMode, Code,
-    sync::{Mutex, MutexGuard},
-};
+use types::{ApiMode, Code, sync::Mutex};
 
 use super::{
     START_RETRY,
@@ -119,7 +116,7 @@ impl IsolatedNode {
 
     /// Returns the node's state.
     pub fn state(&self) -> State {
-        self.control().state
+        self.control.lock().state
     }
 
     /// Crashes a running or paused node. Returns once its sockets are closed and its threads have
@@ -145,33 +142,44 @@ impl IsolatedNode {
         struct Rollback<'a>(&'a IsolatedNode);
         impl Drop for Rollback<'_> {
             fn drop(&mut self) {
-                let mut control = self.0.control();
-                if let (State::Restarting, Some(thread)) = (control.state, &control.thread) {
+                let mut control = self.0.control.lock();
+                if control.state == State::Restarting
+                    && let Some(thread) = &control.thread
+                {
                     drop(thread.send(Command::Crash));
                     control.state = State::Crashed;
                 }
             }
         }
+
         let started = {
-            let mut control = self.control();
+            let mut control = self.control.lock();
             let (State::Crashed, Some(machine)) = (control.state, control.machine.clone()) else {
                 return Err(control.state);
             };
             match NodeThread::spawn(machine, control.thread.take(), Duration::MAX) {
                 Ok((thread, started)) => {
-                    (control.state, control.thread) = (State::Restarting, Some(thread));
+                    control.state = State::Restarting;
+                    control.thread = Some(thread);
                     started
                 }
                 Err(error) => return Ok(Err(error)),
             }
         };
+
         let _rollback = Rollback(self);
         let result = wait_for_start(started).await;
-        let mut control = self.control();
+
+        // The node may have been closed while it was starting.
+        let mut control = self.control.lock();
         if control.state != State::Restarting {
             return Err(control.state);
         }
-        Ok(result.map(|_| control.state = State::Running))
+        if let Err(error) = result {
+            return Ok(Err(error));
+        }
+        control.state = State::Running;
+        Ok(Ok(()))
     }
 
     /// Stalls this node's connections to `others`, and releases its connections to all other nodes.
@@ -212,14 +220,15 @@ impl IsolatedNode {
 
     /// Crashes the node permanently. Returns the thread for the caller to join.
     pub(super) fn close(&self) -> Option<NodeThread> {
-        let mut control = self.control();
-        (control.state, control.machine) = (State::Closed, None);
+        let mut control = self.control.lock();
+        control.state = State::Closed;
+        control.machine = None;
         control.thread.take().inspect(|thread| drop(thread.send(Command::Crash)))
     }
 
     async fn transition(&self, from: &[State], to: State, command: Command) -> Result<(), State> {
         let done = {
-            let mut control = self.control();
+            let mut control = self.control.lock();
             if !from.contains(&control.state) {
                 return Err(control.state);
             }
@@ -250,14 +259,10 @@ impl IsolatedNode {
             });
         }));
         {
-            let control = self.control();
+            let control = self.control.lock();
             drop(control.thread.as_ref().filter(|_| control.state == State::Running)?.send(call));
         }
         response.await.ok()
-    }
-
-    fn control(&self) -> MutexGuard<'_, Control> {
-        self.control.lock()
     }
 }
 

@@ -88,6 +88,8 @@ fn run(
         Ok(runtime) => runtime,
         Err(error) => return drop(started.send(Err(spawn_error(error)))),
     };
+
+    // Any command aborts the startup.
     let clock = Arc::new(PausableClock::new());
     let booted = runtime.block_on(async {
         tokio::select! {
@@ -95,6 +97,7 @@ fn run(
             command = commands.recv() => Err(command),
         }
     });
+
     match booted {
         Ok(Ok(server)) => {
             let _ = started.send(Ok(Identity::of(&server)));
@@ -140,6 +143,7 @@ fn serve(
             last @ (Some((Command::Crash | Command::Shutdown, _)) | None) => break last,
         }
     };
+
     // Suspended threads may hold locks that the destructors of tasks need.
     clock.resume();
     if let Some((Command::Shutdown, _)) = &last {
@@ -147,11 +151,16 @@ fn serve(
         drop(runtime);
         return;
     }
+
     // Close the sockets first, so that nothing that the stopping components do reaches the network.
     drop(runtime);
     machine.reserve_ports();
-    server.stores.drain(..).for_each(store_server::StoreNode::stop);
-    server.schedulers.drain(..).for_each(scheduler_server::SchedulerNode::stop);
+    for store in server.stores.drain(..) {
+        store.stop();
+    }
+    for scheduler in server.schedulers.drain(..) {
+        scheduler.stop();
+    }
     drop(server);
 }
 
