@@ -5,12 +5,16 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use client::{Client, Options, scheduler::Scheduler};
+use eventually::eventually;
 use futures_util::future::join_all;
 use server::{Config, Roles, Server};
 use tempfile::TempDir;
 use types::ClusterId;
 
-use crate::members::{members, url, wait_for_agreement};
+use crate::{
+    common::wait_for_voters,
+    members::{members, url, wait_for_agreement},
+};
 
 pub(crate) const SCHEDULER: Roles = Roles { scheduler: true, store: false };
 pub(crate) const STORE: Roles = Roles { scheduler: false, store: true };
@@ -77,20 +81,16 @@ pub(crate) async fn wait_until_converged(servers: &[Server]) -> ClusterId {
     let servers: Vec<&Server> = servers.iter().collect();
     let urls: BTreeSet<String> = servers.iter().map(|server| url(server)).collect();
     let client = Scheduler::new(&urls, Duration::from_secs(60)).unwrap();
-    loop {
-        let listed = wait_for_agreement(&servers)
-            .await
-            .members
-            .into_iter()
-            .flat_map(|member| member.client_urls);
-        if BTreeSet::from_iter(listed) == urls
-            && client.describe_members().await.unwrap().learners.is_empty()
-        {
-            client.alloc_id(Default::default()).await.unwrap();
-            return client.cluster_id();
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+
+    let listed = async || {
+        let members = wait_for_agreement(&servers).await.members;
+        BTreeSet::from_iter(members.into_iter().flat_map(|member| member.client_urls))
+    };
+    eventually("the members list their current addresses", listed, |listed| *listed == urls).await;
+    wait_for_voters(&client).await;
+
+    client.alloc_id(Default::default()).await.unwrap();
+    client.cluster_id()
 }
 
 pub(crate) async fn stop(servers: Vec<Server>) {
@@ -194,7 +194,8 @@ async fn last_remaining_scheduler_can_change_address() {
     let listed = wait_for_agreement(&[&first[0], &second]).await.members;
     let id = listed.iter().find(|member| member.client_urls[0] == url(&second)).unwrap().member_id;
     let client = Scheduler::new(network.addresses(&[11]), Duration::from_secs(60)).unwrap();
-    while client.remove_member(id).await.is_err() {}
+    let remove = async || client.remove_member(id).await;
+    eventually("the member is removed", remove, Result::is_ok).await.unwrap();
     stop(first).await;
 
     let moved = network.start(&[21], SCHEDULER, |_, _| {}).await;

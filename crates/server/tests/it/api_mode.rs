@@ -3,6 +3,7 @@
 
 use client::{Client, KeyLayout, Options};
 use engine::data_dir;
+use eventually::eventually;
 use futures_util::future::join_all;
 use runtime::real::RealFs;
 use server::{Config, Roles, Server, StartError, config::ApiModeSource};
@@ -88,11 +89,8 @@ async fn chosen_mode_reaches_all_schedulers_and_early_client() {
 
     for node in 1..=3 {
         let dir = network.config(node, 1).node.data_dir.join("scheduler");
-        while data_dir::read_identity(&RealFs::new(), &dir).unwrap().unwrap().api_mode
-            != ApiMode::V2
-        {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
+        let stored = async || data_dir::read_identity(&RealFs::new(), &dir).unwrap().unwrap();
+        eventually("the API mode is stored", stored, |stored| stored.api_mode == ApiMode::V2).await;
     }
     stop(members).await;
     let _members = schedulers(&network, &[None, Some(ApiMode::V2), None]).await;

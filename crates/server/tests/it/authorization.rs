@@ -13,6 +13,7 @@ mod transactions;
 use std::path::Path;
 
 use client::{CertificateFiles, Client, Options, Security, dial::Dialer, shell::http::send};
+use eventually::eventually;
 use http_body_util::Full;
 use proto::{
     kvrpcpb::{
@@ -75,6 +76,7 @@ async fn call(channel: &mut Channel, path: &str) -> Outcome {
     let message = Full::new(Bytes::from_static(&[0, 0, 0, 0, 1, 0xff]));
     let request = http::Request::post(path).header("content-type", "application/grpc");
     let request = request.body(Body::new(message)).unwrap();
+
     let response = async {
         std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
         channel.call(request).await
@@ -83,6 +85,7 @@ async fn call(channel: &mut Channel, path: &str) -> Outcome {
         Ok(response) => response,
         Err(_) => return Outcome::NoConnection,
     };
+
     let header = |name| response.headers().get(name).map(|value| value.to_str().unwrap());
     match header("grpc-status") {
         Some("7") => Outcome::RoleMissing,
@@ -171,6 +174,7 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
     let mut scheduler = read(&crates.join("rpc/src/monitoring/probes.rs"));
     let mut store = read(&crates.join("store-server/src/service/status.rs"));
     store.extend(scheduler.iter().cloned());
+
     for file in std::fs::read_dir(crates.join("scheduler-server/src/http_api")).unwrap() {
         scheduler.extend(read(&file.unwrap().path()).into_iter().map(|(method, path)| {
             let prefix = match path.split('/').nth(1) {
@@ -181,6 +185,7 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
             (method, format!("{prefix}{path}"))
         }));
     }
+
     assert!(
         scheduler.len() > 40 && store.len() > 6,
         "too few routes were extracted from the source files"
@@ -207,10 +212,12 @@ fn web_requests() -> Vec<(String, &'static str, usize)> {
     };
     let requests: Vec<_> =
         table.lines().take_while(|line| line.starts_with('|')).map(row).collect();
+
     for (method, path) in routes(include_str!("../../../scheduler-server/src/data_api.rs")) {
         let served = format!("{method} {path}");
         assert!(requests.iter().any(|(line, ..)| *line == served), "{served} has no role");
     }
+
     let pages = dashboard_paths().into_iter().map(|path| (format!("GET {path}"), "", 0));
     requests.into_iter().chain(pages).collect()
 }
@@ -381,8 +388,8 @@ async fn client_is_limited_to_its_role_and_prefix() {
     let file = test_ca.dir().join("roles.toml");
     let roles = std::fs::read_to_string(&file).unwrap().replace("write = \"write\"\n", "");
     std::fs::write(&file, roles).unwrap();
-    let until_revoked = async { while writer.raw().put("a", "b").await.is_ok() {} };
-    tokio::time::timeout(TIMEOUT, until_revoked).await.expect("roles file should be reloaded");
+    let put = async || writer.raw().put("a", "b").await;
+    eventually("the roles file is reloaded", put, Result::is_err).await.unwrap_err();
 }
 
 #[tokio::test]
@@ -443,6 +450,7 @@ async fn forwarded_call_is_authorized_as_original_sender() {
     let extra_roles = "orders = \"write orders/\"\n";
     let server = with_roles(&test_ca, extra_roles, |config| config.node.stores = 2).await;
     let stores = server.ready().store_addresses;
+
     // For `BatchCommands`, the required role depends on the commands in the message, and not only
     // on the RPC method.
     let put = async |name: &str, key: &'static [u8], on_behalf_of: Option<&'static str>| {
@@ -455,19 +463,23 @@ async fn forwarded_call_is_authorized_as_original_sender() {
             requests: vec![BatchedRequest { cmd: Some(Command::RawPut(put)) }],
             ..Default::default()
         };
+
         let mut request = Request::new(tokio_stream::iter([batch]));
         request.metadata_mut().insert("tikv-forwarded-host", stores[0].parse().unwrap());
         if let Some(sender) = on_behalf_of {
             request.metadata_mut().insert("tinykv-sender", sender.parse().unwrap());
         }
+
         let mut store = TikvClient::new(endpoint.connect().await.unwrap());
         let mut responses = store.batch_commands(request).await?.into_inner();
         Ok::<_, Status>(responses.message().await?.is_some())
     };
+
     let orders = &b"r\0\0\0orders/1"[..];
     let other = &b"r\0\0\0other/1"[..];
     assert!(put("write", other, None).await.unwrap());
     assert!(put("orders", orders, None).await.unwrap());
+
     for (denied, why) in [
         (
             put("read", other, None).await,
@@ -493,6 +505,7 @@ async fn scheduler_forwarding_uses_tls_and_callers_role() {
     let server = with_roles(&test_ca, "", |config| config.node.schedulers = 3).await;
     let schedulers = server.ready().schedulers;
     assert_eq!(schedulers.len(), 3);
+
     for (role, status) in [("read", 403), ("admin", 200)] {
         let security = Security::open(test_ca.issue(role, Purpose::Client, today())).unwrap();
         for scheduler in &schedulers {
@@ -502,6 +515,7 @@ async fn scheduler_forwarding_uses_tls_and_callers_role() {
             let members = request_as_role("GET /pd/api/v1/members", "").await.body;
             assert!(members.contains("https://") && !members.contains("http://"), "{members}");
             assert_eq!(request_as_role("GET /pd/api/v1/stores", "").await.status, 200);
+
             let change = r#"{"max-replicas": 5}"#;
             let changed = request_as_role("POST /pd/api/v1/config/replicate", change).await;
             assert_eq!(changed.status, status, "{role}: {}", changed.body);

@@ -1,11 +1,49 @@
 //! Test helpers that start an in-process cluster and talk to it over plain gRPC and HTTP, as
 //! third-party clients do.
 
+use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
+
+use client::{Client, scheduler::Scheduler};
+use eventually::eventually;
 use proto::{kvrpcpb, metapb, pdpb, pdpb::pd_client::PdClient, tikvpb::tikv_client::TikvClient};
 use server::{Config, Roles, Server, config::EngineKind};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::{Instant, timeout},
+};
 use tonic::transport::{Channel, Endpoint};
-use types::ApiMode;
+use types::{ApiMode, Bytes};
+
+/// The time after which a test gives up. It is long enough for a whole workload on a slow machine.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Bounds a loop that must not pause, such as a workload or a race. To poll, use [`eventually()`].
+pub(crate) struct Deadline {
+    what: &'static str,
+    started: Instant,
+}
+
+impl Deadline {
+    /// `what` completes the sentence "timed out waiting until".
+    pub(crate) fn new(what: &'static str) -> Deadline {
+        Deadline { what, started: Instant::now() }
+    }
+
+    #[track_caller]
+    pub(crate) fn check(&self) {
+        assert!(self.started.elapsed() < TIMEOUT, "timed out waiting until {}", self.what);
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct HttpResponse {
+    pub(crate) status_line: String,
+    pub(crate) status: u16,
+    /// The headers, with names in lower case.
+    pub(crate) headers: BTreeMap<String, String>,
+    pub(crate) body: Vec<u8>,
+}
 
 /// Starts an in-memory cluster on ephemeral ports, and waits until it serves requests.
 pub(crate) async fn cluster(api: ApiMode) -> Server {
@@ -21,11 +59,14 @@ pub(crate) async fn cluster_with(api: ApiMode, change: impl FnOnce(&mut Config))
     config.storage.engine = EngineKind::Memory;
     config.storage.api = api;
     change(&mut config);
+
     let server =
         Server::start(config, Roles::ALL).await.expect("server should start on ephemeral ports");
+
     let mut pd = pd(&server).await;
     let mut tikv = tikv(&server).await;
-    while !is_serving(&server, &mut pd, &mut tikv).await {}
+    let probe = async || is_serving(&server, &mut pd, &mut tikv).await;
+    eventually("the cluster serves requests", probe, |is_serving| *is_serving).await;
     server
 }
 
@@ -39,12 +80,14 @@ async fn is_serving(
     let scan = pdpb::ScanRegionsRequest { header: header(server), ..Default::default() };
     let regions =
         pd.scan_regions(scan).await.expect("ScanRegions should succeed").into_inner().regions;
+
     let mut covered = false;
     for region in regions {
         let pdpb::Region { region: Some(region), leader: Some(peer), .. } = region else {
             return false;
         };
         covered = region.end_key.is_empty();
+
         let context = kvrpcpb::Context {
             region_id: region.id,
             region_epoch: region.region_epoch,
@@ -53,24 +96,19 @@ async fn is_serving(
         };
         let key = [&region.start_key[..], b"\0"].concat().into();
         let get = kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
-        if tikv
-            .raw_get(get)
-            .await
-            .expect("RawGet should succeed")
-            .into_inner()
-            .region_error
-            .is_some()
-        {
+        let response = tikv.raw_get(get).await.expect("RawGet should succeed").into_inner();
+        if response.region_error.is_some() {
             return false;
         }
     }
+
     let all = pdpb::GetAllStoresRequest { header: header(server), ..Default::default() };
     let stores =
         pd.get_all_stores(all).await.expect("GetAllStores should succeed").into_inner().stores;
     covered && stores.iter().all(|store| store.last_heartbeat > 0)
 }
 
-pub(crate) async fn dial(addr: Option<std::net::SocketAddr>) -> Channel {
+pub(crate) async fn dial(addr: Option<SocketAddr>) -> Channel {
     let uri = format!("http://{}", addr.expect("server should be listening"));
     Endpoint::from_shared(uri)
         .expect("URI should be valid")
@@ -114,7 +152,7 @@ pub(crate) async fn context(server: &Server, key: &[u8]) -> kvrpcpb::Context {
 
 /// Sends one HTTP/1.1 request, and returns the response's status code and body.
 pub(crate) async fn http(
-    addr: Option<std::net::SocketAddr>,
+    addr: Option<SocketAddr>,
     method: &str,
     path: &str,
     body: &str,
@@ -124,25 +162,64 @@ pub(crate) async fn http(
 
 /// Like [`http()`], but with extra `headers`, each terminated by CRLF.
 pub(crate) async fn http_with(
-    addr: Option<std::net::SocketAddr>,
+    addr: Option<SocketAddr>,
     method: &str,
     path: &str,
     headers: &str,
     body: &str,
 ) -> (u16, String) {
-    let mut stream = tokio::net::TcpStream::connect(addr.expect("server should be listening"))
-        .await
-        .expect("connection should succeed");
+    let addr = addr.expect("server should be listening");
+    let headers = format!("Host: test\r\n{headers}");
+    let response = send_http(addr, method, path, &headers, body.as_bytes()).await.unwrap();
+    (response.status, String::from_utf8(response.body).expect("body should be UTF-8"))
+}
+
+/// Sends one HTTP/1.1 request. The path and the headers are sent verbatim, even if they are
+/// invalid. `headers` must include `Host`, and each header must be terminated by CRLF.
+pub(crate) async fn send_http(
+    addr: SocketAddr,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &[u8],
+) -> io::Result<HttpResponse> {
     let length = body.len();
-    let head = format!("{method} {path} HTTP/1.1\r\nHost: test\r\nContent-Length: {length}\r\n");
-    let request = format!("{head}{headers}Connection: close\r\n\r\n{body}");
-    stream.write_all(request.as_bytes()).await.expect("writing the request should succeed");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.expect("response should be readable as UTF-8");
-    let (head, body) =
-        response.split_once("\r\n\r\n").expect("response should have a header section");
-    let status = head.split(' ').nth(1).expect("status line should have a status code").parse();
-    (status.expect("status code should be numeric"), body.to_owned())
+    let head = format!(
+        "{method} {path} HTTP/1.1\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n"
+    );
+    let mut stream = TcpStream::connect(addr).await?;
+    stream.write_all(&[head.as_bytes(), body].concat()).await?;
+
+    let mut received = Vec::new();
+    timeout(TIMEOUT, stream.read_to_end(&mut received)).await??;
+    let head_end = received.windows(4).position(|window| window == b"\r\n\r\n");
+    let head_end = head_end.ok_or(io::ErrorKind::UnexpectedEof)?;
+
+    let mut lines = str::from_utf8(&received[..head_end]).unwrap().lines();
+    let status_line = lines.next().unwrap().to_owned();
+    let status = status_line.split(' ').nth(1).unwrap().parse().unwrap();
+    let headers = lines.map(|line| line.split_once(": ").unwrap());
+    let headers = headers.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect();
+    Ok(HttpResponse { status_line, status, headers, body: received[head_end + 4..].to_vec() })
+}
+
+/// Splits regions at the encoded `keys`, and retries until all splits have finished.
+pub(crate) async fn split_at(client: &Client, keys: &[Bytes]) {
+    let split = async || client.split_regions(keys).await.unwrap();
+    eventually("the regions are split", split, |percent| *percent >= 100).await;
+}
+
+/// Waits until all scheduler members are voters.
+pub(crate) async fn wait_for_voters(client: &Scheduler) {
+    let learners = async || client.describe_members().await.unwrap().learners;
+    eventually("all learners are promoted", learners, |learners| learners.is_empty()).await;
+}
+
+/// Makes the scheduler leader resign. Resigning fails until another member has caught up.
+pub(crate) async fn resign_leader(server: &Server) {
+    let resign =
+        async || http(server.ready().scheduler, "POST", "/pd/api/v1/leader/resign", "").await;
+    eventually("the leader resigns", resign, |(status, _)| *status == 200).await;
 }
 
 /// Returns the value of one of the store's metrics.

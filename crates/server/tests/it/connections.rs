@@ -44,8 +44,10 @@ async fn mass_cancellation_keeps_connection_open() {
     const SETTINGS: u8 = 4;
     const PING: u8 = 6;
     const GOAWAY: u8 = 7;
+
     let server = cluster(ApiMode::V1).await;
     let mut stream = TcpStream::connect(server.ready().store().unwrap()).await.unwrap();
+
     let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     sent.extend(frame(SETTINGS, 0, 0, &[]));
     for call in 0..500 {
@@ -56,6 +58,7 @@ async fn mass_cancellation_keeps_connection_open() {
     }
     sent.extend(frame(PING, 0, 0, b"are you?"));
     stream.write_all(&sent).await.unwrap();
+
     loop {
         let mut head = [0; 9];
         stream.read_exact(&mut head).await.unwrap();
@@ -83,6 +86,7 @@ async fn stream_survives_exceeding_in_flight_limit() {
         let requests = ids.clone().map(|id| Request { cmd: Some(Cmd::RawPut(put(id))) }).collect();
         BatchCommandsRequest { requests, request_ids: ids.collect(), ..Default::default() }
     };
+
     let command_count = limits::STREAM_COMMANDS_MAX as u64 + 1000;
     let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
     let requests =
@@ -93,6 +97,7 @@ async fn stream_survives_exceeding_in_flight_limit() {
     sender.send(batch(0..command_count)).unwrap();
     let mut client = tikv(&server).await;
     let mut responses = client.batch_commands(requests).await.unwrap().into_inner();
+
     let mut responded_ids = BTreeSet::new();
     let mut rejected = 0;
     while (responded_ids.len() as u64) < command_count {
@@ -105,6 +110,7 @@ async fn stream_survives_exceeding_in_flight_limit() {
         }
     }
     assert!(rejected > 0 && rejected < command_count as usize, "{rejected} of {command_count}");
+
     sender.send(batch(command_count..command_count + 1)).unwrap();
     assert_eq!(responses.message().await.unwrap().unwrap().request_ids, [command_count]);
 }
@@ -125,6 +131,7 @@ async fn oversized_batch_get_does_not_end_stream() {
         request_ids: ids.collect(),
         ..Default::default()
     });
+
     let mut client = tikv(&server).await;
     let mut responses = client.batch_commands(stream::iter(messages)).await.unwrap().into_inner();
     let mut responded_ids = Vec::new();
@@ -138,6 +145,7 @@ async fn oversized_batch_get_does_not_end_stream() {
             responded_ids.push(id);
         }
     }
+
     responded_ids.sort_unstable();
     assert_eq!(responded_ids, Vec::from_iter(0..63));
 }

@@ -1,6 +1,7 @@
 //! End-to-end tests of coprocessor requests: which rows a plan sees, and which errors it returns.
 //! Plan evaluation is tested in the `coprocessor` crate.
 
+use eventually::eventually;
 use prost::Message as _;
 use proto::{
     coprocessor::{KeyRange, Request, Response, StoreBatchTask},
@@ -161,8 +162,10 @@ async fn both_services_and_batches_read_a_snapshot() {
     let request = table.request(20, vec![rows(-9, 0), rows(1, 2), rows(3, 9)]);
     let expected = [-2, -1, 1, 3, 4];
     assert_eq!(handles(&table.send(request.clone()).await), expected);
+
     let mut course = TinyKvClient::new(dial(table.server.ready().store()).await);
     assert_eq!(handles(&course.coprocessor(request.clone()).await.unwrap().into_inner()), expected);
+
     let command = batch_commands_request::Request { cmd: Some(Cmd::Coprocessor(request)) };
     let batch = BatchCommandsRequest {
         requests: vec![command],
@@ -175,8 +178,10 @@ async fn both_services_and_batches_read_a_snapshot() {
         panic!("unexpected response: {response:?}")
     };
     assert_eq!(handles(response), expected);
+
     assert!(handles(&table.send(table.request(10, vec![rows(-9, 9)])).await).is_empty());
     assert_eq!(handles(&table.send(table.request(u64::MAX, vec![rows(0, 3)])).await), [0, 1, 2]);
+
     let points = (0..25_000).map(|handle| rows(handle, handle + 1)).collect();
     assert_eq!(handles(&table.send(table.request(20, points)).await), [0, 1, 2, 3, 4]);
 }
@@ -204,13 +209,16 @@ async fn scans_table_in_keyspace() {
     let mut table = Table::populate(Table { server, txn, keyspace: KEYSPACE }, 0..5).await;
     let full_key = |key: Bytes| Bytes::from([KEYSPACE, &key[..]].concat());
     let range = |from, to| KeyRange { start: full_key(row(from)), end: full_key(row(to)) };
+
     let some = vec![range(-9, 2), range(4, 9)];
     let points = vec![range(3, 4), range(7, 8)];
     assert_eq!(handles(&table.send(table.request(20, some)).await), [0, 1, 4]);
     assert_eq!(handles(&table.send(table.request(20, points)).await), [3]);
+
     let page = table.send(Request { paging_size: 1, ..table.request(20, vec![range(3, 9)]) }).await;
     let end = [&full_key(row(3))[..], &[0]].concat().into();
     assert_eq!((handles(&page), page.range), (vec![3], Some(KeyRange { end, ..range(3, 9) })));
+
     let beyond = vec![
         range(0, 1),
         KeyRange { start: full_key(row(1)), end: b"x\0\0\x06".as_slice().into() },
@@ -225,6 +233,7 @@ async fn range_and_point_scans_return_locks() {
     // A read at the maximum timestamp skips the primary lock on row 2, but not the secondary lock
     // on row 3.
     table.prewrite(30, 2..4, Op::Del).await;
+
     for (tp, data, start_ts) in
         [(103, plan(), 30), (103, plan(), u64::MAX), (104, statistics(), u64::MAX)]
     {
@@ -236,9 +245,11 @@ async fn range_and_point_scans_return_locks() {
             assert_eq!((response.data, response.other_error), (Bytes::new(), String::new()));
         }
     }
+
     let around = vec![rows(0, 2), rows(4, 9)];
     assert_eq!(handles(&table.send(table.request(30, around)).await), [0, 1, 4]);
     assert_eq!(handles(&table.send(table.request(29, vec![rows(0, 9)])).await), [0, 1, 2, 3, 4]);
+
     table.commit(30, 31, 2..4).await;
     assert_eq!(handles(&table.send(table.request(31, vec![rows(0, 9)])).await), [0, 1, 4]);
 }
@@ -252,6 +263,7 @@ async fn checks_region_epoch_and_clamps_ranges_to_region() {
         ..kvrpcpb::SplitRegionRequest::default()
     };
     let response = table.txn.client.split_region(split).await.unwrap().into_inner();
+
     let all = vec![rows(0, 9)];
     let stale = table.send(table.request(20, all.clone())).await;
     let error = stale
@@ -262,6 +274,7 @@ async fn checks_region_epoch_and_clamps_ranges_to_region() {
     assert_eq!(error.current_regions.len(), 2);
     assert_eq!(error.current_regions[1].start_key, key::encode(&row(3)));
     assert_eq!(stale.data, Bytes::new());
+
     let left_region = Some(kvrpcpb::Context {
         region_epoch: response.regions[0].region_epoch,
         ..table.txn.context.clone()
@@ -269,6 +282,7 @@ async fn checks_region_epoch_and_clamps_ranges_to_region() {
     let in_region =
         table.send(Request { context: left_region, ..table.request(20, all.clone()) }).await;
     assert_eq!(handles(&in_region), [0, 1, 2]);
+
     let no_context = Request { context: None, ..table.request(20, all) };
     assert!(table.send(no_context).await.region_error.unwrap().region_not_found.is_some());
 }
@@ -301,12 +315,11 @@ async fn runs_batched_tasks_on_their_own_regions() {
     table.txn.context.region_epoch = regions[0].region_epoch;
     let request = Request { tasks, paging_size: 1, ..table.request(20, vec![rows(0, 2)]) };
     // The new region rejects reads until it has elected a leader.
-    let response = loop {
-        let response = table.send(request.clone()).await;
-        if response.batch_responses[..2].iter().all(|task| task.region_error.is_none()) {
-            break response;
-        }
-    };
+    let send = async || table.send(request.clone()).await;
+    let response = eventually("the new region serves reads", send, |response| {
+        response.batch_responses[..2].iter().all(|task| task.region_error.is_none())
+    })
+    .await;
     assert_eq!(handles(&response), [0]);
     let [found, locked, outdated] = &response.batch_responses[..] else { panic!("{response:?}") };
     assert_eq!([found.task_id, locked.task_id, outdated.task_id], [1, 2, 3]);
@@ -366,6 +379,7 @@ async fn point_reads_report_their_size_for_a_resource_group() {
             ..Default::default()
         };
         txn.context.resource_control_context = Some(control.into());
+
         let context = Some(txn.context.clone());
         let version = 20;
         let get = kvrpcpb::GetRequest {
@@ -376,6 +390,7 @@ async fn point_reads_report_their_size_for_a_resource_group() {
         };
         let keys = vec![row(1)];
         let batch = kvrpcpb::BatchGetRequest { context, keys, version, ..Default::default() };
+
         for details in [
             txn.client.kv_get(get).await.unwrap().into_inner().exec_details_v2,
             txn.client.kv_batch_get(batch).await.unwrap().into_inner().exec_details_v2,
@@ -395,10 +410,12 @@ async fn rejects_invalid_requests() {
         assert!(rejected.other_error.contains("is empty"), "{rejected:?}");
         assert_eq!(rejected.data, Bytes::new());
     }
+
     let versioned_ranges = vec![Default::default()];
     let rejected =
         table.send(Request { versioned_ranges, ..table.request(20, vec![rows(0, 1)]) }).await;
     assert!(rejected.other_error.contains("versioned_ranges"), "{rejected:?}");
+
     let unknown = Request { tp: 106, ..table.request(20, vec![rows(0, 1)]) };
     let rejected = table.send(unknown.clone()).await;
     assert!(
@@ -407,6 +424,7 @@ async fn rejects_invalid_requests() {
     );
     let mut course = TinyKvClient::new(dial(table.server.ready().store()).await);
     assert_eq!(course.coprocessor(unknown).await.unwrap().into_inner(), rejected);
+
     let broken = Bytes::from_static(b"\xff\xff");
     let broken = table.send(Request { data: broken, ..table.request(20, vec![rows(0, 1)]) }).await;
     assert!(!broken.other_error.is_empty() && broken.data.is_empty(), "{broken:?}");
@@ -434,9 +452,12 @@ async fn request_stops_on_deadline_or_client_disconnect() {
     let request = table.endless_request();
     let task = tokio::spawn(async move { client.coprocessor(request).await });
     let running = "tikv_unified_read_pool_running_tasks";
-    while metric(&table.server, running).await == 0.0 {}
+    eventually("the request runs", async || metric(&table.server, running).await, |n| *n != 0.0)
+        .await;
+
     // Other requests are still served while the long request runs.
     assert_eq!(handles(&table.send(table.request(20, vec![rows(0, 2)])).await), [0, 1]);
     task.abort();
-    while metric(&table.server, running).await != 0.0 {}
+    eventually("the request stops", async || metric(&table.server, running).await, |n| *n == 0.0)
+        .await;
 }

@@ -12,7 +12,7 @@ use server::{Config, Roles, Server};
 use types::{ApiMode, Bytes, KeyRange, key, limits};
 
 use crate::{
-    common::{cluster_with, http, http_with},
+    common::{Deadline, cluster_with, http, http_with, split_at, wait_for_voters},
     encrypted::config,
     members,
 };
@@ -36,7 +36,7 @@ async fn client(server: &Server) -> Client {
 /// Splits a v1 cluster with transactional keys at `key`.
 async fn split(server: &Server, key: &str) {
     let client = client(server).await;
-    while client.split_regions(&[key::encode(key.as_bytes())]).await.unwrap() < 100 {}
+    split_at(&client, &[key::encode(key.as_bytes())]).await;
 }
 
 fn put(key: &str, value: impl ToString) -> Value {
@@ -50,7 +50,9 @@ fn get(key: &str) -> Value {
 /// Follows the cursor of a scan to its end, and returns the keys of each page.
 async fn pages(api: &Api, target: &str, mut scan: Value) -> Vec<String> {
     let mut pages = Vec::new();
+    let deadline = Deadline::new("the scan ends");
     loop {
+        deadline.check();
         let page = api.post(target, scan.clone()).await;
         let keys =
             page["pairs"].as_array().unwrap().iter().map(|pair| pair["key"].as_str().unwrap());
@@ -69,18 +71,21 @@ async fn new_cluster_has_one_set_of_keys_whichever_write_comes_first() {
         ("POST cas", json!({"key": "b", "expected": null, "value": "1"}).to_string()),
         ("POST txn", json!({"success": [put("c", 1)]}).to_string()),
     ];
+
     for first in 0..writes.len() {
         let (server, api) = start(ApiMode::V1, |_| {}).await;
         assert_eq!(
             (api.get("a").await, pages(&api, "scan", json!({})).await),
             (None, vec!["".into()])
         );
+
         for (line, body) in writes.iter().cycle().skip(first).take(writes.len()) {
             assert!(api.send(line, body).await.status < 300, "{line}");
         }
         assert_eq!(pages(&api, "scan", json!({})).await, ["a b c"]);
         let txn = client(&server).await.txn().begin().await.unwrap();
         assert_eq!(txn.scan(KeyRange::all(), 10).await.unwrap().len(), 3);
+
         assert_eq!(api.send("PUT kv/a?mode=raw", "2").await.error(), "409 TK4101");
         assert_eq!(api.send("GET kv/a?mode=raw", "").await.error(), "409 TK4101");
         assert_eq!(api.send("PUT kv/a?ttl=60", "2").await.error(), "409 TK4104");
@@ -221,6 +226,7 @@ async fn scans_page_through_regions_in_both_directions() {
     let keys = ["a", "b/1", "b/1\0", "b/2", "b/3", "c"];
     api.post("txn", json!({"success": keys.map(|key| put(key, 1))})).await;
     split(&server, "b/2").await;
+
     for (scan, expected) in [
         (json!({"limit": 3}), &["a b/1 b/1\0", "b/2 b/3 c"][..]),
         (json!({"limit": 4, "reverse": true}), &["c b/3 b/2 b/1\0", "b/1 a"]),
@@ -235,8 +241,10 @@ async fn scans_page_through_regions_in_both_directions() {
     ] {
         assert_eq!(pages(&api, "scan", scan.clone()).await, expected, "{scan}");
     }
+
     let page = api.post("scan", json!({"keys_only": true, "limit": 1})).await;
     assert_eq!(page["pairs"], json!([{"key": "a"}]));
+
     let many: Vec<Value> = (0..101).map(|n| put(&format!("n/{n}"), n)).collect();
     api.post("txn", json!({"success": many})).await;
     assert_eq!(pages(&api, "scan", json!({"prefix": "n/"})).await[1], "n/99");
@@ -267,6 +275,7 @@ async fn large_values_respect_the_limits() {
 async fn comparisons_select_the_branch() {
     let (_server, api) = start(ApiMode::V1, |_| {}).await;
     api.put("a", "5").await;
+
     for (key, op, value, holds) in [
         ("a", "equal", Some("5"), true),
         ("a", "equal", None, false),
@@ -287,6 +296,7 @@ async fn comparisons_select_the_branch() {
         assert_eq!(api.post("txn", txn).await["succeeded"], holds, "{compare}");
         assert_eq!(api.get("b").await.unwrap(), holds.to_string());
     }
+
     let ops = [get("a"), put("a", 6), get("a"), json!({"delete": {"key": "a"}}), get("a")];
     let read = |value: Option<&str>| json!({"get": {"key": "a", "value": value}});
     assert_eq!(
@@ -315,7 +325,9 @@ async fn concurrent_cas_loses_no_update() {
             let api = &apis[worker % 2];
             let mut expected = Value::Null;
             let mut done = 0;
+            let deadline = Deadline::new("all increments succeed");
             while done < INCREMENTS {
+                deadline.check();
                 let next = expected.as_str().map_or(0, |text| text.parse::<usize>().unwrap()) + 1;
                 let cas = json!({"key": "n", "expected": expected, "value": next.to_string()});
                 let response = api.post(&format!("cas?mode={mode}"), cas).await;
@@ -323,6 +335,7 @@ async fn concurrent_cas_loses_no_update() {
                 expected = response["previous"].clone();
             }
         };
+
         join_all((0..WORKERS).map(count)).await;
         let total = apis[0].get(&format!("n?mode={mode}")).await.unwrap();
         assert_eq!(total, (WORKERS * INCREMENTS).to_string());
@@ -334,11 +347,14 @@ async fn concurrent_transactions_are_atomic_across_regions() {
     let (server, apis) = start_two(ApiMode::V1).await;
     apis[0].post("txn", json!({"success": [put("a", 0), put("z", 0)]})).await;
     split(&server, "m").await;
+
     let count = async |worker: usize| {
         let api = &apis[worker % 2];
         let mut known = 0;
         let mut done = 0;
+        let deadline = Deadline::new("all increments succeed");
         while done < INCREMENTS {
+            deadline.check();
             let txn = json!({
                 "compare": [{"key": "a", "value": known.to_string()}],
                 "success": [put("a", known + 1), put("z", known + 1), get("a"), get("z")],
@@ -351,8 +367,10 @@ async fn concurrent_transactions_are_atomic_across_regions() {
             done += usize::from(response["succeeded"] == true);
         }
     };
+
     join_all((0..WORKERS).map(count)).await;
     assert_eq!(apis[0].get("z").await.unwrap(), (WORKERS * INCREMENTS).to_string());
+
     // Unconditional writes to one key conflict with each other, but none of them may fail.
     join_all((0..4 * WORKERS).map(|n| apis[n % 2].put("hot", n.to_string()))).await;
 }
@@ -380,17 +398,19 @@ async fn followers_serve_the_api_across_a_failover() {
     let mut endpoints: Vec<String> = Vec::new();
     for _ in 0..3 {
         let scheduler = members::start("127.0.0.1:0", |config| {
-            (config.http.data_api, config.scheduler.join) = (true, endpoints.clone());
+            config.http.data_api = true;
+            config.scheduler.join = endpoints.clone();
         });
         let scheduler = scheduler.await.unwrap();
         endpoints.push(scheduler.ready().scheduler.unwrap().to_string());
         schedulers.push(scheduler);
     }
     let mut store = config();
-    (store.scheduler.endpoints, store.storage.api) = (endpoints.clone(), ApiMode::V1);
+    store.scheduler.endpoints = endpoints.clone();
+    store.storage.api = ApiMode::V1;
     let _store = Server::start(store, Roles { scheduler: false, store: true }).await.unwrap();
     let group = client::scheduler::Scheduler::new(&endpoints, Duration::from_secs(60)).unwrap();
-    while !group.describe_members().await.unwrap().learners.is_empty() {}
+    wait_for_voters(&group).await;
     let known = members::wait_for_agreement(&schedulers.iter().collect::<Vec<_>>()).await;
     let leader = known.leader.unwrap().client_urls.remove(0);
     let leader = schedulers.iter().position(|member| members::url(member) == leader).unwrap();

@@ -4,6 +4,7 @@
 use std::{net::SocketAddr, ops::Range, path::Path, time::Duration};
 
 use client::{CertificateFiles, Client, Error, Options, Security, shell::http::send};
+use eventually::eventually;
 use proto::pdpb::{self, pd_client::PdClient};
 use runtime::{Clock, real::RealClock};
 use server::{Config, Roles, Server, config::EngineKind};
@@ -84,22 +85,16 @@ async fn connect(server: &Server, files: Option<CertificateFiles>) -> client::Re
 /// Waits until every region has `replicas` voters, which shows that the stores can communicate in
 /// both directions.
 async fn wait_for_replicas(client: &Client, replicas: usize) {
-    let replicated = async {
-        loop {
-            let regions = client.regions(KeyRange::all(), 100).await.unwrap();
-            let voters = |region: &client::RegionInfo| {
-                let peers = region.region.peers.iter();
-                peers.filter(|peer| peer.role == PeerRole::Voter).count()
-            };
-            if !regions.is_empty() && regions.iter().all(|region| voters(region) == replicas) {
-                return;
-            }
-            tokio::task::yield_now().await;
-        }
+    let voters = |region: &client::RegionInfo| {
+        let peers = region.region.peers.iter();
+        peers.filter(|peer| peer.role == PeerRole::Voter).count()
     };
-    tokio::time::timeout(TIMEOUT, replicated)
-        .await
-        .expect("regions should become fully replicated");
+
+    let regions = async || client.regions(KeyRange::all(), 100).await.unwrap();
+    eventually("all regions are replicated", regions, |regions| {
+        !regions.is_empty() && regions.iter().all(|region| voters(region) == replicas)
+    })
+    .await;
 }
 
 pub(crate) async fn assert_reads_and_writes(client: &Client, key: &'static str) {
@@ -147,6 +142,7 @@ async fn rejects_clients_without_valid_certificate() {
     let mut config = config();
     trusted_ca.enable_tls(&mut config);
     let server = Server::start(config, Roles::ALL).await.unwrap();
+
     let ca = trusted_ca.dir().join("ca.pem");
     let yesterday = today().start - DAY..today().start;
     let foreign =
@@ -176,6 +172,7 @@ async fn rejects_clients_without_valid_certificate() {
         assert!(error.to_string().starts_with(&expected), "{error}");
         assert_eq!(error.code(), code);
     }
+
     // A plaintext request from a browser or curl gets an explanatory error.
     let ready = server.ready();
     for port in [ready.scheduler, ready.status()] {
@@ -183,8 +180,9 @@ async fn rejects_clients_without_valid_certificate() {
         assert_eq!(status, 400);
         assert!(body.contains("requires TLS") && body.contains("https://"), "{body}");
     }
+
     // The server closes the plaintext connection, so that a client that supports both plaintext and
-    // TLS reconnects with TLS.
+    // TLS reconnects with TLS. Unlike `http`, this request does not ask the server to close it.
     let mut stream = TcpStream::connect(ready.scheduler.unwrap()).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: test\r\n\r\n").await.unwrap();
     let mut response = Vec::new();
@@ -249,20 +247,16 @@ async fn rotates_certificates_and_ca_without_restart() {
         std::fs::rename(temporary, path).unwrap();
     };
     put("ca.pem", [read(&old, "ca.pem"), read(&new, "ca.pem")].concat());
-    let step_applied = async { while !is_accepted(&after).await {} };
-    tokio::time::timeout(TIMEOUT, step_applied).await.expect("server should accept the new CA");
+    eventually("the new CA is trusted", async || is_accepted(&after).await, |ok| *ok).await;
+
     for file in ["node.pem", "node-key.pem"] {
         put(file, read(&new, file));
     }
-    let step_applied = async { while connect(&server, Some(after.clone())).await.is_err() {} };
-    tokio::time::timeout(TIMEOUT, step_applied)
-        .await
-        .expect("server should present its new certificate");
+    let error = async || connect(&server, Some(after.clone())).await.err();
+    eventually("the server presents its new certificate", error, Option::is_none).await;
+
     put("ca.pem", read(&new, "ca.pem"));
-    let step_applied = async { while is_accepted(&before).await {} };
-    tokio::time::timeout(TIMEOUT, step_applied)
-        .await
-        .expect("server should stop trusting the old CA");
+    eventually("the old CA is rejected", async || is_accepted(&before).await, |ok| !ok).await;
 
     // Existing connections keep working, and a new node can join with the new certificates.
     assert_reads_and_writes(&open, "b").await;
@@ -291,13 +285,16 @@ async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, 
     config.server.status_addr.clone_from(&status);
     let start = Server::start(config, Roles { scheduler: false, store: true });
     let store = tokio::spawn(async { start.await.unwrap() });
-    loop {
+
+    let readiness = async || {
         assert!(!store.is_finished(), "store should wait for the scheduler");
-        match send(&security, &status, "GET /readyz", "", Duration::from_secs(1)).await {
-            Ok(response) if response.body.contains("is starting") => return (store, response.body),
-            _ => tokio::task::yield_now().await,
-        }
-    }
+        send(&security, &status, "GET /readyz", "", Duration::from_secs(1)).await
+    };
+    let response = eventually("the store reports its wait", readiness, |response| {
+        response.as_ref().is_ok_and(|response| response.body.contains("is starting"))
+    })
+    .await;
+    (store, response.unwrap().body)
 }
 
 /// Starts a scheduler with the certificate in `files`. Returns the scheduler, along with the
@@ -306,7 +303,8 @@ async fn scheduler_with(authority: &TestCa, files: CertificateFiles) -> (Server,
     let mut store = config();
     authority.enable_tls(&mut store);
     let mut scheduler = store.clone();
-    (scheduler.security.cert_path, scheduler.security.key_path) = (files.cert, files.key);
+    scheduler.security.cert_path = files.cert;
+    scheduler.security.key_path = files.key;
     let scheduler =
         Server::start(scheduler, Roles { scheduler: true, store: false }).await.unwrap();
     store.scheduler.endpoints = vec![scheduler.ready().scheduler.unwrap().to_string()];
@@ -363,14 +361,18 @@ async fn last_backup_time_survives_leader_change() {
     let security = server.security();
     let ports = server.ready().schedulers;
     // Returns the leader's address and its last-backup metric.
-    let leader = async || loop {
+    let find_leader = async || {
         for &port in &ports {
             let is_leader =
                 metric(security, port, "tinykv_scheduler_is_leader{").await.unwrap() == 1.0;
-            if let (true, Some(last)) = (is_leader, metric(security, port, LAST_BACKUP).await) {
-                return (port, last);
+            if is_leader && let Some(last) = metric(security, port, LAST_BACKUP).await {
+                return Some((port, last));
             }
         }
+        None
+    };
+    let leader = async || {
+        eventually("a leader reports the backup", &find_leader, Option::is_some).await.unwrap()
     };
 
     let at = client.timestamp().await.unwrap();
@@ -389,17 +391,15 @@ async fn last_backup_time_survives_leader_change() {
         "the backup report should not leave a service safe point"
     );
 
-    let after_transfer = async {
-        loop {
-            match leader().await {
-                (port, last) if port != first => return last,
-                // Resigning fails until the other members have caught up.
-                _ => drop(
-                    send(security, &address, "POST /pd/api/v1/leader/resign", "", TIMEOUT).await,
-                ),
-            }
+    let resign = async || {
+        let (port, last) = leader().await;
+        if port == first {
+            // Resigning fails until the other members have caught up.
+            let _ = send(security, &address, "POST /pd/api/v1/leader/resign", "", TIMEOUT).await;
         }
+        (port, last)
     };
-    assert_eq!(tokio::time::timeout(TIMEOUT, after_transfer).await.unwrap(), reported);
+    let (_, last) = eventually("another member leads", resign, |(port, _)| *port != first).await;
+    assert_eq!(last, reported);
     assert_eq!(metric(security, first, "tinykv_scheduler_is_leader{").await, Some(0.0));
 }

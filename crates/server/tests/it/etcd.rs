@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use eventually::eventually;
 use futures_util::{StreamExt, stream};
 use proto::{
     etcdserverpb::{
@@ -84,13 +85,15 @@ async fn safe_point_key_works_on_followers_below_the_feature_level() {
     let update = pdpb::UpdateGcSafePointRequest { header: header(&leader), safe_point: 100 };
     pd(&leader).await.update_gc_safe_point(update).await.unwrap();
     assert_eq!(get(&follower, "/", "0").await.unwrap(), ["200"]);
-    while get(&follower, SAFE_POINT, "").await.unwrap() != ["200"] {}
+    let safe_point = async || get(&follower, SAFE_POINT, "").await.unwrap();
+    eventually("the follower serves the saved value", &safe_point, |values| *values == ["200"])
+        .await;
 
     // Without a leader, a member serves its copy of the GC safe point.
     second.shutdown(SHUTDOWN_TIMEOUT).await;
     put(&follower, SAFE_POINT, "201").await.unwrap();
     leader.shutdown(SHUTDOWN_TIMEOUT).await;
-    while get(&follower, SAFE_POINT, "").await.unwrap() != ["100"] {}
+    eventually("the follower serves its copy", &safe_point, |values| *values == ["100"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,6 +104,7 @@ async fn streams_end_with_a_retryable_error_when_the_leader_leaves() {
         let channel = channel(server).await;
         let (created, mut events) = watch(&channel, one_key("key")).await;
         assert!(created.created && !created.canceled);
+
         let renewals = stream::iter([LeaseKeepAliveRequest { id: 7 }]).chain(stream::pending());
         let renewed = LeaseClient::new(channel).lease_keep_alive(renewals).await;
         let mut renewed = renewed.unwrap().into_inner();
@@ -109,6 +113,7 @@ async fn streams_end_with_a_retryable_error_when_the_leader_leaves() {
             [events.message().await.unwrap_err(), renewed.message().await.unwrap_err()]
         });
     }
+
     let [leader, _second, _third] = servers;
     tokio::time::timeout(LIMIT, leader.shutdown(SHUTDOWN_TIMEOUT)).await.unwrap();
     for ending in endings {
@@ -143,17 +148,13 @@ async fn each_member_reports_its_own_status_even_without_a_leader() {
     for server in &servers {
         let channel = channel(server).await;
         // An election may happen between the two calls.
-        let agreed = tokio::time::timeout(LIMIT, async {
-            loop {
-                let status = status(&channel).await;
-                let known = members(server).await;
-                let leader = known.leader.map(|leader| leader.member_id);
-                if leader == Some(status.leader) && !status.is_learner {
-                    return (status, known.members);
-                }
-            }
-        });
-        let (status, members) = agreed.await.unwrap();
+        let probe = async || (status(&channel).await, members(server).await);
+        let (status, pdpb::GetMembersResponse { members, .. }) =
+            eventually("both APIs name the same leader", probe, |(status, known)| {
+                let leader = known.leader.as_ref().map(|leader| leader.member_id);
+                leader == Some(status.leader) && !status.is_learner
+            })
+            .await;
 
         let member = members.iter().find(|member| member.client_urls == [url(server)]).unwrap();
         assert_eq!(status.header.unwrap().member_id, member.member_id);
@@ -166,8 +167,7 @@ async fn each_member_reports_its_own_status_even_without_a_leader() {
     leader.shutdown(SHUTDOWN_TIMEOUT).await;
 
     let survivor = channel(&third).await;
-    let leaderless = async { while status(&survivor).await.leader != 0 {} };
-    tokio::time::timeout(LIMIT, leaderless).await.unwrap();
+    eventually("no member leads", async || status(&survivor).await.leader, |id| *id == 0).await;
     assert_eq!(status(&survivor).await.errors, ["etcdserver: no leader"]);
 }
 

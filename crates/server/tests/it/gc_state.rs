@@ -91,6 +91,7 @@ async fn barrier_blocks_both_safe_points_until_deleted() {
 async fn legacy_gc_worker_advances_same_safe_points() {
     let server = cluster(ApiMode::V1).await;
     set_barrier(&server, "backup", 100).await;
+
     // A legacy GC worker takes three steps. It asks for the minimum service safe point, saves that
     // value under the etcd key that clients poll, and then advances the GC safe point.
     let request = pdpb::UpdateServiceGcSafePointRequest {
@@ -102,6 +103,7 @@ async fn legacy_gc_worker_advances_same_safe_points() {
     let allowed =
         pd(&server).await.update_service_gc_safe_point(request).await.unwrap().into_inner();
     assert_eq!(allowed.min_safe_point, 100);
+
     let mut etcd = KvClient::new(dial(server.ready().scheduler).await);
     let key = "/tidb/store/gcworker/saved_safe_point";
     let put = |key: &'static str, value: &'static str| etcdserverpb::PutRequest {
@@ -113,6 +115,7 @@ async fn legacy_gc_worker_advances_same_safe_points() {
     assert!(etcd.put(put(key, "now")).await.is_err());
     let range = etcdserverpb::RangeRequest { key: key.into(), ..Default::default() };
     assert_eq!(etcd.range(range).await.unwrap().into_inner().kvs[0].value, "100");
+
     let update = pdpb::UpdateGcSafePointRequest { header: header(&server), safe_point: 150 };
     let updated = pd(&server).await.update_gc_safe_point(update).await.unwrap().into_inner();
     assert_eq!(updated.new_safe_point, 100);

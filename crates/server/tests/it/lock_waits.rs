@@ -3,9 +3,8 @@
 
 mod shared;
 
-use std::time::Duration;
-
-use crate::common::{cluster, context, dial, header, pd, tikv};
+use crate::common::{Deadline, cluster, context, dial, header, pd, tikv};
+use eventually::eventually;
 use proto::{
     deadlock::{
         DeadlockRequest, DeadlockRequestType, WaitForEntriesRequest, WaitForEntry,
@@ -107,6 +106,7 @@ impl Client {
         };
         let response = self.client.clone().kv_prewrite(request).await.unwrap().into_inner();
         assert_eq!((response.region_error, response.errors), (None, vec![]));
+
         let request = CommitRequest {
             context: Some(self.context.clone()),
             start_version: start_ts,
@@ -122,13 +122,14 @@ impl Client {
 /// Waits until the deadlock detector's wait-for graph has exactly `count` entries.
 async fn wait_for_waiters(server: &server::Server, count: usize) {
     let mut detector = DeadlockClient::new(dial(server.ready().store()).await);
-    loop {
+    let entries = async || {
         let waiting = detector.get_wait_for_entries(WaitForEntriesRequest {}).await.unwrap();
-        if waiting.into_inner().entries.len() == count {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+        waiting.into_inner().entries
+    };
+    eventually("the wait-for graph has the expected size", entries, |entries| {
+        entries.len() == count
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -189,6 +190,7 @@ async fn lock_wait_ends_when_primary_ttl_expires() {
     let request = pdpb::GetMinTsRequest { header: header(&server) };
     let now = pd(&server).await.get_min_ts(request).await.unwrap().into_inner().timestamp.unwrap();
     let at = |seconds_ago: u64| (now.physical as u64 - 1000 * seconds_ago) << 18;
+
     // Returns the wait time that the response reports. The time is non-zero if the wait timed out,
     // and 0 if the wait ended because the lock's TTL expired.
     let waited_ms = async |start_ts, key, wait_timeout| {
@@ -209,6 +211,7 @@ async fn lock_wait_ends_when_primary_ttl_expires() {
             None
         );
     };
+
     client.lock(at(60), "a").await;
     client.lock(at(60), "b").await;
     // Both locks have expired, so no request waits. That includes the last request, whose timestamp
@@ -216,9 +219,11 @@ async fn lock_wait_ends_when_primary_ttl_expires() {
     for (waiter, key) in [(at(0), "a"), (at(0), "b"), (at(59), "b")] {
         assert_eq!(waited_ms(waiter, key, 0).await, 0);
     }
+
     // Extend the TTL slightly, so that the locks expire during the wait or just before it.
     heart_beat(60_200).await;
     assert_eq!(waited_ms(at(0), "b", 0).await, 0);
+
     // The secondary lock's own TTL has expired, but its transaction is still alive.
     heart_beat(3_600_000).await;
     assert_ne!(waited_ms(at(0), "b", 50).await, 0);
@@ -255,6 +260,7 @@ async fn detector_serves_remote_stores_and_drops_edges_on_disconnect() {
     let (first, requests) = tokio::sync::mpsc::channel(4);
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
     let mut responses = detector.detect(requests).await.unwrap().into_inner();
+
     first.send(edge(1, 2)).await.unwrap();
     first.send(edge(2, 3)).await.unwrap();
     first.send(edge(3, 1)).await.unwrap();
@@ -262,6 +268,7 @@ async fn detector_serves_remote_stores_and_drops_edges_on_disconnect() {
     assert_eq!(found.wait_chain.len(), 3);
     assert_eq!(found.entry.unwrap().txn, 3);
     wait_for_waiters(&server, 2).await;
+
     drop((first, responses));
     wait_for_waiters(&server, 0).await;
 }
@@ -275,22 +282,27 @@ async fn all_clients_make_progress_on_contended_key() {
     let clock = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(100));
     let ticks = clock.clone();
     let now = move || ticks.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..CLIENTS {
         let client = client.clone();
         let now = now.clone();
         tasks.spawn(async move {
             let start_ts = now();
+            let deadline = Deadline::new("the client gets the lock");
             loop {
+                deadline.check();
                 let for_update_ts = now();
                 let mut request = client.request(start_ts, for_update_ts, "a");
-                (request.return_values, request.is_first_lock) = (true, true);
+                request.return_values = true;
+                request.is_first_lock = true;
                 let response = client.send(request).await;
                 if let Some(error) = response.errors.first() {
                     // Retry after a write conflict or a lock wait timeout.
                     assert!(error.conflict.is_some() || error.locked.is_some(), "{error:?}");
                     continue;
                 }
+
                 let before = std::str::from_utf8(&response.values[0]).unwrap().parse().unwrap_or(0);
                 let after: u64 = before + 1;
                 let commit_ts = now();
@@ -300,6 +312,7 @@ async fn all_clients_make_progress_on_contended_key() {
         });
     }
     tasks.join_all().await;
+
     let context = Some(client.context.clone());
     let get = GetRequest { context, key: "a".into(), version: now(), ..GetRequest::default() };
     let value = client.client.clone().kv_get(get).await.unwrap().into_inner().value;
@@ -331,6 +344,7 @@ async fn shared_lock_can_be_acquired_and_prewritten() {
     let mut request = client.request(10, 10, "a");
     request.mutations[0].set_op(Op::SharedPessimisticLock);
     assert_eq!(client.send(request).await.errors, []);
+
     let shared = Mutation { op: Op::SharedLock.into(), key: "a".into(), ..Mutation::default() };
     let request = PrewriteRequest {
         context: Some(client.context.clone()),
@@ -353,7 +367,8 @@ async fn timed_out_force_lock_returns_failed_result() {
     client.lock(10, "a").await;
     let mut request = client.request(20, 20, "a");
     request.set_wake_up_mode(PessimisticLockWakeUpMode::WakeUpModeForceLock);
-    (request.wait_timeout, request.is_first_lock) = (1, true);
+    request.wait_timeout = 1;
+    request.is_first_lock = true;
     let response = client.send(request).await;
     assert!(response.errors[0].locked.is_some(), "{response:?}");
     let results: Vec<_> = response.results.iter().map(|result| result.r#type()).collect();

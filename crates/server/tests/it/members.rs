@@ -7,12 +7,13 @@
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use client::scheduler::Scheduler;
+use eventually::eventually;
 use proto::pdpb;
 use server::{Config, Roles, Server, StartError, config::EngineKind};
 use tonic::Code;
 
 use crate::{
-    common::{header, http, pd},
+    common::{header, http, pd, wait_for_voters},
     placement::bootstrap,
 };
 
@@ -41,27 +42,20 @@ pub(crate) async fn members(server: &Server) -> pdpb::GetMembersResponse {
 
 /// Waits until all `servers` report the same member list and agree that one of them is the leader.
 pub(crate) async fn wait_for_agreement(servers: &[&Server]) -> pdpb::GetMembersResponse {
-    loop {
-        let responses =
-            futures_util::future::join_all(servers.iter().map(|server| members(server)));
-        let responses = responses.await;
-        let all: BTreeSet<&str> = responses[0]
-            .members
-            .iter()
-            .flat_map(|member| &member.client_urls)
-            .map(|url| &url[..])
-            .collect();
-        let leader = responses[0].leader.as_ref().map(|leader| &leader.client_urls[0][..]);
-        let leader_is_listed =
-            servers.iter().map(|server| url(server)).any(|url| leader == Some(&url));
-        if responses.iter().all(|response| *response == responses[0])
-            && leader_is_listed
-            && servers.len() <= all.len()
-        {
-            return responses.into_iter().next().unwrap();
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let list =
+        async || futures_util::future::join_all(servers.iter().map(|server| members(server))).await;
+    let agree = |responses: &Vec<pdpb::GetMembersResponse>| {
+        let first = &responses[0];
+        let urls: BTreeSet<_> =
+            first.members.iter().flat_map(|member| &member.client_urls).collect();
+        let leader = first.leader.as_ref().map(|leader| &leader.client_urls[0]);
+
+        responses.iter().all(|response| response == first)
+            && servers.iter().any(|server| leader == Some(&url(server)))
+            && urls.len() >= servers.len()
+    };
+
+    eventually("the members agree on a leader", list, agree).await.remove(0)
 }
 
 /// Returns the member name of the server `named`, as reported by the server `observer`.
@@ -92,7 +86,7 @@ pub(crate) async fn start_three(test: u8) -> [Server; 3] {
     assert_eq!(known.members.len(), 3);
     // Wait until all members are voters, because a learner cannot replace the leader.
     let client = Scheduler::new([addr(1)], Duration::from_secs(60)).unwrap();
-    while !client.describe_members().await.unwrap().learners.is_empty() {}
+    wait_for_voters(&client).await;
     let mut members = [first, second, third];
     // On a slow machine, leadership may have moved to another member.
     let leader = known.leader.unwrap().client_urls;
@@ -168,12 +162,14 @@ async fn initial_members_form_one_cluster_and_survive_restart() {
         let all = addresses.clone();
         async move {
             let change = |config: &mut Config| {
-                (config.node.data_dir, config.scheduler.initial_cluster) = (data, all);
+                config.node.data_dir = data;
+                config.scheduler.initial_cluster = all;
                 config.storage.engine = EngineKind::Lsm;
             };
             start(&addr, change).await.unwrap()
         }
     };
+
     let mut cluster = None;
     for _ in 0..2 {
         let data_dirs: Vec<_> = (1..=3).map(|nth| dir.path().join(format!("{nth}"))).collect();
@@ -182,9 +178,11 @@ async fn initial_members_form_one_cluster_and_survive_restart() {
             start_member(&addresses[1], &data_dirs[1]),
             start_member(&addresses[2], &data_dirs[2]),
         );
+
         wait_for_agreement(&[&first, &second, &third]).await;
         let ids = [&first, &second, &third].map(|server| server.ready().cluster_id);
         assert_eq!(ids, [*cluster.get_or_insert(ids[0]); 3]);
+
         for server in [first, second, third] {
             server.shutdown(Duration::from_secs(5)).await;
         }

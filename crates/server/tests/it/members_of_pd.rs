@@ -18,6 +18,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use client::{Client, Options, scheduler::Scheduler};
+use eventually::eventually;
 use proto::pdpb;
 use server::{Config, Server, config::EngineKind};
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ use tonic::{Code, Request, Status};
 use types::{ApiMode, TimeStamp};
 
 use crate::{
-    common::{header, http, http_with, pd},
+    common::{header, http, http_with, pd, wait_for_voters},
     members::{address, name_of, start, start_three, url, wait_for_agreement},
     placement::bootstrap,
 };
@@ -39,12 +40,12 @@ pub(crate) async fn resign(servers: &mut [Server; 3]) {
     let old = url(&servers[0]);
     let path = "/pd/api/v1/leader/resign";
     assert_eq!(http(servers[0].ready().scheduler, "POST", path, "").await.0, 200);
-    let leader = loop {
+
+    let leader = async || {
         let leader = wait_for_agreement(&Vec::from_iter(servers.iter())).await.leader.unwrap();
-        if leader.client_urls[0] != old {
-            break leader.client_urls[0].clone();
-        }
+        leader.client_urls[0].clone()
     };
+    let leader = eventually("another member leads", leader, |leader| *leader != old).await;
     let leader = servers.iter().position(|server| url(server) == leader).unwrap();
     servers.swap(0, leader);
 }
@@ -102,6 +103,7 @@ async fn test_client_leader_change() {
 async fn test_leader_transfer_and_move_cluster() {
     let mut servers = start_three(8).await;
     let client = client(&servers).await;
+
     let (stop, stopped) = watch::channel(false);
     let clock = client.clone();
     let fetcher = tokio::spawn(async move {
@@ -113,14 +115,17 @@ async fn test_leader_transfer_and_move_cluster() {
         }
         latest
     });
+
     for _ in 0..3 {
         resign(&mut servers).await;
     }
+
     let mut newer = Vec::new();
     for host in 4..=6 {
         let join = |config: &mut Config| config.scheduler.join = vec![address(8, 1)];
         newer.push(start(&address(8, host), join).await.unwrap());
     }
+
     let older = BTreeSet::from_iter(servers.iter().map(url));
     let is_old = |member: &client::MemberInfo| older.contains(&member.client_urls[0]);
     for member in client.members().await.unwrap().iter().filter(|member| is_old(member)) {
@@ -130,6 +135,7 @@ async fn test_leader_transfer_and_move_cluster() {
         assert_eq!(server.stopped().await.code, types::Code::MemberGone);
     }
     assert_eq!(wait_for_agreement(&Vec::from_iter(&newer)).await.members.len(), 3);
+
     stop.send_replace(true);
     assert!(fetcher.await.unwrap() < client.timestamp().await.unwrap());
 }
@@ -148,10 +154,12 @@ async fn test_tso_follower_proxy() {
             };
             let Ok(direct) = fetch_ts(&servers[0], None).await else { continue };
             assert!(latest < proxied && proxied < direct, "{latest} {proxied} {direct}");
-            (latest, rounds) = (direct, rounds + 1);
+            latest = direct;
+            rounds += 1;
         }
         rounds
     });
+
     let rounds = futures_util::future::join_all(workers).await;
     assert!(rounds.iter().all(|rounds| *rounds > 0), "{rounds:?}");
 }
@@ -198,17 +206,18 @@ async fn test_get_region_from_follower() {
         Request::new(get)
     };
     assert_eq!(pd.get_region(get()).await.unwrap_err().message(), "not leader");
-    let found = loop {
+
+    let lookup = async || {
         let mut request = get();
         request.metadata_mut().insert("pd-allow-follower-handle", "".parse().unwrap());
         let response = pd.get_region(request).await.unwrap().into_inner();
-        match response.header.as_ref().unwrap().error.clone() {
-            None => break response,
-            // The follower may not have applied the log entry for the region yet. It then tells the
-            // client to ask the leader.
-            Some(error) => assert_eq!(error.r#type(), pdpb::ErrorType::RegionNotFound),
-        }
+        let Some(error) = &response.header.as_ref().unwrap().error else { return Some(response) };
+        // The follower may not have applied the log entry for the region yet. It then tells the
+        // client to ask the leader.
+        assert_eq!(error.r#type(), pdpb::ErrorType::RegionNotFound);
+        None
     };
+    let found = eventually("the follower knows the region", lookup, Option::is_some).await.unwrap();
     assert!(found.region.is_some() && found.leader.is_some(), "{found:?}");
 }
 
@@ -228,6 +237,7 @@ async fn test_retry_on_leader_change() {
         }
         requests
     });
+
     for _ in 0..3 {
         resign(&mut servers).await;
     }
@@ -289,6 +299,7 @@ async fn test_deleted_pd_joins_previous_cluster() {
     let path = format!("/pd/api/v1/members/name/{}", name_of(&first, &third).await);
     assert_eq!(http(first.ready().scheduler, "DELETE", &path, "").await.0, 200);
     drop(third);
+
     let dir = tempfile::tempdir().unwrap();
     let fourth_address = address(20, 4);
     let start_fourth = || {
@@ -300,12 +311,14 @@ async fn test_deleted_pd_joins_previous_cluster() {
     };
     let fourth = start_fourth().await.unwrap();
     let client = Scheduler::new([url(&first)], Duration::from_secs(60)).unwrap();
-    while !client.describe_members().await.unwrap().learners.is_empty() {}
+    wait_for_voters(&client).await;
+
     let name = name_of(&first, &fourth).await;
     let path = format!("/pd/api/v1/members/name/{name}");
     assert_eq!(http(first.ready().scheduler, "DELETE", &path, "").await.0, 200);
     assert_eq!(fourth.stopped().await.code, types::Code::MemberGone);
     fourth.shutdown(SHUTDOWN_TIMEOUT).await;
+
     let code = match start_fourth().await {
         Ok(server) => server.stopped().await.code,
         Err(error) => error.code(),
@@ -343,7 +356,8 @@ async fn test_member_delete() {
 
     let third_url = url(&third);
     let third_member = known.iter().find(|member| member.client_urls[0] == third_url).unwrap();
-    while delete(&format!("id/{}", third_member.member_id)).await != 200 {}
+    let delete_third = async || delete(&format!("id/{}", third_member.member_id)).await;
+    eventually("the member is removed", delete_third, |status| *status == 200).await;
     assert_eq!(third.stopped().await.code, types::Code::MemberGone);
     assert_eq!(wait_for_agreement(&[&first]).await.members.len(), 1);
 }
@@ -358,16 +372,13 @@ async fn test_redirect() {
     for server in &servers {
         assert_eq!(http(server.ready().scheduler, "GET", path, "").await, expected);
     }
+
     let resigning = "/pd/api/v1/leader/resign";
     assert_eq!(http(servers[0].ready().scheduler, "POST", resigning, "").await.0, 200);
     for server in &servers {
         // Requests fail until a new leader is elected.
-        let response = loop {
-            let response = http(server.ready().scheduler, "GET", path, "").await;
-            if response.0 == 200 {
-                break response;
-            }
-        };
+        let get = async || http(server.ready().scheduler, "GET", path, "").await;
+        let response = eventually("a new leader responds", get, |(status, _)| *status == 200).await;
         assert_eq!(response, expected);
     }
 }

@@ -459,6 +459,7 @@ async fn unknown_region_and_health_service_are_not_found() {
     let response = pd.scatter_region(scatter(999)).await.unwrap().into_inner();
     let error = response.header.unwrap().error.expect("scattering an unknown region should fail");
     assert_eq!(error.r#type(), pdpb::ErrorType::RegionNotFound);
+
     for (addr, known) in
         [(server.ready().store(), "tikvpb.Tikv"), (server.ready().scheduler, "pdpb.PD")]
     {

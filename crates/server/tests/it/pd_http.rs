@@ -84,6 +84,7 @@ async fn store_decommission_can_be_forced_and_cancelled() {
     let id = get(&server, "/pd/api/v1/stores").await["stores"][0]["store"]["id"].as_u64().unwrap();
     let path = format!("/pd/api/v1/store/{id}");
     let state = async || get(&server, &path).await["store"]["state_name"].clone();
+
     let (status, message) = call(&server, "DELETE", &path, Value::Null).await;
     let message = message.as_str().unwrap();
     assert_eq!(
@@ -97,9 +98,11 @@ async fn store_decommission_can_be_forced_and_cancelled() {
         ),
         "{message}"
     );
+
     let forced = format!("{path}?force=true");
     assert_eq!(call(&server, "DELETE", &forced, Value::Null).await.0, 200);
     assert_eq!(state().await, "Offline");
+
     assert_eq!(call(&server, "POST", &format!("{path}/state?state=Up"), Value::Null).await.0, 200);
     assert_eq!(state().await, "Up");
     assert_eq!(call(&server, "POST", &format!("{path}/state?state=x"), Value::Null).await.0, 400);

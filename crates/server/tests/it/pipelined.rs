@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use client::{Client, Options};
+use eventually::eventually;
 use proto::kvrpcpb::{
     BroadcastTxnStatusRequest, BufferBatchGetRequest, FlushRequest, KeyError, Mutation, Op,
     ResolveLockRequest, ScanLockRequest, StoreSafeTsRequest, TxnHeartBeatRequest, TxnStatus,
@@ -12,7 +13,7 @@ use server::{Config, Server};
 use types::{ApiMode, KeyRange, TimeStamp, key};
 
 use crate::{
-    common::{cluster, cluster_with},
+    common::{cluster, cluster_with, split_at},
     txn::{Txn, mutation},
 };
 
@@ -113,7 +114,7 @@ async fn readers_see_all_or_nothing_across_a_split() {
     let client = connect(&server).await;
     let start_ts = client.timestamp().await.unwrap().0;
     flush_rows(&mut Txn::at(&server, b"a").await, start_ts, 3_000).await;
-    while client.split_regions(&[key::encode(b"row00500")]).await.unwrap() < 100 {}
+    split_at(&client, &[key::encode(b"row00500")]).await;
     assert_eq!(count_visible(&client).await, 0);
 
     let mut left = Txn::at(&server, b"a").await;
@@ -147,12 +148,12 @@ async fn resolved_ts_follows_the_announced_min_commit_ts() {
     let client = connect(&server).await;
     let mut txn = Txn::at(&server, b"a").await;
     let mut store = txn.client.clone();
-    let mut wait_for_resolved_ts = async |at_least: u64| loop {
-        let response = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.unwrap();
-        match response.into_inner().safe_ts {
-            safe_ts if at_least <= safe_ts => return safe_ts,
-            _ => tokio::time::sleep(interval).await,
-        }
+    let mut wait_for_resolved_ts = async |at_least: u64| {
+        let safe_ts = async || {
+            let response = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.unwrap();
+            response.into_inner().safe_ts
+        };
+        eventually("the resolved timestamp advances", safe_ts, |safe_ts| *safe_ts >= at_least).await
     };
     let start_ts = client.timestamp().await.unwrap().0;
     flush_rows(&mut txn, start_ts, 1).await;

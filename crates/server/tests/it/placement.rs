@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use eventually::eventually;
 use proto::{eraftpb::ConfChangeType, metapb, pdpb, pdpb::pd_client::PdClient};
 use server::{Config, Roles, Server, config::EngineKind};
 use tokio::sync::mpsc;
@@ -148,13 +149,12 @@ async fn under_replicated_region_adds_learner_then_promotes_it() {
     region.region_epoch.as_mut().unwrap().conf_ver += 1;
     stream.report(&region, &[learner]);
     stream.report(&region, &[]);
-    let (kind, voter) = loop {
-        // Skip any resent `AddLearnerNode` steps that were still in flight.
-        let change = stream.next_change().await;
-        if change.0 != ConfChangeType::AddLearnerNode {
-            break change;
-        }
-    };
+    // Skip any resent `AddLearnerNode` steps that were still in flight.
+    let change = async || stream.next_change().await;
+    let (kind, voter) = eventually("the next step arrives", change, |(kind, _)| {
+        *kind != ConfChangeType::AddLearnerNode
+    })
+    .await;
     assert_eq!(
         (kind, voter.id, voter.role()),
         (ConfChangeType::AddNode, learner.id, metapb::PeerRole::Voter)
@@ -176,18 +176,19 @@ async fn newer_heartbeat_stream_replaces_older() {
     let mut older = HeartbeatStream::open(&server).await;
     let mut newer = HeartbeatStream::open(&server).await;
     let region = region(&[peer(11, 1)]);
+
     older.report(&region, &[]);
     assert_eq!(older.next_change().await.0, ConfChangeType::AddLearnerNode);
     newer.report(&region, &[]);
     assert_eq!(newer.next_change().await.0, ConfChangeType::AddLearnerNode);
-    let end = loop {
-        match older.responses.message().await {
-            Ok(Some(_)) => {}
-            Ok(None) => panic!("replaced stream should end with an error status"),
-            Err(status) => break status,
-        }
-    };
+
+    let message = async || older.responses.message().await;
+    let end =
+        eventually("the older stream ends", message, |message| !matches!(message, Ok(Some(_))))
+            .await
+            .expect_err("replaced stream should end with an error status");
     assert_eq!(end.code(), Code::Aborted, "{end}");
+
     // The scheduler pushes steps to the newer stream, so that stream receives the step again
     // without sending another heartbeat.
     assert_eq!(newer.next_change().await.0, ConfChangeType::AddLearnerNode);
@@ -199,6 +200,7 @@ async fn schedulerpb_serves_region_heartbeats() {
     bootstrap_three_stores(&server).await;
     let mut grpc = tonic::client::Grpc::new(dial(server.ready().scheduler).await);
     grpc.ready().await.unwrap();
+
     let report = pdpb::RegionHeartbeatRequest {
         header: header(&server),
         region: Some(region(&[peer(11, 1)])),
@@ -211,6 +213,7 @@ async fn schedulerpb_serves_region_heartbeats() {
     let codec = tonic_prost::ProstCodec::<_, pdpb::RegionHeartbeatResponse>::default();
     let mut responses =
         grpc.streaming(tonic::Request::new(reports), path, codec).await.unwrap().into_inner();
+
     let step = responses.message().await.unwrap().unwrap();
     assert_eq!(step.change_peer.unwrap().change_type(), ConfChangeType::AddLearnerNode);
 }
@@ -307,6 +310,7 @@ async fn split_regions_sends_split_step_to_leader() {
     let mut pd = bootstrap_three_stores(&server).await;
     let mut stream = HeartbeatStream::open(&server).await;
     stream.report(&region(&[peer(11, 1)]), &[]);
+
     let mut client = pd.clone();
     let request = pdpb::SplitRegionsRequest {
         header: header(&server),
@@ -315,8 +319,10 @@ async fn split_regions_sends_split_step_to_leader() {
         retry_limit: 0,
     };
     let splitting = tokio::spawn(async move { client.split_regions(request).await });
+
     let step = stream.next().await.split_region.expect("step should be a split");
     assert_eq!((step.policy(), &step.keys[..]), (pdpb::CheckPolicy::Usekey, &["m".into()][..]));
+
     let regions = halves("m").to_vec();
     let report = pdpb::ReportBatchSplitRequest { header: header(&server), regions };
     pd.report_batch_split(report).await.unwrap();
@@ -340,10 +346,12 @@ async fn max_replicas_is_fixed_at_bootstrap() {
         let response = pd(server).await.get_cluster_config(request).await.unwrap().into_inner();
         response.cluster.unwrap().max_peer_count
     };
+
     let server = scheduler(config(5)).await;
     bootstrap_three_stores(&server).await;
     assert_eq!(replicas(&server).await, 5);
     server.shutdown(Duration::from_secs(10)).await;
+
     let server = scheduler(config(3)).await;
     assert_eq!(
         replicas(&server).await,
@@ -358,18 +366,18 @@ async fn empty_decommissioned_store_becomes_tombstone() {
     let mut pd = bootstrap_three_stores(&server).await;
     let stream = HeartbeatStream::open(&server).await;
     stream.report(&region(&[peer(11, 1)]), &[]);
+
     let addr = server.ready().scheduler;
     let (status, response) = crate::common::http(addr, "DELETE", "/pd/api/v1/store/3", "").await;
     assert_eq!((status, response.as_str()), (200, "\"The store is set as Offline.\""));
-    loop {
-        match store_heartbeat(&server, &mut pd, 3).await {
-            Ok(state) => assert_eq!(state, metapb::NodeState::Removing),
-            Err(error) => {
-                assert_eq!(error, pdpb::ErrorType::StoreTombstone);
-                break;
-            }
-        }
-    }
+
+    let heartbeat = async || store_heartbeat(&server, &mut pd, 3).await;
+    let state = eventually("the store is removed", heartbeat, |state| {
+        *state != Ok(metapb::NodeState::Removing)
+    })
+    .await;
+    assert_eq!(state, Err(pdpb::ErrorType::StoreTombstone));
+
     assert_eq!(store_heartbeat(&server, &mut pd, 2).await, Ok(metapb::NodeState::Serving));
     let put = pdpb::PutStoreRequest { header: header(&server), store: Some(store(3)) };
     let rejection = pd.put_store(put).await.unwrap().into_inner().header.unwrap().error.unwrap();

@@ -152,6 +152,7 @@ async fn batch_may_exceed_single_request_size_limit() {
     let server = cluster_with(ApiMode::V1, high_memory).await;
     let context = context(&server, b"").await;
     let mut client = tikv(&server).await;
+
     // Clients do not limit the total size of a batch.
     let value = Bytes::from(vec![7; 4 << 20]);
     let put = |key: &'static str| {
@@ -164,6 +165,7 @@ async fn batch_may_exceed_single_request_size_limit() {
         ..BatchCommandsRequest::default()
     };
     assert!(5 * value.len() > types::limits::MESSAGE_BYTES_MAX);
+
     let mut responses =
         client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
     let mut completed = 0;
@@ -183,6 +185,7 @@ async fn tinykv_course_service_shares_the_port() {
     let mut client = TinyKvClient::new(dial(server.ready().store()).await);
     client.raw_put(put(&context, "k", "v")).await.unwrap();
     assert_eq!(client.raw_get(get(&context, "k")).await.unwrap().into_inner().value, "v");
+
     let scan = kvrpc::RawScanRequest {
         context: Some(context),
         limit: 10,
@@ -191,6 +194,7 @@ async fn tinykv_course_service_shares_the_port() {
     };
     let response = client.raw_scan(scan.clone()).await.unwrap().into_inner();
     assert_eq!((response.error.as_str(), response.kvs.len()), ("", 1));
+
     let response = client
         .raw_scan(kvrpc::RawScanRequest { cf: "nonsense".into(), ..scan })
         .await
@@ -271,11 +275,13 @@ async fn malformed_batch_ends_stream_after_earlier_responses() {
         ..BatchCommandsRequest::default()
     };
     let messages = [Raw::Batch(batch(1)), Raw::Bytes(b"\xff\xff\xff"), Raw::Batch(batch(2))];
+
     let mut client = tonic::client::Grpc::new(channel);
     client.ready().await.unwrap();
     let request = tonic::Request::new(tokio_stream::iter(messages));
     let path = "/tikvpb.Tikv/BatchCommands".parse().unwrap();
     let mut responses = client.streaming(request, path, RawCodec).await.unwrap().into_inner();
+
     assert_eq!(
         responses
             .message()

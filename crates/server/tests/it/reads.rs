@@ -103,6 +103,7 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
         config.server.end_point_memory_quota = ByteSize::mib(1);
     })
     .await;
+
     let mut txn = Txn::at(&server, b"key").await;
     let value = Bytes::from(vec![b'v'; VALUE]);
     let put = |number| Mutation { key: key(number), value: value.clone(), ..Mutation::default() };
@@ -117,6 +118,7 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
         };
         assert_eq!(txn.client.kv_commit(commit).await.unwrap().into_inner().error, None);
     }
+
     // Together, these responses are more than twenty times as large as the memory quota.
     let tasks = (0..32).map(|_| {
         let mut client = txn.client.clone();
@@ -130,6 +132,7 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
             };
             let scanned = client.kv_scan(scan).await.unwrap().into_inner();
             assert_eq!((scanned.region_error, scanned.pairs.len()), (None, 8));
+
             let keys = (0..8).map(key).collect();
             let batch = BatchGetRequest {
                 context: context.clone(),
@@ -139,14 +142,16 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
             };
             let got = client.kv_batch_get(batch).await.unwrap().into_inner();
             assert_eq!((got.region_error, got.pairs.len()), (None, 8));
+
             let get = GetRequest { context, key: key(9), version: 30, ..GetRequest::default() };
             let got = client.kv_get(get).await.unwrap().into_inner();
             assert_eq!((got.region_error, got.value.len()), (None, VALUE));
         })
     });
-    for tasks in tasks.collect::<Vec<_>>() {
-        tasks.await.unwrap();
+    for task in tasks.collect::<Vec<_>>() {
+        task.await.unwrap();
     }
+
     let context = Some(txn.context.clone());
     let scan = ScanRequest { context, limit: 12, version: 30, ..ScanRequest::default() };
     let rejected = txn.client.kv_scan(scan).await.unwrap().into_inner();

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
+use eventually::eventually;
 use serde_json::{Value, json};
 use server::{Config, Roles, Server, StartError, config::EngineKind};
 use tokio::{net::TcpSocket, time::timeout};
@@ -24,15 +25,17 @@ async fn store(
     config.server.status_addr = String::new();
     config.node.data_dir = dir.to_owned();
     change(&mut config);
-    loop {
-        let started = Server::start(config.clone(), Roles { scheduler: false, store: true }).await;
-        match started {
-            // A store that was just stopped may still be sending a report to the scheduler. That
-            // task keeps the engine open and the data directory locked for a moment, so retry.
-            Err(error) if error.code() == Code::DataDirLocked => tokio::task::yield_now().await,
-            started => return started,
-        }
-    }
+
+    // A store that was just stopped may still be sending a report to the scheduler. That
+    // task keeps the engine open and the data directory locked for a moment, so retry.
+    let start =
+        async || Server::start(config.clone(), Roles { scheduler: false, store: true }).await;
+    eventually(
+        "the data directory is unlocked",
+        start,
+        |started| !matches!(started, Err(error) if error.code() == Code::DataDirLocked),
+    )
+    .await
 }
 
 async fn stop(server: Server) {
@@ -89,11 +92,13 @@ async fn store_with_new_disk_replaces_old_store_immediately() {
     let scheduler = scheduler(|_| {}).await;
     let dir = tempfile::tempdir().unwrap();
     let at = |addr: SocketAddr| move |config: &mut Config| config.server.addr = addr.to_string();
+
     // Avoid 127.0.0.1, where another process can take a released port immediately.
     let free = "127.77.0.3:0".parse().unwrap();
     let first = store(&scheduler, &dir.path().join("first"), at(free)).await.unwrap();
     let addr = first.ready().store().unwrap();
     stop(first).await;
+
     let second = store(&scheduler, &dir.path().join("second"), at(addr)).await.unwrap();
     let stores = get(&scheduler, "/pd/api/v1/stores").await;
     let mut states: Vec<&str> = Vec::new();
@@ -152,8 +157,10 @@ async fn first_of_two_identical_data_dirs_wins() {
     let fast_heartbeats = |config: &mut Config| {
         config.raftstore.pd_store_heartbeat_tick_interval = Duration::from_millis(10);
     };
+
     stop(store(&scheduler, &original, fast_heartbeats).await.unwrap()).await;
     copy(&original, &copied);
+
     // The store with the copied directory starts first. It is accepted because the copy is up to
     // date and the original store is not running.
     let first = store(&scheduler, &copied, fast_heartbeats).await.unwrap();
@@ -190,12 +197,8 @@ async fn stores_reregister_with_restored_scheduler() {
     stop(running).await;
 
     let restored = on(addr, &older).await;
-    let both_known = async {
-        while get(&restored, "/pd/api/v1/stores").await["count"] != 2 {
-            tokio::task::yield_now().await;
-        }
-    };
-    timeout(TIMEOUT, both_known).await.expect("the second store should register again");
+    let stores = async || get(&restored, "/pd/api/v1/stores").await;
+    eventually("the second store registers again", stores, |stores| stores["count"] == 2).await;
     for server in [second, first, restored] {
         stop(server).await;
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use client::{Client, Direction, Options};
+use eventually::eventually;
 use server::Server;
 use types::{ApiMode, Cf, KeyRange};
 
@@ -11,15 +12,14 @@ use crate::common::{cluster_with, http};
 /// Fetches a timestamp, and waits until the minimum resolved timestamp reaches it.
 async fn wait_for_advance(server: &Server, client: &Client) {
     let now = client.timestamp().await.unwrap().0;
-    loop {
+    let resolved_ts = async || {
         let path = "/pd/api/v1/min-resolved-ts?scope=cluster";
         let (_, body) = http(server.ready().scheduler, "GET", path, "").await;
         let body: serde_json::Value = serde_json::from_str(&body).unwrap();
-        if (now..u64::MAX).contains(&body["min_resolved_ts"].as_u64().unwrap()) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+        body["min_resolved_ts"].as_u64().unwrap()
+    };
+    eventually("the resolved timestamp advances", resolved_ts, |ts| (now..u64::MAX).contains(ts))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

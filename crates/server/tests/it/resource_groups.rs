@@ -22,7 +22,7 @@ use tonic::{Code, Status, Streaming, transport::Channel};
 use types::ApiMode;
 
 use crate::{
-    common::{cluster, dial},
+    common::{cluster, dial, wait_for_voters},
     etcd,
     members::url,
     members_of_pd::resign,
@@ -115,6 +115,7 @@ impl Groups {
         }];
         let message =
             rm::TokenBucketsRequest { requests, client_unique_id: id, ..Default::default() };
+
         let responses = self.manager().acquire_token_buckets(stream::iter([message])).await;
         let response = responses?.into_inner().message().await?.unwrap();
         Ok(response.responses.first().map(|response| {
@@ -235,9 +236,11 @@ async fn clients_share_the_rate_unless_the_group_is_burstable() {
     let server = cluster(ApiMode::V1).await;
     let groups = Groups::of(&server).await;
     assert_eq!(groups.acquire("a", 1, 1e6).await.unwrap(), None);
+
     groups.add(group("a", 101, 101)).await.unwrap();
     assert_eq!(groups.acquire("a", 1, f64::NAN).await.unwrap(), Some((101.0, 101)));
     assert_eq!(groups.acquire("a", 1, f64::INFINITY).await.unwrap(), Some((101.0, 101)));
+
     let unlimited = (UNLIMITED as f64, -1);
     for (rate, burst_limit, share) in [
         (101, 101, (50.5, 51)),
@@ -324,7 +327,7 @@ async fn groups_survive_a_leader_change() {
     let second = start_scheduler(Some(&first)).await;
     let third = start_scheduler(Some(&first)).await;
     let client = Scheduler::new([url(&first)], Duration::from_secs(60)).unwrap();
-    while !client.describe_members().await.unwrap().learners.is_empty() {}
+    wait_for_voters(&client).await;
     let mut servers = [first, second, third];
     resign(&mut servers).await;
 

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
+use eventually::eventually;
 use proto::{
     kvrpcpb::{RawGetRequest, RawPutRequest},
     pdpb,
@@ -23,16 +24,16 @@ async fn scheduler(dir: &Path, addr: &str) -> Server {
 /// Splits a region at `key`, and returns the IDs of all regions.
 async fn split(scheduler: &Server, key: &'static str) -> BTreeSet<u64> {
     let mut pd = pd(scheduler).await;
-    loop {
+    let split = async || {
         let request = pdpb::SplitRegionsRequest {
             header: header(scheduler),
             split_keys: vec![key.into()],
             retry_limit: 30,
         };
-        if pd.split_regions(request).await.unwrap().into_inner().finished_percentage == 100 {
-            break;
-        }
-    }
+        pd.split_regions(request).await.unwrap().into_inner()
+    };
+    eventually("the region is split", split, |response| response.finished_percentage == 100).await;
+
     let scan = pdpb::ScanRegionsRequest { header: header(scheduler), ..Default::default() };
     let regions = pd.scan_regions(scan).await.unwrap().into_inner().region_metas;
     regions.iter().map(|region| region.id).collect()
@@ -86,22 +87,18 @@ async fn splits_after_restore_do_not_reuse_ids() {
     split(&restored, "d").await;
     // One region was created after the backup. The restored scheduler learns about it from the
     // region's next heartbeat.
-    let after = loop {
-        let after = split(&restored, "g").await;
-        if after.is_superset(&before) {
-            break after;
-        }
-    };
+    let regions = async || split(&restored, "g").await;
+    let after = eventually("all regions are known", regions, |ids| ids.is_superset(&before)).await;
     assert_eq!(after.len(), 5, "{before:?}, {after:?}");
+
     for key in keys {
-        let found = loop {
+        let read = async || {
             let context = Some(context(&restored, key.as_bytes()).await);
             let get = RawGetRequest { context, key: key.into(), ..Default::default() };
-            let found = client.raw_get(get).await.unwrap().into_inner();
-            if found.region_error.is_none() {
-                break found;
-            }
+            client.raw_get(get).await.unwrap().into_inner()
         };
+        let found =
+            eventually("the region serves reads", read, |found| found.region_error.is_none()).await;
         assert_eq!(found.value, key, "{found:?}");
     }
     store.shutdown(SHUTDOWN_TIMEOUT).await;

@@ -3,15 +3,16 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use eventually::eventually;
 use server::{Config, Roles, Server, config::EngineKind};
 use storage::RaftHandle;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional},
+    io::copy_bidirectional,
     net::{TcpListener, TcpStream},
 };
 use types::{ApiMode, Code, PeerRole, Region};
 
-use crate::common::http;
+use crate::common::{http, send_http};
 
 const SCHEDULER: Roles = Roles { scheduler: true, store: false };
 const STORE: Roles = Roles { scheduler: false, store: true };
@@ -35,16 +36,6 @@ async fn free_address() -> SocketAddr {
     TcpListener::bind("127.77.0.3:0").await.unwrap().local_addr().unwrap()
 }
 
-/// Sends an HTTP GET request and returns the raw response.
-async fn http_get(addr: SocketAddr, path: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(addr).await?;
-    let request = format!("GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await?;
-    Ok(response)
-}
-
 #[tokio::test]
 async fn store_waits_for_scheduler_and_reports_not_ready() {
     let endpoint = free_address().await;
@@ -52,18 +43,14 @@ async fn store_waits_for_scheduler_and_reports_not_ready() {
     let mut config = in_memory(&endpoint.to_string());
     config.server.status_addr = status.to_string();
     let starting = tokio::spawn(Server::start(config.clone(), STORE));
-    let text = loop {
-        // Each startup attempt briefly binds the status port and then closes it without responding,
-        // so retry on an empty response.
-        match http_get(status, "/readyz").await {
-            Ok(text) if !text.is_empty() => break text,
-            _ => tokio::task::yield_now().await,
-        }
-    };
-    assert!(text.starts_with("HTTP/1.1 503 "), "{text}");
+
+    // Each startup attempt briefly binds the status port and then closes it without responding.
+    let readiness = async || send_http(status, "GET", "/readyz", "Host: test\r\n", b"").await;
+    let response = eventually("the status port responds", readiness, Result::is_ok).await.unwrap();
+    let text = String::from_utf8(response.body).unwrap();
+    assert_eq!(response.status, 503, "{text}");
     assert!(text.contains(&format!("is starting: scheduler unavailable: {endpoint} ")), "{text}");
-    let text = http_get(status, "/livez").await.unwrap();
-    assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
+    assert_eq!(http(Some(status), "GET", "/livez", "").await.0, 200);
     assert!(!starting.is_finished());
 
     let mut scheduler_config = in_memory("");
@@ -124,16 +111,15 @@ async fn graceful_shutdown_transfers_leadership() {
     for _ in 0..3 {
         stores.push(Server::start(in_memory(&endpoint), STORE).await.unwrap());
     }
+
     // Wait for the scheduler to replicate the region to all three stores.
     let has_three_voters = |region: &Region| {
         region.peers.iter().filter(|peer| peer.role == PeerRole::Voter).count() == 3
     };
-    let first = loop {
-        match leader(&stores) {
-            Some((nth, region)) if has_three_voters(&region) => break nth,
-            _ => tokio::time::sleep(Duration::from_millis(5)).await,
-        }
-    };
+    let replicated = async || leader(&stores).filter(|(_, region)| has_three_voters(region));
+    let (first, _) =
+        eventually("the region has three voters", replicated, Option::is_some).await.unwrap();
+
     stores.remove(first).shutdown(Duration::from_secs(10)).await;
     assert!(leader(&stores).is_some(), "leadership should be transferred before shutdown returns");
 }

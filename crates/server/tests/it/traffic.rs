@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use client::{Client, Options, Pair};
+use eventually::eventually;
 use proto::pdpb;
 use serde_json::Value;
 use server::{Config, Server};
@@ -10,30 +11,11 @@ use types::{ApiMode, KeyRange, key};
 
 use crate::common::{cluster_with, header, http, pd};
 
-/// The pause between two polls, or between two requests of a steady load.
-const PAUSE: Duration = Duration::from_millis(5);
-
-/// The time after which a test gives up. A load-based split needs ten seconds.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
 async fn start(api: ApiMode, change: impl FnOnce(&mut Config)) -> (Server, Client) {
     let server = cluster_with(api, change).await;
     let endpoint = server.ready().scheduler.unwrap().to_string();
     let client = Client::connect([endpoint], Options::default()).await.unwrap();
     (server, client)
-}
-
-/// Repeats `attempt` until it returns a value.
-async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let attempts = async {
-        loop {
-            match attempt().await {
-                Some(found) => return found,
-                None => tokio::time::sleep(PAUSE).await,
-            }
-        }
-    };
-    tokio::time::timeout(TIMEOUT, attempts).await.unwrap_or_else(|_| panic!("timed out: {what}"))
 }
 
 /// Returns the sum of each of `fields` over the regions that the scheduler lists.
@@ -47,8 +29,8 @@ async fn reported<const N: usize>(server: &Server, fields: [&str; N]) -> [u64; N
 /// Waits until the scheduler lists this size in MiB, rounded up, and this key count.
 async fn expect_size(server: &Server, mib: u64, keys: u64) {
     let fields = ["approximate_size", "approximate_keys"];
-    let has_size = async || (reported(server, fields).await == [mib, keys]).then_some(());
-    until(&format!("{keys} keys in {mib} MiB"), has_size).await;
+    let what = format!("the scheduler lists {keys} keys in {mib} MiB");
+    eventually(&what, async || reported(server, fields).await, |size| *size == [mib, keys]).await;
 }
 
 /// Leaves a changed size as the only reason for a heartbeat, apart from traffic.
@@ -72,14 +54,18 @@ async fn deletion_and_expiry_shrink_the_reported_size() {
         config.storage.ttl_check_poll_interval = Duration::from_millis(100);
     })
     .await;
+
     let raw = client.raw();
     let pairs = (0..900).map(|number| Pair::new(name(number), vec![b'v'; 4000]));
     raw.batch_put(pairs, None).await.unwrap();
     expect_size(&server, 4, 900).await;
+
     raw.batch_delete((450..900).map(name)).await.unwrap();
     expect_size(&server, 2, 450).await;
+
     raw.delete_range(KeyRange::new(name(10), "l")).await.unwrap();
     expect_size(&server, 1, 10).await;
+
     let pairs = (0..10).map(|number| Pair::new(name(number), "v"));
     raw.batch_put(pairs, Some(Duration::from_secs(1))).await.unwrap();
     expect_size(&server, 1, 0).await;
@@ -93,17 +79,20 @@ async fn mvcc_gc_shrinks_the_reported_size() {
         config.gc.poll_safe_point_interval = Duration::from_millis(10);
     })
     .await;
+
     let mut txn = client.txn().begin().await.unwrap();
     for number in 0..300 {
         txn.put(name(number), vec![b'v'; 4000]).await.unwrap();
     }
     txn.commit().await.unwrap();
     expect_size(&server, 2, 300).await;
+
     let mut txn = client.txn().begin().await.unwrap();
     for number in 0..300 {
         txn.delete(name(number)).await.unwrap();
     }
     txn.commit().await.unwrap();
+
     // The scan resolves any locks that are left, as a GC round must.
     let scanned = client.txn().begin().await.unwrap().scan(KeyRange::all(), 1).await;
     assert_eq!(scanned.unwrap(), []);
@@ -119,11 +108,13 @@ async fn store_counts_each_request_once() {
     let views = server.storage().unwrap().raft().views();
     let raw = client.raw();
     let txns = client.txn();
+
     raw.batch_put((0..4).map(|number| Pair::new(name(number), "value")), None).await.unwrap();
     raw.get(name(0)).await.unwrap();
     raw.batch_get([name(1), name(2)]).await.unwrap();
     raw.scan(KeyRange::new("k", "l"), 3).await.unwrap();
     raw.delete(name(0)).await.unwrap();
+
     let mut txn = txns.begin().await.unwrap();
     txn.put(name(0), "value").await.unwrap();
     txn.commit().await.unwrap();
@@ -131,12 +122,14 @@ async fn store_counts_each_request_once() {
     txn.get(name(0)).await.unwrap();
     txn.batch_get([name(0)]).await.unwrap();
     txn.scan(KeyRange::new("k", "l"), 1).await.unwrap();
+
     // The second reading from now is certain to include all of the requests.
     let mut total = views.store_traffic();
     for _ in 0..2 {
-        let is_newer = async || Some(views.store_traffic()).filter(|newer| *newer != total);
-        total = until("a reading", is_newer).await;
+        let reading = async || views.store_traffic();
+        total = eventually("the store takes a reading", reading, |newer| *newer != total).await;
     }
+
     // Each pair has a keyspace prefix of 4 bytes, a key of 5 bytes and a value of 5 bytes.
     assert_eq!((total.totals.keys_read, total.totals.bytes_read), (9, 9 * 14));
     // The transaction commits in one or in two phases.
@@ -155,22 +148,29 @@ async fn heartbeats_carry_the_traffic() {
     let mut pd = pd(&server).await;
     let store_id = server.storage().unwrap().ident().store_id.0;
     let fields = ["read_keys", "read_bytes", "written_keys", "written_bytes"];
-    let (region, store) = until("reported traffic", async || {
+
+    let traffic = async || {
         raw.put("a", "123456789").await.unwrap();
         raw.get("a").await.unwrap();
         let region = reported(&server, fields).await;
         let request = pdpb::GetStoreRequest { header: header(&server), store_id };
         let stats = pd.get_store(request).await.unwrap().into_inner().stats.unwrap();
         let store = [stats.keys_read, stats.bytes_read, stats.keys_written, stats.bytes_written];
-        (!region.contains(&0) && !store.contains(&0)).then_some((region, store))
+        (region, store)
+    };
+    let (region, store) = eventually("traffic is reported", traffic, |(region, store)| {
+        !region.contains(&0) && !store.contains(&0)
     })
     .await;
+
     // A reading can fall between the two counters of a request.
     for [keys_read, bytes_read, keys_written, bytes_written] in [region, store] {
         assert!(bytes_read.abs_diff(10 * keys_read) <= 10, "{region:?} {store:?}");
         assert!(bytes_written.abs_diff(10 * keys_written) <= 10, "{region:?} {store:?}");
     }
-    until("no traffic", async || (reported(&server, fields).await == [0; 4]).then_some(())).await;
+
+    eventually("traffic stops", async || reported(&server, fields).await, |sums| *sums == [0; 4])
+        .await;
 }
 
 /// Reads 100 keys evenly until the region splits. Returns the split key as it is stored.
@@ -180,10 +180,11 @@ async fn split_key_under_load(api: ApiMode, is_txn: bool) -> Vec<u8> {
     if !is_txn {
         client.raw().put(name(0), "v").await.unwrap();
     }
+
     let storage = server.storage().unwrap();
     let before = storage.regions();
     let mut number = 0;
-    until("a load-based split", async || {
+    let read = async || {
         number = (number + 37) % 100;
         if is_txn {
             txn.begin().await.unwrap().get(name(number)).await.unwrap()
@@ -192,9 +193,8 @@ async fn split_key_under_load(api: ApiMode, is_txn: bool) -> Vec<u8> {
         };
         let mut starts = storage.regions().into_iter().map(|region| region.range.start);
         starts.find(|start| before.iter().all(|region| region.range.start != start))
-    })
-    .await
-    .to_vec()
+    };
+    eventually("the load splits the region", read, Option::is_some).await.unwrap().to_vec()
 }
 
 #[tokio::test]

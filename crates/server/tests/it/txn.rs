@@ -192,6 +192,7 @@ async fn resolves_locks_of_abandoned_transaction() {
         txn.prewrite(start, vec![mutation(Op::Put, "a", "1"), mutation(Op::Put, "b", "2")]).await,
         []
     );
+
     let status = |current_ts| CheckTxnStatusRequest {
         context: Some(context.clone()),
         primary_key: "a".into(),
@@ -204,6 +205,7 @@ async fn resolves_locks_of_abandoned_transaction() {
     assert_eq!((alive.lock_ttl, alive.action()), (3000, kvrpcpb::Action::NoAction));
     let expired = txn.client.kv_check_txn_status(status(5000 << 18)).await.unwrap().into_inner();
     assert_eq!((expired.lock_ttl, expired.action()), (0, kvrpcpb::Action::TtlExpireRollback));
+
     let scan = || ScanLockRequest {
         context: Some(context.clone()),
         max_version: u64::MAX,
@@ -211,6 +213,7 @@ async fn resolves_locks_of_abandoned_transaction() {
     };
     let locks = txn.client.kv_scan_lock(scan()).await.unwrap().into_inner().locks;
     assert_eq!(locks.iter().map(|lock| &lock.key[..]).collect::<Vec<_>>(), [b"b"]);
+
     let resolve = ResolveLockRequest {
         context: Some(context.clone()),
         start_version: start,
@@ -220,6 +223,7 @@ async fn resolves_locks_of_abandoned_transaction() {
     assert_eq!((resolved.region_error, resolved.error), (None, None));
     assert!(txn.client.kv_scan_lock(scan()).await.unwrap().into_inner().locks.is_empty());
     assert!(txn.get(5001 << 18, "b").await.not_found);
+
     // A prewrite that arrives after the rollback is rejected.
     let late = txn.prewrite(start, vec![mutation(Op::Put, "a", "1")]).await;
     assert!(late[0].conflict.is_some(), "{late:?}");
@@ -230,12 +234,14 @@ async fn one_pc_and_async_commit_ts_exceed_prior_reads() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, &key::encode(b"a")).await;
     let mut txn = Txn { client: tikv(&server).await, context: context.clone() };
+
     // Read at a timestamp slightly ahead of the TSO.
     let ts_request = pdpb::GetMinTsRequest { header: header(&server) };
     let now =
         pd(&server).await.get_min_ts(ts_request).await.unwrap().into_inner().timestamp.unwrap();
     let read_at = ((now.physical + 30_000) as u64) << 18;
     assert!(txn.get(read_at, "a").await.not_found);
+
     let request = |key: &'static str, try_one_pc| PrewriteRequest {
         context: Some(context.clone()),
         mutations: vec![mutation(Op::Put, key, "1")],
@@ -250,6 +256,7 @@ async fn one_pc_and_async_commit_ts_exceed_prior_reads() {
     assert!(one_pc.errors.is_empty() && read_at < one_pc.one_pc_commit_ts, "{one_pc:?}");
     assert!(txn.get(read_at, "a").await.not_found);
     assert_eq!(txn.get(one_pc.one_pc_commit_ts, "a").await.value, "1");
+
     let asynchronous = txn.client.kv_prewrite(request("b", false)).await.unwrap().into_inner();
     assert!(read_at < asynchronous.min_commit_ts, "{asynchronous:?}");
     let at = asynchronous.min_commit_ts;
@@ -272,9 +279,11 @@ async fn raw_cluster_rejects_transactions() {
         let put = kvrpcpb::RawPutRequest { cf: cf.into(), ..put.clone() };
         assert_eq!(client.raw_put(put).await.unwrap().into_inner().error, "");
     }
+
     let mut txn = Txn { client, context };
     let rejected = txn.prewrite(10, vec![mutation(Op::Put, "a", "1")]).await;
     assert!(rejected[0].abort.contains("raw data"), "{rejected:?}");
+
     // Raw data in the lock and write column families is not misread as MVCC records, and remains
     // readable.
     let scanned = txn.scan(u64::MAX).await;
@@ -290,6 +299,7 @@ async fn tinykv_course_service_uses_its_own_enum_values() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, &key::encode(b"a")).await;
     let mut client = TinyKvClient::new(dial(server.ready().store()).await);
+
     // Op 3 means Lock in the TinyKV course's protocol, but Rollback in TiKV's.
     let prewrite = PrewriteRequest {
         context: Some(context.clone()),
@@ -300,6 +310,7 @@ async fn tinykv_course_service_uses_its_own_enum_values() {
         ..PrewriteRequest::default()
     };
     assert!(client.kv_prewrite(prewrite).await.unwrap().into_inner().errors.is_empty());
+
     let status = kvrpc::CheckTxnStatusRequest {
         context: Some(context),
         primary_key: "z".into(),
@@ -323,12 +334,15 @@ async fn commit_without_prewrite_fails_unless_course_compat_is_set() {
             commit_version: 11,
             ..CommitRequest::default()
         };
+
         let mut course = TinyKvClient::new(dial(server.ready().store()).await);
         let response = course.kv_commit(commit.clone()).await.unwrap().into_inner();
         assert_eq!((response.error.is_none(), response.region_error), (compat, None));
+
         let response = tikv(&server).await.kv_commit(commit).await.unwrap().into_inner();
         let error = response.error.expect("the compat setting should not affect the TiKV service");
         assert!(error.txn_lock_not_found.is_some() && !error.retryable.is_empty(), "{error:?}");
+
         // Nothing was written, with or without the compat setting.
         let mut txn = Txn { client: tikv(&server).await, context };
         assert!(txn.get(u64::MAX, "a").await.not_found);
@@ -343,6 +357,7 @@ async fn rejects_prewrite_exceeding_raft_entry_size() {
         key: number.to_be_bytes().to_vec().into(),
         ..mutation(Op::Put, "", "v")
     };
+
     // The request is only 1.5 MiB, but each of the 100,000 locks repeats the 8 KiB primary key. The
     // Raft entry would be about 800 MiB.
     let request = PrewriteRequest {
@@ -352,6 +367,7 @@ async fn rejects_prewrite_exceeding_raft_entry_size() {
         start_version: 10,
         ..PrewriteRequest::default()
     };
+
     let response = txn.client.kv_prewrite(request).await.unwrap().into_inner();
     let rejected = response.region_error.unwrap().raft_entry_too_large.unwrap();
     assert!(rejected.entry_size > 100_000 * (8 << 10), "{rejected:?}");

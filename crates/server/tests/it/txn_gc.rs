@@ -8,6 +8,7 @@ mod tidb;
 
 use std::time::Duration;
 
+use eventually::eventually;
 use proto::{
     kvrpcpb::{
         self, BatchGetRequest, GcRequest, MvccGetByKeyRequest, Op, PrewriteRequest, ScanLockRequest,
@@ -60,7 +61,13 @@ async fn write_fixture(txn: &mut Txn) {
 /// Waits for a GC pass to finish. GC processes keys in order and `d` is the last key, so the pass
 /// is complete once the records of `d` are gone.
 async fn wait_for_gc(txn: &mut Txn) {
-    while !versions(txn, "d").await.is_empty() {}
+    wait_for_versions(txn, "d", &[]).await;
+}
+
+/// Waits until [`versions`] returns `expected` for `key`.
+async fn wait_for_versions(txn: &mut Txn, key: &'static str, expected: &[u64]) {
+    let what = format!("key {key:?} has the versions {expected:?}");
+    eventually(&what, async || versions(txn, key).await, |found| found == expected).await;
 }
 
 fn poll_frequently(config: &mut Config) {
@@ -73,6 +80,7 @@ async fn gc_removes_old_versions_and_rejects_reads_below_safe_point() {
     let mut txn = Txn::at(&server, b"a").await;
     write_fixture(&mut txn).await;
     assert_eq!(versions(&mut txn, "c").await, [15, 13]);
+
     set_safe_point(&server, 25).await;
     wait_for_gc(&mut txn).await;
     for key in ["a", "b"] {
@@ -86,6 +94,7 @@ async fn gc_removes_old_versions_and_rejects_reads_below_safe_point() {
         assert!(rejected.abort.contains(TOO_OLD), "{rejected:?}");
     }
     assert_eq!(versions(&mut txn, "c").await, [0; 0]);
+
     // Scans and batch gets also report the error in a `KvPair`, because some clients only check the
     // pairs for errors.
     let pairs = txn.scan(24).await;
@@ -98,12 +107,14 @@ async fn gc_removes_old_versions_and_rejects_reads_below_safe_point() {
     };
     let pairs = txn.client.kv_batch_get(batch).await.unwrap().into_inner().pairs;
     assert!(pairs[0].error.as_ref().unwrap().abort.contains(TOO_OLD), "{pairs:?}");
+
     // A late prewrite of a rolled-back transaction is still rejected, even though GC has removed
     // its rollback record.
     for start in [16, 24] {
         let rejected = txn.prewrite(start, vec![mutation(Op::Put, "d", "late")]).await;
         assert!(rejected[0].abort.contains(TOO_OLD), "{rejected:?}");
     }
+
     // A transaction may start exactly at the safe point, because TiDB stops GC at its start.
     txn.put(25, 27, &["d"], "in time").await;
     assert_eq!(txn.get(27, "d").await.value, "in time");
@@ -150,12 +161,14 @@ async fn v2_gc_removes_versions_and_keeps_raw_data() {
         ..Default::default()
     };
     assert_eq!(raw.client.raw_put(put.clone()).await.unwrap().into_inner().error, "");
+
     let mut txn = Txn::at(&server, KEY.as_bytes()).await;
     txn.context.api_version = kvrpcpb::ApiVersion::V2.into();
     txn.put(10, 11, &[KEY], "1").await;
     txn.put(20, 21, &[KEY], "2").await;
+
     set_safe_point(&server, 25).await;
-    while versions(&mut txn, KEY).await != [21] {}
+    wait_for_versions(&mut txn, KEY, &[21]).await;
     let get = kvrpcpb::RawGetRequest { context: put.context, key: put.key, cf: put.cf };
     assert_eq!(raw.client.raw_get(get).await.unwrap().into_inner().value, "raw");
 }
@@ -219,12 +232,11 @@ async fn rejects_far_future_timestamps() {
     let storage = server.storage().unwrap();
     for far in [u64::MAX - 1, u64::MAX] {
         let mut pass = GcPass::new(storage, TimeStamp(far));
-        let rejected = loop {
+        let step = async || {
             assert!(!pass.is_finished(), "GC pass should fail before it finishes");
-            if let Err(error) = pass.step(storage).await {
-                break error;
-            }
+            pass.step(storage).await
         };
+        let rejected = eventually("the GC pass fails", step, Result::is_err).await.unwrap_err();
         assert!(rejected.to_string().contains(FUTURE), "{rejected}");
     }
     assert_eq!(versions(&mut txn, "a").await, [at + 1, at]);

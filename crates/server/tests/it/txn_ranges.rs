@@ -1,5 +1,6 @@
 //! End-to-end tests of range operations: `KvDeleteRange`, `UnsafeDestroyRange` and `SplitRegion`.
 
+use eventually::eventually;
 use proto::{
     kvrpcpb::{
         self, DeleteRangeRequest, Op, SplitRegionRequest, SplitRegionResponse,
@@ -122,9 +123,11 @@ async fn splits_region_at_user_keys() {
     assert_eq!(current.len(), 3);
     let mut last = Txn::at(&server, b"z").await;
     assert_eq!(last.context.region_id, response.regions[2].id);
-    while last.get(11, "z").await.region_error.is_some() {
+    let region_error = async || {
         last = Txn::at(&server, b"z").await;
-    }
+        last.get(11, "z").await.region_error
+    };
+    eventually("the new region serves reads", region_error, Option::is_none).await;
     assert_eq!(last.get(11, "z").await.value, "1");
 
     // Use the deprecated `split_key` field. A two-way split also sets `left` and `right`. Splitting
@@ -176,6 +179,7 @@ async fn raw_split_keys_use_stored_encoding() {
         if api == ApiMode::V2 {
             context.api_version = kvrpcpb::ApiVersion::V2.into();
         }
+
         let split = SplitRegionRequest {
             context: Some(context),
             split_keys: vec![b"r\0\0\0m"[..].into()],
@@ -198,6 +202,7 @@ async fn raw_scan_continues_past_longest_encoded_split_key() {
     };
     let response = tikv(&server).await.split_region(split).await.unwrap().into_inner();
     assert!(response.regions[1].start_key.len() > limits::KEY_BYTES_MAX);
+
     let endpoints = [server.ready().scheduler.unwrap().to_string()];
     let raw = client::Client::connect(endpoints, client::Options::default()).await.unwrap().raw();
     for key in ["a", "z"] {
@@ -206,6 +211,7 @@ async fn raw_scan_continues_past_longest_encoded_split_key() {
     for direction in [client::Direction::Forward, client::Direction::Reverse] {
         assert_eq!(raw.scan_with(KeyRange::all(), 9, direction, true).await.unwrap().len(), 2);
     }
+
     raw.delete_range(KeyRange::new("a", "zz")).await.unwrap();
     assert_eq!(raw.get("z").await.unwrap(), None);
 }

@@ -24,6 +24,7 @@ const LONG: &str = const {
 async fn write_fixture(txn: &mut Txn) {
     txn.put(10, 20, &["a"], LONG).await;
     txn.put(30, 40, &["a", "b"], "short").await;
+
     let context = Some(txn.context.clone());
     let prewrite = PrewriteRequest {
         context: context.clone(),
@@ -39,6 +40,7 @@ async fn write_fixture(txn: &mut Txn) {
     };
     let response = txn.client.kv_prewrite(prewrite).await.unwrap().into_inner();
     assert_eq!(response.errors, []);
+
     let rollback = proto::kvrpcpb::BatchRollbackRequest {
         context,
         keys: vec!["b".into()],
@@ -73,6 +75,7 @@ fn info_of_a() -> MvccInfo {
         short_value: short_value.into(),
         ..MvccWrite::default()
     };
+
     MvccInfo {
         lock: Some(lock),
         writes: vec![put(30, 40, "short"), put(10, 20, "")],

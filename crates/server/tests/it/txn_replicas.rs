@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use eventually::eventually;
 use proto::{
     kvrpcpb::{
         self, BatchGetRequest, GetRequest, GetResponse, Op, PrewriteRequest, RawGetRequest,
@@ -17,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use types::{ApiMode, TimeStamp};
 
 use crate::{
-    common::{cluster_with, context, header, http, pd, tikv},
+    common::{Deadline, cluster_with, context, header, http, pd, tikv},
     txn::{Txn, mutation},
 };
 
@@ -37,15 +38,18 @@ async fn start_three_replicas(interval: Duration) -> (Server, Vec<Replica>) {
         config.schedule.leader_schedule_limit = 0;
     })
     .await;
+
     let mut pd = pd(&server).await;
-    let voters = loop {
+    let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
+    let peers = async || {
         let request = pdpb::GetRegionRequest { header: header(&server), ..Default::default() };
-        let region = pd.get_region(request).await.unwrap().into_inner().region.unwrap();
-        let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
-        if region.peers.len() == 3 && region.peers.iter().all(is_voter) {
-            break region.peers;
-        }
+        pd.get_region(request).await.unwrap().into_inner().region.unwrap().peers
     };
+    let voters = eventually("the region has three voters", peers, |peers| {
+        peers.len() == 3 && peers.iter().all(is_voter)
+    })
+    .await;
+
     let mut replicas = Vec::new();
     for peer in voters {
         let request = pdpb::GetStoreRequest { header: header(&server), store_id: peer.store_id };
@@ -95,7 +99,7 @@ impl Replica {
         key: &'static str,
         version: u64,
     ) -> GetResponse {
-        loop {
+        let read = async || {
             let got = self.get(self.read_context(leader, true), key, version).await;
             let Some(error) = &got.region_error else { return got };
             let not_ready = error
@@ -103,7 +107,10 @@ impl Replica {
                 .as_ref()
                 .expect("the only region error should be DataIsNotReady");
             assert!(not_ready.safe_ts < version, "{not_ready:?}");
-        }
+            got
+        };
+        eventually("the replica serves the stale read", read, |got| got.region_error.is_none())
+            .await
     }
 
     async fn safe_ts(&mut self) -> u64 {
@@ -120,13 +127,16 @@ async fn scheduler_reports_min_resolved_ts() {
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "1")]).await, []);
     let commit = now(&server).await;
     assert_eq!(txn.commit(start, commit, &["a"]).await.error, None);
+
     let get = async |query: &str| {
         let path = format!("/pd/api/v1/min-resolved-ts{query}");
         let (status, response) = http(server.ready().scheduler, "GET", &path, "").await;
         assert_eq!(status, 200, "{query}: {response}");
         serde_json::from_str::<serde_json::Value>(&response).unwrap()
     };
-    while get("").await["min_resolved_ts"].as_u64().unwrap() < commit {}
+    let resolved_ts = async || get("").await["min_resolved_ts"].as_u64().unwrap();
+    eventually("the commit is resolved", resolved_ts, |ts| *ts >= commit).await;
+
     let leader = txn.context.peer.unwrap().store_id.to_string();
     let all = get("?scope=cluster").await;
     let stores = all["stores_min_resolved_ts"].as_object().unwrap();
@@ -139,10 +149,12 @@ async fn scheduler_reports_min_resolved_ts() {
             "only store {leader} should report a resolved timestamp: {all}"
         );
     }
+
     let one = get(&format!("?scope={leader},77")).await;
     assert_eq!(one["stores_min_resolved_ts"]["77"], u64::MAX);
     assert!(all["min_resolved_ts"].as_u64() <= one["min_resolved_ts"].as_u64(), "{all} {one}");
     assert!(commit <= get(&format!("/{leader}")).await["min_resolved_ts"].as_u64().unwrap());
+
     let (status, _) =
         http(server.ready().scheduler, "GET", "/pd/api/v1/min-resolved-ts?scope=x", "").await;
     assert_eq!(status, 400);
@@ -178,7 +190,8 @@ async fn replicas_serve_stale_reads_up_to_safe_ts() {
         let batch = BatchGetRequest { context, keys, version: commits[0], ..Default::default() };
         let pairs = replica.client.kv_batch_get(batch).await.unwrap().into_inner().pairs;
         assert_eq!(pairs.iter().map(|pair| &pair.value[..]).collect::<Vec<_>>(), [b"1"]);
-        while replica.safe_ts().await < later {}
+        let safe_ts = async || replica.safe_ts().await;
+        eventually("the safe timestamp advances", safe_ts, |ts| *ts >= later).await;
     }
 
     // A pending transaction can commit at any timestamp after its start timestamp, so the safe
@@ -187,7 +200,8 @@ async fn replicas_serve_stale_reads_up_to_safe_ts() {
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "3")]).await, []);
     let between = now(&server).await;
     for replica in &mut replicas {
-        while replica.safe_ts().await < start {}
+        let safe_ts = async || replica.safe_ts().await;
+        eventually("the safe timestamp advances", safe_ts, |ts| *ts >= start).await;
         assert_eq!(replica.get(replica.read_context(&leader, true), "a", start).await.value, "2");
         let got = replica.get(replica.read_context(&leader, true), "a", between).await;
         if replica.peer == leader.peer.unwrap() {
@@ -214,11 +228,13 @@ async fn replica_read_pushes_commit_ts_past_read_ts() {
     let (server, mut replicas) = start_three_replicas(Duration::ZERO).await;
     let mut txn = Txn::at(&server, b"a").await;
     let leader = txn.context.clone();
+
     for replica in &mut replicas {
         let start = now(&server).await;
         let read_at = now(&server).await;
         let got = replica.get(replica.read_context(&leader, false), "a", read_at).await;
         assert_eq!((got.region_error, got.error), (None, None));
+
         let request = PrewriteRequest {
             context: Some(leader.clone()),
             mutations: vec![mutation(Op::Put, "a", "1")],
@@ -230,6 +246,7 @@ async fn replica_read_pushes_commit_ts_past_read_ts() {
         };
         let one = txn.client.kv_prewrite(request).await.unwrap().into_inner();
         assert!(one.errors.is_empty() && read_at < one.one_pc_commit_ts, "{one:?}");
+
         // The write is immediately visible on the replica at its commit timestamp.
         let after =
             replica.get(replica.read_context(&leader, false), "a", one.one_pc_commit_ts).await;
@@ -237,6 +254,7 @@ async fn replica_read_pushes_commit_ts_past_read_ts() {
         // The safe timestamp stays at zero because resolved-ts is disabled.
         assert_eq!(replica.safe_ts().await, 0);
     }
+
     // Reads on a follower also encounter locks.
     let start = now(&server).await;
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "2")]).await, []);
@@ -275,7 +293,8 @@ async fn transfer(server: &Server, region_id: u64, to: u64) {
     let path = "/pd/api/v1/operators";
     let (status, body) = http(server.ready().scheduler, "POST", path, &operator).await;
     assert_eq!(status, 200, "{body}");
-    while context(server, b"").await.peer.is_none_or(|leader| leader.store_id != to) {}
+    let leader = async || context(server, b"").await.peer.map(|leader| leader.store_id);
+    eventually("the leader has moved", leader, |store| *store == Some(to)).await;
 }
 
 #[tokio::test]
@@ -285,6 +304,7 @@ async fn gc_revisits_region_after_regaining_leadership() {
     for start in [10, 20, 30] {
         txn.put(start, start + 1, &["a"], "1").await;
     }
+
     let region = txn.context.region_id;
     let local_store = txn.context.peer.unwrap().store_id;
     let other = replicas.iter().map(|replica| replica.peer.store_id).find(|id| *id != local_store);
@@ -292,17 +312,23 @@ async fn gc_revisits_region_after_regaining_leadership() {
     let storage = server.storage().unwrap();
     let mut pass = GcPass::new(storage, TimeStamp(25));
     let mut removed = 0;
+    let deadline = Deadline::new("the GC pass finishes");
     while !pass.is_finished() {
+        deadline.check();
         removed += pass.step(storage).await.unwrap();
     }
     assert_eq!(removed, 0, "GC should skip a region that another store leads");
+
     transfer(&server, region, local_store).await;
-    while removed == 0 {
+    let step = async || {
         pass.queue_new_leaders(storage);
-        removed += pass.step(storage).await.unwrap();
-    }
+        pass.step(storage).await.unwrap()
+    };
+    eventually("GC revisits the region", step, |removed| *removed > 0).await;
+
     // A region that GC has already processed is not revisited.
     while !pass.is_finished() {
+        deadline.check();
         pass.step(storage).await.unwrap();
     }
     pass.queue_new_leaders(storage);
@@ -315,9 +341,11 @@ async fn follower_encodes_destroy_range_bounds() {
     let (server, mut replicas) = start_three_replicas(Duration::ZERO).await;
     let mut txn = Txn::at(&server, b"a").await;
     txn.put(10, 11, &[KEY], "1").await;
+
     for replica in &mut replicas {
         let context = replica.read_context(&txn.context, false);
         assert_eq!(replica.get(context.clone(), KEY, 100).await.value, "1");
+
         // The store must encode these bounds. The stored key has a marker byte after every eight
         // bytes, so the unencoded range would not contain it.
         let destroy = UnsafeDestroyRangeRequest {

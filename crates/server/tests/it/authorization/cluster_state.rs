@@ -70,12 +70,14 @@ async fn move_safe_points(rig: &Rig, caller: &str, target: u64) {
     let header = || rig.header();
     let _ = update_service(rig, caller, "gc_worker", i64::MAX, target).await;
     let _ = set_barrier(rig, caller, "gc_worker", target).await;
+
     let scheduler = rig.server.ready().scheduler.unwrap().to_string();
     let key = "/tidb/store/gcworker/saved_safe_point".into();
     let value = target.to_string().into();
     let _ = KvClient::new(rig.channel(caller, &scheduler))
         .put(PutRequest { key, value, ..Default::default() })
         .await;
+
     let _ = pd
         .advance_txn_safe_point(pdpb::AdvanceTxnSafePointRequest {
             header: header(),
@@ -106,6 +108,7 @@ async fn only_admins_advance_safe_points_and_never_into_future() {
         let state = state(&rig).await;
         (state.txn_safe_point, state.gc_safe_point)
     };
+
     for caller in ["reports", "read", "orders", "write", "admin", "peer"] {
         for target in [now + 60 * MINUTE, u64::MAX] {
             move_safe_points(&rig, caller, target).await;
@@ -114,10 +117,12 @@ async fn only_admins_advance_safe_points_and_never_into_future() {
     }
     let error = update_service(&rig, "admin", "gc_worker", i64::MAX, u64::MAX).await.unwrap_err();
     assert!(error.message().contains("the target is in the future"), "{error}");
+
     for caller in ["reports", "read", "orders", "write"] {
         move_safe_points(&rig, caller, now).await;
         assert_eq!(safe_points().await, (0, 0), "{caller}");
     }
+
     move_safe_points(&rig, "admin", now).await;
     assert_eq!(safe_points().await, (now, now));
 }

@@ -1,5 +1,6 @@
 //! Tests of restricted callers with pipelined transactions, shared locks and lock wait lists.
 
+use eventually::eventually;
 use proto::{
     kvrpcpb::{
         BufferBatchGetRequest, FlushRequest, GetLockWaitInfoRequest, Mutation, Op,
@@ -84,10 +85,12 @@ async fn limited_reader_neither_learns_nor_resolves_the_primaries_of_holders() {
         );
         holders.push(start_ts);
     }
+
     for keys in [Vec::new(), vec![key.clone()]] {
         let rollback = ResolveLockRequest { start_version: holders[1], keys, ..Default::default() };
         assert!(call!(rig, "reports", &key, ResolveLock(rollback)).error.is_some());
     }
+
     let start_key = rig.key("orders/");
     let end_key = rig.key("orders0");
     let max_version = holders[1];
@@ -111,6 +114,7 @@ async fn lock_wait_list_has_only_keys_under_the_prefix() {
             []
         );
     }
+
     let keep_waiting = async |key: &Bytes| loop {
         call!(rig, "write", key, PessimisticLock(lock(key, key, waiter, LIVE)));
     };
@@ -121,14 +125,14 @@ async fn lock_wait_list_has_only_keys_under_the_prefix() {
         response.into_inner().entries.into_iter().map(|entry| entry.key).collect::<Vec<_>>()
     };
     let check = async {
-        loop {
-            let all = waited_keys("read").await;
-            let limited = waited_keys("reports").await;
-            if all.len() == 2 && !limited.is_empty() {
-                return assert_eq!(limited, std::slice::from_ref(&inside));
-            }
-        }
+        let lists = async || (waited_keys("read").await, waited_keys("reports").await);
+        let (_, limited) = eventually("both requests wait", lists, |(all, limited)| {
+            all.len() == 2 && !limited.is_empty()
+        })
+        .await;
+        assert_eq!(limited, std::slice::from_ref(&inside));
     };
+
     tokio::select! {
         () = check => {}
         _ = Box::pin(keep_waiting(&inside)) => {}

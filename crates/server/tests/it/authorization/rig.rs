@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use client::{Client, Options, Security, dial::Dialer, shell::http::send};
+use eventually::eventually;
 use proto::{
     kvrpcpb::{self, ApiVersion, Context, Mutation, MvccInfo},
     metapb,
@@ -24,7 +25,10 @@ use tonic::{Status, transport::Channel};
 use types::{ApiMode, Bytes, KeyRange, key, sync::Mutex};
 
 use super::with_roles;
-use crate::encrypted::{TIMEOUT, TestCa, today};
+use crate::{
+    common::split_at,
+    encrypted::{TIMEOUT, TestCa, today},
+};
 
 /// Extra entries for the roles file. `with_roles` already adds one client per role.
 const EXTRA_ROLES: &str =
@@ -167,7 +171,8 @@ impl Rig {
     async fn start(api: ApiMode, keyspace: &'static [u8]) -> Rig {
         let test_ca = TestCa::new();
         let server = with_roles(&test_ca, EXTRA_ROLES, |config| {
-            (config.node.stores, config.storage.api) = (2, api);
+            config.node.stores = 2;
+            config.storage.api = api;
         })
         .await;
         let security = Security::open(test_ca.issue("admin", Purpose::Client, today())).unwrap();
@@ -188,25 +193,31 @@ impl Rig {
             self.http("POST /pd/api/v1/config/schedule", r#"{"leader-schedule-limit": 0}"#).await.0,
             200
         );
+
         let bound = key::encode(&self.key("orders/"));
-        while self.admin.split_regions(std::slice::from_ref(&bound)).await.unwrap() < 100 {}
+        split_at(&self.admin, std::slice::from_ref(&bound)).await;
+
         let stores = self.admin.stores().await.unwrap();
         for (key, store) in
             [(Bytes::new(), 0), (self.key("accounts/"), 0), (self.key("orders/"), 1)]
         {
-            loop {
+            let transfer = async || {
                 let (context, address) = self.route(&key).await;
-                if address == stores[store].address {
-                    break;
+                if address != stores[store].address {
+                    let region = context.region_id;
+                    let to = stores[store].id;
+                    let operator = format!(
+                        r#"{{"name":"transfer-leader","region_id":{region},"to_store_id":{to}}}"#
+                    );
+                    // The transfer fails until the target store has a replica.
+                    self.http("POST /pd/api/v1/operators", &operator).await;
                 }
-                let region = context.region_id;
-                let to = stores[store].id;
-                let operator = format!(
-                    r#"{{"name":"transfer-leader","region_id":{region},"to_store_id":{to}}}"#
-                );
-                // The transfer fails until the target store has a replica.
-                self.http("POST /pd/api/v1/operators", &operator).await;
-            }
+                address
+            };
+            eventually("the leader has moved", transfer, |address| {
+                *address == stores[store].address
+            })
+            .await;
         }
     }
 
@@ -255,32 +266,33 @@ impl Rig {
     /// Returns the request context for `key` and the address of its region's leader.
     pub(super) async fn route(&self, key: &[u8]) -> (Context, String) {
         let start = if key.is_empty() { Bytes::new() } else { key::encode(key) };
-        loop {
+        let find = async || {
             let from = KeyRange { start: start.clone(), end: Bytes::new() };
-            let Some(found) = self.admin.regions(from, 1).await.unwrap().pop() else { continue };
-            let region = found.region;
-            let Some(leader) = region.peers.iter().find(|peer| Some(peer.store_id) == found.leader)
-            else {
-                continue;
-            };
-            let version = if self.keyspace.is_empty() { ApiVersion::V1 } else { ApiVersion::V2 };
-            let conf_ver = region.epoch.conf_ver;
-            let epoch = region.epoch.version;
-            let context = Context {
-                api_version: version.into(),
-                region_id: region.id.0,
-                region_epoch: Some(metapb::RegionEpoch { conf_ver, version: epoch }),
-                peer: Some(metapb::Peer {
-                    id: leader.id.0,
-                    store_id: leader.store_id.0,
-                    ..Default::default()
-                }),
+            let found = self.admin.regions(from, 1).await.unwrap().pop()?;
+            let leader = *found.region.peer_on(found.leader?)?;
+            Some((found.region, leader))
+        };
+        let (region, leader) =
+            eventually("the region has a leader", find, Option::is_some).await.unwrap();
+
+        let version = if self.keyspace.is_empty() { ApiVersion::V1 } else { ApiVersion::V2 };
+        let conf_ver = region.epoch.conf_ver;
+        let epoch = region.epoch.version;
+        let context = Context {
+            api_version: version.into(),
+            region_id: region.id.0,
+            region_epoch: Some(metapb::RegionEpoch { conf_ver, version: epoch }),
+            peer: Some(metapb::Peer {
+                id: leader.id.0,
+                store_id: leader.store_id.0,
                 ..Default::default()
-            };
-            let stores = self.admin.stores().await.unwrap();
-            let store = stores.into_iter().find(|store| store.id == leader.store_id).unwrap();
-            return (context, store.address);
-        }
+            }),
+            ..Default::default()
+        };
+
+        let stores = self.admin.stores().await.unwrap();
+        let store = stores.into_iter().find(|store| store.id == leader.store_id).unwrap();
+        (context, store.address)
     }
 
     /// Sends `command` to the leader of the region that contains `key`, retrying on region errors.
@@ -297,6 +309,7 @@ impl Rig {
             }
             _ => None,
         };
+
         let attempts = async {
             loop {
                 let cached = self.routes.lock().get(key).cloned();
@@ -310,6 +323,7 @@ impl Rig {
                     &mut command,
                     Context { resource_group_tag: tag.clone().unwrap_or_default(), ..context },
                 );
+
                 let channel = self.channel(caller, &address);
                 let reply = match via {
                     Via::Unary => unary(channel, command.clone()).await?,
@@ -322,6 +336,7 @@ impl Rig {
                 self.routes.lock().remove(key);
             }
         };
+
         tokio::time::timeout(TIMEOUT, Box::pin(attempts))
             .await
             .expect("request should stop getting region errors")
@@ -329,14 +344,16 @@ impl Rig {
 
     /// Returns all MVCC records for `key`.
     pub(super) async fn records(&self, key: &Bytes) -> MvccInfo {
-        loop {
+        let read = async || {
             let (context, address) = self.route(key).await;
             let request = kvrpcpb::MvccGetByKeyRequest { context: Some(context), key: key.clone() };
             let mut store = TikvClient::new(self.channel("admin", &address));
-            if let Some(info) = store.mvcc_get_by_key(request).await.unwrap().into_inner().info {
-                return info;
-            }
-        }
+            store.mvcc_get_by_key(request).await.unwrap().into_inner()
+        };
+        eventually("the leader returns the records", read, |response| response.info.is_some())
+            .await
+            .info
+            .unwrap()
     }
 }
 

@@ -14,6 +14,7 @@ use proto::{
 use types::Bytes;
 
 use super::rig::{MINUTE, Rig, Via, call, lock, prewrite};
+use crate::common::Deadline;
 
 /// Lock TTLs in milliseconds. Test transactions start ten minutes in the past, so a lock with the
 /// first TTL is still live and a lock with the second has expired.
@@ -45,6 +46,7 @@ struct Txn {
 async fn start_txn(rig: &Rig, prefixes: [&str; 2], steps: [Step; 2]) -> Txn {
     let start_ts = rig.now().await - 10 * MINUTE;
     let [primary, secondary] = prefixes.map(|prefix| rig.key(&format!("{prefix}{start_ts}")));
+
     for (key, step) in [&primary, &secondary].into_iter().zip(steps) {
         let request = match step {
             Nothing => continue,
@@ -67,6 +69,7 @@ async fn start_txn(rig: &Rig, prefixes: [&str; 2], steps: [Step; 2]) -> Txn {
             assert_eq!(call!(rig, "write", key, Commit(request)).error, None);
         }
     }
+
     Txn { start_ts, primary, secondary }
 }
 
@@ -88,6 +91,7 @@ fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
     let keys = vec![key.clone()];
     let start_version = start_ts;
     let soon = now + MINUTE / 2;
+
     let mut commands = Vec::new();
     for commit_version in [0, now] {
         let resolve = ResolveLockRequest { start_version, commit_version, ..Default::default() };
@@ -99,6 +103,7 @@ fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
             Command::ResolveLock(ResolveLockRequest { txn_infos, ..Default::default() }),
         ]);
     }
+
     let check = CheckTxnStatusRequest {
         primary_key: key.clone(),
         lock_ts: start_ts,
@@ -147,6 +152,7 @@ fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
             ..lock(key, key, start_ts, 1)
         }),
     ]);
+
     let unlock =
         PessimisticRollbackRequest { start_version, for_update_ts: u64::MAX, ..Default::default() };
     commands
@@ -177,6 +183,7 @@ async fn assert_live_transactions_unchanged(rig: Rig, callers: &[(&str, Via)]) {
             let txn = start_txn(&rig, prefixes, steps).await;
             let before = records(&rig, &txn).await;
             let now = rig.now().await;
+
             for &(caller, via) in callers {
                 for (key, step) in [&txn.primary, &txn.secondary].into_iter().zip(steps) {
                     // Skip keys in the writer's own prefix that the transaction has not locked yet.
@@ -192,6 +199,7 @@ async fn assert_live_transactions_unchanged(rig: Rig, callers: &[(&str, Via)]) {
                         }
                     }
                 }
+
                 assert_eq!(
                     records(&rig, &txn).await,
                     before,
@@ -236,11 +244,13 @@ async fn false_claims_cannot_change_dead_transaction_outcome() {
                 if is_for_readers != (caller == "read") {
                     continue;
                 }
+
                 let txn = start_txn(&rig, ["accounts/", "orders/"], steps).await;
                 let target =
                     if nth % 2 == 0 && caller == "read" { &txn.primary } else { &txn.secondary };
                 let command = false_claims(target, txn.start_ts, rig.now().await).remove(nth);
                 let _ = rig.send(caller, Via::Unary, target, command.clone()).await;
+
                 for key in [&txn.primary, &txn.secondary] {
                     assert_eq!(
                         resolving_get(&rig, "read", key).await,
@@ -259,6 +269,7 @@ async fn resolving_get(rig: &Rig, caller: &str, key: &Bytes) -> Bytes {
     let now = rig.now().await;
     let found = call!(rig, caller, key, Get(get(key, now)));
     let Some(error) = found.error else { return found.value };
+
     let lock_info = error.locked.unwrap();
     let mut check = CheckTxnStatusRequest {
         primary_key: lock_info.primary_lock.clone(),
@@ -274,12 +285,14 @@ async fn resolving_get(rig: &Rig, caller: &str, key: &Bytes) -> Bytes {
         status = call!(rig, caller, &lock_info.primary_lock, CheckTxnStatus(check));
     }
     assert_eq!((&status.error, status.lock_ttl), (&None, 0));
+
     if lock_info.primary_lock != key {
         let start_version = lock_info.lock_version;
         let commit_version = status.commit_version;
         let resolve = ResolveLockRequest { start_version, commit_version, ..Default::default() };
         assert_eq!(call!(rig, caller, key, ResolveLock(resolve)).error, None);
     }
+
     let found = call!(rig, caller, key, Get(get(key, rig.now().await)));
     assert_eq!(found.error, None);
     found.value
@@ -353,6 +366,7 @@ async fn legacy_lock_resolution_works_for_restricted_clients() {
             let cleanup = CleanupRequest { key: key.clone(), start_version, ..Default::default() };
             let cleaned = call!(rig, caller, &key, Cleanup(cleanup));
             assert_eq!((cleaned.error, cleaned.commit_version != 0), (None, value.is_some()));
+
             let check = CheckTxnStatusRequest {
                 primary_key: primary.clone(),
                 lock_ts: start_version,
@@ -362,6 +376,7 @@ async fn legacy_lock_resolution_works_for_restricted_clients() {
             assert_eq!((status.error, status.commit_version), (None, cleaned.commit_version));
         }
     }
+
     let txn = start_txn(&rig, ["accounts/", "orders/"], [Async(EXPIRED), Nothing]).await;
     let check = CheckSecondaryLocksRequest {
         keys: vec![txn.secondary.clone()],
@@ -473,6 +488,7 @@ async fn prefix_writer_finishes_transactions_within_its_prefix() {
 async fn restricted_future_read_does_not_delay_commits() {
     let rig = Rig::v1().await;
     let key = rig.key("orders/1");
+
     for (caller, via) in [("read", Via::Course), ("reports", Via::Batch), ("orders", Via::Unary)] {
         let version = rig.now().await + MINUTE / 2;
         let start_key = rig.key("orders/");
@@ -500,6 +516,7 @@ async fn restricted_future_read_does_not_delay_commits() {
             let _ = rig.send(caller, via, &key, command).await;
         }
     }
+
     let request =
         PrewriteRequest { try_one_pc: true, ..prewrite(&key, &key, rig.now().await, LIVE) };
     let commit_ts = call!(rig, "write", &key, Prewrite(request)).one_pc_commit_ts;
@@ -519,6 +536,7 @@ async fn wait_chain_includes_remote_tags_and_hides_foreign_keys() {
         let b = rig.key(&format!("accounts/{first}"));
         assert_eq!(call!(rig, "write", &a, PessimisticLock(lock(&a, &a, first, LIVE))).errors, []);
         assert_eq!(call!(rig, "write", &b, PessimisticLock(lock(&b, &b, second, LIVE))).errors, []);
+
         let tagged = |tag: &'static str, request| PessimisticLockRequest {
             context: Some(Context { resource_group_tag: tag.into(), ..Context::default() }),
             ..request
@@ -534,7 +552,9 @@ async fn wait_chain_includes_remote_tags_and_hides_foreign_keys() {
             }
         };
         let close_cycle = async {
+            let deadline = Deadline::new("the deadlock is detected");
             loop {
+                deadline.check();
                 let edges = detector.get_wait_for_entries(WaitForEntriesRequest {}).await.unwrap();
                 if edges.into_inner().entries.iter().any(|edge| edge.txn == first) {
                     let request = tagged("second", lock(&a, &a, second, LIVE));
@@ -546,10 +566,12 @@ async fn wait_chain_includes_remote_tags_and_hides_foreign_keys() {
                 }
             }
         };
+
         let deadlock = tokio::select! {
             deadlock = close_cycle => deadlock,
             () = first_waiter => unreachable!(),
         };
+
         let tags: Vec<_> = deadlock
             .wait_chain
             .iter()

@@ -8,11 +8,9 @@ use std::{
 
 use serde_json::Value;
 use server::Server;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
 use types::sync::Mutex;
+
+use crate::common::{HttpResponse as Response, send_http};
 
 pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     serde_json::from_str(include_str!("../../../../scheduler-server/src/data_api/openapi.json"))
@@ -27,14 +25,6 @@ pub(super) type Case = (String, String, u16);
 pub(super) struct Api {
     addr: SocketAddr,
     pub(super) seen: Arc<Mutex<BTreeSet<Case>>>,
-}
-
-#[derive(Debug)]
-pub(super) struct Response {
-    pub(super) status: u16,
-    /// The headers, with names in lower case.
-    pub(super) headers: BTreeMap<String, String>,
-    pub(super) body: Vec<u8>,
 }
 
 impl Response {
@@ -74,22 +64,11 @@ impl Api {
     pub(super) async fn send_with(&self, line: &str, headers: &str, body: &[u8]) -> Response {
         let (method, target) = line.split_once(' ').unwrap();
         let addr = self.addr;
-        let length = body.len();
-        let head = format!(
-            "{method} /api/v1/{target} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n{headers}\
-             Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {length}\r\n\r\n"
-        );
-        let mut stream = TcpStream::connect(addr).await.unwrap();
-        stream.write_all(&[head.as_bytes(), body].concat()).await.unwrap();
-        let mut received = Vec::new();
-        stream.read_to_end(&mut received).await.unwrap();
-        let end = received.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
-        let mut lines = str::from_utf8(&received[..end]).unwrap().lines();
-        let status = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
-        let headers = lines.map(|line| line.split_once(": ").unwrap());
+        let path = format!("/api/v1/{target}");
         let headers =
-            headers.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect();
-        let response = Response { status, headers, body: received[end + 4..].to_vec() };
+            format!("Host: {addr}\r\n{headers}Content-Type: application/x-www-form-urlencoded\r\n");
+
+        let response = send_http(addr, method, &path, &headers, body).await.unwrap();
         self.check(method, target, body, &response);
         response
     }
@@ -116,10 +95,11 @@ impl Api {
     }
 
     fn check(&self, method: &str, target: &str, request: &[u8], response: &Response) {
-        let Response { status, headers, body } = response;
+        let Response { status, headers, body, .. } = response;
         assert_eq!(headers["content-security-policy"].rsplit(' ').next(), Some("sandbox"));
         assert_eq!(headers["x-content-type-options"], "nosniff");
         assert!(headers.keys().all(|name| !name.starts_with("access-control-")), "{headers:?}");
+
         let route = target.split('?').next().unwrap();
         let path = format!("/api/v1/{}", if route.starts_with("kv/") { "kv/{key}" } else { route });
         let operation = format!("/paths/{}/{}", escape(&path), method.to_lowercase());
@@ -127,6 +107,7 @@ impl Api {
             assert!(matches!(status, 403..=405), "{method} {path} is not documented");
             return assert_valid("/components/schemas/Problem", &response.json());
         }
+
         let listed = format!("{operation}/responses/{status}");
         let Some(described) = DOCUMENT.pointer(&listed) else {
             panic!("{method} {path}: undocumented {status}: {}", String::from_utf8_lossy(body));
@@ -142,6 +123,7 @@ impl Api {
                 }
             }
         }
+
         if *status >= 400 {
             assert_eq!(response.json()["status"], *status);
         } else if method == "POST" && !request.is_empty() {
@@ -149,6 +131,7 @@ impl Api {
             let schema = format!("{operation}/requestBody/content/application~1json/schema");
             assert_valid(&schema, &serde_json::from_slice(request).unwrap());
         }
+
         self.seen.lock().insert((method.to_owned(), path, *status));
     }
 }

@@ -62,7 +62,8 @@ async fn every_documented_status_occurs() {
     let (freeze, is_frozen) = watch::channel(false);
     tokio::spawn(relay(listener, store_addr.clone(), is_frozen));
     let (_server, api) = start(ApiMode::V2, |config| {
-        (config.server.addr, config.server.advertise_addr) = (store_addr, relay_addr.to_string());
+        config.server.addr = store_addr;
+        config.server.advertise_addr = relay_addr.to_string();
     })
     .await;
     for (line, body) in OPERATIONS {
@@ -147,9 +148,11 @@ async fn bodies_that_the_document_forbids_are_rejected() {
         let response = api.send(&format!("POST {}", schema.to_lowercase()), body.to_string()).await;
         assert_eq!(response.error(), "400 TK4108", "{body}");
     }
+
     api.post("txn", json!({"success": vec![&get; limits::HTTP_TXN_OPS_MAX]})).await;
     api.post("scan", json!({"limit": limits::HTTP_SCAN_PAIRS_MAX})).await;
     api.post("scan", json!({"limit": 1.0})).await;
+
     for (line, body, error) in [
         ("POST cas", &b"key=a&value=b"[..], "400 TK4108"),
         ("POST txn", b"{} {}", "400 TK4108"),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use eventually::eventually;
 use proto::kvrpcpb::{
     ApiVersion, GetLockWaitInfoRequest, LockInfo, Op, PessimisticLockRequest,
     PessimisticLockResponse, ScanLockRequest, context::Keyspace,
@@ -10,7 +11,7 @@ use server::Config;
 use types::{ApiMode, key};
 
 use super::{Client, client, wait_for_waiters};
-use crate::common::{cluster, cluster_with, context, tikv};
+use crate::common::{Deadline, cluster, cluster_with, context, tikv};
 
 impl Client {
     /// Builds a request whose resource group tag names the transaction.
@@ -38,7 +39,9 @@ impl Client {
     ) -> tokio::task::JoinHandle<PessimisticLockResponse> {
         let this = self.clone();
         tokio::spawn(async move {
+            let deadline = Deadline::new("the lock is released");
             loop {
+                deadline.check();
                 let response = this.send(request.clone()).await;
                 if response.errors.iter().all(|error| error.locked.is_none()) {
                     return response;
@@ -49,7 +52,7 @@ impl Client {
 
     /// Waits until GetLockWaitInfo lists exactly these (waiter, holder) pairs, with their tags.
     async fn wait_for_edges(&self, expected: &[(u64, u64)]) {
-        loop {
+        let edges = async || {
             let request = GetLockWaitInfoRequest { context: Some(self.context.clone()) };
             let response = self.client.clone().get_lock_wait_info(request).await.unwrap();
             let mut edges = Vec::new();
@@ -58,11 +61,9 @@ impl Client {
                 edges.push((entry.txn, entry.wait_for_txn));
             }
             edges.sort_unstable();
-            if edges == expected {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+            edges
+        };
+        eventually("the expected requests wait", edges, |edges| edges == expected).await;
     }
 
     async fn scan_locks(&self, max_version: u64, limit: u32) -> Vec<LockInfo> {
@@ -82,15 +83,19 @@ async fn writer_waits_for_every_holder_and_goes_before_later_readers() {
     let client = client(&server).await;
     client.share(10, "k").await;
     client.share(20, "k").await;
+
     let writer = client.keep_waiting(client.tagged(30, "k", Op::PessimisticLock));
     // The writer closes the lock before it adds its edges to the wait-for graph.
     wait_for_waiters(&server, 2).await;
     let readers =
         [40, 50].map(|ts| client.keep_waiting(client.tagged(ts, "k", Op::SharedPessimisticLock)));
+
     client.rollback(10, "k").await;
     client.wait_for_edges(&[(30, 20), (40, 20), (50, 20)]).await;
+
     client.rollback(20, "k").await;
     assert_eq!(writer.await.unwrap().errors, []);
+
     client.rollback(30, "k").await;
     for reader in readers {
         assert_eq!(reader.await.unwrap().errors, []);

@@ -1,7 +1,6 @@
 //! Tests of placement rules through the HTTP API.
 
-use std::time::Duration;
-
+use eventually::eventually;
 use serde_json::{Value, json};
 use types::ApiMode;
 
@@ -31,14 +30,14 @@ async fn rules_change_the_replica_count_of_their_range() {
     assert_eq!(get(&server, "config/placement-rule/t").await, bundle);
     assert_count(2).await;
     // The scheduler first splits the range off. The only store then cannot hold a second replica.
-    let pending = async {
-        while get(&server, "regions").await["count"] != 3
-            || get(&server, "regions/replicated?startKey=61&endKey=62").await != "PENDING"
-        {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+    let probe = async || {
+        let regions = get(&server, "regions").await;
+        (regions, get(&server, "regions/replicated?startKey=61&endKey=62").await)
     };
-    tokio::time::timeout(Duration::from_secs(120), pending).await.expect("range must be split off");
+    eventually("the range is split off", probe, |(regions, state)| {
+        regions["count"] == 3 && state == "PENDING"
+    })
+    .await;
     assert_eq!(get(&server, "regions/check/miss-peer").await["count"], 1);
 
     post("config/rule", rule("t", "ab", 3)).await;
@@ -74,5 +73,6 @@ async fn rules_that_cannot_be_followed_are_rejected_atomically() {
         let (status, body) = call(&server, "POST", "config/rules", rules).await;
         assert!(status == 400 && body.to_string().contains(reason), "{field}: {body}");
     }
+
     assert_eq!(get(&server, "config/rules/replicas").await, json!([]));
 }

@@ -31,7 +31,8 @@ async fn metadata_and_label_rules_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let start = || {
         cluster_with(ApiMode::V1, |config| {
-            (config.node.data_dir, config.storage.engine) = (dir.path().into(), EngineKind::Lsm);
+            config.node.data_dir = dir.path().into();
+            config.storage.engine = EngineKind::Lsm;
         })
     };
     let server = start().await;

@@ -2,13 +2,9 @@
 //! need.
 
 use proto::pdpb;
-use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    net::TcpStream,
-};
 use types::ApiMode;
 
-use crate::common::{cluster, header, http, pd};
+use crate::common::{cluster, header, http, pd, send_http};
 
 /// Asserts that the request `METHOD PATH` fails with `status` and names `alternative`.
 async fn assert_unsupported(
@@ -80,11 +76,10 @@ async fn store_routes_name_the_alternative() {
 #[tokio::test]
 async fn status_line_of_hot_region_history_names_the_alternative() {
     let server = cluster(ApiMode::V1).await;
-    let mut stream = TcpStream::connect(server.ready().scheduler.unwrap()).await.unwrap();
-    let request = "GET /pd/api/v1/hotspot/regions/history HTTP/1.1\r\nHost: test\r\n\r\n";
-    stream.write_all(request.as_bytes()).await.unwrap();
+    let addr = server.ready().scheduler.unwrap();
+    let path = "/pd/api/v1/hotspot/regions/history";
 
-    let line = BufReader::new(stream).lines().next_line().await.unwrap().unwrap();
+    let line = send_http(addr, "GET", path, "Host: test\r\n", b"").await.unwrap().status_line;
     assert!(line.starts_with("HTTP/1.1 404 Not Found (not supported by tinykv"), "{line}");
     assert!(line.contains("tinykv regions --hot"), "{line}");
 }

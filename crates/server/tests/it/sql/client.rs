@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming, client::Grpc, transport::Chann
 use tonic_prost::ProstCodec;
 use types::{KeyRange, key};
 
-use crate::common::dial;
+use crate::common::{Deadline, dial};
 
 /// A SQL session, with its connections and region cache.
 pub(super) struct Sql {
@@ -29,6 +29,8 @@ pub(super) struct Sql {
     regions: Vec<Region>,
     /// Number of region errors received.
     pub(super) region_errors: usize,
+    /// Bounds all retry loops of the session, because each attempt calls [`Sql::region`].
+    deadline: Deadline,
 }
 
 /// A cached region, with its range decoded to user keys.
@@ -142,6 +144,7 @@ impl Sql {
             stores: HashMap::new(),
             regions: Vec::new(),
             region_errors: 0,
+            deadline: Deadline::new("the SQL session finishes"),
         };
         let now = sql.now().await;
         sql.get(now, &bootstrap_key()).await;
@@ -186,9 +189,11 @@ impl Sql {
     /// Returns the region that contains the user key `key`.
     pub(super) async fn region(&mut self, key: &[u8]) -> Region {
         loop {
+            self.deadline.check();
             if let Some(region) = self.regions.iter().find(|region| region.range.contains(key)) {
                 return region.clone();
             }
+
             let request = pdpb::GetRegionRequest {
                 header: Sql::header(self.cluster_id),
                 region_key: key::encode(key),

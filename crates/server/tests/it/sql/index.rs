@@ -37,6 +37,7 @@ async fn last_id(sql: &mut Sql, table: &Table) -> i64 {
 async fn backfill(sql: &mut Sql, table: &Table, index: &Index, range: KeyRange) {
     let mut plan = plan(vec![table_scan(table.id, infos(table), false)], 0..table.columns.len());
     plan.flags = Some(IN_SELECT);
+
     loop {
         let start = sql.now().await;
         let mut changes = Changes::new();
@@ -51,6 +52,7 @@ async fn backfill(sql: &mut Sql, table: &Table, index: &Index, range: KeyRange) 
                 changes.insert(record_key(table.id, id as i64), Change::Lock);
             }
         }
+
         if sql.commit(start, &changes).await.is_ok() {
             return;
         }
@@ -62,9 +64,11 @@ async fn index_backfill_with_concurrent_writes_is_complete() {
     let server = cluster(ApiMode::V1).await;
     let (mut sql, mut table, mut rows) = populate(&server, 1..=ROWS).await;
     let mut writer = Sql::start(&server).await;
+
     // From here on, every write to a row also updates the new index.
     let index = Index { id: 3, unique: false, columns: vec![3] };
     table.indexes.push(index.clone());
+
     let writes = async {
         for number in 0..100 {
             let at = (number * 37 % ROWS) as usize;
@@ -80,6 +84,7 @@ async fn index_backfill_with_concurrent_writes_is_complete() {
             rows[at] = new;
         }
     };
+
     let filling = async {
         let last = last_id(&mut sql, &table).await;
         assert_eq!(last, ROWS);
@@ -92,6 +97,7 @@ async fn index_backfill_with_concurrent_writes_is_complete() {
         }
     };
     tokio::join!(writes, filling);
+
     let plan = plan(vec![index_scan(&table, &index, true, false)], [0, 1]);
     let ranges = [all_entries(table.id, index.id)];
     let found = select_checked(&mut sql, &table, &rows, &plan, &ranges).await;

@@ -44,6 +44,7 @@ async fn look_up(sql: &mut Sql, table: &Table, plan: &DagRequest) -> (Vec<i128>,
     let [(_, response)] = &responses[..] else { panic!("the index must be in one region") };
     assert_eq!(response.other_error, "");
     let mut response = SelectResponse::decode(&response.data[..]).unwrap();
+
     let ids = |chunks| {
         let data = SelectResponse { chunks, ..SelectResponse::default() }.encode_to_vec();
         let Ok(Outcome::Rows(response)) = Outcome::read(&data, 1) else { panic!("expected rows") };
@@ -55,6 +56,7 @@ async fn look_up(sql: &mut Sql, table: &Table, plan: &DagRequest) -> (Vec<i128>,
     };
     let local = ids(response.chunks);
     let remote = ids(response.intermediate_outputs.remove(0).chunks);
+
     let [index, _, _, last] = &response.execution_summaries[..] else {
         panic!("expected a summary for each executor")
     };

@@ -67,12 +67,14 @@ impl Sql {
                     rest.push(KeyRange::new(start, range.end.clone()));
                 }
             }
+
             let Some(response) = self.run_at(&region, tp, at, &data, &task).await else { continue };
             if let Some(lock) = &response.locked {
                 assert!(response.data.is_empty(), "a response with a lock should carry no data");
                 self.resolve(lock).await;
                 continue;
             }
+
             responses.push((task, response));
             remaining = rest;
         }

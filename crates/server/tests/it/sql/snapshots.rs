@@ -62,6 +62,7 @@ async fn transfer(sql: &mut Sql, table: &Table, from: i64, to: i64, history: &Mu
             changed.extend(changes(table, Some(&old), Some(&new)));
             written.push(new);
         }
+
         if let Ok(at) = sql.commit(start, &changed).await {
             return history.lock().record_commit(at, written);
         }
@@ -77,6 +78,7 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
     let history = Arc::new(Mutex::new(History::default()));
     let start_ts = sql.now().await;
     history.lock().record_commit(start_ts, rows);
+
     let writing = Arc::new(AtomicUsize::new(WRITERS as usize));
     let mut sessions = JoinSet::new();
     for writer in 0..WRITERS {
@@ -95,6 +97,7 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
             sql.region_errors
         });
     }
+
     for _ in 0..2 {
         let server = server.clone();
         let history = history.clone();
@@ -117,6 +120,7 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
             sql.region_errors
         });
     }
+
     // Meanwhile, split regions in both the row range and the index range.
     for part in 1..10 {
         split(&mut sql, &record_key(table.id, 1_001 + part * ROWS / 10)).await;
@@ -124,10 +128,10 @@ async fn aggregates_see_consistent_snapshot_during_writes_and_splits() {
         Value::Int((part % 7).into()).write_key(Kind::Int, &mut key);
         split(&mut sql, &key).await;
     }
+
     let region_errors: usize = sessions.join_all().await.into_iter().sum();
     assert!(region_errors > 0, "the splits should cause at least one region error");
-    let history =
-        Arc::into_inner(history).expect("all sessions should have finished").into_inner().unwrap();
+    let history = Arc::into_inner(history).expect("all sessions should have finished").into_inner();
     assert!(history.check(&table) >= 2 * 8);
 }
 

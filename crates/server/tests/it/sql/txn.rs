@@ -57,6 +57,7 @@ impl Sql {
         const PAGE: usize = 256;
         let mut pairs = Vec::new();
         let mut next = range.start.clone();
+
         loop {
             let region = self.region(&next).await;
             let response = self.call_region(&region, async |channel, context| {
@@ -69,11 +70,13 @@ impl Sql {
                 };
                 TinyKvClient::new(channel).kv_scan(scan).await
             });
+
             let Some(page) = response.await.map(|response| response.pairs) else { continue };
             next = match page.last() {
                 Some(last) if page.len() == PAGE => [&last.key[..], b"\0"].concat().into(),
                 _ => region.range.end.clone(),
             };
+
             for pair in page {
                 if !range.contains(&pair.key) {
                     return pairs;
@@ -84,6 +87,7 @@ impl Sql {
                 );
                 pairs.push((pair.key.to_vec(), pair.value.to_vec()));
             }
+
             if next.is_empty() || !range.contains(&next) {
                 return pairs;
             }
@@ -96,6 +100,7 @@ impl Sql {
         let primary = &lock.primary_lock;
         let start = lock.lock_version;
         assert!(!primary.is_empty() && !lock.key.is_empty() && start != 0, "{lock:?}");
+
         let current_ts = self.now().await;
         let status = loop {
             let region = self.region(primary).await;
@@ -115,6 +120,7 @@ impl Sql {
         if status.lock_ttl > 0 {
             return back_off().await;
         }
+
         loop {
             let region = self.region(&lock.key).await;
             let response = self.call_region(&region, async |channel, context| {
@@ -162,6 +168,7 @@ impl Sql {
     ) -> Result<(), Conflict> {
         let primary = changes.keys().next().expect("transaction should have at least one change");
         let mut remaining: Vec<_> = changes.keys().cloned().collect();
+
         while !remaining.is_empty() {
             for (region, keys) in self.by_region(std::mem::take(&mut remaining)).await {
                 let mutation = |key: &Vec<u8>| {
@@ -174,6 +181,7 @@ impl Sql {
                     let value = value.into();
                     Mutation { op, key, value, ..Mutation::default() }
                 };
+
                 let response = self.call_region(&region, async |channel, context| {
                     let prewrite = PrewriteRequest {
                         context,
@@ -185,6 +193,7 @@ impl Sql {
                     };
                     TinyKvClient::new(channel).kv_prewrite(prewrite).await
                 });
+
                 let errors = response.await.map(|response| response.errors);
                 for error in errors.iter().flatten() {
                     match &error.locked {
@@ -221,6 +230,7 @@ impl Sql {
                     };
                     TinyKvClient::new(channel).kv_commit(commit).await
                 });
+
                 match response.await {
                     Some(response) => response.error.map_or(Ok(()), Err)?,
                     None => remaining.extend(keys),
@@ -243,6 +253,7 @@ impl Sql {
                     };
                     TinyKvClient::new(channel).kv_batch_rollback(roll_back).await
                 });
+
                 match response.await {
                     Some(response) => assert_eq!(response.error, None),
                     None => remaining.extend(keys),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use client::{Client, Keyspace, Options, shell::http::send};
+use eventually::eventually;
 use proto::{
     kvrpcpb::{ApiVersion, CommitRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest},
     pdpb,
@@ -11,9 +12,9 @@ use serde_json::Value;
 use server::{Config, Roles, Server, config::EngineKind};
 use types::{ApiMode, Bytes, KeyMode, TimeStamp, key};
 
-use super::{TOO_OLD, poll_frequently, versions};
+use super::{TOO_OLD, poll_frequently, wait_for_versions};
 use crate::{
-    common::{cluster_with, header, http, pd},
+    common::{cluster_with, header, pd, resign_leader, split_at},
     encrypted::{TIMEOUT, config},
     txn::Txn,
 };
@@ -40,19 +41,16 @@ pub(super) async fn put(client: &Client, key: &'static str, value: &'static str)
 /// Polls the scheduler's GC state until `condition` holds, and returns that state.
 pub(super) async fn wait_for(server: &Server, condition: impl Fn(&Value) -> bool) -> Value {
     let address = server.ready().scheduler.unwrap().to_string();
-    let mut state = Value::Null;
-    let polling = async {
-        loop {
-            let request = "GET /pd/api/v1/gc/safepoint";
-            let response = send(server.security(), &address, request, "", TIMEOUT).await.unwrap();
-            state = serde_json::from_str(&response.body).unwrap();
-            if response.is_success() && condition(&state) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+    let fetch = async || {
+        let request = "GET /pd/api/v1/gc/safepoint";
+        let response = send(server.security(), &address, request, "", TIMEOUT).await.unwrap();
+        (response.is_success(), serde_json::from_str::<Value>(&response.body).unwrap())
     };
-    assert!(tokio::time::timeout(TIMEOUT, polling).await.is_ok(), "GC state is still {state}");
+
+    let (_, state) = eventually("the GC state matches", fetch, |(is_success, state)| {
+        *is_success && condition(state)
+    })
+    .await;
     state
 }
 
@@ -110,11 +108,11 @@ async fn barrier_holds_gc_back_until_it_is_removed() {
 
     wait_for(&server, |state| safe_point(state) == held).await;
     let mut txn = Txn::at(&server, b"a").await;
-    while versions(&mut txn, "a").await != [last.0, held.0] {}
+    wait_for_versions(&mut txn, "a", &[last.0, held.0]).await;
     assert_eq!(txn.get(held.0, "a").await.value, "2");
 
     client.txn().remove_service_safe_point("backup").await.unwrap();
-    while versions(&mut txn, "a").await != [last.0] {}
+    wait_for_versions(&mut txn, "a", &[last.0]).await;
     assert!(txn.get(held.0, "a").await.error.unwrap().abort.contains(TOO_OLD));
 }
 
@@ -153,23 +151,24 @@ async fn round_resolves_abandoned_locks_in_all_regions_and_keyspaces() {
     let orders = client.with_keyspace("orders").await.unwrap();
     let locked_before = put(&orders, "c000", "overwritten").await;
     let bounds = [key::encode(&committed[100]), key::encode(&committed[650])];
-    while client.split_regions(&bounds).await.unwrap() < 100 {}
+    split_at(&client, &bounds).await;
 
     let mut resolved = 0;
-    loop {
+    let collect = async || {
         let round = client.collect_garbage(Duration::from_secs(1)).await.unwrap().unwrap();
         resolved += round.locks_resolved;
-        if locked_before < round.safe_point {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        round.safe_point
+    };
+    eventually("the safe point passes the locks", collect, |safe_point| {
+        *safe_point > locked_before
+    })
+    .await;
     assert_eq!(resolved, 699 + 2 + 1 + 1);
 
     // GC removes the primary's commit record, which a remaining lock would have needed.
     let mut txn = Txn::at(&server, &committed[0]).await;
     txn.context.api_version = ApiVersion::V2.into();
-    while versions(&mut txn, "x\0\0\x07c000").await != [locked_before.0] {}
+    wait_for_versions(&mut txn, "x\0\0\x07c000", &[locked_before.0]).await;
     let pairs = orders.txn().snapshot(now().await).scan(types::KeyRange::all(), 1000).await;
     assert_eq!(pairs.unwrap().iter().filter(|pair| pair.value == "new").count(), 699 + 2);
     assert_eq!(client.txn().snapshot(now().await).get("uncommitted").await, Ok(None));
@@ -199,6 +198,7 @@ async fn rounds_pause_while_another_collector_is_active() {
     let is_paused = |state: &Value| {
         state["last_round"]["skipped"].as_str().is_some_and(|reason| reason.contains("TiDB"))
     };
+
     // The other collector keeps all versions. Even a rejected request shows that it is active.
     let other_collector = async {
         loop {
@@ -211,11 +211,13 @@ async fn rounds_pause_while_another_collector_is_active() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
+
     let paused = tokio::select! {
         state = wait_for(&server, is_paused) => state,
         () = other_collector => unreachable!(),
     };
     assert_eq!(paused["service_gc_safe_points"].as_array().unwrap().len(), 1, "{paused}");
+
     wait_for(&server, |state| txn_safe_point(&paused) < safe_point(state)).await;
 }
 
@@ -223,11 +225,13 @@ async fn rounds_pause_while_another_collector_is_active() {
 async fn new_leader_finishes_a_round_that_waited_for_a_store() {
     let mut settings = config();
     collect_quickly(&mut settings);
-    (settings.storage.api, settings.node.schedulers) = (ApiMode::V1, 3);
+    settings.storage.api = ApiMode::V1;
+    settings.node.schedulers = 3;
     let roles = Roles { scheduler: true, store: false };
     let schedulers = Server::start(settings.clone(), roles).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    (settings.node.data_dir, settings.storage.engine) = (dir.path().into(), EngineKind::Lsm);
+    settings.node.data_dir = dir.path().into();
+    settings.storage.engine = EngineKind::Lsm;
     settings.scheduler.endpoints =
         schedulers.ready().schedulers.iter().map(ToString::to_string).collect();
     let start_store = || Server::start(settings.clone(), Roles { scheduler: false, store: true });
@@ -247,8 +251,7 @@ async fn new_leader_finishes_a_round_that_waited_for_a_store() {
     client.txn().remove_service_safe_point("test").await.unwrap();
     let blocked = wait_for(&schedulers, |state| before_lock < txn_safe_point(state)).await;
 
-    let resign = "/pd/api/v1/leader/resign";
-    while http(schedulers.ready().scheduler, "POST", resign, "").await.0 != 200 {}
+    resign_leader(&schedulers).await;
     let retried = wait_for(&schedulers, |state| txn_safe_point(&blocked) < txn_safe_point(state));
     assert_eq!(safe_point(&retried.await), before_lock, "the locks are not resolved yet");
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use client::{Client, Keyspace};
+use eventually::eventually;
 use proto::{
     etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient},
     kvrpcpb::{ApiVersion, Op},
@@ -14,10 +15,10 @@ use types::{ApiMode, KeyRange, PeerRole, TimeStamp, key};
 use super::{
     TOO_OLD,
     automatic::{connect, put, wait_for},
-    poll_frequently, set_safe_point, versions,
+    poll_frequently, set_safe_point, versions, wait_for_versions,
 };
 use crate::{
-    common::{cluster_with, context, dial, header, http, pd, tikv},
+    common::{cluster_with, context, dial, header, pd, resign_leader, tikv},
     encrypted::config,
     txn::{Txn, mutation},
 };
@@ -71,16 +72,18 @@ async fn write_and_collect(scheduler: &Server, store: &Server) {
         txn.put(start, start + 1, &[BEHIND, AHEAD, SHARED], value).await;
     }
     set_safe_point(scheduler, 25).await;
-    while versions(&mut txn, SHARED).await != [31, 21] {}
+    wait_for_versions(&mut txn, SHARED, &[31, 21]).await;
     assert_eq!(versions(&mut txn, AHEAD).await, [31, 21, 11]);
     assert_eq!(advance(scheduler, 2, 35).await, 35);
-    while versions(&mut txn, AHEAD).await != [31] {}
+    wait_for_versions(&mut txn, AHEAD, &[31]).await;
     assert_eq!(versions(&mut txn, BEHIND).await, [31, 21, 11]);
     assert_eq!(versions(&mut txn, SHARED).await, [31, 21]);
 }
 
 async fn assert_each_key_has_its_safe_point(txn: &mut Txn) {
-    while txn.get(35, AHEAD).await.region_error.is_some() {}
+    let region_error = async || txn.get(35, AHEAD).await.region_error;
+    eventually("the region serves reads", region_error, Option::is_none).await;
+
     for (key, ts, value) in [(BEHIND, 11, "1"), (AHEAD, 35, "3"), (SHARED, 25, "2")] {
         assert_eq!(txn.get(ts, key).await.value, value, "{key:?}");
     }
@@ -94,7 +97,8 @@ async fn safe_points_survive_a_restart_and_the_loss_of_the_scheduler_log() {
     let dir = tempfile::tempdir().unwrap();
     let start = || {
         cluster_with(ApiMode::V2, |config| {
-            (config.node.data_dir, config.storage.engine) = (dir.path().into(), EngineKind::Lsm);
+            config.node.data_dir = dir.path().into();
+            config.storage.engine = EngineKind::Lsm;
             poll_frequently(config);
         })
     };
@@ -147,32 +151,28 @@ async fn new_replica_and_new_scheduler_leader_know_the_safe_points() {
     write_and_collect(&schedulers, &first).await;
     let mut txn = open(&schedulers, &first).await;
 
-    let resign = "/pd/api/v1/leader/resign";
-    while http(schedulers.ready().scheduler, "POST", resign, "").await.0 != 200 {}
+    resign_leader(&schedulers).await;
     wait_for(&schedulers, |state| state["keyspaces"][1]["name"] == "ahead").await;
 
     // No garbage is left, so only the region snapshot can tell the new store the safe points.
     let second = start_store().await.unwrap();
     let client = connect(&schedulers).await;
     let first_store = txn.context.peer.unwrap().store_id;
-    let (epoch, peer) = loop {
+    let new_voter = async || {
         let regions = client.regions(KeyRange::all(), 100).await.unwrap_or_default();
-        let region = regions.iter().find(|info| info.region.id.0 == txn.context.region_id);
-        let found = region.and_then(|info| {
-            let mut peers = info.region.peers.iter();
-            let peer = peers.find(|peer| peer.store_id.0 != first_store)?;
-            (peer.role == PeerRole::Voter).then_some((info.region.epoch, *peer))
-        });
-        match found {
-            Some(found) => break found,
-            None => tokio::time::sleep(Duration::from_millis(20)).await,
-        }
+        let info = regions.iter().find(|info| info.region.id.0 == txn.context.region_id)?;
+        let peer = info.region.peers.iter().find(|peer| peer.store_id.0 != first_store)?;
+        (peer.role == PeerRole::Voter).then_some((info.region.epoch, *peer))
     };
+    let (epoch, peer) =
+        eventually("the second store has a voter", new_voter, Option::is_some).await.unwrap();
+
     txn.client = tikv(&second).await;
     txn.context.replica_read = true;
     txn.context.region_epoch.as_mut().unwrap().conf_ver = epoch.conf_ver;
     let target = txn.context.peer.as_mut().unwrap();
-    (target.id, target.store_id) = (peer.id.0, peer.store_id.0);
+    target.id = peer.id.0;
+    target.store_id = peer.store_id.0;
     assert_each_key_has_its_safe_point(&mut txn).await;
 }
 

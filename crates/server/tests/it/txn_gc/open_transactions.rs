@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use client::{Client, Options, Security};
+use eventually::eventually;
 use serde_json::Value;
 use server::{Roles, Server};
 use tls::authority::Purpose;
@@ -11,10 +12,10 @@ use types::{ApiMode, Code, TimeStamp};
 use super::{
     TOO_OLD,
     automatic::{collect_quickly, connect, put, safe_point, wait_for},
-    versions,
+    wait_for_versions,
 };
 use crate::{
-    common::{cluster_with, http},
+    common::{cluster_with, resign_leader},
     encrypted::{TestCa, config, today},
     txn::Txn,
 };
@@ -23,9 +24,11 @@ use crate::{
 async fn pause_gc(client: &Client) {
     let txns = client.txn();
     let ttl = Duration::from_secs(3600);
-    while !txns.set_service_safe_point("test", txns.timestamp().await.unwrap(), ttl).await.unwrap()
-    {
-    }
+    let set = async || {
+        let now = txns.timestamp().await.unwrap();
+        txns.set_service_safe_point("test", now, ttl).await.unwrap()
+    };
+    eventually("the service safe point is set", set, |is_set| *is_set).await;
 }
 
 /// Waits until `clients` clients have a barrier, and then lets GC continue.
@@ -62,18 +65,18 @@ async fn long_transaction_survives_gc_and_a_leader_change() {
     let last = put(&client, "a", "3").await;
     let mut store = Txn::at(&server, b"a").await;
     resume_gc(&server, &client, 1).await;
-    while http(server.ready().scheduler, "POST", "/pd/api/v1/leader/resign", "").await.0 != 200 {}
+    resign_leader(&server).await;
     wait_for(&server, |state| state["last_round"].is_object()).await;
     wait_until_held_by(&server, long.start_ts()).await;
 
-    while versions(&mut store, "a").await != [last.0, seen.0] {}
+    wait_for_versions(&mut store, "a", &[last.0, seen.0]).await;
     assert_eq!(long.get("a").await, Ok(Some("2".into())));
     long.put("b", "1").await.unwrap();
     long.commit().await.unwrap();
     assert_eq!(snapshot.get("a").await, Ok(Some("2".into())));
 
     drop(snapshot);
-    while versions(&mut store, "a").await != [last.0] {}
+    wait_for_versions(&mut store, "a", &[last.0]).await;
     // A snapshot that is opened too late fails, and does not block GC.
     let expired = client.txn().snapshot(seen);
     assert!(expired.get("a").await.unwrap_err().to_string().contains(TOO_OLD));

@@ -13,7 +13,7 @@ use types::{ApiMode, TimeStamp};
 use super::{
     TOO_OLD,
     automatic::{collect_quickly, connect, safe_point, wait_for},
-    versions,
+    wait_for_versions,
 };
 use crate::{
     common::{cluster, cluster_with, dial, header, pd},
@@ -65,8 +65,7 @@ async fn transaction_that_holds_gc_back_keeps_its_locks_and_commits() {
     let round =
         connect(&server).await.collect_garbage(Duration::from_secs(1)).await.unwrap().unwrap();
     assert_eq!((round.safe_point, round.locks_resolved), (TimeStamp(20), 1));
-    let collected = async { while versions(&mut txn, "garbage").await != [13] {} };
-    tokio::time::timeout(Duration::from_secs(60), collected).await.unwrap();
+    wait_for_versions(&mut txn, "garbage", &[13]).await;
 
     let too_old = txn.prewrite(19, vec![mutation(Op::Put, "b", "v")]).await;
     assert!(too_old[0].abort.contains(TOO_OLD), "{too_old:?}");
