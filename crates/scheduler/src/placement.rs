@@ -517,6 +517,7 @@ fn is_empty(view: &ClusterView<'_>, known: &KnownStore) -> bool {
     let reports_empty = known.stats.as_ref().is_some_and(|stats| stats.region_count == 0);
     view.regions.store_counts(id).regions == 0
         && view.load(id).adding == 0
+        && !view.operators.may_have_added_peer(id, view.health.now)
         && (reports_empty || view.health.is_heartbeat_overdue(id))
 }
 

@@ -12,7 +12,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::{Cause, DispatchedStep, Instruction, Operator, OperatorInfo, Progress};
+use super::{Cause, DispatchedStep, Instruction, Operator, OperatorInfo, Progress, Step};
 use crate::{
     LogPosition, ScheduleConfig,
     cluster::{Health, RegionInfo, RegionTree},
@@ -21,6 +21,10 @@ use crate::{
 
 /// How often a step is resent to a region leader that has not sent a heartbeat.
 const PUSH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a peer may still appear after its operator has failed. This covers a step in flight and
+/// two heartbeats of the peer's store.
+const LATE_PEER_DELAY: Duration = Duration::from_secs(30);
 
 /// The maximum number of scatter operators, including queued ones. Every cluster view iterates over
 /// them.
@@ -115,8 +119,19 @@ impl Operators {
     /// Returns the time at which the region's last operator ended, if it was a merge that failed.
     pub(crate) fn merge_failed_at(&self, region: RegionId) -> Option<Duration> {
         let (info, end) = self.finished.get(&region)?;
-        let is_merge = matches!(info.steps.last(), Some(super::Step::Merge { .. }));
+        let is_merge = matches!(info.steps.last(), Some(Step::Merge { .. }));
         (is_merge && info.status != Status::Success).then_some(*end)
+    }
+
+    /// Returns whether an operator that was adding a peer to `store` has just failed. The region
+    /// may have added that peer without reporting it yet.
+    pub(crate) fn may_have_added_peer(&self, store: StoreId, now: Duration) -> bool {
+        self.finished.values().any(|(info, end)| {
+            let step = info.steps.get(info.finished_steps);
+            let was_adding =
+                matches!(step, Some(Step::AddLearner { peer }) if peer.store_id == store);
+            was_adding && now.saturating_sub(*end) < LATE_PEER_DELAY
+        })
     }
 
     /// Returns whether an operator with this priority can start, i.e. the region has no operator of
@@ -275,6 +290,13 @@ impl Operators {
         std::mem::take(&mut self.outbox)
     }
 
+    /// Drops the queued leader transfers to `store`. Their operators decide again at the next push.
+    pub(crate) fn withdraw_transfers_to(&mut self, store: StoreId) {
+        self.outbox.steps.retain(|_, step| {
+            !matches!(step.instruction, Instruction::TransferLeader { to } if to.store_id == store)
+        });
+    }
+
     /// Starts queued operators whose target stores have room. Scattering uses only half of each
     /// store's limit, which leaves the other half for repairs.
     fn dequeue(&mut self, config: &ScheduleConfig, now: Duration) {
@@ -339,7 +361,7 @@ impl Operator {
     /// Returns whether this is the right region of a merge and has no other step. The events of the
     /// left region's operator then describe the whole merge.
     fn only_awaits_merge(&self) -> bool {
-        matches!(self.steps[..], [super::Step::Merge { right, .. }] if right == self.region)
+        matches!(self.steps[..], [Step::Merge { right, .. }] if right == self.region)
     }
 
     fn class(&self) -> Class {

@@ -93,6 +93,16 @@ fn scheduler_converges_under_faults() {
     assert_eq!((totals.seeds, totals.missing()), (count, Vec::new()));
 }
 
+/// In seed 4939, a store is decommissioned while a peer is being added to it. In seed 8147, the
+/// target of a queued leader transfer disconnects.
+#[test]
+fn scheduler_passes_the_seeds_of_rare_races() {
+    for seed in [4939, 8147] {
+        let violation = Clusters::run(seed, Clusters::DEFAULT_SETTINGS).violation;
+        assert!(violation.is_none(), "seed {seed}: {violation:?}");
+    }
+}
+
 #[test]
 fn scheduler_simulation_catches_all_mutants() {
     let results = runner::mutants::<Clusters>(&Clusters::MUTANTS.concat(), 1, 16, runner::cores());
