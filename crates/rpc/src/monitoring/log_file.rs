@@ -71,6 +71,11 @@ impl LogFile {
         Ok(())
     }
 
+    /// Reports a failure on standard error, because the log writer cannot log its own errors.
+    fn report(&self, action: &str, error: &io::Error) {
+        let _ = writeln!(io::stderr(), "cannot {action} {}: {error}", self.path.display());
+    }
+
     fn reopen_file(&mut self) -> io::Result<()> {
         let file = append_to(&self.path)?;
         self.bytes = file.metadata()?.len();
@@ -130,15 +135,17 @@ fn append_to(path: &Path) -> io::Result<fs::File> {
 /// Each `write` call must pass a complete record. A record is never split across files.
 impl Write for LogFile {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
-        if self.reopen.0.swap(false, Ordering::Relaxed) {
-            // On failure, keep writing to the open file. The log writer cannot log its own errors.
-            let _ = self.reopen_file();
+        if self.reopen.0.swap(false, Ordering::Relaxed)
+            && let Err(error) = self.reopen_file()
+        {
+            self.report("reopen", &error);
         }
 
         let is_full = self.max_bytes > 0
             && self.bytes > 0
             && self.bytes + record.len() as u64 > self.max_bytes;
-        if is_full && self.rotate().is_err() {
+        if is_full && let Err(error) = self.rotate() {
+            self.report("rotate", &error);
             // Retry the rotation after another `max_bytes` have been written.
             self.bytes = 0;
         }
