@@ -19,6 +19,7 @@ mod exchange;
 mod faults;
 mod former_names;
 mod gc;
+mod logs;
 mod merges;
 mod operations;
 mod processes;

@@ -445,3 +445,26 @@ fn config_show_prints_origins() {
     assert!(stdout.contains("log.format\tjson\tenv TINYKV_LOG__FORMAT\n"), "{stdout}");
     assert!(stdout.contains("storage.api\tv2\tflag --config storage.api=v2\n"), "{stdout}");
 }
+
+#[test]
+fn version_names_the_commit() {
+    let version = |format| output(TINYKV, Path::new("."), &["version", "-o", format]).1;
+    let json: serde_json::Value = serde_json::from_str(&version("json")).unwrap();
+
+    assert_eq!(json["commit"], env!("GIT_COMMIT"));
+    assert!(version("table").contains(concat!("\ncommit    ", env!("GIT_COMMIT"), "\n")));
+    assert_eq!(version("plain"), concat!(env!("CARGO_PKG_VERSION"), "\n"));
+}
+
+#[test]
+fn default_engine_has_two_names_and_scripts_see_the_released_one() {
+    for setting in ["storage.engine=lsm", "storage.engine=fjall"] {
+        let show = |format| {
+            output(TINYKV, Path::new("."), &["config", "show", "--config", setting, "-o", format]).1
+        };
+
+        assert!(show("table").contains(" lsm\n"));
+        assert!(show("plain").contains("storage.engine\tfjall\n"));
+        assert!(show("json").contains(r#""engine":"fjall""#));
+    }
+}

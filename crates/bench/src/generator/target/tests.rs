@@ -102,7 +102,7 @@ impl Cluster {
     fn kill_store_2(&self) {
         let mut state = self.state();
         state.down = Some(2);
-        for (_, leader) in state.regions.iter_mut() {
+        for (_, leader) in &mut state.regions {
             *leader = 1;
         }
     }
@@ -113,7 +113,7 @@ impl Cluster {
         let mut state = self.state();
         let stale = state.regions.iter().map(|(region, leader)| (region.id, *leader)).collect();
         state.stale_leaders = stale;
-        for (_, leader) in state.regions.iter_mut() {
+        for (_, leader) in &mut state.regions {
             *leader = 1;
         }
     }

@@ -196,7 +196,7 @@ impl TikvTarget {
     /// Replaces the dataset that values are verified against. Only affects unary requests.
     #[cfg(test)]
     pub(crate) fn with_dataset(mut self, dataset: Rc<Dataset>) -> TikvTarget {
-        for connection in self.connections.iter_mut() {
+        for connection in &mut self.connections {
             connection.dataset = dataset.clone();
         }
         TikvTarget { dataset, ..self }
