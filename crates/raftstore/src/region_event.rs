@@ -68,4 +68,9 @@ pub enum RegionEventKind {
     Removed,
     /// Unsafe recovery has made the peer the region's only member.
     Recovered,
+    /// The peer has dropped an invalid Raft message.
+    MessageDropped {
+        /// Why the message is invalid.
+        reason: String,
+    },
 }

@@ -19,6 +19,7 @@ use types::{
 
 use super::{Output, Store, hibernate};
 use crate::{
+    RegionEvent, RegionEventKind,
     admin::merge::supersedes,
     error::{Error, Result},
     known_ids::is_id_collision,
@@ -192,7 +193,15 @@ impl<A> Store<A> {
                 return Err(Error::Raft { region: region_id, error });
             }
             // Drop an invalid message, as if the network had lost it.
-            Err(_) => {}
+            Err(error) => {
+                if let Some(events) = &mut self.region_events {
+                    events.push(RegionEvent {
+                        region: Region::clone(&peer.region),
+                        peer_id: PeerId(peer.node.id()),
+                        kind: RegionEventKind::MessageDropped { reason: error.to_string() },
+                    });
+                }
+            }
         }
 
         if is_late {

@@ -67,6 +67,9 @@ impl RegionLog {
             Kind::SnapshotInstalled { index } => log!("installed snapshot", index = index),
             Kind::Removed => log!("removed peer"),
             Kind::Recovered => log!("recovered region with a single peer"),
+            Kind::MessageDropped { reason } => {
+                log!("dropped invalid Raft message", reason = reason)
+            }
             other => log!("region changed", change = format!("{other:?}")),
         }
     }
