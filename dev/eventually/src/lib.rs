@@ -4,6 +4,7 @@
 
 use std::{
     fmt::Debug,
+    panic::Location,
     time::{Duration, Instant},
 };
 
@@ -57,6 +58,21 @@ pub fn eventually_blocking<T: Debug>(
     }
 }
 
+/// Gives the same deadline to a single wait, such as that for a stream's next message.
+pub trait WithDeadline: Future + Sized {
+    /// Returns a future that panics if `self` does not complete in time.
+    #[track_caller]
+    fn with_deadline(self) -> impl Future<Output = Self::Output> {
+        let caller = Location::caller();
+        async move {
+            let output = tokio::time::timeout(TIMEOUT, self).await;
+            output.unwrap_or_else(|_| panic!("timed out at {caller}"))
+        }
+    }
+}
+
+impl<F: Future> WithDeadline for F {}
+
 fn fail(what: &str, last: Option<impl Debug>) -> ! {
     match last {
         Some(last) => panic!("timed out waiting until {what}; the last value was {last:?}"),
@@ -81,6 +97,12 @@ mod tests {
     #[should_panic(expected = "waiting until it is 8; the last value was 7")]
     async fn reports_the_last_value() {
         eventually("it is 8", async || 7, |n| *n == 8).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    #[should_panic(expected = "timed out at")]
+    async fn interrupts_a_single_wait() {
+        std::future::pending::<()>().with_deadline().await;
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ mod transactions;
 use std::path::Path;
 
 use client::{CertificateFiles, Client, Options, Security, dial::Dialer, shell::http::send};
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use http_body_util::Full;
 use proto::{
     kvrpcpb::{
@@ -472,7 +472,7 @@ async fn forwarded_call_is_authorized_as_original_sender() {
 
         let mut store = TikvClient::new(endpoint.connect().await.unwrap());
         let mut responses = store.batch_commands(request).await?.into_inner();
-        Ok::<_, Status>(responses.message().await?.is_some())
+        Ok::<_, Status>(responses.message().with_deadline().await?.is_some())
     };
 
     let orders = &b"r\0\0\0orders/1"[..];

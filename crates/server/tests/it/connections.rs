@@ -9,6 +9,7 @@ use std::{
     },
 };
 
+use eventually::WithDeadline;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -101,7 +102,7 @@ async fn stream_survives_exceeding_in_flight_limit() {
     let mut responded_ids = BTreeSet::new();
     let mut rejected = 0;
     while (responded_ids.len() as u64) < command_count {
-        let response = responses.message().await.unwrap().unwrap();
+        let response = responses.message().with_deadline().await.unwrap().unwrap();
         for (id, reply) in response.request_ids.into_iter().zip(response.responses) {
             let Some(Reply::RawPut(put)) = reply.cmd else { panic!("{reply:?}") };
             rejected +=
@@ -112,7 +113,10 @@ async fn stream_survives_exceeding_in_flight_limit() {
     assert!(rejected > 0 && rejected < command_count as usize, "{rejected} of {command_count}");
 
     sender.send(batch(command_count..command_count + 1)).unwrap();
-    assert_eq!(responses.message().await.unwrap().unwrap().request_ids, [command_count]);
+    assert_eq!(
+        responses.message().with_deadline().await.unwrap().unwrap().request_ids,
+        [command_count]
+    );
 }
 
 #[tokio::test]
@@ -135,7 +139,7 @@ async fn oversized_batch_get_does_not_end_stream() {
     let mut client = tikv(&server).await;
     let mut responses = client.batch_commands(stream::iter(messages)).await.unwrap().into_inner();
     let mut responded_ids = Vec::new();
-    while let Some(response) = responses.message().await.unwrap() {
+    while let Some(response) = responses.message().with_deadline().await.unwrap() {
         for (id, reply) in response.request_ids.into_iter().zip(response.responses) {
             let Some(Reply::BatchGet(reply)) = reply.cmd else { panic!("{reply:?}") };
             match id {
@@ -172,7 +176,7 @@ async fn store_reports_health_feedback() {
         client.batch_commands(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let mut piggybacked = None;
     let mut requested_feedback = None;
-    while let Some(response) = responses.message().await.unwrap() {
+    while let Some(response) = responses.message().with_deadline().await.unwrap() {
         piggybacked = response.health_feedback.or(piggybacked);
         for reply in response.responses {
             if let Some(Reply::GetHealthFeedback(reply)) = reply.cmd {

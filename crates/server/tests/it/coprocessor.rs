@@ -1,7 +1,7 @@
 //! End-to-end tests of coprocessor requests: which rows a plan sees, and which errors it returns.
 //! Plan evaluation is tested in the `coprocessor` crate.
 
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use prost::Message as _;
 use proto::{
     coprocessor::{KeyRange, Request, Response, StoreBatchTask},
@@ -173,7 +173,8 @@ async fn both_services_and_batches_read_a_snapshot() {
         ..BatchCommandsRequest::default()
     };
     let responses = table.txn.client.batch_commands(tokio_stream::iter([batch])).await;
-    let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
+    let response =
+        responses.unwrap().into_inner().message().with_deadline().await.unwrap().unwrap();
     let Some(Reply::Coprocessor(response)) = &response.responses[0].cmd else {
         panic!("unexpected response: {response:?}")
     };

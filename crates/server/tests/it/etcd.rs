@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use futures_util::{StreamExt, stream};
 use proto::{
     etcdserverpb::{
@@ -65,7 +65,7 @@ pub(crate) async fn watch(
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
     let opened = WatchClient::new(channel.clone()).watch(stream::iter([request])).await;
     let mut responses = opened.unwrap().into_inner();
-    (responses.message().await.unwrap().unwrap(), responses)
+    (responses.message().with_deadline().await.unwrap().unwrap(), responses)
 }
 
 pub(crate) fn one_key(key: &'static str) -> WatchCreateRequest {
@@ -108,9 +108,12 @@ async fn streams_end_with_a_retryable_error_when_the_leader_leaves() {
         let renewals = stream::iter([LeaseKeepAliveRequest { id: 7 }]).chain(stream::pending());
         let renewed = LeaseClient::new(channel).lease_keep_alive(renewals).await;
         let mut renewed = renewed.unwrap().into_inner();
-        assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 0);
+        assert_eq!(renewed.message().with_deadline().await.unwrap().unwrap().ttl, 0);
         endings.push(async move {
-            [events.message().await.unwrap_err(), renewed.message().await.unwrap_err()]
+            [
+                events.message().with_deadline().await.unwrap_err(),
+                renewed.message().with_deadline().await.unwrap_err(),
+            ]
         });
     }
 
@@ -136,10 +139,13 @@ async fn watchers_outlive_the_requests_but_not_the_server() {
 
     let (_, mut events) = watch(&channel, one_key("key")).await;
     assert_eq!(put(&channel, "key", "1").await.unwrap(), 2);
-    let event = events.message().await.unwrap().unwrap().events.remove(0);
+    let event = events.message().with_deadline().await.unwrap().unwrap().events.remove(0);
     assert_eq!(event.kv.unwrap().mod_revision, 2);
     tokio::time::timeout(LIMIT, server.shutdown(SHUTDOWN_TIMEOUT)).await.unwrap();
-    assert_eq!(events.message().await.unwrap_err().message(), "etcdserver: server stopped");
+    assert_eq!(
+        events.message().with_deadline().await.unwrap_err().message(),
+        "etcdserver: server stopped"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
 //! Tests request forwarding between stores, which clients use when they cannot reach the target
 //! store directly.
 
+use eventually::WithDeadline;
 use proto::{
     kvrpcpb::{RawGetRequest, RawPutRequest},
     tikvpb::{
@@ -52,7 +53,7 @@ async fn forwards_calls_and_streams_to_named_store() {
     };
     let batches = for_store(first, tokio_stream::iter([batch]));
     let mut responses = second.batch_commands(batches).await.unwrap().into_inner();
-    let response = responses.message().await.unwrap().unwrap();
+    let response = responses.message().with_deadline().await.unwrap().unwrap();
     assert!(matches!(&response.responses[0].cmd, Some(Reply::RawGet(found)) if found.value == "v"));
 
     // The store does not forward to addresses outside the cluster, such as this test's own socket.

@@ -1,5 +1,6 @@
 //! End-to-end tests of the ingest service, which call it as TiDB does.
 
+use eventually::WithDeadline;
 use proto::{
     import_sstpb::{
         DuplicateDetectRequest, MultiIngestRequest, Pair, SstMeta, WriteBatch, WriteRequest,
@@ -122,10 +123,10 @@ async fn ingested_pairs_are_read_backed_up_and_checked_for_duplicates() {
             ..DuplicateDetectRequest::default()
         };
         let mut pages = importer.client.duplicate_detect(request).await.unwrap().into_inner();
-        let page = pages.message().await.unwrap().unwrap();
+        let page = pages.message().with_deadline().await.unwrap().unwrap();
         let found: Vec<_> = page.pairs.into_iter().map(|pair| (pair.key, pair.commit_ts)).collect();
         assert_eq!(found, [(importer.key(1999), second), (importer.key(1999), first)]);
-        assert_eq!(pages.message().await.unwrap(), None);
+        assert_eq!(pages.message().with_deadline().await.unwrap(), None);
 
         let context = importer.versioned_context();
         let until = importer.timestamp().await;

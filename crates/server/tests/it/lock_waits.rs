@@ -4,7 +4,7 @@
 mod shared;
 
 use crate::common::{Deadline, cluster, context, dial, header, pd, tikv};
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use proto::{
     deadlock::{
         DeadlockRequest, DeadlockRequestType, WaitForEntriesRequest, WaitForEntry,
@@ -264,7 +264,7 @@ async fn detector_serves_remote_stores_and_drops_edges_on_disconnect() {
     first.send(edge(1, 2)).await.unwrap();
     first.send(edge(2, 3)).await.unwrap();
     first.send(edge(3, 1)).await.unwrap();
-    let found = responses.message().await.unwrap().unwrap();
+    let found = responses.message().with_deadline().await.unwrap().unwrap();
     assert_eq!(found.wait_chain.len(), 3);
     assert_eq!(found.entry.unwrap().txn, 3);
     wait_for_waiters(&server, 2).await;

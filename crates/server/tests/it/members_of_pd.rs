@@ -12,13 +12,13 @@
 //!   It needs fake stores, which a multi-member scheduler rejects. `chaos --losses` instead drains
 //!   a real store after many leader changes.
 //! - `TestDelaySyncTimestamp` and `TestFallbackTSOConsistency` stall the disk and move the clock
-//!   backwards inside the server. `crates/scheduler/tests/it/replicated.rs` does the same in
+//!   backwards inside the server. `crates/scheduler/tests/it/group.rs` does the same in
 //!   virtual time.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use client::{Client, Options, scheduler::Scheduler};
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use proto::pdpb;
 use server::{Config, Server, config::EngineKind};
 use tokio::sync::watch;
@@ -73,7 +73,8 @@ async fn fetch_ts(server: &Server, host: Option<&str>) -> Result<TimeStamp, Stat
         Some(host) => for_host(requests, host),
         None => Request::new(requests),
     };
-    let response = pd(server).await.tso(requests).await?.into_inner().message().await?;
+    let response =
+        pd(server).await.tso(requests).await?.into_inner().message().with_deadline().await?;
     let timestamp =
         response.expect("TSO stream should not end without an error").timestamp.unwrap();
     let part = |number: i64| u64::try_from(number).unwrap();

@@ -8,6 +8,7 @@ mod unsupported;
 use std::time::Duration;
 
 use crate::common::{cluster, dial, header, pd};
+use eventually::WithDeadline;
 use proto::{
     etcdserverpb::{self, cluster_client::ClusterClient, kv_client::KvClient},
     health::{
@@ -51,8 +52,12 @@ async fn timestamps_increase_and_ids_are_unique() {
         .into_inner();
     let mut last = (0, 0);
     for count in [1, 100, 1] {
-        let response =
-            responses.message().await.unwrap().expect("each request should get a response");
+        let response = responses
+            .message()
+            .with_deadline()
+            .await
+            .unwrap()
+            .expect("each request should get a response");
         assert_eq!(response.count, count);
         let timestamp = response.timestamp.unwrap();
         assert!(
@@ -64,7 +69,7 @@ async fn timestamps_increase_and_ids_are_unique() {
     }
     let mut bad = pd.tso(tokio_stream::iter([request(0), request(1)])).await.unwrap().into_inner();
     assert_eq!(
-        bad.message().await.unwrap_err().code(),
+        bad.message().with_deadline().await.unwrap_err().code(),
         Code::Unknown,
         "a count of 0 should end the stream with an error"
     );
@@ -90,9 +95,9 @@ async fn tso_stream_ends_with_not_leader_on_shutdown() {
     sender.send(request).await.unwrap();
     let mut pd = pd(&server).await;
     let mut responses = pd.tso(ReceiverStream::new(requests)).await.unwrap().into_inner();
-    assert_eq!(responses.message().await.unwrap().unwrap().count, 1);
+    assert_eq!(responses.message().with_deadline().await.unwrap().unwrap().count, 1);
     server.shutdown(Duration::from_secs(10)).await;
-    let error = responses.message().await.unwrap_err();
+    let error = responses.message().with_deadline().await.unwrap_err();
     assert_eq!((error.code(), error.message()), (Code::Unavailable, "not leader"));
 }
 
@@ -138,7 +143,7 @@ async fn looks_up_regions_and_stores() {
         };
         let mut responses =
             pd.query_region(tokio_stream::iter([query])).await.unwrap().into_inner();
-        let response = responses.message().await.unwrap().unwrap();
+        let response = responses.message().with_deadline().await.unwrap().unwrap();
         assert_eq!(response.key_id_map.len(), 2);
         assert!(response.key_id_map.iter().all(|id| response.regions_by_id.contains_key(id)));
 
@@ -413,7 +418,7 @@ async fn region_heartbeats_are_handled_individually() {
     let mut responses =
         pd.region_heartbeat(tokio_stream::iter(heartbeats)).await.unwrap().into_inner();
     let mut errors = Vec::new();
-    while let Some(response) = responses.message().await.unwrap() {
+    while let Some(response) = responses.message().with_deadline().await.unwrap() {
         errors.push(
             response
                 .header

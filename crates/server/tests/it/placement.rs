@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use proto::{eraftpb::ConfChangeType, metapb, pdpb, pdpb::pd_client::PdClient};
 use server::{Config, Roles, Server, config::EngineKind};
 use tokio::sync::mpsc;
@@ -109,8 +109,13 @@ impl HeartbeatStream {
     }
 
     async fn next(&mut self) -> pdpb::RegionHeartbeatResponse {
-        let response =
-            self.responses.message().await.unwrap().expect("stream should have another response");
+        let response = self
+            .responses
+            .message()
+            .with_deadline()
+            .await
+            .unwrap()
+            .expect("stream should have another response");
         assert!(response.header.clone().unwrap().error.is_none(), "{response:?}");
         response
     }
@@ -182,7 +187,7 @@ async fn newer_heartbeat_stream_replaces_older() {
     newer.report(&region, &[]);
     assert_eq!(newer.next_change().await.0, ConfChangeType::AddLearnerNode);
 
-    let message = async || older.responses.message().await;
+    let message = async || older.responses.message().with_deadline().await;
     let end =
         eventually("the older stream ends", message, |message| !matches!(message, Ok(Some(_))))
             .await
@@ -214,7 +219,7 @@ async fn schedulerpb_serves_region_heartbeats() {
     let mut responses =
         grpc.streaming(tonic::Request::new(reports), path, codec).await.unwrap().into_inner();
 
-    let step = responses.message().await.unwrap().unwrap();
+    let step = responses.message().with_deadline().await.unwrap().unwrap();
     assert_eq!(step.change_peer.unwrap().change_type(), ConfChangeType::AddLearnerNode);
 }
 
@@ -223,10 +228,10 @@ async fn heartbeat_stream_ends_when_not_bootstrapped() {
     let server = scheduler(|_| {}).await;
     let mut stream = HeartbeatStream::open(&server).await;
     stream.report(&region(&[peer(11, 1)]), &[]);
-    let response = stream.responses.message().await.unwrap().unwrap();
+    let response = stream.responses.message().with_deadline().await.unwrap().unwrap();
     let error = response.header.unwrap().error.unwrap();
     assert_eq!(error.r#type(), pdpb::ErrorType::NotBootstrapped);
-    assert_eq!(stream.responses.message().await.unwrap(), None);
+    assert_eq!(stream.responses.message().with_deadline().await.unwrap(), None);
 }
 
 /// Returns the two regions that result from splitting the first region at `key`.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::common::{cluster, cluster_with, context, dial, tikv};
+use eventually::WithDeadline;
 use proto::{
     kvrpcpb::{
         self, KvPair, RawBatchPutRequest, RawCasRequest, RawDeleteRangeRequest, RawGetRequest,
@@ -109,7 +110,7 @@ async fn batch_returns_one_response_per_command() {
     let mut responses =
         client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
     let mut replies = BTreeMap::new();
-    while let Some(batch_response) = responses.message().await.unwrap() {
+    while let Some(batch_response) = responses.message().with_deadline().await.unwrap() {
         assert_eq!(batch_response.request_ids.len(), batch_response.responses.len());
         for (id, response) in batch_response.request_ids.into_iter().zip(batch_response.responses) {
             assert!(
@@ -169,7 +170,7 @@ async fn batch_may_exceed_single_request_size_limit() {
     let mut responses =
         client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
     let mut completed = 0;
-    while let Some(batch_response) = responses.message().await.unwrap() {
+    while let Some(batch_response) = responses.message().with_deadline().await.unwrap() {
         for response in batch_response.responses {
             assert_eq!(response.cmd, Some(Reply::RawPut(Default::default())));
             completed += 1;
@@ -291,7 +292,7 @@ async fn malformed_batch_ends_stream_after_earlier_responses() {
             .request_ids,
         [1]
     );
-    let status = responses.message().await.unwrap_err();
+    let status = responses.message().with_deadline().await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::Internal, "{status}");
 }
 

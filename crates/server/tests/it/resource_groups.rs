@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use client::scheduler::Scheduler;
+use eventually::WithDeadline;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use proto::{
@@ -117,7 +118,7 @@ impl Groups {
             rm::TokenBucketsRequest { requests, client_unique_id: id, ..Default::default() };
 
         let responses = self.manager().acquire_token_buckets(stream::iter([message])).await;
-        let response = responses?.into_inner().message().await?.unwrap();
+        let response = responses?.into_inner().message().with_deadline().await?.unwrap();
         Ok(response.responses.first().map(|response| {
             let granted = response.granted_r_u_tokens[0];
             let bucket = granted.granted_tokens.unwrap();
@@ -156,7 +157,7 @@ impl Groups {
 async fn expect_events(watch: &mut Streaming<WatchResponse>, expected: &[&str]) {
     let mut seen = Vec::new();
     while seen.len() < expected.len() {
-        for event in watch.message().await.unwrap().unwrap().events {
+        for event in watch.message().with_deadline().await.unwrap().unwrap().events {
             let (verb, kv) = match event.r#type() {
                 EventType::Put => ("put", event.kv),
                 EventType::Delete => ("delete", event.prev_kv),
@@ -342,7 +343,7 @@ async fn groups_survive_a_leader_change() {
     assert!(rejected.message().contains("not leader"), "{rejected}");
 
     resign(&mut servers).await;
-    assert_eq!(watch.message().await.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(watch.message().with_deadline().await.unwrap_err().code(), Code::Unavailable);
     leader.add(group("b", 5, 5)).await.unwrap();
     let successor = Groups::of(&servers[0]).await;
     assert_eq!(successor.acquire("a", 1, 1.0).await.unwrap(), Some((100.0, 100)));

@@ -1,6 +1,6 @@
 //! End-to-end tests of range operations: `KvDeleteRange`, `UnsafeDestroyRange` and `SplitRegion`.
 
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use proto::{
     kvrpcpb::{
         self, DeleteRangeRequest, Op, SplitRegionRequest, SplitRegionResponse,
@@ -54,7 +54,7 @@ async fn delete_range_removes_versions_and_locks() {
     };
     let mut responses =
         txn.client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
-    let response = responses.message().await.unwrap().unwrap();
+    let response = responses.message().with_deadline().await.unwrap().unwrap();
     assert_eq!(response.request_ids, [7]);
     let Some(Reply::DeleteRange(response)) = &response.responses[0].cmd else {
         panic!("unexpected response: {response:?}")

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use proto::{
     kvrpcpb::{
         self, BatchGetRequest, GetRequest, GetResponse, Op, PrewriteRequest, RawGetRequest,
@@ -65,7 +65,7 @@ async fn start_three_replicas(interval: Duration) -> (Server, Vec<Replica>) {
 async fn now(server: &Server) -> u64 {
     let request = pdpb::TsoRequest { header: header(server), count: 1, ..Default::default() };
     let stream = pd(server).await.tso(tokio_stream::iter([request])).await;
-    let response = stream.unwrap().into_inner().message().await.unwrap().unwrap();
+    let response = stream.unwrap().into_inner().message().with_deadline().await.unwrap().unwrap();
     let ts = response.timestamp.unwrap();
     ((ts.physical as u64) << 18) + ts.logical as u64
 }

@@ -10,7 +10,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use eventually::eventually_blocking;
+use eventually::{WithDeadline, eventually_blocking};
 use proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     kvrpcpb::{RawGetRequest, RawGetResponse},
@@ -228,7 +228,7 @@ fn open_client_streams_do_not_delay_shutdown() {
         };
         let batches = tokio_stream::once(batch).chain(tokio_stream::pending());
         let mut responses = store.batch_commands(batches).await.unwrap().into_inner();
-        assert_eq!(responses.message().await.unwrap().unwrap().request_ids, [7]);
+        assert_eq!(responses.message().with_deadline().await.unwrap().unwrap().request_ids, [7]);
 
         let mut scheduler = PdClient::new(channel(&ready["scheduler"]).await);
         let members = scheduler.get_members(pdpb::GetMembersRequest::default()).await.unwrap();
@@ -237,16 +237,16 @@ fn open_client_streams_do_not_delay_shutdown() {
         let tso_request = pdpb::TsoRequest { header: Some(header), count: 1, ..Default::default() };
         let tso_request = tokio_stream::once(tso_request).chain(tokio_stream::pending());
         let mut timestamps = scheduler.tso(tso_request).await.unwrap().into_inner();
-        assert_eq!(timestamps.message().await.unwrap().unwrap().count, 1);
+        assert_eq!(timestamps.message().with_deadline().await.unwrap().unwrap().count, 1);
 
         process.signal(Signal::TERM);
         assert!(
-            responses.message().await.unwrap().is_none(),
+            responses.message().with_deadline().await.unwrap().is_none(),
             "the batch stream should end without an error"
         );
         // The TSO stream ends with "not leader", so that the client fails over to another scheduler
         // member.
-        let end = timestamps.message().await.unwrap_err();
+        let end = timestamps.message().with_deadline().await.unwrap_err();
         assert_eq!((end.code(), end.message()), (tonic::Code::Unavailable, "not leader"));
     });
     let (code, stderr) = process.wait_for_exit();

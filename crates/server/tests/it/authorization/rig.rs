@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use client::{Client, Options, Security, dial::Dialer, shell::http::send};
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use proto::{
     kvrpcpb::{self, ApiVersion, Context, Mutation, MvccInfo},
     metapb,
@@ -122,7 +122,7 @@ async fn batch(channel: Channel, command: Command) -> Result<Reply, Status> {
     let batch = BatchCommandsRequest { request_ids: vec![1], requests, ..Default::default() };
     let mut responses =
         TikvClient::new(channel).batch_commands(tokio_stream::iter([batch])).await?.into_inner();
-    Ok(responses.message().await?.unwrap().responses.remove(0).cmd.unwrap())
+    Ok(responses.message().with_deadline().await?.unwrap().responses.remove(0).cmd.unwrap())
 }
 
 async fn course(channel: Channel, command: Command) -> Result<Reply, Status> {

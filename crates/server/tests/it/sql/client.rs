@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use eventually::WithDeadline;
 use proto::{
     coprocessor, errorpb,
     etcdserverpb::{
@@ -169,7 +170,12 @@ impl Sql {
         let stream = Request::new(UnboundedReceiverStream::new(received));
         let responses = grpc.streaming(stream, path, ProstCodec::default()).await.unwrap();
         let mut responses: Streaming<pdpb::TsoResponse> = responses.into_inner();
-        responses.message().await.unwrap().expect("each TSO request should get a response");
+        responses
+            .message()
+            .with_deadline()
+            .await
+            .unwrap()
+            .expect("each TSO request should get a response");
         (requests, responses)
     }
 
@@ -179,8 +185,12 @@ impl Sql {
         let (requests, responses) = &mut self.timestamps;
         let header = Sql::header(self.cluster_id);
         requests.send(pdpb::TsoRequest { header, count: 3, ..Default::default() }).unwrap();
-        let response =
-            responses.message().await.unwrap().expect("each TSO request should get a response");
+        let response = responses
+            .message()
+            .with_deadline()
+            .await
+            .unwrap()
+            .expect("each TSO request should get a response");
         let last = response.timestamp.expect("TSO response should have a timestamp");
         assert!(response.count == 3 && last.logical >= 2, "{response:?}");
         ((last.physical as u64) << 18) + last.logical as u64
