@@ -601,7 +601,7 @@ fn build_append<S: Storage>(
     };
     let entries = if progress.next < end && may_have_entries {
         let max_bytes =
-            if buggify!("raft: one entry an append") { 0 } else { config.max_message_bytes };
+            if buggify!("raft: one entry per append") { 0 } else { config.max_message_bytes };
         log.entries(progress.next, end, max_bytes)?
     } else {
         Vec::new()

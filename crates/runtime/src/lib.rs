@@ -21,7 +21,7 @@ pub mod testing;
 
 pub use clock::Clock;
 pub use fs::{File, Fs};
+pub use log_limiter::LogLimiter;
 pub use notify::Notifier;
 pub use pool::Pool;
-pub use log_limiter::LogLimiter;
 pub use rng::Rng;

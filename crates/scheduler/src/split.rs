@@ -67,7 +67,8 @@ impl Scheduler {
         // Each new region needs one ID for itself and one for each peer.
         let peers = u32::try_from(region.peers.len()).unwrap_or(u32::MAX);
         let ids = peers.checked_add(1).and_then(|ids_per_region| ids_per_region.checked_mul(count));
-        let (1..=limits::SPLIT_REGIONS_MAX, Some(ids)) = (count, ids) else {
+        let is_valid_count = (1..=limits::SPLIT_REGIONS_MAX).contains(&count);
+        let Some(ids) = ids.filter(|_| is_valid_count) else {
             return Err(Error::invalid(format!(
                 "cannot split region {}: split count {count} must be between 1 and {}",
                 region.id,

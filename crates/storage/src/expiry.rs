@@ -60,7 +60,7 @@ pub(crate) fn find_expired(
     let (first_cf, mut start) =
         cursor.map_or((Cf::Default, Bytes::new()), |cursor| (cursor.cf, cursor.key));
 
-    for cf in Cf::ALL.into_iter().filter(|cf| first_cf <= *cf) {
+    for cf in Cf::ALL.into_iter().filter(|cf| *cf >= first_cf) {
         let range = layout.raw_key_range().intersect(within);
         let range = range.intersect(&KeyRange::new(std::mem::take(&mut start), ""));
         let mut iter = snapshot.iter(cf.into(), &range)?;

@@ -109,7 +109,7 @@ proptest! {
         let packed = bits >> shift & !(0xf << 20);
         if let Ok(time) = Time::from_packed(packed, TimeKind::Timestamp, Fsp::MAX) {
             prop_assert_eq!(Time::new(time.parts(), time.kind(), time.fsp()), Ok(time));
-            prop_assert_eq!(time.to_string().len(), 26 + usize::from(9999 < time.parts().year));
+            prop_assert_eq!(time.to_string().len(), 26 + usize::from(time.parts().year > 9999));
             let zone = TimeZone::from_request("", offset_s).unwrap();
             if let Ok(local) = zone.to_local(time) {
                 prop_assert_eq!(zone.to_utc(local), Ok(time));

@@ -95,7 +95,7 @@ proptest! {
                     prop_assert!(
                         (big(sum) - exact).abs() < ten_to(-i64::from(sum.scale())).double()
                     );
-                    prop_assert!(45 <= left.precision().max(right.precision()));
+                    prop_assert!(left.precision().max(right.precision()) >= 45);
                 }
                 Outcome::Overflow(_) => prop_assert!(ten_to(81) <= exact.abs()),
             }

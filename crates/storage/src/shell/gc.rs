@@ -133,6 +133,7 @@ impl GcPass {
             }
             // The region was split. The next step continues with the new regions.
             Err(Error::Region(RegionError::EpochNotMatch { .. })) => return Ok(0),
+            // Leave the region to a later pass, or to its new leader.
             Err(Error::Region(_) | Error::FlashbackInProgress { .. }) => (0, subrange.end),
             Err(error) => return Err(error),
         };

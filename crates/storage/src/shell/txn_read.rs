@@ -175,7 +175,10 @@ impl Storage {
             ReadTarget::Range(_) | ReadTarget::Ranges(_) => inner.check_txn_read(ctx, &[])?,
         }
 
+        // The search for fences must begin before the snapshot is taken.
         let fence_search = inner.executor().fences.search();
+
+        // Any replica can serve a stale read at or below its resolved timestamp.
         let mut stale_snapshot = None;
         if ctx.stale_read {
             match self.stale_snapshot(ctx, at.version).await? {
@@ -261,7 +264,7 @@ impl Storage {
             Ok(latch) => latch,
             Err(error) => return Ok(Err(error)),
         };
-        pause!("after a read has looked for locks under way");
+        pause!("after a read has checked the in-memory locks");
 
         if ctx.replica_read {
             // A read at `TimeStamp::MAX` sees the latest data as of the read index, so the leader
@@ -327,9 +330,9 @@ impl Storage {
             return Ok(Err(safe_ts));
         }
 
-        pause!("before the snapshot of a read of the past");
+        pause!("before the snapshot of a stale read");
         let snapshot = replicated.snapshot()?;
-        pause!("after the snapshot of a read of the past");
+        pause!("after the snapshot of a stale read");
 
         // Check after taking the snapshot that the region still matches and that its data was not
         // replaced in the meantime.
