@@ -199,19 +199,27 @@ impl Txns {
     }
 
     /// Starts the liveness check after faults have ended. For every key, a transaction must lock
-    /// the key, read it and release the lock.
+    /// the key, read it and release the lock. A region may hold only keys of jobs, so each of
+    /// those must accept a write too.
     pub(super) fn require_progress(&mut self, world: &mut World) {
         self.recorder.borrow_mut().jobs.is_closed = true;
+        let job_keys = self.keys.of_jobs(self.options.jobs);
+        let keys = [self.keys.all(), job_keys.clone()].concat();
 
         // Create a new set, so that tasks still running from an earlier check cannot affect this
         // check.
-        self.outstanding_keys = Rc::new(RefCell::new(self.keys.all().into_iter().collect()));
-        for key in self.keys.all() {
+        self.outstanding_keys = Rc::new(RefCell::new(keys.iter().cloned().collect()));
+        for key in keys {
+            let is_job_key = job_keys.contains(&key);
             let client = Rc::new(self.client(world).without_crashes());
             let recorder = Rc::clone(&self.recorder);
             let outstanding_keys = Rc::clone(&self.outstanding_keys);
             let body = Box::pin(async move {
-                workload::lock_until_success(&client, &key, &recorder).await;
+                if is_job_key {
+                    workload::roll_back_until_success(&client, &key).await;
+                } else {
+                    workload::lock_until_success(&client, &key, &recorder).await;
+                }
                 outstanding_keys.borrow_mut().remove(&key);
             });
             self.futures.spawn(self.clients, body);

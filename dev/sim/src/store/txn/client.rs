@@ -301,7 +301,7 @@ impl Client {
     }
 
     /// Runs a command on all regions that contain the command's keys.
-    async fn run(
+    pub(super) async fn run(
         self: &Rc<Client>,
         command: Command,
         extension: Extension,

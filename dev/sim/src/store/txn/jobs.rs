@@ -7,7 +7,7 @@
 //! | A backup | It repeatably reads the ingests before its timestamp, and no later ones. |
 //! | A flashback | The state at its commit equals the state at its version. |
 
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
 use client::{
     Pair,
@@ -17,6 +17,7 @@ use client::{
         read,
     },
 };
+use futures_util::future::join_all;
 use txn::flashback::Flashback;
 use types::{Bytes, TimeStamp};
 
@@ -26,7 +27,7 @@ use super::{
     gc::Barriers,
     history::History,
     session::{Recorder, Session},
-    workload::{Keys, number, random_keys, scan_all, value},
+    workload::{Keys, number, random_keys, scan, value},
 };
 use crate::{
     checker::{Verdict, Violation},
@@ -37,6 +38,10 @@ use crate::{
 
 /// The delay before a job repeats a failed request.
 const RETRY_DELAY: Time = 20_000;
+
+/// The timeout of a job's request. It covers many regions, because a repeated request starts again
+/// at the first one.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The jobs that a run includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,7 +129,7 @@ impl Job {
                 .await;
         let start_ts = txn.start_ts();
         let Some(_barrier) = self.barriers.hold(start_ts) else { return Ok(()) };
-        let key = Bytes::from([&self.keys.index[0][..], b"-long"].concat());
+        let key = self.keys.long_txn();
         txn.put(&key, value(0, start_ts)).await.expect("an optimistic put should only be buffered");
 
         // Another client may roll the transaction back before its prewrite arrives.
@@ -224,17 +229,13 @@ impl Job {
             return;
         }
         self.recorder.borrow_mut().jobs.flashbacks.push((flashback, None));
-        self.run_until_success(
-            scan_all(flashback.start_ts),
-            Extension::PrepareFlashback(flashback),
-        )
-        .await;
+        self.run_in_all_ranges(flashback.start_ts, Extension::PrepareFlashback(flashback)).await;
 
         // The server discards one timestamp, which an async commit may have taken.
         self.client.timestamp_with_retry().await;
         let commit_ts = self.client.timestamp_with_retry().await;
         self.pause(3e6).await;
-        self.run_until_success(scan_all(commit_ts), Extension::FinishFlashback(flashback)).await;
+        self.run_in_all_ranges(commit_ts, Extension::FinishFlashback(flashback)).await;
 
         let flashbacks = &mut self.recorder.borrow_mut().jobs.flashbacks;
         flashbacks.pop();
@@ -242,10 +243,17 @@ impl Job {
         count("txn_flashbacks");
     }
 
+    /// Runs a phase of a flashback in several key ranges at once, as TiDB's workers do.
+    async fn run_in_all_ranges(&self, ts: TimeStamp, phase: Extension) {
+        let ranges = self.keys.ranges().into_iter();
+        join_all(ranges.map(|range| self.run_until_success(scan(range, ts), phase))).await;
+    }
+
     /// Repeats a command until it succeeds, and ends the transactions whose locks it reports.
     async fn run_until_success(&self, command: Command, extension: Extension) {
         loop {
-            if let Ok(response) = self.client.run_once(command.clone(), extension).await {
+            if let Ok(response) = self.client.run(command.clone(), extension, REQUEST_TIMEOUT).await
+            {
                 if response.errors.is_empty() {
                     return;
                 }

@@ -75,6 +75,26 @@ impl Keys {
         Keys { accounts, lists, registers, pairs: pairs.collect(), rows, index }
     }
 
+    /// Returns the key that long transactions write.
+    pub(super) fn long_txn(&self) -> Bytes {
+        [&self.index[0][..], b"-long"].concat().into()
+    }
+
+    /// Returns the keys that only `jobs` write.
+    pub(super) fn of_jobs(&self, jobs: JobMix) -> Vec<Bytes> {
+        match jobs {
+            JobMix::IngestAndBackup => [&self.index[..], &[self.long_txn()]].concat(),
+            JobMix::None | JobMix::Flashback => Vec::new(),
+        }
+    }
+
+    /// Divides the key space into a few adjacent ranges.
+    pub(super) fn ranges(&self) -> Vec<KeyRange> {
+        let mut bounds = [&["k".into(), "l".into()], &self.rows[..], &self.registers[..]].concat();
+        bounds.sort();
+        bounds.windows(2).map(|pair| KeyRange::new(pair[0].clone(), pair[1].clone())).collect()
+    }
+
     /// Returns the keys of all workloads.
     pub(super) fn all(&self) -> Vec<Bytes> {
         let people = self.pairs.iter().flat_map(|pair| &pair.people);
@@ -109,6 +129,20 @@ pub(super) async fn run(
             11 | 12 => references::write_row(&client, &keys, &recorder).await,
             _ => write_skew::toggle_duty(&client, &keys, &recorder).await,
         };
+    }
+}
+
+/// Writes a rollback record to `key`, retrying until it succeeds. This checks that the key's region
+/// accepts writes, without a read that an ingest at an old timestamp could contradict.
+pub(super) async fn roll_back_until_success(client: &Rc<Client>, key: &Bytes) {
+    loop {
+        let start_ts = client.timestamp_with_retry().await;
+        let rollback = Command::Rollback { keys: vec![key.clone()], start_ts };
+        let response = client.run_once(rollback, super::Extension::None).await;
+        if response.is_ok_and(|response| response.errors.is_empty()) {
+            return;
+        }
+        client.sleep(20_000).await;
     }
 }
 
@@ -164,8 +198,13 @@ async fn commit_or_rollback(txn: Session, result: Result<()>) -> Result<()> {
 
 /// Returns a scan of the keys of all workloads.
 pub(super) fn scan_all(ts: TimeStamp) -> Command {
+    scan(KeyRange::new("k", "l"), ts)
+}
+
+/// Returns a scan of the keys in `range`.
+pub(super) fn scan(range: KeyRange, ts: TimeStamp) -> Command {
     Command::Scan {
-        range: KeyRange::new("k", "l"),
+        range,
         limit: usize::MAX,
         keys_only: true,
         direction: Direction::Forward,

@@ -70,6 +70,17 @@ pub(super) async fn toggle_duty(
     };
     let mut txn = begin_with(client, recorder, locking).await;
     let changed = leave_or_return(&mut txn, pair, me).await;
+
+    // Two clients rarely pick the same pair at the same time, so this client can play both people.
+    // A pessimistic transaction would only wait for the first one's locks.
+    let plays_both = locking == Locking::Optimistic && client.rng().chance(0.3);
+    if plays_both {
+        let mut other = begin_with(client, recorder, locking).await;
+        let changed = leave_or_return(&mut other, pair, 1 - me).await;
+        // The checker uses the recorded outcome.
+        let _ = commit_or_rollback(other, changed).await;
+    }
+
     commit_or_rollback(txn, changed).await
 }
 
