@@ -5,14 +5,14 @@ use types::{Bytes, TimeStamp, key, marks::mutant};
 
 use super::{Command, Ingest, Outcome, highest_persisted_ts};
 use crate::{
-    Concurrency, Key, KeyError, Reader, SHORT_VALUE_MAX, Write, WriteKind,
+    Concurrency, Key, KeyError, Lock, Reader, SHORT_VALUE_MAX, Write, WriteKind,
     changes::Changes,
     error::Result,
     flashback::{Fence, Flashback},
 };
 
 /// Writes a fence, unless its flashback has already finished there. Fails with
-/// [`KeyError::Locked`] if a transaction has locked the fence's first key.
+/// [`KeyError::Locked`] if a transaction has prewritten the fence's first key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaiseFence(pub Fence);
 
@@ -66,7 +66,10 @@ impl Command for RaiseFence {
             return Ok(Outcome::new(Changes::new(), ()));
         }
 
-        if let Some(lock) = reader.load_lock(&key)? {
+        // The fence replaces pessimistic locks, which the flashback would release anyway. After a
+        // separate release, the next waiter would always take the key before the fence.
+        let mut holders = reader.load_lock(&key)?.into_iter().flat_map(Lock::into_holders);
+        if let Some(lock) = holders.find(|lock| !lock.is_pessimistic()) {
             return Err(KeyError::locked(lock.info(&key)).into());
         }
         Ok(Outcome { changes: vec![fence.to_put()], response: () })
