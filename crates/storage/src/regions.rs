@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use raftstore::shell::{ReadStamp, Views};
 use types::{
-    Bytes, ClusterId, Region, RegionEpoch, RegionError, RegionId, RequestContext, StoreId,
+    Bytes, ClusterId, KeyRange, Region, RegionEpoch, RegionError, RegionId, RequestContext, StoreId,
 };
 
 use crate::{Error, Result, StoreIdent};
@@ -58,6 +58,11 @@ impl Regions {
     pub(crate) fn led(&self) -> Vec<Arc<Region>> {
         let all = self.views.all().into_iter();
         all.filter(|view| view.is_leader()).map(|view| view.region).collect()
+    }
+
+    /// Returns the first region that this store leads and that overlaps the stored key range `range`.
+    pub(crate) fn first_led(&self, range: &KeyRange) -> Option<Arc<Region>> {
+        self.views.first_in(range, |view| view.is_leader()).map(|view| view.region)
     }
 
     /// Checks the context of a write and returns its region.
@@ -207,7 +212,7 @@ mod tests {
 
     use raftstore::{Lease, PeerView, shell::TickTimes};
     use runtime::sim::SimClock;
-    use types::{ApiMode, ApiVersion, KeyRange, Peer, PeerId, PeerRole, TimeStamp};
+    use types::{ApiMode, ApiVersion, Peer, PeerId, PeerRole, TimeStamp};
 
     use super::*;
 
@@ -268,6 +273,20 @@ mod tests {
             regions().check(&RequestContext { epoch: Some(other_conf_ver), ..context() }).is_ok()
         );
         assert_eq!(regions().in_key_order()[0].id, RegionId(9));
+    }
+
+    #[test]
+    fn first_led_region_overlaps_the_range_and_skips_followers() {
+        let regions = regions();
+        let first = |start, end| Some(regions.first_led(&KeyRange::new(start, end))?.id.0);
+        assert_eq!([first("", ""), first("c", "d"), first("c", "x")], [Some(9); 3]);
+        assert_eq!([first("m", ""), first("x", "y")], [Some(7); 2]);
+        assert_eq!(first("c", "c"), None);
+
+        let mut follower = regions.views.find(RegionId(9)).unwrap();
+        follower.leader = None;
+        regions.views.put(follower, &TickTimes::new(Duration::ZERO));
+        assert_eq!([first("c", "m"), first("c", "n")], [None, Some(7)]);
     }
 
     #[test]

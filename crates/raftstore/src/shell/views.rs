@@ -118,6 +118,27 @@ impl Views {
         view.region.range.contains(key).then_some(view)
     }
 
+    /// Returns the first view in key order whose region overlaps `range` and that satisfies
+    /// `predicate`. The search visits no region beyond that view.
+    pub fn first_in(
+        &self,
+        range: &KeyRange,
+        predicate: impl Fn(&PeerView) -> bool,
+    ) -> Option<PeerView> {
+        let slots = self.slots.read();
+        let previous = slots.by_start.range::<Bytes, _>(..&range.start).next_back();
+        let following = slots.by_start.range::<Bytes, _>(&range.start..);
+        let inside = following.take_while(|(start, _)| range.contains(start));
+
+        for (_, id) in previous.into_iter().chain(inside) {
+            let Some(entry) = slots.find(*id) else { continue };
+            if predicate(&entry.view) && !entry.view.region.range.intersect(range).is_empty() {
+                return Some(entry.view.clone());
+            }
+        }
+        None
+    }
+
     /// Returns all views in key order.
     pub fn all(&self) -> Vec<PeerView> {
         let slots = self.slots.read();

@@ -106,7 +106,8 @@ impl GcPass {
     /// the new leader.
     pub async fn step(&mut self, storage: &Storage) -> Result<usize> {
         let Some((api_version, range)) = self.remaining.last_mut() else { return Ok(0) };
-        let Some(region) = first_led_region(storage, range) else {
+        let stored_range = txn::layout::stored_range(range);
+        let Some(region) = storage.inner().checks().regions.first_led(&stored_range) else {
             self.remaining.pop();
             return Ok(0);
         };
@@ -226,16 +227,6 @@ async fn collect(
         };
     }
     Ok(())
-}
-
-/// Returns the first region that overlaps the user key range `range`, among the regions that this
-/// store leads.
-fn first_led_region(storage: &Storage, range: &KeyRange) -> Option<Region> {
-    let stored = txn::layout::stored_range(range);
-    let mut led = storage.inner().checks().regions.led();
-    led.retain(|region| !region.range.intersect(&stored).is_empty());
-    let first = led.into_iter().min_by(|one, other| one.range.start.cmp(&other.range.start));
-    first.map(|region| Region::clone(&region))
 }
 
 /// Builds the context for an internal request to `region` on this store.

@@ -414,9 +414,7 @@ impl Storage {
 
         // Find the region at which to resume. The cursor is valid only for the same start key.
         let (from, cursor) = inner.sweep.lock().take().unwrap_or_default();
-        let mut led = inner.checks.regions.led();
-        led.sort_by(|one, other| one.range.start.cmp(&other.range.start));
-        let Some(region) = led.into_iter().find(|region| from <= region.range.start) else {
+        let Some(region) = inner.checks.regions.first_led(&KeyRange::new(from.clone(), "")) else {
             sweep.finished = true;
             return Ok(true);
         };
