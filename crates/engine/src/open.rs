@@ -84,6 +84,8 @@ pub struct Options {
     /// The size of the write buffer in front of RocksDB, or 0 for none. The buffer may use up to
     /// twice this much memory.
     pub write_buffer_bytes: u64,
+    /// The maximum number of SSTs to keep open. Other SSTs are reopened on demand.
+    pub open_files: u16,
     /// The number of compaction threads, at least 1.
     pub worker_threads: usize,
     /// Whether to compress SSTs with LZ4. Compression saves disk space but costs CPU time when
@@ -106,6 +108,7 @@ impl Default for Options {
             memtable_bytes: 32 << 20,
             sst_bytes: 64 << 20,
             write_buffer_bytes: 0,
+            open_files: 128,
             worker_threads: 2,
             compression: false,
             allow_rollback: false,

@@ -63,7 +63,7 @@ use crate::{
 /// that have data in the oldest WAL file, so that the file can be deleted.
 const WAL_BYTES_MAX: u64 = 512 << 20;
 
-/// The maximum number of open SST files. Other SSTs are reopened on demand.
+/// The maximum number of open SST files, however high the open-file limit is.
 const OPEN_FILES_MAX: i32 = 800;
 
 /// The subdirectory in which a bulk load stages SSTs before ingesting them.
@@ -498,7 +498,7 @@ fn database_options(options: &Options) -> RocksOptions {
 
     out.set_max_background_jobs(i32::try_from(options.worker_threads).unwrap_or(i32::MAX).max(2));
     out.set_max_total_wal_size(WAL_BYTES_MAX);
-    out.set_max_open_files(OPEN_FILES_MAX);
+    out.set_max_open_files(OPEN_FILES_MAX.min(options.open_files.into()));
     enable_incremental_sync(&mut out);
     if options.sst_bytes_per_second > 0 {
         let rate = i64::try_from(options.sst_bytes_per_second).unwrap_or(i64::MAX);

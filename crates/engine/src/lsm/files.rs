@@ -40,7 +40,7 @@ impl Files {
     pub(super) fn new(dir: &Path, table_dirs: PerCf<&str>, options: &Options) -> Files {
         Files {
             options: options.clone(),
-            caches: Arc::new(Caches::new(options.cache_bytes)),
+            caches: Arc::new(Caches::new(options)),
             table_dirs: table_dirs.map(|table_dir| dir.join(table_dir)),
             summaries: dir.join(SUMMARIES_DIR),
             next_number: AtomicU64::new(1),

@@ -17,7 +17,7 @@ use lsm_tree::{Cache, Checksum, DescriptorTable, InternalValue, SeqNo, UserKey};
 use types::{Bytes, KeyRange};
 
 use super::summary::{Sampler, Size, Summary};
-use crate::{ColumnFamily, Direction, Error, Result, successor};
+use crate::{ColumnFamily, Direction, Error, Options, Result, successor};
 
 /// An SST smaller than this many bytes has no summary file, because scanning the SST is as cheap.
 const SUMMARY_FILE_BYTES_MIN: u64 = 256 << 10;
@@ -52,13 +52,11 @@ pub(super) struct Caches {
 }
 
 impl Caches {
-    pub(super) fn new(block_bytes: u64) -> Caches {
-        // macOS has a much lower default open-file limit than Linux.
-        let open_files = if cfg!(target_os = "macos") { 150 } else { 900 };
+    pub(super) fn new(options: &Options) -> Caches {
         Caches {
-            blocks: Arc::new(Cache::with_capacity_bytes(block_bytes)),
+            blocks: Arc::new(Cache::with_capacity_bytes(options.cache_bytes)),
             bypass: Arc::new(Cache::with_capacity_bytes(0)),
-            descriptors: Arc::new(DescriptorTable::new(open_files)),
+            descriptors: Arc::new(DescriptorTable::new(options.open_files.into())),
             summary_bytes: AtomicU64::new(0),
         }
     }

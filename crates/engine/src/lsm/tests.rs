@@ -499,3 +499,20 @@ fn missing_manifest_or_sst_is_corruption() {
         assert!(matches!(&error, Error::Corrupt { path, .. } if path.ends_with(lost)), "{error}");
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn open_ssts_stay_within_their_limit() {
+    let mut fixture = Fixture::new(&Options { open_files: 32, ..options() });
+    for table in 0..100 {
+        fixture.put(table * 10..(table + 1) * 10);
+    }
+    fixture.check();
+
+    let tables_dir = fixture.dir.path().canonicalize().unwrap().join("tables");
+    let descriptors = fs::read_dir("/proc/self/fd").unwrap();
+    let paths = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    let open = paths.filter(|path| path.starts_with(&tables_dir)).count();
+    assert_eq!(files(&tables_dir).len(), 100);
+    assert!(open <= 32, "{open} SSTs are open");
+}

@@ -166,6 +166,11 @@ pub fn disk_space(path: &Path) -> (u64, u64) {
     disk.map_or((0, 0), |disk| (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
 }
 
+/// Returns the number of files and sockets that the process may have open.
+pub fn open_file_limit() -> u64 {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
 /// Starts writeback of a file's dirty pages, after waiting for any writeback already in progress.
 /// This shortens later fsyncs of this and other files on the disk. It does not provide durability,
 /// because it flushes neither the file's metadata nor the disk's write cache.

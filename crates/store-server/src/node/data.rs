@@ -299,6 +299,9 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
     let memtables = if config.storage.engine == EngineKind::RocksDb { 4 } else { 2 };
     let memtable_bytes = memtable_bytes(config.memory.memtables().0 / memtables, capacity);
 
+    // The stores of a process share half of its descriptors. Connections and logs need the rest.
+    let open_files = runtime::real::open_file_limit() / 2 / (config.node.stores as u64).max(1);
+
     engine::Options {
         cache_bytes: config.memory.block_cache(config.node.stores).0,
         row_cache_bytes: config.memory.row_cache(config.node.stores).0,
@@ -306,6 +309,7 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
         memtable_bytes,
         // A compaction needs temporary space for a few SSTs, so a small disk needs small SSTs.
         sst_bytes: config.memory.table().0.min(2 * memtable_bytes),
+        open_files: open_files.try_into().unwrap_or(u16::MAX),
         worker_threads: config.memory.compactions(),
         // Buffered writes are lost in a crash, which is safe because they are replayed from the
         // Raft log.
