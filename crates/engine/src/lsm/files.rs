@@ -123,13 +123,28 @@ impl Files {
         remaining
     }
 
-    /// Drops all summaries from memory if they exceed their share. Each is read from its file again
-    /// when it is next needed.
+    /// Evicts the least recently used summaries if all of them exceed their share of memory. Each is
+    /// read from its file again when it is next needed.
     pub(super) fn trim_summaries(&self) {
-        if self.summary_bytes() > (self.options.index_bytes / 4).max(SUMMARY_BYTES_MIN) {
-            for table in self.tables().iter() {
-                table.keep_summary(None);
+        let share = (self.options.index_bytes / 4).max(SUMMARY_BYTES_MIN);
+        if self.summary_bytes() > share {
+            // Free more than necessary, because each eviction visits every SST.
+            self.evict_summaries(share / 4 * 3);
+        }
+    }
+
+    /// Evicts the least recently used summaries until the others use at most `bytes_max`.
+    pub(super) fn evict_summaries(&self, bytes_max: u64) {
+        let tables = self.tables();
+        let mut loaded: Vec<_> =
+            tables.iter().filter_map(|table| Some((table.summary_used_at()?, table))).collect();
+        loaded.sort_by_key(|(used_at, _)| *used_at);
+
+        for (_, table) in loaded {
+            if self.summary_bytes() <= bytes_max {
+                break;
             }
+            table.keep_summary(None);
         }
     }
 

@@ -124,9 +124,7 @@ fn has_garbage(runs: &Runs, range: &KeyRange, load: Load) -> Result<bool> {
     // SSTs without a summary are assumed to have entries of the same size.
     let mut largest_entry = all.bytes / all.values.max(1);
     for slice in runs.all().iter().flat_map(|run| run.slices_in(range)) {
-        if !slice.table.lacks_summary() {
-            largest_entry = largest_entry.max(slice.table.summary()?.largest_entry);
-        }
+        largest_entry = largest_entry.max(slice.table.largest_entry()?.unwrap_or(0));
     }
 
     let is_enough = |hidden: u64| hidden > 0 && all.bytes <= factor.saturating_mul(hidden);

@@ -7,7 +7,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -49,6 +49,8 @@ pub(super) struct Caches {
     descriptors: Arc<DescriptorTable>,
     /// The memory used by the loaded summaries.
     pub(super) summary_bytes: AtomicU64,
+    /// Counts the uses of summaries, in order to find the least recently used ones.
+    summary_uses: AtomicU64,
 }
 
 impl Caches {
@@ -58,6 +60,7 @@ impl Caches {
             bypass: Arc::new(Cache::with_capacity_bytes(0)),
             descriptors: Arc::new(DescriptorTable::new(options.open_files.into())),
             summary_bytes: AtomicU64::new(0),
+            summary_uses: AtomicU64::new(0),
         }
     }
 }
@@ -72,6 +75,10 @@ pub(super) struct Table {
     reader: lsm_tree::Table,
     caches: Arc<Caches>,
     summary: ArcSwapOption<Summary>,
+    /// The value of `Caches::summary_uses` at the last use of `summary`.
+    summary_used_at: AtomicU64,
+    /// The size of the largest entry. It stays in memory when the summary is evicted.
+    largest_entry: OnceLock<u64>,
     /// The file that caches `summary` across restarts. It is never fsynced. If it is missing or
     /// corrupt, the summary is rebuilt by scanning the SST.
     summary_path: PathBuf,
@@ -105,6 +112,8 @@ impl Table {
             summary_path: summaries.join(format!("{:032x}", record.checksum)),
             caches: caches.clone(),
             summary: ArcSwapOption::empty(),
+            summary_used_at: AtomicU64::new(0),
+            largest_entry: OnceLock::new(),
             record,
             file_bytes,
             reader,
@@ -184,10 +193,30 @@ impl Table {
 
     /// Returns the summary, reading it from disk if it is not in memory.
     pub(super) fn summary(&self) -> Result<Arc<Summary>> {
+        let now = self.caches.summary_uses.fetch_add(1, Ordering::Relaxed) + 1;
+        self.summary_used_at.store(now, Ordering::Relaxed);
+
         match self.stored_summary() {
             Some(summary) => Ok(summary),
             None => Ok(self.set_summary(guard(self.path(), || self.scan_summary())?)),
         }
+    }
+
+    /// Returns a number that is higher for a more recently used summary, or `None` if the summary is
+    /// not in memory.
+    pub(super) fn summary_used_at(&self) -> Option<u64> {
+        self.summary.load().is_some().then(|| self.summary_used_at.load(Ordering::Relaxed))
+    }
+
+    /// Returns the size of the largest entry, unless that needs a scan of a large SST.
+    pub(super) fn largest_entry(&self) -> Result<Option<u64>> {
+        if let Some(bytes) = self.largest_entry.get() {
+            return Ok(Some(*bytes));
+        }
+        if self.lacks_summary() {
+            return Ok(None);
+        }
+        Ok(Some(self.summary()?.largest_entry))
     }
 
     /// Returns true if [`summary`](Table::summary) would have to scan a large SST.
@@ -206,6 +235,10 @@ impl Table {
 
     /// Replaces the summary in memory. `None` frees its memory.
     pub(super) fn keep_summary(&self, summary: Option<Arc<Summary>>) {
+        if let Some(summary) = &summary {
+            self.largest_entry.get_or_init(|| summary.largest_entry);
+        }
+
         let bytes =
             |summary: &Option<Arc<Summary>>| summary.as_ref().map_or(0, |s| s.memory_bytes());
         self.caches.summary_bytes.fetch_add(bytes(&summary), Ordering::Relaxed);

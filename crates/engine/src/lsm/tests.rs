@@ -516,3 +516,26 @@ fn open_ssts_stay_within_their_limit() {
     assert_eq!(files(&tables_dir).len(), 100);
     assert!(open <= 32, "{open} SSTs are open");
 }
+
+#[test]
+fn eviction_keeps_the_most_recently_used_summary() {
+    let fixture = Fixture::loaded(1_200);
+    let runs = fixture.runs();
+    let recent = &runs.bottom().slices[3].table;
+    fixture.lsm.core.files.evict_summaries(recent.summary().unwrap().memory_bytes());
+
+    let loaded = runs.slices().filter(|slice| slice.table.summary_used_at().is_some());
+    assert_eq!(loaded.map(|slice| slice.table.record).collect::<Vec<_>>(), [recent.record]);
+}
+
+#[test]
+fn wide_flush_does_not_load_the_summaries_that_it_spans() {
+    let mut fixture = Fixture::loaded(3_000);
+    fixture.lsm.core.files.evict_summaries(0);
+    fixture.delete([1, 2_998]);
+    fixture.settle(Load::Busy);
+
+    let runs = fixture.runs();
+    let loaded = runs.slices().filter(|slice| slice.table.summary_used_at().is_some()).count();
+    assert!(runs.slices().count() >= 30 && loaded <= 5, "{loaded} summaries were loaded");
+}
