@@ -110,6 +110,14 @@ pub enum Error {
     /// have had to skip a long run of tombstones. The engine is not poisoned.
     #[error("the read was interrupted")]
     Interrupted,
+    /// A background thread has panicked, which is a bug.
+    #[error("the engine's {thread} thread panicked: {message}")]
+    Panicked {
+        /// The name of the thread.
+        thread: &'static str,
+        /// The panic message.
+        message: String,
+    },
     /// The requested engine was not compiled into this binary.
     #[error(
         "engine {kind} is not part of this build: build with --features {kind}, or choose another \
@@ -157,6 +165,7 @@ impl Error {
             | Error::Corrupt { .. }
             | Error::NoSpaceToMigrate { .. }
             | Error::Poisoned { .. }
+            | Error::Panicked { .. }
             | Error::Locked { .. }
             | Error::NewerFormat { .. }
             | Error::Newer { .. }
@@ -172,6 +181,7 @@ impl Error {
             Error::Corrupt { .. } => Code::Corrupt,
             Error::DiskFull { .. } | Error::NoSpaceToMigrate { .. } => Code::DiskFull,
             Error::Poisoned { .. } => Code::Poisoned,
+            Error::Panicked { .. } => Code::Bug,
             Error::Locked { .. } => Code::DataDirLocked,
             Error::NewerFormat { .. } | Error::Newer { .. } => Code::NewerFormat,
             Error::Mismatch { .. } => Code::DataDirMismatch,

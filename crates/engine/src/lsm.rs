@@ -180,7 +180,9 @@ impl Lsm {
         let mut lsm = Lsm { core, compactors: Vec::new(), syncs: AtomicU64::new(0) };
         for _ in 0..options.worker_threads {
             let core = lsm.core.clone();
-            let thread = runtime::task::spawn("compaction", move || core.run_compactions());
+            let thread = runtime::task::spawn("compaction", move || {
+                core.poison.catch_panic("compaction", || core.run_compactions());
+            });
             lsm.compactors.push(thread.map_err(|error| Error::io("thread creation", dir, error))?);
         }
         Ok(lsm)

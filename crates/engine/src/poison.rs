@@ -1,7 +1,10 @@
 //! Engine poisoning. After its first failure, an engine returns that failure from every call until
 //! it is reopened.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, OnceLock},
+};
 
 use crate::{Error, Result};
 
@@ -21,6 +24,17 @@ impl Poison {
             None => Ok(()),
             Some(cause) => Err(Error::Poisoned { cause: cause.clone() }),
         }
+    }
+
+    /// Runs the body of a background thread, and poisons the engine if it panics. Writers would
+    /// otherwise wait forever for the thread's work.
+    pub fn catch_panic(&self, thread: &'static str, body: impl FnOnce()) {
+        let Err(panic) = catch_unwind(AssertUnwindSafe(body)) else { return };
+        let message = match panic.downcast::<String>() {
+            Ok(message) => *message,
+            Err(panic) => panic.downcast_ref::<&str>().copied().unwrap_or("no message").to_owned(),
+        };
+        self.set(Error::Panicked { thread, message });
     }
 
     /// Poisons the engine with `cause` and returns the error that the failed call should report.

@@ -47,8 +47,8 @@ use self::{
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Iter, Op, Pairs, Progress, Result, Snapshot, Stalls, Statistics,
-    WriteBatch,
+    ColumnFamily, Engine, Error, Iter, Op, Pairs, Poison, Progress, Result, Snapshot, Stalls,
+    Statistics, WriteBatch,
     batch::owned,
     cf_trees::CfTrees,
     load,
@@ -109,6 +109,8 @@ pub(crate) struct WriteBuffer {
 /// the backing engine in the background.
 struct Core {
     engine: Arc<dyn Engine>,
+    /// Records a panic of the drain thread. The backing engine records all other failures.
+    poison: Poison,
     dir: PathBuf,
     /// The number of buffered bytes at which the drain thread writes the buffer to the backing
     /// engine.
@@ -219,6 +221,7 @@ impl WriteBuffer {
         };
         let core = Arc::new(Core {
             engine,
+            poison: Poison::default(),
             dir: dir.to_owned(),
             limit: usize::try_from(bytes.max(1)).unwrap_or(usize::MAX),
             rows,
@@ -244,9 +247,9 @@ impl WriteBuffer {
             let core = core.clone();
             move || {
                 // An error poisons the backing engine, which then reports it from every call.
-                drop(core.run_drain_loop());
+                core.poison.catch_panic("write-buffer", || drop(core.run_drain_loop()));
                 // Wake stalled writers, so that they see the error.
-                drop(core.writer());
+                drop(core.shared.writer.lock());
                 core.shared.condvar.notify_all();
             }
         });
@@ -278,8 +281,15 @@ impl Core {
         self.shared.writer()
     }
 
-    fn lock_keys(&self) -> MutexGuard<'_, LockKeys> {
-        self.lock_keys.lock().expect("drain lock poisoned")
+    fn check_poison(&self) -> Result<()> {
+        self.poison.check()?;
+        self.engine.check_poison()
+    }
+
+    /// Takes the drain lock. Fails if the drain thread has panicked, possibly with the lock held.
+    fn lock_keys(&self) -> Result<MutexGuard<'_, LockKeys>> {
+        self.poison.check()?;
+        Ok(self.lock_keys.lock().expect("drain lock poisoned"))
     }
 
     /// Runs the background drain thread. The thread writes the buffered changes to the backing
@@ -351,8 +361,8 @@ impl Core {
     /// Writes all buffered changes to the backing engine as one batch. Returns those changes, so
     /// that the caller can choose when to free them.
     fn drain(&self) -> Result<CfTrees<Change>> {
-        let mut lock_keys = self.lock_keys();
-        self.engine.check_poison()?;
+        let mut lock_keys = self.lock_keys()?;
+        self.check_poison()?;
 
         // Freeze the buffered changes. New writes go to an empty layer on top of them.
         let (layer, number) = {
@@ -441,7 +451,7 @@ impl Core {
         let started_at = clock.monotonic();
         writer.stalls.count += 1;
         while self.is_full(&writer) {
-            self.engine.check_poison()?;
+            self.check_poison()?;
             writer = self.shared.condvar.wait(writer).expect("writer lock poisoned");
         }
 
@@ -452,7 +462,7 @@ impl Core {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
-        self.engine.check_poison()?;
+        self.check_poison()?;
         batch.check()?;
         if batch.is_empty() {
             return Ok(());
@@ -584,7 +594,7 @@ impl Core {
         // Hold the `lock_keys` mutex throughout, to exclude concurrent drains. A drain also
         // replaces the backing engine snapshot, so without the mutex an older snapshot could
         // overwrite a newer one.
-        let mut lock_keys = self.lock_keys();
+        let mut lock_keys = self.lock_keys()?;
         let snapshot = self.engine.snapshot()?;
         if has_new_locks || !lock_keys.is_enabled() {
             *lock_keys = LockKeys::build(&*snapshot)?;
@@ -686,7 +696,7 @@ impl Engine for WriteBuffer {
     }
 
     fn check_poison(&self) -> Result<()> {
-        self.core.engine.check_poison()
+        self.core.check_poison()
     }
 
     fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {

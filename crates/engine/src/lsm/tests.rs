@@ -539,3 +539,15 @@ fn wide_flush_does_not_load_the_summaries_that_it_spans() {
     let loaded = runs.slices().filter(|slice| slice.table.summary_used_at().is_some()).count();
     assert!(runs.slices().count() >= 30 && loaded <= 5, "{loaded} summaries were loaded");
 }
+
+#[test]
+fn panic_in_a_compaction_poisons_the_engine() {
+    let mut fixture = Fixture::new(&Options { worker_threads: 1, ..options() });
+    fixture.lsm.on_compaction(Box::new(|| panic!("injected")));
+    fixture.put(0..FLUSH_PAIRS);
+    fixture.delete(0..FLUSH_PAIRS);
+
+    let check = || fixture.lsm.check_poison();
+    let error = eventually_blocking("the engine fails", check, Result::is_err).unwrap_err();
+    assert!(error.to_string().ends_with("compaction thread panicked: injected"), "{error}");
+}

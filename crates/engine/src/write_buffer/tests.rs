@@ -216,3 +216,20 @@ fn drain_is_only_durable_if_backing_engine_says_so() {
         assert_eq!(engine.progress(), Progress { written: 1, durable: 1 });
     }
 }
+
+#[test]
+fn panic_in_the_drain_thread_fails_writes_instead_of_stalling_them() {
+    let engine = buffered(&MemoryEngine::new(), 1_000);
+    // The drain thread panics when it finds its lock poisoned.
+    let lock = &engine.core.lock_keys;
+    let poisoned = std::panic::catch_unwind(|| {
+        let _guard = lock.lock();
+        panic!("injected");
+    });
+    assert!(poisoned.is_err());
+
+    let error = (0..10_000).find_map(|number| put(&engine, number).err()).unwrap();
+    assert!(error.to_string().contains("write-buffer thread panicked"), "{error}");
+    assert!(matches!(engine.sync(), Err(Error::Poisoned { .. })));
+    assert!(matches!(engine.snapshot(), Err(Error::Poisoned { .. })));
+}
