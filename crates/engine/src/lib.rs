@@ -370,6 +370,21 @@ pub struct Statistics {
     pub cache_bytes: u64,
     /// Write stalls caused by a full write buffer.
     pub stalls: Stalls,
+    /// The SSTs of each column family, indexed by `ColumnFamily as usize`. Only the default engine
+    /// reports them.
+    pub tables: Option<PerCf<TableStatistics>>,
+}
+
+/// The current SSTs of one column family.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TableStatistics {
+    /// The number of non-empty sorted runs.
+    pub runs: u64,
+    /// The number of SSTs.
+    pub ssts: u64,
+    /// The size of the SSTs that have data above the bottom run.
+    pub upper_bytes: u64,
 }
 
 /// Statistics on write stalls, which occur when the engine cannot keep up with writes.

@@ -27,7 +27,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::JoinHandle,
 };
@@ -47,7 +47,7 @@ pub(crate) use self::{
 };
 use crate::{
     ColumnFamily, Engine, Error, Listener, Op, Options, Pairs, PerCf, Poison, Progress, Result,
-    Snapshot, Statistics, WriteBatch,
+    Snapshot, Statistics, TableStatistics, WriteBatch,
     middle::{Chunk, EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
     write_buffer::CHANGE_OVERHEAD,
 };
@@ -73,8 +73,8 @@ struct Core {
     poison: Poison,
     /// Whether the manifest can record slices that cover only part of an SST.
     has_slices: AtomicBool,
-    /// The number of SSTs in the current version.
-    live_tables: AtomicUsize,
+    /// The statistics of the current version.
+    tables: ArcSwap<PerCf<TableStatistics>>,
     /// The temporary disk space that a compaction of the current version can need.
     headroom: AtomicU64,
     _lock: FileLock,
@@ -276,6 +276,7 @@ impl Engine for Lsm {
             syncs: self.syncs.load(Ordering::Relaxed),
             disk_bytes: self.core.files.disk_bytes(),
             cache_bytes: self.core.files.cache_bytes(),
+            tables: Some(**self.core.tables.load()),
             ..Statistics::default()
         }
     }

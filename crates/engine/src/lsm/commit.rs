@@ -4,12 +4,12 @@
 //! in memory refers to it, so the manifest on disk never lists a deleted SST.
 
 use std::{
-    collections::{HashMap, HashSet, hash_map},
+    collections::{HashMap, hash_map},
     fs,
     path::Path,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -107,7 +107,7 @@ impl Core {
             compactor: Compactor::new(options),
             poison: Poison::default(),
             has_slices: AtomicBool::new(false),
-            live_tables: AtomicUsize::new(0),
+            tables: ArcSwap::default(),
             headroom: AtomicU64::new(0),
             _lock: lock,
         };
@@ -210,8 +210,7 @@ impl Core {
 
     fn publish(&self, committer: &Committer, version: Version) {
         let has_slices = committer.has_slices();
-        let tables = version.iter().flat_map(Runs::slices).map(|slice| Arc::as_ptr(&slice.table));
-        self.live_tables.store(tables.collect::<HashSet<_>>().len(), Ordering::Relaxed);
+        self.tables.store(Arc::new(version.each_ref().map(Runs::statistics)));
         let headroom = |runs: &Runs| {
             let bytes = runs.slices().map(|slice| slice.table.file_bytes).sum();
             temporary_bytes(runs.all(), &KeyRange::all(), bytes, has_slices, &self.files.options)
@@ -236,7 +235,8 @@ impl Core {
     /// Deletes the replaced SSTs that nothing reads. Returns true if others remain.
     pub(super) fn delete_replaced_files(&self) -> bool {
         let remaining = self.files.delete_unused(|| self.poison.check().is_ok());
-        self.live_tables.load(Ordering::Relaxed) < remaining
+        let live: u64 = self.tables.load().iter().map(|tables| tables.ssts).sum();
+        remaining as u64 > live
     }
 
     /// Switches from fjall's manifests to the engine's own.

@@ -1,6 +1,6 @@
 //! The sorted runs of one column family, and the edits that change them.
 
-use std::ops::RangeInclusive;
+use std::{collections::HashSet, ops::RangeInclusive};
 
 use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
 use types::{Bytes, KeyRange};
@@ -11,7 +11,7 @@ use super::{
     summary::Size,
     table::Entry,
 };
-use crate::{Direction, Result, successor};
+use crate::{Direction, Result, TableStatistics, successor};
 
 /// The ID of the bottom run.
 pub(super) const BOTTOM: u64 = 0;
@@ -70,6 +70,23 @@ impl Runs {
 
     pub(super) fn slices(&self) -> impl Iterator<Item = &Slice> {
         self.runs.iter().flat_map(|run| run.slices.iter())
+    }
+
+    pub(super) fn statistics(&self) -> TableStatistics {
+        let mut statistics = TableStatistics::default();
+        let mut seen = HashSet::new();
+
+        // An SST can have slices in several runs. It counts towards the newest of them.
+        for run in self.runs.iter().rev().filter(|run| !run.slices.is_empty()) {
+            statistics.runs += 1;
+            for slice in run.slices.iter().filter(|slice| seen.insert(slice.table.record.id)) {
+                statistics.ssts += 1;
+                if run.id != BOTTOM {
+                    statistics.upper_bytes += slice.table.file_bytes;
+                }
+            }
+        }
+        statistics
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {

@@ -551,3 +551,20 @@ fn panic_in_a_compaction_poisons_the_engine() {
     let error = eventually_blocking("the engine fails", check, Result::is_err).unwrap_err();
     assert!(error.to_string().ends_with("compaction thread panicked: injected"), "{error}");
 }
+
+#[test]
+fn statistics_count_runs_and_distinct_ssts() {
+    let mut fixture = Fixture::new(&options());
+    let tables = |fixture: &Fixture| fixture.lsm.statistics().tables.unwrap()[CF as usize];
+    assert_eq!(tables(&fixture), TableStatistics::default());
+
+    // The range deletion splits both SSTs into two slices.
+    fixture.put(0..30);
+    fixture.put(0..30);
+    fixture.flush(Some(range(10..20)), BTreeMap::new());
+    let upper_bytes = fixture.runs().upper()[0].slices[0].table.file_bytes;
+    assert_eq!(tables(&fixture), TableStatistics { runs: 2, ssts: 2, upper_bytes });
+
+    fixture.lsm.compact().unwrap();
+    assert_eq!(tables(&fixture), TableStatistics { runs: 1, ssts: 1, upper_bytes: 0 });
+}

@@ -4,7 +4,7 @@
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
-use engine::Engine;
+use engine::{ColumnFamily, Engine, TableStatistics};
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
 use rpc::monitoring::metrics::{Scale, counter, gauge, gauges, histograms};
 use storage::Storage;
@@ -185,6 +185,13 @@ impl Collector for StoreMetrics {
             None,
             storage.waiting as f64,
         )?;
+        gauge(
+            e,
+            "tinykv_raft_log_disk_bytes",
+            "Size of the Raft log's files, in bytes",
+            None,
+            self.storage.log_disk_bytes() as f64,
+        )?;
 
         encode_engine(e, &*self.engine)
     }
@@ -200,6 +207,15 @@ fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Res
         engine.batch_bytes,
     )?;
     counter(e, "tinykv_engine_syncs", "Explicit syncs of the engine", engine.syncs)?;
+    counter(
+        e,
+        "tinykv_engine_stalls",
+        "Writes that waited for a full write buffer",
+        engine.stalls.count,
+    )?;
+    if let Some(tables) = &engine.tables {
+        encode_tables(e, tables)?;
+    }
 
     let disk = engine.disk_bytes as f64;
     let memory = engine.memory_bytes as f64;
@@ -218,6 +234,22 @@ fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Res
         "Size of the engine's caches, SST indexes and filters, in bytes",
         None,
         cache,
+    )
+}
+
+fn encode_tables(e: &mut DescriptorEncoder<'_>, tables: &[TableStatistics]) -> fmt::Result {
+    let by_cf = |value: fn(&TableStatistics) -> u64| {
+        ColumnFamily::ALL
+            .map(|cf| (vec![("cf", cf.name().to_owned())], value(&tables[cf as usize]) as f64))
+    };
+
+    gauges(e, "tinykv_engine_runs", "Sorted runs in the lsm engine", by_cf(|cf| cf.runs))?;
+    gauges(e, "tinykv_engine_ssts", "Live SSTs in the lsm engine", by_cf(|cf| cf.ssts))?;
+    gauges(
+        e,
+        "tinykv_engine_compaction_backlog_bytes",
+        "Size of the lsm engine's SSTs that are not yet compacted into the bottom run, in bytes",
+        by_cf(|cf| cf.upper_bytes),
     )
 }
 
