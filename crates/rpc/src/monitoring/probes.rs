@@ -52,10 +52,12 @@ pub fn router(probes: Probes) -> Router {
 }
 
 /// Returns the router to use while startup is blocked. It reports the process as live but not
-/// ready, and gives `reason` as the cause.
-pub fn starting(reason: &str) -> Router {
-    let text = format!("- server is starting: {reason}\nnot ready\n");
-    let not_ready = move || std::future::ready((StatusCode::SERVICE_UNAVAILABLE, text));
+/// ready, and calls `reason` for the current cause.
+pub fn starting(reason: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
+    let not_ready = move || {
+        let text = format!("- server is starting: {}\nnot ready\n", reason());
+        std::future::ready((StatusCode::SERVICE_UNAVAILABLE, text))
+    };
     Router::new().route("/livez", get(async || "ok\n")).fallback(not_ready)
 }
 

@@ -149,7 +149,8 @@ impl Gated for SchedulerMux {
                 Either::Right(ready(Ok(status.into_http())))
             }
             _ => {
-                Either::Left(serve_http(probes::starting("waiting for other schedulers"), request))
+                let router = probes::starting(|| "waiting for other schedulers".to_owned());
+                Either::Left(serve_http(router, request))
             }
         }
     }

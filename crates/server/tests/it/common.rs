@@ -231,3 +231,13 @@ pub(crate) async fn metric(server: &Server, name: &str) -> f64 {
         .parse()
         .expect("metric value should be numeric")
 }
+
+/// Reserves a loopback address for as long as the returned socket exists. A server can listen on
+/// the address, but the kernel does not assign its port to any other socket.
+pub(crate) fn reserve_address() -> (tokio::net::TcpSocket, SocketAddr) {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}

@@ -16,7 +16,7 @@ use tokio::{
 };
 use types::{ApiMode, Code, KeyRange, PeerRole};
 
-use crate::common::{dial, http};
+use crate::common::{dial, http, reserve_address};
 
 /// A test that waits longer than this is considered hung.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -275,26 +275,32 @@ async fn metric(security: &Security, port: SocketAddr, series: &str) -> Option<f
     text.lines().find(|line| line.starts_with(series))?.rsplit(' ').next()?.parse().ok()
 }
 
-/// Starts a store that has to wait for its scheduler. Returns the startup task, and the reason for
-/// the wait as reported on the store's status port.
-async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, String) {
+/// Starts a store that has to wait for its scheduler. Returns the startup task once the status port
+/// gives all of `reasons`. An earlier attempt may have failed for another reason, such as a timeout.
+async fn waiting_store(mut config: Config, reasons: &[&str]) -> tokio::task::JoinHandle<Server> {
     let security = config.security.open().unwrap();
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let status = free.local_addr().unwrap().to_string();
-    drop(free);
+    let (reservation, status) = reserve_address();
+    let status = status.to_string();
     config.server.status_addr.clone_from(&status);
     let start = Server::start(config, Roles { scheduler: false, store: true });
-    let store = tokio::spawn(async { start.await.unwrap() });
+    let store = tokio::spawn(async move {
+        let _reservation = reservation;
+        start.await.unwrap()
+    });
 
     let readiness = async || {
         assert!(!store.is_finished(), "store should wait for the scheduler");
-        send(&security, &status, "GET /readyz", "", Duration::from_secs(1)).await
+        send(&security, &status, "GET /readyz", "", TIMEOUT).await
     };
-    let response = eventually("the store reports its wait", readiness, |response| {
-        response.as_ref().is_ok_and(|response| response.body.contains("is starting"))
+    let has_reasons = |body: &str| {
+        body.contains("is starting") && reasons.iter().all(|reason| body.contains(reason))
+    };
+    eventually("the store reports its wait", readiness, |response| {
+        response.as_ref().is_ok_and(|response| has_reasons(&response.body))
     })
-    .await;
-    (store, response.unwrap().body)
+    .await
+    .unwrap();
+    store
 }
 
 /// Starts a scheduler with the certificate in `files`. Returns the scheduler, along with the
@@ -316,8 +322,7 @@ async fn store_waits_for_renewal_of_expired_scheduler_certificate() {
     let authority = TestCa::new();
     let expired = authority.issue("pd", Purpose::Node, today().start - DAY..today().start);
     let (scheduler, store) = scheduler_with(&authority, expired).await;
-    let (store, why) = waiting_store(store).await;
-    assert!(why.contains("peer certificate has expired"), "{why}");
+    let store = waiting_store(store, &["peer certificate has expired"]).await;
 
     let renewed = today().start..today().end + 9 * DAY;
     authority.issue("pd", Purpose::Node, renewed.clone());
@@ -332,6 +337,32 @@ async fn store_waits_for_renewal_of_expired_scheduler_certificate() {
 }
 
 #[tokio::test]
+async fn waiting_store_reports_its_latest_error() {
+    let (_reservation, endpoint) = reserve_address();
+    let (_status_reservation, status) = reserve_address();
+    let authority = TestCa::new();
+    let mut config = config();
+    authority.enable_tls(&mut config);
+    config.scheduler.endpoints = vec![endpoint.to_string()];
+    config.server.status_addr = status.to_string();
+    let security = config.security.open().unwrap();
+    let readiness = async || {
+        let response = send(&security, &status.to_string(), "GET /readyz", "", TIMEOUT).await;
+        response.map_or_else(|error| error.to_string(), |response| response.body)
+    };
+
+    tokio::spawn(Server::start(config.clone(), Roles { scheduler: false, store: true }));
+    eventually("the store waits", &readiness, |why| why.contains("is starting")).await;
+
+    let expired = authority.issue("pd", Purpose::Node, today().start - DAY..today().start);
+    config.security.cert_path = expired.cert;
+    config.security.key_path = expired.key;
+    config.scheduler.addr = endpoint.to_string();
+    let _scheduler = Server::start(config, Roles { scheduler: true, store: false }).await.unwrap();
+    eventually("the reason changes", &readiness, |why| why.contains("has expired")).await;
+}
+
+#[tokio::test]
 async fn store_does_not_join_scheduler_without_peer_role() {
     let authority = TestCa::new();
     let files = authority.issue("pd", Purpose::Node, today());
@@ -339,8 +370,7 @@ async fn store_does_not_join_scheduler_without_peer_role() {
     let roles = authority.dir().join("roles.toml");
     std::fs::write(&roles, "node = 'peer'\npd = 'admin'\n").unwrap();
     store.security.roles_path.clone_from(&roles);
-    let (store, why) = waiting_store(store).await;
-    assert!(why.contains("lacks the role peer") && why.contains("role of pd is admin"), "{why}");
+    let store = waiting_store(store, &["lacks the role peer", "role of pd is admin"]).await;
 
     std::fs::write(&roles, "node = 'peer'\npd = 'peer'\n").unwrap();
     tokio::time::timeout(TIMEOUT, store).await.unwrap().unwrap();

@@ -1,7 +1,7 @@
 //! Tests that processes can start in any order, and that a store transfers its leaders before it
 //! stops.
 
-use std::{net::SocketAddr, time::Duration};
+use std::time::Duration;
 
 use eventually::eventually;
 use server::{Config, Roles, Server, config::EngineKind};
@@ -12,7 +12,7 @@ use tokio::{
 };
 use types::{ApiMode, Code, PeerRole, Region};
 
-use crate::common::{http, send_http};
+use crate::common::{http, reserve_address, send_http};
 
 const SCHEDULER: Roles = Roles { scheduler: true, store: false };
 const STORE: Roles = Roles { scheduler: false, store: true };
@@ -30,16 +30,10 @@ fn in_memory(endpoint: &str) -> Config {
     config
 }
 
-/// Returns an unused address. Avoids 127.0.0.1, where a released port can be taken by another
-/// process immediately.
-async fn free_address() -> SocketAddr {
-    TcpListener::bind("127.77.0.3:0").await.unwrap().local_addr().unwrap()
-}
-
 #[tokio::test]
 async fn store_waits_for_scheduler_and_reports_not_ready() {
-    let endpoint = free_address().await;
-    let status = free_address().await;
+    let (_reservation, endpoint) = reserve_address();
+    let (_status_reservation, status) = reserve_address();
     let mut config = in_memory(&endpoint.to_string());
     config.server.status_addr = status.to_string();
     let starting = tokio::spawn(Server::start(config.clone(), STORE));

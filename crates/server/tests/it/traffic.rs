@@ -158,16 +158,19 @@ async fn heartbeats_carry_the_traffic() {
         let store = [stats.keys_read, stats.bytes_read, stats.keys_written, stats.bytes_written];
         (region, store)
     };
-    let (region, store) = eventually("traffic is reported", traffic, |(region, store)| {
-        !region.contains(&0) && !store.contains(&0)
+
+    // The first reports include the reads with which `cluster_with` probes the cluster. A reading
+    // can also fall between the two counters of a request.
+    let is_exact = |[keys_read, bytes_read, keys_written, bytes_written]: [u64; 4]| {
+        keys_read > 0
+            && keys_written > 0
+            && bytes_read == 10 * keys_read
+            && bytes_written == 10 * keys_written
+    };
+    eventually("traffic is reported", traffic, |&(region, store)| {
+        is_exact(region) && is_exact(store)
     })
     .await;
-
-    // A reading can fall between the two counters of a request.
-    for [keys_read, bytes_read, keys_written, bytes_written] in [region, store] {
-        assert!(bytes_read.abs_diff(10 * keys_read) <= 10, "{region:?} {store:?}");
-        assert!(bytes_written.abs_diff(10 * keys_written) <= 10, "{region:?} {store:?}");
-    }
 
     eventually("traffic stops", async || reported(&server, fields).await, |sums| *sums == [0; 4])
         .await;

@@ -18,7 +18,7 @@ use rpc::{
     process::Process,
 };
 use runtime::Clock;
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 use types::Code;
 
 use super::SchedulerClient;
@@ -73,18 +73,21 @@ impl Waiting {
         access: &Access,
         error: StartError,
     ) -> Result<(), StartError> {
-        let mut probes = serve_probes(config, access, &error).await;
-        let waited = self.wait_for_response(config, access, error).await;
+        let reason = watch::Sender::new(error.to_string());
+        let mut probes = serve_probes(config, access, &reason).await;
+        let waited = self.wait_for_response(config, access, error, &reason).await;
         // Release the status ports, because the next startup attempt binds them again.
         probes.shutdown().await;
         waited
     }
 
+    /// Polls the scheduler, and publishes the latest error in `reason`.
     async fn wait_for_response(
         &mut self,
         config: &Config,
         access: &Access,
         mut error: StartError,
+        reason: &watch::Sender<String>,
     ) -> Result<(), StartError> {
         loop {
             let waited = self.clock.monotonic().saturating_sub(self.start);
@@ -107,19 +110,25 @@ impl Waiting {
                 // permanent error again and reports it in more detail.
                 _ => return Ok(()),
             }
+            reason.send_replace(error.to_string());
         }
     }
 }
 
 /// Serves health probes on the stores' status ports until the returned tasks are dropped.
-async fn serve_probes(config: &Config, access: &Access, error: &StartError) -> JoinSet<()> {
+async fn serve_probes(
+    config: &Config,
+    access: &Access,
+    reason: &watch::Sender<String>,
+) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     let process = Process::new(access.clone());
     for nth in 0..config.node.stores {
         let addr = config.of_store(nth).server.status_addr;
         // Ignore bind errors here. Startup itself reports a port that is in use.
         if let Ok(listener) = listen::bind(&addr).await {
-            let router = HttpMux(probes::starting(&error.to_string()));
+            let reason = reason.subscribe();
+            let router = HttpMux(probes::starting(move || reason.borrow().clone()));
             let process = process.clone();
             tasks.spawn(async move {
                 listen::serve(listener, Protocol::Any, router, process.acceptor()).await;
