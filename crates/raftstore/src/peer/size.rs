@@ -4,6 +4,7 @@
 //! estimate includes deleted and overwritten data until a compaction removes the data, and it has
 //! no key count. A *scan* reads the whole region and is exact. Growth triggers a check. Deletions
 //! and estimated results trigger a scan, which `store/scan_queue.rs` rate-limits.
+//! A restart or a negligible change triggers no scan, so the cost of scans follows change.
 //!
 //! Followers count their changes too, so a size stays usable across leader changes.
 
@@ -19,9 +20,16 @@ use crate::{
 /// own size makes a change significant.
 const CHANGE_DIVISOR: u64 = 8;
 
-/// A region of at most this size is a possible merge candidate, so its size is kept exact. The
+/// A region of at most this size is a possible merge candidate, so puts also cause scans. The
 /// value is above the default merge limit of 20 MiB, to allow for estimation errors.
 const SMALL_BYTES_MAX: u64 = 32 << 20;
+
+/// A change of less than `1 / NEGLIGIBLE_DIVISOR` of a region is not worth a scan. Such changes add
+/// up until they are.
+const NEGLIGIBLE_DIVISOR: u64 = 128;
+
+/// A region of at most this size is scanned after any change, which takes a few milliseconds.
+const TINY_BYTES_MAX: u64 = 4 << 20;
 
 /// How soon a region needs a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +56,9 @@ pub(crate) struct ApproximateSize {
     checking: Option<SplitCheckKind>,
     /// Whether the region's data was replaced during the split check in progress.
     is_check_stale: bool,
+    /// Whether the region was loaded at startup, and has not been measured since. Its estimate
+    /// triggers no scan, because every restart would otherwise read all data.
+    pub(crate) is_restored: bool,
     /// Whether a request to split the region in half is waiting for its split check to start.
     pub(crate) wants_half: bool,
 }
@@ -103,6 +114,7 @@ impl ApproximateSize {
         let urgency = |changed: u64, total: u64| match changed {
             0 => None,
             _ if changed >= total / CHANGE_DIVISOR => Some(Urgency::High),
+            _ if changed < total / NEGLIGIBLE_DIVISOR && self.bytes > TINY_BYTES_MAX => None,
             _ => Some(Urgency::Low),
         };
         let is_small = self.is_known() && self.bytes <= SMALL_BYTES_MAX;
@@ -156,9 +168,13 @@ impl ApproximateSize {
     }
 
     fn start_measuring(&mut self, kind: SplitCheckKind) {
-        self.owed_scan = self.scan_urgency();
         self.checking = Some(kind);
-        self.changes = Changes::default();
+
+        // A restored region keeps its changes until it has a size to compare them with.
+        if !self.is_restored {
+            self.owed_scan = self.scan_urgency();
+            self.changes = Changes::default();
+        }
     }
 
     /// Ends the check in progress. Returns its kind, or `None` if its result is out of date.
@@ -180,7 +196,8 @@ impl ApproximateSize {
             self.bytes = check.size.max(1);
             self.keys = check.keys;
         }
-        self.owed_scan = if !check.is_estimate {
+        let was_restored = mem::take(&mut self.is_restored);
+        self.owed_scan = if !check.is_estimate || was_restored {
             None
         } else if self.bytes <= SMALL_BYTES_MAX {
             Some(Urgency::High)
@@ -242,6 +259,29 @@ mod tests {
         let mut size = measured(&exact(96 * MIB, 800));
         size.grow(Written { range_deletes: 1, ..Written::default() });
         assert_eq!((size.scan_urgency(), size.expected_bytes()), (Some(Urgency::High), 0));
+    }
+
+    #[test]
+    fn negligible_changes_add_up_to_a_scan() {
+        let mut size = measured(&exact(16 * MIB, 128_000));
+        size.grow(Written { bytes: 100_000, keys: 999, ..deletes(999) });
+        assert_eq!(size.scan_urgency(), None);
+        size.grow(deletes(1));
+        assert_eq!(size.scan_urgency(), Some(Urgency::Low));
+
+        let mut tiny = measured(&exact(MIB, 128_000));
+        tiny.grow(deletes(1));
+        assert_eq!(tiny.scan_urgency(), Some(Urgency::Low));
+    }
+
+    #[test]
+    fn restored_region_is_scanned_only_for_its_changes() {
+        for (deleted, urgency) in [(0, None), (5, None), (400, Some(Urgency::High))] {
+            let mut size = ApproximateSize { is_restored: true, ..ApproximateSize::default() };
+            size.grow(deletes(deleted));
+            assert!(check(&mut size, &estimate(96 * MIB, 800)));
+            assert_eq!(size.scan_urgency(), urgency);
+        }
     }
 
     #[test]

@@ -167,6 +167,9 @@ impl<A> Store<A> {
                 PeerState::Normal => {
                     let applied = applied.unwrap_or(ApplyState::FIRST);
                     self.open_peer(region.clone(), applied, snapshots)?;
+                    if let Some(peer) = self.cx.peers.get_mut(&region.id) {
+                        peer.size.is_restored = true;
+                    }
                     let merge = MergeState::load(&*snapshot, region.id)?;
                     self.restore_merge(region.id, merge);
                 }
