@@ -6,7 +6,10 @@ use std::sync::{
 };
 
 use engine::{ColumnFamily, Iter, Snapshot};
-use txn::{Read, ScanOptions, Write, WriteKind, commands::Gc};
+use txn::{
+    Concurrency, Isolation, Read, ScanOptions, Write, WriteKind,
+    commands::{Command, Gc, Mutation, MutationOp, PessimisticKey, PessimisticLock, Prewrite},
+};
 use types::{Bytes, KeyRange};
 
 use crate::support::{Store, bytes, list, put_record, ts};
@@ -64,6 +67,24 @@ impl Iter for CountingIter {
 
     fn value(&self) -> &[u8] {
         self.inner.value()
+    }
+}
+
+/// An empty snapshot that allows only the lookups that Bloom filters can serve.
+#[derive(Debug)]
+struct FiltersOnly;
+
+impl Snapshot for FiltersOnly {
+    fn get(&self, _: ColumnFamily, _: &[u8]) -> engine::Result<Option<Bytes>> {
+        Ok(None)
+    }
+
+    fn newest(&self, _: &[u8]) -> engine::Result<Option<(u64, Bytes)>> {
+        Ok(None)
+    }
+
+    fn iter(&self, cf: ColumnFamily, _: &KeyRange) -> engine::Result<Box<dyn Iter>> {
+        panic!("a point read opened an iterator on {cf:?}");
     }
 }
 
@@ -162,4 +183,36 @@ fn scan_seeks_past_many_versions() {
     for reverse in [false, true] {
         assert_eq!(scan(&store, "one", reverse), scan(&store, "many", reverse));
     }
+}
+
+#[test]
+fn point_reads_of_a_missing_key_open_no_iterator() {
+    let snapshot = &FiltersOnly;
+    for isolation in
+        [Isolation::Snapshot, Isolation::ReadCommitted, Isolation::ReadCommittedCheckTs]
+    {
+        let read = Read { isolation, ..Read::at(ts(10)) };
+        assert_eq!(read.get(snapshot, &bytes("k")).unwrap(), None);
+        assert_eq!(read.batch_get(snapshot, &list(["k", "l"])).unwrap(), []);
+    }
+
+    for op in [MutationOp::Put, MutationOp::Insert, MutationOp::Del, MutationOp::Lock] {
+        let prewrite = Prewrite {
+            mutations: vec![Mutation { op, key: bytes("k"), ..Mutation::default() }],
+            primary: bytes("k"),
+            start_ts: ts(10),
+            ..Prewrite::default()
+        };
+        assert_eq!(prewrite.run(snapshot, &Concurrency::default()).unwrap().changes.len(), 1);
+    }
+
+    let lock = PessimisticLock {
+        keys: vec![PessimisticKey { key: bytes("k"), ..PessimisticKey::default() }],
+        primary: bytes("k"),
+        start_ts: ts(10),
+        for_update_ts: ts(10),
+        return_values: true,
+        ..PessimisticLock::default()
+    };
+    assert_eq!(lock.run(snapshot, &Concurrency::default()).unwrap().changes.len(), 1);
 }
