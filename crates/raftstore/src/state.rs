@@ -25,7 +25,7 @@ const REGION_STATE: u8 = 1;
 const APPLY_STATE: u8 = 2;
 const SAFE_POINT: u8 = 3;
 pub(crate) const MERGE_STATE: u8 = 4;
-/// A store-wide record. The kinds 0x10 to 0x13 belong to `storage`.
+/// A store-wide record. The other kinds from 0x10 to 0x18 belong to `storage`.
 const KEYSPACE_SAFE_POINTS: u8 = 0x14;
 
 /// The initial log index of a new Raft group. Because the index is above 0, a peer that is added

@@ -25,8 +25,8 @@
 mod command;
 mod entry;
 mod error;
-mod expiry;
 mod fences;
+mod garbage;
 pub mod identity;
 mod inventory;
 mod key_mode;
@@ -48,7 +48,7 @@ mod value;
 
 pub use command::Swapped;
 pub use error::{Error, Result};
-pub use expiry::Sweep;
+pub use garbage::ScanCost;
 pub use identity::{Identity, StoreIdent};
 pub use inventory::inventory_on_disk;
 pub use key_mode::{KeyModePinner, PinKeyModeFuture};
@@ -61,7 +61,8 @@ pub use seen::{PERSIST_INTERVAL, seen_on_disk};
 pub use shell::{Driven, Driver, EntryApplier};
 pub use shell::{
     GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget, Replication, Storage, StorageOptions,
-    TimestampFuture, TimestampOracle, TxnView, View, WaitFuture, run_to_completion, user_range,
+    Sweep, TimestampFuture, TimestampOracle, TxnView, View, WaitFuture, run_to_completion,
+    user_range,
 };
 pub use statistics::Statistics;
 pub use traffic::pick;

@@ -54,15 +54,21 @@ impl Regions {
         self.views.at(stored_key).map(|view| view.region)
     }
 
-    /// Returns the regions that this store leads. Background tasks only process these regions.
+    /// Returns the regions that this store leads.
     pub(crate) fn led(&self) -> Vec<Arc<Region>> {
         let all = self.views.all().into_iter();
         all.filter(|view| view.is_leader()).map(|view| view.region).collect()
     }
 
-    /// Returns the first region that this store leads and that overlaps the stored key range `range`.
-    pub(crate) fn first_led(&self, range: &KeyRange) -> Option<Arc<Region>> {
-        self.views.first_in(range, |view| view.is_leader()).map(|view| view.region)
+    /// Returns the stored key range `range` up to its first region boundary. Also returns the region
+    /// of that part, if this store leads it.
+    pub(crate) fn first_part(&self, range: &KeyRange) -> (KeyRange, Option<Arc<Region>>) {
+        let Some(view) = self.views.first_in(range) else { return (range.clone(), None) };
+        let inside = range.intersect(&view.region.range);
+        if inside.start > range.start {
+            return (KeyRange { start: range.start.clone(), end: inside.start }, None);
+        }
+        (inside, view.is_leader().then_some(view.region))
     }
 
     /// Checks the context of a write and returns its region.
@@ -276,17 +282,25 @@ mod tests {
     }
 
     #[test]
-    fn first_led_region_overlaps_the_range_and_skips_followers() {
+    fn first_part_ends_at_a_region_boundary_and_names_only_led_regions() {
         let regions = regions();
-        let first = |start, end| Some(regions.first_led(&KeyRange::new(start, end))?.id.0);
-        assert_eq!([first("", ""), first("c", "d"), first("c", "x")], [Some(9); 3]);
-        assert_eq!([first("m", ""), first("x", "y")], [Some(7); 2]);
-        assert_eq!(first("c", "c"), None);
+        let first = |start, end| {
+            let (part, region) = regions.first_part(&KeyRange::new(start, end));
+            (part, region.map(|region| region.id.0))
+        };
+        assert_eq!(first("", ""), (KeyRange::new("", "m"), Some(9)));
+        assert_eq!(first("c", "d"), (KeyRange::new("c", "d"), Some(9)));
+        assert_eq!(first("m", ""), (KeyRange::new("m", ""), Some(7)));
+        assert_eq!(first("c", "c").1, None);
 
         let mut follower = regions.views.find(RegionId(9)).unwrap();
         follower.leader = None;
         regions.views.put(follower, &TickTimes::new(Duration::ZERO));
-        assert_eq!([first("c", "m"), first("c", "n")], [None, Some(7)]);
+        assert_eq!(first("c", "n"), (KeyRange::new("c", "m"), None));
+
+        regions.views.remove(RegionId(9));
+        assert_eq!(first("c", "n"), (KeyRange::new("c", "m"), None));
+        assert_eq!(first("c", "d"), (KeyRange::new("c", "d"), None));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 #[cfg(feature = "manual-driver")]
 mod driven;
 mod executor;
+mod expiry;
 mod flashback;
 mod gc;
 mod inspect;
@@ -14,6 +15,7 @@ mod pessimistic_lock;
 mod proposal;
 mod replicated;
 mod resolved;
+mod scans;
 mod seen;
 mod split;
 mod storage;
@@ -25,6 +27,7 @@ mod wait_list;
 #[cfg(feature = "manual-driver")]
 pub use driven::{Driven, Driver, EntryApplier};
 pub use executor::{TimestampFuture, TimestampOracle, user_range};
+pub use expiry::Sweep;
 pub use gc::GcPass;
 pub use pessimistic_lock::{LockWaitEnv, WaitFuture};
 pub use proposal::{Proposal, run_to_completion};

@@ -3,6 +3,7 @@
 
 mod data;
 pub(crate) mod disk;
+mod engine_failure;
 mod events;
 mod fsync;
 mod leader_transfer;
@@ -40,7 +41,7 @@ use crate::{
     },
     service::{mux::StoreGate, presence::PresenceService},
     transport::{self, StoreTransport},
-    workers::{engine_upgrade, expiry, mvcc_gc, seen_ts},
+    workers::{engine_upgrade, expiry, mvcc_gc, seen_ts, throttle::Throttle},
 };
 
 pub use data::StoreMemory;
@@ -134,6 +135,7 @@ impl StoreNode {
         let events = Arc::new(StoreEvents::new(&context));
         if let Some(dir) = &data.dir {
             engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
+            tasks.spawn(engine_failure::watch(Arc::clone(&data.engine), process.clone()));
         }
         let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
         let mut unfinished = UnfinishedStart(Some(storage.clone()));
@@ -294,12 +296,19 @@ impl Context<'_> {
 
     fn spawn_workers(&self, storage: &Storage, level: ClusterLevel, tasks: &mut JoinSet<()>) {
         let &Context { config, process, ref scheduler, .. } = self;
+        let throttle = || Throttle::new(config, process.clock.clone());
         let interval = config.gc.poll_safe_point_interval;
-        tasks.spawn(mvcc_gc::run(storage.clone(), scheduler.clone(), interval, process.clone()));
+        tasks.spawn(mvcc_gc::run(
+            storage.clone(),
+            scheduler.clone(),
+            interval,
+            throttle(),
+            process.clone(),
+        ));
         tasks.spawn(seen_ts::run(storage.clone(), level, process.clone()));
         if config.storage.api.has_ttl() {
             let interval = config.storage.ttl_check_poll_interval;
-            tasks.spawn(expiry::run(storage.clone(), interval, process.clone()));
+            tasks.spawn(expiry::run(storage.clone(), interval, throttle(), process.clone()));
         }
     }
 }

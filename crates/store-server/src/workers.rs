@@ -6,3 +6,4 @@ pub(crate) mod expiry;
 pub(crate) mod mvcc_gc;
 pub(crate) mod resolved_ts;
 pub(crate) mod seen_ts;
+pub(crate) mod throttle;

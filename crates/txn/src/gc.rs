@@ -20,17 +20,55 @@
 //! another replica has removed. TiKV needs a GC fence to handle that case, because its replicas
 //! collect garbage independently during compaction.
 
-use engine::{ColumnFamily, Snapshot};
+use engine::{ColumnFamily, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp, marks::mutant};
 
 use crate::{
     changes::Changes,
-    cursor::{is_at, open_iter, split_write_key, view},
+    cursor::{is_at, open_iter, replace, split_write_key, view},
     error::Result,
     layout::{Key, stored_range},
     reader::{current_record, user_key},
     write::{Write, WriteKind},
 };
+
+/// The result of examining all write records of one key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Examined {
+    /// The number of records.
+    pub records: usize,
+    /// The size of the records and their keys.
+    pub bytes: usize,
+    /// The size of the deletions that remove the key's garbage, or 0 if the key has none.
+    pub deletion_bytes: usize,
+    /// A lower bound of the next safe point at which the remaining records contain garbage. It is
+    /// `None` if at most a single put remains.
+    pub due: Option<TimeStamp>,
+    /// While the remaining records can contain garbage, one of them has at least this engine
+    /// sequence number. That stays true if another leader removes some of them.
+    pub sequence: u64,
+}
+
+/// Examines keys for garbage at a safe point, and reuses its buffers between keys.
+#[derive(Debug)]
+pub struct Examiner {
+    safe_point: TimeStamp,
+    encoded_key: Vec<u8>,
+}
+
+/// Predicts when the records of one key, added from the newest to the oldest, contain garbage.
+#[derive(Default)]
+struct Forecast {
+    /// The commit timestamp of the previous record.
+    previous_ts: Option<TimeStamp>,
+    due: Option<TimeStamp>,
+    /// The lowest sequence number of a put. A single put is never garbage, so a scan need not find
+    /// this one. It is usually much older than the records that overwrite it.
+    first_put: Option<u64>,
+    /// The lowest sequence number of the other records.
+    sequence: Option<u64>,
+}
 
 /// What GC does with a write record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +122,69 @@ impl Classifier {
     }
 }
 
+impl Examiner {
+    /// Creates an examiner for `safe_point`.
+    pub fn new(safe_point: TimeStamp) -> Examiner {
+        Examiner { safe_point, encoded_key: Vec::new() }
+    }
+
+    /// Examines the key whose newest write record `records` is at, and moves past that key.
+    pub fn examine(&mut self, records: &mut dyn Iter) -> Result<Examined> {
+        replace(&mut self.encoded_key, split_write_key(records.key())?.0);
+        let mut classifier = Classifier::new(self.safe_point);
+        let mut examined = Examined::default();
+        let mut all = Forecast::default();
+        let mut kept = Forecast::default();
+        let mut keeps_all_until = None;
+
+        while is_at(records, &self.encoded_key) {
+            let (_, commit_ts) = split_write_key(records.key())?;
+            let write = view(records)?;
+            let sequence = records.sequence();
+            all.add(commit_ts, write.kind, sequence);
+            match classifier.classify(commit_ts, &write) {
+                Verdict::Keep => kept.add(commit_ts, write.kind, sequence),
+                Verdict::KeepAll => keeps_all_until = keeps_all_until.max(write.ingested_by),
+                Verdict::Remove | Verdict::RemoveLast => {
+                    let deletions = 1 + usize::from(has_long_value(&write));
+                    examined.deletion_bytes += deletions * records.key().len();
+                }
+            }
+
+            examined.records += 1;
+            examined.bytes += records.key().len() + records.value().len();
+            records.next()?;
+        }
+
+        if let Some(until) = keeps_all_until {
+            examined.deletion_bytes = 0;
+            kept = Forecast { due: all.due.map(|due| due.max(until)), ..all };
+        }
+        Ok(Examined { due: kept.due, sequence: kept.sequence.unwrap_or(0), ..examined })
+    }
+}
+
+impl Forecast {
+    fn add(&mut self, commit_ts: TimeStamp, kind: WriteKind, mut sequence: u64) {
+        // A put becomes garbage when the safe point reaches a newer record. Other records become
+        // garbage on their own.
+        let newer_ts = self.previous_ts.replace(commit_ts);
+        self.due = if kind == WriteKind::Put { newer_ts } else { Some(commit_ts) };
+
+        if kind == WriteKind::Put {
+            let Some(first_put) = self.first_put.replace(sequence) else { return };
+            self.first_put = Some(first_put.min(sequence));
+            sequence = first_put.max(sequence);
+        }
+        self.sequence = Some(self.sequence.map_or(sequence, |lowest| lowest.min(sequence)));
+    }
+}
+
+/// Returns whether `write` refers to a value in the `default` column family.
+fn has_long_value<V>(write: &Write<V>) -> bool {
+    write.kind == WriteKind::Put && write.short_value.is_none()
+}
+
 /// Adds deletions to `changes` for the garbage versions of `key`. Stops once `changes` has `limit`
 /// entries. Returns true if no garbage remains for the key.
 pub(crate) fn collect(
@@ -118,7 +219,7 @@ pub(crate) fn collect(
         if changes.len() >= limit {
             return Ok(false);
         }
-        if write.kind == WriteKind::Put && write.short_value.is_none() {
+        if has_long_value(write) {
             changes.delete_value(key, write.start_ts);
         }
         changes.delete_write(key, *commit_ts);
@@ -138,6 +239,7 @@ pub fn find_garbage(
 ) -> Result<(Vec<Bytes>, Option<Bytes>)> {
     let mut keys = Vec::new();
     let mut scanned = 0;
+    let mut examiner = Examiner::new(safe_point);
     let mut records = open_iter(snapshot, ColumnFamily::Write, &stored_range(range), false)?;
     while records.valid() {
         let key = user_key(Cf::Write, split_write_key(records.key())?.0)?;
@@ -145,21 +247,9 @@ pub fn find_garbage(
             return Ok((keys, Some(key.user().clone())));
         }
 
-        let mut classifier = Classifier::new(safe_point);
-        let mut has_garbage = false;
-        let mut keeps_all = false;
-        while is_at(&*records, key.encoded()) {
-            let (_, commit_ts) = split_write_key(records.key())?;
-            match classifier.classify(commit_ts, &view(&*records)?) {
-                Verdict::Keep => {}
-                Verdict::KeepAll => keeps_all = true,
-                Verdict::Remove | Verdict::RemoveLast => has_garbage = true,
-            }
-            scanned += 1;
-            records.next()?;
-        }
-
-        if has_garbage && !keeps_all {
+        let examined = examiner.examine(&mut *records)?;
+        scanned += examined.records;
+        if examined.deletion_bytes > 0 {
             keys.push(key.user().clone());
         }
     }

@@ -118,25 +118,9 @@ impl Views {
         view.region.range.contains(key).then_some(view)
     }
 
-    /// Returns the first view in key order whose region overlaps `range` and that satisfies
-    /// `predicate`. The search visits no region beyond that view.
-    pub fn first_in(
-        &self,
-        range: &KeyRange,
-        predicate: impl Fn(&PeerView) -> bool,
-    ) -> Option<PeerView> {
-        let slots = self.slots.read();
-        let previous = slots.by_start.range::<Bytes, _>(..&range.start).next_back();
-        let following = slots.by_start.range::<Bytes, _>(&range.start..);
-        let inside = following.take_while(|(start, _)| range.contains(start));
-
-        for (_, id) in previous.into_iter().chain(inside) {
-            let Some(entry) = slots.find(*id) else { continue };
-            if predicate(&entry.view) && !entry.view.region.range.intersect(range).is_empty() {
-                return Some(entry.view.clone());
-            }
-        }
-        None
+    /// Returns the first view in key order whose region overlaps `range`.
+    pub fn first_in(&self, range: &KeyRange) -> Option<PeerView> {
+        self.slots.read().overlapping(range).next().map(|entry| entry.view.clone())
     }
 
     /// Returns all views in key order.
@@ -223,10 +207,8 @@ impl Views {
     /// a resolved timestamp are ignored, and the result is zero if no region has one.
     pub fn resolved_ts(&self, range: &KeyRange) -> TimeStamp {
         let slots = self.slots.read();
-        let regions = slots.by_start.values().filter_map(|id| slots.find(*id));
-        let overlapping =
-            regions.filter(|entry| !entry.view.region.range.intersect(range).is_empty());
-        let timestamps = overlapping.map(|entry| entry.resolved_ts.load(Ordering::Acquire));
+        let timestamps =
+            slots.overlapping(range).map(|entry| entry.resolved_ts.load(Ordering::Acquire));
         TimeStamp(timestamps.filter(|ts| *ts != 0).min().unwrap_or(0))
     }
 
@@ -262,23 +244,25 @@ impl Views {
         let entry = Arc::new(ViewEntry { view, stamp, expires_at, resolved_ts });
 
         // Replacing the view of a known region needs only the read lock.
-        let mut start_changed = true;
+        let mut old_start = None;
         let mut was_leader = false;
         if let Some((slot, _)) = self.slots.read().by_id.get(&region.id) {
             let previous = slot.load();
             // Revoke the old view's lease. A reader may still hold the old view, but it checks the
             // lease after taking its engine snapshot.
             previous.expires_at.store(0, Ordering::Release);
-            start_changed = previous.view.region.range.start != region.range.start;
+            old_start = Some(previous.view.region.range.start.clone());
             was_leader = previous.view.is_leader();
             slot.store(Arc::clone(&entry));
         }
 
         // Take the write lock only if the indexes must change.
-        if start_changed {
+        if old_start.as_ref() != Some(&region.range.start) {
             let mut slots = self.slots.write();
-            if slots.by_id.contains_key(&region.id) {
-                slots.by_start.retain(|_, id| *id != region.id);
+            if let Some(start) = old_start
+                && slots.by_start.get(&start) == Some(&region.id)
+            {
+                slots.by_start.remove(&start);
             }
             slots.by_start.insert(region.range.start.clone(), region.id);
             let new_slot = || (ArcSwap::new(Arc::clone(&entry)), LazyCounters::new());
@@ -342,6 +326,18 @@ impl ViewEntry {
 }
 
 impl Slots {
+    /// Returns the views whose regions overlap `range`, in key order.
+    fn overlapping(
+        &self,
+        range: &KeyRange,
+    ) -> impl Iterator<Item = arc_swap::Guard<Arc<ViewEntry>>> {
+        let previous = self.by_start.range::<Bytes, _>(..&range.start).next_back();
+        let following = self.by_start.range::<Bytes, _>(&range.start..);
+        let inside = following.take_while(|(start, _)| range.contains(start));
+        let entries = previous.into_iter().chain(inside).filter_map(|(_, id)| self.find(*id));
+        entries.filter(|entry| !entry.view.region.range.intersect(range).is_empty())
+    }
+
     fn find(&self, region: RegionId) -> Option<arc_swap::Guard<Arc<ViewEntry>>> {
         self.by_id.get(&region).map(|(slot, _)| slot.load())
     }

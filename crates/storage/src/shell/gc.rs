@@ -4,22 +4,32 @@
 //! command. The command is evaluated under its keys' latches and carries the safe point. All
 //! replicas therefore delete the same versions and raise their safe point.
 //!
+//! A step skips the data that cannot have garbage (`garbage.rs`). If this store does not lead the
+//! region, the step only updates the marks.
+//!
 //! A step never crosses the boundary of a keyspace that has its own safe point.
+
+use std::sync::Arc;
 
 use engine::Snapshot;
 use raftstore::traffic::Query;
 use txn::{
     Concurrency,
     commands::{Command, Gc, Outcome},
-    gc::find_garbage,
+    layout::stored_range,
 };
 use types::{
-    ApiMode, ApiVersion, Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, TimeStamp,
-    safe_points::SafePoints,
+    ApiMode, ApiVersion, Bytes, Cf, KeyMode, KeyRange, Region, RegionError, RequestContext,
+    TimeStamp, key, safe_points::SafePoints,
 };
 
 use super::{Storage, user_range};
-use crate::{Error, Purpose, Result, TxnWrite, range_set::RangeSet};
+use crate::{
+    Error, Purpose, Result, ScanCost, TxnWrite,
+    garbage::{Garbage, Scan},
+    range_set::RangeSet,
+    value,
+};
 
 /// The limits of one GC step: the number of keys to collect, the number of records to scan, and the
 /// approximate number of changes per proposal.
@@ -39,6 +49,8 @@ pub struct GcPass {
     /// The safe points and the collected ranges of the previous pass. This pass skips such a range
     /// if its safe point has not advanced.
     previous: (SafePoints, RangeSet),
+    /// The I/O since the last call to [`GcPass::take_cost`].
+    cost: ScanCost,
 }
 
 /// A GC command that makes every replica raise all safe points, not only that of its keys.
@@ -59,6 +71,7 @@ impl GcPass {
             remaining: txn_key_ranges(storage),
             scanned_ranges: RangeSet::default(),
             previous: Default::default(),
+            cost: ScanCost::default(),
         }
     }
 
@@ -96,6 +109,11 @@ impl GcPass {
         self.remaining.is_empty()
     }
 
+    /// Returns the I/O of the steps since the last call.
+    pub fn take_cost(&mut self) -> ScanCost {
+        std::mem::take(&mut self.cost)
+    }
+
     /// Runs one bounded step of the pass. Scans on the calling thread and waits for one command at
     /// a time. Returns the number of keys that had versions deleted.
     ///
@@ -105,31 +123,27 @@ impl GcPass {
     /// not returned: if this store no longer leads a region, the step skips it and leaves its GC to
     /// the new leader.
     pub async fn step(&mut self, storage: &Storage) -> Result<usize> {
-        let Some((api_version, range)) = self.remaining.last_mut() else { return Ok(0) };
-        let stored_range = txn::layout::stored_range(range);
-        let Some(region) = storage.inner().checks().regions.first_led(&stored_range) else {
-            self.remaining.pop();
-            return Ok(0);
-        };
+        let Some((api_version, range)) = self.remaining.last().cloned() else { return Ok(0) };
 
         // Collect one page of keys that share a region and a safe point.
-        let ctx = context(storage, &region, *api_version);
-        let (subrange, keyspace) =
-            self.safe_points.first_part(&range.intersect(&user_range(&region)));
+        let (part, region) = first_part(storage, &range);
+        let ctx = region.map(|region| context(storage, &region, api_version));
+        let (subrange, keyspace) = self.safe_points.first_part(&part);
         let safe_point = self.safe_points.of(keyspace);
         let (old_safe_points, old_ranges) = &self.previous;
         let is_collected =
             safe_point == old_safe_points.of(keyspace) && old_ranges.first_gap(&subrange).is_none();
         let page = if is_collected || safe_point == TimeStamp::ZERO {
-            Ok((0, None))
+            Ok((0, subrange.end.clone()))
         } else {
-            collect_page(storage, &ctx, &subrange, safe_point, &self.safe_points).await
+            self.collect_page(storage, ctx.as_ref(), &subrange, safe_point).await
         };
 
         let (removed, next) = match page {
             Ok((removed, next)) => {
-                let next = next.unwrap_or(subrange.end);
-                self.scanned_ranges.add(KeyRange { start: subrange.start, end: next.clone() });
+                if ctx.is_some() {
+                    self.scanned_ranges.add(KeyRange { start: subrange.start, end: next.clone() });
+                }
                 (removed, next)
             }
             // The region was split. The next step continues with the new regions.
@@ -139,12 +153,48 @@ impl GcPass {
             Err(error) => return Err(error),
         };
 
-        if next.is_empty() || next == range.end {
-            self.remaining.pop();
-        } else {
-            range.start = next;
+        self.remaining.pop();
+        if next != range.end {
+            self.remaining.push((api_version, KeyRange { start: next, end: range.end }));
         }
         Ok(removed)
+    }
+
+    /// Runs GC on one page from the start of `range`. `ctx` is set if this store leads the range.
+    /// Returns the number of keys that had garbage, and the end of the page.
+    async fn collect_page(
+        &mut self,
+        storage: &Storage,
+        ctx: Option<&RequestContext>,
+        range: &KeyRange,
+        safe_point: TimeStamp,
+    ) -> Result<(usize, Bytes)> {
+        let snapshot = match ctx {
+            Some(ctx) => leader_snapshot(storage, ctx).await?,
+            None if storage.tracks_changes()? => storage.view()?.into_snapshot(),
+            None => return Ok((0, range.end.clone())),
+        };
+        let scan = Scan {
+            garbage: Garbage::Versions,
+            api: storage.ident().api,
+            collect_at: if ctx.is_some() { safe_point.0 } else { 0 },
+            revisit_at: safe_point.0,
+            records_max: RECORDS_PER_STEP,
+            keys_max: KEYS_PER_STEP,
+        };
+        let page = storage.scan_page(&scan, &*snapshot, &stored_range(range))?;
+        drop(snapshot);
+        self.cost += page.cost;
+
+        let end = user_key(&page.range.end)?;
+        if !page.keys.is_empty() {
+            let Some(ctx) = ctx else { return Ok((0, end)) };
+            let keys = page.keys.iter().map(|key| user_key(key)).collect::<Result<_>>()?;
+            collect(storage, ctx, keys, safe_point, &self.safe_points).await?;
+        }
+
+        storage.inner().marks.lock().record(scan.garbage, &page);
+        Ok((page.keys.len(), end))
     }
 }
 
@@ -192,23 +242,30 @@ fn txn_key_ranges(storage: &Storage) -> Vec<(ApiVersion, KeyRange)> {
     }
 }
 
-/// Runs GC on one batch of keys from the start of `subrange`. Returns the number of keys that had
-/// garbage, and the key at which to resume.
-async fn collect_page(
-    storage: &Storage,
-    ctx: &RequestContext,
-    subrange: &KeyRange,
-    safe_point: TimeStamp,
-    all: &SafePoints,
-) -> Result<(usize, Option<Bytes>)> {
-    let scanned = storage.txn_inspect(ctx, |snapshot, _| {
-        find_garbage(snapshot, subrange, safe_point, KEYS_PER_STEP, RECORDS_PER_STEP)
-    });
-    let (keys, next) = scanned.await?;
+/// Returns the user key range `range` up to its first region boundary. Also returns the region of
+/// that part, if this store leads it.
+fn first_part(storage: &Storage, range: &KeyRange) -> (KeyRange, Option<Arc<Region>>) {
+    let (part, region) = storage.inner().checks().regions.first_part(&stored_range(range));
+    let end = key::decode_exact(&part.end).unwrap_or_default();
+    (range.intersect(&KeyRange::new("", end)), region)
+}
 
-    let removed = keys.len();
-    collect(storage, ctx, keys, safe_point, all).await?;
-    Ok((removed, next))
+/// Takes a snapshot that has all writes of the region's earlier leaders. A scan needs no lease, so
+/// it does not wake a hibernated region.
+async fn leader_snapshot(storage: &Storage, ctx: &RequestContext) -> Result<Arc<dyn Snapshot>> {
+    if storage.inner().leader_term(ctx.region_id).is_some() {
+        return Ok(storage.view()?.into_snapshot());
+    }
+    Ok(storage.txn_snapshot(ctx).await?.0)
+}
+
+/// Decodes a stored key that has no version. An empty range bound stays empty.
+fn user_key(stored: &[u8]) -> Result<Bytes> {
+    match key::decode_exact(stored) {
+        Some(user_key) => Ok(user_key.into()),
+        None if stored.is_empty() => Ok(Bytes::new()),
+        None => Err(value::corruption_error(Cf::Write, stored, "invalid memcomparable key").into()),
+    }
 }
 
 /// Deletes the garbage versions of `keys`, using as many commands as needed.

@@ -13,7 +13,7 @@ use engine::{Engine, Snapshot};
 use runtime::Clock;
 use txn::Concurrency;
 use types::{
-    ApiMode, Bytes, KeyMode, KeyRange, Region, RegionId, RequestContext, TimeStamp, sync::Mutex,
+    ApiMode, Bytes, Cf, KeyMode, KeyRange, Region, RegionId, RequestContext, TimeStamp, sync::Mutex,
 };
 
 use super::{
@@ -24,10 +24,9 @@ use super::{
     resolved::Transactions,
 };
 use crate::{
-    Error, KeyModePinner, KvPair, Result, Statistics, StoreIdent, Swapped, Sweep,
-    command::Command,
-    expiry::{self, Cursor},
+    Error, KeyModePinner, KvPair, Result, Statistics, StoreIdent, Swapped,
     fences::FenceIndex,
+    garbage::Marks,
     identity::{self, Identity},
     key_mode::KeyModeCell,
     layout::Layout,
@@ -71,11 +70,13 @@ pub(super) struct Inner {
     replicated: Replicated,
     key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
     executor: Executor,
-    /// Where the TTL sweep resumes: a region's start key and a position within that region.
-    sweep: Mutex<Option<(Bytes, Option<Cursor>)>>,
+    /// What MVCC GC and the TTL sweep know from their earlier scans.
+    pub(super) marks: Mutex<Marks>,
+    /// The stored key ranges that the current TTL sweep has yet to scan, in reverse order.
+    pub(super) unswept: Mutex<Vec<(Cf, KeyRange)>>,
     /// The earliest expiry time that a write or the current TTL sweep has seen since that sweep
     /// started, or `u64::MAX`.
-    next_expiry_ms: AtomicU64,
+    pub(super) next_expiry_ms: AtomicU64,
 }
 
 /// The leader's applied state, against which a transactional command is evaluated.
@@ -108,6 +109,7 @@ impl Storage {
         let seen_before = seen::bound_before_start(&*engine)?;
         let fences = FenceIndex::new(ident.api);
         load_fences(&*engine, &key_mode, &fences)?;
+        let marks = Marks::load(&*engine.snapshot()?)?;
 
         let machine = CommandMachine::new(ident.api, safe_point.clone(), fences.clone());
         let commits = Arc::new(Transactions(Arc::clone(&concurrency)));
@@ -115,7 +117,7 @@ impl Storage {
         let replicated = Replicated::start(machine, engine, clock, key_mode, commits, replication)?;
         let executor =
             Executor::new(concurrency, options.timestamps, safe_point, fences, seen_before);
-        Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor))
+        Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor, marks))
     }
 
     /// Like [`open`](Storage::open), but starts no threads. The store's state machines are driven
@@ -137,12 +139,13 @@ impl Storage {
         let seen_before = seen::bound_before_start(&*engine)?;
         let fences = driven.fences.clone();
         load_fences(&*engine, &key_mode, &fences)?;
+        let marks = Marks::load(&*engine.snapshot()?)?;
 
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::driven(engine, clock, key_mode, driven);
         let executor =
             Executor::new(concurrency, options.timestamps, safe_point, fences, seen_before);
-        Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor))
+        Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor, marks))
     }
 
     fn new(
@@ -150,6 +153,7 @@ impl Storage {
         replicated: Replicated,
         key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
         executor: Executor,
+        marks: Marks,
     ) -> Storage {
         let regions = Regions::new(&ident, Arc::clone(replicated.handle.views()));
         let inner = Inner {
@@ -158,7 +162,8 @@ impl Storage {
             replicated,
             key_mode_pinner,
             executor,
-            sweep: Mutex::new(None),
+            marks: Mutex::new(marks),
+            unswept: Mutex::default(),
             next_expiry_ms: AtomicU64::new(u64::MAX),
         };
         Storage { inner: Arc::new(inner) }
@@ -379,86 +384,6 @@ impl Storage {
         }
     }
 
-    /// Returns true if a key that this store has written or swept has expired since the last sweep
-    /// started. The store does not know about other keys, for example after a restart.
-    pub fn has_expired_keys(&self) -> bool {
-        self.inner.next_expiry_ms.load(Ordering::Relaxed) <= self.inner.now_ms()
-    }
-
-    /// Examines up to `keys_max` keys and deletes those that have expired. Call this method
-    /// periodically; each call resumes where the previous call stopped. It scans on the calling
-    /// thread and waits for one write per region. Does nothing in API mode v1.
-    pub async fn sweep_expired(&self, keys_max: usize) -> Result<Sweep> {
-        if !self.inner.ident.api.has_ttl() {
-            return Ok(Sweep { finished: true, ..Sweep::default() });
-        }
-        if self.inner.sweep.lock().is_none() {
-            self.inner.next_expiry_ms.store(u64::MAX, Ordering::Relaxed);
-        }
-
-        let mut sweep = Sweep::default();
-        while !sweep.finished {
-            let reached_region_end = self.sweep_region(keys_max, &mut sweep).await?;
-            if !reached_region_end {
-                break;
-            }
-        }
-        Ok(sweep)
-    }
-
-    /// Continues the sweep in the next region that this store leads. Returns whether the sweep
-    /// reached the end of that region.
-    async fn sweep_region(&self, keys_max: usize, sweep: &mut Sweep) -> Result<bool> {
-        let inner = &self.inner;
-        let now_ms = inner.now_ms();
-
-        // Find the region at which to resume. The cursor is valid only for the same start key.
-        let (from, cursor) = inner.sweep.lock().take().unwrap_or_default();
-        let Some(region) = inner.checks.regions.first_led(&KeyRange::new(from.clone(), "")) else {
-            sweep.finished = true;
-            return Ok(true);
-        };
-        let cursor = cursor.filter(|_| from == region.range.start);
-
-        let batch = {
-            let snapshot = self.view()?.into_snapshot();
-            let remaining = keys_max - sweep.examined as usize;
-            expiry::find_expired(
-                inner.checks.layout,
-                &*snapshot,
-                &region.range,
-                cursor,
-                remaining,
-                now_ms,
-            )
-            .inspect_err(|error| inner.on_engine_error(error))?
-        };
-        inner.next_expiry_ms.fetch_min(batch.next_expiry_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
-
-        let reached_region_end = batch.next.is_none();
-        let next = match batch.next {
-            Some(next) => Some((region.range.start.clone(), Some(next))),
-            None if region.range.end.is_empty() => None,
-            None => Some((region.range.end.clone(), None)),
-        };
-        sweep.examined += batch.examined as u64;
-        sweep.finished = next.is_none();
-
-        if !batch.expired.is_empty() {
-            let command = Command::RemoveExpired { now_ms, keys: batch.expired };
-            match inner.propose::<u64>(Routed::new(region, command, true)).await {
-                Ok(removed) => sweep.removed += removed,
-                // The region has changed or its leader has moved. The region's current leader will
-                // delete the expired keys later.
-                Err(Error::Region(_)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-
-        *inner.sweep.lock() = next;
-        Ok(reached_region_end)
-    }
-
     /// Validates a raw write with `check` and proposes it.
     fn write<T: FromCommandResult>(
         &self,
@@ -534,7 +459,7 @@ impl Inner {
         }
     }
 
-    fn propose<T>(&self, command: Routed) -> Proposal<T> {
+    pub(super) fn propose<T>(&self, command: Routed) -> Proposal<T> {
         let (slot, ticket) = Slot::new();
         self.replicated.propose(&command, None, ticket);
         Proposal::proposed(slot)

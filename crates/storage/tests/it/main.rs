@@ -14,5 +14,6 @@ mod memory_locks;
 mod merge;
 mod model;
 mod project1;
+mod scans;
 mod support;
 mod txn_snapshots;

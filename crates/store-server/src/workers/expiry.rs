@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use rpc::{net::listen, process::Process, timer};
+use runtime::Clock;
 use storage::Storage;
+
+use super::throttle::{Throttle, scanning};
 
 /// The number of keys scanned per step before yielding to other tasks.
 const SWEEP_KEYS: usize = 4096;
@@ -17,7 +20,12 @@ const REST_FACTOR: u32 = 50;
 
 /// Scans for expired keys and deletes them in batches. A sweep starts every `interval`, or earlier
 /// once a key is known to have expired. Runs until the process drains.
-pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) {
+pub(crate) async fn run(
+    storage: Storage,
+    interval: Duration,
+    mut throttle: Throttle,
+    process: Process,
+) {
     let mut tick = timer::ticks(interval);
     let mut check = timer::ticks(CHECK_INTERVAL);
     let mut rest_until = Duration::ZERO;
@@ -33,22 +41,34 @@ pub(crate) async fn run(storage: Storage, interval: Duration, process: Process) 
             () = listen::until_draining(process.phase()) => return,
         }
 
-        let started_at = process.clock.monotonic();
-        loop {
-            match storage.sweep_expired(SWEEP_KEYS).await {
-                Ok(step) if step.finished => break,
-                Ok(_) => tokio::task::yield_now().await,
-                Err(error) => {
-                    tracing::warn!(%error, code = %error.code(), "failed to delete expired keys");
-                    break;
-                }
-            }
-            if *process.phase().borrow() != listen::Phase::Running {
-                return;
-            }
+        let mut busy = Duration::ZERO;
+        let result = tokio::select! {
+            result = sweep(&storage, &mut throttle, &*process.clock, &mut busy) => result,
+            () = listen::until_draining(process.phase()) => return,
+        };
+        if let Err(error) = result {
+            tracing::warn!(%error, code = %error.code(), "failed to delete expired keys");
         }
+        rest_until = process.clock.monotonic() + REST_FACTOR * busy;
+    }
+}
 
-        let now = process.clock.monotonic();
-        rest_until = now + REST_FACTOR * now.saturating_sub(started_at);
+/// Runs one sweep, and adds the duration of its steps to `busy`.
+async fn sweep(
+    storage: &Storage,
+    throttle: &mut Throttle,
+    clock: &dyn Clock,
+    busy: &mut Duration,
+) -> storage::Result<()> {
+    throttle.checkpoint(storage)?;
+    loop {
+        let started_at = clock.monotonic();
+        let step = scanning(storage.sweep_expired(SWEEP_KEYS)).await?;
+        *busy += clock.monotonic().saturating_sub(started_at);
+
+        throttle.after_step(storage, step.cost).await?;
+        if step.finished {
+            return throttle.checkpoint(storage);
+        }
     }
 }

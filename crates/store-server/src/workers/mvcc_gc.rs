@@ -4,13 +4,17 @@
 use std::time::Duration;
 
 use rpc::{net::listen, process::Process, timer};
-use storage::{GcPass, Storage};
+use storage::{GcPass, ScanCost, Storage};
 use types::{
     ApiMode, TimeStamp,
     safe_points::{KeySpan, SafePoints},
 };
 
+use super::throttle::{Throttle, scanning};
 use crate::scheduler_client::{SchedulerClient, SchedulerError};
+
+/// The number of unchanged regions to skip without yielding. Each takes a few microseconds.
+const IDLE_STEPS_MAX: usize = 256;
 
 /// Polls the safe point every `interval` and deletes the obsolete versions below the safe point.
 /// Runs until the process drains.
@@ -21,6 +25,7 @@ pub(crate) async fn run(
     storage: Storage,
     scheduler: SchedulerClient,
     interval: Duration,
+    mut throttle: Throttle,
     process: Process,
 ) {
     let mut tick = timer::ticks(interval);
@@ -55,27 +60,57 @@ pub(crate) async fn run(
             pass.queue_new_leaders(&storage);
         }
 
-        let safe_point = safe_points.cluster;
-        let mut keys = 0;
-        let was_finished = pass.is_finished();
-        while !pass.is_finished() {
-            match pass.step(&storage).await {
-                Ok(count) => keys += count,
-                Err(error) => {
-                    tracing::warn!(%safe_point, %error, code = %error.code(), "MVCC GC failed");
-                    break;
-                }
-            }
-            if *process.phase().borrow() != listen::Phase::Running {
-                return;
-            }
-            tokio::task::yield_now().await;
+        if pass.is_finished() {
+            continue;
         }
 
-        if pass.is_finished() && !was_finished {
-            tracing::info!(%safe_point, keys, "MVCC GC finished");
+        let result = tokio::select! {
+            result = finish_pass(&storage, pass, &mut throttle) => result,
+            () = listen::until_draining(process.phase()) => return,
+        };
+        let safe_point = safe_points.cluster;
+        match result {
+            Ok((keys, ScanCost { scanned_bytes, .. })) => {
+                tracing::info!(%safe_point, keys, scanned_bytes, "MVCC GC finished");
+            }
+            Err(error) => {
+                tracing::warn!(%safe_point, %error, code = %error.code(), "MVCC GC failed")
+            }
         }
     }
+}
+
+/// Runs the remaining steps of `pass`. Returns the number of collected keys, and the I/O.
+async fn finish_pass(
+    storage: &Storage,
+    pass: &mut GcPass,
+    throttle: &mut Throttle,
+) -> storage::Result<(usize, ScanCost)> {
+    let mut total_keys = 0;
+    let mut total_cost = ScanCost::default();
+
+    throttle.checkpoint(storage)?;
+    while !pass.is_finished() {
+        let (keys, cost) = scanning(next_page(storage, pass)).await?;
+        total_keys += keys;
+        total_cost += cost;
+        throttle.after_step(storage, cost).await?;
+    }
+
+    throttle.checkpoint(storage)?;
+    Ok((total_keys, total_cost))
+}
+
+/// Runs steps until one of them reads data. Returns the number of collected keys, and the I/O.
+async fn next_page(storage: &Storage, pass: &mut GcPass) -> storage::Result<(usize, ScanCost)> {
+    for _ in 0..IDLE_STEPS_MAX {
+        let keys = pass.step(storage).await?;
+        let cost = pass.take_cost();
+        if cost.scanned_bytes > 0 || pass.is_finished() {
+            return Ok((keys, cost));
+        }
+    }
+    Ok((0, ScanCost::default()))
 }
 
 /// Raises `known` to the scheduler's safe points.

@@ -1,0 +1,95 @@
+//! Tests that MVCC GC and the TTL sweep of a store skip unchanged data, also after a restart.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use engine::{Engine, ManualEngine};
+use runtime::{
+    Rng,
+    sim::{SimClock, SimFs},
+};
+use storage::{GcPass, StorageOptions};
+use txn::commands::{Mutation, Prewrite};
+use types::{ApiMode, TimeStamp};
+
+use crate::support::{Store, bytes};
+
+fn open_engine(fs: &SimFs) -> Arc<dyn Engine> {
+    let clock = Arc::new(SimClock::new(Duration::ZERO));
+    let options = engine::Options::default();
+    ManualEngine::open(Arc::new(fs.clone()), clock, Path::new("/db"), &options).unwrap().engine()
+}
+
+/// Cuts the power of a store whose engine is on `fs`, and reopens the store.
+fn restart(store: &Store, fs: &SimFs) -> Store {
+    let rng = &mut Rng::new(1);
+    let engine = open_engine(&fs.crash(rng));
+    let store =
+        Store::open(engine, store.disk.crash(rng), store.clock.clone(), StorageOptions::default());
+    store.release_and_wait(store.storage.local_barrier()).unwrap();
+    store
+}
+
+fn commit(store: &Store, start_ts: u64) {
+    let key = bytes("x\0\0\0k");
+    let ctx = store.context(&key);
+    let prewrite = Prewrite {
+        mutations: vec![Mutation { key: key.clone(), value: bytes("v"), ..Mutation::default() }],
+        primary: key,
+        start_ts: TimeStamp(start_ts),
+        try_one_pc: true,
+        ..Prewrite::default()
+    };
+    store.release_and_wait(store.storage.txn_write(&ctx, prewrite)).unwrap().unwrap();
+}
+
+/// Runs a GC pass. Returns the number of collected keys, or `None` if the pass read nothing.
+fn collect(store: &Store, safe_point: u64) -> Option<usize> {
+    let mut pass = GcPass::new(&store.storage, TimeStamp(safe_point));
+    let mut keys = 0;
+    store.storage.checkpoint_scans().unwrap();
+    while !pass.is_finished() {
+        keys += store.release_and_wait(pass.step(&store.storage)).unwrap();
+    }
+    store.storage.checkpoint_scans().unwrap();
+    (pass.take_cost().scanned_bytes > 0).then_some(keys)
+}
+
+/// Runs a TTL sweep, and returns the numbers of examined and removed keys.
+fn sweep(store: &Store) -> (u64, u64) {
+    store.storage.checkpoint_scans().unwrap();
+    let sweep = store.release_and_wait(store.storage.sweep_expired(100)).unwrap();
+    store.storage.checkpoint_scans().unwrap();
+    (sweep.examined, sweep.removed)
+}
+
+#[test]
+fn gc_reads_a_key_only_when_it_is_new_or_due() {
+    let fs = SimFs::new();
+    let store = Store::with(ApiMode::V2, open_engine(&fs), StorageOptions::default());
+    commit(&store, 10);
+    commit(&store, 30);
+    assert_eq!([20, 21].map(|ts| collect(&store, ts)), [Some(0), None]);
+
+    let store = restart(&store, &fs);
+    assert_eq!([30, 31, 32].map(|ts| collect(&store, ts)), [None, Some(1), None]);
+}
+
+#[test]
+fn sweep_reads_a_key_only_when_it_is_new_or_due() {
+    for api in [ApiMode::V1Ttl, ApiMode::V2] {
+        let fs = SimFs::new();
+        let store = Store::with(api, open_engine(&fs), StorageOptions::default());
+        let key = bytes("r\0\0\0k");
+        for cf in ["default", "lock", "write"] {
+            let put = store.storage.raw_put(&store.context(&key), cf, key.clone(), bytes("v"), 10);
+            put.wait().unwrap();
+        }
+        assert_eq!([sweep(&store), sweep(&store)], [(3, 0), (0, 0)]);
+
+        let store = restart(&store, &fs);
+        assert_eq!(sweep(&store), (0, 0));
+        store.clock.advance(Duration::from_secs(10));
+        assert!(store.storage.has_expired_keys(), "skipped keys should start a sweep too");
+        assert_eq!([sweep(&store), sweep(&store)], [(3, 3), (0, 0)]);
+    }
+}
