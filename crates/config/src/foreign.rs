@@ -71,6 +71,9 @@ const ALIASES: &[Alias] = &[
     ("pd.endpoints", "scheduler.endpoints", same),
     ("storage.api-version", "storage.api", same),
     ("memory-usage-limit", "memory.limit", same),
+    ("rocksdb.max-background-jobs", "storage.compaction-threads", same),
+    ("rocksdb.defaultcf.write-buffer-size", "storage.write-buffer-size", same),
+    ("rocksdb.defaultcf.target-file-size-base", "storage.sst-size", same),
     // Names from older TiKV releases.
     ("raftstore.region-max-size", "coprocessor.region-max-size", same),
     ("raftstore.region-split-size", "coprocessor.region-split-size", same),

@@ -429,7 +429,7 @@ impl Layers {
         }
 
         self.warnings.extend(self.ignored.into_problems());
-        for finding in validate::warnings(&self.config, roles) {
+        for finding in validate::warnings(&self.config, machine, roles) {
             self.warnings.push(finding.at(&self.origins));
         }
         self.warnings.sort_by_key(source_order);

@@ -17,10 +17,10 @@ const REQUEST: ByteSize = ByteSize(3 * limits::ENTRY_BYTES_MAX as u64);
 /// depend on `memory.limit`.
 const THREAD_PAGES: ByteSize = ByteSize::mib(16);
 
-/// The maximum SST size. Larger files do not improve performance.
-const SST_SIZE_MAX: ByteSize = ByteSize::mib(64);
+/// The maximum SST size. A compaction step rewrites several SSTs, and must remain short.
+const SST_SIZE_MAX: ByteSize = ByteSize::mib(512);
 
-/// Below this memory limit, only one compaction runs at a time.
+/// Below this memory limit, a machine with few CPUs runs one compaction at a time.
 const SINGLE_COMPACTION_BELOW: ByteSize = ByteSize::gib(2);
 
 /// Caps on the individual shares. Larger values do not improve performance.
@@ -112,7 +112,7 @@ impl MemorySettings {
         self.sixteenths(1).min(ByteSize(limits::RAFT_BYTES_WAITING_MAX as u64))
     }
 
-    /// Returns the target size of new SSTs. Existing files keep their size.
+    /// Returns the largest target size for new SSTs. Existing files keep their size.
     pub fn table(&self) -> ByteSize {
         self.limit.share(1, 16).min(SST_SIZE_MAX)
     }
@@ -123,7 +123,7 @@ impl MemorySettings {
         self.limit.share(1, 8)
     }
 
-    /// Returns the number of concurrent compactions.
+    /// Returns the default number of compaction threads on a machine with few CPUs.
     pub fn compactions(&self) -> usize {
         if self.limit < SINGLE_COMPACTION_BELOW { 1 } else { 2 }
     }

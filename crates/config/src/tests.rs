@@ -219,7 +219,7 @@ store-pool-size = 2
 apply-pool-size = 2
 [rocksdb.defaultcf]
 block-size = \"64KB\"
-write-buffer-size = \"128MB\"
+max-write-buffer-number = 5
 [security]
 ca-path = \"\"
 cert-path = \"\"
@@ -701,5 +701,43 @@ fn allowed_hosts_must_be_host_names() {
     }
     for host in ["*", "*.example.com", "https://kv.example.com", "http://kv:80", "kv/", ""] {
         assert!(errors_of(&file(host)).contains("is not a host name"), "{host}");
+    }
+}
+
+#[test]
+fn tikv_engine_settings_apply_within_the_memory_limit() {
+    let tikv = "[rocksdb]\nmax-background-jobs = 9\n[rocksdb.defaultcf]\n\
+                write-buffer-size = '128MB'\ntarget-file-size-base = '16MB'\n";
+    let with_limit = |limit| load(with_file(&format!("memory.limit = '{limit}'\n{tikv}"))).unwrap();
+
+    let large = with_limit("8GiB");
+    let expected = EngineResources {
+        compaction_threads: 9,
+        write_buffer: ByteSize::mib(128),
+        sst: ByteSize::mib(16),
+    };
+    assert_eq!(large.config.engine_resources(2), expected);
+    assert_eq!(large.warnings, []);
+
+    let warnings = report(&with_limit("128MiB").warnings);
+    for expected in [
+        "storage.compaction-threads is lowered to 2, the maximum with memory.limit 128MiB",
+        "storage.write-buffer-size is lowered to 4",
+        "storage.sst-size is lowered to 8",
+    ] {
+        assert!(warnings.contains(expected), "{warnings}");
+    }
+}
+
+#[test]
+fn invalid_engine_settings_are_rejected() {
+    for (line, expected) in [
+        ("compression = 'snappy'", "storage.compression must be one of auto, lz4, zstd, none"),
+        ("write-buffer-size = 64", "storage.write-buffer-size must be at least 64KiB, got 64B"),
+        ("sst-size = '1KiB'", "storage.sst-size must be at least 64KiB, got 1KiB"),
+        ("compaction-threads = 257", "storage.compaction-threads must be at most 256, got 257"),
+    ] {
+        let errors = errors_of(&format!("[storage]\n{line}\n"));
+        assert!(errors.contains(expected), "{errors}");
     }
 }

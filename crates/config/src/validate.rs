@@ -22,6 +22,12 @@ const SCHEDULERS_MAX: usize = 7;
 /// The smallest memory limit at which the caches and memtables are large enough to be useful.
 const MEMORY_LIMIT_MIN: ByteSize = ByteSize::mib(32);
 
+/// The smallest write buffer and SST. A smaller size has probably lost its unit.
+const ENGINE_SIZE_MIN: ByteSize = ByteSize(64 << 10);
+
+/// The maximum number of compaction threads. A larger value is almost certainly a mistake.
+const COMPACTION_THREADS_MAX: usize = 256;
+
 /// A validation error or warning that has not been linked to the setting's origin yet.
 pub(crate) struct Finding {
     setting: &'static str,
@@ -105,6 +111,7 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         let message = format!("must be between 1 and {REPLICAS_MAX}");
         findings.push(Finding::invalid("replication.max-replicas", message));
     }
+    engine(config, &mut findings);
     intervals(config, &mut findings);
     if config.readpool.max_tasks_per_worker == 0 {
         let reason = "must be at least 1";
@@ -139,6 +146,25 @@ fn allowed_hosts(config: &Config, findings: &mut Vec<Finding>) {
                 "list each name without a scheme or a wildcard, such as \"kv.example.com\"",
             ));
         }
+    }
+}
+
+fn engine(config: &Config, findings: &mut Vec<Finding>) {
+    for (setting, size) in [
+        ("storage.write-buffer-size", config.storage.write_buffer_size),
+        ("storage.sst-size", config.storage.sst_size),
+    ] {
+        if size.0 > 0 && size < ENGINE_SIZE_MIN {
+            let reason = format!("must be at least {ENGINE_SIZE_MIN}, got {size}");
+            let remedy = "give a size such as \"32MiB\", or 0 to choose it automatically";
+            findings.push(Finding::invalid(setting, reason).with_remedy(remedy));
+        }
+    }
+
+    let threads = config.storage.compaction_threads;
+    if threads > COMPACTION_THREADS_MAX {
+        let reason = format!("must be at most {COMPACTION_THREADS_MAX}, got {threads}");
+        findings.push(Finding::invalid("storage.compaction-threads", reason));
     }
 }
 
@@ -336,7 +362,7 @@ fn dialed_addresses(config: &Config, machine: &Machine, findings: &mut Vec<Findi
 }
 
 /// Returns warnings about settings that are valid but risky.
-pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
+pub(crate) fn warnings(config: &Config, machine: &Machine, roles: Roles) -> Vec<Finding> {
     let mut findings = Vec::new();
     let has_tls = !config.security.ca_path.as_os_str().is_empty();
     for (is_enabled, setting, text) in [
@@ -366,5 +392,35 @@ pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
             remedy: None,
         });
     }
+    if roles.store {
+        lowered_engine_settings(config, machine, &mut findings);
+    }
     findings
+}
+
+/// Warns about engine settings that are too large to apply in full.
+fn lowered_engine_settings(config: &Config, machine: &Machine, findings: &mut Vec<Finding>) {
+    let storage = &config.storage;
+    let limit = config.memory.limit;
+    let effective = config.of_store(0).engine_resources(machine.processors);
+    let mut warn = |setting, value: String| {
+        findings.push(Finding {
+            setting,
+            code: Code::IgnoredSetting,
+            message: format!(
+                "{setting} is lowered to {value}, the maximum with memory.limit {limit}"
+            ),
+            remedy: Some("lower the setting, or remove it to use the default".to_owned()),
+        });
+    };
+
+    if storage.compaction_threads > effective.compaction_threads {
+        warn("storage.compaction-threads", effective.compaction_threads.to_string());
+    }
+    if storage.write_buffer_size > effective.write_buffer {
+        warn("storage.write-buffer-size", effective.write_buffer.to_string());
+    }
+    if storage.sst_size > effective.sst {
+        warn("storage.sst-size", effective.sst.to_string());
+    }
 }

@@ -423,6 +423,21 @@ macro_rules! choice {
 }
 
 choice! {
+    /// The compression of SSTs.
+    #[non_exhaustive]
+    Compression takes "one of auto, lz4, zstd, none" {
+        /// LZ4 for recently written data, and zstd for the bottom of the LSM tree.
+        Auto = "auto",
+        /// LZ4 for all data.
+        Lz4 = "lz4",
+        /// zstd for all data.
+        Zstd = "zstd",
+        /// No compression. TiKV calls this `no`.
+        None = "none" | "no",
+    }
+}
+
+choice! {
     /// The storage engine of a store.
     EngineKind takes "one of lsm, rocksdb, memory" {
         /// tinykv's own LSM tree. This is the default. Output for programs keeps its released name.
