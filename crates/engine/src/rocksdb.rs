@@ -26,6 +26,7 @@
 //! RocksDB's DB mutex.
 
 mod compaction;
+mod compression;
 mod iter;
 mod size;
 mod space_limit;
@@ -41,8 +42,8 @@ use std::{
 };
 
 use ::rust_rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily as RocksColumnFamily, ColumnFamilyDescriptor,
-    CompactOptions, DB, DBCompressionType, DBRecoveryMode, ErrorKind, FlushOptions,
+    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily as RocksColumnFamily,
+    ColumnFamilyDescriptor, CompactOptions, DB, DBRecoveryMode, ErrorKind, FlushOptions,
     IngestExternalFileOptions, LogLevel, Options as RocksOptions, ReadOptions,
     Snapshot as RocksSnapshot, SstFileWriter, WriteBatch as RocksBatch,
     event_listener::{
@@ -53,9 +54,9 @@ use ::rust_rocksdb::{
 use arc_swap::ArcSwap;
 use types::{Bytes, KeyRange};
 
-use self::{iter::RocksIter, space_limit::SpaceLimit};
+use self::{compression::CompressionPolicy, iter::RocksIter, space_limit::SpaceLimit};
 use crate::{
-    ColumnFamily, Engine, Error, Iter, Op, Options, Pairs, Result, Snapshot, Statistics,
+    ColumnFamily, Engine, Error, Format, Iter, Op, Options, Pairs, Result, Snapshot, Statistics,
     WriteBatch, load, poison::Poison, successor,
 };
 
@@ -108,6 +109,7 @@ struct Core {
     database: DB,
     /// The options for the SSTs that a bulk load creates.
     sst_options: RocksOptions,
+    compression: CompressionPolicy,
     cache: Cache,
     space_limit: SpaceLimit,
     poison: Arc<Poison>,
@@ -193,13 +195,15 @@ impl RocksEngine {
     fn write_ssts(&self, pairs: &mut Pairs<'_>) -> Result<Vec<PathBuf>> {
         let core = &*self.core;
         let failed = |error| core.fail("SST creation", error);
+        let mut options = core.sst_options.clone();
+        core.compression.apply(&mut options);
         let mut paths = Vec::new();
         let mut pairs = pairs.peekable();
 
         while pairs.peek().is_some() {
             let number = self.next_staged_number.fetch_add(1, Ordering::Relaxed);
             let path = core.path.join(STAGING_DIR).join(format!("{number}.sst"));
-            let mut table = SstFileWriter::create(&core.sst_options);
+            let mut table = SstFileWriter::create(&options);
             table.open(&path).map_err(failed)?;
 
             while table.file_size() < STAGED_SST_BYTES
@@ -266,7 +270,9 @@ impl Engine for RocksEngine {
     }
 
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        load::write_or_ingest(self, cf, pairs, |pairs| self.ingest(cf, pairs))
+        load::write_or_ingest(self, cf, pairs, load::INGEST_BYTES_MIN, |pairs| {
+            self.ingest(cf, pairs)
+        })
     }
 
     fn flush(&self) -> Result<()> {
@@ -296,6 +302,8 @@ impl Engine for RocksEngine {
         // Let automatic compactions run during the manual compaction. If they were blocked, L0
         // would fill up and writes would stall.
         options.set_exclusive_manual_compaction(false);
+        // Also rewrite the bottom level, so that all data gets the current compression.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         for cf in ColumnFamily::ALL {
             let bytes = core.int_property(cf, properties::LIVE_SST_FILES_SIZE);
             compaction::check_disk_space(&core.path, bytes)?;
@@ -325,6 +333,23 @@ impl Engine for RocksEngine {
 
     fn reclaim_space(&self) {
         self.core.space_limit.update();
+    }
+
+    fn finalize_upgrade(&self, format: Format) -> Result<()> {
+        let _guard = self.write_lock();
+        let core = &*self.core;
+        core.poison.check()?;
+        if format < Format::Compressed || core.compression.is_enabled() {
+            return Ok(());
+        }
+
+        core.compression.enable()?;
+        for cf in ColumnFamily::ALL {
+            core.database
+                .set_options_cf(core.cf_handle(cf), &core.compression.option_strings())
+                .map_err(|error| core.fail("format upgrade", error))?;
+        }
+        Ok(())
     }
 
     fn statistics(&self) -> Statistics {
@@ -433,8 +458,6 @@ impl Core {
             space_limit: space_limit.clone(),
             poison: poison.clone(),
         });
-        let cfs = ColumnFamily::ALL
-            .map(|cf| ColumnFamilyDescriptor::new(cf.name(), cf_options(options, &cache)));
 
         let staging_dir = dir.join(STAGING_DIR);
         // Empty the staging directory. A crash during a bulk load may have left SSTs there that
@@ -449,12 +472,27 @@ impl Core {
             source: Arc::new(source),
         })?;
 
+        let compression = CompressionPolicy::open(dir, options)?;
+        let cfs = ColumnFamily::ALL.map(|cf| {
+            let mut options = cf_options(options, &cache);
+            compression.apply(&mut options);
+            ColumnFamilyDescriptor::new(cf.name(), options)
+        });
+
         let database = DB::open_cf_descriptors(&database, dir, cfs)
             .map_err(|error| convert_error("engine open", dir, &error))?;
         let mut sst_options = cf_options(options, &cache);
         enable_incremental_sync(&mut sst_options);
         space_limit.update();
-        Ok(Core { path: dir.to_owned(), database, sst_options, cache, space_limit, poison })
+        Ok(Core {
+            path: dir.to_owned(),
+            database,
+            sst_options,
+            compression,
+            cache,
+            space_limit,
+            poison,
+        })
     }
 
     fn cf_handle(&self, cf: ColumnFamily) -> &RocksColumnFamily {
@@ -549,15 +587,6 @@ fn cf_options(options: &Options, cache: &Cache) -> RocksOptions {
         TOMBSTONE_WINDOW / 2,
         TOMBSTONE_SHARE,
     );
-    if options.compression {
-        // Do not compress the top two levels. Their data is soon rewritten by compaction, and the
-        // lower levels hold most of the data anyway.
-        let mut levels = [DBCompressionType::Lz4; 7];
-        levels[..2].fill(DBCompressionType::None);
-        out.set_compression_per_level(&levels);
-    } else {
-        out.set_compression_type(DBCompressionType::None);
-    }
     out
 }
 
@@ -640,12 +669,62 @@ mod tests {
         assert_eq!(found, vec![7; 1000]);
     }
 
+    fn sst_bytes_after_compaction(engine: &RocksEngine) -> u64 {
+        engine.compact().unwrap();
+        engine.core.sum_property(properties::LIVE_SST_FILES_SIZE)
+    }
+
+    #[test]
+    fn compression_waits_for_its_format_across_restarts() {
+        const BYTES: u64 = 1 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let older = Options { format: Format::Slices, ..Options::default() };
+        // Only zstd, which has entropy coding, shrinks random digits to half of their size.
+        let mut rng = runtime::Rng::new(1);
+        let digits = (0..BYTES).map(|_| rng.range(0..8) as u8).collect();
+        flush(&RocksEngine::open(dir.path(), &older).unwrap(), digits);
+
+        let engine = open(dir.path());
+        engine.finalize_upgrade(Format::Slices).unwrap();
+        assert!(sst_bytes_after_compaction(&engine) > BYTES);
+        engine.finalize_upgrade(Format::Compressed).unwrap();
+        assert!(sst_bytes_after_compaction(&engine) < BYTES / 2);
+        drop(engine);
+
+        let engine = RocksEngine::open(dir.path(), &older).unwrap();
+        assert!(sst_bytes_after_compaction(&engine) < BYTES / 2);
+    }
+
+    #[test]
+    fn sizes_count_uncompressed_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
+        let mut rng = runtime::Rng::new(1);
+        for (prefix, random_bytes) in [("a", 1000), ("b", 100)] {
+            let mut pairs = (0..4000).map(|number| {
+                let mut value = vec![0; 1000];
+                rng.fill(&mut value[..random_bytes]);
+                (Bytes::from(format!("{prefix}{number:04}")), Bytes::from(value))
+            });
+            engine.ingest(ColumnFamily::Default, &mut pairs).unwrap();
+        }
+        assert!(engine.statistics().disk_bytes < 5_000_000);
+
+        for (start, end, actual) in [("a", "b", 4e6), ("b", "b2000", 2e6), ("", "", 8e6)] {
+            let range = KeyRange::new(start, end);
+            let size = engine.approximate_size(ColumnFamily::Default, &range).unwrap();
+            assert!((0.9..1.1).contains(&(size as f64 / actual)), "{start}..{end}: {size}");
+        }
+    }
+
     #[test]
     fn headroom_covers_pending_compaction() {
         let dir = tempfile::tempdir().unwrap();
         let engine = open(dir.path());
         let before = engine.headroom();
-        flush(&engine, vec![7; 10 << 20]);
+        let mut incompressible = vec![0; 10 << 20];
+        runtime::Rng::new(1).fill(&mut incompressible);
+        flush(&engine, incompressible);
         assert_eq!(engine.core.levels(ColumnFamily::Default), [10 << 20, 0, 0, 0, 0, 0, 0]);
         assert!(before + (9 << 20) < engine.headroom());
     }

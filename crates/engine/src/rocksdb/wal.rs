@@ -43,7 +43,7 @@ const SECTOR_BYTES: usize = 512;
 
 /// The name of the file that points to RocksDB's current manifest. If a directory contains this
 /// file, RocksDB treats the directory as an existing database.
-const CURRENT: &str = "CURRENT";
+pub(super) const CURRENT: &str = "CURRENT";
 
 /// The result of scanning a WAL file.
 #[derive(Debug, PartialEq)]
