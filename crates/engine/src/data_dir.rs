@@ -21,9 +21,10 @@ use runtime::{Fs, fs::FileLock};
 use types::{
     ApiMode, ClusterId, StoreId,
     codec::{self, DecodeError, Reader, Writer},
+    sync::Mutex,
 };
 
-use crate::{Engine, Error, Kind, Result};
+use crate::{Engine, Error, Format, Kind, Result};
 
 /// The newest data directory format version that this binary supports.
 ///
@@ -31,7 +32,8 @@ use crate::{Engine, Error, Kind, Result};
 /// - 2: each region has a Raft log. Nothing else differs.
 /// - 3: the default engine has its own manifest instead of fjall's. Only stores with that engine
 ///   use this version, and only from feature level 4 ([`DataDir::finalize_upgrade`]).
-pub const FORMAT_VERSION: u32 = 3;
+/// - 4: a store's engine may have compressed SSTs. Stores use this version from feature level 6.
+pub const FORMAT_VERSION: u32 = 4;
 
 /// The format version of a new directory. Earlier releases can open it.
 const ROLLBACK_FORMAT: u32 = 2;
@@ -255,7 +257,12 @@ impl LockedDir {
             });
         }
         write_format(&*self.fs, &self.path, ROLLBACK_FORMAT, &identity)?;
-        Ok(DataDir { path: self.path, identity, version: ROLLBACK_FORMAT, _lock: self.lock })
+        Ok(DataDir {
+            path: self.path,
+            identity,
+            version: Mutex::new(ROLLBACK_FORMAT),
+            _lock: self.lock,
+        })
     }
 
     /// Validates `FORMAT` against `expected`, then upgrades format 1 to format 2. The
@@ -277,7 +284,7 @@ impl LockedDir {
         Ok(DataDir {
             path: self.path,
             identity,
-            version: version.max(ROLLBACK_FORMAT),
+            version: Mutex::new(version.max(ROLLBACK_FORMAT)),
             _lock: self.lock,
         })
     }
@@ -306,7 +313,7 @@ pub fn read_identity(fs: &dyn Fs, path: &Path) -> Result<Option<Identity>> {
 pub struct DataDir {
     path: PathBuf,
     identity: Identity,
-    version: u32,
+    version: Mutex<u32>,
     _lock: FileLock,
 }
 
@@ -337,25 +344,31 @@ impl DataDir {
     /// Returns `Io` if `FORMAT` cannot be written.
     pub fn set_api_mode(&mut self, fs: &dyn Fs, api_mode: ApiMode) -> Result<()> {
         let identity = Identity { api_mode, ..self.identity };
-        write_format(fs, &self.path, self.version, &identity)?;
+        write_format(fs, &self.path, *self.version.lock(), &identity)?;
         self.identity = identity;
         Ok(())
     }
 
-    /// Switches a store's directory and its `engine` to the newest format. Does nothing if the
-    /// engine's format is unchanged since earlier releases.
+    /// Raises a store's directory and its `engine` to `format`. Never lowers either of them.
     ///
     /// `FORMAT` changes first, so that an earlier release reports a newer format instead of a
     /// corrupt engine. After a crash between the two steps, this method must be called again.
     ///
     /// # Errors
     /// Returns an error if `FORMAT` cannot be written or the engine fails.
-    pub fn finalize_upgrade(&self, fs: &dyn Fs, engine: &dyn Engine) -> Result<()> {
-        let is_default = matches!(self.identity.owner, Owner::Store { engine: Kind::Lsm, .. });
-        if is_default && self.version < FORMAT_VERSION {
-            write_format(fs, &self.path, FORMAT_VERSION, &self.identity)?;
+    pub fn finalize_upgrade(&self, fs: &dyn Fs, engine: &dyn Engine, format: Format) -> Result<()> {
+        let required = match (format, self.identity.owner) {
+            (Format::Compressed, _) => 4,
+            (Format::Slices, Owner::Store { engine: Kind::Lsm, .. }) => 3,
+            (Format::Slices | Format::Fjall, _) => ROLLBACK_FORMAT,
+        };
+
+        let mut version = self.version.lock();
+        if *version < required {
+            write_format(fs, &self.path, required, &self.identity)?;
+            *version = required;
         }
-        engine.finalize_upgrade()
+        engine.finalize_upgrade(format)
     }
 }
 
@@ -696,17 +709,43 @@ mod tests {
     }
 
     #[test]
-    fn only_default_engine_moves_to_format_3() {
-        let rocksdb = Owner::Store { id: StoreId(4), engine: Kind::RocksDb };
-        for (identity, version) in [(STORE, 3), (Identity { owner: rocksdb, ..STORE }, 2)] {
+    fn version_follows_engine_format_and_never_decreases() {
+        let formats = [Format::Fjall, Format::Slices, Format::Compressed, Format::Slices];
+        for (engine, versions) in [(Kind::Lsm, [2, 3, 4, 4]), (Kind::RocksDb, [2, 2, 4, 4])] {
+            let identity = Identity { owner: Owner::Store { id: StoreId(4), engine }, ..STORE };
             let (_, fs) = sim();
-            let format = || fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap();
+            let stored = || fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap();
             let created = create(&fs, identity).unwrap();
-            assert_eq!(format(), encode(2, &identity));
-            created.finalize_upgrade(&*fs, &crate::MemoryEngine::new()).unwrap();
+            for (format, version) in formats.into_iter().zip(versions) {
+                created.finalize_upgrade(&*fs, &crate::MemoryEngine::new(), format).unwrap();
+                assert_eq!(stored(), encode(version, &identity));
+            }
+
             drop(created);
             open(&fs, &ANY_STORE).unwrap();
-            assert_eq!(format(), encode(version, &identity));
+            assert_eq!(stored(), encode(4, &identity));
+        }
+    }
+
+    #[test]
+    fn interrupted_upgrade_can_be_retried() {
+        let engine = crate::MemoryEngine::new();
+        for operations in 0.. {
+            let (sim, fs) = sim();
+            sim.cut_power_after(operations);
+            let Ok(created) = create(&fs, STORE) else { continue };
+            let is_upgraded = created.finalize_upgrade(&*fs, &engine, Format::Compressed).is_ok();
+
+            for seed in 0..20 {
+                let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
+                let reopened = open(&fs, &ANY_STORE).unwrap();
+                assert!(!is_upgraded || *reopened.version.lock() == 4);
+                reopened.finalize_upgrade(&*fs, &engine, Format::Compressed).unwrap();
+                assert_eq!(fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap(), encode(4, &STORE));
+            }
+            if is_upgraded {
+                break;
+            }
         }
     }
 

@@ -12,6 +12,7 @@
 //! | 3 | multiple scheduler members, keyspaces |
 //! | 4 | the default engine's own manifest (data directory format 3) |
 //! | 5 | region merge, the etcd API, GC per keyspace, pipelined transactions, shared locks, ingest |
+//! | 6 | compressed SSTs on both engines (data directory format 4) |
 //!
 //! Add a format change to the newest level if that level has not been released yet. If it has been
 //! released, create a new level.
@@ -33,6 +34,9 @@ impl FeatureLevel {
     /// level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
+    /// The level from which the default engine has its own manifest.
+    pub const ENGINE_MANIFEST: FeatureLevel = FeatureLevel(4);
+
     /// The level that adds the log entries, messages and region states of a region merge.
     pub const REGION_MERGE: FeatureLevel = FeatureLevel(5);
 
@@ -46,8 +50,11 @@ impl FeatureLevel {
     /// The level that adds ingested MVCC versions.
     pub const INGEST: FeatureLevel = FeatureLevel(5);
 
+    /// The level that adds compression, and the default engine's own SST format.
+    pub const COMPRESSION: FeatureLevel = FeatureLevel(6);
+
     /// The highest level that this binary supports.
-    pub const NEWEST: FeatureLevel = FeatureLevel(5);
+    pub const NEWEST: FeatureLevel = FeatureLevel(6);
 
     /// Converts a level from the wire, where 0 means that the sender did not report one.
     pub fn from_wire(number: u32) -> FeatureLevel {

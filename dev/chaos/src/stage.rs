@@ -419,7 +419,22 @@ impl Stage {
         if let Some(keys) = empty_regions {
             self.check_merges_are_enabled(&keys).await?;
         }
+
+        // At first, the store may not know the new level yet, and only the scheduler rejects it.
+        // After a restart, the store has also raised its directory format.
         let node_id = self.any_store();
+        self.fail_to_roll_back(node_id).await?;
+        self.wait_available().await?;
+        let log = self.fail_to_roll_back(node_id).await?;
+        if level < types::FeatureLevel::COMPRESSION && !log.contains("has format") {
+            bail!("the older version did not report the newer directory format\n{log}");
+        }
+        Ok(format!("{node_id} failed to start on the older version as expected"))
+    }
+
+    /// Checks that a store exits on the older version, and restarts it on the newer version. Returns
+    /// the log tail of the failed start.
+    async fn fail_to_roll_back(&mut self, node_id: NodeId) -> anyhow::Result<String> {
         self.cluster.stop(node_id).await?;
         self.cluster.node_mut(node_id).version = Version::Older;
         self.start(&[node_id])?;
@@ -429,10 +444,15 @@ impl Stage {
                  level"
             );
         };
+        let log = self.cluster.process(node_id)?.log_tail();
+        if status.success() {
+            bail!("{node_id} exited without an error on the older version\n{log}");
+        }
+
         self.cluster.mark_exited(node_id);
         self.cluster.node_mut(node_id).version = Version::Newer;
         self.start(&[node_id])?;
-        Ok(format!("{node_id} failed to start on the older version as expected ({status})"))
+        Ok(log)
     }
 }
 

@@ -7,6 +7,7 @@ mod address_changes;
 mod api_mode;
 mod authorization;
 mod common;
+mod compression;
 mod connections;
 mod coprocessor;
 mod data_api;

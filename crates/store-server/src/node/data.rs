@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use config::{ApiModeSource, Config, EngineKind, StartError, SyncMode, bytes};
+use config::{
+    ApiModeSource, Compression, Config, EngineKind, Machine, StartError, SyncMode, bytes,
+};
 use engine::{
     Engine, Kind,
     data_dir::{self, DataDir, Expected, Identity, LockedDir, Owner, Role},
@@ -16,7 +18,7 @@ use raftstore::snapshot::Snapshots;
 use rpc::process::{Process, blocking};
 use runtime::{Fs, sim::SimFs};
 use storage::{StoreIdent, identity};
-use types::{Code, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
+use types::{Code, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
 use super::{
     disk,
@@ -170,24 +172,6 @@ fn create_dir_error(path: &Path, error: std::io::Error) -> raftstore::Error {
     })
 }
 
-/// The maximum memtable size. Larger memtables are slower, because most steps of a lookup then miss
-/// the CPU caches.
-const MEMTABLE_BYTES_MAX: u64 = 32 << 20;
-
-/// A memtable is limited to 1/64 of the disk's capacity, because a flush must find room for it.
-const MEMTABLES_PER_DISK: u64 = 64;
-const MEMTABLE_BYTES_MIN: u64 = 1 << 20;
-
-/// Returns the size of one memtable, given at most `memory_bytes` and a disk of `capacity` bytes.
-/// A capacity of 0 means unknown.
-fn memtable_bytes(memory_bytes: u64, capacity: u64) -> u64 {
-    let limit = memory_bytes.min(MEMTABLE_BYTES_MAX);
-    match capacity / MEMTABLES_PER_DISK {
-        0 => limit,
-        share => limit.min(share.max(MEMTABLE_BYTES_MIN)),
-    }
-}
-
 /// Opens the engine and loads the store's identity, creating the identity if the store is new.
 async fn open_engine(
     config: &Arc<Config>,
@@ -203,11 +187,9 @@ async fn open_engine(
         EngineKind::RocksDb => Kind::RocksDb,
     };
     let capacity = if kind == Kind::Memory { 0 } else { disk::space(&path).0 };
-    // A store that joins a cluster during an upgrade must be able to roll back with the cluster.
-    // The first store of a cluster sets the feature level itself.
-    let allow_rollback =
-        cluster.level < engine_upgrade::LEVEL && scheduler.is_bootstrapped().await?;
-    let options = engine::Options { allow_rollback, ..engine_options(config, capacity) };
+    let has_level = cluster.level > FeatureLevel::FIRST || scheduler.is_bootstrapped().await?;
+    let format = engine_upgrade::initial_format(has_level.then_some(cluster.level));
+    let options = engine::Options { format, ..engine_options(config, capacity) };
 
     if kind == Kind::Memory {
         let empty = engine::open(kind, &path, &options)?;
@@ -242,9 +224,7 @@ async fn open_engine(
         let dir = blocking(move || {
             let dir = locked.create(identity)?;
             disk::prepare_reserve(dir.path(), disk::space(dir.path()).1);
-            if !allow_rollback {
-                dir.finalize_upgrade(&*fs, &*created)?;
-            }
+            dir.finalize_upgrade(&*fs, &*created, format)?;
             Ok::<_, engine::Error>(dir)
         })
         .await?;
@@ -294,10 +274,14 @@ async fn new_identity(
 
 /// Returns the engine options for a disk of `capacity` bytes.
 fn engine_options(config: &Config, capacity: u64) -> engine::Options {
-    // A write buffer holds two memtables: the active one, and one that is being flushed. RocksDB's
-    // own memtables need as much again.
-    let memtables = if config.storage.engine == EngineKind::RocksDb { 4 } else { 2 };
-    let memtable_bytes = memtable_bytes(config.memory.memtables().0 / memtables, capacity);
+    let resources = config.engine_resources(Machine::processors()).for_disk(capacity);
+    let memtable_bytes = resources.write_buffer.0;
+    let compression = match config.storage.compression {
+        Compression::Lz4 => engine::Compression::Lz4,
+        Compression::Zstd => engine::Compression::Zstd,
+        Compression::None => engine::Compression::None,
+        _ => engine::Compression::Auto,
+    };
 
     // The stores of a process share half of its descriptors. Connections and logs need the rest.
     let open_files = runtime::real::open_file_limit() / 2 / (config.node.stores as u64).max(1);
@@ -307,10 +291,10 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
         row_cache_bytes: config.memory.row_cache(config.node.stores).0,
         index_bytes: config.memory.indexes().0,
         memtable_bytes,
-        // A compaction needs temporary space for a few SSTs, so a small disk needs small SSTs.
-        sst_bytes: config.memory.table().0.min(2 * memtable_bytes),
+        sst_bytes: resources.sst.0,
+        compression,
         open_files: open_files.try_into().unwrap_or(u16::MAX),
-        worker_threads: config.memory.compactions(),
+        worker_threads: resources.compaction_threads,
         // Buffered writes are lost in a crash, which is safe because they are replayed from the
         // Raft log.
         write_buffer_bytes: memtable_bytes,
@@ -343,21 +327,4 @@ async fn identity_for_new_dir(
         return Err(StartError::new(Code::DataDirMismatch, message));
     }
     Ok(ident)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn memtable_size_shrinks_with_disk_capacity() {
-        const MIB: u64 = 1 << 20;
-        let size_mib =
-            |memory_bytes: u64, disk: u64| memtable_bytes(memory_bytes * MIB, disk * MIB) / MIB;
-        assert_eq!(size_mib(1024, 0), 32, "unknown disk capacity should not limit the size");
-        assert_eq!(size_mib(1024, 100_000), 32);
-        assert_eq!(size_mib(16, 100_000), 16);
-        assert_eq!(size_mib(1024, 512), 8);
-        assert_eq!(size_mib(1024, 32), 1);
-    }
 }

@@ -215,6 +215,7 @@ fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Res
     )?;
     if let Some(tables) = &engine.tables {
         encode_tables(e, tables)?;
+        encode_caches(e, &engine)?;
     }
 
     let disk = engine.disk_bytes as f64;
@@ -248,9 +249,48 @@ fn encode_tables(e: &mut DescriptorEncoder<'_>, tables: &[TableStatistics]) -> f
     gauges(
         e,
         "tinykv_engine_compaction_backlog_bytes",
-        "Size of the lsm engine's SSTs that are not yet compacted into the bottom run, in bytes",
-        by_cf(|cf| cf.upper_bytes),
+        "Size of the lsm engine's SSTs that are waiting for compaction, in bytes",
+        by_cf(|cf| cf.pending_bytes),
+    )?;
+    gauges(
+        e,
+        "tinykv_engine_legacy_ssts",
+        "Live SSTs in the lsm engine that have the format from before feature level 6",
+        by_cf(|cf| cf.legacy_ssts),
+    )?;
+    gauges(
+        e,
+        "tinykv_engine_sst_bytes",
+        "Size of the lsm engine's live SSTs on disk, in bytes",
+        by_cf(|cf| cf.file_bytes),
+    )?;
+    gauges(
+        e,
+        "tinykv_engine_sst_uncompressed_bytes",
+        "Size of the data in the lsm engine's live SSTs before compression, in bytes",
+        by_cf(|cf| cf.data_bytes),
+    )?;
+
+    let data_bytes: u64 = tables.iter().map(|cf| cf.data_bytes).sum();
+    let file_bytes: u64 = tables.iter().map(|cf| cf.file_bytes).sum();
+    let ratio = if file_bytes == 0 { 1.0 } else { data_bytes as f64 / file_bytes as f64 };
+    gauge(
+        e,
+        "tinykv_engine_compression_ratio",
+        "Uncompressed size of the lsm engine's SSTs, divided by their size on disk",
+        None,
+        ratio,
     )
+}
+
+fn encode_caches(e: &mut DescriptorEncoder<'_>, engine: &engine::Statistics) -> fmt::Result {
+    for (name, cache) in [("block", engine.block_cache), ("index", engine.index_cache)] {
+        let metric = format!("tinykv_engine_{name}_cache");
+        let place = format!("in the lsm engine's {name} cache");
+        counter(e, &format!("{metric}_hits"), &format!("Hits {place}"), cache.hits)?;
+        counter(e, &format!("{metric}_misses"), &format!("Misses {place}"), cache.misses)?;
+    }
+    Ok(())
 }
 
 /// Exports the metrics of the read pool and the response memory quota.
