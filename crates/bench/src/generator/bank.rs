@@ -119,12 +119,17 @@ impl Bank {
     }
 }
 
-/// Encodes a row that holds `balance`, zero-padded to at least `bytes` bytes.
+/// Encodes a row that holds `balance`, padded to at least `bytes` bytes. The padding is
+/// incompressible, so that the row also has this size on disk.
 pub(crate) fn row(key: &[u8], balance: i64, bytes: usize) -> Bytes {
     let mut row = Vec::with_capacity(bytes.max(ROW_BYTES));
     row.put_u32_le(0);
     row.put_i64_le(balance);
     row.resize(bytes.max(ROW_BYTES), 0);
+    if bytes > ROW_BYTES {
+        let seed = checksum(key, &balance.to_le_bytes());
+        fastrand::Rng::with_seed(seed.into()).fill(&mut row[ROW_BYTES..]);
+    }
     let checksum = checksum(key, &row[4..]);
     row[..4].copy_from_slice(&checksum.to_le_bytes());
     row.into()
