@@ -52,6 +52,7 @@ struct State {
     /// The number of syncs that will succeed before the injected failure.
     syncs_until_failure: Option<u64>,
     power_supply: PowerSupply,
+    has_failed_sync: bool,
     holds_syncs: bool,
     syncs_waiting: usize,
     operations: u64,
@@ -138,6 +139,19 @@ impl SimFs {
         SimFs { disk: Arc::new(Disk { state: Mutex::new(state), syncs_changed: Condvar::new() }) }
     }
 
+    /// Returns the file system as the next process finds it after a kill. Unsynced changes stay
+    /// visible and unsynced, and locks and injected failures are gone. `self` and its open files
+    /// stop working.
+    ///
+    /// After [`cut_power_after`](SimFs::cut_power_after), this models a kill during that operation.
+    pub fn kill(&self) -> SimFs {
+        let dead = State { power_supply: PowerSupply::Off, ..State::default() };
+        let State { names, synced_names, name_changes, capacity, .. } =
+            std::mem::replace(&mut *self.disk.state.lock(), dead);
+        let state = State { names, synced_names, name_changes, capacity, ..State::default() };
+        SimFs { disk: Arc::new(Disk { state: Mutex::new(state), syncs_changed: Condvar::new() }) }
+    }
+
     /// Injects one sync failure. The next `successes` file or directory syncs succeed, and the
     /// following sync fails. Later syncs succeed again, but do not persist the file data that the
     /// failed sync covered.
@@ -185,6 +199,25 @@ impl SimFs {
         self.disk.state.lock().power_supply = PowerSupply::CutAfter(operations);
     }
 
+    /// Cancels the injected sync failure and power cut, unless they have already occurred.
+    pub fn cancel_failures(&self) {
+        let mut state = self.disk.state.lock();
+        state.syncs_until_failure = None;
+        if let PowerSupply::CutAfter(_) = state.power_supply {
+            state.power_supply = PowerSupply::Steady;
+        }
+    }
+
+    /// Returns true if an injected sync failure or power cut has occurred.
+    pub fn has_failed(&self) -> bool {
+        !self.has_power() || self.disk.state.lock().has_failed_sync
+    }
+
+    /// Returns false once an injected power cut has occurred.
+    pub fn has_power(&self) -> bool {
+        !matches!(self.disk.state.lock().power_supply, PowerSupply::Off)
+    }
+
     /// Returns the number of mutating operations and syncs so far.
     pub fn operations(&self) -> u64 {
         self.disk.state.lock().operations
@@ -208,6 +241,7 @@ impl Disk {
         let fails = match &mut state.syncs_until_failure {
             Some(0) => {
                 state.syncs_until_failure = None;
+                state.has_failed_sync = true;
                 true
             }
             Some(remaining) => {
@@ -509,5 +543,39 @@ struct SimLock {
 impl Drop for SimLock {
     fn drop(&mut self) {
         self.disk.state.lock().locked.remove(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kill_releases_locks_and_leaves_changes_unsynced() {
+        let path = Path::new("/file");
+        let old = SimFs::new();
+        let _lock = old.lock(path).unwrap();
+        let file = old.open(path).unwrap();
+
+        let new = old.kill();
+        assert!(file.sync().is_err());
+        assert!(new.exists(path).unwrap());
+        assert!(new.lock(path).unwrap().is_some());
+        assert!((0..20).any(|seed| !new.crash(&mut Rng::new(seed)).exists(path).unwrap()));
+    }
+
+    #[test]
+    fn only_pending_failures_are_cancelled() {
+        for inject in [SimFs::fail_sync, SimFs::cut_power_after] {
+            let fs = SimFs::new();
+            inject(&fs, 0);
+            fs.cancel_failures();
+            assert!(fs.sync_dir(Path::new("/")).is_ok() && !fs.has_failed());
+
+            inject(&fs, 0);
+            assert!(fs.sync_dir(Path::new("/")).is_err());
+            fs.cancel_failures();
+            assert!(fs.has_failed());
+        }
     }
 }
