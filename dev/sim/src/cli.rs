@@ -6,7 +6,7 @@ use clap::{Subcommand, ValueEnum};
 use comfy_table::{Table, presets};
 use sim::{
     report::Totals,
-    runner::{self, Mutant, Seeds, Settings, Simulation},
+    runner::{self, EngineKind, Mutant, Seeds, Settings, Simulation},
     swarm::SECOND,
     world::TraceText,
 };
@@ -34,6 +34,9 @@ pub(crate) enum Command {
         /// Number of machines. By default, each seed determines the number.
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
         machines: Option<u8>,
+        /// Storage engine of the `store` simulation. By default, a quarter of the seeds use `lsm`.
+        #[arg(long)]
+        engine: Option<EngineKind>,
         /// Name of a mutant (a deliberate bug) to enable.
         #[arg(long)]
         mutant: Option<String>,
@@ -57,6 +60,9 @@ pub(crate) enum Command {
         /// Number of machines. By default, the seed determines the number.
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
         machines: Option<u8>,
+        /// Storage engine of the `store` simulation. By default, a quarter of the seeds use `lsm`.
+        #[arg(long)]
+        engine: Option<EngineKind>,
         /// Name of a mutant (a deliberate bug) to enable.
         #[arg(long)]
         mutant: Option<String>,
@@ -99,16 +105,26 @@ impl Command {
     /// Runs the command against simulation `S`. Returns true on success.
     pub(crate) fn execute<S: Simulation>(self) -> bool {
         match self {
-            Command::Run { seeds, from, minutes, chaos, threads, machines, mutant, output } => {
+            Command::Run {
+                seeds,
+                from,
+                minutes,
+                chaos,
+                threads,
+                machines,
+                engine,
+                mutant,
+                output,
+            } => {
                 let time = minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
                 let seeds = Seeds { from, count: seeds, time_limit: time, failures_max: 10 };
-                let settings = settings::<S>(chaos, machines, mutant.as_deref());
+                let settings = settings::<S>(chaos, machines, engine, mutant.as_deref());
                 let threads = threads.unwrap_or_else(runner::cores);
                 print_run(&runner::run::<S>(seeds, settings, threads), output)
             }
-            Command::Replay { seed, until, trace, chaos, machines, mutant } => {
+            Command::Replay { seed, until, trace, chaos, machines, engine, mutant } => {
                 let text = if trace { TraceText::Print } else { TraceText::Off };
-                let settings = settings::<S>(chaos, machines, mutant.as_deref());
+                let settings = settings::<S>(chaos, machines, engine, mutant.as_deref());
                 replay::<S>(seed, Settings { text, until, ..settings })
             }
             Command::Mutants { from, seeds, only, first, count, threads, output } => {
@@ -123,6 +139,7 @@ impl Command {
 fn settings<S: Simulation>(
     chaos: Option<u64>,
     machines: Option<u8>,
+    engine: Option<EngineKind>,
     mutant: Option<&str>,
 ) -> Settings {
     let mutant = mutant.map(|name| {
@@ -130,8 +147,9 @@ fn settings<S: Simulation>(
         known.unwrap_or_else(|| panic!("unknown mutant {name}; run `mutants` to list them")).0
     });
     let machines = machines.map(usize::from);
-    let chaos = chaos.map_or(S::DEFAULT_SETTINGS.chaos, |seconds| seconds * SECOND);
-    Settings { chaos, mutant, machines, ..S::DEFAULT_SETTINGS }
+    let defaults = mutant.map_or(S::DEFAULT_SETTINGS, S::mutant_settings);
+    let chaos = chaos.map_or(defaults.chaos, |seconds| seconds * SECOND);
+    Settings { chaos, machines, engine: engine.or(defaults.engine), ..defaults }
 }
 
 fn print_run(totals: &Totals, output: Output) -> bool {

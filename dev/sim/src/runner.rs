@@ -43,12 +43,30 @@ pub struct Settings {
     pub mutant: Option<&'static str>,
     /// Overrides the number of machines that the seed picks.
     pub machines: Option<usize>,
+    /// Overrides the storage engine that the seed picks.
+    pub engine: Option<EngineKind>,
+}
+
+/// The storage engine of the simulated stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum EngineKind {
+    /// The memory engine, which models what a crash can lose.
+    Memory,
+    /// The default on-disk engine, on the simulated file system.
+    Lsm,
 }
 
 impl Settings {
     /// Returns default settings with a chaos phase of `chaos` microseconds.
     pub const fn with_chaos(chaos: u64) -> Settings {
-        Settings { chaos, text: TraceText::Off, until: None, mutant: None, machines: None }
+        Settings {
+            chaos,
+            text: TraceText::Off,
+            until: None,
+            mutant: None,
+            machines: None,
+            engine: None,
+        }
     }
 }
 
@@ -68,6 +86,16 @@ pub trait Simulation: 'static {
 
     /// Runs one seed.
     fn run(seed: u64, settings: Settings) -> Run;
+
+    /// Returns the part of [`Simulation::REQUIRED`] that seeds with these settings can achieve.
+    fn required(_settings: Settings) -> &'static [Required] {
+        Self::REQUIRED
+    }
+
+    /// Returns the default settings for a run with the mutant `name`.
+    fn mutant_settings(name: &'static str) -> Settings {
+        Settings { mutant: Some(name), ..Self::DEFAULT_SETTINGS }
+    }
 }
 
 /// A scenario sets up the machines, drives the workload and faults through a series of phases, and
@@ -203,6 +231,11 @@ fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     if let Some(machines) = settings.machines {
         command += &format!(" --machines {machines}");
     }
+    match settings.engine {
+        Some(EngineKind::Memory) => command += " --engine memory",
+        Some(EngineKind::Lsm) => command += " --engine lsm",
+        None => {}
+    }
     if let Some(mutant) = settings.mutant {
         command += &format!(" --mutant {mutant}");
     }
@@ -242,7 +275,7 @@ pub fn run<S: Simulation>(seeds: Seeds, settings: Settings, threads: usize) -> T
     let clock = Arc::new(RealClock::new());
     let next = Arc::new(AtomicU64::new(0));
     let failed = Arc::new(AtomicU64::new(0));
-    let totals = Arc::new(Mutex::new(Totals::new(seeds.from, S::REQUIRED)));
+    let totals = Arc::new(Mutex::new(Totals::new(seeds.from, S::required(settings))));
 
     let worker = |number: usize| {
         let clock = Arc::clone(&clock);
@@ -327,12 +360,12 @@ fn test_mutant<S: Simulation>(
             time_limit: None,
             failures_max: 1,
         };
-        let settings = Settings { mutant: Some(name), ..S::DEFAULT_SETTINGS };
+        let settings = S::mutant_settings(name);
         let totals = run::<S>(seeds, settings, threads);
         result.seeds += totals.seeds;
 
         // A failure counts only if the same seed passes without the mutant.
-        let passes = |seed| S::run(seed, S::DEFAULT_SETTINGS).violation.is_none();
+        let passes = |seed| S::run(seed, Settings { mutant: None, ..settings }).violation.is_none();
         if let Some(failure) = totals.violations.into_iter().find(|failure| passes(failure.seed)) {
             result.caught_by = Some(failure.seed);
             result.property = Some(failure.property);

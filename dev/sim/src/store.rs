@@ -3,6 +3,7 @@
 //!
 //! - `run` defines the phases of a run.
 //! - `machine` defines the process types and their disks, and `process` drives a store.
+//! - `lsm` runs and checks the on-disk storage engine, in the seeds that use it.
 //! - `schedulers` routes requests to the scheduler members, and `members` replaces members.
 //! - `operators` carries heartbeats and operator steps between the stores and the scheduler.
 //! - `harness` holds the shared state outside the machines.
@@ -16,6 +17,7 @@ mod command;
 mod final_state;
 mod harness;
 mod invariants;
+mod lsm;
 mod machine;
 mod members;
 mod merges;

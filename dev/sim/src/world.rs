@@ -388,6 +388,15 @@ impl<N: Node> World<N> {
         self.machines[machine].disk.on_process_exit();
     }
 
+    /// Drops all processes and pending events at the end of a run. The disks are not notified.
+    pub fn halt(&mut self) {
+        for machine in &mut self.machines {
+            machine.process = None;
+            machine.frozen = None;
+        }
+        while self.queue.pop().is_some() {}
+    }
+
     /// Replaces a machine's disk with an empty one. The machine must be down.
     pub fn wipe(&mut self, machine: MachineId) {
         self.trace.line(self.now, || format!("m{machine} loses its disk"));

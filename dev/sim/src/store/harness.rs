@@ -13,6 +13,7 @@ use types::{Bytes, KeyRange, Region, RegionError, StoreId, TimeStamp};
 
 use super::{
     invariants::Checker,
+    lsm::Violations,
     machine::{Disks, WriteResult},
     members::Members,
     options::Options,
@@ -70,6 +71,7 @@ pub(super) struct Harness {
     /// A saved copy of the scheduler's disk, as (time of the copy, disk).
     pub(super) saved_scheduler_disk: Option<(Time, Disks)>,
     pub(super) checker: Checker,
+    pub(super) engine_violations: Violations,
     /// Decides when a store handles several messages in one batch. `None` disables batching.
     pub(super) batching: Option<Rng>,
     /// Responses that the clients have not processed yet.
@@ -107,6 +109,7 @@ impl Harness {
             persisted_timestamps: BTreeMap::new(),
             saved_scheduler_disk: None,
             checker: Checker::default(),
+            engine_violations: Violations::default(),
             batching: Some(root.stream("mail")).filter(|rng| rng.clone().chance(0.3)),
             responses: Vec::new(),
             read_ranges: BTreeMap::new(),

@@ -249,7 +249,7 @@ impl Checker {
         engine: &dyn Engine,
         results: &[Applied<WriteResult>],
     ) {
-        let snapshot = engine.snapshot().expect("memory engine snapshot should succeed");
+        let snapshot = engine.snapshot().expect("engine snapshot should succeed");
         let mut regions_changed = false;
         for applied in results {
             for effect in &applied.effects {
@@ -322,7 +322,7 @@ impl Checker {
 
     /// Checks that the live regions in an engine do not overlap.
     fn check_engine(&mut self, store_id: StoreId, snapshot: &dyn Snapshot) {
-        let states = state::region_states(snapshot).expect("memory engine read should succeed");
+        let states = state::region_states(snapshot).expect("engine read should succeed");
         let mut live: Vec<Region> = states
             .into_iter()
             .filter(|found| found.state == PeerState::Normal)
@@ -499,5 +499,5 @@ fn walk(snapshot: &dyn Snapshot, range: &KeyRange, mut visit: impl FnMut(Cf, &dy
         }
         Ok(())
     };
-    walk().expect("memory engine read should succeed");
+    walk().expect("engine read should succeed");
 }

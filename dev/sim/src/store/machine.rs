@@ -2,12 +2,13 @@
 
 use std::{path::Path, sync::Arc};
 
-use engine::MemoryEngine;
+use engine::{Engine, MemoryEngine};
 use runtime::Fs;
 
 use super::{
     Action,
     harness::Harness,
+    lsm::{Exit, Lsm, LsmOptions, Violations},
     process::{Envelope, Event, StoreProcess},
 };
 use crate::{
@@ -169,7 +170,7 @@ pub(super) fn check_scheduler_result(
 pub(super) fn fatal(context: &mut ProcessContext<'_>, property: &'static str, error: &str) {
     let machine = context.machine();
     context.line(|| format!("{property}: {error}"));
-    if !context.disk.files.is_faulty() {
+    if !context.disk.files.is_faulty() && !context.disk.files.fs().has_failed() {
         context.harness.checker.fail(property, format!("m{machine}: {error}"));
     }
     context.stop();
@@ -179,7 +180,45 @@ pub(super) fn fatal(context: &mut ProcessContext<'_>, property: &'static str, er
 #[derive(Debug)]
 pub(super) struct Disks {
     pub(super) files: Files,
-    pub(super) engine: Arc<MemoryEngine>,
+    engine: DiskEngine,
+}
+
+/// A machine's storage engine. It recovers as soon as its process exits, so it is always open.
+#[derive(Debug)]
+enum DiskEngine {
+    Memory(Arc<MemoryEngine>),
+    Lsm(Box<Lsm>),
+}
+
+impl Disks {
+    /// Replaces the memory engine of an empty disk with the on-disk engine.
+    pub(super) fn create_lsm(&mut self, options: LsmOptions, violations: Violations) {
+        self.engine = DiskEngine::Lsm(Box::new(Lsm::create(&mut self.files, options, violations)));
+    }
+
+    /// Returns the storage engine.
+    pub(super) fn engine(&self) -> Arc<dyn Engine> {
+        match &self.engine {
+            DiskEngine::Memory(engine) => engine.clone(),
+            DiskEngine::Lsm(lsm) => lsm.engine(),
+        }
+    }
+
+    /// Returns the on-disk engine and its files, if the machine uses that engine.
+    pub(super) fn lsm(&mut self) -> Option<(&mut Lsm, &mut Files)> {
+        match &mut self.engine {
+            DiskEngine::Memory(_) => None,
+            DiskEngine::Lsm(lsm) => Some((lsm, &mut self.files)),
+        }
+    }
+
+    /// Returns an error if the engine can no longer be read, so that its store must exit.
+    pub(super) fn check_engine(&self) -> engine::Result<()> {
+        match &self.engine {
+            DiskEngine::Memory(_) => Ok(()),
+            DiskEngine::Lsm(lsm) => lsm.check_readable(&self.files),
+        }
+    }
 }
 
 impl Disk for Disks {
@@ -188,7 +227,7 @@ impl Disk for Disks {
         let dir_created =
             fs.create_dir_all(Path::new("/store")).and_then(|()| fs.sync_dir(Path::new("/")));
         dir_created.expect("creating a directory on an empty disk should succeed");
-        Disks { files, engine: Arc::new(MemoryEngine::with_journal()) }
+        Disks { files, engine: DiskEngine::Memory(Arc::new(MemoryEngine::with_journal())) }
     }
 
     fn files(&self) -> &Files {
@@ -200,18 +239,33 @@ impl Disk for Disks {
     }
 
     fn crash(&mut self) {
-        self.files.crash();
-        self.engine = Arc::new(self.engine.crash(self.files.rng()));
+        match &mut self.engine {
+            DiskEngine::Memory(engine) => {
+                self.files.crash();
+                *engine = Arc::new(engine.crash(self.files.rng()));
+            }
+            DiskEngine::Lsm(lsm) => lsm.restart(&mut self.files, Exit::PowerLoss),
+        }
     }
 
     fn on_process_exit(&mut self) {
         if self.files.is_faulty() {
             self.crash();
+        } else if let Some((lsm, files)) = self.lsm() {
+            // A fault in a background step stands for either kind of exit.
+            let exit = if files.fs().has_failed() { Exit::random(files.rng()) } else { Exit::Kill };
+            lsm.restart(files, exit);
         }
     }
 
     fn copy(&mut self) -> Disks {
-        let files = self.files.copy();
-        Disks { files, engine: Arc::new(self.engine.crash(self.files.rng())) }
+        let mut files = self.files.copy();
+        let engine = match &self.engine {
+            DiskEngine::Memory(engine) => {
+                DiskEngine::Memory(Arc::new(engine.crash(self.files.rng())))
+            }
+            DiskEngine::Lsm(lsm) => DiskEngine::Lsm(Box::new(lsm.open_copy(&mut files))),
+        };
+        Disks { files, engine }
     }
 }

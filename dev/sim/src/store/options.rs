@@ -9,9 +9,13 @@ use runtime::Rng;
 use scheduler::{ChangeStyle, ScheduleConfig};
 use types::StoreId;
 
-use super::txn::{GcOptions, JobMix};
+use super::{
+    lsm::LsmOptions,
+    txn::{GcOptions, JobMix},
+};
 use crate::{
     rng::{Seed, index, log_uniform, pick},
+    runner::EngineKind,
     swarm::{SECOND, Swarm},
 };
 
@@ -91,6 +95,8 @@ pub(super) struct Options {
     pub(super) purge_segments: u64,
     /// The probability per tick that an engine flushes by itself.
     pub(super) flush_probability: f64,
+    /// The settings of the on-disk engine. With `None`, the stores use the memory engine.
+    pub(super) lsm: Option<LsmOptions>,
     /// The number of scheduler members.
     pub(super) schedulers: usize,
     /// The mean interval between scheduler member replacements. 0 disables them.
@@ -107,8 +113,8 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Samples the options for `seed`.
-    pub(super) fn sample(seed: Seed, swarm: &Swarm) -> Options {
+    /// Samples the options for `seed`. `engine` overrides the seed's choice of engine.
+    pub(super) fn sample(seed: Seed, swarm: &Swarm, engine: Option<EngineKind>) -> Options {
         let rng = &mut seed.stream("store options");
         let replicas = match swarm.machines {
             1 | 2 => 1,
@@ -174,6 +180,7 @@ impl Options {
             segment_bytes: *pick(rng, &[4 << 10, 16 << 10, 64 << 10, 1 << 20]),
             purge_segments: 4,
             flush_probability: 0.0,
+            lsm: LsmOptions::sample(seed, engine),
             schedulers: *pick(&mut seed.stream("schedulers"), &[1, 3]),
             replace_interval: 0,
             schedule: ScheduleConfig::default(),
@@ -222,6 +229,10 @@ impl Options {
         let rng = &mut seed.stream("log gc");
         self.purge_segments = *pick(rng, &[4, 8]);
         self.flush_probability = *pick(rng, &[0.0, 0.02, 0.2]);
+        if self.lsm.is_some() {
+            // The on-disk engine decides for itself when to flush.
+            self.flush_probability = 0.0;
+        }
         self.store.log_idle_ticks = rng.range(2..=50);
         self.store.log_idle_bytes = log_uniform(rng, 100.0, 100_000.0) as u64;
 

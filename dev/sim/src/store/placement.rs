@@ -78,7 +78,7 @@ impl Placement {
                 .harness
                 .machine_of(peer.store_id)
                 .expect("initial stores should have a machine");
-            let engine = &*world.disk(machine).engine;
+            let engine = &*world.disk(machine).engine();
             let written = raftstore::store::bootstrap(engine, std::slice::from_ref(&region));
             written.expect("bootstrapping an empty engine should succeed");
         }

@@ -115,7 +115,7 @@ impl StoreProcess {
     ) -> raftstore::Result<StoreProcess> {
         let options = &harness.options;
         let fs: Arc<dyn Fs> = Arc::new(disks.files.fs().clone());
-        let engine = Arc::clone(&disks.engine) as Arc<dyn Engine>;
+        let engine = disks.engine();
 
         let log_options = raft_log::Options {
             segment_bytes: options.segment_bytes,
@@ -250,13 +250,14 @@ impl StoreProcess {
             Event::Store(input) => self.input(*input, context),
             Event::LogSync(ticket) => self.on_log_synced(ticket, context),
             Event::EngineSync => {
-                context.disk.engine.sync().or_violates("engine fsync succeeds")?;
+                context.disk.engine().sync().or_violates("engine fsync succeeds")?;
                 self.input(Input::EngineSynced, context)
             }
+            Event::EngineStep => work::step_engine(context),
             Event::Apply => self.apply(context),
             Event::Applied(results) => self.on_applied(results, context),
             Event::GenerateSnapshot(region_id) => {
-                let generated = self.snapshots.generate(&*context.disk.engine, region_id);
+                let generated = self.snapshots.generate(&*context.disk.engine(), region_id);
                 let descriptor = generated.or_violates("snapshot build succeeds")?;
                 self.input(Input::SnapshotGenerated { region_id, descriptor }, context)
             }
@@ -310,6 +311,7 @@ impl StoreProcess {
         // Stagger the ticks of different stores.
         let first = context.rng.range(1..=context.harness.options.tick);
         context.after(first, Event::Tick.into());
+        work::schedule_engine_step(context);
         self.process_outputs(context)
     }
 
@@ -439,17 +441,22 @@ impl StoreProcess {
     }
 }
 
-/// Stops the process if the step failed.
+/// Stops the process if the step or the engine failed.
 fn stop_on_error(result: StepResult, context: &mut ProcessContext<'_>) {
+    let result = result.and_then(|()| check_engine(context));
     if let Err(Failure(property, error)) = result {
         fatal(context, property, &error.to_string());
     }
 }
 
+fn check_engine(context: &ProcessContext<'_>) -> StepResult {
+    context.disk.check_engine().or_violates("engine keeps running")
+}
+
 /// Occasionally makes the engine durable without a sync request, as a memtable flush does.
 fn flush_engine_at_random(context: &mut ProcessContext<'_>) -> StepResult {
     if context.rng.chance(context.harness.options.flush_probability) {
-        context.disk.engine.flush().or_violates("engine flush succeeds")?;
+        context.disk.engine().flush().or_violates("engine flush succeeds")?;
     }
     Ok(())
 }
@@ -482,9 +489,9 @@ fn open_storage(
     options: StorageOptions,
 ) -> Storage {
     let ident = StoreIdent { cluster_id: ClusterId(1), store_id, api: ApiMode::V1 };
-    let known = identity::load(&**engine).expect("memory engine read should succeed");
+    let known = identity::load(&**engine).expect("engine read should succeed");
     if known.is_none() {
-        identity::bootstrap(&**engine, &ident, &[]).expect("memory engine write should succeed");
+        identity::bootstrap(&**engine, &ident, &[]).expect("engine write should succeed");
     }
     Storage::driven(Arc::clone(engine), clock, driven, options)
         .expect("store should have an identity")

@@ -11,7 +11,7 @@ use store_control::Registration;
 use types::{FeatureLevel, Incarnation, RegistrationState, StoreId, incarnation::Verdict};
 
 use super::{
-    machine::{Disks, Process, ProcessContext},
+    machine::{Disks, Process, ProcessContext, fatal},
     operators::{RPC_LATENCY_MAX, rpc_latency},
     process::{Event, StoreProcess},
     world::World,
@@ -52,7 +52,7 @@ impl Clones {
     pub(super) fn start(&self, world: &mut World, rng: &mut Rng) {
         for (registrant, disks) in &self.0 {
             if rng.chance(0.1) {
-                let registration_state = begin_incarnation(disks, &mut load(disks), rng);
+                let registration_state = begin_incarnation(disks, rng);
                 let mut request = join_request(registrant.store, world.len(), registration_state);
                 request.probe.is_duplicate = world.original_responds(registrant);
                 world.send_registration(*registrant, request);
@@ -84,17 +84,14 @@ pub(super) fn join_request(
 
 /// Reads the registration state of a store.
 pub(super) fn load(disks: &Disks) -> Registration {
-    Registration::load(&*disks.engine, FeatureLevel::NEWEST)
-        .expect("memory engine read should succeed")
+    Registration::load(&*disks.engine(), FeatureLevel::NEWEST).expect("engine read should succeed")
 }
 
-/// Begins a new incarnation of a store's data, and returns the state to send to the scheduler.
-fn begin_incarnation(
-    disks: &Disks,
-    state: &mut Registration,
-    rng: &mut Rng,
-) -> Option<RegistrationState> {
-    state.begin_incarnation(&*disks.engine, rng.u64()).expect("memory engine write should succeed");
+/// Begins a new incarnation of a stopped store's data, and returns the state to send to the
+/// scheduler.
+fn begin_incarnation(disks: &Disks, rng: &mut Rng) -> Option<RegistrationState> {
+    let mut state = load(disks);
+    state.begin_incarnation(&*disks.engine(), rng.u64()).expect("engine write should succeed");
     state.state().cloned()
 }
 
@@ -105,7 +102,7 @@ impl World {
         if !self.harness.pending_joins.contains_key(&machine) {
             let mut rng = self.fork_rng(machine);
             let disks = self.disk(machine);
-            let registration_state = begin_incarnation(disks, &mut load(disks), &mut rng);
+            let registration_state = begin_incarnation(disks, &mut rng);
             let request = join_request(self.harness.stores[machine], machine, registration_state);
             self.harness.pending_joins.insert(machine, request);
         }
@@ -179,7 +176,13 @@ impl StoreProcess {
         let machine = context.machine();
         let pid = context.pid();
         if !self.registration.is_pending() && context.rng.chance(INCARNATION_PROBABILITY) {
-            begin_incarnation(context.disk, &mut self.registration, context.rng);
+            let engine = context.disk.engine();
+            if let Err(error) = self.registration.begin_incarnation(&*engine, context.rng.u64()) {
+                return fatal(context, "engine write succeeds", &error.to_string());
+            }
+            if let Err(error) = context.disk.check_engine() {
+                return fatal(context, "engine keeps running", &error.to_string());
+            }
         }
 
         let has_reported_seen = context.harness.reported_seen.contains(&store_id);

@@ -4,9 +4,29 @@ use crate::required::Required;
 
 /// The coverage required of a CI-sized batch of seeds, and the additional coverage required of a
 /// long run.
-pub(super) const REQUIRED: &[Required] = &[
-    Required { min_seeds: 150, probes: COMMON_PROBES, counts: COUNTS },
-    Required { min_seeds: 3_000, probes: RARE_PROBES, counts: &[] },
+pub(super) const REQUIRED: &[Required] = &[COMMON, RARE, LSM];
+
+/// The coverage required if no seed uses the on-disk engine.
+pub(super) const REQUIRED_WITHOUT_LSM: &[Required] = &[COMMON, RARE];
+
+const COMMON: Required = Required { min_seeds: 150, probes: COMMON_PROBES, counts: COUNTS };
+const RARE: Required = Required { min_seeds: 3_000, probes: RARE_PROBES, counts: &[] };
+const LSM: Required = Required { min_seeds: 150, probes: LSM_PROBES, counts: LSM_COUNTS };
+
+/// Coverage probes of the on-disk engine.
+const LSM_PROBES: &[&str] = &[
+    "engine commits a compaction after a concurrent change",
+    "engine delays a flush for compactions",
+    "engine deletes an orphaned SST",
+    "engine writes a manifest checkpoint",
+];
+
+/// Counters of the on-disk engine that must be non-zero.
+const LSM_COUNTS: &[&str] = &[
+    "engine_compactions_interrupted",
+    "engine_deletions_interrupted",
+    "engine_flushes_interrupted",
+    "engine_recoveries_interrupted",
 ];
 
 /// Coverage probes that a batch of 100 seeds hits many times, named as in their `sometimes!` calls.

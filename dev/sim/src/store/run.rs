@@ -31,7 +31,7 @@ use super::{
     process::Event,
     recovery::Recovery,
     registration::{Clones, Registrant},
-    required::REQUIRED,
+    required::{REQUIRED, REQUIRED_WITHOUT_LSM},
     txn::Txns,
     world::World,
 };
@@ -41,7 +41,7 @@ use crate::{
     nemesis::{FaultKind, FollowUp, Nemesis, NemesisAction, Timeouts, View},
     required::Required,
     rng::{Seed, index, log_uniform, pick, shuffle},
-    runner::{self, Run, Scenario, Settings, Simulation},
+    runner::{self, EngineKind, Run, Scenario, Settings, Simulation},
     swarm::{Fault, SECOND, Swarm},
     world::{MachineClock, MachineId, Side, Time, network::exponential},
 };
@@ -51,6 +51,10 @@ const LIVENESS_KEYS: usize = 60;
 
 /// The mean interval of store heartbeats and of phase checks, in microseconds.
 const CHECK_INTERVAL: u64 = 200_000;
+
+/// The on-disk engine makes a run about this many times slower, so its chaos phase is that much
+/// shorter.
+const LSM_SLOWDOWN: u64 = 3;
 
 /// The maximum wall clock jump, which is one hour.
 const CLOCK_JUMP_MAX: Time = 3_600 * SECOND;
@@ -97,11 +101,28 @@ impl Simulation for Stores {
     const DEFAULT_SETTINGS: Settings = Settings::with_chaos(60 * SECOND);
     const REQUIRED: &'static [Required] = REQUIRED;
     #[cfg(feature = "marks")]
-    const MUTANTS: &'static [&'static [runner::Mutant]] =
-        &[raftstore::MUTANTS, txn::MUTANTS, client::MUTANTS, scheduler::MUTANTS_WITH_STORES];
+    const MUTANTS: &'static [&'static [runner::Mutant]] = &[
+        raftstore::MUTANTS,
+        txn::MUTANTS,
+        client::MUTANTS,
+        scheduler::MUTANTS_WITH_STORES,
+        engine::MUTANTS,
+    ];
 
     fn run(seed: u64, settings: Settings) -> Run {
         runner::run_scenario::<Cluster>(seed, settings)
+    }
+
+    fn required(settings: Settings) -> &'static [Required] {
+        if settings.engine == Some(EngineKind::Memory) { REQUIRED_WITHOUT_LSM } else { REQUIRED }
+    }
+
+    /// Only the engine's mutants need the on-disk engine. The others use the faster memory engine.
+    #[cfg(feature = "marks")]
+    fn mutant_settings(name: &'static str) -> Settings {
+        let needs_lsm = engine::MUTANTS.iter().any(|mutant| mutant.0 == name);
+        let engine = if needs_lsm { EngineKind::Lsm } else { EngineKind::Memory };
+        Settings { mutant: Some(name), engine: Some(engine), ..Self::DEFAULT_SETTINGS }
     }
 }
 
@@ -131,7 +152,7 @@ impl Scenario for Cluster {
     type Node = Process;
 
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Cluster {
-        let options = Options::sample(root, &swarm);
+        let options = Options::sample(root, &swarm, settings.engine);
         let stores = swarm.machines;
         let mut world_options = swarm.world_options(settings.text);
         // Scheduler machines start with the correct wall clock time.
@@ -148,6 +169,8 @@ impl Scenario for Cluster {
         let leader = options.election_max();
         let machine = options.down_after;
         let timeouts = Timeouts { leader, machine, clock_jump: CLOCK_JUMP_MAX };
+        let chaos =
+            if options.lsm.is_some() { settings.chaos / LSM_SLOWDOWN } else { settings.chaos };
         Cluster {
             world,
             clients: Clients::new(&options, root.stream("clients")),
@@ -156,7 +179,7 @@ impl Scenario for Cluster {
             nemesis: Nemesis::new(&swarm, timeouts, root.stream("faults")),
             rng: root.stream("run"),
             phase: Phase::Chaos,
-            deadline: settings.chaos,
+            deadline: chaos,
             dead: BTreeSet::new(),
             to_take_down: None,
             to_lose: Vec::new(),
@@ -173,6 +196,9 @@ impl Scenario for Cluster {
     }
 
     fn start(&mut self) -> Verdict {
+        for machine in 0..self.world.harness.stores.len() {
+            self.world.create_engine(machine);
+        }
         self.placement.bootstrap(&mut self.world);
         self.boot_all();
         self.nemesis.start(&mut self.world);
@@ -219,6 +245,7 @@ impl Scenario for Cluster {
             self.interrupt_merge();
         }
         self.txns.run_until_idle(&mut self.world);
+        self.world.harness.engine_violations.verdict()?;
         self.world.harness.checker.verdict()
     }
 
@@ -312,19 +339,8 @@ impl Scenario for Cluster {
     }
 
     fn finish(&mut self) -> Verdict {
-        if std::mem::replace(&mut self.is_checked, true) {
-            return Ok(());
-        }
-        let mut values = BTreeMap::new();
-        for (machine, region) in self.world.regions().values() {
-            values.extend(self.world.content(*machine, &region.range));
-        }
-        self.clients.finish(&values)?;
-        let mut stored = Vec::new();
-        for (machine, region) in self.world.regions().values() {
-            stored.extend(self.world.stored(*machine, &region.range));
-        }
-        self.txns.check(&self.world, &stored)
+        self.check_histories()?;
+        self.check_engines()
     }
 
     fn describe(&self) -> String {
@@ -383,6 +399,7 @@ impl Cluster {
             FollowUp::RollBackDisk(machine) => self.world.roll_back_scheduler(machine),
             FollowUp::CloneDisk(machine) => self.clones.make(&mut self.world, machine),
             FollowUp::DiskLost(machine) => {
+                self.world.create_engine(machine);
                 let old = self.world.harness.stores[machine];
                 let now = self.world.now();
                 self.world.harness.stores[machine] = self.placement.replace(old, now);
@@ -520,6 +537,35 @@ impl Cluster {
         true
     }
 
+    /// Checks the client histories against the stored data, unless they were already checked.
+    fn check_histories(&mut self) -> Verdict {
+        if std::mem::replace(&mut self.is_checked, true) {
+            return Ok(());
+        }
+        let mut values = BTreeMap::new();
+        for (machine, region) in self.world.regions().values() {
+            values.extend(self.world.content(*machine, &region.range));
+        }
+        self.clients.finish(&values)?;
+        let mut stored = Vec::new();
+        for (machine, region) in self.world.regions().values() {
+            stored.extend(self.world.stored(*machine, &region.range));
+        }
+        self.txns.check(&self.world, &stored)
+    }
+
+    /// Runs the final checks of the on-disk engines.
+    fn check_engines(&mut self) -> Verdict {
+        // Processes and pending reads hold snapshots, which keep replaced SSTs on disk.
+        self.world.halt();
+        for machine in 0..self.world.len() {
+            if let Some((lsm, files)) = self.world.disk_mut(machine).lsm() {
+                lsm.finish(files)?;
+            }
+        }
+        self.world.harness.engine_violations.verdict()
+    }
+
     // Phase transitions.
 
     fn enter_survivors_phase(&mut self) {
@@ -617,7 +663,7 @@ impl Cluster {
         self.to_lose = machines;
         if self.would_lose_data() {
             // Some data is about to be lost, so check the client histories now.
-            self.finish()?;
+            self.check_histories()?;
         }
 
         self.phase = Phase::Loss;

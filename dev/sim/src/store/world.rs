@@ -31,6 +31,14 @@ const CLOCK_JUMP_MS: u64 = 30_000;
 pub(super) type World = crate::world::World<Process>;
 
 impl World {
+    /// Creates the run's storage engine on the empty disk of a store.
+    pub(super) fn create_engine(&mut self, machine: MachineId) {
+        if let Some(options) = self.harness.options.lsm.clone() {
+            let violations = self.harness.engine_violations.clone();
+            self.disk_mut(machine).create_lsm(options, violations);
+        }
+    }
+
     /// Boots a machine unless it is already running. A store only starts after it has registered
     /// with the scheduler.
     pub(super) fn boot(&mut self, machine: MachineId) {
@@ -207,8 +215,8 @@ impl World {
     /// Returns the key-value pairs in `range` from a machine's engine, along with their column
     /// families.
     pub(super) fn stored(&self, machine: MachineId, range: &KeyRange) -> Pairs {
-        let snapshot = engine::Engine::snapshot(&*self.disk(machine).engine);
-        pairs(&*snapshot.expect("memory engine snapshot should succeed"), range)
+        let snapshot = self.disk(machine).engine().snapshot();
+        pairs(&*snapshot.expect("engine snapshot should succeed"), range)
     }
 
     /// Describes the status of every peer on every running store, one per line.

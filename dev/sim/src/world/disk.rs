@@ -140,6 +140,11 @@ impl Files {
         self.is_faulty = false;
     }
 
+    /// Closes the files of a killed process and releases its locks. Unsynced writes stay unsynced.
+    pub fn close_all(&mut self) {
+        self.fs = self.fs.kill();
+    }
+
     /// Returns a crash-consistent copy of the files.
     pub fn copy(&mut self) -> Files {
         let fs = self.fs.crash(&mut self.rng);

@@ -10,7 +10,7 @@ use sim::{
     convergence::Clusters,
     etcd::Etcd,
     raft::RaftGroup,
-    runner::{self, Seeds, Settings, Simulation},
+    runner::{self, EngineKind, Seeds, Settings, Simulation},
     store::Stores,
     swarm::SECOND,
 };
@@ -19,11 +19,11 @@ const SHORT: Settings = Settings::with_chaos(2 * SECOND);
 
 /// Asserts that a seed always produces the same run, and that different seeds produce different
 /// runs.
-fn assert_deterministic<S: Simulation>(count: u64) {
+fn assert_deterministic<S: Simulation>(count: u64, settings: Settings) {
     let mut hashes = BTreeSet::new();
     for seed in 1000..1000 + count {
-        let one = S::run(seed, SHORT);
-        let two = S::run(seed, SHORT);
+        let one = S::run(seed, settings);
+        let two = S::run(seed, settings);
         assert_eq!((one.hash, one.counts), (two.hash, two.counts), "seed {seed}");
         assert_eq!(one.probes, two.probes, "seed {seed}");
         hashes.insert(one.hash);
@@ -40,14 +40,14 @@ fn assert_no_violations<S: Simulation>(seeds: u64) {
 }
 
 fn assert_mutant_caught<S: Simulation>(mutant: &'static str) {
-    let settings = Settings { mutant: Some(mutant), ..S::DEFAULT_SETTINGS };
+    let settings = S::mutant_settings(mutant);
     let caught = (1..=20).find_map(|seed| S::run(seed, settings).violation);
     assert!(caught.is_some(), "mutant {mutant} was not caught in 20 seeds");
 }
 
 #[test]
 fn raft_simulation_is_deterministic() {
-    assert_deterministic::<RaftGroup>(20);
+    assert_deterministic::<RaftGroup>(20, SHORT);
 }
 
 #[test]
@@ -70,7 +70,8 @@ fn raft_simulation_catches_mutant() {
 
 #[test]
 fn store_simulation_is_deterministic() {
-    assert_deterministic::<Stores>(6);
+    assert_deterministic::<Stores>(6, Settings { engine: Some(EngineKind::Memory), ..SHORT });
+    assert_deterministic::<Stores>(3, Settings { engine: Some(EngineKind::Lsm), ..SHORT });
 }
 
 #[test]
@@ -81,6 +82,15 @@ fn store_simulation_has_no_violations() {
 #[test]
 fn store_simulation_catches_mutant() {
     assert_mutant_caught::<Stores>("read_before_applied");
+}
+
+#[test]
+fn store_simulation_catches_all_engine_mutants() {
+    for (mutant, _) in engine::MUTANTS {
+        let settings = Stores::mutant_settings(mutant);
+        let caught = (1..=40).find_map(|seed| Stores::run(seed, settings).violation);
+        assert!(caught.is_some(), "mutant {mutant} was not caught in 40 seeds");
+    }
 }
 
 /// Set `CONVERGENCE_SEEDS=1000` to run more seeds.
@@ -112,7 +122,7 @@ fn scheduler_simulation_catches_all_mutants() {
 
 #[test]
 fn etcd_simulation_is_deterministic() {
-    assert_deterministic::<Etcd>(6);
+    assert_deterministic::<Etcd>(6, SHORT);
 }
 
 #[test]

@@ -55,6 +55,8 @@ pub(in crate::store) enum Event {
     /// fsync when it was requested. With `None`, the driver performs the fsync now.
     LogSync(Option<Ticket>),
     EngineSync,
+    /// The on-disk engine may run one step of its background work.
+    EngineStep,
     Apply,
     Applied(Vec<Applied<WriteResult>>),
     GenerateSnapshot(RegionId),
@@ -122,6 +124,7 @@ impl Traced for Event {
             Event::Txn(call) => (14, call.context.region_id.0),
             Event::Store(_) => (15, 0),
             Event::RegistrationResult(_) => (16, 0),
+            Event::EngineStep => (17, 0),
         };
         mix(detail << 5 | kind)
     }

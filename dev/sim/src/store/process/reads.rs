@@ -1,6 +1,6 @@
 //! Simulates a store's reader threads. Each read may be delayed between any two of its steps.
 
-use engine::{Engine, Snapshot};
+use engine::Snapshot;
 use raftstore::{
     shell::ReadStamp,
     store::{Input, Request, Token, check_read},
@@ -41,8 +41,8 @@ impl StoreProcess {
             Event::Request(request) => {
                 context.line(|| format!("receives {request:?}"));
                 let stamp = self.views.read_stamp();
-                let snapshot = context.disk.engine.snapshot();
-                let snapshot = snapshot.expect("memory engine snapshot should succeed");
+                let snapshot = context.disk.engine().snapshot();
+                let snapshot = snapshot.expect("engine snapshot should succeed");
                 let delay = read_delay(context);
                 context.after(delay, Event::LeaseRead(request, stamp, snapshot).into());
                 None
@@ -96,8 +96,7 @@ impl StoreProcess {
             return Ok(());
         }
         let Some(read_range) = context.harness.read_ranges.get(&token) else { return Ok(()) };
-        let snapshot =
-            context.disk.engine.snapshot().expect("memory engine snapshot should succeed");
+        let snapshot = context.disk.engine().snapshot().expect("engine snapshot should succeed");
         let outcome = match check_read(&*snapshot, region_id, version, term) {
             // Only return keys that belong to the region.
             Ok(region) => {

@@ -6,7 +6,7 @@
 
 use raftstore::store::{Input, RequestKind, Token};
 
-use super::{Event, ProcessContext, StoreProcess, read_delay};
+use super::{Event, ProcessContext, StoreProcess, read_delay, stop_on_error};
 use crate::store::command;
 
 /// The first token used for requests from `storage`. Client requests use lower tokens.
@@ -30,5 +30,6 @@ impl StoreProcess {
             let delay = read_delay(context);
             context.after(delay, Event::Store(Box::new(input)).into());
         }
+        stop_on_error(Ok(()), context);
     }
 }

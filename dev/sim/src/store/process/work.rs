@@ -1,5 +1,7 @@
-//! A store's background work: log fsyncs, log maintenance, split checks and the applier.
+//! A store's background work: log fsyncs, log maintenance, split checks, the applier and the
+//! engine's flushes and compactions.
 
+use engine::Work;
 use raft_log::Ticket;
 use raftstore::{
     apply::{Applied, Task},
@@ -8,8 +10,11 @@ use raftstore::{
 };
 use types::RegionId;
 
-use super::{Event, OrViolates, ProcessContext, StepResult, StoreProcess, disk_delay, exponential};
-use crate::store::machine::WriteResult;
+use super::{
+    Event, OrViolates, ProcessContext, StepResult, StoreProcess, check_engine, disk_delay,
+    exponential,
+};
+use crate::{rng::pick, store::machine::WriteResult};
 
 impl StoreProcess {
     pub(super) fn sync_log(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
@@ -65,7 +70,7 @@ impl StoreProcess {
         // `KeyEncoding::Encoded` strips the timestamp suffix from transactional keys. It also works
         // for the non-transactional clients' keys, which have no suffix and are left unchanged.
         let limits = &context.harness.options.store.split;
-        let found = job.run(&*context.disk.engine, limits, KeyEncoding::Encoded);
+        let found = job.run(&*context.disk.engine(), limits, KeyEncoding::Encoded);
         let found = found.or_violates("split check succeeds")?;
         let SplitJob { region_id, epoch, .. } = job;
         self.input(Input::SplitChecked { region_id, epoch, found }, context)
@@ -95,7 +100,8 @@ impl StoreProcess {
         let count = context.rng.range(1..=self.tasks.len() as u64) as usize;
         let tasks = self.tasks.drain(..count).collect();
         let results = self.applier.apply(tasks).or_violates("apply succeeds")?;
-        context.harness.checker.on_apply(self.store_id, &*context.disk.engine, &results);
+        check_engine(context)?;
+        context.harness.checker.on_apply(self.store_id, &*context.disk.engine(), &results);
         let delay = exponential(context.rng, context.harness.options.applied_delay);
         context.after(delay, Event::Applied(results).into());
         Ok(())
@@ -122,4 +128,30 @@ impl StoreProcess {
         self.wake_applier(context);
         Ok(())
     }
+}
+
+/// Schedules the next background step of the on-disk engine, if the store uses that engine.
+pub(super) fn schedule_engine_step(context: &mut ProcessContext<'_>) {
+    let Some(options) = &context.harness.options.lsm else { return };
+    let delay = exponential(context.rng, options.step_interval) + disk_delay(context);
+    context.after(delay, Event::EngineStep.into());
+}
+
+/// Runs one background step of the on-disk engine. A fault may interrupt the step.
+pub(super) fn step_engine(context: &mut ProcessContext<'_>) -> StepResult {
+    schedule_engine_step(context);
+    let now = context.monotonic();
+    let Some((lsm, files)) = context.disk.lsm() else { return Ok(()) };
+
+    lsm.set_clock(now);
+    let work = *pick(context.rng, &[Work::Flush, Work::Compact, Work::Compact, Work::DeleteFiles]);
+    let result = if context.harness.faults_ended {
+        lsm.step(files, work)
+    } else {
+        lsm.step_with_faults(files, work)
+    };
+
+    context.trace.note(files.fs().operations());
+    context.line(|| format!("engine step {work:?}: {result:?}"));
+    result.map(drop).or_violates("engine keeps running")
 }

@@ -98,7 +98,11 @@ pub(in crate::store) async fn record_seen(storage: Storage, port: TxnPort, inter
         if storage.has_transactions()
             && let Some(ts) = storage.ts_to_resolve().await
         {
-            storage.persist_seen(ts).expect("memory engine write should succeed");
+            match storage.persist_seen(ts) {
+                // The driver stops the store, and checks that a fault explains the failure.
+                Err(storage::Error::Engine(_)) => return,
+                result => result.expect("only the engine should fail"),
+            }
             port.emit(Effect::TimestampPersisted(store, (requested_at, ts)));
         }
         port.sleep(interval).await;
@@ -117,6 +121,7 @@ pub(in crate::store) async fn run_gc(storage: Storage, port: TxnPort, options: G
             continue;
         }
 
+        checkpoint_scans(&storage);
         let mut pass = GcPass::new(&storage, safe_point);
         while !pass.is_finished() {
             if pass.step(&storage).await.is_err() {
@@ -126,5 +131,14 @@ pub(in crate::store) async fn run_gc(storage: Storage, port: TxnPort, options: G
         if pass.is_finished() {
             last_safe_point = safe_point;
         }
+        checkpoint_scans(&storage);
+    }
+}
+
+fn checkpoint_scans(storage: &Storage) {
+    match storage.checkpoint_scans() {
+        // The driver stops the store, and checks that a fault explains the failure.
+        Err(storage::Error::Engine(_)) => {}
+        result => result.expect("only the engine should fail"),
     }
 }

@@ -72,7 +72,11 @@ pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCa
 /// `since` is the tick at which the store core requested the scan.
 pub(in crate::store) async fn resolve(storage: Storage, since: u64) {
     if let Some(ts) = storage.ts_to_resolve().await {
-        storage.resolve(since, ts).expect("memory engine read should succeed");
+        match storage.resolve(since, ts) {
+            // The driver stops the store, and checks that a fault explains the failure.
+            Err(storage::Error::Engine(_)) => {}
+            result => result.expect("only the engine should fail"),
+        }
     }
 }
 
