@@ -1,6 +1,6 @@
 //! Migration from fjall, the storage library of earlier releases.
 //!
-//! fjall and the current engine (`lsm.rs`) use the same SST format, so no SST is rewritten. The
+//! The current engine reads fjall's SSTs (`lsm/legacy.rs`), so no SST is rewritten at first. The
 //! migration lets fjall replay its journal (WAL) and flush the result. It then empties the journal
 //! and adopts the SSTs. Each step leaves a valid fjall database with the same contents, so a crash
 //! at any point loses nothing.
@@ -30,7 +30,7 @@ use ::fjall::{
     compaction::Leveled,
     config::{CompressionPolicy, HashRatioPolicy, PinningPolicy},
 };
-use runtime::real::disk_space;
+use runtime::{Fs, real::disk_space};
 use types::{KeyRange, limits};
 
 #[cfg(feature = "testing")]
@@ -42,8 +42,8 @@ use crate::{
 };
 
 /// Returns true if `dir` holds a fjall database, or the start of one.
-pub(crate) fn exists(dir: &Path) -> Result<bool> {
-    let exists = dir.join(startup::KEYSPACES).try_exists();
+pub(crate) fn exists(fs: &dyn Fs, dir: &Path) -> Result<bool> {
+    let exists = fs.exists(&dir.join(startup::KEYSPACES));
     exists.map_err(|error| Error::io("engine open", dir, error))
 }
 
@@ -132,6 +132,7 @@ fn list_tables(keyspace: &Keyspace) -> CfManifest {
         checksum: table.checksum().into_u128(),
         seqno_base: table.global_seqno(),
         bytes: table.metadata.file_size,
+        properties: None,
     };
     let runs = version.iter_levels().flat_map(|level| level.iter());
     let runs = runs.map(|run| run.iter().map(|table| (record(table), KeyRange::all())).collect());

@@ -42,10 +42,14 @@ mod fjall;
 mod load;
 #[cfg(feature = "fjall")]
 mod lsm;
+#[cfg(feature = "fjall")]
+mod manual;
 pub mod memory;
 mod metered;
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 mod middle;
+#[cfg(feature = "mutants")]
+mod mutants;
 mod newest;
 mod open;
 mod poison;
@@ -64,10 +68,14 @@ mod write_buffer;
 pub use batch::{Op, WriteBatch};
 pub use error::{Error, Result, is_disk_full};
 pub use load::Pairs;
+#[cfg(feature = "fjall")]
+pub use manual::{ManualEngine, Work};
 pub use memory::MemoryEngine;
 pub use metered::Meter;
+#[cfg(feature = "mutants")]
+pub use mutants::MUTANTS;
 pub use newest::{past_versions, versioned};
-pub use open::{Kind, Options, open};
+pub use open::{Compression, Format, Kind, Options, open};
 pub use poison::Poison;
 use types::{Bytes, Cf, KeyRange};
 
@@ -88,7 +96,6 @@ pub const VERSION_BYTES: usize = 8;
 const TOMBSTONES_MAX: usize = 1024;
 
 /// One value per column family, indexed by `cf as usize`.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 type PerCf<T> = [T; ColumnFamily::ALL.len()];
 
 /// A callback for [`Engine::on_compaction`].
@@ -228,9 +235,10 @@ pub trait Engine: fmt::Debug + Send + Sync {
     #[expect(unused_variables, reason = "only some implementations call the listener")]
     fn on_compaction(&self, listener: Listener) {}
 
-    /// Switches to the newest on-disk format, which earlier releases cannot read. Does nothing if
-    /// the engine already uses that format. See [`Options::allow_rollback`].
-    fn finalize_upgrade(&self) -> Result<()> {
+    /// Switches to a newer on-disk format, which earlier releases cannot read. Does nothing if the
+    /// engine already uses `format` or a newer one.
+    #[expect(unused_variables, reason = "only on-disk engines have a format")]
+    fn finalize_upgrade(&self, format: Format) -> Result<()> {
         Ok(())
     }
 
@@ -286,6 +294,24 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
         self.iter(cf, range)
     }
 
+    /// Returns a lower bound for the sequence numbers of all pairs that reach the SSTs after this
+    /// snapshot, or 0 if the engine does not track changes.
+    ///
+    /// A pair keeps its sequence number across compactions and restarts. The bound stays valid
+    /// after a restart if the caller stores it in the same engine.
+    fn sequence(&self) -> u64 {
+        0
+    }
+
+    /// Returns a view whose iterators may omit the pairs with a sequence number below `sequence`.
+    /// They skip unchanged SSTs and blocks without reading them, and include all buffered pairs.
+    /// They may also return deleted pairs, so the caller must look up each key in the snapshot.
+    /// Returns `None` if the engine does not track changes.
+    #[expect(unused_variables, reason = "only some engines track changes")]
+    fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
+        None
+    }
+
     /// Records that the request that is reading this snapshot has added `bytes` bytes to its
     /// response. A snapshot wrapped by a [`Meter`] returns [`Error::Interrupted`] if the response
     /// grows too large.
@@ -328,6 +354,12 @@ pub trait Iter: Send {
     /// Returns the current value. The iterator must be valid.
     fn value(&self) -> &[u8];
 
+    /// Returns a lower bound for the current pair's sequence number. A buffered pair has no number
+    /// yet, and reports `u64::MAX`. It will get at least [`Snapshot::sequence`].
+    fn sequence(&self) -> u64 {
+        0
+    }
+
     /// Returns the current key as `Bytes`. Some engines can do this without copying.
     fn key_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.key())
@@ -368,6 +400,10 @@ pub struct Statistics {
     pub memory_bytes: u64,
     /// The memory used by the block cache, the row cache, and SST indexes and filters.
     pub cache_bytes: u64,
+    /// Lookups of data blocks. Only the default engine reports them.
+    pub block_cache: CacheStatistics,
+    /// Lookups of SST indexes and Bloom filters. Only the default engine reports them.
+    pub index_cache: CacheStatistics,
     /// Write stalls caused by a full write buffer.
     pub stalls: Stalls,
     /// The SSTs of each column family, indexed by `ColumnFamily as usize`. Only the default engine
@@ -385,6 +421,24 @@ pub struct TableStatistics {
     pub ssts: u64,
     /// The size of the SSTs that have data above the bottom run.
     pub upper_bytes: u64,
+    /// The size of all SSTs.
+    pub file_bytes: u64,
+    /// The uncompressed size of the keys and values in all SSTs.
+    pub data_bytes: u64,
+    /// The number of SSTs in the format of earlier releases.
+    pub legacy_ssts: u64,
+    /// The uncompressed size of the data that compactions have yet to move to the bottom run.
+    pub pending_bytes: u64,
+}
+
+/// The lookups in a cache since the engine was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CacheStatistics {
+    /// The number of lookups that found their item.
+    pub hits: u64,
+    /// The number of lookups that read a file.
+    pub misses: u64,
 }
 
 /// Statistics on write stalls, which occur when the engine cannot keep up with writes.

@@ -11,7 +11,7 @@ pub type Pairs<'a> = dyn Iterator<Item = (Bytes, Bytes)> + 'a;
 /// A load of fewer than this many bytes is not ingested. Ingestion forces a flush, and many small
 /// SSTs would slow down reads.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
-const INGEST_BYTES_MIN: usize = 2 << 20;
+pub(crate) const INGEST_BYTES_MIN: usize = 2 << 20;
 
 /// Writes pairs in batches of bounded size.
 pub(crate) fn write<E: Engine + ?Sized>(
@@ -29,17 +29,18 @@ pub(crate) fn write<E: Engine + ?Sized>(
     engine.write(batch)
 }
 
-/// Passes all pairs to `ingest` if they are large enough, and writes them in a batch otherwise.
+/// Passes all pairs to `ingest` if they reach `bytes_min`, and writes them in a batch otherwise.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 pub(crate) fn write_or_ingest(
     engine: &dyn Engine,
     cf: ColumnFamily,
     pairs: &mut Pairs<'_>,
+    bytes_min: usize,
     ingest: impl FnOnce(&mut Pairs<'_>) -> Result<()>,
 ) -> Result<()> {
     let mut first_pairs = Vec::new();
     let mut bytes = 0;
-    while bytes < INGEST_BYTES_MIN {
+    while bytes < bytes_min {
         let Some((key, value)) = pairs.next() else {
             return write(engine, cf, &mut first_pairs.into_iter());
         };

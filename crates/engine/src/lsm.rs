@@ -7,17 +7,23 @@
 //! family (`runs.rs`), and a run consists of slices of SSTs (`run.rs`). Flushes, range deletions,
 //! bulk loads and compactions all work by committing a new version (`commit.rs`). `planner.rs`
 //! decides what to compact, and `compactor.rs` runs the compactions.
+//!
+//! All I/O goes through [`runtime::Fs`], except for the files of earlier releases (`legacy.rs`).
 
+mod caches;
 mod commit;
 mod compactor;
 mod files;
 mod garbage;
+mod legacy;
 mod manifest;
 mod merge;
 mod planner;
 mod run;
 mod runs;
 mod snapshot;
+mod sst;
+mod step;
 mod summary;
 mod table;
 mod writer;
@@ -27,7 +33,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     thread::JoinHandle,
 };
@@ -38,17 +44,25 @@ use runtime::fs::FileLock;
 use types::{Bytes, KeyRange};
 
 use self::{
-    commit::Committer, compactor::Compactor, files::Files, planner::Load, runs::Runs,
-    snapshot::LsmSnapshot, table::Entry, writer::write_tables,
+    commit::Committer,
+    compactor::{Compactor, LEAD_THREADS_MAX, Step},
+    files::Files,
+    planner::Load,
+    runs::Runs,
+    snapshot::LsmSnapshot,
+    table::Entry,
+    writer::{Output, write_tables},
 };
 pub(crate) use self::{
+    legacy::convert_error,
     manifest::{CfManifest, Manifest},
-    table::{TableRecord, convert_error},
+    table::TableRecord,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Listener, Op, Options, Pairs, PerCf, Poison, Progress, Result,
-    Snapshot, Statistics, TableStatistics, WriteBatch,
-    middle::{Chunk, EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
+    ColumnFamily, Engine, Error, Format, Listener, Op, Options, Pairs, PerCf, Poison, Progress,
+    Result, Snapshot, Statistics, TableStatistics, WriteBatch,
+    middle::{EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
+    open::Environment,
     write_buffer::CHANGE_OVERHEAD,
 };
 
@@ -71,8 +85,6 @@ struct Core {
     committer: Mutex<Committer>,
     compactor: Compactor,
     poison: Poison,
-    /// Whether the manifest can record slices that cover only part of an SST.
-    has_slices: AtomicBool,
     /// The statistics of the current version.
     tables: ArcSwap<PerCf<TableStatistics>>,
     /// The temporary disk space that a compaction of the current version can need.
@@ -83,6 +95,11 @@ struct Core {
 impl Core {
     fn version(&self) -> Arc<Version> {
         self.current.load_full()
+    }
+
+    /// Returns true if the manifest can record slices that cover only part of an SST.
+    fn has_slices(&self) -> bool {
+        self.files.format() >= Format::Slices
     }
 
     /// Runs `operation` unless the engine is poisoned, and poisons the engine if it fails.
@@ -100,10 +117,14 @@ impl Core {
         }
         self.wait_for_compactions()?;
 
-        // Write the SSTs. Range deletions get the lower sequence number, so that they do not hide
-        // the batch's point writes.
+        // Range deletions get the lower sequence number, so that they do not hide the batch's point
+        // writes.
         let deletion_seqno = self.files.next_number();
-        let seqno = self.files.next_number();
+        self.files.with_sequence(|seqno| self.write_batch(batch, deletion_seqno, seqno))
+    }
+
+    fn write_batch(&self, batch: WriteBatch, deletion_seqno: u64, seqno: u64) -> Result<()> {
+        let sst_bytes = 2 * self.files.options.sst_bytes;
         let mut ops = batch.into_ops().into_iter().peekable();
         let mut changes = Vec::new();
         for cf in ColumnFamily::ALL {
@@ -119,7 +140,7 @@ impl Core {
                     Op::Delete(_, key) => Ok(Entry::new_tombstone(key, seqno)),
                     Op::DeleteRange(..) => panic!("range deletions must precede point writes"),
                 });
-            let slices = write_tables(&self.files, cf, entries, 2 * options.sst_bytes)?;
+            let slices = write_tables(&self.files, Output::upper(cf, sst_bytes), entries)?;
             changes.push((cf, deleted, slices));
         }
         assert!(ops.next().is_none(), "a batch must be sorted by column family");
@@ -143,31 +164,20 @@ impl Core {
     fn ingest(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         self.compactor.set_load(Load::Busy);
         self.wait_for_compactions()?;
-        let seqno = self.files.next_number();
-        let entries = pairs.map(|(key, value)| Ok(put_entry(key, value, seqno)));
-        let slices = write_tables(&self.files, cf, entries, self.files.options.sst_bytes)?;
-        let cf = cf as usize;
-        self.commit(|version, conflicts| {
-            self.add_tables(&mut version[cf], &mut conflicts[cf], slices)
-        })
-    }
 
-    /// Returns the sampled keys in `range`, sorted by key.
-    fn samples(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Vec<Chunk>> {
-        let version = self.version();
-        let mut samples = Vec::new();
-        for slice in version[cf as usize].all().iter().flat_map(|run| run.slices_in(range)) {
-            for chunk in slice.table.summary()?.chunks(&slice.range.intersect(range)) {
-                samples.push(Chunk { last: chunk.last.clone(), bytes: chunk.size.bytes });
-            }
-        }
-        samples.sort_by(|a, b| a.last.cmp(&b.last));
-        Ok(samples)
+        let output = Output { cf, sst_bytes: self.files.options.sst_bytes, is_bottom: true };
+        self.files.with_sequence(|seqno| {
+            let entries = pairs.map(|(key, value)| Ok(put_entry(key, value, seqno)));
+            let slices = write_tables(&self.files, output, entries)?;
+            self.commit(|version, conflicts| {
+                self.add_tables(&mut version[cf as usize], &mut conflicts[cf as usize], slices)
+            })
+        })
     }
 }
 
-/// Returns the SST entry for a put. This engine orders entries by the age of their runs. `seqno` is
-/// only stored for fjall, which reads the same SSTs after a rollback.
+/// Returns the SST entry for a put. This engine orders entries by the age of their runs. `seqno`
+/// serves [`Snapshot::since`], and fjall after a rollback.
 fn put_entry(key: Bytes, value: Bytes, seqno: u64) -> Entry {
     Entry::from_components(key, value, seqno, ValueType::Value)
 }
@@ -175,10 +185,14 @@ fn put_entry(key: Bytes, value: Bytes, seqno: u64) -> Entry {
 impl Lsm {
     /// Opens the engine in `dir`, and starts its compaction threads. Creates the engine if it is
     /// missing, and migrates it if fjall wrote it.
-    pub(crate) fn open(dir: &Path, options: &Options) -> Result<Lsm> {
-        let core = Arc::new(Core::open(dir, options)?);
+    pub(crate) fn open(env: &Environment, dir: &Path, options: &Options) -> Result<Lsm> {
+        let core = Arc::new(Core::open(env, dir, options)?);
         let mut lsm = Lsm { core, compactors: Vec::new(), syncs: AtomicU64::new(0) };
-        for _ in 0..options.worker_threads {
+        if !env.has_threads {
+            return Ok(lsm);
+        }
+
+        for _ in 0..options.worker_threads.min(LEAD_THREADS_MAX) {
             let core = lsm.core.clone();
             let thread = runtime::task::spawn("compaction", move || {
                 core.poison.catch_panic("compaction", || core.run_compactions());
@@ -187,10 +201,24 @@ impl Lsm {
         }
         Ok(lsm)
     }
+
+    /// Merges or commits a compaction step in each column family. Returns false if none is due.
+    pub(crate) fn advance_compactions(&self) -> Result<bool> {
+        Ok(self.core.checked(|| self.core.advance_each_cf())? == Step::Done)
+    }
+
+    /// Deletes some of the replaced SSTs that nothing reads. Returns true if there were any.
+    pub(crate) fn delete_replaced_files(&self) -> bool {
+        self.core.delete_replaced_files()
+    }
 }
 
 impl Drop for Lsm {
     fn drop(&mut self) {
+        if !self.core.compactor.has_threads {
+            return;
+        }
+
         self.core.compactor.close();
         for thread in self.compactors.drain(..) {
             // The panic hook has already reported any panic.
@@ -203,7 +231,7 @@ impl Drop for Lsm {
 impl Engine for Lsm {
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
         self.core.poison.check()?;
-        Ok(Arc::new(LsmSnapshot { version: self.core.version(), core: self.core.clone() }))
+        Ok(Arc::new(LsmSnapshot::new(self.core.clone())))
     }
 
     /// Durably applies a batch. The operations must be sorted by column family. Within a column
@@ -242,13 +270,13 @@ impl Engine for Lsm {
     }
 
     fn approximate_size(&self, cf: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        self.core.files.trim_summaries();
         self.core.checked(|| Ok(runs::size(self.core.version()[cf as usize].all(), range)?.bytes))
     }
 
     fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         let mut iter = self.snapshot()?.iter(cf, range)?;
-        let mut chunks = self.core.checked(|| self.core.samples(cf, range))?;
+        let mut chunks =
+            self.core.checked(|| runs::samples(self.core.version()[cf as usize].all(), range))?;
         if chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() <= EXACT_SCAN_BYTES_MAX {
             chunks = chunk_per_pair(&mut *iter)?;
         }
@@ -267,15 +295,18 @@ impl Engine for Lsm {
         self.core.compactor.listener.get_or_init(|| listener);
     }
 
-    fn finalize_upgrade(&self) -> Result<()> {
-        self.core.checked(|| self.core.finalize_upgrade())
+    fn finalize_upgrade(&self, format: Format) -> Result<()> {
+        self.core.checked(|| self.core.finalize_upgrade(format))
     }
 
     fn statistics(&self) -> Statistics {
+        let caches = &self.core.files.caches;
         Statistics {
             syncs: self.syncs.load(Ordering::Relaxed),
             disk_bytes: self.core.files.disk_bytes(),
-            cache_bytes: self.core.files.cache_bytes(),
+            cache_bytes: caches.bytes(),
+            block_cache: caches.blocks.statistics(),
+            index_cache: caches.indexes.statistics(),
             tables: Some(**self.core.tables.load()),
             ..Statistics::default()
         }

@@ -167,6 +167,14 @@ impl Snapshot for Metered {
         Ok(self.wrap_iter(cf, self.snapshot.scan(cf, range)?))
     }
 
+    fn sequence(&self) -> u64 {
+        self.snapshot.sequence()
+    }
+
+    fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
+        Some(self.meter.wrap(self.snapshot.since(sequence)?))
+    }
+
     fn add_response_bytes(&self, bytes: usize) -> Result<()> {
         let Meter { response_bytes, may_grow, .. } = &*self.meter;
         let total = response_bytes.load(Ordering::Relaxed) + bytes + ITEM_OVERHEAD_BYTES;
@@ -234,6 +242,10 @@ impl Iter for MeteredIter {
 
     fn value(&self) -> &[u8] {
         self.iter.value()
+    }
+
+    fn sequence(&self) -> u64 {
+        self.iter.sequence()
     }
 
     fn key_bytes(&self) -> Bytes {

@@ -16,21 +16,28 @@ pub fn versioned(key: &[u8], version: u64) -> Bytes {
     [key, &version.to_be_bytes()].concat().into()
 }
 
+/// Returns the range that holds all versions of `key`.
+pub(crate) fn range(key: &[u8]) -> KeyRange {
+    KeyRange::new(versioned(key, 0), past_versions(key))
+}
+
+/// Returns the version in `stored_key`, if that is a version of `key`. The [`range`] of `key` can
+/// also hold longer keys, if the caller's key encoding is not prefix-free.
+pub(crate) fn version_of(key: &[u8], stored_key: &[u8]) -> Option<u64> {
+    let (prefix, version) = stored_key.split_last_chunk::<VERSION_BYTES>()?;
+    (prefix == key).then(|| u64::from_be_bytes(*version))
+}
+
 /// Implements [`Snapshot::newest`](crate::Snapshot::newest) with an iterator created by `open`.
 pub(crate) fn find(
     key: &[u8],
     open: impl FnOnce(ColumnFamily, &KeyRange) -> Result<Box<dyn Iter>>,
 ) -> Result<Option<(u64, Bytes)>> {
-    let range = KeyRange::new(key.to_vec(), past_versions(key));
-    let mut versions = open(ColumnFamily::Write, &range)?;
+    let mut versions = open(ColumnFamily::Write, &range(key))?;
     let mut is_valid = versions.seek_to_first()?;
     while is_valid {
-        // Skip entries that belong to a longer key that starts with `key`. Such entries can fall in
-        // this range if the caller's key encoding is not prefix-free.
-        if let Some((prefix, version)) = versions.key().split_last_chunk::<VERSION_BYTES>()
-            && prefix == key
-        {
-            return Ok(Some((u64::from_be_bytes(*version), versions.value_bytes())));
+        if let Some(version) = version_of(key, versions.key()) {
+            return Ok(Some((version, versions.value_bytes())));
         }
         is_valid = versions.next()?;
     }

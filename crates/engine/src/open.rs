@@ -9,7 +9,7 @@ use crate::{Engine, MemoryEngine, Result};
 pub enum Kind {
     /// The non-persistent engine for tests, simulation and `--memory`.
     Memory,
-    /// The default on-disk engine, written in Rust. It uses the SST format of the fjall project.
+    /// The default on-disk engine, written in Rust.
     Lsm,
     /// RocksDB, for heavy workloads. It is a C++ library and requires the `rocksdb` Cargo feature.
     RocksDb,
@@ -61,6 +61,60 @@ impl FromStr for Kind {
     }
 }
 
+/// A generation of the on-disk format. An engine reads all of them, and writes one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Format {
+    /// The SSTs and manifests of the fjall library.
+    Fjall,
+    /// fjall's SSTs, with a manifest that can list parts of them.
+    Slices,
+    /// SSTs with per-block compression, Bloom filters for versioned keys and change tracking.
+    Compressed,
+}
+
+impl Format {
+    /// The format of a new cluster.
+    pub const NEWEST: Format = Format::Compressed;
+}
+
+/// The compression of new SSTs. Incompressible blocks are always stored as they are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Compression {
+    /// LZ4 for recent data, which is soon rewritten, and zstd for the bottom run.
+    #[default]
+    Auto,
+    /// LZ4 for all data.
+    Lz4,
+    /// zstd for all data.
+    Zstd,
+    /// No compression.
+    None,
+}
+
+/// The world that an on-disk engine runs in.
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+#[derive(Clone)]
+pub(crate) struct Environment {
+    pub(crate) fs: Arc<dyn runtime::Fs>,
+    pub(crate) clock: Arc<dyn runtime::Clock>,
+    /// Whether the engine starts threads for its background work.
+    pub(crate) has_threads: bool,
+}
+
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+impl Environment {
+    pub(crate) fn real() -> Environment {
+        use runtime::real::{RealClock, RealFs};
+        Environment {
+            fs: Arc::new(RealFs::new()),
+            clock: Arc::new(RealClock::new()),
+            has_threads: true,
+        }
+    }
+}
+
 /// Engine options. The memory engine ignores all options except `row_cache_bytes`. The defaults
 /// suit a small machine that is shared with other workloads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,17 +124,17 @@ pub struct Options {
     /// The capacity of the row cache, or 0 to disable it. RocksDB only has a row cache if it has a
     /// write buffer.
     pub row_cache_bytes: u64,
-    /// The memory for SST indexes and filters outside the block cache. Once it is used up, new SSTs
-    /// load their index and filter through the block cache. Only the default engine uses this
-    /// option.
+    /// The memory for SST indexes, filters and summaries. Only the default engine uses this option.
     pub index_bytes: u64,
     /// The size at which a memtable is flushed. The default engine's only memtable is its write
     /// buffer, which may use up to twice this much memory. RocksDB has a few memtables per column
     /// family.
     pub memtable_bytes: u64,
-    /// The target size of the SSTs that a compaction writes. Only the default engine uses this
-    /// option.
+    /// The uncompressed size of the SSTs that a compaction writes. Only the default engine uses
+    /// this option.
     pub sst_bytes: u64,
+    /// The uncompressed size of a data block. Only the default engine uses this option.
+    pub block_bytes: usize,
     /// The size of the write buffer in front of RocksDB, or 0 for none. The buffer may use up to
     /// twice this much memory.
     pub write_buffer_bytes: u64,
@@ -88,12 +142,10 @@ pub struct Options {
     pub open_files: u16,
     /// The number of compaction threads, at least 1.
     pub worker_threads: usize,
-    /// Whether to compress SSTs with LZ4. Compression saves disk space but costs CPU time when
-    /// reading an uncached block.
-    pub compression: bool,
-    /// Whether to create a new engine in the format that earlier releases can read. An engine in
-    /// that format keeps it until [`Engine::finalize_upgrade`] is called.
-    pub allow_rollback: bool,
+    /// The compression of new SSTs.
+    pub compression: Compression,
+    /// The format of a new engine. An engine keeps its format until [`Engine::finalize_upgrade`].
+    pub format: Format,
     /// The rate limit for flush and compaction I/O in bytes per second, or 0 for no limit.
     /// Unthrottled background I/O slows down concurrent fsyncs. Only RocksDB enforces this limit.
     pub sst_bytes_per_second: u64,
@@ -107,11 +159,12 @@ impl Default for Options {
             index_bytes: 128 << 20,
             memtable_bytes: 32 << 20,
             sst_bytes: 64 << 20,
+            block_bytes: 4 << 10,
             write_buffer_bytes: 0,
             open_files: 128,
             worker_threads: 2,
-            compression: false,
-            allow_rollback: false,
+            compression: Compression::Auto,
+            format: Format::NEWEST,
             sst_bytes_per_second: 64 << 20,
         }
     }
@@ -126,14 +179,24 @@ pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>
     #[cfg(any(feature = "fjall", feature = "rocksdb"))]
     let buffered = |engine: Arc<dyn Engine>, bytes| -> Result<Arc<dyn Engine>> {
         let rows = options.row_cache_bytes;
-        Ok(Arc::new(crate::write_buffer::WriteBuffer::new(engine, dir, bytes, rows)?))
+        Ok(Arc::new(crate::write_buffer::WriteBuffer::new(
+            Environment::real(),
+            engine,
+            dir,
+            bytes,
+            rows,
+        )?))
     };
     match kind {
         Kind::Memory => Ok(Arc::new(MemoryEngine::with_row_cache(options.row_cache_bytes))),
         #[cfg(feature = "fjall")]
         Kind::Lsm => {
             let options = Options { worker_threads: options.worker_threads.max(1), ..*options };
-            buffered(Arc::new(crate::lsm::Lsm::open(dir, &options)?), options.memtable_bytes)
+            // SSTs are opened on demand, and the working directory may change in the meantime.
+            let absolute = std::path::absolute(dir);
+            let dir = absolute.map_err(|error| crate::Error::io("engine open", dir, error))?;
+            let lsm = crate::lsm::Lsm::open(&Environment::real(), &dir, &options)?;
+            buffered(Arc::new(lsm), options.memtable_bytes)
         }
         #[cfg(feature = "rocksdb")]
         Kind::RocksDb => {

@@ -18,6 +18,7 @@
 mod backing;
 mod change;
 mod deleted;
+mod drain;
 mod layer;
 mod lock_iter;
 mod window;
@@ -35,11 +36,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, Guard};
-use runtime::{
-    Clock as _,
-    real::{RealClock, disk_space},
-};
-use types::{Bytes, KeyRange, limits};
+use types::{Bytes, KeyRange};
 
 use self::{
     backing::{BackingSnapshot, LockKeys},
@@ -47,13 +44,9 @@ use self::{
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Iter, Op, Pairs, Poison, Progress, Result, Snapshot, Stalls,
-    Statistics, WriteBatch,
-    batch::owned,
-    cf_trees::CfTrees,
-    load,
-    row_cache::RowCache,
-    tree::{Cursor, Entry, Tree},
+    ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, Poison, Progress, Result, Snapshot,
+    Stalls, Statistics, WriteBatch, batch::owned, load, open::Environment, row_cache::RowCache,
+    tree::Tree,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -69,18 +62,9 @@ const RANGE_DELETION_OVERHEAD: usize = 64 << 10;
 const SMALL_RANGE_KEYS: usize = if cfg!(test) { 2 } else { 256 };
 const SMALL_RANGE_BYTES: usize = 1 << 20;
 
-/// The write buffer is flushed to SSTs after this long without a write, and this long after a
-/// deletion.
-const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
-
 /// An idle write buffer is only flushed to SSTs if at least this many bytes were written since the
 /// last flush.
 const IDLE_FLUSH_BYTES_MIN: usize = 1 << 20;
-
-/// After writing buffered changes to the backing engine, the drain thread waits up to this many
-/// milliseconds for readers to stop using the in-memory copy. It can then free that memory itself.
-/// Most reads finish within this time.
-const READER_WAIT_MS: u32 = 50;
 
 /// After a reader requests a snapshot, this many subsequent writes each publish a new snapshot, so
 /// that further readers find one ready. If no reader arrives in the meantime, writes stop
@@ -108,6 +92,7 @@ pub(crate) struct WriteBuffer {
 /// State shared by the write buffer and its drain thread. The drain thread moves buffered writes to
 /// the backing engine in the background.
 struct Core {
+    env: Environment,
     engine: Arc<dyn Engine>,
     /// Records a panic of the drain thread. The backing engine records all other failures.
     poison: Poison,
@@ -152,8 +137,11 @@ impl Shared {
 /// State protected by the writer lock.
 struct Writer {
     newest: Layer,
-    /// The buffered changes that are currently being written to the backing engine, if any.
-    draining: Option<CfTrees<Change>>,
+    /// The buffered changes that are currently being written to the backing engine, if any, and the
+    /// sequence number of their last batch.
+    draining: Option<(Arc<Layer>, u64)>,
+    /// The time of the next check for an idle flush, and the last batch when it was scheduled.
+    idle_check: Option<(Duration, u64)>,
     /// Incremented whenever a drain or bulk load changes the contents of `newest.base`, the
     /// snapshot beneath the newest buffered changes. A writer uses this counter to detect that its
     /// earlier lookups in that snapshot are stale.
@@ -180,7 +168,8 @@ impl Writer {
 
     /// Returns the size of the keys and values not yet written to the backing engine.
     fn buffered_bytes(&self) -> u64 {
-        self.newest.changes.bytes() + self.draining.as_ref().map_or(0, CfTrees::bytes)
+        self.newest.changes.bytes()
+            + self.draining.as_ref().map_or(0, |(layer, _)| layer.changes.bytes())
     }
 }
 
@@ -195,6 +184,7 @@ impl WriteBuffer {
     /// Creates a write buffer of `bytes` bytes in front of `engine`, which stores its files in
     /// `dir`.
     pub(crate) fn new(
+        env: Environment,
         engine: Arc<dyn Engine>,
         dir: &Path,
         bytes: u64,
@@ -209,6 +199,7 @@ impl WriteBuffer {
         let writer = Writer {
             newest,
             draining: None,
+            idle_check: None,
             generation: 0,
             bytes: 0,
             unflushed: 0,
@@ -220,6 +211,7 @@ impl WriteBuffer {
             is_closed: false,
         };
         let core = Arc::new(Core {
+            env,
             engine,
             poison: Poison::default(),
             dir: dir.to_owned(),
@@ -243,6 +235,9 @@ impl WriteBuffer {
             }
         }));
 
+        if !core.env.has_threads {
+            return Ok(WriteBuffer { core, drainer: None });
+        }
         let drainer = runtime::task::spawn("write-buffer", {
             let core = core.clone();
             move || {
@@ -256,17 +251,24 @@ impl WriteBuffer {
         let drainer = drainer.map_err(|error| Error::io("thread creation", dir, error))?;
         Ok(WriteBuffer { core, drainer: Some(drainer) })
     }
+
+    /// Runs the next task of the drain thread. Returns false if none is due.
+    #[cfg(feature = "fjall")]
+    pub(crate) fn step(&self) -> Result<bool> {
+        let task = self.core.next_task(&mut self.core.writer());
+        self.core.run_task(task)?;
+        Ok(!matches!(task, drain::Task::Wait(_)))
+    }
 }
 
 impl Drop for WriteBuffer {
     /// Stops the drain thread and writes the remaining buffered changes to the backing engine.
     fn drop(&mut self) {
+        let Some(drainer) = self.drainer.take() else { return };
         self.core.writer().is_closed = true;
         self.core.shared.condvar.notify_all();
-        if let Some(drainer) = self.drainer.take() {
-            // The panic hook has already reported any panic.
-            drop(drainer.join());
-        }
+        // The panic hook has already reported any panic.
+        drop(drainer.join());
 
         // The remaining changes were never synced, so the caller cannot rely on them being durable.
         if let Err(error) = self.core.drain() {
@@ -292,145 +294,6 @@ impl Core {
         Ok(self.lock_keys.lock().expect("drain lock poisoned"))
     }
 
-    /// Runs the background drain thread. The thread writes the buffered changes to the backing
-    /// engine whenever their size reaches `limit`. It also flushes all data to SSTs when writes
-    /// stop, and after deletions.
-    ///
-    /// An error ends the thread. Callers still see the error, because it poisons the backing engine
-    /// and is then returned from every later call.
-    fn run_drain_loop(&self) -> Result<()> {
-        let clock = RealClock::new();
-        // The time of the next check for a flush, and the last batch when the check was scheduled.
-        let mut check: Option<(Duration, u64)> = None;
-
-        loop {
-            let mut writer = self.writer();
-            if writer.is_closed {
-                return Ok(());
-            } else if writer.bytes >= self.limit {
-                drop(writer);
-                self.free_drained(self.drain()?);
-            } else if std::mem::take(&mut writer.is_base_outdated) {
-                drop(writer);
-                self.refresh_backing()?;
-            } else if !writer.wants_flush() {
-                check = None;
-                drop(self.shared.condvar.wait(writer));
-            } else {
-                let now = clock.monotonic();
-                let (due_at, number) =
-                    *check.get_or_insert((now + IDLE_FLUSH_DELAY, writer.number));
-                if now < due_at {
-                    drop(self.shared.condvar.wait_timeout(writer, due_at - now));
-                    continue;
-                }
-
-                // Flush if no batch has arrived during the delay, or if data has been deleted.
-                check = None;
-                let is_due = writer.number == number || writer.has_deletions;
-                if is_due && self.has_space_to_flush(&writer) {
-                    drop(writer);
-                    self.flush()?;
-                }
-            }
-        }
-    }
-
-    /// Frees the in-memory changes that a drain has written to the backing engine. First waits
-    /// briefly for readers to drop their snapshots of these changes.
-    ///
-    /// The thread that drops the last reference has to free the changes, which takes as long as a
-    /// few hundred point reads. The wait makes it likely that the drain thread pays this cost
-    /// instead of a short read. A long read may outlast the wait, but long reads are not
-    /// latency-sensitive.
-    fn free_drained(&self, drained: CfTrees<Change>) {
-        let mut writer = self.writer();
-        for _ in 0..READER_WAIT_MS {
-            if !drained.are_shared() {
-                break;
-            }
-            // Sleep for 1 ms with the writer lock released. The predicate is always true, so
-            // notifications do not end the sleep early.
-            let waited =
-                self.shared.condvar.wait_timeout_while(writer, Duration::from_millis(1), |_| true);
-            writer = waited.expect("writer lock poisoned").0;
-        }
-        drop(writer);
-    }
-
-    /// Writes all buffered changes to the backing engine as one batch. Returns those changes, so
-    /// that the caller can choose when to free them.
-    fn drain(&self) -> Result<CfTrees<Change>> {
-        let mut lock_keys = self.lock_keys()?;
-        self.check_poison()?;
-
-        // Freeze the buffered changes. New writes go to an empty layer on top of them.
-        let (layer, number) = {
-            let mut writer = self.writer();
-            if writer.bytes == 0 {
-                return Ok(CfTrees::default());
-            }
-            let layer = Arc::new(writer.newest.clone());
-            writer.newest = Layer::on(layer.clone());
-            writer.draining = Some(layer.changes.clone());
-            writer.generation += 1;
-            writer.bytes = 0;
-            (layer, writer.number)
-        };
-        self.shared.condvar.notify_all();
-
-        // Write without the writer lock, so that reads and writes can continue.
-        let result = self.engine.write(batch_of(&layer)).and_then(|()| self.engine.snapshot());
-        *lock_keys = lock_keys.with_changes(&layer.deleted, &layer.changes[LOCK_CF]);
-        let progress = self.engine.progress();
-
-        // Replace the frozen layer with a snapshot of the backing engine, which now contains it.
-        let mut writer = self.writer();
-        let result = result.map(|snapshot| {
-            writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
-            writer.draining = None;
-            if progress.written <= progress.durable {
-                self.last_durable.fetch_max(number, Ordering::Release);
-            }
-            // Publish a new snapshot, because the previous snapshot would keep the drained changes
-            // in memory.
-            self.publish(&writer);
-        });
-        drop(writer);
-        self.shared.condvar.notify_all();
-
-        result.map(|()| layer.changes.clone())
-    }
-
-    /// Makes all earlier writes durable by draining the buffer and then calling `persist` on the
-    /// backing engine.
-    fn persist(&self, persist: fn(&dyn Engine) -> Result<()>) -> Result<()> {
-        let number = self.last_written.load(Ordering::Acquire);
-        self.drain()?;
-        persist(&*self.engine)?;
-        self.last_durable.fetch_max(number, Ordering::Release);
-        Ok(())
-    }
-
-    /// Flushes all earlier writes to SSTs.
-    fn flush(&self) -> Result<()> {
-        let mut writer = self.writer();
-        writer.unflushed = 0;
-        writer.has_deletions = false;
-        drop(writer);
-        self.refresh_backing()?;
-        self.persist(|engine| engine.flush())
-    }
-
-    /// Returns true if the disk has enough free space for a flush. With RocksDB, a flush writes
-    /// the buffered changes to the WAL, and then writes both those changes and the existing
-    /// memtables to SSTs. Running out of space during a flush would poison the engine.
-    fn has_space_to_flush(&self, writer: &Writer) -> bool {
-        let (capacity, available) = disk_space(&self.dir);
-        let needed = 2 * writer.buffered_bytes() + self.engine.statistics().memory_bytes;
-        capacity == 0 || available >= needed + limits::DISK_LAST_RESERVE_BYTES / 2
-    }
-
     /// Returns true if the write buffer is full, so that writes must stall. The buffer normally
     /// holds up to twice `limit` bytes. While a drain is in progress, the changes being drained are
     /// assumed to take up half of that capacity.
@@ -447,12 +310,18 @@ impl Core {
             return Ok(writer);
         }
 
-        let clock = RealClock::new();
+        let clock = &self.env.clock;
         let started_at = clock.monotonic();
         writer.stalls.count += 1;
         while self.is_full(&writer) {
             self.check_poison()?;
-            writer = self.shared.condvar.wait(writer).expect("writer lock poisoned");
+            if self.env.has_threads {
+                writer = self.shared.condvar.wait(writer).expect("writer lock poisoned");
+            } else {
+                drop(writer);
+                self.drain()?;
+                writer = self.writer();
+            }
         }
 
         let waited = clock.monotonic().saturating_sub(started_at);
@@ -595,6 +464,7 @@ impl Core {
         // replaces the backing engine snapshot, so without the mutex an older snapshot could
         // overwrite a newer one.
         let mut lock_keys = self.lock_keys()?;
+        self.write_frozen(&mut lock_keys)?;
         let snapshot = self.engine.snapshot()?;
         if has_new_locks || !lock_keys.is_enabled() {
             *lock_keys = LockKeys::build(&*snapshot)?;
@@ -636,7 +506,12 @@ fn holds_values(cf: ColumnFamily) -> bool {
 }
 
 /// Returns a batch that deletes each key in `range`, or `None` if the range is not small.
-fn delete_each(view: &View, cf: ColumnFamily, range: &KeyRange) -> Result<Option<WriteBatch>> {
+fn delete_each(
+    view: &View,
+    cf: ColumnFamily,
+    range: &KeyRange,
+    keys_max: usize,
+) -> Result<Option<WriteBatch>> {
     let mut iter = view.iter_bounded(cf, range)?;
     let mut batch = WriteBatch::new();
     let mut bytes = 0;
@@ -648,32 +523,12 @@ fn delete_each(view: &View, cf: ColumnFamily, range: &KeyRange) -> Result<Option
             Err(Error::Interrupted) => return Ok(None),
             Err(error) => return Err(error),
         }
-        if batch.len() == SMALL_RANGE_KEYS || bytes > SMALL_RANGE_BYTES {
+        if batch.len() == keys_max || bytes > SMALL_RANGE_BYTES {
             return Ok(None);
         }
         batch.delete(cf, Bytes::copy_from_slice(iter.key()));
         moved = iter.next();
     }
-}
-
-/// Converts a layer's changes into a single write batch for the backing engine.
-fn batch_of(layer: &Layer) -> WriteBatch {
-    let mut batch = WriteBatch::new();
-    for cf in ColumnFamily::ALL {
-        for range in layer.deleted.of(cf) {
-            batch.delete_range(cf, range.clone());
-        }
-        let mut cursor = Cursor::new(&layer.changes[cf], &KeyRange::all());
-        cursor.seek_to_first();
-        while let Some(Entry { key, value: change }) = cursor.entry() {
-            match change.value() {
-                Some(value) => batch.put(cf, key.clone(), value.clone()),
-                None => batch.delete(cf, key.clone()),
-            }
-            cursor.next();
-        }
-    }
-    batch
 }
 
 impl Engine for WriteBuffer {
@@ -700,7 +555,9 @@ impl Engine for WriteBuffer {
     }
 
     fn delete_range(&self, cf: ColumnFamily, range: &KeyRange) -> Result<()> {
-        let batch = delete_each(&self.core.view(), cf, range)?;
+        // The tombstones may take only a small part of the buffer.
+        let keys_max = SMALL_RANGE_KEYS.min(self.core.limit / CHANGE_OVERHEAD / 32);
+        let batch = delete_each(&self.core.view(), cf, range, keys_max)?;
         self.write(batch.unwrap_or_else(|| {
             let mut batch = WriteBatch::new();
             batch.delete_range(cf, range.clone());
@@ -709,7 +566,8 @@ impl Engine for WriteBuffer {
     }
 
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        load::write_or_ingest(self, cf, pairs, |pairs| self.core.ingest(cf, pairs))
+        let bytes_min = load::INGEST_BYTES_MIN.min(2 * self.core.limit);
+        load::write_or_ingest(self, cf, pairs, bytes_min, |pairs| self.core.ingest(cf, pairs))
     }
 
     fn flush(&self) -> Result<()> {
@@ -729,7 +587,7 @@ impl Engine for WriteBuffer {
             let writer = self.core.writer();
             (
                 writer.newest.changes[cf].clone(),
-                writer.draining.as_ref().map(|drained| drained[cf].clone()),
+                writer.draining.as_ref().map(|(layer, _)| layer.changes[cf].clone()),
             )
         };
         let bytes = |tree: &Tree<_>| {
@@ -753,8 +611,10 @@ impl Engine for WriteBuffer {
         self.core.engine.reclaim_space();
     }
 
-    fn finalize_upgrade(&self) -> Result<()> {
-        self.core.engine.finalize_upgrade()
+    fn finalize_upgrade(&self, format: Format) -> Result<()> {
+        self.core.engine.finalize_upgrade(format)?;
+        // Only a new snapshot has the features of the new format.
+        self.core.refresh_backing()
     }
 
     fn statistics(&self) -> Statistics {
@@ -808,6 +668,14 @@ impl Snapshot for View {
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
         let find = || self.layer.value_of(key, version, value_version);
         self.rows.value_of_or(key, version, self.number, find)
+    }
+
+    fn sequence(&self) -> u64 {
+        self.layer.sequence()
+    }
+
+    fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
+        self.layer.since(sequence)
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {

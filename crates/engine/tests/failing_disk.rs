@@ -201,7 +201,7 @@ mod lsm {
     #[test]
     fn migration_survives_crash() {
         let finalize = |engine: &dyn Engine, durable: &mut u32| {
-            engine.finalize_upgrade()?;
+            engine.finalize_upgrade(engine::Format::NEWEST)?;
             write_numbered(engine, *durable)?;
             engine.sync().map(|()| *durable += 1)
         };

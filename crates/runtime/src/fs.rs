@@ -1,4 +1,4 @@
-//! A minimal file system abstraction for logs, snapshots and lock files.
+//! A minimal file system abstraction for SSTs, logs, snapshots and lock files.
 //!
 //! A crash preserves everything written before the last successful [`File::sync`]. Each sector
 //! written since then may be old, new or torn. A file creation, rename or removal is durable once
@@ -18,6 +18,20 @@ pub trait Fs: fmt::Debug + Send + Sync {
 
     /// Opens `path` for reading and writing, creating it if it is missing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
+
+    /// Opens `path` for reading. Fails with `NotFound` if it is missing.
+    fn open_existing(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        if !self.exists(path)? {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        self.open(path)
+    }
+
+    /// Returns the capacity and the free space in bytes of the disk that holds `path`. Returns
+    /// zeros if they are unknown.
+    fn space(&self, _path: &Path) -> (u64, u64) {
+        (0, 0)
+    }
 
     /// Returns true if `path` exists.
     fn exists(&self, path: &Path) -> io::Result<bool>;
@@ -111,8 +125,19 @@ pub trait File: fmt::Debug + Send + Sync {
     /// data.
     fn sync(&self) -> io::Result<()>;
 
+    /// Starts writing the file's dirty pages, to shorten a later [`sync`](File::sync). This makes
+    /// nothing durable.
+    fn start_writeback(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Advises the OS to drop the file's clean pages from the page cache, starting at `offset`.
     fn evict_from(&self, _offset: u64) {}
+}
+
+/// Returns true if `error` means that the process or the system has reached its open-file limit.
+pub fn is_out_of_descriptors(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }
 
 /// A guard that holds a file lock until it is dropped.

@@ -49,7 +49,7 @@ fn releases_can_take_turns_until_upgrade_is_finalized() {
         compare(&*engine.snapshot().unwrap(), &model, &mut rng, &context);
     }
 
-    open_new(dir.path()).unwrap().finalize_upgrade().unwrap();
+    open_new(dir.path()).unwrap().finalize_upgrade(crate::Format::NEWEST).unwrap();
     let is_ours = |path: &Path| {
         let parent = path.parent().unwrap();
         path.ends_with("MANIFEST") || path.ends_with("engine.lock") || parent.ends_with("tables")
@@ -79,7 +79,7 @@ fn migration_rewrites_no_sst() {
     };
     let before = ssts();
     let engine = open_new(dir.path()).unwrap();
-    engine.finalize_upgrade().unwrap();
+    engine.finalize_upgrade(crate::Format::NEWEST).unwrap();
     assert_eq!((count_numbered(&*engine).unwrap(), ssts()), (50, before));
 }
 

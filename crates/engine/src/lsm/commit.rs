@@ -5,31 +5,32 @@
 
 use std::{
     collections::{HashMap, hash_map},
-    fs,
     path::Path,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
 };
 
 use arc_swap::ArcSwap;
-use runtime::{Fs, real::RealFs};
-use types::KeyRange;
+use types::{KeyRange, mutant};
 
 use super::{
     Core, Version,
+    caches::Caches,
     compactor::Compactor,
     files::Files,
-    manifest::{CfManifest, Manifest},
+    manifest::{CfManifest, Manifest, ManifestFile},
     merge,
     planner::temporary_bytes,
     run::{Run, Slice},
     runs::Runs,
     table::Entry,
-    writer::write_tables,
+    writer::{Output, write_tables},
 };
-use crate::{ColumnFamily, Error, Options, PerCf, Poison, Result, fjall};
+use crate::{
+    ColumnFamily, Error, Format, Options, PerCf, Poison, Result, fjall, open::Environment,
+};
 
 /// The file that a process locks while it has the engine open.
 const LOCK_FILE: &str = "engine.lock";
@@ -41,21 +42,17 @@ pub(super) type Conflicts = PerCf<Option<Vec<KeyRange>>>;
 /// State protected by the commit lock.
 pub(super) struct Committer {
     table_dirs: PerCf<String>,
+    manifest: ManifestFile,
     /// The writer of fjall's manifests, while an older release must be able to open the directory.
     fjall: Option<fjall::Manifests>,
     conflicts: Conflicts,
 }
 
 impl Committer {
-    /// Returns true if the manifest can record slices that cover only part of an SST.
-    fn has_slices(&self) -> bool {
-        self.fjall.is_none()
-    }
-
     fn manifest_of(&self, version: &Version) -> Manifest {
         let record = |slice: &Slice| {
             let range = if slice.is_whole() { KeyRange::all() } else { slice.range.clone() };
-            (slice.table.record, range)
+            (slice.table.record.clone(), range)
         };
         Manifest(ColumnFamily::ALL.map(|cf| {
             let runs = version[cf as usize].all().iter();
@@ -68,50 +65,65 @@ impl Committer {
 }
 
 impl Core {
-    pub(super) fn open(dir: &Path, options: &Options) -> Result<Core> {
+    pub(super) fn open(env: &Environment, dir: &Path, options: &Options) -> Result<Core> {
         let failed = |error| Error::io("engine open", dir, error);
-        fs::create_dir_all(dir).map_err(failed)?;
-        let dir = &std::path::absolute(dir).map_err(failed)?;
-        let Some(lock) = RealFs::new().lock(&dir.join(LOCK_FILE)).map_err(failed)? else {
-            return Err(Error::Locked { path: dir.clone(), holder: "another process".to_owned() });
+        env.fs.create_dir_all(dir).map_err(failed)?;
+        let Some(lock) = env.fs.lock(&dir.join(LOCK_FILE)).map_err(failed)? else {
+            return Err(Error::Locked {
+                path: dir.to_owned(),
+                holder: "another process".to_owned(),
+            });
         };
 
-        let (manifest, fjall) = match Manifest::read(dir)? {
-            Some(manifest) => {
-                // A crash may have interrupted `finalize_upgrade`.
-                fjall::remove_metadata(dir, &manifest)?;
-                (manifest, None)
+        let caches = Arc::new(Caches::new(env.fs.clone(), options));
+        let mut file = ManifestFile::new(caches.clone(), dir, options);
+        let is_from_fjall = fjall::exists(&*env.fs, dir)?;
+        let (manifest, format, fjall) = match file.read()? {
+            Some((manifest, format)) => {
+                if is_from_fjall {
+                    // A crash may have interrupted `finalize_upgrade`.
+                    fjall::remove_metadata(dir, &manifest)?;
+                }
+                (manifest, format, None)
             }
-            None if fjall::exists(dir)?
-                || (options.allow_rollback && !Manifest::was_created(dir)) =>
+            None if is_from_fjall
+                || (options.format == Format::Fjall && !file.was_created()?) =>
             {
                 let (manifest, fjall) = fjall::migrate(dir, options)?;
-                (manifest, Some(fjall))
+                (manifest, Format::Fjall, Some(fjall))
             }
-            None => (Manifest::create(dir)?, None),
+            None => {
+                let format = options.format.max(Format::Slices);
+                (file.create(format)?, format, None)
+            }
         };
 
-        let files = Files::new(dir, manifest.0.each_ref().map(|cf| &*cf.table_dir), options);
+        let files = Files::new(caches, dir, &manifest, &Options { format, ..*options });
         let mut version = ColumnFamily::ALL.map(|_| Runs::new(Vec::new()));
         for cf in ColumnFamily::ALL {
             version[cf as usize] = open_runs(&files, cf, &manifest.0[cf as usize])?;
         }
-        files.delete_orphans()?;
+        files.reconcile()?;
+        file.delete_unused_checkpoints()?;
 
         let table_dirs = manifest.0.map(|cf| cf.table_dir);
         let core = Core {
-            dir: dir.clone(),
+            dir: dir.to_owned(),
             files,
             current: ArcSwap::from_pointee(version.clone()),
-            committer: Mutex::new(Committer { table_dirs, fjall, conflicts: PerCf::default() }),
-            compactor: Compactor::new(options),
+            committer: Mutex::new(Committer {
+                table_dirs,
+                manifest: file,
+                fjall,
+                conflicts: PerCf::default(),
+            }),
+            compactor: Compactor::new(env, options),
             poison: Poison::default(),
-            has_slices: AtomicBool::new(false),
             tables: ArcSwap::default(),
             headroom: AtomicU64::new(0),
             _lock: lock,
         };
-        core.publish(&core.committer(), version);
+        core.publish(version);
         Ok(core)
     }
 
@@ -130,23 +142,37 @@ impl Core {
 
         let mut version = Version::clone(&self.current.load());
         edit(&mut version, &mut committer.conflicts)?;
-        if !committer.has_slices() {
+        if !self.has_slices() {
             for cf in ColumnFamily::ALL {
                 self.rewrite_partial_slices(cf, &mut version[cf as usize])?;
             }
         }
 
+        if mutant!("engine_deletes_ssts_before_manifest") {
+            self.unlink_tables_outside(&version);
+        }
         let manifest = committer.manifest_of(&version);
         let written = match &mut committer.fjall {
             Some(fjall) => fjall.write(&manifest),
-            None => manifest.write(&self.dir),
+            None => committer.manifest.write(&manifest, self.files.format()),
         };
         // The manifest may be on disk despite the error. Poison the engine while `version` still
         // refers to the new SSTs, so that they are not deleted.
         written.map_err(|error| self.poison.set(error))?;
 
-        self.publish(&committer, version);
+        self.publish(version);
         Ok(())
+    }
+
+    /// Deletes the current SSTs that `version` lacks. Only a mutant does this.
+    fn unlink_tables_outside(&self, version: &Version) {
+        for (old, new) in self.version().iter().zip(version) {
+            for Slice { table, .. } in old.slices() {
+                if !new.slices().any(|kept| Arc::ptr_eq(&kept.table, table)) {
+                    self.files.caches.descriptors.remove_unused(table.path());
+                }
+            }
+        }
     }
 
     /// Adds new SSTs to a version as its newest data. Must be called by an edit in `commit`.
@@ -157,7 +183,7 @@ impl Core {
         slices: Vec<Slice>,
     ) -> Result<()> {
         let bytes_min = self.files.options.sst_bytes / 64;
-        let filled = runs.add(slices, bytes_min, self.has_slices.load(Ordering::Relaxed))?;
+        let filled = runs.add(slices, bytes_min, self.has_slices())?;
         for conflicts in conflicts.iter_mut() {
             conflicts.extend_from_slice(&filled);
         }
@@ -175,7 +201,7 @@ impl Core {
         ranges: &[KeyRange],
         seqno: u64,
     ) -> Result<()> {
-        if self.has_slices.load(Ordering::Relaxed) {
+        if self.has_slices() {
             for range in ranges {
                 runs.delete_range(range);
             }
@@ -189,7 +215,8 @@ impl Core {
             Ok(entry) if entry.is_tombstone() => None,
             entry => Some(entry.map(|entry| Entry::new_tombstone(entry.key.user_key, seqno))),
         });
-        let slices = write_tables(&self.files, cf, tombstones, self.files.options.sst_bytes)?;
+        let slices =
+            write_tables(&self.files, Output::upper(cf, self.files.options.sst_bytes), tombstones)?;
         runs.push(slices);
         Ok(())
     }
@@ -199,24 +226,30 @@ impl Core {
     fn rewrite_partial_slices(&self, cf: ColumnFamily, runs: &mut Runs) -> Result<()> {
         for run in runs.all().to_vec() {
             for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
-                let input = [Run { id: run.id, slices: [slice.clone()].into() }];
+                let input = [Run::new(run.id, [slice.clone()])];
                 let entries = merge::scan(&input, &slice.range);
-                let output = write_tables(&self.files, cf, entries, u64::MAX)?;
+                let output = write_tables(&self.files, Output::upper(cf, u64::MAX), entries)?;
                 runs.replace(&(run.id..=run.id), &slice.range, &output);
             }
         }
         Ok(())
     }
 
-    fn publish(&self, committer: &Committer, version: Version) {
-        let has_slices = committer.has_slices();
-        self.tables.store(Arc::new(version.each_ref().map(Runs::statistics)));
-        let headroom = |runs: &Runs| {
-            let bytes = runs.slices().map(|slice| slice.table.file_bytes).sum();
-            temporary_bytes(runs.all(), &KeyRange::all(), bytes, has_slices, &self.files.options)
-        };
-        self.headroom.store(version.iter().map(headroom).sum(), Ordering::Relaxed);
-        self.has_slices.store(has_slices, Ordering::Relaxed);
+    /// Makes `version` current. The caller must hold the commit lock.
+    fn publish(&self, version: Version) {
+        let tables = version.each_ref().map(Runs::statistics);
+        let is_upgraded = self.files.format() >= Format::Compressed;
+        let has_legacy_ssts = tables.iter().any(|tables| tables.legacy_ssts > 0);
+        self.files.caches.divide(has_legacy_ssts || !is_upgraded, is_upgraded);
+
+        let has_slices = self.has_slices();
+        let headroom = version.iter().zip(&tables).map(|(runs, tables)| {
+            let all = KeyRange::all();
+            temporary_bytes(runs.all(), &all, tables.file_bytes, has_slices, &self.files.options)
+        });
+        self.headroom.store(headroom.sum(), Ordering::Relaxed);
+
+        self.tables.store(Arc::new(tables));
         self.current.store(Arc::new(version));
         self.compactor.notify();
     }
@@ -232,26 +265,36 @@ impl Core {
         self.committer().conflicts[cf as usize] = None;
     }
 
-    /// Deletes the replaced SSTs that nothing reads. Returns true if others remain.
+    /// Deletes some of the replaced SSTs that nothing reads. Returns true if there were any.
     pub(super) fn delete_replaced_files(&self) -> bool {
-        let remaining = self.files.delete_unused(|| self.poison.check().is_ok());
-        let live: u64 = self.tables.load().iter().map(|tables| tables.ssts).sum();
-        remaining as u64 > live
+        self.files.delete_unused(|| self.poison.check().is_ok())
     }
 
-    /// Switches from fjall's manifests to the engine's own.
-    pub(super) fn finalize_upgrade(&self) -> Result<()> {
+    /// Returns true if some SSTs are not part of the current version.
+    pub(super) fn has_replaced_files(&self) -> bool {
+        self.files.count() > self.tables.load().iter().map(|tables| tables.ssts).sum()
+    }
+
+    /// Switches to `format`, unless the engine already uses it or a newer one.
+    pub(super) fn finalize_upgrade(&self, format: Format) -> Result<()> {
         let mut committer = self.committer();
-        if committer.fjall.take().is_some() {
-            let version = Version::clone(&self.current.load());
-            let manifest = committer.manifest_of(&version);
-            // Poison the engine before releasing the lock. Otherwise, another commit could succeed
-            // while it is unknown which manifest the next open will find.
-            manifest.write(&self.dir).map_err(|error| self.poison.set(error))?;
-            self.publish(&committer, version);
-            fjall::remove_metadata(&self.dir, &manifest)?;
-            tracing::info!(dir = %self.dir.display(), "storage engine migration finalized");
+        if format <= self.files.format() {
+            return Ok(());
         }
+
+        // Poison the engine before releasing the lock. Otherwise, another commit could succeed
+        // while it is unknown which manifest the next open will find.
+        self.poison.check()?;
+        let version = Version::clone(&self.current.load());
+        let manifest = committer.manifest_of(&version);
+        committer.manifest.write(&manifest, format).map_err(|error| self.poison.set(error))?;
+        self.files.set_format(format);
+        self.publish(version);
+
+        if committer.fjall.take().is_some() {
+            fjall::remove_metadata(&self.dir, &manifest)?;
+        }
+        tracing::info!(dir = %self.dir.display(), ?format, "storage engine migration finalized");
         Ok(())
     }
 }
@@ -264,7 +307,9 @@ fn open_runs(files: &Files, cf: ColumnFamily, manifest: &CfManifest) -> Result<R
         for (record, range) in run {
             let table = match tables.entry(record.id) {
                 hash_map::Entry::Occupied(open) => open.into_mut(),
-                hash_map::Entry::Vacant(unopened) => unopened.insert(files.open(cf, *record)?),
+                hash_map::Entry::Vacant(unopened) => {
+                    unopened.insert(files.add(cf, record.clone())?)
+                }
             };
             slices.extend(Slice::whole(table.clone()).clip(range));
         }

@@ -1,37 +1,34 @@
-//! Runs compactions in the background, one step at a time.
-//!
-//! A step merges the start of a job's key range into about one SST and commits the result. The
-//! commit narrows the input slices, and each input SST is deleted when its last slice is gone. A
-//! compaction of any size therefore needs little temporary space, can be interrupted by a more
-//! urgent one, and keeps its progress in a crash.
+//! Schedules the steps of compactions (`step.rs`), and delays flushes that outrun them.
 
 use std::{
-    ops::RangeInclusive,
     sync::{
-        Condvar, Mutex, MutexGuard, OnceLock,
+        Arc, Condvar, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use runtime::{
-    Clock as _,
-    real::{RealClock, disk_space},
-};
-use types::{KeyRange, limits};
+use runtime::Clock;
+use types::{KeyRange, limits, sometimes};
 
 use super::{
     Core,
-    merge::Merge,
-    planner::{
-        Conditions, Job, Load, Plan, Planner, SMALL_OUTPUT_BYTES, WHOLE_TABLE_STEP_SSTS,
-        upper_runs_max,
-    },
-    run::{Run, Slice, subtract},
-    runs::{self, BOTTOM},
-    writer::write_tables,
+    planner::{Conditions, Job, Load, Plan, Planner, upper_runs_max},
+    step::{Merged, Width},
 };
-use crate::{ColumnFamily, Error, Listener, Options, PerCf, Result, successor};
+use crate::{ColumnFamily, Error, Format, Listener, Options, PerCf, Result, open::Environment};
+
+/// The maximum number of column families to compact at once. Only two of them hold much data.
+/// Further threads help with the steps of those.
+pub(super) const LEAD_THREADS_MAX: usize = 2;
+
+/// Planning and committing a step visit every slice. A step therefore has one part per this many
+/// SSTs, until it is large enough to hide that cost.
+const SSTS_PER_PART: u64 = 256;
+const BATCHED_BYTES_MAX: u64 = 128 << 20;
+
+/// A quiet engine converts one legacy SST per interval, which leaves the disk to readers.
+const CONVERSION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The engine counts as quiet once it has not flushed a full write buffer for this long.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
@@ -44,7 +41,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of the background compactions.
 pub(super) struct Compactor {
-    planners: PerCf<Mutex<Planner>>,
+    lanes: PerCf<Mutex<Lane>>,
     state: Mutex<State>,
     changed: Condvar,
     is_closed: AtomicBool,
@@ -52,7 +49,15 @@ pub(super) struct Compactor {
     pub(super) reserve: AtomicU64,
     /// Called after each step, so that the write buffer can release the replaced SSTs.
     pub(super) listener: OnceLock<Listener>,
-    clock: RealClock,
+    clock: Arc<dyn Clock>,
+    pub(super) has_threads: bool,
+}
+
+/// The compactions of one column family. They run one step at a time.
+struct Lane {
+    planner: Planner,
+    /// The output of a step that is waiting for its commit.
+    merged: Vec<Merged>,
 }
 
 struct State {
@@ -64,6 +69,10 @@ struct State {
     is_paused: bool,
     /// The number of committed steps in each column family.
     steps: PerCf<u64>,
+    /// The number of threads that the next step may start.
+    spare_threads: usize,
+    /// The earliest time for the next conversion of a legacy SST.
+    convert_at: Duration,
 }
 
 /// The result of an attempt to run a step, in ascending order of significance.
@@ -74,32 +83,27 @@ pub(super) enum Step {
     Done,
 }
 
-/// The uncommitted result of a step.
-pub(super) struct Merged {
-    /// The IDs of the merged runs.
-    runs: RangeInclusive<u64>,
-    /// The merged keys.
-    range: KeyRange,
-    output: Vec<Slice>,
-}
-
 impl Compactor {
-    pub(super) fn new(options: &Options) -> Compactor {
-        let clock = RealClock::new();
+    pub(super) fn new(env: &Environment, options: &Options) -> Compactor {
+        let clock = env.clock.clone();
+        let lane = |cf| Mutex::new(Lane { planner: Planner::new(cf, options), merged: Vec::new() });
         let busy_until = clock.monotonic() + QUIET_AFTER;
         Compactor {
-            planners: ColumnFamily::ALL.map(|cf| Mutex::new(Planner::new(cf, options))),
+            lanes: ColumnFamily::ALL.map(lane),
             state: Mutex::new(State {
                 events: 0,
                 busy_until,
                 is_paused: false,
                 steps: PerCf::default(),
+                spare_threads: options.worker_threads.saturating_sub(LEAD_THREADS_MAX),
+                convert_at: Duration::ZERO,
             }),
             changed: Condvar::new(),
             is_closed: AtomicBool::new(false),
             reserve: AtomicU64::new(limits::DISK_COMPACTION_RESERVE_BYTES),
             listener: OnceLock::new(),
             clock,
+            has_threads: env.has_threads,
         }
     }
 
@@ -124,6 +128,31 @@ impl Compactor {
         }
     }
 
+    /// Returns the current load, and the time until the engine becomes quiet.
+    fn load(&self) -> (Load, Duration) {
+        let busy_for = self.state().busy_until.saturating_sub(self.clock.monotonic());
+        (if busy_for.is_zero() { Load::Quiet } else { Load::Busy }, busy_for)
+    }
+
+    /// Returns true at most once per [`CONVERSION_INTERVAL`].
+    fn take_conversion_permit(&self) -> bool {
+        let now = self.clock.monotonic();
+        let mut state = self.state();
+        let is_due = now >= state.convert_at;
+        if is_due {
+            state.convert_at = now + CONVERSION_INTERVAL;
+        }
+        is_due
+    }
+
+    pub(super) fn on_step_committed(&self, cf: ColumnFamily) {
+        self.state().steps[cf as usize] += 1;
+        self.notify();
+        if let Some(listener) = self.listener.get() {
+            listener();
+        }
+    }
+
     #[cfg(test)]
     pub(super) fn steps(&self, cf: ColumnFamily) -> u64 {
         self.state().steps[cf as usize]
@@ -135,7 +164,7 @@ impl Compactor {
         self.notify();
     }
 
-    fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }
 
@@ -154,16 +183,14 @@ impl Core {
     pub(super) fn run_compactions(&self) {
         let compactor = &self.compactor;
         while !compactor.is_closed() {
-            let (events, busy_for) = {
-                let state = compactor.state();
-                (state.events, state.busy_until.saturating_sub(compactor.clock.monotonic()))
-            };
-            let load = if busy_for.is_zero() { Load::Quiet } else { Load::Busy };
+            let events = compactor.state().events;
+            let (load, busy_for) = compactor.load();
 
             // An error poisons the engine, which then reports it from every call.
             let Ok(step) = self.checked(|| self.compact_each_cf(load)) else { break };
-            let has_replaced_files = self.delete_replaced_files();
-            self.files.trim_summaries();
+            let has_deleted = self.delete_replaced_files();
+            let has_replaced_files = self.has_replaced_files();
+            let is_converting = ColumnFamily::ALL.into_iter().any(|cf| self.needs_conversion(cf));
 
             // Continue immediately after a step. Otherwise sleep until the next event or the
             // timeout.
@@ -171,9 +198,11 @@ impl Core {
             state.is_paused = step == Step::NoSpace;
             let timeout = match step {
                 Step::Done => continue,
+                _ if has_deleted => continue,
                 _ if has_replaced_files => POLL_INTERVAL,
                 Step::NoSpace => RETRY_INTERVAL,
                 Step::NothingDue if load == Load::Busy => busy_for,
+                Step::NothingDue if is_converting => CONVERSION_INTERVAL,
                 Step::NothingDue => Duration::MAX,
             };
             compactor.wait(state, timeout, |state| state.events == events);
@@ -182,79 +211,139 @@ impl Core {
 
     /// Runs one step in each column family that no other thread is compacting.
     pub(super) fn compact_each_cf(&self, load: Load) -> Result<Step> {
+        self.for_each_free_lane(|cf, lane| self.run_planned_step(cf, lane, load))
+    }
+
+    /// Runs half a step in each column family: either its merge or its commit.
+    pub(super) fn advance_each_cf(&self) -> Result<Step> {
+        let (load, _) = self.compactor.load();
+        self.for_each_free_lane(|cf, lane| self.advance(cf, lane, load))
+    }
+
+    fn for_each_free_lane(
+        &self,
+        work: impl Fn(ColumnFamily, &mut Lane) -> Result<Step>,
+    ) -> Result<Step> {
         let mut step = Step::NothingDue;
         for cf in ColumnFamily::ALL {
-            if let Ok(mut planner) = self.compactor.planners[cf as usize].try_lock() {
-                step = step.max(self.run_planned_step(cf, &mut planner, load)?);
+            if let Ok(mut lane) = self.compactor.lanes[cf as usize].try_lock() {
+                step = step.max(work(cf, &mut lane)?);
             }
         }
         Ok(step)
     }
 
-    fn run_planned_step(
+    fn run_planned_step(&self, cf: ColumnFamily, lane: &mut Lane, load: Load) -> Result<Step> {
+        let step = self.advance(cf, lane, load)?;
+        if lane.merged.is_empty() { Ok(step) } else { self.advance(cf, lane, load) }
+    }
+
+    /// Commits the lane's merged step. If there is none, plans and merges the next step.
+    fn advance(&self, cf: ColumnFamily, lane: &mut Lane, load: Load) -> Result<Step> {
+        let step = if lane.merged.is_empty() {
+            self.with_width(|width| self.merge_planned(cf, lane, load, width))
+        } else {
+            self.commit_step(cf, &std::mem::take(&mut lane.merged)).map(|()| Step::Done)
+        };
+        if matches!(step, Err(Error::DiskFull { .. })) {
+            lane.planner.abandon();
+        }
+        unless_retryable(step)
+    }
+
+    fn merge_planned(
         &self,
         cf: ColumnFamily,
-        planner: &mut Planner,
+        lane: &mut Lane,
         load: Load,
+        width: Width,
     ) -> Result<Step> {
-        let version = self.version();
-        let has_slices = self.has_slices.load(Ordering::Relaxed);
-        let runs = &version[cf as usize];
-        let spare_bytes = self.spare_bytes();
-        let plan = planner.next(Conditions { runs, load, spare_bytes, has_slices })?;
-        drop(version);
-        let step = match plan {
-            Plan::Run(job) => self.run_step(cf, job)?,
-            Plan::Incomplete => return Ok(Step::Done),
+        let wants_conversion = load == Load::Quiet && self.needs_conversion(cf);
+        let plan = lane.planner.next(Conditions {
+            runs: &self.version()[cf as usize],
+            load,
+            spare_bytes: self.spare_bytes(),
+            has_slices: self.has_slices(),
+            may_convert: wants_conversion && self.compactor.take_conversion_permit(),
+            step_ssts: width.parts,
+        })?;
+
+        match plan {
+            Plan::Run(job) => lane.merged = self.merge_step(cf, job, width)?,
+            Plan::Incomplete => {}
             Plan::NoSpace => return Ok(Step::NoSpace),
             Plan::NothingDue => return Ok(Step::NothingDue),
-        };
-        if step == Step::NoSpace {
-            planner.abandon();
         }
-        Ok(step)
+        Ok(Step::Done)
+    }
+
+    fn needs_conversion(&self, cf: ColumnFamily) -> bool {
+        self.files.format() >= Format::Compressed && self.tables.load()[cf as usize].legacy_ssts > 0
+    }
+
+    /// Calls `work` with the width of the next step, and reserves its threads meanwhile.
+    fn with_width<T>(&self, work: impl FnOnce(Width) -> T) -> T {
+        // The headroom covers one part. Each further part needs more disk space.
+        let sst_bytes = self.files.options.sst_bytes;
+        let spare_bytes = self.spare_bytes().saturating_sub(self.headroom.load(Ordering::Relaxed));
+        let affordable = spare_bytes / (2 * sst_bytes);
+        let batched = (self.files.count() / SSTS_PER_PART).min(BATCHED_BYTES_MAX / sst_bytes);
+
+        let mut state = self.compactor.state();
+        let helpers = affordable.min(state.spare_threads as u64) as usize;
+        state.spare_threads -= helpers;
+        drop(state);
+
+        let threads = 1 + helpers;
+        let result = work(Width { parts: threads.max(batched.min(affordable) as usize), threads });
+        self.compactor.state().spare_threads += helpers;
+        result
     }
 
     /// Returns the free disk space that compactions may use.
-    fn spare_bytes(&self) -> u64 {
-        match disk_space(&self.dir) {
+    pub(super) fn spare_bytes(&self) -> u64 {
+        match self.files.fs().space(&self.dir) {
             (0, _) => u64::MAX,
             (_, free) => free.saturating_sub(self.compactor.reserve.load(Ordering::Relaxed)),
         }
     }
 
-    /// Merges all runs of every column family on the calling thread.
+    /// Merges all runs of every column family, and returns when that is done.
     pub(super) fn compact_all(&self) -> Result<()> {
         for cf in ColumnFamily::ALL {
-            let job = Job::all_runs(&self.version()[cf as usize], &KeyRange::all());
-            let Some(mut job) = job else { continue };
-            let planner = &self.compactor.planners[cf as usize];
-            let mut planner = planner.lock().expect("planner lock poisoned");
-
-            let mut step = if self.spare_bytes() < self.headroom.load(Ordering::Relaxed) {
-                Step::NoSpace
-            } else {
-                Step::Done
-            };
-            while step == Step::Done {
-                step = self.checked(|| {
-                    let step = self.run_step(cf, &mut job)?;
-                    // Keep up with concurrent flushes, which would otherwise stall.
-                    if step == Step::Done && !job.range.is_empty() {
-                        self.run_planned_step(cf, &mut planner, Load::Busy)?;
-                    }
-                    Ok(step)
-                })?;
-                self.delete_replaced_files();
-            }
-
-            drop(planner);
+            let step = self.checked(|| unless_retryable(self.compact_cf(cf)));
             self.compactor.notify();
-            if step == Step::NoSpace {
+            if step? == Step::NoSpace {
                 return Err(Error::DiskFull { path: self.dir.clone() });
             }
         }
         Ok(())
+    }
+
+    fn compact_cf(&self, cf: ColumnFamily) -> Result<Step> {
+        let job = Job::all_runs(&self.version()[cf as usize], &KeyRange::all());
+        let Some(mut job) = job else { return Ok(Step::NothingDue) };
+        let mut lane = self.compactor.lanes[cf as usize].lock().expect("planner lock poisoned");
+        if self.spare_bytes() < self.headroom.load(Ordering::Relaxed) {
+            return Ok(Step::NoSpace);
+        }
+        if !lane.merged.is_empty() {
+            self.advance(cf, &mut lane, Load::Busy)?;
+        }
+
+        loop {
+            let merged = self.with_width(|width| self.merge_step(cf, &mut job, width))?;
+            if merged.is_empty() {
+                return Ok(Step::Done);
+            }
+            self.commit_step(cf, &merged)?;
+
+            // Keep up with concurrent flushes, which would otherwise stall.
+            if !job.range.is_empty() {
+                self.run_planned_step(cf, &mut lane, Load::Busy)?;
+            }
+            self.delete_replaced_files();
+        }
     }
 
     /// Delays a flush while a column family has far more runs than its limit. Each excess run makes
@@ -276,113 +365,25 @@ impl Core {
             if (0..excess.len()).all(has_waited) || state.is_paused || self.compactor.is_closed() {
                 return Ok(());
             }
-            self.compactor.wait(state, POLL_INTERVAL, |state| state.events == events);
-        }
-    }
 
-    /// Runs the next step of `job`. The caller must hold the planner of `cf`.
-    fn run_step(&self, cf: ColumnFamily, job: &mut Job) -> Result<Step> {
-        let inputs = self.begin_step(cf)[cf as usize].select(&job.runs).to_vec();
-        let step = self.merge_and_commit(cf, &inputs, job);
-        self.end_step(cf);
-
-        match step {
-            // A step that fails before its commit has changed nothing, so it can be retried.
-            Err(Error::DiskFull { .. }) => Ok(Step::NoSpace),
-            Err(Error::Interrupted) => Ok(Step::NothingDue),
-            step => step,
-        }
-    }
-
-    /// Merges the start of the job's range, commits the result, and advances `job` past it.
-    fn merge_and_commit(&self, cf: ColumnFamily, inputs: &[Run], job: &mut Job) -> Result<Step> {
-        let Some(mut range) = runs::span(inputs, &job.range) else { return Ok(Step::NothingDue) };
-        if !self.has_slices.load(Ordering::Relaxed) {
-            // The commit would rewrite the rest of these slices anyway, so merge them.
-            let newer = inputs[1..].iter().flat_map(|run| run.slices_in(&range));
-            let end = newer.map(|slice| slice.range.end.clone()).max();
-            range.end = range.end.max(end.unwrap_or_default());
-        }
-
-        let merged = self.merge_start(cf, inputs, range)?;
-        self.commit_step(cf, &merged)?;
-        job.range.start = merged.range.end;
-        Ok(Step::Done)
-    }
-
-    /// Merges the start of `range` into new SSTs. Fails with `DiskFull` if they do not fit.
-    pub(super) fn merge_start(
-        &self,
-        cf: ColumnFamily,
-        inputs: &[Run],
-        range: KeyRange,
-    ) -> Result<Merged> {
-        let has_slices = self.has_slices.load(Ordering::Relaxed);
-        let sst_bytes = self.files.options.sst_bytes;
-        let input_bytes = runs::size(inputs, &range)?.bytes;
-        let (step_bytes, file_bytes) = if !has_slices {
-            (WHOLE_TABLE_STEP_SSTS * sst_bytes, sst_bytes)
-        } else if input_bytes <= sst_bytes / 2 * 3 {
-            // Write a slightly larger SST, rather than leave a small one at the end.
-            (2 * sst_bytes, u64::MAX)
-        } else {
-            (sst_bytes.min(input_bytes / 2), u64::MAX)
-        };
-
-        let mut merge = Merge::uncached(inputs, &range)?;
-        // No older entry can exist below the bottom run, so its tombstones have nothing to hide.
-        let keeps_tombstones = inputs[0].id != BOTTOM;
-        let mut written = 0;
-        let mut merged_to = range.end.clone();
-        let mut is_full = false;
-        let mut check_space_at = SMALL_OUTPUT_BYTES;
-
-        let entries = std::iter::from_fn(|| {
-            while !is_full {
-                if self.compactor.is_closed() {
-                    return Some(Err(Error::Interrupted));
-                }
-                let entry = match merge.advance().transpose()? {
-                    Ok(entry) if entry.is_tombstone() && !keeps_tombstones => continue,
-                    Ok(entry) => entry,
-                    error => return Some(error),
-                };
-
-                written += (entry.key.user_key.len() + entry.value.len()) as u64;
-                if written > check_space_at {
-                    check_space_at = written + SMALL_OUTPUT_BYTES;
-                    if self.spare_bytes() < entry.value.len() as u64 + SMALL_OUTPUT_BYTES {
-                        return Some(Err(Error::DiskFull { path: self.dir.clone() }));
-                    }
-                }
-                is_full = written >= step_bytes;
-                if is_full && merge.entry().is_some() {
-                    merged_to = successor(&entry.key.user_key);
-                }
-                return Some(Ok(entry));
+            if self.compactor.has_threads {
+                self.compactor.wait(state, POLL_INTERVAL, |state| state.events == events);
+                continue;
             }
-            None
-        });
-        let output = write_tables(&self.files, cf, entries, file_bytes)?;
-        let runs = inputs[0].id..=inputs[inputs.len() - 1].id;
-        Ok(Merged { runs, range: KeyRange::new(range.start, merged_to), output })
-    }
-
-    /// Replaces the inputs of a step with its output, except where other commits have changed the
-    /// inputs in the meantime.
-    pub(super) fn commit_step(&self, cf: ColumnFamily, merged: &Merged) -> Result<()> {
-        self.commit(|version, conflicts| {
-            let conflicts = conflicts[cf as usize].take().unwrap_or_default();
-            for part in subtract(&merged.range, conflicts) {
-                version[cf as usize].replace(&merged.runs, &part, &merged.output);
+            drop(state);
+            sometimes!("engine delays a flush for compactions");
+            if self.compact_each_cf(Load::Busy)? != Step::Done {
+                return Ok(());
             }
-            Ok(())
-        })?;
-        self.compactor.state().steps[cf as usize] += 1;
-        self.compactor.notify();
-        if let Some(listener) = self.compactor.listener.get() {
-            listener();
         }
-        Ok(())
+    }
+}
+
+/// Filters out the errors of a step that has changed nothing, and can therefore be retried.
+fn unless_retryable(step: Result<Step>) -> Result<Step> {
+    match step {
+        Err(Error::DiskFull { .. }) => Ok(Step::NoSpace),
+        Err(Error::Interrupted) => Ok(Step::NothingDue),
+        step => step,
     }
 }

@@ -1,10 +1,9 @@
 //! Finds key ranges in which tombstones or small new values hide a large share of the data.
 //!
 //! The size of the upper runs does not reveal such garbage, because the entries that hide it are
-//! small. Only new entries can create it, so each SST is checked once per change of load.
+//! small. Only new entries can create it, so each SST is checked at most once per [`Load`].
 
-use std::collections::HashSet;
-
+use rustc_hash::{FxHashMap, FxHashSet};
 use types::KeyRange;
 
 use super::{
@@ -25,10 +24,10 @@ const CHEAP_RANGE_BYTES: u64 = 64 << 10;
 pub(super) struct GarbageFinder {
     /// The ranges to examine, in descending order.
     suspects: Vec<KeyRange>,
-    /// The SSTs whose ranges have been added to `suspects`.
-    checked: HashSet<u64>,
-    /// The load under which the SSTs were checked.
-    load: Option<Load>,
+    /// The SSTs whose ranges have been added to `suspects`, with the load at that time.
+    checked: FxHashMap<u64, Load>,
+    /// Whether `suspects` is left over from a check under [`Load::Quiet`].
+    has_quiet_suspects: bool,
     /// Whether the last check skipped SSTs that have no summary yet.
     is_behind: bool,
 }
@@ -36,14 +35,21 @@ pub(super) struct GarbageFinder {
 impl GarbageFinder {
     /// Returns the next range with enough garbage, or `None` if there is none.
     pub(super) fn next(&mut self, runs: &Runs, load: Load) -> Result<Option<KeyRange>> {
+        if load == Load::Busy && self.has_quiet_suspects {
+            // The remaining suspects only get the weaker check, so their SSTs need another one.
+            self.checked.retain(|_, checked_under| *checked_under == Load::Busy);
+            self.has_quiet_suspects = false;
+        }
         if self.suspects.is_empty() {
             self.check_new_tables(runs, load)?;
         }
         while let Some(range) = self.suspects.pop() {
             if has_garbage(runs, &range, load)? {
+                self.has_quiet_suspects = load == Load::Quiet && self.has_suspects();
                 return Ok(Some(range));
             }
         }
+        self.has_quiet_suspects = false;
         Ok(None)
     }
 
@@ -59,17 +65,13 @@ impl GarbageFinder {
 
     /// Makes the finder check all SSTs again, because a range that it returned was not compacted.
     pub(super) fn forget(&mut self) {
-        self.load = None;
+        self.checked.clear();
     }
 
     fn check_new_tables(&mut self, runs: &Runs, load: Load) -> Result<()> {
-        let mut checked = std::mem::take(&mut self.checked);
-        if self.load.replace(load) != Some(load) {
-            checked.clear();
-        }
-
+        let checked = std::mem::take(&mut self.checked);
         let mut has_scanned = false;
-        let mut skipped = HashSet::new();
+        let mut skipped = FxHashSet::default();
         for run in runs.all() {
             for slice in run.slices.iter() {
                 let table = &slice.table;
@@ -77,10 +79,15 @@ impl GarbageFinder {
                 if run.id == BOTTOM && table.size().tombstones == 0 {
                     continue;
                 }
-                self.checked.insert(id);
-                if checked.contains(&id) {
+
+                // A quiet engine tolerates less garbage, so its check also holds for a busy one.
+                if let Some(&earlier) = checked.get(&id)
+                    && (earlier == Load::Quiet || load == Load::Busy)
+                {
+                    self.checked.insert(id, earlier);
                     continue;
                 }
+                self.checked.insert(id, load);
 
                 // A migrated SST must be scanned first. Scan one per call, so that compactions can
                 // run in between.
@@ -99,7 +106,7 @@ impl GarbageFinder {
             }
         }
 
-        self.checked.retain(|id| !skipped.contains(id));
+        self.checked.retain(|id, _| !skipped.contains(id));
         self.is_behind = !skipped.is_empty();
         self.suspects.sort_by(|a, b| (&b.start, &b.end).cmp(&(&a.start, &a.end)));
         self.suspects.dedup();

@@ -1,28 +1,36 @@
 //! The manifest, which lists the slices of all column families.
 //!
 //! The manifest is one file that each commit replaces atomically. A flush is therefore atomic
-//! across column families. docs/internals/formats.md describes the encoding.
+//! across column families, and a damaged manifest is never mistaken for a torn write. A large
+//! manifest refers to a checkpoint file for the slices that have not changed, so a commit writes
+//! little however many SSTs there are. docs/internals/formats.md describes the encoding.
 //!
-//! Until the upgrade of an older directory is finalized, the engine writes fjall's manifests
-//! instead (`fjall.rs`).
+//! In [`Format::Fjall`], the engine writes fjall's manifests instead (`fjall.rs`).
 
-use std::{fs, path::Path};
+mod encoding;
 
-use runtime::{Fs, real::RealFs};
-use types::{
-    KeyRange,
-    codec::{self, DecodeError, Reader, Writer},
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
 };
 
-use super::table::TableRecord;
-use crate::{ColumnFamily, Error, PerCf, Result};
+use runtime::Fs;
+use types::{KeyRange, codec::DecodeError, mutant, sometimes};
+
+use self::encoding::Checkpoint;
+use super::{caches::Caches, table::TableRecord};
+use crate::{ColumnFamily, Error, Format, Options, PerCf, Result};
 
 const FILE: &str = "MANIFEST";
+
+/// A checkpoint's name is this prefix and its number.
+const CHECKPOINT_PREFIX: &str = "MANIFEST-";
 
 /// The parent of the SST directories of an engine that was not migrated from fjall.
 const TABLES_DIR: &str = "tables";
 
-const RECORD_VERSION: u8 = 1;
+/// A manifest of up to this many blocks is cheap enough to write without a new checkpoint.
+const SMALL_MANIFEST_BLOCKS: usize = 4;
 
 /// The contents of a manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,143 +43,156 @@ pub(crate) struct CfManifest {
     pub(crate) table_dir: String,
     /// The runs, oldest first. Each slice is an SST and its visible key range. A slice that covers
     /// its whole SST has the range [`KeyRange::all`].
-    pub(crate) runs: Vec<Vec<(TableRecord, KeyRange)>>,
+    pub(crate) runs: Vec<Vec<SliceRecord>>,
 }
 
-impl Manifest {
-    /// Reads the manifest in `dir`. Returns `None` if there is none.
-    pub(super) fn read(dir: &Path) -> Result<Option<Manifest>> {
-        let fs = RealFs::new();
-        let path = dir.join(FILE);
+type SliceRecord = (TableRecord, KeyRange);
+
+/// Reads and writes the manifest and its checkpoint.
+pub(super) struct ManifestFile {
+    caches: Arc<Caches>,
+    dir: PathBuf,
+    small_bytes: usize,
+    checkpoint: Checkpoint,
+    /// The bytes to spend on manifests before the next checkpoint. It starts at the size of the
+    /// last checkpoint, which minimizes the total.
+    credit: usize,
+}
+
+impl ManifestFile {
+    pub(super) fn new(caches: Arc<Caches>, dir: &Path, options: &Options) -> ManifestFile {
+        ManifestFile {
+            caches,
+            dir: dir.to_owned(),
+            small_bytes: SMALL_MANIFEST_BLOCKS * options.block_bytes,
+            checkpoint: Checkpoint::default(),
+            credit: 0,
+        }
+    }
+
+    /// Reads the manifest and its format. Returns `None` if there is none.
+    pub(super) fn read(&mut self) -> Result<Option<(Manifest, Format)>> {
         // The last process may have renamed the manifest without making the rename durable. The
-        // engine is about to delete the SSTs that only the previous manifest lists.
-        let bytes = fs.sync_dir(dir).and_then(|()| fs.read(&path));
-        let bytes = bytes.map_err(|error| Error::io("manifest read", &path, error))?;
-        let manifest = bytes.map(|bytes| Manifest::decode(&bytes)).transpose();
-        manifest.map_err(|error| Error::unreadable(path, error.to_string(), &error))
+        // engine is about to delete the files that only the previous manifest lists.
+        let path = self.dir.join(FILE);
+        let bytes = self.fs().sync_dir(&self.dir).and_then(|()| self.fs().read(&path));
+        let Some(bytes) = bytes.map_err(|error| Error::io("manifest read", &path, error))? else {
+            return Ok(None);
+        };
+
+        let (format, number, _) = encoding::header(&bytes).map_err(unreadable(&path))?;
+        if number > 0 {
+            self.read_checkpoint(number)?;
+        }
+        let manifest = encoding::decode(&bytes, &self.checkpoint).map_err(unreadable(&path))?;
+        Ok(Some((manifest, format)))
     }
 
-    /// Returns true if [`create`](Manifest::create) has run in `dir`, at least in part.
-    pub(super) fn was_created(dir: &Path) -> bool {
-        dir.join(TABLES_DIR).exists()
+    fn read_checkpoint(&mut self, number: u64) -> Result<()> {
+        let path = self.checkpoint_path(number);
+        let bytes =
+            self.fs().read(&path).map_err(|error| Error::io("manifest read", &path, error))?;
+        let Some(bytes) = bytes else {
+            return Err(Error::Corrupt { path, detail: "the file is missing".to_owned() });
+        };
+
+        let manifest =
+            encoding::decode(&bytes, &Checkpoint::default()).map_err(unreadable(&path))?;
+        self.checkpoint = Checkpoint::new(number, &manifest);
+        self.credit = bytes.len();
+        Ok(())
     }
 
-    /// Creates the directories and the manifest of an empty engine in `dir`.
-    pub(super) fn create(dir: &Path) -> Result<Manifest> {
+    /// Returns true if [`create`](ManifestFile::create) has run, at least in part.
+    pub(super) fn was_created(&self) -> Result<bool> {
+        let exists = self.fs().exists(&self.dir.join(TABLES_DIR));
+        exists.map_err(|error| Error::io("engine open", &self.dir, error))
+    }
+
+    /// Creates the directories and the manifest of an empty engine.
+    pub(super) fn create(&mut self, format: Format) -> Result<Manifest> {
         let manifest = Manifest(ColumnFamily::ALL.map(|cf| CfManifest {
             table_dir: format!("{TABLES_DIR}/{}", cf.name()),
             runs: Vec::new(),
         }));
 
-        let failed = |error| Error::io("engine creation", dir, error);
+        let failed = |error| Error::io("engine creation", &self.dir, error);
         for cf in &manifest.0 {
-            let table_dir = dir.join(&cf.table_dir);
-            fs::create_dir_all(&table_dir).map_err(failed)?;
-            if fs::read_dir(&table_dir).map_err(failed)?.next().is_some() {
+            let table_dir = self.dir.join(&cf.table_dir);
+            self.fs().create_dir_all(&table_dir).map_err(failed)?;
+            if !self.fs().list(&table_dir).map_err(failed)?.is_empty() {
                 let detail = "the file is missing, but the engine has SSTs".to_owned();
-                return Err(Error::Corrupt { path: dir.join(FILE), detail });
+                return Err(Error::Corrupt { path: self.dir.join(FILE), detail });
             }
         }
 
-        for parent in [&dir.join(TABLES_DIR), dir] {
-            RealFs::new().sync_dir(parent).map_err(failed)?;
+        // The SST directories, their parent and the engine's directory are all new entries.
+        for parent in self.dir.join(TABLES_DIR).ancestors().take(3) {
+            self.fs().sync_dir(parent).map_err(failed)?;
         }
-        manifest.write(dir)?;
+        self.write(&manifest, format)?;
         Ok(manifest)
     }
 
-    /// Atomically and durably replaces the manifest in `dir`.
-    pub(super) fn write(&self, dir: &Path) -> Result<()> {
-        let path = dir.join(FILE);
-        let replaced = RealFs::new().replace(&path, &self.encode());
-        replaced.map_err(|error| Error::io("manifest write", &path, error))
+    /// Atomically and durably replaces the manifest.
+    pub(super) fn write(&mut self, manifest: &Manifest, format: Format) -> Result<()> {
+        let path = self.dir.join(FILE);
+        if format < Format::Compressed {
+            return self.replace(&path, &encoding::encode_legacy(manifest));
+        }
+
+        let changes = encoding::encode(manifest, &self.checkpoint);
+        if changes.len() <= self.credit.max(self.small_bytes) {
+            self.credit = self.credit.saturating_sub(changes.len());
+            return self.replace(&path, &changes);
+        }
+
+        sometimes!("engine writes a manifest checkpoint");
+        let number = self.checkpoint.number + 1;
+        let complete = encoding::encode(manifest, &Checkpoint::default());
+        self.replace(&self.checkpoint_path(number), &complete)?;
+        self.checkpoint = Checkpoint::new(number, manifest);
+        self.credit = complete.len();
+
+        if mutant!("engine_deletes_checkpoint_before_manifest") {
+            self.delete_unused_checkpoints()?;
+        }
+        self.replace(&path, &encoding::encode(manifest, &self.checkpoint))?;
+        self.delete_unused_checkpoints()
     }
 
-    fn encode(&self) -> Vec<u8> {
-        let mut payload = Writer::new();
-        for cf in &self.0 {
-            payload.bytes(cf.table_dir.as_bytes()).u64(cf.runs.len() as u64);
-            for run in &cf.runs {
-                payload.u64(run.len() as u64);
-                for (table, range) in run {
-                    payload.u64(table.id).u64((table.checksum >> 64) as u64);
-                    payload.u64(table.checksum as u64).u64(table.bytes);
-                    payload.bytes(&range.start).bytes(&range.end);
-                }
+    pub(super) fn delete_unused_checkpoints(&self) -> Result<()> {
+        let current = self.checkpoint_path(self.checkpoint.number);
+        let paths = self.caches.descriptors.with_spare(|fs| fs.list(&self.dir));
+        for path in paths.map_err(|error| Error::io("directory listing", &self.dir, error))? {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            if name.starts_with(CHECKPOINT_PREFIX) && path != current {
+                self.caches.descriptors.remove_unused(&path);
             }
         }
-        let mut record = Vec::new();
-        codec::put_record(&mut record, RECORD_VERSION, &payload.finish());
-        record
+        Ok(())
     }
 
-    fn decode(record: &[u8]) -> Result<Manifest, DecodeError> {
-        let (RECORD_VERSION, payload, _) = codec::get_record(record)? else {
-            return Err(DecodeError::NewerKind("a manifest"));
-        };
-        let mut fields = Reader::new(payload);
-        let mut manifest = Manifest::default();
-        for cf in &mut manifest.0 {
-            cf.table_dir = fields.text()?;
-            for _ in 0..fields.u64()? {
-                let run = (0..fields.u64()?).map(|_| decode_slice(&mut fields));
-                cf.runs.push(run.collect::<Result<_, _>>()?);
+    fn replace(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+        let replaced = self.caches.descriptors.with_spare(|fs| {
+            if mutant!("engine_skips_manifest_directory_fsync") {
+                let temporary = path.with_extension("tmp");
+                return fs.replace(&temporary, bytes).and_then(|()| fs.rename(&temporary, path));
             }
-        }
-        fields.finish().map(|()| manifest)
+            fs.replace(path, bytes)
+        });
+        replaced.map_err(|error| Error::io("manifest write", path, error))
+    }
+
+    fn checkpoint_path(&self, number: u64) -> PathBuf {
+        self.dir.join(format!("{CHECKPOINT_PREFIX}{number}"))
+    }
+
+    fn fs(&self) -> &dyn Fs {
+        &*self.caches.descriptors.fs
     }
 }
 
-fn decode_slice(fields: &mut Reader<'_>) -> Result<(TableRecord, KeyRange), DecodeError> {
-    let id = fields.u64()?;
-    let checksum = u128::from(fields.u64()?) << 64 | u128::from(fields.u64()?);
-    let table = TableRecord { id, checksum, seqno_base: 0, bytes: fields.u64()? };
-    Ok((table, KeyRange::new(fields.owned()?, fields.owned()?)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn sample() -> Manifest {
-        let table = TableRecord { id: 7, checksum: 1 << 64 | 2, seqno_base: 0, bytes: 3 };
-        let runs = vec![vec![], vec![(table, KeyRange::new("a", "b"))]];
-        let mut manifest = Manifest::default();
-        manifest.0[0] = CfManifest { table_dir: "t".to_owned(), runs };
-        manifest
-    }
-
-    #[test]
-    fn encoding_matches_golden_bytes() {
-        let number = |number: u64| number.to_be_bytes().to_vec();
-        let text = |byte: u8| vec![0, 0, 0, 1, byte];
-        let default_cf = [
-            text(b't'), // SST directory
-            number(2),  // runs
-            number(0),  // slices of the bottom run
-            number(1),  // slices of the upper run
-            number(7),  // SST ID
-            number(1),  // checksum, high half
-            number(2),  // checksum, low half
-            number(3),  // size
-            text(b'a'), // start key
-            text(b'b'), // end key
-        ];
-        let payload = [default_cf.concat(), vec![0; 3 * 12]].concat();
-
-        let encoded = sample().encode();
-        assert_eq!(codec::get_record(&encoded).unwrap(), (1, &payload[..], encoded.len()));
-        assert_eq!(Manifest::decode(&encoded).unwrap(), sample());
-    }
-
-    #[test]
-    fn every_bit_flip_and_truncation_is_rejected() {
-        let intact = sample().encode();
-        for bit in 0..intact.len() * 8 {
-            let mut corrupted = intact.clone();
-            corrupted[bit / 8] ^= 1 << (bit % 8);
-            assert!(Manifest::decode(&corrupted).is_err_and(|error| !error.is_newer()), "{bit}");
-            assert!(Manifest::decode(&intact[..bit / 8]).is_err(), "{bit}");
-        }
-    }
+fn unreadable(path: &Path) -> impl Fn(DecodeError) -> Error {
+    move |error| Error::unreadable(path, error.to_string(), &error)
 }

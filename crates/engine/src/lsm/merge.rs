@@ -7,7 +7,7 @@ use types::KeyRange;
 
 use super::{
     run::{Run, Slice},
-    table::{Entries, Entry, guard},
+    table::{Entries, Entry, ScanOptions},
 };
 use crate::{Direction, Result};
 
@@ -21,23 +21,10 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    /// Creates a cursor at the first entry of `range` in `direction`.
-    pub(super) fn new(runs: &[Run], range: &KeyRange, direction: Direction) -> Result<Merge> {
-        Merge::open(runs, range, direction, true)
-    }
-
-    /// Creates a forward cursor that bypasses the block cache.
-    pub(super) fn uncached(runs: &[Run], range: &KeyRange) -> Result<Merge> {
-        Merge::open(runs, range, Direction::Forward, false)
-    }
-
-    fn open(
-        runs: &[Run],
-        range: &KeyRange,
-        direction: Direction,
-        use_cache: bool,
-    ) -> Result<Merge> {
-        let mut merge = Merge { direction, heads: Vec::with_capacity(runs.len()) };
+    /// Creates a cursor at the first entry of `range` in the direction of the scan.
+    pub(super) fn new(runs: &[Run], range: &KeyRange, options: ScanOptions) -> Result<Merge> {
+        let mut merge =
+            Merge { direction: options.direction, heads: Vec::with_capacity(runs.len()) };
         for run in runs {
             let unopened = run.overlapping(range);
             if unopened.is_empty() {
@@ -49,8 +36,7 @@ impl Merge {
                 slices: run.slices.clone(),
                 unopened,
                 range: range.clone(),
-                direction,
-                use_cache,
+                options,
                 open: None,
                 peeked: None,
             });
@@ -108,7 +94,7 @@ impl Merge {
 
 /// Returns the newest entry of each key that `runs` hold in `range`, bypassing the block cache.
 pub(super) fn scan(runs: &[Run], range: &KeyRange) -> impl Iterator<Item = Result<Entry>> + use<> {
-    let mut merge = Merge::uncached(runs, range);
+    let mut merge = Merge::new(runs, range, ScanOptions::UNCACHED);
     std::iter::from_fn(move || match &mut merge {
         Ok(merge) => merge.advance().transpose(),
         Err(error) => Some(Err(error.clone())),
@@ -122,10 +108,9 @@ struct RunCursor {
     /// The positions of the slices that overlap `range` and have not been opened yet.
     unopened: Range<usize>,
     range: KeyRange,
-    direction: Direction,
-    use_cache: bool,
-    /// The position of the open slice, the part of it to read, and its SST's iterator.
-    open: Option<(usize, KeyRange, Entries)>,
+    options: ScanOptions,
+    /// The part of the open slice to read, and its SST's cursor.
+    open: Option<(KeyRange, Entries)>,
     /// An entry that a reverse scan has read but not yet returned.
     peeked: Option<Entry>,
 }
@@ -134,7 +119,7 @@ impl RunCursor {
     /// Returns the next entry. If an SST has several entries for a key, the newest is returned
     /// first. A reverse scan meets that entry last, so it has to read ahead.
     fn next(&mut self) -> Result<Option<Entry>> {
-        if self.direction == Direction::Forward {
+        if self.options.direction == Direction::Forward {
             return self.read();
         }
         let first = match self.peeked.take() {
@@ -154,29 +139,32 @@ impl RunCursor {
     }
 
     fn read(&mut self) -> Result<Option<Entry>> {
+        let ScanOptions { direction, since, .. } = self.options;
         loop {
-            if let Some((index, range, entries)) = &mut self.open {
-                let entry = guard(self.slices[*index].table.path(), || entries.next().transpose())?;
-                let is_inside = |entry: &Entry| match self.direction {
+            if let Some((range, entries)) = &mut self.open {
+                let is_inside = |entry: &Entry| match direction {
                     Direction::Forward => entry.key.user_key[..] < range.end[..],
                     Direction::Backward => entry.key.user_key[..] >= range.start[..],
                 };
-                match entry.filter(is_inside) {
+                match entries.next()?.filter(is_inside) {
                     None => self.open = None,
+                    Some(entry) if entry.key.seqno < since => continue,
                     entry => return Ok(entry),
                 }
             }
 
             // The open slice is exhausted, or none is open yet. Open the next one.
-            let index = match self.direction {
+            let index = match direction {
                 Direction::Forward => self.unopened.next(),
                 Direction::Backward => self.unopened.next_back(),
             };
             let Some(index) = index else { return Ok(None) };
             let slice = &self.slices[index];
-            let range = slice.range.intersect(&self.range);
-            let entries = slice.table.entries(&range, self.direction, self.use_cache)?;
-            self.open = Some((index, range, entries));
+            if slice.table.properties.sequence_max >= since {
+                let range = slice.range.intersect(&self.range);
+                let entries = slice.table.entries(&range, self.options)?;
+                self.open = Some((range, entries));
+            }
         }
     }
 }

@@ -6,8 +6,9 @@
 //!
 //! - tombstones or small values hide a large share of its data (`garbage.rs`),
 //! - it is the next range in a sweep that moves the upper runs into the bottom run,
-//! - it is what remains of an SST whose other keys were deleted or moved, or
-//! - it consists of many small slices.
+//! - it is what remains of an SST whose other keys were deleted or moved,
+//! - it consists of many small slices, or
+//! - it is stored in a legacy SST.
 //!
 //! The thresholds depend on the [`Load`]. A busy engine tolerates more garbage, in order to write
 //! less.
@@ -25,7 +26,7 @@ use crate::{ColumnFamily, Options, Result};
 
 /// The upper runs are swept into the bottom run while they exceed its size divided by this number.
 /// The ratio bounds the space that overwritten values occupy.
-const SWEEP_RATIO: u64 = 5;
+pub(super) const SWEEP_RATIO: u64 = 5;
 
 /// The number of new runs that may interrupt a tier compaction, and the number of small runs that
 /// start one.
@@ -105,6 +106,10 @@ pub(super) struct Conditions<'a> {
     pub(super) spare_bytes: u64,
     /// Whether the manifest can record slices that cover only part of an SST.
     pub(super) has_slices: bool,
+    /// Whether a legacy SST may be rewritten only to change its format.
+    pub(super) may_convert: bool,
+    /// The number of SSTs that the next step may write.
+    pub(super) step_ssts: usize,
 }
 
 /// The compaction policy of one column family, and its unfinished jobs.
@@ -123,6 +128,8 @@ pub(super) struct Planner {
     garbage: GarbageFinder,
     /// Whether the current call to `next` has rejected a job for lack of disk space.
     lacks_space: bool,
+    /// The revision of the runs and the load for which nothing was due.
+    idle_at: Option<(u64, Load)>,
 }
 
 impl Planner {
@@ -136,11 +143,18 @@ impl Planner {
             sweep_from: Bytes::new(),
             garbage: GarbageFinder::default(),
             lacks_space: false,
+            idle_at: None,
         }
     }
 
     pub(super) fn next(&mut self, now: Conditions<'_>) -> Result<Plan<'_>> {
+        let state = Some((now.runs.revision, now.load));
+        if self.idle_at == state && !now.may_convert {
+            return Ok(Plan::NothingDue);
+        }
+        self.idle_at = None;
         self.lacks_space = false;
+
         self.tiers.retain(|job| !job.is_done(now.runs));
         let tier = self.plan_tier(now)?;
         self.tiers.extend(tier);
@@ -148,12 +162,17 @@ impl Planner {
         if self.cleanup.is_none() {
             self.cleanup = self.plan_cleanup(now)?;
         }
+
         self.was_tier = !self.tiers.is_empty() && (!self.was_tier || self.cleanup.is_none());
-        Ok(match if self.was_tier { self.tiers.last_mut() } else { self.cleanup.as_mut() } {
+        let job = if self.was_tier { self.tiers.last_mut() } else { self.cleanup.as_mut() };
+        Ok(match job {
             Some(job) => Plan::Run(job),
             None if self.lacks_space => Plan::NoSpace,
             None if self.garbage.is_behind() => Plan::Incomplete,
-            None => Plan::NothingDue,
+            None => {
+                self.idle_at = state;
+                Plan::NothingDue
+            }
         })
     }
 
@@ -174,6 +193,10 @@ impl Planner {
         let size = runs::size(inputs, &job.range)?;
         let live = u128::from(size.values.saturating_sub(size.tombstones));
         let output = (u128::from(size.bytes) * live / u128::from(size.values.max(1))) as u64;
+
+        // `output` is uncompressed. The new files are no larger than the files that they replace.
+        let slices = inputs.iter().flat_map(|run| run.slices_in(&job.range));
+        let output = output.min(slices.map(|slice| slice.table.file_bytes()).sum());
         let needed = temporary_bytes(inputs, &job.range, output, now.has_slices, &self.options);
         let fits = needed <= now.spare_bytes.max(SMALL_OUTPUT_BYTES);
         self.lacks_space |= !fits;
@@ -238,10 +261,13 @@ impl Planner {
         if !self.tiers.is_empty() {
             return Ok(None);
         }
-        match self.admit(self.plan_remnant(now)?, now)? {
-            None => self.admit(self.plan_small_slices(now.runs)?, now),
-            job => Ok(job),
+        if let Some(job) = self.admit(self.plan_remnant(now)?, now)? {
+            return Ok(Some(job));
         }
+        if let Some(job) = self.admit(self.plan_small_slices(now.runs)?, now)? {
+            return Ok(Some(job));
+        }
+        self.admit(plan_conversion(now), now)
     }
 
     /// Returns the amount of garbage that is too small to be worth a cleanup.
@@ -255,7 +281,8 @@ impl Planner {
     /// Picks the next partition to merge into the bottom run. The sweep cycles through the key
     /// space, so it reaches each partition when that partition has the most upper data. It skips
     /// partitions that have less than half of the average share of upper data.
-    fn plan_sweep(&mut self, Conditions { runs, load, .. }: Conditions<'_>) -> Result<Option<Job>> {
+    fn plan_sweep(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
+        let Conditions { runs, load, step_ssts, .. } = now;
         let bottom = runs.bottom();
         let all = KeyRange::all();
         let lower = bottom.size(&all)?.bytes;
@@ -263,16 +290,26 @@ impl Planner {
         if upper <= (lower / SWEEP_RATIO).max(self.slack(load)) {
             return Ok(None);
         }
+
+        // Take up to one partition per SST of the step, as long as they are adjacent.
+        let mut picked = Vec::new();
         for _ in 0..bottom.slices.len().max(1) {
             let range = runs.partitions_around(&self.sweep_from, &self.sweep_from);
             self.sweep_from = range.end.clone();
             let gain = u128::from(runs::size(runs.upper(), &range)?.bytes);
             let cost = u128::from(bottom.size(&range)?.bytes);
             if gain > 0 && cost * u128::from(upper) <= 2 * gain * u128::from(lower) {
-                return Ok(Job::all_runs(runs, &range));
+                picked.push(range);
+                if picked.len() == step_ssts || self.sweep_from.is_empty() {
+                    break;
+                }
+            } else if !picked.is_empty() {
+                break;
             }
         }
-        Ok(None)
+
+        let Some((first, last)) = picked.first().zip(picked.last()) else { return Ok(None) };
+        Ok(Job::all_runs(runs, &KeyRange::new(first.start.clone(), last.end.clone())))
     }
 
     /// Finds an SST of which at least a quarter is outside its slices, and rewrites the first of
@@ -289,10 +326,10 @@ impl Planner {
         let mut remnants = BTreeMap::new();
         for run in runs.all() {
             for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
-                let total = slice.table.summary()?.total().bytes;
+                let total = slice.table.data_bytes()?;
                 let remnant = Remnant { first: (run, slice), total, unused: total };
                 remnants.entry(slice.table.record.id).or_insert(remnant).unused -=
-                    slice.size(&all)?.bytes;
+                    slice.total()?.bytes;
             }
         }
 
@@ -318,8 +355,7 @@ impl Planner {
         let bottom = runs.bottom();
         // A slice of a larger SST costs no file of its own, so it must be much smaller to count.
         let weight = |slice: &Slice| {
-            Ok((SHARED_SLICE_FACTOR * slice.size(&KeyRange::all())?.bytes)
-                .min(slice.table.size().bytes))
+            Ok((SHARED_SLICE_FACTOR * slice.total()?.bytes).min(slice.table.size().bytes))
         };
         let sizes = bottom.slices.iter().map(weight).collect::<Result<Vec<u64>>>()?;
         Ok((0..sizes.len()).find_map(|start| {
@@ -328,6 +364,17 @@ impl Planner {
             (count >= SMALL_SLICES_MIN).then(|| Job::single_run(bottom, slices))?
         }))
     }
+}
+
+/// Returns a job that rewrites one slice of a legacy SST.
+fn plan_conversion(now: Conditions<'_>) -> Option<Job> {
+    if !now.may_convert {
+        return None;
+    }
+    now.runs.all().iter().find_map(|run| {
+        let slice = run.slices.iter().find(|slice| slice.table.properties.is_legacy)?;
+        Job::single_run(run, std::slice::from_ref(slice))
+    })
 }
 
 /// Returns the temporary disk space for merging `range` of `inputs` into `output_bytes` bytes.
@@ -360,7 +407,7 @@ pub(super) fn upper_runs_max(
 ) -> usize {
     let slices = || runs.upper().iter().flat_map(|run| run.slices.iter());
     // Allow one run per doubling of the data, to keep write amplification logarithmic.
-    let bytes: u64 = slices().map(|slice| slice.table.file_bytes).sum();
+    let bytes: u64 = slices().map(|slice| slice.table.record.bytes).sum();
     let doublings = (bytes / options.memtable_bytes.max(1)).max(1).ilog2();
     let least = if cf == ColumnFamily::Default && load == Load::Busy { 10 } else { 4 };
     // An iterator holds one block of each run in memory, and a large value makes a large block.

@@ -1,6 +1,9 @@
 //! Sorted runs, which consist of slices of SSTs.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
 
 use types::KeyRange;
 
@@ -16,27 +19,46 @@ pub(super) struct Slice {
     pub(super) table: Arc<Table>,
     /// A non-empty part of the SST's key range. The end is always bounded.
     pub(super) range: KeyRange,
+    is_whole: bool,
+    /// The estimated size. The planner needs it often, and the summary may not stay cached.
+    size: OnceLock<Size>,
 }
 
 impl Slice {
     pub(super) fn whole(table: Arc<Table>) -> Slice {
-        Slice { range: table.range.clone(), table }
+        let range = table.properties.range.clone();
+        Slice { range, is_whole: true, size: table.size().into(), table }
     }
 
     pub(super) fn is_whole(&self) -> bool {
-        self.range == self.table.range
+        self.is_whole
     }
 
     /// Returns the part of the slice that is inside `range`, if any.
     pub(super) fn clip(&self, range: &KeyRange) -> Option<Slice> {
+        if range.covers(&self.range) {
+            return Some(self.clone());
+        }
         let range = self.range.intersect(range);
-        (!range.is_empty()).then(|| Slice { table: self.table.clone(), range })
+        if range.is_empty() {
+            return None;
+        }
+        Some(Slice { table: self.table.clone(), range, is_whole: false, size: OnceLock::new() })
+    }
+
+    /// Estimates the size of all of the slice's entries.
+    pub(super) fn total(&self) -> Result<Size> {
+        if let Some(size) = self.size.get() {
+            return Ok(*size);
+        }
+        let size = self.table.summary()?.size(&self.range);
+        Ok(*self.size.get_or_init(|| size))
     }
 
     /// Estimates the size of the slice's entries in `range`.
     pub(super) fn size(&self, range: &KeyRange) -> Result<Size> {
-        if self.is_whole() && range.covers(&self.range) {
-            return Ok(self.table.size());
+        if range.covers(&self.range) {
+            return self.total();
         }
         Ok(self.table.summary()?.size(&self.range.intersect(range)))
     }
@@ -51,6 +73,10 @@ pub(super) struct Run {
 }
 
 impl Run {
+    pub(super) fn new(id: u64, slices: impl Into<Arc<[Slice]>>) -> Run {
+        Run { id, slices: slices.into() }
+    }
+
     /// Returns the slice whose range contains `key`.
     pub(super) fn find(&self, key: &[u8]) -> Option<&Slice> {
         let index = self.slices.partition_point(|slice| &slice.range.end[..] <= key);
@@ -73,7 +99,19 @@ impl Run {
 
     /// Estimates the size of the run's entries in `range`.
     pub(super) fn size(&self, range: &KeyRange) -> Result<Size> {
-        self.slices_in(range).iter().map(|slice| slice.size(range)).sum()
+        match self.slices_in(range) {
+            [] => Ok(Size::default()),
+            [only] => only.size(range),
+            [first, covered @ .., last] => {
+                let covered = covered.iter().map(Slice::total).sum::<Result<Size>>()?;
+                Ok(first.size(range)? + covered + last.size(range)?)
+            }
+        }
+    }
+
+    /// Returns the size of the run without any I/O. It omits slices that have just been narrowed.
+    pub(super) fn known_bytes(&self) -> u64 {
+        self.slices.iter().filter_map(|slice| slice.size.get()).map(|size| size.bytes).sum()
     }
 
     /// Replaces the run's contents in `range` with the parts of `slices` that are in `range`.

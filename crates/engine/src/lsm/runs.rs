@@ -1,17 +1,19 @@
 //! The sorted runs of one column family, and the edits that change them.
 
-use std::{collections::HashSet, ops::RangeInclusive};
+use std::ops::RangeInclusive;
 
-use lsm_tree::table::filter::standard_bloom::Builder as Bloom;
+use rustc_hash::FxHashSet;
 use types::{Bytes, KeyRange};
 
 use super::{
     merge::Merge,
+    planner::SWEEP_RATIO,
     run::{Run, Slice, subtract},
+    sst::filter_hash,
     summary::Size,
-    table::Entry,
+    table::{Entry, ScanOptions},
 };
-use crate::{Direction, Result, TableStatistics, successor};
+use crate::{ColumnFamily, Direction, Result, TableStatistics, middle::Chunk, newest, successor};
 
 /// The ID of the bottom run.
 pub(super) const BOTTOM: u64 = 0;
@@ -25,14 +27,16 @@ pub(super) const BOTTOM: u64 = 0;
 pub(super) struct Runs {
     runs: Vec<Run>,
     next_id: u64,
+    /// Changes whenever the runs change.
+    pub(super) revision: u64,
 }
 
 impl Runs {
     /// Creates the runs from their slices, oldest run first.
     pub(super) fn new(runs: Vec<Vec<Slice>>) -> Runs {
         let mut runs = runs.into_iter();
-        let bottom = Run { id: BOTTOM, slices: runs.next().unwrap_or_default().into() };
-        let mut all = Runs { runs: vec![bottom], next_id: BOTTOM + 1 };
+        let bottom = Run::new(BOTTOM, runs.next().unwrap_or_default());
+        let mut all = Runs { runs: vec![bottom], next_id: BOTTOM + 1, revision: 0 };
         for slices in runs {
             all.push(slices);
         }
@@ -74,19 +78,56 @@ impl Runs {
 
     pub(super) fn statistics(&self) -> TableStatistics {
         let mut statistics = TableStatistics::default();
-        let mut seen = HashSet::new();
+        let mut seen = FxHashSet::default();
 
         // An SST can have slices in several runs. It counts towards the newest of them.
         for run in self.runs.iter().rev().filter(|run| !run.slices.is_empty()) {
             statistics.runs += 1;
-            for slice in run.slices.iter().filter(|slice| seen.insert(slice.table.record.id)) {
+            for slice in run.slices.iter() {
+                let table = &slice.table;
+                if !slice.is_whole() && !seen.insert(table.record.id) {
+                    continue;
+                }
                 statistics.ssts += 1;
+                statistics.legacy_ssts += u64::from(table.properties.is_legacy);
+                statistics.file_bytes += table.file_bytes();
+                statistics.data_bytes += table.record.bytes;
                 if run.id != BOTTOM {
-                    statistics.upper_bytes += slice.table.file_bytes;
+                    statistics.upper_bytes += table.file_bytes();
                 }
             }
         }
+
+        let upper: u64 = self.upper().iter().map(Run::known_bytes).sum();
+        statistics.pending_bytes = upper.saturating_sub(self.bottom().known_bytes() / SWEEP_RATIO);
         statistics
+    }
+
+    /// Implements [`Snapshot::newest`](crate::Snapshot::newest) for the write column family. Only
+    /// searches the runs whose Bloom filters contain `key`.
+    pub(super) fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
+        let range = newest::range(key);
+        let hash = filter_hash(ColumnFamily::Write, &range.start);
+        let mut candidates = Vec::new();
+        for run in &self.runs {
+            for slice in run.slices_in(&range) {
+                if slice.table.may_contain(hash)? {
+                    candidates.push(run.clone());
+                    break;
+                }
+            }
+        }
+
+        let mut merge = Merge::new(&candidates, &range, ScanOptions::cached(Direction::Forward))?;
+        while let Some(entry) = merge.entry() {
+            if !entry.is_tombstone()
+                && let Some(version) = newest::version_of(key, &entry.key.user_key)
+            {
+                return Ok(Some((version, entry.value.clone().into())));
+            }
+            merge.advance()?;
+        }
+        Ok(None)
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
@@ -97,8 +138,9 @@ impl Runs {
     /// Adds a new newest run, unless `slices` is empty.
     pub(super) fn push(&mut self, slices: Vec<Slice>) {
         if !slices.is_empty() {
-            self.runs.push(Run { id: self.next_id, slices: slices.into() });
+            self.runs.push(Run::new(self.next_id, slices));
             self.next_id += 1;
+            self.revision += 1;
         }
     }
 
@@ -129,7 +171,7 @@ impl Runs {
 
             // The parts that fill gaps go to the bottom run, and the rest to a new upper run.
             for gap in &gaps {
-                self.runs[0].replace(gap, std::slice::from_ref(&slice));
+                self.replace(&(BOTTOM..=BOTTOM), gap, std::slice::from_ref(&slice));
             }
             for rest in subtract(&slice.range, gaps.clone()) {
                 upper.extend(narrow_to_keys(&slice, &rest)?);
@@ -164,13 +206,15 @@ impl Runs {
             let after = KeyRange::new(from, end.clone());
             from = successor(chunk.last);
             bytes = 0;
-            let next = first_key(&self.runs, &after, Direction::Forward)?.unwrap_or(after.end);
-            if from <= next {
-                let previous = first_key(&self.runs, &before, Direction::Backward)?;
-                let start = previous.map_or(before.start, |previous| successor(&previous));
-                gaps.push(KeyRange::new(start, next.clone()));
-                from = next;
+            if has_key(&self.runs, &KeyRange::new(after.start.clone(), from.clone()))? {
+                continue;
             }
+
+            let next = first_key(&self.runs, &after, Direction::Forward)?.unwrap_or(after.end);
+            let previous = first_key(&self.runs, &before, Direction::Backward)?;
+            let start = previous.map_or(before.start, |previous| successor(&previous));
+            gaps.push(KeyRange::new(start, next.clone()));
+            from = next;
         }
         Ok(gaps)
     }
@@ -188,6 +232,7 @@ impl Runs {
             run.replace(range, slices.take().unwrap_or_default());
         }
         self.runs.retain(|run| run.id == BOTTOM || !run.slices.is_empty());
+        self.revision += 1;
     }
 
     /// Removes the slices that lie entirely in `range`.
@@ -209,21 +254,33 @@ impl Runs {
 
 /// Returns the entry for `key` in the newest of `runs` that has one.
 pub(super) fn newest_entry(runs: &[Run], key: &[u8]) -> Result<Option<Entry>> {
-    let hash = Bloom::get_hash(key);
     let slices = runs.iter().rev().filter_map(|run| run.find(key));
-    slices.map(|slice| slice.table.get(key, hash)).find_map(Result::transpose).transpose()
+    slices.map(|slice| slice.table.get(key)).find_map(Result::transpose).transpose()
 }
 
 /// Returns the total size of the largest SST that each of `runs` has in `range`. A compaction can
 /// hold this much space in inputs that it has almost finished reading.
 pub(super) fn largest_files(runs: &[Run], range: &KeyRange) -> u64 {
-    let largest = |run: &Run| run.slices_in(range).iter().map(|slice| slice.table.file_bytes).max();
+    let largest =
+        |run: &Run| run.slices_in(range).iter().map(|slice| slice.table.file_bytes()).max();
     runs.iter().filter_map(largest).sum()
 }
 
 /// Estimates the total size of the entries that `runs` hold in `range`.
 pub(super) fn size(runs: &[Run], range: &KeyRange) -> Result<Size> {
     runs.iter().map(|run| run.size(range)).sum()
+}
+
+/// Returns the sampled keys of `runs` in `range`, sorted by key.
+pub(super) fn samples(runs: &[Run], range: &KeyRange) -> Result<Vec<Chunk>> {
+    let mut samples = Vec::new();
+    for slice in runs.iter().flat_map(|run| run.slices_in(range)) {
+        for chunk in slice.table.summary()?.chunks(&slice.range.intersect(range)) {
+            samples.push(Chunk { last: chunk.last.clone(), bytes: chunk.size.bytes });
+        }
+    }
+    samples.sort_by(|a, b| a.last.cmp(&b.last));
+    Ok(samples)
 }
 
 /// Returns the smallest range that covers all data of `runs` in `range`, or `None` if there is
@@ -235,9 +292,23 @@ pub(super) fn span(runs: &[Run], range: &KeyRange) -> Option<KeyRange> {
     Some(KeyRange::new(start.clone(), end.clone()).intersect(range))
 }
 
+/// Returns true if any of `runs` has an entry in `range`.
+fn has_key(runs: &[Run], range: &KeyRange) -> Result<bool> {
+    for run in runs {
+        // The range of a whole SST starts at its first key.
+        let starts_inside = |slice: &Slice| slice.is_whole() && slice.range.start >= range.start;
+        if run.slices_in(range).iter().any(starts_inside)
+            || first_key(std::slice::from_ref(run), range, Direction::Forward)?.is_some()
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns the first key in `direction` that `runs` hold in `range`. The key may have a tombstone.
 fn first_key(runs: &[Run], range: &KeyRange, direction: Direction) -> Result<Option<Bytes>> {
-    let merge = Merge::new(runs, range, direction)?;
+    let merge = Merge::new(runs, range, ScanOptions::cached(direction))?;
     Ok(merge.entry().map(|entry| Bytes::copy_from_slice(&entry.key.user_key)))
 }
 
@@ -247,7 +318,7 @@ fn narrow_to_keys(slice: &Slice, range: &KeyRange) -> Result<Option<Slice>> {
     if *range == slice.range {
         return Ok(Some(slice.clone()));
     }
-    let run = [Run { id: BOTTOM, slices: [slice.clone()].into() }];
+    let run = [Run::new(BOTTOM, [slice.clone()])];
     let first = first_key(&run, range, Direction::Forward)?;
     let keys = first.zip(first_key(&run, range, Direction::Backward)?);
     Ok(keys.and_then(|(first, last)| slice.clip(&KeyRange::new(first, successor(&last)))))

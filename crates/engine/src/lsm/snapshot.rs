@@ -4,8 +4,14 @@ use std::{fmt, sync::Arc};
 
 use types::{Bytes, KeyRange};
 
-use super::{Core, Version, merge::Merge, table::Entry};
-use crate::{ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX, successor};
+use super::{
+    Core, Version,
+    merge::Merge,
+    table::{Entry, ScanOptions},
+};
+use crate::{
+    ColumnFamily, Direction, Error, Format, Iter, Result, Snapshot, TOMBSTONES_MAX, successor,
+};
 
 /// A forward seek first tries to reach its target with up to this many steps. Opening the runs at a
 /// new position costs about as much as this many steps.
@@ -15,11 +21,22 @@ const SEEK_STEPS_MAX: usize = 8;
 /// current when it was taken.
 #[derive(Clone)]
 pub(super) struct LsmSnapshot {
-    pub(super) version: Arc<Version>,
-    pub(super) core: Arc<Core>,
+    version: Arc<Version>,
+    core: Arc<Core>,
+    sequence: u64,
+    /// Iterators skip the entries with a lower sequence number.
+    since: u64,
 }
 
 impl LsmSnapshot {
+    pub(super) fn new(core: Arc<Core>) -> LsmSnapshot {
+        // Older manifests do not preserve all sequence numbers. The number is read before the
+        // version, so that no commit can fall between the two.
+        let tracks_changes = core.files.format() >= Format::Compressed;
+        let sequence = if tracks_changes { core.files.uncommitted_sequence() } else { 0 };
+        LsmSnapshot { version: core.version(), core, sequence, since: 0 }
+    }
+
     fn open(&self, cf: ColumnFamily, range: &KeyRange, skip_max: usize) -> Result<Box<dyn Iter>> {
         self.core.poison.check()?;
         let snapshot = self.clone();
@@ -31,6 +48,21 @@ impl LsmSnapshot {
 impl Snapshot for LsmSnapshot {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.core.checked(|| self.version[cf as usize].get(key))
+    }
+
+    fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
+        self.core.checked(|| self.version[ColumnFamily::Write as usize].newest(key))
+    }
+
+    fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
+        if self.sequence == 0 {
+            return None;
+        }
+        Some(Arc::new(LsmSnapshot { since: sequence, ..self.clone() }))
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
@@ -64,10 +96,11 @@ impl LsmIter {
     /// Moves to the first live pair in `direction` that is in both `range` and the iterator's range.
     fn open(&mut self, range: &KeyRange, direction: Direction) -> Result<bool> {
         self.merge = None;
-        let LsmSnapshot { version, core } = &self.snapshot;
+        let LsmSnapshot { version, core, since, .. } = &self.snapshot;
+        let options = ScanOptions { since: *since, ..ScanOptions::cached(direction) };
         let runs = version[self.cf as usize].all();
         let range = self.range.intersect(range);
-        self.merge = Some(core.checked(|| Merge::new(runs, &range, direction))?);
+        self.merge = Some(core.checked(|| Merge::new(runs, &range, options))?);
         self.skip_tombstones()
     }
 
@@ -160,6 +193,10 @@ impl Iter for LsmIter {
 
     fn value(&self) -> &[u8] {
         &self.entry().value
+    }
+
+    fn sequence(&self) -> u64 {
+        self.entry().key.seqno
     }
 
     fn key_bytes(&self) -> Bytes {

@@ -1,13 +1,18 @@
 //! Tests for flushes and compactions. Most run without compaction threads, and execute each
 //! compaction step explicitly.
 
-use std::{collections::BTreeMap, fs, ops::Range};
+mod scale;
+
+use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 
 use eventually::eventually_blocking;
 use runtime::Rng;
 
 use super::{compactor::Step, *};
-use crate::contract::{disk::files, keys, pairs};
+use crate::{
+    Compression,
+    contract::{disk::files, keys, pairs},
+};
 
 const CF: ColumnFamily = ColumnFamily::Default;
 const VALUE_BYTES: usize = 1_000;
@@ -21,6 +26,8 @@ fn options() -> Options {
         memtable_bytes: 64 << 10,
         sst_bytes: 80 << 10,
         worker_threads: 0,
+        // Many tests compare file sizes with the size of the data.
+        compression: Compression::None,
         ..Options::default()
     }
 }
@@ -46,7 +53,7 @@ struct Fixture {
 impl Fixture {
     fn new(options: &Options) -> Fixture {
         let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(dir.path(), options).unwrap();
+        let lsm = Lsm::open(&Environment::real(), dir.path(), options).unwrap();
         Fixture { lsm, dir, model: BTreeMap::new(), rng: Rng::new(1), written: BTreeMap::new() }
     }
 
@@ -63,7 +70,7 @@ impl Fixture {
     fn reopen(self) -> Fixture {
         let options = self.lsm.core.files.options.clone();
         drop(self.lsm);
-        Fixture { lsm: Lsm::open(self.dir.path(), &options).unwrap(), ..self }
+        Fixture { lsm: Lsm::open(&Environment::real(), self.dir.path(), &options).unwrap(), ..self }
     }
 
     /// Flushes a batch that deletes `deleted`, and then puts or deletes each key in `changes`.
@@ -107,7 +114,7 @@ impl Fixture {
     fn record_tables(&mut self) {
         let runs = self.runs();
         self.written
-            .extend(runs.slices().map(|slice| (slice.table.record.id, slice.table.file_bytes)));
+            .extend(runs.slices().map(|slice| (slice.table.record.id, slice.table.file_bytes())));
     }
 
     fn written_bytes(&self) -> u64 {
@@ -178,8 +185,8 @@ impl Fixture {
 
 #[test]
 fn random_flushes_and_steps_match_model() {
-    for (seed, allow_rollback) in [(1, false), (2, false), (3, true)] {
-        let mut fixture = Fixture::new(&Options { allow_rollback, ..options() });
+    for (seed, format) in [(1, Format::NEWEST), (2, Format::Slices), (3, Format::Fjall)] {
+        let mut fixture = Fixture::new(&Options { format, ..options() });
         fixture.rng = Rng::new(seed);
         for _ in 0..200 {
             match fixture.rng.range(0..20) {
@@ -196,8 +203,8 @@ fn random_flushes_and_steps_match_model() {
 /// Commits flushes between the start and the commit of a step, as the drain thread does.
 #[test]
 fn step_keeps_concurrent_changes() {
-    for allow_rollback in [false, true] {
-        let mut fixture = Fixture::new(&Options { allow_rollback, ..options() });
+    for format in [Format::NEWEST, Format::Fjall] {
+        let mut fixture = Fixture::new(&Options { format, ..options() });
         for _ in 0..60 {
             fixture.settle(Load::Busy);
             for _ in 0..2 {
@@ -220,7 +227,7 @@ fn step_keeps_concurrent_changes() {
             fixture.flush(Some(range(start + 10..start + 40)), refill);
             fixture.flush_random();
 
-            core.commit_step(CF, &merged).unwrap();
+            core.commit_step(CF, &[merged]).unwrap();
             fixture.check();
         }
     }
@@ -443,7 +450,7 @@ fn deleting_small_keys_does_not_rewrite_large_neighbours() {
 
 #[test]
 fn range_deletion_in_rollback_mode_rewrites_no_sst() {
-    let mut fixture = Fixture::new(&Options { allow_rollback: true, ..options() });
+    let mut fixture = Fixture::new(&Options { format: Format::Fjall, ..options() });
     for round in 0..10 {
         fixture.put(round * 100..(round + 1) * 100);
     }
@@ -455,25 +462,76 @@ fn range_deletion_in_rollback_mode_rewrites_no_sst() {
 }
 
 #[test]
-fn index_memory_is_bounded() {
-    let index_bytes = |limit| {
-        let options =
-            Options { index_bytes: limit, cache_bytes: 0, sst_bytes: 1 << 20, ..options() };
+fn index_memory_is_bounded_after_the_limit_is_lowered() {
+    for format in [Format::Slices, Format::NEWEST] {
+        let options = Options { format, cache_bytes: 0, ..options() };
         let mut fixture = Fixture::new(&options);
         fixture.put(0..10_000);
-        fixture = fixture.reopen();
-        let used = fixture.lsm.statistics().cache_bytes;
-        fixture.check();
-        used
-    };
-    let unlimited = index_bytes(u64::MAX);
-    let limited = index_bytes(0);
-    assert!(limited < unlimited / 10, "{limited} of {unlimited}");
+        let Fixture { lsm, dir, .. } = fixture;
+        drop(lsm);
+
+        let used_under = |index_bytes| {
+            let options = Options { index_bytes, ..options };
+            let lsm = Lsm::open(&Environment::real(), dir.path(), &options).unwrap();
+            for number in (0..10_000).step_by(50) {
+                assert!(lsm.snapshot().unwrap().get(CF, &key(number)).unwrap().is_some());
+            }
+            lsm.statistics().cache_bytes
+        };
+        assert!(used_under(1 << 30) > 40_000);
+        assert!(used_under(8_000) <= 8_000, "{format:?}");
+    }
+}
+
+#[test]
+fn upgrade_converts_legacy_ssts_one_at_a_time() {
+    for format in [Format::Fjall, Format::Slices] {
+        let options = Options { format, compression: Compression::Auto, ..options() };
+        let mut fixture = Fixture::new(&options);
+        fixture.put(0..1_000);
+        fixture.put_random(1_000);
+        let tables = |fixture: &Fixture| fixture.lsm.statistics().tables.unwrap()[CF as usize];
+        let before = tables(&fixture);
+        assert_eq!(before.legacy_ssts, before.ssts);
+        assert_eq!(fixture.lsm.snapshot().unwrap().sequence(), 0);
+
+        fixture.lsm.finalize_upgrade(Format::Compressed).unwrap();
+        drop(fixture.lsm);
+        let clock = Arc::new(runtime::sim::SimClock::new(Duration::ZERO));
+        let env = Environment { clock: clock.clone(), ..Environment::real() };
+        fixture.lsm = Lsm::open(&env, fixture.dir.path(), &options).unwrap();
+
+        for remaining in (0..before.ssts).rev() {
+            fixture.settle(Load::Quiet);
+            assert_eq!(tables(&fixture).legacy_ssts, remaining);
+            fixture.check();
+            clock.advance(Duration::from_secs(1));
+        }
+        assert!(fixture.lsm.statistics().disk_bytes < before.file_bytes / 5);
+        fixture.reopen().check();
+    }
+}
+
+#[test]
+fn step_with_several_threads_merges_several_ssts() {
+    let mut fixture = Fixture::loaded(3_000);
+    fixture.put_random(3_000);
+    let core = fixture.lsm.core.clone();
+    let mut job = planner::Job::all_runs(&fixture.runs(), &KeyRange::all()).unwrap();
+
+    let merged = core.merge_step(CF, &mut job, step::Width { parts: 4, threads: 2 }).unwrap();
+    fixture.flush(Some(range(50..150)), BTreeMap::new());
+    core.commit_step(CF, &merged).unwrap();
+
+    assert_eq!(merged.len(), 1, "the parts must be adjacent");
+    assert!(range(300..500).contains(&job.range.start), "{job:?}");
+    fixture.check();
 }
 
 #[test]
 fn lost_summaries_are_rebuilt_and_orphans_are_deleted() {
-    let mut fixture = Fixture::new(&Options { sst_bytes: 1 << 20, ..options() });
+    let mut fixture =
+        Fixture::new(&Options { format: Format::Slices, sst_bytes: 1 << 20, ..options() });
     fixture.put(0..1_000);
     let size = |fixture: &Fixture| fixture.lsm.approximate_size(CF, &range(100..600)).unwrap();
     let before = size(&fixture);
@@ -489,13 +547,16 @@ fn lost_summaries_are_rebuilt_and_orphans_are_deleted() {
 
 #[test]
 fn missing_manifest_or_sst_is_corruption() {
-    for (lost, allow_rollback) in
-        [("MANIFEST", false), ("MANIFEST", true), ("tables/default/3", false)]
-    {
+    for (lost, format) in [
+        ("MANIFEST", Format::NEWEST),
+        ("MANIFEST", Format::Fjall),
+        ("tables/default/3", Format::NEWEST),
+    ] {
         let Fixture { lsm, dir, .. } = Fixture::loaded(10);
         drop(lsm);
         fs::remove_file(dir.path().join(lost)).unwrap();
-        let error = Lsm::open(dir.path(), &Options { allow_rollback, ..options() }).unwrap_err();
+        let error = Lsm::open(&Environment::real(), dir.path(), &Options { format, ..options() })
+            .unwrap_err();
         assert!(matches!(&error, Error::Corrupt { path, .. } if path.ends_with(lost)), "{error}");
     }
 }
@@ -518,26 +579,13 @@ fn open_ssts_stay_within_their_limit() {
 }
 
 #[test]
-fn eviction_keeps_the_most_recently_used_summary() {
-    let fixture = Fixture::loaded(1_200);
-    let runs = fixture.runs();
-    let recent = &runs.bottom().slices[3].table;
-    fixture.lsm.core.files.evict_summaries(recent.summary().unwrap().memory_bytes());
-
-    let loaded = runs.slices().filter(|slice| slice.table.summary_used_at().is_some());
-    assert_eq!(loaded.map(|slice| slice.table.record).collect::<Vec<_>>(), [recent.record]);
-}
-
-#[test]
 fn wide_flush_does_not_load_the_summaries_that_it_spans() {
-    let mut fixture = Fixture::loaded(3_000);
-    fixture.lsm.core.files.evict_summaries(0);
+    let mut fixture = Fixture::loaded(3_000).reopen();
     fixture.delete([1, 2_998]);
     fixture.settle(Load::Busy);
 
-    let runs = fixture.runs();
-    let loaded = runs.slices().filter(|slice| slice.table.summary_used_at().is_some()).count();
-    assert!(runs.slices().count() >= 30 && loaded <= 5, "{loaded} summaries were loaded");
+    let loaded = fixture.lsm.core.files.caches.summaries.statistics().misses;
+    assert!(fixture.runs().slices().count() >= 30 && loaded <= 5, "{loaded} summaries were loaded");
 }
 
 #[test]
@@ -562,9 +610,12 @@ fn statistics_count_runs_and_distinct_ssts() {
     fixture.put(0..30);
     fixture.put(0..30);
     fixture.flush(Some(range(10..20)), BTreeMap::new());
-    let upper_bytes = fixture.runs().upper()[0].slices[0].table.file_bytes;
-    assert_eq!(tables(&fixture), TableStatistics { runs: 2, ssts: 2, upper_bytes });
+    let upper_bytes = fixture.runs().upper()[0].slices[0].table.file_bytes();
+    let found = tables(&fixture);
+    assert_eq!((found.runs, found.ssts, found.upper_bytes), (2, 2, upper_bytes));
+    assert_eq!((found.data_bytes, found.file_bytes), (60 * PAIR_BYTES, fixture.disk_bytes()));
 
     fixture.lsm.compact().unwrap();
-    assert_eq!(tables(&fixture), TableStatistics { runs: 1, ssts: 1, upper_bytes: 0 });
+    let found = tables(&fixture);
+    assert_eq!((found.runs, found.ssts, found.upper_bytes, found.pending_bytes), (1, 1, 0, 0));
 }

@@ -130,6 +130,18 @@ impl Snapshot for BackingSnapshot {
         }
     }
 
+    fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
+        self.snapshot.newest(key)
+    }
+
+    fn sequence(&self) -> u64 {
+        self.snapshot.sequence()
+    }
+
+    fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
+        self.snapshot.since(sequence)
+    }
+
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         match self.lock_iter(cf, range) {
             Some(iter) => Ok(iter),

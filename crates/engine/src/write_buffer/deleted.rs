@@ -138,6 +138,10 @@ impl Iter for MaskedIter {
         self.iter.value()
     }
 
+    fn sequence(&self) -> u64 {
+        self.iter.sequence()
+    }
+
     fn key_bytes(&self) -> Bytes {
         self.iter.key_bytes()
     }

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX,
     cf_trees::CfTrees,
+    newest,
     tree::{Cursor, Entry, Position},
 };
 
@@ -33,6 +34,35 @@ impl Snapshot for Layer {
             None if self.deleted.find(cf, key).is_some() => Ok(None),
             None => self.base.get(cf, key),
         }
+    }
+
+    /// Avoids an iterator over the base where possible, because only `newest` uses Bloom filters.
+    fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
+        let search = || newest::find(key, |cf, range| self.iter(cf, range));
+        let stored = self.base.newest(key)?;
+        if let Some((version, _)) = &stored
+            && self.deleted.find(ColumnFamily::Write, &newest::versioned(key, *version)).is_some()
+        {
+            return search();
+        }
+
+        let mut changes = Cursor::new(&self.changes[ColumnFamily::Write], &newest::range(key));
+        changes.seek_to_first();
+        let Some(first) = changes.entry() else { return Ok(stored) };
+        let Some(version) = newest::version_of(key, &first.key) else { return search() };
+        match (stored, first.value.value()) {
+            (Some(stored), _) if stored.0 < version => Ok(Some(stored)),
+            (_, Some(value)) => Ok(Some((version, value.clone()))),
+            (_, None) => search(),
+        }
+    }
+
+    fn sequence(&self) -> u64 {
+        self.base.sequence()
+    }
+
+    fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
+        Some(Arc::new(Layer { base: self.base.since(sequence)?, ..self.clone() }))
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
@@ -301,6 +331,13 @@ impl Iter for LayerIter {
         match self.current.expect("iterator must be valid") {
             Source::Changes => self.changed_value(),
             Source::Base => self.base_iter().value(),
+        }
+    }
+
+    fn sequence(&self) -> u64 {
+        match self.current.expect("iterator must be valid") {
+            Source::Changes => u64::MAX,
+            Source::Base => self.base_iter().sequence(),
         }
     }
 

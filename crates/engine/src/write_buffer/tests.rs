@@ -9,7 +9,8 @@ use super::*;
 use crate::MemoryEngine;
 
 fn buffered(engine: &MemoryEngine, bytes: u64) -> WriteBuffer {
-    WriteBuffer::new(Arc::new(engine.clone()), Path::new("/"), bytes, 1 << 20).unwrap()
+    WriteBuffer::new(Environment::real(), Arc::new(engine.clone()), Path::new("/"), bytes, 1 << 20)
+        .unwrap()
 }
 
 fn put(engine: &dyn Engine, number: u64) -> Result<()> {
@@ -189,7 +190,7 @@ fn large_range_is_drained_as_one_record() {
     engine.delete_range(ColumnFamily::Default, &KeyRange::new(vec![199], "")).unwrap();
     let cf = ColumnFamily::Default;
     let expected = [Op::DeleteRange(cf, range), Op::Delete(cf, vec![199].into())];
-    assert_eq!(batch_of(&engine.core.writer().newest).ops(), expected);
+    assert_eq!(drain::batch_of(&engine.core.writer().newest).ops(), expected);
 }
 
 #[test]

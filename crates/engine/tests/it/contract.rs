@@ -58,7 +58,8 @@ engine_contract!(
     Disk::new(engine::Kind::Lsm, |options| {
         shrink(options);
         options.index_bytes = 0;
-        options.compression = true;
+        options.block_bytes = 256;
+        options.worker_threads = 5;
     })
 );
 #[cfg(feature = "fjall")]
@@ -66,7 +67,7 @@ engine_contract!(
     small_lsm_with_rollback,
     Disk::new(engine::Kind::Lsm, |options| {
         shrink(options);
-        options.allow_rollback = true;
+        options.format = engine::Format::Fjall;
     })
 );
 
@@ -78,7 +79,7 @@ engine_contract!(
     Disk::new(engine::Kind::RocksDb, |options| {
         options.memtable_bytes = 32 << 10;
         options.cache_bytes = 64 << 10;
-        options.compression = true;
+        options.compression = engine::Compression::Lz4;
     })
 );
 #[cfg(feature = "rocksdb")]

@@ -205,16 +205,8 @@ macro_rules! disk_tests {
                 let old = engine.snapshot().unwrap();
 
                 for table in files(&copy).into_iter().filter($table) {
-                    change(&table, |bytes| {
-                        let values = (40..bytes.len().saturating_sub(40))
-                            .filter(|&i| {
-                                bytes[i - 40..i + 40].iter().all(|b| *b == bytes[i] && *b != 0)
-                            })
-                            .collect::<Vec<_>>();
-                        for i in values {
-                            bytes[i] ^= 1;
-                        }
-                    });
+                    // In both engines, an SST starts with a data block.
+                    change(&table, |bytes| bytes[20] ^= 1);
                 }
 
                 let error = count_numbered(&*engine).unwrap_err();

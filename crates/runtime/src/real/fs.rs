@@ -42,6 +42,14 @@ impl Fs for RealFs {
         Ok(Arc::new(RealFile(open_or_create(path)?)))
     }
 
+    fn open_existing(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(RealFile(fs::File::open(path)?)))
+    }
+
+    fn space(&self, path: &Path) -> (u64, u64) {
+        disk_space(path)
+    }
+
     fn exists(&self, path: &Path) -> io::Result<bool> {
         path.try_exists()
     }
@@ -149,6 +157,10 @@ impl File for RealFile {
 
     fn sync(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    fn start_writeback(&self) -> io::Result<()> {
+        start_writeback(&self.0)
     }
 
     #[cfg(target_os = "linux")]

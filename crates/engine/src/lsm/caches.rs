@@ -1,0 +1,240 @@
+//! The caches that all SSTs of an engine share. Each one has a fixed bound.
+
+use std::{io, path::Path, sync::Arc};
+
+use arc_swap::ArcSwap;
+use quick_cache::{OptionsBuilder, Weighter, sync::DefaultLifecycle};
+use runtime::{File, Fs};
+use rustc_hash::FxBuildHasher;
+use types::Bytes;
+
+use super::{legacy, summary::Summary};
+use crate::{CacheStatistics, Options, Result};
+
+/// The memory that a cached item needs besides its contents.
+const ITEM_OVERHEAD_BYTES: u64 = 160;
+
+/// The typical size of a cached block or summary.
+const ITEM_BYTES: u64 = 4 << 10;
+
+/// A cache has one shard per this many items. A shard cannot hold an item larger than itself.
+const SHARD_ITEMS: u64 = 1024;
+const SHARDS_MAX: u64 = 64;
+
+/// Compactions need a few summaries at a time, however small the memory for indexes is.
+const SUMMARY_BYTES_MIN: u64 = 1 << 20;
+
+/// The number of SSTs to close when the process runs out of descriptors.
+const DESCRIPTORS_TO_FREE: usize = 4;
+
+pub(super) type BlockCache = Cache<Bytes>;
+
+pub(super) struct Caches {
+    /// Uncompressed data blocks, by SST ID and offset.
+    pub(super) blocks: BlockCache,
+    /// Indexes and Bloom filters, by SST ID and offset. Data blocks cannot evict them.
+    pub(super) indexes: BlockCache,
+    /// Summaries, by SST ID and column family.
+    pub(super) summaries: Cache<Arc<Summary>>,
+    pub(super) descriptors: Descriptors,
+    pub(super) legacy: ArcSwap<legacy::Readers>,
+    total: Budget,
+}
+
+/// The resources for reading SSTs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Budget {
+    pub(super) block_bytes: u64,
+    pub(super) index_bytes: u64,
+    pub(super) open_files: u64,
+}
+
+impl Budget {
+    fn halves(self, count: u64) -> Budget {
+        Budget {
+            block_bytes: self.block_bytes / 2 * count,
+            index_bytes: self.index_bytes / 2 * count,
+            open_files: self.open_files / 2 * count,
+        }
+    }
+}
+
+impl Caches {
+    pub(super) fn new(fs: Arc<dyn Fs>, options: &Options) -> Caches {
+        let summary_bytes = options.index_bytes / 4;
+        let total = Budget {
+            block_bytes: options.cache_bytes,
+            index_bytes: options.index_bytes - summary_bytes,
+            open_files: options.open_files.into(),
+        };
+        Caches {
+            blocks: Cache::new(total.block_bytes, ITEM_BYTES),
+            indexes: Cache::new(total.index_bytes, ITEM_BYTES),
+            summaries: Cache::new(summary_bytes.max(SUMMARY_BYTES_MIN), ITEM_BYTES),
+            descriptors: Descriptors { fs, open: Cache::new(total.open_files, 1) },
+            legacy: ArcSwap::from_pointee(legacy::Readers::new(Budget::default())),
+            total,
+        }
+    }
+
+    /// Divides the budget between the SST formats in use, because `lsm-tree` has its own caches.
+    pub(super) fn divide(&self, uses_legacy: bool, uses_current: bool) {
+        let legacy_halves = match (uses_legacy, uses_current) {
+            (false, _) => 0,
+            (true, true) => 1,
+            (true, false) => 2,
+        };
+        let legacy = self.total.halves(legacy_halves);
+        if self.legacy.load().budget == legacy {
+            return;
+        }
+
+        let current = self.total.halves(2 - legacy_halves);
+        self.legacy.store(Arc::new(legacy::Readers::new(legacy)));
+        self.blocks.0.set_capacity(current.block_bytes);
+        self.indexes.0.set_capacity(current.index_bytes);
+        self.descriptors.open.0.set_capacity(current.open_files);
+    }
+
+    /// Returns the memory that all caches use.
+    pub(super) fn bytes(&self) -> u64 {
+        let current = self.blocks.0.weight() + self.indexes.0.weight() + self.summaries.0.weight();
+        current + self.legacy.load().bytes()
+    }
+}
+
+/// A value that can be cached.
+pub(super) trait Item: Clone {
+    /// Returns the part of a cache's capacity that the item uses.
+    fn weight(&self) -> u64;
+}
+
+impl Item for Bytes {
+    fn weight(&self) -> u64 {
+        self.len() as u64 + ITEM_OVERHEAD_BYTES
+    }
+}
+
+impl Item for Arc<Summary> {
+    fn weight(&self) -> u64 {
+        self.memory_bytes() + ITEM_OVERHEAD_BYTES
+    }
+}
+
+impl Item for Arc<dyn File> {
+    fn weight(&self) -> u64 {
+        1
+    }
+}
+
+/// An SST ID, and a number that tells the items of that SST apart.
+type Key = (u64, u64);
+
+#[derive(Clone)]
+struct ItemWeighter;
+
+impl<T: Item> Weighter<Key, T> for ItemWeighter {
+    fn weight(&self, _: &Key, item: &T) -> u64 {
+        item.weight()
+    }
+}
+
+/// A scan-resistant cache. Its hasher and its shard count do not depend on the machine, so a
+/// simulation evicts the same items in every run.
+pub(super) struct Cache<T>(quick_cache::sync::Cache<Key, T, ItemWeighter, FxBuildHasher>);
+
+impl<T: Item> Cache<T> {
+    fn new(capacity: u64, item_weight: u64) -> Cache<T> {
+        let items = (capacity / item_weight).clamp(1, u32::MAX.into());
+        let options = OptionsBuilder::new()
+            .weight_capacity(capacity)
+            .estimated_items_capacity(items as usize)
+            .shards(1 << (items / SHARD_ITEMS).clamp(1, SHARDS_MAX).ilog2())
+            .hot_allocation(0.8)
+            .build()
+            .expect("cache options must be complete");
+        let lifecycle = DefaultLifecycle::default();
+        Cache(quick_cache::sync::Cache::with_options(
+            options,
+            ItemWeighter,
+            FxBuildHasher,
+            lifecycle,
+        ))
+    }
+
+    /// Returns the cached item, or calls `read` and caches its result.
+    pub(super) fn get_or_read<E>(
+        &self,
+        key: Key,
+        read: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
+        if let Some(item) = self.0.get(&key) {
+            return Ok(item);
+        }
+        let item = read()?;
+        self.insert(key, item.clone());
+        Ok(item)
+    }
+
+    pub(super) fn insert(&self, key: Key, item: T) {
+        self.0.insert(key, item);
+    }
+
+    pub(super) fn contains(&self, key: Key) -> bool {
+        self.0.contains_key(&key)
+    }
+
+    pub(super) fn remove(&self, key: Key) -> Option<T> {
+        self.0.remove(&key).map(|(_, item)| item)
+    }
+
+    pub(super) fn statistics(&self) -> CacheStatistics {
+        CacheStatistics { hits: self.0.hits(), misses: self.0.misses() }
+    }
+}
+
+/// The file system, and the SSTs that are open on it.
+pub(super) struct Descriptors {
+    pub(super) fs: Arc<dyn Fs>,
+    open: Cache<Arc<dyn File>>,
+}
+
+impl Descriptors {
+    /// Returns the file of SST `id`, opening it if necessary.
+    pub(super) fn get(&self, id: u64, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.open.get_or_read((id, 0), || self.with_spare(|fs| fs.open_existing(path)))
+    }
+
+    pub(super) fn close(&self, id: u64) {
+        self.open.remove((id, 0));
+    }
+
+    /// Deletes a file that no manifest lists. If this fails, the next open deletes the file.
+    pub(super) fn remove_unused(&self, path: &Path) {
+        if let Err(error) = self.fs.remove(path) {
+            tracing::warn!(path = %path.display(), %error, "cannot delete unused engine file");
+        }
+    }
+
+    /// Runs an idempotent `operation` that opens a file. While the process has no descriptor left,
+    /// closes some SSTs and tries again.
+    pub(super) fn with_spare<T>(
+        &self,
+        operation: impl Fn(&dyn Fs) -> io::Result<T>,
+    ) -> io::Result<T> {
+        loop {
+            match operation(&*self.fs) {
+                Err(error) if runtime::fs::is_out_of_descriptors(&error) => {
+                    let open: Vec<_> = self.open.0.iter().take(DESCRIPTORS_TO_FREE).collect();
+                    if open.is_empty() {
+                        return Err(error);
+                    }
+                    for (key, _) in open {
+                        self.open.remove(key);
+                    }
+                }
+                result => return result,
+            }
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Encodes and decodes manifests. docs/internals/formats.md describes both versions.
+
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+use types::{
+    Bytes, KeyRange,
+    codec::{self, DecodeError, Reader, Writer},
+};
+
+use super::{Manifest, SliceRecord};
+use crate::{
+    Format,
+    lsm::table::{Properties, TableRecord},
+};
+
+const LEGACY_VERSION: u8 = 1;
+const VERSION: u8 = 2;
+
+/// The tags of the items of a run.
+const UNCHANGED_SLICES: u8 = 0;
+const SLICE_OF_LEGACY_SST: u8 = 1;
+const SLICE_OF_SST: u8 = 2;
+
+/// A complete earlier manifest, whose slices a later manifest can refer to by position.
+#[derive(Default)]
+pub(super) struct Checkpoint {
+    /// The number in the file name, or 0 if there is no checkpoint.
+    pub(super) number: u64,
+    slices: Vec<SliceRecord>,
+    /// The position of each slice, by SST ID and start key.
+    positions: FxHashMap<(u64, Bytes), usize>,
+}
+
+impl Checkpoint {
+    pub(super) fn new(number: u64, manifest: &Manifest) -> Checkpoint {
+        let slices: Vec<_> = manifest.0.iter().flat_map(|cf| &cf.runs).flatten().cloned().collect();
+        let keys = slices.iter().map(|(table, range)| (table.id, range.start.clone()));
+        let positions = keys.zip(0..).collect();
+        Checkpoint { number, slices, positions }
+    }
+
+    /// Returns the position and the length of the longest prefix of `run` in the checkpoint.
+    fn find(&self, run: &[SliceRecord]) -> Option<(usize, usize)> {
+        let (table, range) = run.first()?;
+        let position = *self.positions.get(&(table.id, range.start.clone()))?;
+        let count = self.slices[position..].iter().zip(run).take_while(|(a, b)| a == b).count();
+        (count > 0).then_some((position, count))
+    }
+}
+
+pub(super) fn encode(manifest: &Manifest, checkpoint: &Checkpoint) -> Vec<u8> {
+    let mut payload = Writer::new();
+    payload.u64(checkpoint.number);
+    encode_record(VERSION, payload, manifest, |payload, mut run| {
+        while let Some(slice) = run.first() {
+            if let Some((position, count)) = checkpoint.find(run) {
+                payload.u8(UNCHANGED_SLICES).u64(position as u64).u64(count as u64);
+                run = &run[count..];
+            } else {
+                encode_slice(payload, slice);
+                run = &run[1..];
+            }
+        }
+    })
+}
+
+/// Encodes a manifest for [`Format::Slices`].
+pub(super) fn encode_legacy(manifest: &Manifest) -> Vec<u8> {
+    encode_record(LEGACY_VERSION, Writer::new(), manifest, |payload, run| {
+        for slice in run {
+            encode_legacy_slice(payload, slice);
+        }
+    })
+}
+
+fn encode_record(
+    version: u8,
+    mut payload: Writer,
+    manifest: &Manifest,
+    encode_run: impl Fn(&mut Writer, &[SliceRecord]),
+) -> Vec<u8> {
+    for cf in &manifest.0 {
+        payload.bytes(cf.table_dir.as_bytes()).u64(cf.runs.len() as u64);
+        for run in &cf.runs {
+            payload.u64(run.len() as u64);
+            encode_run(&mut payload, run);
+        }
+    }
+
+    let mut record = Vec::new();
+    codec::put_record(&mut record, version, &payload.finish());
+    record
+}
+
+fn encode_legacy_slice(payload: &mut Writer, (table, range): &SliceRecord) {
+    payload.u64(table.id).u64((table.checksum >> 64) as u64).u64(table.checksum as u64);
+    payload.u64(table.bytes).bytes(&range.start).bytes(&range.end);
+}
+
+fn encode_slice(payload: &mut Writer, slice: &SliceRecord) {
+    let (table, _) = slice;
+    let properties = table.properties.as_ref().expect("an SST in use must have properties");
+    payload.u8(if properties.is_legacy { SLICE_OF_LEGACY_SST } else { SLICE_OF_SST });
+    encode_legacy_slice(payload, slice);
+
+    payload.u64(table.seqno_base).bytes(&properties.range.start).bytes(&properties.range.end);
+    payload.u64(properties.file_bytes).u64(properties.data_blocks);
+    payload.u64(properties.values).u64(properties.tombstones);
+    payload.u64(properties.largest_entry).u64(properties.sequence_max);
+}
+
+/// Returns a manifest's format, the number of its checkpoint, and its remaining fields.
+pub(super) fn header(record: &[u8]) -> Result<(Format, u64, Reader<'_>), DecodeError> {
+    let (version, payload, _) = codec::get_record(record)?;
+    let mut fields = Reader::new(payload);
+    match version {
+        LEGACY_VERSION => Ok((Format::Slices, 0, fields)),
+        VERSION => Ok((Format::Compressed, fields.u64()?, fields)),
+        _ => Err(DecodeError::NewerKind("a manifest")),
+    }
+}
+
+pub(super) fn decode(record: &[u8], checkpoint: &Checkpoint) -> Result<Manifest, DecodeError> {
+    let (format, _, mut fields) = header(record)?;
+    let mut manifest = Manifest::default();
+    for cf in &mut manifest.0 {
+        cf.table_dir = fields.text()?;
+        for _ in 0..fields.u64()? {
+            cf.runs.push(decode_run(&mut fields, format, checkpoint)?);
+        }
+    }
+    fields.finish().map(|()| manifest)
+}
+
+fn decode_run(
+    fields: &mut Reader<'_>,
+    format: Format,
+    checkpoint: &Checkpoint,
+) -> Result<Vec<SliceRecord>, DecodeError> {
+    let len = fields.u64()? as usize;
+    if format < Format::Compressed {
+        return (0..len).map(|_| decode_legacy_slice(fields)).collect();
+    }
+
+    let mut run = Vec::new();
+    while run.len() < len {
+        match fields.u8()? {
+            UNCHANGED_SLICES => {
+                let position = fields.u64()? as usize;
+                let end = position.saturating_add(fields.u64()? as usize);
+                let slices = checkpoint.slices.get(position..end);
+                run.extend_from_slice(slices.ok_or(DecodeError::Invalid("checkpoint position"))?);
+            }
+            SLICE_OF_LEGACY_SST => run.push(decode_slice(fields, true)?),
+            SLICE_OF_SST => run.push(decode_slice(fields, false)?),
+            _ => return Err(DecodeError::NewerKind("an SST")),
+        }
+    }
+    Ok(run)
+}
+
+fn decode_legacy_slice(fields: &mut Reader<'_>) -> Result<SliceRecord, DecodeError> {
+    let id = fields.u64()?;
+    let checksum = u128::from(fields.u64()?) << 64 | u128::from(fields.u64()?);
+    let table = TableRecord { id, checksum, bytes: fields.u64()?, ..TableRecord::default() };
+    Ok((table, KeyRange::new(fields.owned()?, fields.owned()?)))
+}
+
+fn decode_slice(fields: &mut Reader<'_>, is_legacy: bool) -> Result<SliceRecord, DecodeError> {
+    let (mut table, range) = decode_legacy_slice(fields)?;
+    table.seqno_base = fields.u64()?;
+    table.properties = Some(Arc::new(Properties {
+        is_legacy,
+        range: KeyRange::new(fields.owned()?, fields.owned()?),
+        file_bytes: fields.u64()?,
+        data_blocks: fields.u64()?,
+        values: fields.u64()?,
+        tombstones: fields.u64()?,
+        largest_entry: fields.u64()?,
+        sequence_max: fields.u64()?,
+    }));
+    Ok((table, range))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lsm::CfManifest;
+
+    fn number(number: u64) -> Vec<u8> {
+        number.to_be_bytes().to_vec()
+    }
+
+    fn text(byte: u8) -> Vec<u8> {
+        vec![0, 0, 0, 1, byte]
+    }
+
+    fn decode_complete(record: &[u8]) -> Result<Manifest, DecodeError> {
+        decode(record, &Checkpoint::default())
+    }
+
+    fn sample() -> Manifest {
+        let table =
+            TableRecord { id: 7, checksum: 1 << 64 | 2, bytes: 3, ..TableRecord::default() };
+        let runs = vec![vec![], vec![(table, KeyRange::new("a", "b"))]];
+        let mut manifest = Manifest::default();
+        manifest.0[0] = CfManifest { table_dir: "t".to_owned(), runs };
+        manifest
+    }
+
+    #[test]
+    fn legacy_encoding_matches_golden_bytes() {
+        let default_cf = [
+            text(b't'), // SST directory
+            number(2),  // runs
+            number(0),  // slices of the bottom run
+            number(1),  // slices of the upper run
+            number(7),  // SST ID
+            number(1),  // checksum, high half
+            number(2),  // checksum, low half
+            number(3),  // size
+            text(b'a'), // start key
+            text(b'b'), // end key
+        ];
+        let payload = [default_cf.concat(), vec![0; 3 * 12]].concat();
+
+        let encoded = encode_legacy(&sample());
+        assert_eq!(codec::get_record(&encoded).unwrap(), (1, &payload[..], encoded.len()));
+        assert_eq!(decode_complete(&encoded).unwrap(), sample());
+    }
+
+    #[test]
+    fn encoding_refers_to_checkpoint_and_matches_golden_bytes() {
+        let properties = Arc::new(Properties {
+            is_legacy: false,
+            range: KeyRange::new("a", "z"),
+            file_bytes: 11,
+            data_blocks: 12,
+            values: 13,
+            tombstones: 14,
+            largest_entry: 15,
+            sequence_max: 16,
+        });
+        let slice = |id| {
+            let properties = Some(properties.clone());
+            (TableRecord { id, bytes: 10, properties, ..TableRecord::default() }, KeyRange::all())
+        };
+        let mut manifest = sample();
+        manifest.0[0].runs = vec![(0..1_000).map(slice).collect()];
+        let checkpoint = Checkpoint::new(5, &manifest);
+        manifest.0[0].runs[0][400].1 = KeyRange::new("b", "c");
+
+        let numbers = |numbers: &[u64]| numbers.iter().copied().flat_map(number).collect();
+        let payload = [
+            [number(5), text(b't'), numbers(&[1, 1_000])].concat(),
+            [vec![0], numbers(&[0, 400])].concat(),
+            [vec![2], numbers(&[400, 0, 0, 10]), text(b'b'), text(b'c')].concat(),
+            [number(0), text(b'a'), text(b'z'), numbers(&[11, 12, 13, 14, 15, 16])].concat(),
+            [vec![0], numbers(&[401, 599])].concat(),
+            vec![0; 3 * 12],
+        ];
+        let encoded = encode(&manifest, &checkpoint);
+        assert_eq!(codec::get_record(&encoded).unwrap(), (2, &payload.concat()[..], encoded.len()));
+        assert_eq!(decode(&encoded, &checkpoint).unwrap(), manifest);
+        assert!(decode_complete(&encoded).is_err());
+    }
+
+    #[test]
+    fn every_bit_flip_and_truncation_is_rejected() {
+        let intact = encode_legacy(&sample());
+        for bit in 0..intact.len() * 8 {
+            let mut corrupted = intact.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode_complete(&corrupted).is_err_and(|error| !error.is_newer()), "{bit}");
+            assert!(decode_complete(&intact[..bit / 8]).is_err(), "{bit}");
+        }
+    }
+}

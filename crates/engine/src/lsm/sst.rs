@@ -1,0 +1,201 @@
+//! The SST format, and point reads from it.
+//!
+//! An SST is a sequence of checksummed blocks (`block.rs`):
+//!
+//! ```text
+//! partition ... | filter shard ... | top index | summary | footer
+//! partition = data block ... | index
+//! ```
+//!
+//! The top index has one entry per partition, and a partition's index has one per data block. An
+//! index entry holds its target's last key, and the highest sequence number of a value there. A
+//! key's hash selects one of the equally large shards of the Bloom filter.
+//!
+//! All blocks are small and are read through the caches, so an unused SST needs almost no memory.
+
+mod block;
+mod builder;
+mod entries;
+mod sorted;
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
+
+use lsm_tree::table::filter::standard_bloom::{Builder as Bloom, StandardBloomFilterReader};
+use types::Bytes;
+
+pub(super) use self::{block::Codec, builder::Builder, entries::Entries};
+use self::{
+    block::{HANDLE_BYTES, Handle, TRAILER_BYTES},
+    sorted::SortedBlock,
+};
+use super::{
+    caches::{BlockCache, Caches},
+    summary::Summary,
+    table::{Entry, read_error},
+};
+use crate::{ColumnFamily, Error, Result, VERSION_BYTES};
+
+/// The number of buckets per key in a data block's hash index, which speeds up point reads.
+pub(super) const HASH_RATIO: f32 = 1.33;
+
+/// Identifies the format. It follows the handles in the footer.
+const MAGIC: &[u8; 8] = b"tinySST1";
+
+const FOOTER_BYTES: usize = 3 * HANDLE_BYTES + MAGIC.len() + TRAILER_BYTES;
+
+/// Returns the hash under which Bloom filters hold `key`. All versions of a key in the write
+/// column family have the same hash.
+pub(super) fn filter_hash(cf: ColumnFamily, key: &[u8]) -> u64 {
+    match key.split_last_chunk::<VERSION_BYTES>() {
+        Some((unversioned, _)) if cf == ColumnFamily::Write => Bloom::get_hash(unversioned),
+        _ => Bloom::get_hash(key),
+    }
+}
+
+/// Returns which of `shards` filter shards holds `hash`.
+fn filter_shard(hash: u64, shards: u64) -> u64 {
+    ((hash >> 32) * shards) >> 32
+}
+
+/// A reader of one SST. Creating it does no I/O.
+pub(super) struct Sst {
+    id: u64,
+    cf: ColumnFamily,
+    pub(super) path: PathBuf,
+    file_bytes: u64,
+    caches: Arc<Caches>,
+    footer: OnceLock<Footer>,
+}
+
+#[derive(Clone, Copy)]
+struct Footer {
+    first_shard: Handle,
+    top_index: Handle,
+    summary: Handle,
+}
+
+impl Footer {
+    fn shards(&self) -> u64 {
+        (self.top_index.offset - self.first_shard.offset) / u64::from(self.first_shard.len)
+    }
+
+    fn shard(&self, number: u64) -> Handle {
+        let Handle { offset, len } = self.first_shard;
+        Handle { offset: offset + number * u64::from(len), len }
+    }
+}
+
+impl Sst {
+    pub(super) fn new(
+        id: u64,
+        cf: ColumnFamily,
+        path: PathBuf,
+        file_bytes: u64,
+        caches: Arc<Caches>,
+    ) -> Sst {
+        Sst { id, cf, path, file_bytes, caches, footer: OnceLock::new() }
+    }
+
+    /// Returns the entry for `key`.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
+        if !self.may_contain(filter_hash(self.cf, key))? {
+            return Ok(None);
+        }
+
+        let top_index = self.top_index()?;
+        let Some((_, partition)) = top_index.targets_from(key).next() else { return Ok(None) };
+        let [index] = self.handles(partition)?;
+
+        let index = SortedBlock::new(self.cached(&self.caches.indexes, index)?);
+        let Some((_, target)) = index.targets_from(key).next() else { return Ok(None) };
+        let [data] = self.handles(target)?;
+        Ok(SortedBlock::new(self.cached(&self.caches.blocks, data)?).get(key))
+    }
+
+    /// Returns false if the Bloom filter shows that no key has the [`filter_hash`] `hash`.
+    pub(super) fn may_contain(&self, hash: u64) -> Result<bool> {
+        let footer = self.footer()?;
+        let shard = footer.shard(filter_shard(hash, footer.shards()));
+        match StandardBloomFilterReader::new(&self.cached(&self.caches.indexes, shard)?) {
+            Ok(filter) => Ok(filter.contains_hash(hash)),
+            Err(error) => Err(self.corrupt(format!("invalid Bloom filter: {error}"))),
+        }
+    }
+
+    pub(super) fn read_summary(&self) -> Result<Summary> {
+        let block = self.read_block(self.footer()?.summary)?;
+        Summary::decode(&block).map_err(|error| self.corrupt(format!("invalid summary: {error}")))
+    }
+
+    /// Closes the file, and frees its cached indexes and filters. Data blocks age out instead.
+    pub(super) fn close(&self) {
+        self.caches.descriptors.close(self.id);
+
+        let evict = |handle: Handle| self.caches.indexes.remove((self.id, handle.offset));
+        let Some(footer) = self.footer.get() else { return };
+        for number in 0..footer.shards() {
+            evict(footer.shard(number));
+        }
+
+        let Some(top_index) = evict(footer.top_index) else { return };
+        for (_, partition) in SortedBlock::new(top_index).targets_from(&[]) {
+            if let Some([index]) = Handle::decode(partition) {
+                evict(index);
+            }
+        }
+    }
+
+    fn top_index(&self) -> Result<SortedBlock> {
+        self.cached(&self.caches.indexes, self.footer()?.top_index).map(SortedBlock::new)
+    }
+
+    fn footer(&self) -> Result<Footer> {
+        if let Some(footer) = self.footer.get() {
+            return Ok(*footer);
+        }
+
+        let offset = self.file_bytes.saturating_sub(FOOTER_BYTES as u64);
+        let block = self.read_block(Handle { offset, len: FOOTER_BYTES as u32 })?;
+        let Some(handles) = block.strip_suffix(MAGIC) else {
+            return Err(self.corrupt("the footer has an unknown format".to_owned()));
+        };
+        let [first_shard, top_index, summary] = self.handles(handles)?;
+        Ok(*self.footer.get_or_init(|| Footer { first_shard, top_index, summary }))
+    }
+
+    /// Returns a block from `cache`, after adding it if it is missing.
+    fn cached(&self, cache: &BlockCache, handle: Handle) -> Result<Bytes> {
+        cache.get_or_read((self.id, handle.offset), || self.read_block(handle))
+    }
+
+    fn read_block(&self, handle: Handle) -> Result<Bytes> {
+        let mut stored = vec![0; handle.len as usize];
+        self.read_at(&mut stored, handle.offset)?;
+        self.unpack(stored, handle.offset)
+    }
+
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> Result<()> {
+        let file = self.caches.descriptors.get(self.id, &self.path);
+        let read = file.and_then(|file| file.read_exact_at(bytes, offset));
+        read.map_err(|error| read_error(&self.path, error))
+    }
+
+    fn unpack(&self, stored: Vec<u8>, offset: u64) -> Result<Bytes> {
+        let block = block::unpack(stored, self.id, offset);
+        block.map_err(|fault| self.corrupt(format!("{fault} in the block at offset {offset}")))
+    }
+
+    fn handles<const N: usize>(&self, bytes: &[u8]) -> Result<[Handle; N]> {
+        Handle::decode(bytes).ok_or_else(|| self.corrupt("invalid block handle".to_owned()))
+    }
+
+    fn corrupt(&self, detail: String) -> Error {
+        Error::Corrupt { path: self.path.clone(), detail }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,164 @@
+//! Scans a key range of an SST.
+
+use std::sync::Arc;
+
+use types::{Bytes, KeyRange};
+
+use super::{
+    Sst,
+    block::Handle,
+    sorted::{Cursor, SortedBlock},
+};
+use crate::{
+    Direction, Result,
+    lsm::{
+        caches::BlockCache,
+        table::{Entry, ScanOptions},
+    },
+};
+
+/// The maximum number of bytes to read beyond the requested block.
+const READAHEAD_BYTES_MAX: u64 = 64 << 10;
+
+/// A cursor that starts at one end of a bounded range. It stops reading blocks at the other end,
+/// but returns the rest of the last block.
+pub(in crate::lsm) struct Entries {
+    sst: Arc<Sst>,
+    range: KeyRange,
+    options: ScanOptions,
+    partitions: Targets,
+    blocks: Targets,
+    data: Option<Cursor>,
+    readahead: Readahead,
+}
+
+impl Entries {
+    pub(in crate::lsm) fn new(
+        sst: Arc<Sst>,
+        range: KeyRange,
+        options: ScanOptions,
+    ) -> Result<Entries> {
+        let partitions = Targets::new(sst.top_index()?, &range, options.direction);
+        let readahead = Readahead::default();
+        Ok(Entries {
+            sst,
+            range,
+            options,
+            partitions,
+            blocks: Targets(None),
+            data: None,
+            readahead,
+        })
+    }
+
+    pub(in crate::lsm) fn next(&mut self) -> Result<Option<Entry>> {
+        let ScanOptions { direction, since, .. } = self.options;
+        loop {
+            if let Some(data) = &mut self.data
+                && let Some(entry) = data.next(direction, since)
+            {
+                return Ok(Some(entry));
+            }
+
+            let Some(handle) = self.next_data_block()? else { return Ok(None) };
+            let cache = self.options.use_cache.then_some(&self.sst.caches.blocks);
+            let mut data =
+                SortedBlock::new(self.readahead.block(&self.sst, cache, handle)?).cursor();
+            if self.data.is_none() {
+                data.seek_data(&self.range, direction);
+            }
+            self.data = Some(data);
+        }
+    }
+
+    fn next_data_block(&mut self) -> Result<Option<Handle>> {
+        loop {
+            if let Some(target) = self.blocks.next(&self.range, self.options) {
+                let [data] = self.sst.handles(&target.value)?;
+                return Ok(Some(data));
+            }
+
+            let Some(partition) = self.partitions.next(&self.range, self.options) else {
+                return Ok(None);
+            };
+            let [index] = self.sst.handles(&partition.value)?;
+            let index = if self.options.use_cache {
+                self.sst.cached(&self.sst.caches.indexes, index)?
+            } else {
+                self.sst.read_block(index)?
+            };
+            self.blocks =
+                Targets::new(SortedBlock::new(index), &self.range, self.options.direction);
+        }
+    }
+}
+
+/// The unvisited entries of an index, or `None` past the end of the range.
+struct Targets(Option<Cursor>);
+
+impl Targets {
+    fn new(index: SortedBlock, range: &KeyRange, direction: Direction) -> Targets {
+        let mut cursor = index.cursor();
+        cursor.seek_index(range, direction);
+        Targets(Some(cursor))
+    }
+
+    /// Returns the next index entry whose target may hold entries for the scan.
+    fn next(&mut self, range: &KeyRange, options: ScanOptions) -> Option<Entry> {
+        loop {
+            let target = self.0.as_mut()?.next(options.direction, 0)?;
+            let last_key = &target.key.user_key[..];
+            match options.direction {
+                Direction::Forward if last_key >= &range.end[..] => self.0 = None,
+                Direction::Backward if last_key < &range.start[..] => return None,
+                _ => {}
+            }
+            if target.key.seqno >= options.since {
+                return Some(target);
+            }
+        }
+    }
+}
+
+/// Saves system calls in a long forward scan, by reading several blocks at once.
+#[derive(Default)]
+struct Readahead {
+    buffer: Vec<u8>,
+    /// The file offset of `buffer`.
+    offset: u64,
+    /// The start and end offsets of the latest sequence of adjacent blocks.
+    streak: std::ops::Range<u64>,
+}
+
+impl Readahead {
+    fn block(&mut self, sst: &Sst, cache: Option<&BlockCache>, handle: Handle) -> Result<Bytes> {
+        let Some(cache) = cache else { return self.read(sst, handle) };
+        cache.get_or_read((sst.id, handle.offset), || self.read(sst, handle))
+    }
+
+    fn read(&mut self, sst: &Sst, handle: Handle) -> Result<Bytes> {
+        let len = u64::from(handle.len);
+        let end = handle.offset + len;
+        if handle.offset != self.streak.end {
+            self.streak.start = handle.offset;
+        }
+        self.streak.end = end;
+
+        let is_buffered =
+            handle.offset >= self.offset && end <= self.offset + self.buffer.len() as u64;
+        if !is_buffered {
+            // Read ahead half as far as the scan has come, so that a short scan wastes little.
+            let ahead = ((handle.offset - self.streak.start) / 2).min(READAHEAD_BYTES_MAX);
+            if ahead < 2 * len {
+                return sst.read_block(handle);
+            }
+            let ahead = ahead.min(sst.file_bytes.saturating_sub(end));
+            self.buffer.resize((len + ahead) as usize, 0);
+            self.offset = handle.offset;
+            sst.read_at(&mut self.buffer, handle.offset)?;
+        }
+
+        let start = (handle.offset - self.offset) as usize;
+        sst.unpack(self.buffer[start..][..handle.len as usize].to_vec(), handle.offset)
+    }
+}

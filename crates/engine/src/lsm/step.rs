@@ -1,0 +1,243 @@
+//! One step of a compaction.
+//!
+//! A step merges the start of a job's key range into about one SST and commits the result. The
+//! commit narrows the input slices, and each input SST is deleted when its last slice is gone. A
+//! compaction of any size therefore needs little temporary space, can be interrupted by a more
+//! urgent one, and keeps its progress in a crash.
+//!
+//! A wider step merges several adjacent key ranges, possibly in parallel, and commits them together.
+
+use std::{ops::RangeInclusive, panic::resume_unwind, thread};
+
+use types::{KeyRange, mutant, sometimes};
+
+use super::{
+    Core,
+    merge::Merge,
+    planner::{Job, SMALL_OUTPUT_BYTES, WHOLE_TABLE_STEP_SSTS},
+    run::{Run, Slice, subtract},
+    runs::{self, BOTTOM},
+    table::ScanOptions,
+    writer::{Output, write_tables},
+};
+use crate::{ColumnFamily, Error, Result, successor};
+
+/// The size of a step.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Width {
+    /// The number of key ranges to merge, each into one SST.
+    pub(super) parts: usize,
+    /// The number of threads that share the parts, including the caller's.
+    pub(super) threads: usize,
+}
+
+/// The uncommitted result of a step in one key range.
+pub(super) struct Merged {
+    /// The IDs of the merged runs.
+    runs: RangeInclusive<u64>,
+    /// The merged keys.
+    range: KeyRange,
+    output: Vec<Slice>,
+}
+
+impl Core {
+    /// Merges the start of the job's range, and advances `job` past it. The caller must hold the
+    /// lane of `cf` until it has committed the result. The result is empty if the job is done.
+    pub(super) fn merge_step(
+        &self,
+        cf: ColumnFamily,
+        job: &mut Job,
+        width: Width,
+    ) -> Result<Vec<Merged>> {
+        let inputs = self.begin_step(cf)[cf as usize].select(&job.runs).to_vec();
+        let parts = self.next_parts(&inputs, &job.range, width.parts);
+        let merged = parts.and_then(|parts| self.merge_parts(cf, &inputs, &parts, width.threads));
+        let merged = merged.map(join_adjacent);
+
+        // If a part was larger than estimated and has stopped early, the job resumes there.
+        match merged.as_deref() {
+            Ok([first, ..]) => job.range.start = first.range.end.clone(),
+            _ => self.end_step(cf),
+        }
+        merged
+    }
+
+    /// Returns up to `count` adjacent ranges at the start of `range`.
+    fn next_parts(&self, inputs: &[Run], range: &KeyRange, count: usize) -> Result<Vec<KeyRange>> {
+        let Some(mut range) = runs::span(inputs, range) else { return Ok(Vec::new()) };
+        if !self.has_slices() {
+            // The commit would rewrite the rest of these slices anyway, so merge them.
+            let newer = inputs[1..].iter().flat_map(|run| run.slices_in(&range));
+            let end = newer.map(|slice| slice.range.end.clone()).max();
+            range.end = range.end.max(end.unwrap_or_default());
+            return Ok(vec![range]);
+        }
+        if count == 1 {
+            return Ok(vec![range]);
+        }
+        split_start(inputs, range, count, self.files.options.sst_bytes)
+    }
+
+    fn merge_parts(
+        &self,
+        cf: ColumnFamily,
+        inputs: &[Run],
+        parts: &[KeyRange],
+        threads: usize,
+    ) -> Result<Vec<Merged>> {
+        let merge = |parts: &[KeyRange]| -> Result<Vec<Merged>> {
+            parts.iter().map(|part| self.merge_start(cf, inputs, part.clone())).collect()
+        };
+        if parts.is_empty() || !self.compactor.has_threads {
+            return merge(parts);
+        }
+
+        let (own, others) = parts.split_at(parts.len().div_ceil(threads));
+        thread::scope(|scope| {
+            let mut helpers = Vec::new();
+            for parts in others.chunks(own.len()) {
+                let thread = thread::Builder::new().name("compaction".to_owned());
+                match thread.spawn_scoped(scope, || merge(parts)) {
+                    Ok(helper) => helpers.push(helper),
+                    // A later step merges these parts.
+                    Err(error) => tracing::warn!(%error, "cannot start a compaction thread"),
+                }
+            }
+
+            let mut merged = merge(own)?;
+            for helper in helpers {
+                merged.extend(helper.join().unwrap_or_else(|panic| resume_unwind(panic))?);
+            }
+            Ok(merged)
+        })
+    }
+
+    /// Merges the start of `range` into new SSTs. Fails with `DiskFull` if they do not fit.
+    pub(super) fn merge_start(
+        &self,
+        cf: ColumnFamily,
+        inputs: &[Run],
+        range: KeyRange,
+    ) -> Result<Merged> {
+        let sst_bytes = self.files.options.sst_bytes;
+        let input_bytes = runs::size(inputs, &range)?.bytes;
+        let (step_bytes, file_bytes) = if !self.has_slices() {
+            (WHOLE_TABLE_STEP_SSTS * sst_bytes, sst_bytes)
+        } else if input_bytes <= sst_bytes / 2 * 3 {
+            // Write a slightly larger SST, rather than leave a small one at the end.
+            (2 * sst_bytes, u64::MAX)
+        } else {
+            (sst_bytes.min(input_bytes / 2), u64::MAX)
+        };
+
+        let mut merge = Merge::new(inputs, &range, ScanOptions::UNCACHED)?;
+        // No older entry can exist below the bottom run, so its tombstones have nothing to hide.
+        let is_bottom = inputs[0].id == BOTTOM;
+        let mut written = 0;
+        let mut merged_to = range.end.clone();
+        let mut is_full = false;
+        let mut check_space_at = SMALL_OUTPUT_BYTES;
+
+        let entries = std::iter::from_fn(|| {
+            while !is_full {
+                if self.compactor.is_closed() {
+                    return Some(Err(Error::Interrupted));
+                }
+                let entry = match merge.advance().transpose()? {
+                    Ok(entry) if entry.is_tombstone() && is_bottom => continue,
+                    Ok(entry) => entry,
+                    error => return Some(error),
+                };
+
+                written += (entry.key.user_key.len() + entry.value.len()) as u64;
+                if written > check_space_at {
+                    check_space_at = written + SMALL_OUTPUT_BYTES;
+                    if self.spare_bytes() < entry.value.len() as u64 + SMALL_OUTPUT_BYTES {
+                        return Some(Err(Error::DiskFull { path: self.dir.clone() }));
+                    }
+                }
+                is_full = written >= step_bytes;
+                if is_full && merge.entry().is_some() {
+                    merged_to = successor(&entry.key.user_key);
+                }
+                return Some(Ok(entry));
+            }
+            None
+        });
+
+        let output =
+            write_tables(&self.files, Output { cf, sst_bytes: file_bytes, is_bottom }, entries)?;
+        let runs = inputs[0].id..=inputs[inputs.len() - 1].id;
+        Ok(Merged { runs, range: KeyRange::new(range.start, merged_to), output })
+    }
+
+    /// Replaces the inputs of a step with its output, except where other commits have changed the
+    /// inputs in the meantime.
+    pub(super) fn commit_step(&self, cf: ColumnFamily, results: &[Merged]) -> Result<()> {
+        self.commit(|version, conflicts| {
+            let mut conflicts = conflicts[cf as usize].take().unwrap_or_default();
+            if !conflicts.is_empty() {
+                sometimes!("engine commits a compaction after a concurrent change");
+            }
+            if mutant!("engine_compaction_ignores_concurrent_changes") {
+                conflicts.clear();
+            }
+
+            for merged in results {
+                for range in subtract(&merged.range, conflicts.clone()) {
+                    version[cf as usize].replace(&merged.runs, &range, &merged.output);
+                }
+            }
+            Ok(())
+        })?;
+        self.compactor.on_step_committed(cf);
+        Ok(())
+    }
+}
+
+fn join_adjacent(parts: Vec<Merged>) -> Vec<Merged> {
+    let mut joined = Vec::<Merged>::new();
+    for part in parts {
+        match joined.last_mut() {
+            Some(last) if last.range.end == part.range.start => {
+                last.range.end = part.range.end;
+                last.output.extend(part.output);
+            }
+            _ => joined.push(part),
+        }
+    }
+    joined
+}
+
+/// Splits the bounded `range` into up to `count` parts of about one SST each. The last part extends
+/// to the end of the range.
+fn split_start(
+    inputs: &[Run],
+    mut range: KeyRange,
+    count: usize,
+    sst_bytes: u64,
+) -> Result<Vec<KeyRange>> {
+    // Only sample the first slices of each run, because the range may span the whole store.
+    let ends = inputs.iter().filter_map(|run| run.slices_in(&range).get(2 * count));
+    let end = ends.map(|slice| &slice.range.start).min().unwrap_or(&range.end);
+    let samples = runs::samples(inputs, &KeyRange::new(range.start.clone(), end.clone()))?;
+
+    let total: u64 = samples.iter().map(|sample| sample.bytes).sum();
+    let count = (total / sst_bytes).clamp(1, count as u64);
+    // A part may be somewhat larger than an SST, if that finishes the range in this step.
+    let even_share = total / count;
+    let part_bytes = if even_share <= sst_bytes / 5 * 7 { even_share } else { sst_bytes };
+
+    let mut parts = Vec::new();
+    let mut bytes = 0;
+    for sample in samples {
+        bytes += sample.bytes;
+        if bytes >= part_bytes && sample.last > range.start && parts.len() as u64 + 1 < count {
+            parts.push(KeyRange::new(range.start, sample.last.clone()));
+            range.start = sample.last;
+            bytes = 0;
+        }
+    }
+    parts.push(range);
+    Ok(parts)
+}
