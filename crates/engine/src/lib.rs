@@ -2,7 +2,7 @@
 //! explicit fsync.
 //!
 //! The [`Engine`] trait has three implementations. The memory engine serves tests and simulation,
-//! and models what a crash can lose. The default on-disk engine is an LSM tree in pure Rust
+//! and models what a crash can lose. The default on-disk engine is an LSM tree in Rust
 //! (`lsm.rs`). RocksDB requires the `rocksdb` Cargo feature. The test suite in `contract/` checks
 //! all three against the contract below.
 //!
@@ -223,6 +223,12 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// compactions stall, and the engine cannot reclaim the space of deleted data.
     fn headroom(&self) -> u64 {
         0
+    }
+
+    /// Returns false if a flush may run out of disk space, which would poison the engine. Callers
+    /// then skip an optional [`Engine::sync`].
+    fn has_space_to_flush(&self) -> bool {
+        true
     }
 
     /// Asks the engine to reclaim the space of obsolete data in the background. Called when the

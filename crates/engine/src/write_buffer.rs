@@ -607,6 +607,10 @@ impl Engine for WriteBuffer {
         2 * self.core.writer().buffered_bytes() + self.core.engine.headroom()
     }
 
+    fn has_space_to_flush(&self) -> bool {
+        self.core.has_space_to_flush(&self.core.writer())
+    }
+
     fn reclaim_space(&self) {
         self.core.engine.reclaim_space();
     }

@@ -216,7 +216,7 @@ impl Core {
     /// Returns true if the disk has enough free space for a flush. With RocksDB, a flush writes
     /// the buffered changes to the WAL, and then writes both those changes and the existing
     /// memtables to SSTs. Running out of space during a flush would poison the engine.
-    fn has_space_to_flush(&self, writer: &Writer) -> bool {
+    pub(super) fn has_space_to_flush(&self, writer: &Writer) -> bool {
         let (capacity, available) = self.env.fs.space(&self.dir);
         let needed = 2 * writer.buffered_bytes() + self.engine.statistics().memory_bytes;
         capacity == 0 || available >= needed + limits::DISK_LAST_RESERVE_BYTES / 2

@@ -49,6 +49,11 @@ impl Storage {
     fn persist_marks(&self) -> engine::Result<()> {
         let engine = self.inner().replicated().engine();
 
+        // Marks only save work, so they must not make a full disk stop the store.
+        if !engine.has_space_to_flush() {
+            return Ok(());
+        }
+
         // Hold the lock during the write, so that older marks cannot overwrite newer ones.
         let mut marks = self.inner().marks.lock();
         let batch = marks.take_changes();
