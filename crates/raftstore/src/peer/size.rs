@@ -4,7 +4,7 @@
 //! estimate includes deleted and overwritten data until a compaction removes the data, and it has
 //! no key count. A *scan* reads the whole region and is exact. Growth triggers a check. Deletions
 //! and estimated results trigger a scan, which `store/scan_queue.rs` rate-limits.
-//! A restart or a negligible change triggers no scan, so the cost of scans follows change.
+//! A restart triggers no scan of a large region, and neither do a few puts.
 //!
 //! Followers count their changes too, so a size stays usable across leader changes.
 
@@ -24,7 +24,7 @@ const CHANGE_DIVISOR: u64 = 8;
 /// value is above the default merge limit of 20 MiB, to allow for estimation errors.
 const SMALL_BYTES_MAX: u64 = 32 << 20;
 
-/// A change of less than `1 / NEGLIGIBLE_DIVISOR` of a region is not worth a scan. Such changes add
+/// Puts of less than `1 / NEGLIGIBLE_DIVISOR` of a region are not worth a scan. Such puts add
 /// up until they are.
 const NEGLIGIBLE_DIVISOR: u64 = 128;
 
@@ -56,7 +56,7 @@ pub(crate) struct ApproximateSize {
     checking: Option<SplitCheckKind>,
     /// Whether the region's data was replaced during the split check in progress.
     is_check_stale: bool,
-    /// Whether the region was loaded at startup, and has not been measured since. Its estimate
+    /// Whether the region was loaded at startup, and has not been measured since. A large estimate
     /// triggers no scan, because every restart would otherwise read all data.
     pub(crate) is_restored: bool,
     /// Whether a request to split the region in half is waiting for its split check to start.
@@ -119,7 +119,10 @@ impl ApproximateSize {
         };
         let is_small = self.is_known() && self.bytes <= SMALL_BYTES_MAX;
         let after_puts = if is_small { urgency(self.changes.put_bytes, self.bytes) } else { None };
-        let after_deletes = urgency(self.deletes(), self.keys);
+
+        // No deletion is negligible, because a few values can make up most of a region.
+        let after_any_delete = (self.deletes() > 0).then_some(Urgency::Low);
+        let after_deletes = urgency(self.deletes(), self.keys).max(after_any_delete);
         self.owed_scan.max(after_puts).max(after_deletes)
     }
 
@@ -197,8 +200,11 @@ impl ApproximateSize {
             self.keys = check.keys;
         }
         let was_restored = mem::take(&mut self.is_restored);
-        self.owed_scan = if !check.is_estimate || was_restored {
+        self.owed_scan = if !check.is_estimate {
             None
+        } else if was_restored {
+            // A wrong key count could keep a small region from merging.
+            (self.bytes <= SMALL_BYTES_MAX).then_some(Urgency::Low)
         } else if self.bytes <= SMALL_BYTES_MAX {
             Some(Urgency::High)
         } else {
@@ -262,21 +268,22 @@ mod tests {
     }
 
     #[test]
-    fn negligible_changes_add_up_to_a_scan() {
+    fn negligible_puts_add_up_to_a_scan() {
+        let puts = Written { bytes: 100_000, keys: 999, ..Written::default() };
         let mut size = measured(&exact(16 * MIB, 128_000));
-        size.grow(Written { bytes: 100_000, keys: 999, ..deletes(999) });
+        size.grow(puts);
         assert_eq!(size.scan_urgency(), None);
-        size.grow(deletes(1));
+        size.grow(puts);
         assert_eq!(size.scan_urgency(), Some(Urgency::Low));
 
         let mut tiny = measured(&exact(MIB, 128_000));
-        tiny.grow(deletes(1));
+        tiny.grow(Written { bytes: 1, ..puts });
         assert_eq!(tiny.scan_urgency(), Some(Urgency::Low));
     }
 
     #[test]
     fn restored_region_is_scanned_only_for_its_changes() {
-        for (deleted, urgency) in [(0, None), (5, None), (400, Some(Urgency::High))] {
+        for (deleted, urgency) in [(0, None), (5, Some(Urgency::Low)), (400, Some(Urgency::High))] {
             let mut size = ApproximateSize { is_restored: true, ..ApproximateSize::default() };
             size.grow(deletes(deleted));
             assert!(check(&mut size, &estimate(96 * MIB, 800)));
