@@ -117,8 +117,7 @@ impl MemorySettings {
         self.limit.share(1, 16).min(SST_SIZE_MAX)
     }
 
-    /// Returns the memory for the indexes and Bloom filters of SSTs. Further indexes and filters
-    /// are read through the block cache.
+    /// Returns the memory for the indexes, Bloom filters and summaries of SSTs.
     pub fn indexes(&self) -> ByteSize {
         self.limit.share(1, 8)
     }

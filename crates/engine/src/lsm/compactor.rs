@@ -27,8 +27,9 @@ pub(super) const LEAD_THREADS_MAX: usize = 2;
 const SSTS_PER_PART: u64 = 256;
 const BATCHED_BYTES_MAX: u64 = 128 << 20;
 
-/// A quiet engine converts one legacy SST per interval, which leaves the disk to readers.
+/// The engine converts one legacy SST per interval, which leaves the disk to readers and writers.
 const CONVERSION_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_CONVERSION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The engine counts as quiet once it has not flushed a full write buffer for this long.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
@@ -134,13 +135,15 @@ impl Compactor {
         (if busy_for.is_zero() { Load::Quiet } else { Load::Busy }, busy_for)
     }
 
-    /// Returns true at most once per [`CONVERSION_INTERVAL`].
-    fn take_conversion_permit(&self) -> bool {
+    /// Returns true at most once per conversion interval.
+    fn take_conversion_permit(&self, load: Load) -> bool {
+        let interval =
+            if load == Load::Busy { BUSY_CONVERSION_INTERVAL } else { CONVERSION_INTERVAL };
         let now = self.clock.monotonic();
         let mut state = self.state();
         let is_due = now >= state.convert_at;
         if is_due {
-            state.convert_at = now + CONVERSION_INTERVAL;
+            state.convert_at = now + interval;
         }
         is_due
     }
@@ -258,18 +261,17 @@ impl Core {
         load: Load,
         width: Width,
     ) -> Result<Step> {
-        let wants_conversion = load == Load::Quiet && self.needs_conversion(cf);
         let plan = lane.planner.next(Conditions {
             runs: &self.version()[cf as usize],
             load,
             spare_bytes: self.spare_bytes(),
             has_slices: self.has_slices(),
-            may_convert: wants_conversion && self.compactor.take_conversion_permit(),
+            may_convert: self.needs_conversion(cf) && self.compactor.take_conversion_permit(load),
             step_ssts: width.parts,
         })?;
 
         match plan {
-            Plan::Run(job) => lane.merged = self.merge_step(cf, job, width)?,
+            Plan::Run(jobs) => lane.merged = self.merge_step(cf, jobs, width)?,
             Plan::Incomplete => {}
             Plan::NoSpace => return Ok(Step::NoSpace),
             Plan::NothingDue => return Ok(Step::NothingDue),
@@ -286,7 +288,7 @@ impl Core {
         // The headroom covers one part. Each further part needs more disk space.
         let sst_bytes = self.files.options.sst_bytes;
         let spare_bytes = self.spare_bytes().saturating_sub(self.headroom.load(Ordering::Relaxed));
-        let affordable = spare_bytes / (2 * sst_bytes);
+        let affordable = if self.has_slices() { spare_bytes / (2 * sst_bytes) } else { 0 };
         let batched = (self.files.count() / SSTS_PER_PART).min(BATCHED_BYTES_MAX / sst_bytes);
 
         let mut state = self.compactor.state();
@@ -332,7 +334,8 @@ impl Core {
         }
 
         loop {
-            let merged = self.with_width(|width| self.merge_step(cf, &mut job, width))?;
+            let merged = self
+                .with_width(|width| self.merge_step(cf, std::slice::from_mut(&mut job), width))?;
             if merged.is_empty() {
                 return Ok(Step::Done);
             }

@@ -28,7 +28,8 @@ pub(super) struct GarbageFinder {
     checked: FxHashMap<u64, Load>,
     /// Whether `suspects` is left over from a check under [`Load::Quiet`].
     has_quiet_suspects: bool,
-    /// Whether the last check skipped SSTs that have no summary yet.
+    /// Whether some SSTs may be unchecked, because they are newer than the last check or had no
+    /// summary then.
     is_behind: bool,
 }
 
@@ -40,8 +41,12 @@ impl GarbageFinder {
             self.checked.retain(|_, checked_under| *checked_under == Load::Busy);
             self.has_quiet_suspects = false;
         }
+
+        // After leftover suspects, the SSTs that were added in the meantime still need their check.
         if self.suspects.is_empty() {
             self.check_new_tables(runs, load)?;
+        } else {
+            self.is_behind = true;
         }
         while let Some(range) = self.suspects.pop() {
             if has_garbage(runs, &range, load)? {

@@ -104,7 +104,7 @@ pub(super) fn scan(runs: &[Run], range: &KeyRange) -> impl Iterator<Item = Resul
 /// Reads one run, with at most one SST open at a time.
 struct RunCursor {
     run_id: u64,
-    slices: Arc<[Slice]>,
+    slices: Arc<Vec<Slice>>,
     /// The positions of the slices that overlap `range` and have not been opened yet.
     unopened: Range<usize>,
     range: KeyRange,

@@ -22,7 +22,7 @@ use super::{
     run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
 };
-use crate::{ColumnFamily, Options, Result};
+use crate::{ColumnFamily, Compression, Options, Result};
 
 /// The upper runs are swept into the bottom run while they exceed its size divided by this number.
 /// The ratio bounds the space that overwritten values occupy.
@@ -88,8 +88,8 @@ impl Job {
 /// What a column family needs next.
 #[derive(Debug)]
 pub(super) enum Plan<'a> {
-    /// The next step of this job should run.
-    Run(&'a mut Job),
+    /// The next step of these jobs should run. They share no data.
+    Run(&'a mut [Job]),
     /// The planner has not finished examining the SSTs, and should be called again.
     Incomplete,
     /// Compactions are due, but the disk has too little space for any of them.
@@ -120,7 +120,8 @@ pub(super) struct Planner {
     /// The unfinished tier compactions. Each one covers newer runs than its predecessor, and runs
     /// first.
     tiers: Vec<Job>,
-    cleanup: Option<Job>,
+    /// The unfinished cleanups, which run together.
+    cleanups: Vec<Job>,
     /// Whether the last step belonged to a tier compaction. The two kinds of job take turns.
     was_tier: bool,
     /// The key at which the sweep continues.
@@ -138,7 +139,7 @@ impl Planner {
             cf,
             options: options.clone(),
             tiers: Vec::new(),
-            cleanup: None,
+            cleanups: Vec::new(),
             was_tier: false,
             sweep_from: Bytes::new(),
             garbage: GarbageFinder::default(),
@@ -158,15 +159,15 @@ impl Planner {
         self.tiers.retain(|job| !job.is_done(now.runs));
         let tier = self.plan_tier(now)?;
         self.tiers.extend(tier);
-        self.cleanup.take_if(|job| job.is_done(now.runs));
-        if self.cleanup.is_none() {
-            self.cleanup = self.plan_cleanup(now)?;
+        self.cleanups.retain(|job| !job.is_done(now.runs));
+        if self.cleanups.is_empty() {
+            self.cleanups = self.plan_cleanups(now)?;
         }
 
-        self.was_tier = !self.tiers.is_empty() && (!self.was_tier || self.cleanup.is_none());
-        let job = if self.was_tier { self.tiers.last_mut() } else { self.cleanup.as_mut() };
-        Ok(match job {
-            Some(job) => Plan::Run(job),
+        self.was_tier = !self.tiers.is_empty() && (!self.was_tier || self.cleanups.is_empty());
+        Ok(match self.tiers.last_mut().filter(|_| self.was_tier) {
+            Some(tier) => Plan::Run(std::slice::from_mut(tier)),
+            None if !self.cleanups.is_empty() => Plan::Run(&mut self.cleanups),
             None if self.lacks_space => Plan::NoSpace,
             None if self.garbage.is_behind() => Plan::Incomplete,
             None => {
@@ -176,13 +177,13 @@ impl Planner {
         })
     }
 
-    /// Drops the job that [`next`](Planner::next) returned last, because it ran out of disk space.
+    /// Drops the jobs that [`next`](Planner::next) returned last, because they ran out of disk space.
     pub(super) fn abandon(&mut self) {
         if self.was_tier {
-            self.tiers.pop()
+            self.tiers.pop();
         } else {
-            self.cleanup.take()
-        };
+            self.cleanups.clear();
+        }
         self.garbage.forget();
     }
 
@@ -192,11 +193,13 @@ impl Planner {
         let inputs = now.runs.select(&job.runs);
         let size = runs::size(inputs, &job.range)?;
         let live = u128::from(size.values.saturating_sub(size.tombstones));
-        let output = (u128::from(size.bytes) * live / u128::from(size.values.max(1))) as u64;
+        let mut output = (u128::from(size.bytes) * live / u128::from(size.values.max(1))) as u64;
 
-        // `output` is uncompressed. The new files are no larger than the files that they replace.
-        let slices = inputs.iter().flat_map(|run| run.slices_in(&job.range));
-        let output = output.min(slices.map(|slice| slice.table.file_bytes()).sum());
+        // With compression, assume that the new files are no larger than the files that they replace.
+        if self.options.compression != Compression::None {
+            let slices = inputs.iter().flat_map(|run| run.slices_in(&job.range));
+            output = output.min(slices.map(|slice| slice.table.file_bytes()).sum());
+        }
         let needed = temporary_bytes(inputs, &job.range, output, now.has_slices, &self.options);
         let fits = needed <= now.spare_bytes.max(SMALL_OUTPUT_BYTES);
         self.lacks_space |= !fits;
@@ -241,33 +244,67 @@ impl Planner {
         }
     }
 
-    fn plan_cleanup(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
-        let mut is_rejected = false;
-        while !is_rejected || self.garbage.has_suspects() {
-            let Some(range) = self.garbage.next(now.runs, now.load)? else { break };
-            if let Some(job) = self.admit(Job::all_runs(now.runs, &range), now)? {
-                return Ok(Some(job));
-            }
-            is_rejected = true;
-            self.garbage.forget();
+    /// Returns the admitted jobs among as many of `jobs` as one step can run.
+    fn admit_step(
+        &mut self,
+        jobs: impl IntoIterator<Item = Job>,
+        now: Conditions<'_>,
+    ) -> Result<Vec<Job>> {
+        let mut admitted = Vec::new();
+        for job in jobs.into_iter().take(now.step_ssts) {
+            admitted.extend(self.admit(Some(job), now)?);
         }
+        Ok(admitted)
+    }
 
-        let sweep = self.plan_sweep(now)?;
-        if let Some(job) = self.admit(sweep, now)? {
-            return Ok(Some(job));
+    /// Returns jobs of the most urgent kind of cleanup that is due.
+    fn plan_cleanups(&mut self, now: Conditions<'_>) -> Result<Vec<Job>> {
+        let mut jobs = self.plan_garbage(now)?;
+        if jobs.is_empty() {
+            let sweep = self.plan_sweep(now)?;
+            jobs = self.admit_step(sweep, now)?;
         }
 
         // A tier compaction is about to free its partly read inputs, so do not rewrite them.
         if !self.tiers.is_empty() {
-            return Ok(None);
+            return Ok(jobs);
         }
-        if let Some(job) = self.admit(self.plan_remnant(now)?, now)? {
-            return Ok(Some(job));
+        if jobs.is_empty() {
+            jobs = self.admit_step(self.plan_remnants(now)?, now)?;
         }
-        if let Some(job) = self.admit(self.plan_small_slices(now.runs)?, now)? {
-            return Ok(Some(job));
+        if jobs.is_empty() {
+            jobs = self.admit_step(self.plan_small_slices(now)?, now)?;
         }
-        self.admit(plan_conversion(now), now)
+        if jobs.is_empty() {
+            jobs = self.admit_step(plan_conversion(now), now)?;
+        }
+        Ok(jobs)
+    }
+
+    /// Returns admitted jobs for the next ranges with a lot of garbage, in key order.
+    fn plan_garbage(&mut self, now: Conditions<'_>) -> Result<Vec<Job>> {
+        let mut jobs = Vec::<Job>::new();
+        let mut is_rejected = false;
+        while let Some(mut range) = self.garbage.next(now.runs, now.load)? {
+            // The ranges can overlap, but the jobs must not.
+            if let Some(last) = jobs.last() {
+                range.start = range.start.max(last.range.end.clone());
+            }
+            if let Some(job) = Job::all_runs(now.runs, &range) {
+                match self.admit(Some(job), now)? {
+                    Some(job) => jobs.push(job),
+                    None => is_rejected = true,
+                }
+            }
+            if jobs.len() == now.step_ssts || !self.garbage.has_suspects() {
+                break;
+            }
+        }
+
+        if is_rejected {
+            self.garbage.forget();
+        }
+        Ok(jobs)
     }
 
     /// Returns the amount of garbage that is too small to be worth a cleanup.
@@ -312,9 +349,9 @@ impl Planner {
         Ok(Job::all_runs(runs, &KeyRange::new(first.start.clone(), last.end.clone())))
     }
 
-    /// Finds an SST of which at least a quarter is outside its slices, and rewrites the first of
-    /// these slices. The SST is deleted once all of its slices have been rewritten.
-    fn plan_remnant(&self, Conditions { runs, load, .. }: Conditions<'_>) -> Result<Option<Job>> {
+    /// Finds SSTs of which at least a quarter is outside their slices, and rewrites the first slices
+    /// of each. An SST is deleted once all of its slices have been rewritten.
+    fn plan_remnants(&self, now: Conditions<'_>) -> Result<Vec<Job>> {
         /// An SST's first slice, its total size and the size of its entries that no slice covers.
         struct Remnant<'a> {
             first: (&'a Run, &'a Slice),
@@ -322,6 +359,7 @@ impl Planner {
             unused: u64,
         }
 
+        let Conditions { runs, load, step_ssts, .. } = now;
         let all = KeyRange::all();
         let mut remnants = BTreeMap::new();
         for run in runs.all() {
@@ -337,32 +375,45 @@ impl Planner {
         let unused: u64 = remnants.values().map(|remnant| remnant.unused).sum();
         let tolerated = runs::size(runs.all(), &all)?.bytes / 10 + self.slack(load);
         if load == Load::Busy && unused <= tolerated {
-            return Ok(None);
+            return Ok(Vec::new());
         }
 
-        // Of the SSTs that are at least a quarter unused, rewrite the one with the least live data.
-        let wasteful = remnants.into_values().filter(|remnant| remnant.total <= 4 * remnant.unused);
-        let cheapest = wasteful.min_by_key(|remnant| remnant.total - remnant.unused);
-        let Some(Remnant { first: (run, slice), .. }) = cheapest else { return Ok(None) };
-        let from = run.slices_in(&KeyRange::new(slice.range.start.clone(), ""));
-        let id = slice.table.record.id;
-        let count = from.iter().take_while(|next| next.table.record.id == id).count();
-        Ok(Job::single_run(run, &from[..count]))
+        // Of the SSTs that are at least a quarter unused, rewrite those with the least live data.
+        let mut wasteful: Vec<_> = remnants.into_values().collect();
+        wasteful.retain(|remnant| 4 * remnant.unused >= remnant.total);
+        wasteful.sort_by_key(|remnant| remnant.total - remnant.unused);
+
+        let mut jobs = Vec::new();
+        for Remnant { first: (run, slice), .. } in wasteful.into_iter().take(step_ssts) {
+            let from = run.slices_in(&KeyRange::new(slice.range.start.clone(), ""));
+            let id = slice.table.record.id;
+            let count = from.iter().take_while(|next| next.table.record.id == id).count();
+            jobs.extend(Job::single_run(run, &from[..count]));
+        }
+        Ok(jobs)
     }
 
     /// Finds adjacent slices in the bottom run that are small enough to share one SST.
-    fn plan_small_slices(&self, runs: &Runs) -> Result<Option<Job>> {
-        let bottom = runs.bottom();
+    fn plan_small_slices(&self, now: Conditions<'_>) -> Result<Vec<Job>> {
+        let bottom = now.runs.bottom();
         // A slice of a larger SST costs no file of its own, so it must be much smaller to count.
         let weight = |slice: &Slice| {
             Ok((SHARED_SLICE_FACTOR * slice.total()?.bytes).min(slice.table.size().bytes))
         };
         let sizes = bottom.slices.iter().map(weight).collect::<Result<Vec<u64>>>()?;
-        Ok((0..sizes.len()).find_map(|start| {
+
+        let mut jobs = Vec::new();
+        let mut start = 0;
+        while start < sizes.len() && jobs.len() < now.step_ssts {
             let count = count_fitting(sizes[start..].iter().copied(), self.options.sst_bytes);
-            let slices = &bottom.slices[start..start + count];
-            (count >= SMALL_SLICES_MIN).then(|| Job::single_run(bottom, slices))?
-        }))
+            if count >= SMALL_SLICES_MIN {
+                jobs.extend(Job::single_run(bottom, &bottom.slices[start..start + count]));
+                start += count;
+            } else {
+                start += 1;
+            }
+        }
+        Ok(jobs)
     }
 }
 

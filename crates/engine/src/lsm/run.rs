@@ -69,12 +69,12 @@ impl Slice {
 pub(super) struct Run {
     /// A newer run has a greater ID. IDs are not persisted.
     pub(super) id: u64,
-    pub(super) slices: Arc<[Slice]>,
+    pub(super) slices: Arc<Vec<Slice>>,
 }
 
 impl Run {
-    pub(super) fn new(id: u64, slices: impl Into<Arc<[Slice]>>) -> Run {
-        Run { id, slices: slices.into() }
+    pub(super) fn new(id: u64, slices: impl Into<Vec<Slice>>) -> Run {
+        Run { id, slices: Arc::new(slices.into()) }
     }
 
     /// Returns the slice whose range contains `key`.
@@ -120,16 +120,17 @@ impl Run {
         if start == end && slices.is_empty() {
             return;
         }
-        let before = &self.slices[..start];
+
         let old = &self.slices[start..end];
-        let after = &self.slices[end..];
         let head = old.first().filter(|first| first.range.start < range.start);
         let head = head.and_then(|first| first.clip(&KeyRange::new("", range.start.clone())));
         let tail = old.last().filter(|_| !range.end.is_empty());
         let tail = tail.and_then(|last| last.clip(&KeyRange::new(range.end.clone(), "")));
         let new = slices.iter().filter_map(|slice| slice.clip(range));
-        let middle = head.into_iter().chain(new).chain(tail);
-        self.slices = before.iter().cloned().chain(middle).chain(after.iter().cloned()).collect();
+
+        // Only the first edit of a commit copies the run.
+        let middle: Vec<_> = head.into_iter().chain(new).chain(tail).collect();
+        Arc::make_mut(&mut self.slices).splice(start..end, middle);
     }
 }
 

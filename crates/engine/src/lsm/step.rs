@@ -5,7 +5,7 @@
 //! compaction of any size therefore needs little temporary space, can be interrupted by a more
 //! urgent one, and keeps its progress in a crash.
 //!
-//! A wider step merges several adjacent key ranges, possibly in parallel, and commits them together.
+//! A wider step merges several key ranges, possibly in parallel, and commits them together.
 
 use std::{ops::RangeInclusive, panic::resume_unwind, thread};
 
@@ -16,7 +16,7 @@ use super::{
     merge::Merge,
     planner::{Job, SMALL_OUTPUT_BYTES, WHOLE_TABLE_STEP_SSTS},
     run::{Run, Slice, subtract},
-    runs::{self, BOTTOM},
+    runs::{self, BOTTOM, Runs},
     table::ScanOptions,
     writer::{Output, write_tables},
 };
@@ -31,6 +31,14 @@ pub(super) struct Width {
     pub(super) threads: usize,
 }
 
+/// A key range that one thread merges into one SST.
+struct Part<'a> {
+    /// The position of the part's job in the step.
+    job: usize,
+    inputs: &'a [Run],
+    range: KeyRange,
+}
+
 /// The uncommitted result of a step in one key range.
 pub(super) struct Merged {
     /// The IDs of the merged runs.
@@ -41,25 +49,50 @@ pub(super) struct Merged {
 }
 
 impl Core {
-    /// Merges the start of the job's range, and advances `job` past it. The caller must hold the
-    /// lane of `cf` until it has committed the result. The result is empty if the job is done.
+    /// Merges the start of each job's range, and advances the job past it. The jobs must not share
+    /// any data. The caller must hold the lane of `cf` until it has committed the result. The result
+    /// is empty if the jobs are done.
     pub(super) fn merge_step(
         &self,
         cf: ColumnFamily,
-        job: &mut Job,
+        jobs: &mut [Job],
         width: Width,
     ) -> Result<Vec<Merged>> {
-        let inputs = self.begin_step(cf)[cf as usize].select(&job.runs).to_vec();
-        let parts = self.next_parts(&inputs, &job.range, width.parts);
-        let merged = parts.and_then(|parts| self.merge_parts(cf, &inputs, &parts, width.threads));
-        let merged = merged.map(join_adjacent);
-
-        // If a part was larger than estimated and has stopped early, the job resumes there.
-        match merged.as_deref() {
-            Ok([first, ..]) => job.range.start = first.range.end.clone(),
-            _ => self.end_step(cf),
+        let runs = self.begin_step(cf)[cf as usize].clone();
+        let merged = self.merge_jobs(cf, &runs, jobs, width);
+        if !matches!(merged.as_deref(), Ok([_, ..])) {
+            self.end_step(cf);
         }
         merged
+    }
+
+    fn merge_jobs(
+        &self,
+        cf: ColumnFamily,
+        runs: &Runs,
+        jobs: &mut [Job],
+        width: Width,
+    ) -> Result<Vec<Merged>> {
+        let parts_per_job = (width.parts / jobs.len()).max(1);
+        let mut parts = Vec::new();
+        for (index, job) in jobs.iter_mut().enumerate().take(width.parts) {
+            let inputs = runs.select(&job.runs);
+            let ranges = self.next_parts(inputs, &job.range, parts_per_job)?;
+            if let Some(first) = ranges.first() {
+                job.range.start = first.start.clone();
+            }
+            parts.extend(ranges.into_iter().map(|range| Part { job: index, inputs, range }));
+        }
+
+        // If a part was larger than estimated and has stopped early, its job resumes there.
+        let merged = self.merge_parts(cf, &parts, width.threads)?;
+        for (part, merged) in parts.iter().zip(&merged) {
+            let remaining = &mut jobs[part.job].range;
+            if remaining.start == merged.range.start {
+                remaining.start = merged.range.end.clone();
+            }
+        }
+        Ok(merged)
     }
 
     /// Returns up to `count` adjacent ranges at the start of `range`.
@@ -81,12 +114,11 @@ impl Core {
     fn merge_parts(
         &self,
         cf: ColumnFamily,
-        inputs: &[Run],
-        parts: &[KeyRange],
+        parts: &[Part<'_>],
         threads: usize,
     ) -> Result<Vec<Merged>> {
-        let merge = |parts: &[KeyRange]| -> Result<Vec<Merged>> {
-            parts.iter().map(|part| self.merge_start(cf, inputs, part.clone())).collect()
+        let merge = |parts: &[Part<'_>]| -> Result<Vec<Merged>> {
+            parts.iter().map(|part| self.merge_start(cf, part.inputs, part.range.clone())).collect()
         };
         if parts.is_empty() || !self.compactor.has_threads {
             return merge(parts);
@@ -99,8 +131,11 @@ impl Core {
                 let thread = thread::Builder::new().name("compaction".to_owned());
                 match thread.spawn_scoped(scope, || merge(parts)) {
                     Ok(helper) => helpers.push(helper),
-                    // A later step merges these parts.
-                    Err(error) => tracing::warn!(%error, "cannot start a compaction thread"),
+                    Err(error) => {
+                        // A later step merges the remaining parts.
+                        tracing::warn!(%error, "cannot start a compaction thread");
+                        break;
+                    }
                 }
             }
 
@@ -193,20 +228,6 @@ impl Core {
         self.compactor.on_step_committed(cf);
         Ok(())
     }
-}
-
-fn join_adjacent(parts: Vec<Merged>) -> Vec<Merged> {
-    let mut joined = Vec::<Merged>::new();
-    for part in parts {
-        match joined.last_mut() {
-            Some(last) if last.range.end == part.range.start => {
-                last.range.end = part.range.end;
-                last.output.extend(part.output);
-            }
-            _ => joined.push(part),
-        }
-    }
-    joined
 }
 
 /// Splits the bounded `range` into up to `count` parts of about one SST each. The last part extends

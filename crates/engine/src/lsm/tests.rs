@@ -519,13 +519,33 @@ fn step_with_several_threads_merges_several_ssts() {
     let core = fixture.lsm.core.clone();
     let mut job = planner::Job::all_runs(&fixture.runs(), &KeyRange::all()).unwrap();
 
-    let merged = core.merge_step(CF, &mut job, step::Width { parts: 4, threads: 2 }).unwrap();
+    let merged = core
+        .merge_step(CF, std::slice::from_mut(&mut job), step::Width { parts: 4, threads: 2 })
+        .unwrap();
     fixture.flush(Some(range(50..150)), BTreeMap::new());
     core.commit_step(CF, &merged).unwrap();
 
-    assert_eq!(merged.len(), 1, "the parts must be adjacent");
+    assert_eq!(merged.len(), 4);
     assert!(range(300..500).contains(&job.range.start), "{job:?}");
     fixture.check();
+}
+
+#[test]
+fn wide_steps_clean_up_scattered_ranges_together() {
+    let steps_with = |worker_threads| {
+        let mut fixture = Fixture::loaded(6_000);
+        drop(fixture.lsm);
+        let env = Environment { has_threads: false, ..Environment::real() };
+        fixture.lsm =
+            Lsm::open(&env, fixture.dir.path(), &Options { worker_threads, ..options() }).unwrap();
+
+        fixture.delete((0..6_000).filter(|number| number % 300 < 40));
+        fixture.settle(Load::Quiet);
+        fixture.check();
+        assert!(fixture.space_amplification() < 1.1, "{}", fixture.space_amplification());
+        fixture.lsm.core.compactor.steps(CF)
+    };
+    assert!(steps_with(17) < steps_with(1) / 2);
 }
 
 #[test]
