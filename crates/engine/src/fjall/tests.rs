@@ -79,7 +79,7 @@ fn migration_rewrites_no_sst() {
     };
     let before = ssts();
     let engine = open_new(dir.path()).unwrap();
-    engine.finalize_upgrade(crate::Format::NEWEST).unwrap();
+    engine.finalize_upgrade(crate::Format::Slices).unwrap();
     assert_eq!((count_numbered(&*engine).unwrap(), ssts()), (50, before));
 }
 
