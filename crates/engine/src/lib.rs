@@ -425,8 +425,6 @@ pub struct TableStatistics {
     pub runs: u64,
     /// The number of SSTs.
     pub ssts: u64,
-    /// The size of the SSTs that have data above the bottom run.
-    pub upper_bytes: u64,
     /// The size of all SSTs.
     pub file_bytes: u64,
     /// The uncompressed size of the keys and values in all SSTs.

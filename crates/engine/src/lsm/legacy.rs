@@ -163,8 +163,11 @@ impl LegacySst {
             readers.pinned_bytes.fetch_sub(pinned_bytes(&reader), Ordering::Relaxed);
         }
         readers.descriptors.remove_for_table(&(self.cf as u64, self.record.id).into());
-        // A small SST has no summary file. The next open deletes a file that is left behind.
-        let _ = fs::remove_file(&self.summary_path);
+
+        // A small SST has no summary file.
+        if self.summary_path.exists() {
+            self.caches.descriptors.remove_unused(&self.summary_path);
+        }
     }
 
     pub(super) fn reader(&self) -> Result<lsm_tree::Table> {

@@ -80,8 +80,8 @@ impl Runs {
         let mut statistics = TableStatistics::default();
         let mut seen = FxHashSet::default();
 
-        // An SST can have slices in several runs. It counts towards the newest of them.
-        for run in self.runs.iter().rev().filter(|run| !run.slices.is_empty()) {
+        // An SST can have slices in several runs, but counts only once.
+        for run in self.runs.iter().filter(|run| !run.slices.is_empty()) {
             statistics.runs += 1;
             for slice in run.slices.iter() {
                 let table = &slice.table;
@@ -92,9 +92,6 @@ impl Runs {
                 statistics.legacy_ssts += u64::from(table.properties.is_legacy);
                 statistics.file_bytes += table.file_bytes();
                 statistics.data_bytes += table.record.bytes;
-                if run.id != BOTTOM {
-                    statistics.upper_bytes += table.file_bytes();
-                }
             }
         }
 

@@ -630,12 +630,11 @@ fn statistics_count_runs_and_distinct_ssts() {
     fixture.put(0..30);
     fixture.put(0..30);
     fixture.flush(Some(range(10..20)), BTreeMap::new());
-    let upper_bytes = fixture.runs().upper()[0].slices[0].table.file_bytes();
     let found = tables(&fixture);
-    assert_eq!((found.runs, found.ssts, found.upper_bytes), (2, 2, upper_bytes));
+    assert_eq!((found.runs, found.ssts), (2, 2));
     assert_eq!((found.data_bytes, found.file_bytes), (60 * PAIR_BYTES, fixture.disk_bytes()));
 
     fixture.lsm.compact().unwrap();
     let found = tables(&fixture);
-    assert_eq!((found.runs, found.ssts, found.upper_bytes, found.pending_bytes), (1, 1, 0, 0));
+    assert_eq!((found.runs, found.ssts, found.pending_bytes), (1, 1, 0));
 }
