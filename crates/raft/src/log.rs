@@ -23,7 +23,7 @@
 //! could be destroyed before the remaining nodes have persisted the commit index. After a crash,
 //! they would wait forever for the removed node's vote.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, num::NonZeroU64};
 
 use types::marks::{mutant, sometimes};
 
@@ -50,6 +50,8 @@ pub(crate) struct Log<S> {
     /// The index and term of a snapshot that is not yet known to be durable. While this is set, the
     /// snapshot supersedes the contents of storage.
     unstable_snapshot: Option<(u64, u64)>,
+    /// Whether the state machine is lost. No entries are delivered until a snapshot replaces it.
+    pub(crate) needs_snapshot: bool,
     submitted: u64,
     persisted: u64,
     /// The highest index known to be committed by a quorum.
@@ -64,7 +66,7 @@ pub(crate) struct Log<S> {
     delivered: u64,
     /// The index of a committed conf change that removes this node and is being held back. That
     /// entry and all later entries are not delivered until [`Log::release_removal`] is called.
-    held_removal: Option<u64>,
+    held_removal: Option<NonZeroU64>,
     applied: u64,
     writes: VecDeque<Write>,
 }
@@ -127,6 +129,7 @@ impl<S: Storage> Log<S> {
             last_stable_term: 0,
             pending_snapshot: None,
             unstable_snapshot: None,
+            needs_snapshot: false,
             submitted: last,
             persisted: last,
             quorum_committed,
@@ -199,7 +202,6 @@ impl<S: Storage> Log<S> {
         self.persisted
     }
 
-    #[cfg(any(debug_assertions, feature = "sim"))]
     pub(crate) fn delivered(&self) -> u64 {
         self.delivered
     }
@@ -437,15 +439,30 @@ impl<S: Storage> Log<S> {
 
         self.offset = index + 1;
         self.last_stable_term = term;
-        self.unstable_snapshot = Some((index, term));
         self.submitted = index;
-        self.quorum_committed = index;
-        self.committed = index;
+
+        self.restore_prefix(snapshot);
+    }
+
+    /// Replaces the entries that `snapshot` covers, and keeps the later ones. The log must match the
+    /// snapshot, and must have no unstable entries.
+    pub(crate) fn restore_prefix(&mut self, snapshot: Snapshot) {
+        let index = snapshot.meta.index;
+        while self.conf_changes.pop_front_if(|change| *change <= index).is_some() {}
+        self.quorum_committed = self.quorum_committed.max(index);
+        self.committed = self.committed.max(index);
 
         // The snapshot includes the effects of all entries up to `index`, so they need no delivery.
         self.delivered = index;
         self.held_removal = None;
+        self.needs_snapshot = false;
+        self.unstable_snapshot = Some((index, snapshot.meta.term));
         self.pending_snapshot = Some(Box::new(snapshot));
+    }
+
+    /// Returns whether stored entries that follow the pending snapshot are still part of the log.
+    pub(crate) fn keeps_stored_entries(&self) -> bool {
+        self.pending_snapshot.as_ref().is_some_and(|snapshot| self.offset > snapshot.meta.index + 1)
     }
 
     /// Returns whether any entries or a snapshot still have to be submitted to the driver for
@@ -523,7 +540,7 @@ impl<S: Storage> Log<S> {
     /// at that index and all later entries.
     pub(crate) fn deliver(&mut self, count: usize, held_removal: Option<u64>) {
         self.delivered += count as u64;
-        self.held_removal = held_removal;
+        self.held_removal = held_removal.and_then(NonZeroU64::new);
     }
 
     /// Allows the held-back removal entry to be delivered.
@@ -533,12 +550,16 @@ impl<S: Storage> Log<S> {
 
     /// Returns the inclusive index range that can be delivered for applying, if any.
     pub(crate) fn deliverable(&self) -> Option<(u64, u64)> {
+        if self.needs_snapshot || self.has_unstable_snapshot() {
+            return None;
+        }
+
         let mut high = if mutant!("apply_before_persist") {
             self.committed
         } else {
             self.committed.min(self.persisted)
         };
-        if let Some(held_removal) = self.held_removal {
+        if let Some(held_removal) = self.held_removal() {
             high = high.min(held_removal - 1);
         }
         (self.delivered < high).then_some((self.delivered + 1, high))
@@ -546,7 +567,7 @@ impl<S: Storage> Log<S> {
 
     /// Returns the index of the held-back entry that removes this node, if any.
     pub(crate) fn held_removal(&self) -> Option<u64> {
-        self.held_removal
+        self.held_removal.map(NonZeroU64::get)
     }
 
     /// Causes the last delivered entry to be delivered again. Used only by a mutant.

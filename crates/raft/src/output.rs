@@ -54,6 +54,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let number = self.ready_number;
 
         // Collect the data to persist. A new commit index alone usually causes no write.
+        let keeps_entries = self.log.keeps_stored_entries();
         let (entries, snapshot) = self.log.submit_unstable();
         let must_write_hard_state =
             self.has_new_term_or_vote() || snapshot.is_some() || self.log.must_sync_commit();
@@ -94,6 +95,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             hard_state,
             entries,
             snapshot,
+            keeps_entries,
             must_sync,
             messages,
             messages_after_persist,

@@ -42,7 +42,7 @@ pub(crate) struct Progress {
     /// The tick of the follower's last response. Initially, the tick at which the leader started
     /// tracking the follower.
     pub(crate) last_contact: u64,
-    /// Whether the follower needs a snapshot because it has reported an empty configuration.
+    /// Whether the follower needs a snapshot because it has no state machine.
     /// Cleared when the snapshot is sent.
     pub(crate) needs_snapshot: bool,
 }
@@ -108,7 +108,7 @@ impl Progress {
     pub(crate) fn become_snapshot(&mut self, index: u64, sent_at: u64) {
         self.needs_snapshot = false;
         self.state = ProgressState::Snapshot { index, sent_at };
-        self.next = index + 1;
+        self.next = index.max(self.matched) + 1;
     }
 
     /// Records that the follower's log matches up to `index`. Returns whether `matched` advanced.

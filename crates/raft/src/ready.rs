@@ -31,6 +31,10 @@ pub struct Ready {
     /// Step 1: a snapshot that replaces the entire log and the state machine. Apply it before
     /// appending `entries`.
     pub snapshot: Option<Snapshot>,
+    /// Step 1: whether the stored entries after `snapshot` must be kept. The driver then only
+    /// compacts the log up to the snapshot. This is set only for a node that
+    /// [needed a snapshot](crate::Node::needs_snapshot).
+    pub keeps_entries: bool,
     /// Whether step 1 has any data to write and fsync. If false, this Ready is durable as soon as
     /// all earlier Readies are.
     pub must_sync: bool,

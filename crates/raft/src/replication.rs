@@ -19,7 +19,7 @@ use crate::{
     log::{AppendOutcome, Log},
     membership::ConfState,
     message::{Message, MessageBody, RejectHint},
-    node::{Node, ProgressKind, Rng},
+    node::{Node, Rng},
     progress::{IDLE_CAPACITY, Progress, ProgressState},
     quorum,
     role::{Leader, Role},
@@ -173,7 +173,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         commit: u64,
     ) -> Result<(), Error> {
         // The log does not record the initial configuration, so a new node needs a snapshot first.
-        if self.conf == ConfState::default() {
+        if self.conf == ConfState::default() || self.needs_snapshot() {
             return self.send_append_response(from, index, Some(RejectHint::NEEDS_SNAPSHOT));
         }
 
@@ -250,6 +250,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         };
         progress.mark_active(now);
 
+        if reject == Some(RejectHint::NEEDS_SNAPSHOT) {
+            self.on_snapshot_requested(from, commit.min(last));
+            return Ok(());
+        }
         if let Some(hint) = reject {
             return self.on_append_rejected(from, index, hint);
         }
@@ -268,15 +272,6 @@ impl<S: Storage, R: Rng> Node<S, R> {
     fn on_append_rejected(&mut self, from: u64, index: u64, hint: RejectHint) -> Result<(), Error> {
         let Role::Leader(leader) = &mut self.role else { return Ok(()) };
         let Some(progress) = leader.get_mut(from) else { return Ok(()) };
-
-        if hint == RejectHint::NEEDS_SNAPSHOT {
-            if progress.matched == 0 && progress.kind() != ProgressKind::Snapshot {
-                progress.become_probe(1, false);
-                progress.needs_snapshot = true;
-                leader.must_send_appends = true;
-            }
-            return Ok(());
-        }
 
         // The rejection is stale if the follower has since acknowledged this index.
         if index <= progress.matched {
@@ -481,6 +476,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
 
         self.send(from, MessageBody::HeartbeatResponse { round });
+
+        // The leader sends no append that this node could reject if their logs already match.
+        if self.needs_snapshot() {
+            return self.send_snapshot_request(from);
+        }
         Ok(())
     }
 
@@ -566,7 +566,7 @@ fn should_send_append<S: Storage>(
     match &progress.state {
         ProgressState::Probe { is_paused } => {
             let is_match_unknown = progress.next > progress.matched + 1;
-            !is_paused && (has_entries || has_commit || is_match_unknown)
+            !is_paused && (has_entries || has_commit || is_match_unknown || progress.needs_snapshot)
         }
         ProgressState::Replicate { must_probe, .. } => {
             let can_pipeline = progress.can_pipeline(config);
@@ -633,7 +633,8 @@ fn build_snapshot<S: Storage>(
     log: &Log<S>,
     now: u64,
 ) -> Option<MessageBody> {
-    let Ok(snapshot) = log.storage.snapshot(log.first_index() - 1, progress.id) else {
+    let min_index = progress.committed.max(log.first_index() - 1);
+    let Ok(snapshot) = log.storage.snapshot(min_index, progress.id) else {
         progress.become_probe(progress.next, true);
         return None;
     };

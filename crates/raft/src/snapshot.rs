@@ -2,12 +2,17 @@
 //! sent snapshot on the leader.
 //!
 //! The leader sends a snapshot when a follower needs compacted entries (see `replication.rs`).
+//!
+//! A follower also requests a snapshot if it has a log, but has lost its state machine. Earlier
+//! quorums may have counted on its vote and on the entries that it acknowledged, so it keeps both.
+//! It accepts no further entries until the snapshot arrives.
 
 use types::marks::{mutant, sometimes};
 
 use crate::{
     entry::Snapshot,
     error::Error,
+    message::RejectHint,
     node::{Node, Rng},
     progress::ProgressState,
     ready::SnapshotStatus,
@@ -16,8 +21,53 @@ use crate::{
 };
 
 impl<S: Storage, R: Rng> Node<S, R> {
+    /// Reports that the state machine is lost. The node stops delivering entries, and asks the
+    /// leader for a snapshot. The driver must support [`keeps_entries`](crate::Ready::keeps_entries).
+    pub fn request_snapshot(&mut self) {
+        self.log.needs_snapshot = true;
+    }
+
+    /// Returns whether this node has a log but no state machine, and waits for a snapshot.
+    pub fn needs_snapshot(&self) -> bool {
+        self.log.needs_snapshot
+    }
+
+    pub(crate) fn send_snapshot_request(&mut self, to: u64) -> Result<(), Error> {
+        self.send_append_response(to, self.log.last_index(), Some(RejectHint::NEEDS_SNAPSHOT))
+    }
+
+    /// Handles a follower's request for a snapshot. `commit` is the follower's commit index.
+    pub(crate) fn on_snapshot_requested(&mut self, from: u64, commit: u64) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        let Some(progress) = leader.get_mut(from) else { return };
+
+        // A new member's request is stale if the member has since acknowledged a snapshot.
+        let is_new_member = commit == 0;
+        let is_stale = is_new_member && progress.matched > 0;
+        if is_stale || matches!(progress.state, ProgressState::Snapshot { .. }) {
+            return;
+        }
+
+        // A follower with a log repeats its request, so this one may have crossed the snapshot.
+        // Pause until the next heartbeat response, so that an acknowledgement can cancel it.
+        if is_new_member || !progress.needs_snapshot {
+            progress.become_probe(1, !is_new_member);
+        }
+        progress.needs_snapshot = true;
+        progress.committed = progress.committed.max(commit);
+
+        // The snapshot must reach the follower's commit index. A new leader may not know that
+        // index yet, and may be unable to commit anything without this follower.
+        let commit = progress.committed;
+        self.record_peer_commit(commit);
+        self.schedule_appends();
+    }
+
     pub(crate) fn on_snapshot(&mut self, from: u64, snapshot: Snapshot) -> Result<(), Error> {
         self.restore(snapshot)?;
+        if self.needs_snapshot() {
+            return self.send_snapshot_request(from);
+        }
         // Acknowledge the commit index whether or not the snapshot was restored. In either case,
         // the local log matches the leader's log up to that index.
         self.send_append_response(from, self.log.committed(), None)
@@ -27,6 +77,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// the last entry that the snapshot covers. Returns whether the log was replaced.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) -> Result<bool, Error> {
         let meta = &snapshot.meta;
+        if self.needs_snapshot() && self.log.match_term(meta.index, meta.term)? {
+            return Ok(self.restore_state_machine(snapshot));
+        }
         if meta.index <= self.log.quorum_committed() {
             return Ok(false);
         }
@@ -44,6 +97,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         self.log.restore(snapshot);
         Ok(true)
+    }
+
+    /// Replaces a lost state machine with a snapshot that the log already covers. Returns false if
+    /// the snapshot would undo applied entries, or if the log is not durable yet.
+    fn restore_state_machine(&mut self, snapshot: Snapshot) -> bool {
+        let is_durable = self.log.persisted() == self.log.last_index();
+        if snapshot.meta.index < self.log.delivered() || !is_durable {
+            return false;
+        }
+
+        self.conf = snapshot.meta.conf.clone();
+        self.log.restore_prefix(snapshot);
+        true
     }
 
     /// Reports that the storage has generated a new snapshot. The next Ready sends the snapshot to

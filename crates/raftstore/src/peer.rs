@@ -117,8 +117,14 @@ impl Peer {
             first_term: FIRST_TERM,
             ..config.core.clone()
         };
-        let node = Node::new(core, storage, CoreRng(rng))
+        let mut node = Node::new(core, storage, CoreRng(rng))
             .map_err(|error| Error::Raft { region: region_id, error })?;
+
+        // A split created this log, but a crash lost the split's data. The parent may be removed or
+        // may install a snapshot before it replays the split.
+        if region.peers.is_empty() && node.last_index() > 0 {
+            node.request_snapshot();
+        }
 
         let lifecycle =
             if region.peers.is_empty() { Lifecycle::Uninitialized } else { Lifecycle::Active };

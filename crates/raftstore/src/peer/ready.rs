@@ -69,6 +69,7 @@ impl Peer {
             hard_state,
             entries,
             snapshot,
+            keeps_entries,
             must_sync,
             messages,
             messages_after_persist,
@@ -80,7 +81,7 @@ impl Peer {
 
         // Add the log writes to the batch. A snapshot resets the log, so it goes first.
         let snapshot = match snapshot {
-            Some(snapshot) => Some(self.start_install(&snapshot, batch)?),
+            Some(snapshot) => Some(self.start_install(&snapshot, keeps_entries, batch)?),
             None => None,
         };
         if let Some(hard_state) = hard_state {
@@ -114,10 +115,11 @@ impl Peer {
         Ok(Some(Persisting { ready, unsent, must_sync }))
     }
 
-    /// Resets the log to a received snapshot in `batch`, and marks the peer as installing it.
+    /// Starts the log at a received snapshot in `batch`, and marks the peer as installing it.
     fn start_install(
         &mut self,
         snapshot: &Snapshot,
+        keeps_entries: bool,
         batch: &mut LogBatch,
     ) -> Result<Box<Descriptor>> {
         let region = self.region_id();
@@ -127,7 +129,12 @@ impl Peer {
             return Err(Error::corrupt(region, DecodeError::Invalid("snapshot index")));
         }
 
-        batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);
+        if keeps_entries {
+            batch.compact_to(region.0, snapshot.meta.index);
+        } else {
+            batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);
+        }
+
         let descriptor = Box::new(descriptor);
         self.lifecycle.start_install(descriptor.clone());
         self.installs += 1;

@@ -329,6 +329,7 @@ pub(super) fn is_idle(config: &StoreConfig, timeout: u32, peer: &Peer) -> bool {
 /// Returns whether a peer follows the leader that sent `notice`, with the same term and last index.
 fn is_caught_up(peer: &Peer, notice: HibernateNotice) -> bool {
     peer.node.role().role == RoleKind::Follower
+        && !peer.node.needs_snapshot()
         && peer.node.role().leader == notice.from.0
         && (peer.node.term(), peer.node.last_index()) == (notice.term, notice.index)
 }

@@ -1,6 +1,6 @@
 //! Tests for snapshot concurrency limits, file cleanup, and races with splits and conf changes.
 
-use crate::common::{config, converge, must_change_region, must_put, random_steps_until};
+use crate::common::{config, converge, must_change_region, must_put, random_steps_until, ticks};
 use raftstore::{StoreConfig, store::RequestKind, testing::Cluster};
 use types::{Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
@@ -215,4 +215,66 @@ fn conf_change_older_than_snapshot_is_ignored() {
     cluster.stalled.clear();
     converge(&mut cluster);
     assert_eq!(status(&cluster, lagging_store).conf, status(&cluster, leader).conf);
+}
+
+/// Removes the peer on `store` from the region that contains `key`.
+fn remove_peer(cluster: &mut Cluster, key: &str, store: StoreId) {
+    must_change_region(cluster, key, |_, region| RequestKind::ConfChange {
+        changes: vec![(None, *region.peer_on(store).unwrap())],
+    });
+}
+
+/// A store loses a split in a crash, and its parent is removed before it replays the split. The
+/// child then has a log but no data. The third store is down, so the child's leader needs it.
+#[test]
+fn split_child_with_a_log_but_no_data_gets_a_snapshot() {
+    for seed in 0..24 {
+        let mut cluster = Cluster::new(seed, 3, 3, StoreConfig::new(StoreId(0)));
+        must_put(&mut cluster, "x", "before");
+        let (leader, _) = cluster.leader_of(b"a").unwrap();
+        let followers: Vec<_> = cluster.nodes.keys().copied().filter(|id| *id != leader).collect();
+        let [victim, third] = followers[..] else { unreachable!() };
+
+        cluster.engine_sync_paused.insert(victim);
+        let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
+            children: vec![cluster.split_child(region, "m")],
+        });
+        let child = &regions[1];
+        for number in 0..seed {
+            must_put(&mut cluster, &format!("x{number}"), "v");
+        }
+        converge(&mut cluster);
+
+        // The victim persists an entry that stays uncommitted.
+        cluster.add_filter({
+            let child_id = child.id;
+            move |message, _| message.region_id == child_id && message.to.store_id == leader
+        });
+        cluster.put(leader, child, "y", "uncommitted");
+        ticks(&mut cluster, 1);
+        let last_index = cluster.nodes[&victim].log.bounds(child.id.0).unwrap().last_index;
+        cluster.crash_keeping(victim, 0);
+        remove_peer(&mut cluster, "a", victim);
+        ticks(&mut cluster, 2);
+        cluster.crash(third);
+        cluster.clear_filters();
+
+        // In every other run, the child also needs a new leader.
+        if seed % 2 == 0 {
+            cluster.crash(leader);
+            cluster.start(leader);
+        }
+        cluster.engine_sync_paused.clear();
+        cluster.start(victim);
+        cluster.run_until(300, "the child has its data", |cluster| {
+            cluster.nodes[&victim].store.regions().any(|region| region.id == child.id)
+        });
+        let bounds = cluster.nodes[&victim].log.bounds(child.id.0).unwrap();
+        assert!(bounds.last_index >= last_index, "seed {seed}: the child lost entries");
+
+        must_put(&mut cluster, "z", "after");
+        cluster.start(third);
+        converge(&mut cluster);
+        assert_eq!(cluster.pairs(victim, child).len() as u64, seed + 3);
+    }
 }
