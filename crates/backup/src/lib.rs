@@ -32,7 +32,6 @@ mod chunker;
 mod error;
 mod manifest;
 mod pages;
-mod rate;
 mod retention;
 mod routes;
 mod shell;

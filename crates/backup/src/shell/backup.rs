@@ -8,7 +8,7 @@ use std::{
 
 use client::{Client, ExpiringPair, KeyLayout, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use runtime::{Clock as _, real::RealClock};
+use runtime::{Clock as _, RateLimiter, real::RealClock};
 use tokio::time::{Instant, sleep};
 use types::{ApiMode, Bytes, KeyMode, KeyRange, sync::Mutex};
 
@@ -25,7 +25,6 @@ use crate::{
     chunk::{self, Chunk},
     chunker::{Chunker, PendingChunk},
     manifest::split_at,
-    rate::RateLimiter,
 };
 
 /// The number of regions read concurrently. Each reader may buffer a page and a chunk. A low number
@@ -102,7 +101,7 @@ async fn back_up_locked(
         header: in_progress.manifest.header,
         base,
         stored_chunks: Mutex::new(stored_chunks),
-        rate: options.bytes_per_second.map(|bytes| Mutex::new(RateLimiter::new(bytes))),
+        rate: options.bytes_per_second.map(|bytes| Mutex::new(RateLimiter::new(bytes.max(1)))),
         started: Instant::now(),
         next_checkpoint: AtomicUsize::new(in_progress.next_checkpoint),
         new_chunks: AtomicUsize::new(0),

@@ -4,7 +4,7 @@
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use config::Config;
-use runtime::Clock;
+use runtime::{Clock, RateLimiter};
 use storage::{Result, ScanCost, Storage};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -17,23 +17,16 @@ const BURST: Duration = Duration::from_millis(100);
 /// The rate limits of one job.
 pub(crate) struct Throttle {
     clock: Arc<dyn Clock>,
-    scans: Rate,
-    writes: Rate,
+    scans: RateLimiter,
+    writes: RateLimiter,
     last_checkpoint: Duration,
-}
-
-struct Rate {
-    /// The limit, or 0 for no limit.
-    bytes_per_s: u64,
-    /// The time by which the limit allows all bytes so far.
-    free_at: Duration,
 }
 
 impl Throttle {
     pub(crate) fn new(config: &Config, clock: Arc<dyn Clock>) -> Throttle {
         Throttle {
-            scans: Rate::new(config.gc.max_scan_bytes_per_sec.0),
-            writes: Rate::new(config.gc.max_write_bytes_per_sec.0),
+            scans: RateLimiter::new(config.gc.max_scan_bytes_per_sec.0).with_burst(BURST),
+            writes: RateLimiter::new(config.gc.max_write_bytes_per_sec.0).with_burst(BURST),
             last_checkpoint: clock.monotonic(),
             clock,
         }
@@ -63,19 +56,6 @@ impl Throttle {
         self.scans
             .consume(now, cost.scanned_bytes)
             .max(self.writes.consume(now, cost.written_bytes))
-    }
-}
-
-impl Rate {
-    fn new(bytes_per_s: u64) -> Rate {
-        Rate { bytes_per_s, free_at: Duration::ZERO }
-    }
-
-    /// Records `bytes`, and returns the delay before the next step.
-    fn consume(&mut self, now: Duration, bytes: u64) -> Duration {
-        let micros = bytes.saturating_mul(1_000_000).checked_div(self.bytes_per_s).unwrap_or(0);
-        self.free_at = self.free_at.max(now.saturating_sub(BURST)) + Duration::from_micros(micros);
-        self.free_at.saturating_sub(now)
     }
 }
 
