@@ -15,7 +15,7 @@
 //!    batch is durable, compare its ticket with [`RaftLog::durable`].
 //! 4. **Poisoning.** After a failed write, fsync, read or checksum check, the log permanently
 //!    rejects appends, syncs and entry reads. Nothing is retried, and no further batch is reported
-//!    as durable.
+//!    as durable. A write that fails for lack of space is the exception: the next sync repeats it.
 //! 5. **Corruption detection.** A crash can tear only the last write group, and recovery discards a
 //!    torn group. Any other corruption is reported with its file and offset. Entry data in sealed
 //!    segments is verified when it is read, and all other data is verified during recovery. No data

@@ -278,6 +278,7 @@ impl RaftLog {
         Statistics {
             segments: segments.len() as u64,
             disk_bytes: segments.file_bytes() + state.spare_bytes,
+            live_bytes: segments.live_bytes(),
             cache_bytes: state.index.cache.bytes() as u64,
             ..state.statistics
         }

@@ -114,6 +114,11 @@ impl RaftLogWriter {
 
     fn step(&mut self, budget_bytes: u64, next: fn(&Self) -> Option<Task>) -> Result<Maintenance> {
         self.shared.poison.check()?;
+
+        // While a write waits for space, only deletions can help.
+        let next = |writer: &Self| {
+            if writer.unwritten.is_empty() { next(writer) } else { writer.next_deletion() }
+        };
         let Some(task) = next(self) else {
             return Ok(Maintenance { more: false, durable: self.shared.state.lock().durable });
         };
@@ -128,6 +133,15 @@ impl RaftLogWriter {
         result.map_err(|error| self.shared.poison.set(error))?;
         let more = next(self).is_some();
         Ok(Maintenance { more, durable: self.shared.state.lock().durable })
+    }
+
+    fn next_deletion(&self) -> Option<Task> {
+        if self.spares.has_files() {
+            return Some(Task::DeleteSpare);
+        }
+
+        let state = self.shared.state.lock();
+        (self.oldest_sealed(&state)?.name < self.durable_oldest).then_some(Task::Free)
     }
 
     fn next_recycling_task(&self) -> Option<Task> {
@@ -252,7 +266,13 @@ impl RaftLogWriter {
         let shared = self.shared.clone();
         let (file, written) = match self.spares.preparing.take() {
             Some(preparing) => preparing,
-            None => (shared.open_file(self.spares.next_path(&shared))?, 0),
+            None => match shared.open_file(self.spares.next_path(&shared)) {
+                Err(error) if is_disk_full_error(&error) => {
+                    self.spares.is_disk_full = true;
+                    return Ok(());
+                }
+                opened => (opened?, 0),
+            },
         };
 
         let size = u64::from(shared.options.segment_bytes);
@@ -321,6 +341,11 @@ impl RaftLogWriter {
             read.into_iter().flat_map(rewrite).collect()
         };
         self.write_pending()?;
+
+        // If the disk is full, the originals stay live, and a later step copies them again.
+        if !self.unwritten.is_empty() {
+            return Ok(());
+        }
 
         // Point the index at the copies only now that they are durable.
         let mut state = self.shared.state.lock();

@@ -85,6 +85,12 @@ pub struct Statistics {
     pub spares: u64,
     /// The total size of the segment and spare files, in bytes.
     pub disk_bytes: u64,
+    /// An upper bound on the disk space of the entries and states that have not been discarded.
+    pub live_bytes: u64,
+    /// The payload size of the entries that are not durable yet.
+    pub unsynced_bytes: u64,
+    /// Whether the last sync could not write all batches, because the disk is full.
+    pub is_waiting_for_space: bool,
     /// The current size of the entry cache, in bytes.
     pub cache_bytes: u64,
     /// The number of entries read from disk because they were not cached.

@@ -74,8 +74,9 @@ impl State {
                 Operation::Append { region, entries } => {
                     ensure_region(index, group, region);
                     statistics.entries += entries.len() as u64;
-                    statistics.appended_bytes +=
-                        entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+                    let bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
+                    statistics.appended_bytes += bytes;
+                    statistics.unsynced_bytes += bytes;
                     append(index, group, ticket, region, entries, &mut crcs);
                 }
                 Operation::PutState { region, state } => {

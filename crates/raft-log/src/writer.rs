@@ -22,6 +22,8 @@ pub struct RaftLogWriter {
     pub(crate) spares: Spares,
     /// The oldest live segment, as recorded in the last durable write group.
     pub(crate) durable_oldest: u64,
+    /// The write groups that did not fit on the disk, oldest first.
+    pub(crate) unwritten: VecDeque<WriteGroup>,
     buffer: Vec<u8>,
 }
 
@@ -70,6 +72,7 @@ impl RaftLogWriter {
             full: VecDeque::new(),
             spares,
             durable_oldest,
+            unwritten: VecDeque::new(),
             buffer: Vec::new(),
         }
     }
@@ -78,8 +81,11 @@ impl RaftLogWriter {
     /// takes one write and one fsync, plus a few more if a segment fills up. It does no I/O if
     /// nothing is pending.
     ///
+    /// If the disk is full, the batches stay pending and the ticket does not advance. The caller
+    /// must then sync again later.
+    ///
     /// # Errors
-    /// Returns `Failed` and permanently poisons the log on an I/O error. Batches that were not yet
+    /// Returns `Failed` and permanently poisons the log on other I/O errors. Batches that were not yet
     /// durable may or may not survive a restart.
     pub fn sync(&mut self) -> Result<Ticket> {
         self.shared.poison.check()?;
@@ -89,34 +95,46 @@ impl RaftLogWriter {
 
     /// Writes and fsyncs the pending write groups. On failure, the caller must poison the log.
     pub(crate) fn write_pending(&mut self) -> engine::Result<Ticket> {
-        let (groups, ticket, oldest) = {
+        let (ticket, oldest, payload_bytes) = {
             let mut state = self.shared.state.lock();
-            (state.pending.take(), state.pending.ticket, state.oldest)
+            self.unwritten.extend(state.pending.take());
+            (state.pending.ticket, state.oldest, state.statistics.unsynced_bytes)
         };
 
-        let count = groups.len();
+        let mut count = 0;
         let mut bytes = 0;
-        for (written, group) in (1..).zip(groups) {
-            bytes += group.size().group_bytes();
+        while let Some(group) = self.unwritten.pop_front() {
             // Only the last group may record the new oldest live segment. The older segments may
             // not be obsolete until the operations in that last group are durable.
-            let oldest = if written == count { oldest } else { self.durable_oldest };
-            self.write_group(group, oldest)?;
+            let oldest = if self.unwritten.is_empty() { oldest } else { self.durable_oldest };
+            if !self.write_group(&group, oldest)? {
+                self.unwritten.push_front(group);
+                break;
+            }
+
             self.durable_oldest = oldest;
+            count += 1;
+            bytes += group.size().group_bytes();
         }
 
         let mut state = self.shared.state.lock();
         let state = &mut *state;
-        state.durable = ticket;
-        state.statistics.groups += count as u64;
+        state.statistics.groups += count;
         state.statistics.written_bytes += bytes;
-        state.index.cache.trim(&mut state.index.regions, ticket);
-        Ok(ticket)
+        state.statistics.is_waiting_for_space = !self.unwritten.is_empty();
+        if self.unwritten.is_empty() {
+            state.durable = ticket;
+            state.statistics.unsynced_bytes -= payload_bytes;
+            state.index.cache.trim(&mut state.index.regions, ticket);
+        }
+        Ok(state.durable)
     }
 
-    fn write_group(&mut self, group: WriteGroup, oldest: u64) -> engine::Result<()> {
-        if self.open.as_ref().is_none_or(|open| open.ordinal != group.segment) {
-            self.rotate_segment(&group)?;
+    /// Writes and fsyncs one group. Returns false if the disk has no space for it.
+    fn write_group(&mut self, group: &WriteGroup, oldest: u64) -> engine::Result<bool> {
+        let is_new_segment = self.open.as_ref().is_none_or(|open| open.ordinal != group.segment);
+        if is_new_segment && !self.rotate_segment(group)? {
+            return Ok(false);
         }
         let open = self.open.as_mut().expect("active segment should be open");
 
@@ -148,6 +166,7 @@ impl RaftLogWriter {
 
         // If the group ends past the allocated space, preallocate some more beyond it.
         let end = group.offset + buffer.len() as u32;
+        let allocated_before = open.allocated;
         let must_grow = end > open.allocated;
         if must_grow {
             open.allocated = end;
@@ -169,7 +188,14 @@ impl RaftLogWriter {
         // from disk before a partial write.
         let page_end = end.next_multiple_of(PAGE_BYTES).min(open.allocated);
         buffer.resize((page_end - group.offset) as usize, 0);
-        open.file.write(buffer, u64::from(group.offset))?;
+        match open.file.write(buffer, u64::from(group.offset)) {
+            // The retry overwrites a partial group. After a crash, it counts as a torn write.
+            Err(error) if is_disk_full_error(&error) => {
+                open.allocated = allocated_before;
+                return Ok(false);
+            }
+            written => written?,
+        }
         open.file.sync()?;
         if must_grow {
             open.file.evict_from(u64::from(page_end));
@@ -182,12 +208,12 @@ impl RaftLogWriter {
         if buffer.capacity() > BUFFER_RETAINED_BYTES_MAX.max(4 * buffer.len()) {
             *buffer = Vec::new();
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Rotates to the segment that `group` belongs to. Reuses a spare if one is available. Without
-    /// a spare, creates a file that grows on demand.
-    fn rotate_segment(&mut self, group: &WriteGroup) -> engine::Result<()> {
+    /// a spare, creates a file that grows on demand. Returns false if the disk has no space for it.
+    fn rotate_segment(&mut self, group: &WriteGroup) -> engine::Result<bool> {
         self.full.extend(self.open.take());
         while self.full.len() > FULL_SEGMENTS_MAX {
             self.seal_oldest_full()?;
@@ -202,7 +228,10 @@ impl RaftLogWriter {
             let renamed = self.shared.fs.rename(spare, &path);
             renamed.map_err(|error| io_error("renaming of a raft log spare file", spare, error))?;
         }
-        let file = Arc::new(self.shared.open_file(path)?);
+        let file = match self.shared.open_file(path) {
+            Err(error) if is_disk_full_error(&error) => return Ok(false),
+            opened => Arc::new(opened?),
+        };
         let allocated = if spare.is_some() { capacity } else { 0 };
 
         // Make the new file name durable before writing. If the rename were lost in a crash, this
@@ -227,7 +256,7 @@ impl RaftLogWriter {
             last_number: 0,
             footer: Vec::new(),
         });
-        Ok(())
+        Ok(true)
     }
 
     /// Seals the oldest full segment by writing its footer.

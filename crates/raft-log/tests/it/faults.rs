@@ -211,18 +211,58 @@ fn full_disk_skips_footer_without_data_loss() {
 }
 
 #[test]
-fn full_disk_during_write_poisons_log_and_keeps_durable_data() {
+fn restart_on_a_full_disk_keeps_durable_data() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     append(&log, 1).unwrap();
     writer.sync().unwrap();
     fs.set_capacity(Some(fs.open(&segments(&fs)[0]).unwrap().len().unwrap() + 20));
-    append(&log, 2).unwrap();
-    writer.sync().unwrap_err();
-    assert!(is_poisoned(append(&log, 3)));
+    let ticket = append(&log, 2).unwrap();
+    assert!(writer.sync().unwrap() < ticket);
     drop((log, writer));
     let (log, _writer) = open(&fs, &small()).unwrap();
     assert_eq!(log.bounds(1).unwrap().last_index, 1, "recovery should succeed on a full disk");
+}
+
+#[test]
+fn writes_wait_for_space_and_lose_nothing() {
+    let mut waits = 0;
+    for seed in 0..40 {
+        let mut rng = Rng::new(seed);
+        let fs = SimFs::new();
+        let (log, mut writer) = open(&fs, &small()).unwrap();
+        let mut durable_index = 0;
+        for index in 1..=150 {
+            fs.set_capacity(Some(log.statistics().disk_bytes + rng.range(0..3).pow(12)));
+            let mut batch = LogBatch::new();
+            batch.put_state(index % 40 + 2, index.to_string().into());
+            if index > 6 {
+                batch.compact_to(1, index - 5);
+            }
+            log.append(batch).unwrap();
+            let ticket = append(&log, index).unwrap();
+
+            let is_durable = writer.sync().unwrap() == ticket;
+            assert_eq!(log.statistics().is_waiting_for_space, !is_durable);
+            assert_eq!(log.statistics().unsynced_bytes == 0, is_durable);
+            if is_durable {
+                durable_index = index;
+            } else {
+                waits += 1;
+            }
+            crate::repeat_while(|| writer.maintain(500).unwrap().more);
+
+            let (recovered, _) = open(&fs.crash(&mut rng), &small()).unwrap();
+            assert!(recovered.bounds(1).unwrap_or_default().last_index >= durable_index);
+        }
+
+        fs.set_capacity(None);
+        writer.sync().unwrap();
+        let expected = Model::from_log(&log).unwrap();
+        let (recovered, _) = open(&fs.crash(&mut rng), &small()).unwrap();
+        assert_eq!(Model::from_log(&recovered).unwrap(), expected);
+    }
+    assert!(waits > 100, "only {waits} writes found the disk full");
 }
 
 #[test]
