@@ -43,6 +43,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.check_invariants();
     }
 
+    /// Changes [`Config::priority`], also for the running election timer. Does nothing without
+    /// pre-vote.
+    pub fn set_priority(&mut self, priority: u8) {
+        let priority = priority.min(Config::PRIORITY_MAX);
+        if priority == self.config.priority || !self.config.pre_vote {
+            return;
+        }
+
+        let elapsed = self.election_elapsed;
+        self.config.priority = priority;
+        self.reset_election_timeout();
+        self.election_elapsed = elapsed;
+    }
+
     pub(crate) fn reset_election_timeout(&mut self) {
         let ticks = self.config.election_ticks;
         let priority_delay = u32::from(Config::PRIORITY_MAX - self.config.priority) * ticks;
@@ -75,10 +89,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Returns whether this node can become leader. It must be a voter and have no unpersisted
-    /// snapshot.
+    /// Returns whether this node can become leader. It must be a voter, and must not wait for a
+    /// snapshot to arrive or to become durable.
     pub(crate) fn is_promotable(&self) -> bool {
-        self.conf.is_voter(self.config.id) && !self.log.has_unstable_snapshot()
+        self.conf.is_voter(self.config.id)
+            && !self.log.has_unstable_snapshot()
+            && !self.needs_snapshot()
     }
 
     /// Returns whether this node must withhold its vote because it is the leader or has recently

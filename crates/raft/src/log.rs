@@ -52,6 +52,8 @@ pub(crate) struct Log<S> {
     unstable_snapshot: Option<(u64, u64)>,
     /// Whether the state machine is lost. No entries are delivered until a snapshot replaces it.
     pub(crate) needs_snapshot: bool,
+    /// Whether the driver has no room for more committed entries.
+    pub(crate) is_delivery_paused: bool,
     submitted: u64,
     persisted: u64,
     /// The highest index known to be committed by a quorum.
@@ -130,6 +132,7 @@ impl<S: Storage> Log<S> {
             pending_snapshot: None,
             unstable_snapshot: None,
             needs_snapshot: false,
+            is_delivery_paused: false,
             submitted: last,
             persisted: last,
             quorum_committed,
@@ -550,7 +553,7 @@ impl<S: Storage> Log<S> {
 
     /// Returns the inclusive index range that can be delivered for applying, if any.
     pub(crate) fn deliverable(&self) -> Option<(u64, u64)> {
-        if self.needs_snapshot || self.has_unstable_snapshot() {
+        if self.is_delivery_paused || self.needs_snapshot || self.has_unstable_snapshot() {
             return None;
         }
 

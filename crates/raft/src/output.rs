@@ -109,6 +109,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
         ready
     }
 
+    /// Pauses or resumes the delivery of committed entries, which stay in the log meanwhile.
+    pub fn pause_delivery(&mut self, is_paused: bool) {
+        self.log.is_delivery_paused = is_paused;
+    }
+
+    /// Returns whether the next Ready has committed entries.
+    pub fn has_entries_to_deliver(&self) -> bool {
+        self.log.deliverable().is_some()
+    }
+
     /// Returns whether the last written commit index is at least [`COMMIT_LAG_MAX`] entries behind.
     fn is_commit_lagging(&self) -> bool {
         self.log.quorum_committed() >= self.prev_hard_state.commit + COMMIT_LAG_MAX

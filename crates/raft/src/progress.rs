@@ -45,6 +45,12 @@ pub(crate) struct Progress {
     /// Whether the follower needs a snapshot because it has no state machine.
     /// Cleared when the snapshot is sent.
     pub(crate) needs_snapshot: bool,
+    /// Whether the follower has requested a snapshot since the last quorum check.
+    pub(crate) has_requested_snapshot: bool,
+    /// Whether the driver has suspended replication. The follower then gets only heartbeats.
+    pub(crate) is_suspended: bool,
+    /// Whether the driver has allowed one snapshot although replication is suspended.
+    pub(crate) is_snapshot_allowed: bool,
 }
 
 #[derive(Debug)]
@@ -82,6 +88,9 @@ impl Progress {
             is_active: true,
             last_contact: now,
             needs_snapshot: false,
+            has_requested_snapshot: false,
+            is_suspended: false,
+            is_snapshot_allowed: false,
         }
     }
 
@@ -107,8 +116,18 @@ impl Progress {
 
     pub(crate) fn become_snapshot(&mut self, index: u64, sent_at: u64) {
         self.needs_snapshot = false;
+        self.is_snapshot_allowed = false;
         self.state = ProgressState::Snapshot { index, sent_at };
         self.next = index.max(self.matched) + 1;
+    }
+
+    /// Returns to appends if a follower with a log has stopped repeating its snapshot request. The
+    /// leader may never be able to generate that snapshot.
+    pub(crate) fn expire_snapshot_request(&mut self) {
+        let is_repeated = std::mem::take(&mut self.has_requested_snapshot);
+        if self.committed > 0 && !is_repeated && !self.is_suspended {
+            self.needs_snapshot = false;
+        }
     }
 
     /// Records that the follower's log matches up to `index`. Returns whether `matched` advanced.

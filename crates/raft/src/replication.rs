@@ -345,6 +345,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
+    /// Suspends or resumes replication to a follower that has no room for entries. A suspended
+    /// follower still gets heartbeats. The suspension ends with this node's leadership.
+    pub fn suspend_replication(&mut self, peer: u64, is_suspended: bool) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        let Some(progress) = leader.get_mut(peer) else { return };
+        if progress.is_suspended != is_suspended {
+            progress.is_suspended = is_suspended;
+            if std::mem::take(&mut progress.is_snapshot_allowed) {
+                progress.needs_snapshot = false;
+            }
+            leader.must_send_appends = true;
+        }
+    }
+
     /// Stops pipelining to `peer` after a send failure, because other in-flight appends may be lost
     /// too.
     pub(crate) fn on_unreachable(&mut self, peer: u64) {
@@ -391,6 +405,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         for progress in &mut leader.progress {
             progress.shrink(IDLE_CAPACITY);
+            progress.expire_snapshot_request();
         }
         if self.config.check_quorum {
             self.check_quorum();
@@ -560,6 +575,10 @@ fn should_send_append<S: Storage>(
     config: &Config,
     commit_to_send: u64,
 ) -> bool {
+    if progress.is_suspended && !(progress.needs_snapshot && progress.is_snapshot_allowed) {
+        return false;
+    }
+
     let has_entries = progress.next <= log.last_index();
     let has_commit = progress.sent_commit < commit_to_send.min(progress.next - 1);
 

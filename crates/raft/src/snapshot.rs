@@ -21,10 +21,36 @@ use crate::{
 };
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Reports that the state machine is lost. The node stops delivering entries, and asks the
-    /// leader for a snapshot. The driver must support [`keeps_entries`](crate::Ready::keeps_entries).
+    /// Reports that the state machine is lost. The node stops leading and delivering entries, and
+    /// asks the leader for a snapshot. The driver must support
+    /// [`keeps_entries`](crate::Ready::keeps_entries).
     pub fn request_snapshot(&mut self) {
         self.log.needs_snapshot = true;
+        if !matches!(self.role, Role::Follower) {
+            self.become_follower(self.term, 0);
+        }
+        self.check_invariants();
+    }
+
+    /// Withdraws [`Node::request_snapshot`]. The driver must have applied or queued every entry
+    /// that was delivered.
+    pub fn cancel_snapshot_request(&mut self) {
+        self.log.needs_snapshot = false;
+    }
+
+    /// Sends a follower one snapshot instead of the entries that it lacks, even if replication to
+    /// it is suspended.
+    pub fn send_snapshot(&mut self, peer: u64) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        let Some(progress) = leader.get_mut(peer) else { return };
+        if matches!(progress.state, ProgressState::Snapshot { .. }) {
+            return;
+        }
+
+        progress.become_probe(progress.matched + 1, false);
+        progress.needs_snapshot = true;
+        progress.is_snapshot_allowed = true;
+        leader.must_send_appends = true;
     }
 
     /// Returns whether this node has a log but no state machine, and waits for a snapshot.
@@ -54,6 +80,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             progress.become_probe(1, !is_new_member);
         }
         progress.needs_snapshot = true;
+        progress.has_requested_snapshot = true;
         progress.committed = progress.committed.max(commit);
 
         // The snapshot must reach the follower's commit index. A new leader may not know that
