@@ -140,6 +140,11 @@ pub fn is_out_of_descriptors(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }
 
+/// Returns true if a read has failed on a bad sector, or on a checksum of the file system.
+pub fn is_media_error(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG))
+}
+
 /// A guard that holds a file lock until it is dropped.
 pub struct FileLock(
     #[expect(dead_code, reason = "the guard is only held until drop")] Box<dyn Send + Sync>,

@@ -33,7 +33,7 @@ pub fn lower_priority() {
 /// Linux otherwise notices the end of a slice at its next timer tick, which can be 10 ms away.
 /// Reading the thread's CPU clock makes it check at once. `thread::yield_now` would also give up
 /// the rest of the slice, and with it part of the thread's share of the CPU.
-pub(crate) fn allow_preemption() {
+pub fn allow_preemption() {
     #[cfg(target_os = "linux")]
     let _ = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
 }

@@ -165,6 +165,11 @@ impl SimFs {
         self.disk.state.lock().capacity = bytes;
     }
 
+    /// Returns the total size of all files.
+    pub fn used_bytes(&self) -> u64 {
+        self.disk.state.lock().used_bytes()
+    }
+
     /// Flips one bit of a file. Does nothing if the bit is past the end of the file.
     ///
     /// # Errors
@@ -307,16 +312,15 @@ impl State {
     }
 
     fn free_space(&self) -> u64 {
-        let Some(capacity) = self.capacity else { return u64::MAX };
-        let used: u64 = self
-            .names
-            .values()
-            .map(|entry| match entry {
-                Entry::File(image) => image.lock().len() as u64,
-                Entry::Dir => 0,
-            })
-            .sum();
-        capacity.saturating_sub(used)
+        self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used_bytes()))
+    }
+
+    fn used_bytes(&self) -> u64 {
+        let size = |entry: &Entry| match entry {
+            Entry::File(image) => image.lock().len() as u64,
+            Entry::Dir => 0,
+        };
+        self.names.values().map(size).sum()
     }
 }
 
@@ -382,6 +386,11 @@ impl Fs for SimFs {
         }
         let image = state.file(path)?;
         Ok(Arc::new(SimFile { disk: Arc::clone(&self.disk), image }))
+    }
+
+    fn space(&self, _path: &Path) -> (u64, u64) {
+        let state = self.disk.state.lock();
+        state.capacity.map_or((0, 0), |capacity| (capacity, state.free_space()))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
