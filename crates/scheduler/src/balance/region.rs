@@ -11,7 +11,8 @@
 //! 6. The loads of the two stores must differ by more than twice the region's size. The source is
 //!    then still more loaded than the target after the move, so the peer is never moved back.
 //!
-//! In addition, a move must not work against the hot-region balancer or a backlog of merges.
+//! In addition, a move must not work against the hot-region balancer or a backlog of merges. The
+//! target must also have room for the region.
 
 use std::cmp::Reverse;
 
@@ -70,16 +71,21 @@ fn min_difference(weight: i64) -> i64 {
 
 /// Returns the store that the region's peer on `source` should move to, if any.
 fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<StoreId> {
-    let target = view.least_loaded_target(region, source)?;
-    let difference = view.load(source).weight - view.load(target).weight;
-    let may_move = difference > min_difference(region.weight())
-        && view.is_stable(region, source)
+    let may_move = view.is_stable(region, source)
         && view.is_balanceable(region)
         && !view.has_operator(region.region.id)
         && !is_leader_at_snapshot_limit(view, region)
-        && keeps_traffic_balanced(view, region, &Change::Replace { from: source, to: target })
         && !is_awaiting_merge(view, region);
-    may_move.then_some(target)
+    if !may_move {
+        return None;
+    }
+
+    // If traffic rules out the least loaded store, try the next. Otherwise that move would wait
+    // until the least loaded store happens to miss its heartbeats.
+    let difference = |to| view.load(source).weight - view.load(to).weight;
+    view.replacements(region, source)
+        .take_while(|&to| difference(to) > min_difference(region.weight()))
+        .find(|&to| keeps_traffic_balanced(view, region, &Change::Replace { from: source, to }))
 }
 
 /// Returns whether the region is probably waiting for a merge slot. Moving such a region would be
