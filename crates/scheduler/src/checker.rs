@@ -4,6 +4,7 @@
 mod leader;
 pub(crate) mod merge;
 mod replica;
+mod space;
 
 use crate::{
     cluster::{ClusterView, RegionInfo},

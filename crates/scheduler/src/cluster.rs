@@ -8,11 +8,13 @@
 //! This file only validates. Accepted updates become records, which `scheduler.rs` applies to the
 //! state. Scheduling decisions are made in `checker/` and `balance/`, based on a [`ClusterView`].
 
+mod faults;
 mod health;
 mod history;
 mod location;
 mod region_multiset;
 mod region_tree;
+mod space;
 mod store;
 mod traffic;
 mod view;
@@ -27,6 +29,8 @@ use types::{
     StoreId, TimeStamp, key, marks::mutant,
 };
 
+pub use faults::Fault;
+pub(crate) use faults::Symptoms;
 pub(crate) use health::{Health, Liveness, is_pending};
 pub(crate) use history::History;
 pub use region_tree::{RegionInfo, StoreRegions};
@@ -36,7 +40,10 @@ pub use traffic::{Direction, HotRegion, Rate, Traffic};
 pub(crate) use traffic::{HOT, Heat, Meters};
 pub(crate) use view::{ClusterView, Load};
 
-use crate::{Error, Now, Result, ScheduleConfig, SplitThresholds};
+use crate::{
+    Error, Now, Result, ScheduleConfig, SplitThresholds,
+    eviction::{EvictionProgress, Evictions},
+};
 
 /// Cluster-wide settings that clients can read and change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +76,7 @@ pub(crate) struct Cluster {
     /// The IDs of purged tombstone stores. They are kept so that no store can register with them
     /// again.
     pub(crate) purged: BTreeSet<StoreId>,
+    pub(crate) evictions: Evictions,
     pub(crate) regions: RegionTree,
     pub(crate) meters: Meters,
     pub(crate) history: History,
@@ -100,6 +108,12 @@ pub(crate) struct KnownStore {
     /// Whether the store's region heartbeat stream has closed since the last store heartbeat (see
     /// [`Scheduler::store_stream_closed`](crate::Scheduler::store_stream_closed)).
     pub(crate) is_stream_closed: bool,
+    pub(crate) symptoms: Symptoms,
+    pub(crate) eviction: EvictionProgress,
+    /// The total weight of the store's regions when it last reported its free space.
+    pub(crate) weight_at_heartbeat: i64,
+    /// When the store last reported so little free space that replicas had to leave.
+    pub(crate) short_of_space_at: Option<Duration>,
 }
 
 /// Whether the address in a store's registration has been verified.
@@ -259,7 +273,8 @@ impl Cluster {
     /// Returns the health of stores and peers at time `now`.
     pub(crate) fn health<'a>(&'a self, config: &'a ScheduleConfig, now: Duration) -> Health<'a> {
         let started_at = self.started_at.unwrap_or(now);
-        Health { stores: &self.stores, purged: &self.purged, started_at, config, now }
+        let Cluster { stores, purged, evictions, .. } = self;
+        Health { stores, purged, evictions, started_at, config, now }
     }
 
     /// Returns the store that sent a request, or an error if it is unknown or a tombstone.
@@ -342,6 +357,7 @@ impl Cluster {
             resolved_ts: known.resolved_ts,
             is_stream_closed: known.is_stream_closed,
             regions: self.regions.store_counts(known.store.id),
+            faults: Vec::new(),
         }
     }
 }

@@ -53,11 +53,18 @@ pub struct ScheduleConfig {
     pub max_pending_peer_count: u64,
     /// The fraction of used disk space at which a store is considered low on space, unless it still
     /// has [`LOW_SPACE_BYTES`](types::limits::LOW_SPACE_BYTES) free. A store that is low on space
-    /// receives no new peers.
+    /// receives no new peers. At half of that free space, its peers move to other stores.
     pub low_space_ratio: f64,
     /// Leaders are moved only between stores whose leader counts differ by at least twice this
     /// value.
     pub leader_tolerance: u64,
+    /// Whether slow, stalled and cut-off stores lose their leaders automatically.
+    pub enable_evict_slow_store: bool,
+    /// How long heartbeats must show a symptom before a store counts as sick. This should exceed
+    /// the heartbeat interval, so that a symptom of all stores is not taken for that of the first.
+    pub sick_store_time: Duration,
+    /// How long a store must be well before its first automatic eviction ends.
+    pub eviction_probation: Duration,
     /// The conf change sequence used to move a peer to another store.
     pub change_style: ChangeStyle,
     /// The store label keys that define failure domains, from largest to smallest. If empty, the
@@ -140,6 +147,9 @@ impl Default for ScheduleConfig {
             max_pending_peer_count: 16,
             low_space_ratio: 0.8,
             leader_tolerance: 5,
+            enable_evict_slow_store: true,
+            sick_store_time: Duration::from_secs(15),
+            eviction_probation: Duration::from_secs(30),
             change_style: ChangeStyle::Joint,
             location_labels: Vec::new(),
             isolation_level: None,

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use types::{PeerRole, StoreId, limits};
 
 use crate::{
-    ScheduleConfig, StoreStats,
+    Fault, ScheduleConfig, StoreStats,
     cluster::{ClusterView, Liveness, RegionInfo, StoreState},
 };
 
@@ -21,6 +21,10 @@ pub enum FilterReason {
     Disconnected,
     /// The store reports that it is busy.
     Busy,
+    /// The store's leaders are evicted.
+    Evicted,
+    /// The store is slow, backlogged or cut off, or has corrupt replicas.
+    Sick,
     /// The store's disk is nearly full.
     LowSpace,
     /// The store has reached `max_snapshot_count`.
@@ -39,6 +43,8 @@ impl FilterReason {
             FilterReason::Down => "down",
             FilterReason::Disconnected => "disconnected",
             FilterReason::Busy => "busy",
+            FilterReason::Evicted => "evicted",
+            FilterReason::Sick => "sick",
             FilterReason::LowSpace => "low on space",
             FilterReason::Snapshots => "too many snapshots",
             FilterReason::Pending => "too many pending peers",
@@ -60,8 +66,14 @@ impl ScheduleConfig {
 impl ClusterView<'_> {
     /// Returns the reason why `store` cannot receive a new peer, if any.
     pub(crate) fn filter_peer_target(&self, store: StoreId) -> Option<FilterReason> {
-        if let Some(reason) = self.filter_leader_target(store) {
+        if let Some(reason) = self.filter_target(store) {
             return Some(reason);
+        }
+        // A manual eviction is no sign of sickness, and concerns only leaders.
+        if self.health.has_fault(store, Fault::Evicted)
+            || self.health.has_fault(store, Fault::Corrupt)
+        {
+            return Some(FilterReason::Sick);
         }
 
         let stats = self.health.store(store).and_then(|known| known.stats.as_ref());
@@ -99,6 +111,12 @@ impl ClusterView<'_> {
 
     /// Returns the reason why `store` cannot receive a leader, if any.
     pub(crate) fn filter_leader_target(&self, store: StoreId) -> Option<FilterReason> {
+        let evicted = || self.health.is_unfit_to_lead(store).then_some(FilterReason::Evicted);
+        self.filter_target(store).or_else(evicted)
+    }
+
+    /// Returns the reason why `store` can receive neither a peer nor a leader, if any.
+    fn filter_target(&self, store: StoreId) -> Option<FilterReason> {
         let Some(known) = self.health.store(store) else { return Some(FilterReason::NotUp) };
         if known.store.state != StoreState::Up {
             return Some(FilterReason::NotUp);
@@ -110,13 +128,14 @@ impl ClusterView<'_> {
             Liveness::Disconnected => Some(FilterReason::Disconnected),
             Liveness::Serving if is_busy => Some(FilterReason::Busy),
             Liveness::Serving if self.health.is_full(store) => Some(FilterReason::LowSpace),
+            Liveness::Serving if self.health.is_impaired(store) => Some(FilterReason::Sick),
             Liveness::Serving => None,
         }
     }
 
     /// Returns the best store for a new peer of the region: the least loaded of the stores that are
     /// best isolated from the other peers. If the new peer will replace the peer on store
-    /// `replaces`, the replaced peer does not count for isolation.
+    /// `replaces`, the replaced peer does not count for isolation. Stores with room come first.
     pub(crate) fn best_target(
         &self,
         region: &RegionInfo,
@@ -124,17 +143,9 @@ impl ClusterView<'_> {
     ) -> Option<StoreId> {
         let except = replaces.unwrap_or_default();
         let targets = self.targets_for(region, except);
-        targets.min_by_key(|&store| Reverse(self.isolation(region, store, except)))
-    }
-
-    /// Returns the least loaded store that can take over the region's peer from store `source`
-    /// without reducing the region's isolation.
-    pub(crate) fn least_loaded_target(
-        &self,
-        region: &RegionInfo,
-        source: StoreId,
-    ) -> Option<StoreId> {
-        self.replacements(region, source).next()
+        targets.min_by_key(|&store| {
+            (Reverse(self.isolation(region, store, except)), !self.has_room(store, region))
+        })
     }
 
     /// Returns the stores that can take over the region's peer from store `source` without reducing
@@ -147,10 +158,12 @@ impl ClusterView<'_> {
         self.targets().iter().copied().filter(move |&to| self.can_replace(region, source, to))
     }
 
-    /// Returns whether store `to` has no peer of the region, and is at least as well isolated from
-    /// the other peers as store `from`.
+    /// Returns whether store `to` has no peer of the region but room for one, and is at least as
+    /// well isolated from the other peers as store `from`.
     pub(crate) fn can_replace(&self, region: &RegionInfo, from: StoreId, to: StoreId) -> bool {
         region.region.peer_on(to).is_none()
+            && self.has_room(to, region)
+            && self.health.time_cut_off(region, to).is_none()
             && !self.violates_isolation_level(region, to, from)
             && self.isolation(region, from, from) <= self.isolation(region, to, from)
     }
@@ -161,13 +174,14 @@ impl ClusterView<'_> {
         let targets = self.targets().iter().copied();
         targets.filter(move |&store| {
             region.region.peer_on(store).is_none()
+                && self.health.time_cut_off(region, store).is_none()
                 && !self.violates_isolation_level(region, store, except)
         })
     }
 
     /// Returns the best store, other than `except`, to lead the region. Picks the store with the
-    /// fewest leaders among those with a healthy voter. Offline or busy stores are used as a last
-    /// resort.
+    /// fewest leaders among those with a healthy voter. Offline or busy stores come next, and
+    /// stores that are unfit to lead are the last resort.
     pub(crate) fn best_leader(&self, region: &RegionInfo, except: StoreId) -> Option<StoreId> {
         let peers = region.region.peers.iter().filter(|peer| peer.store_id != except);
         peers
@@ -175,7 +189,8 @@ impl ClusterView<'_> {
             .filter(|peer| self.health.is_healthy(region, peer))
             .map(|peer| peer.store_id)
             .min_by_key(|&store| {
-                (self.filter_leader_target(store).is_some(), self.load(store).leaders)
+                let is_unfit = self.health.is_unfit_to_lead(store);
+                (is_unfit, self.filter_leader_target(store).is_some(), self.load(store).leaders)
             })
     }
 }

@@ -62,6 +62,7 @@ mod config;
 mod error;
 pub mod etcd;
 mod events;
+mod eviction;
 mod filter;
 mod gc_state;
 pub mod group;
@@ -87,6 +88,7 @@ mod scheduler;
 mod shell;
 mod split;
 pub mod storage;
+mod store_health;
 mod store_lifecycle;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -96,7 +98,7 @@ use std::time::Duration;
 
 pub use checker::merge::is_merge_barrier;
 pub use cluster::{
-    ClusterConfig, Direction, HotRegion, Rate, RegionInfo, Store, StoreFilter, StoreInfo,
+    ClusterConfig, Direction, Fault, HotRegion, Rate, RegionInfo, Store, StoreFilter, StoreInfo,
     StoreRegions, StoreState, StoreStats, Traffic,
 };
 pub use config::{ChangeStyle, ScheduleConfig, SplitThresholds};

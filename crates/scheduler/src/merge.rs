@@ -92,6 +92,9 @@ impl Scheduler {
             if info.leader.is_none() {
                 return reject(format!("region {id} has no leader"));
             }
+            if health.has_corrupt_replica(info) {
+                return reject(format!("region {id} has a corrupt replica"));
+            }
             if peers.iter().any(|peer| peer.role != PeerRole::Voter) {
                 return reject(format!("region {id} is busy with a conf change; try again later"));
             }

@@ -107,6 +107,8 @@ pub(crate) enum Cause {
     Merge,
     /// The hot-region balancer created the operator.
     Hot,
+    /// The leader's store is evicted.
+    Evict,
     /// A client asked to scatter the region.
     Scatter,
     /// An administrator requested the operator.
@@ -121,6 +123,7 @@ impl Cause {
             Cause::Replica => "replica",
             Cause::Merge => "merge",
             Cause::Hot => "hot-region",
+            Cause::Evict => "evict-leader",
             Cause::Admin | Cause::Scatter => "admin",
         }
     }
@@ -361,6 +364,14 @@ impl Operator {
             return Progress::Finished(Status::Canceled(reason));
         }
 
+        if let Step::TransferLeader { from, to } = *step
+            && self.has_fitter_leader(region, health, from, to)
+        {
+            return Progress::Finished(Status::Canceled(
+                "the transferee's store is evicted, full or sick",
+            ));
+        }
+
         match step.check_precondition(region, health) {
             Precondition::Met if self.is_queued => Progress::Wait,
             Precondition::Met => {
@@ -369,6 +380,25 @@ impl Operator {
             Precondition::Wait => Progress::Wait,
             Precondition::Failed(reason) => Progress::Finished(Status::Canceled(reason)),
         }
+    }
+
+    /// Returns whether store `to` is unfit to lead while another voter is fit. The leader on store
+    /// `from` counts only if no later step needs it to step down.
+    fn has_fitter_leader(
+        &self,
+        region: &RegionInfo,
+        health: &Health<'_>,
+        from: StoreId,
+        to: StoreId,
+    ) -> bool {
+        let may_stay = self.finished_steps + 1 == self.steps.len();
+        let is_fit = |peer: &Peer| {
+            matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter)
+                && (may_stay || peer.store_id != from)
+                && health.is_healthy(region, peer)
+                && !health.is_unfit_to_lead(peer.store_id)
+        };
+        health.is_unfit_to_lead(to) && region.region.peers.iter().any(is_fit)
     }
 
     /// Checks that the operator's own steps explain the region's epoch. `step` is the current step.
@@ -468,6 +498,9 @@ impl Operator {
                 && let Some(load) = loads.get_mut(&peer.store_id)
             {
                 load.adding += 1;
+                if region.region.peer_on(peer.store_id).is_some() {
+                    load.receiving += weight;
+                }
             }
         }
     }

@@ -57,6 +57,8 @@ pub(crate) struct Placement {
     cursor: Bytes,
     /// The key at which the scan for regions to merge resumes.
     pub(crate) merge_cursor: Bytes,
+    /// The position at which the scan of the evicted stores' leaders resumes.
+    pub(crate) eviction_cursor: usize,
     pub(crate) scatter_groups: scatter::Groups,
     hot_backoff: Backoff,
     leader_backoff: Backoff,
@@ -96,6 +98,7 @@ impl Placement {
             next_bury: Duration::ZERO,
             cursor: Bytes::new(),
             merge_cursor: Bytes::new(),
+            eviction_cursor: 0,
             scatter_groups: scatter::Groups::default(),
             hot_backoff: Backoff::default(),
             leader_backoff: Backoff::default(),
@@ -294,6 +297,7 @@ impl Scheduler {
         let Placement { config, operators, .. } = &mut self.placement;
         let health = self.cluster.health(config, now);
         operators.on_tick(&self.cluster.regions, &health, now);
+        self.transfer_evicted_leaders();
 
         if !self.is_prepared() {
             return;
@@ -413,7 +417,7 @@ impl Scheduler {
                 Class::MoveLeaders => balance_leader(&self.view(), &mut rng),
                 Class::MovePeers => balance_region(&self.view(), &mut rng),
                 Class::Hot => balance_hot(&self.view()),
-                Class::Repair | Class::Admin | Class::Merge | Class::Scatter => {
+                Class::Repair | Class::Admin | Class::Merge | Class::Evict | Class::Scatter => {
                     unreachable!("not a balancer operator class")
                 }
             };

@@ -16,7 +16,7 @@ use types::{
 
 use crate::{
     ClusterConfig, DispatchedStep, Error, IdBatch, LogPosition, Member, Now, Record, RegionInfo,
-    Response, Result, ServiceSafePoint, Store, StoreFilter, StoreInfo, StoreStats,
+    Response, Result, ServiceSafePoint, Store, StoreFilter, StoreInfo,
     cluster::{AddressClaim, Cluster, KnownStore, RegionUpdate},
     etcd::Etcd,
     id_alloc::{self, IdAllocator},
@@ -428,25 +428,8 @@ impl Scheduler {
             ..heartbeat
         };
         let info = self.cluster.store_info(known);
-        StoreInfo { last_heartbeat: info.last_heartbeat.map(heartbeat), ..info }
-    }
-
-    /// Handles a store heartbeat, updating the store's liveness and statistics.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
-    /// store is unknown or removed.
-    pub fn store_heartbeat(&mut self, now: Now, stats: StoreStats) -> Result<Response<()>> {
-        let known = self.cluster.check_reporting_store(stats.store_id)?;
-        known.stats = Some(stats.clone());
-        // The heartbeat's age is measured in TSO time. `time_ms` also initializes TSO time if this
-        // is its first use since startup.
-        let wall_ms = self.oracle.time_ms(now);
-        known.last_heartbeat = Some(Now { wall_ms, ..now });
-        known.last_seen = Some(now.monotonic);
-        known.is_stream_closed = false;
-        self.cluster.meters.on_store_heartbeat(&stats, now.monotonic);
-        Ok(self.cluster_response(()))
+        let faults = self.store_faults(known.store.id);
+        StoreInfo { last_heartbeat: info.last_heartbeat.map(heartbeat), faults, ..info }
     }
 
     /// Sets a store's resolved timestamp. The store has seen all commits up to this timestamp. A
@@ -573,8 +556,8 @@ impl Scheduler {
         Ok(self.cluster_response(()))
     }
 
-    /// Returns the scheduling settings that were changed at runtime, by name. The core does not
-    /// interpret them. After a restart, the caller parses them and applies them with
+    /// Returns the scheduling settings that were changed at runtime, by name. The core interprets
+    /// only the evictions. After a restart, the caller parses the others and applies them with
     /// [`set_schedule_config`](Scheduler::set_schedule_config).
     pub fn settings(&self) -> &BTreeMap<String, String> {
         &self.settings
@@ -825,6 +808,7 @@ impl Scheduler {
             // Cluster-wide settings and store incarnations.
             Record::ConfigPut(config) => self.cluster.config = *config,
             Record::SettingPut { name, value } => {
+                self.cluster.evictions.apply_setting(name, value);
                 self.settings.insert(name.clone(), value.clone());
             }
             Record::LevelRaised(level) if *level <= self.cluster.level => {

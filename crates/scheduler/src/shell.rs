@@ -13,6 +13,7 @@
 //! call and the appending of its records happen under the same mutex.
 
 mod create;
+mod disk_timer;
 mod log_writer;
 mod open;
 mod operator_log;
@@ -23,6 +24,7 @@ use std::{
     path::Path,
     sync::{Arc, Condvar, MutexGuard, PoisonError},
     thread::JoinHandle,
+    time::Duration,
 };
 
 use engine::data_dir::{DataDir, Owner};
@@ -38,6 +40,7 @@ use crate::{
     storage::{Recovered, Storage},
 };
 pub use create::{create, create_joining, exists};
+use disk_timer::DiskTimer;
 use open::{Opened, open_directory};
 use operator_log::OperatorLog;
 use progress::{Progress, Wait};
@@ -183,6 +186,7 @@ struct Shared {
     /// Wakes the log writer when there is work to do or the scheduler is shutting down.
     work: Condvar,
     progress: Progress,
+    disk_timer: Mutex<DiskTimer>,
     operator_log: Mutex<OperatorLog>,
     leadership: watch::Sender<Leadership>,
     api_mode: watch::Sender<ApiMode>,
@@ -266,6 +270,12 @@ impl SchedulerHandle {
     /// Returns this member's ID. It never changes.
     pub fn member_id(&self) -> u64 {
         self.inner.member_id
+    }
+
+    /// Returns how long a write to this member's disk takes, if the disk is slow or hung.
+    pub fn disk_delay(&self) -> Option<Duration> {
+        let shared = &self.inner.shared;
+        shared.disk_timer.lock().delay(shared.clock.monotonic())
     }
 
     /// Subscribes to this member's view of the leadership.
@@ -550,6 +560,7 @@ impl Shared {
             locked_state: std::sync::Mutex::new(LockedState { member, closing: false }),
             work: Condvar::new(),
             progress: Progress::new(position),
+            disk_timer: Mutex::default(),
             operator_log: Mutex::default(),
             leadership: watch::Sender::default(),
             api_mode: watch::Sender::new(api_mode),

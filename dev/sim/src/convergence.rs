@@ -8,7 +8,8 @@
 //!
 //! In half of the runs, regions also merge, get hot and are scattered. In the end, small regions
 //! must be merged and traffic must be balanced. Independently, in half of the runs a placement
-//! rule changes the number of replicas of a key range.
+//! rule changes the number of replicas of a key range. The runs without merges and traffic end
+//! with lasting disk faults (`sickness.rs`).
 //!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
 //! simulation tests the scheduler with real stores.
@@ -21,6 +22,7 @@ mod cluster;
 mod group;
 mod merges;
 mod rules;
+mod sickness;
 mod traffic;
 
 use std::time::Duration;
@@ -96,7 +98,13 @@ impl Simulation for Clusters {
     const REQUIRED: &'static [Required] = &[Required {
         min_seeds: 16,
         probes: REQUIRED_PROBES,
-        counts: &["merges", "hot_ranges", "regions_scattered", "rule_boundary_splits"],
+        counts: &[
+            "merges",
+            "hot_ranges",
+            "regions_scattered",
+            "rule_boundary_splits",
+            "sicknesses",
+        ],
     }];
     #[cfg(feature = "marks")]
     const MUTANTS: &'static [&'static [runner::Mutant]] = &[scheduler::MUTANTS];
@@ -187,11 +195,7 @@ impl Scenario for Clusters {
         match self.phase {
             Phase::Chaos => {
                 self.cluster.end_chaos();
-                self.enter(
-                    Phase::Converging,
-                    if self.cluster.sampling_delay().is_zero() { 30 * MINUTE } else { 60 * MINUTE },
-                );
-                self.convergence_deadline = self.deadline;
+                self.start_converging();
             }
             Phase::Converged if self.cluster.convergence_blocker().is_none() => {
                 self.enter(Phase::Idle, 10 * MINUTE);
@@ -203,6 +207,9 @@ impl Scenario for Clusters {
             Phase::Converging | Phase::Converged => {
                 let details = self.cluster.convergence_blocker().unwrap_or_default();
                 return Err(Violation::new("cluster converges", details));
+            }
+            Phase::Idle if !self.has_maintenance && self.cluster.advance_sickness() => {
+                self.start_converging();
             }
             Phase::Idle | Phase::Done => self.phase = Phase::Done,
         }
@@ -216,6 +223,12 @@ impl Scenario for Clusters {
 }
 
 impl Clusters {
+    fn start_converging(&mut self) {
+        let minutes = if self.cluster.sampling_delay().is_zero() { 30 } else { 60 };
+        self.enter(Phase::Converging, minutes * MINUTE);
+        self.convergence_deadline = self.deadline;
+    }
+
     fn enter(&mut self, phase: Phase, duration: Duration) {
         self.phase = phase;
         self.deadline = self.cluster.now + duration;

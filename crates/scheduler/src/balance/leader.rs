@@ -2,7 +2,7 @@
 //! It follows the rules of PingCAP's TinyKV course:
 //!
 //! 1. Any store with a recent heartbeat can be a source. A target must also be in state `Up`, and
-//!    must not be busy or full.
+//!    must not be busy, full, sick or evicted.
 //! 2. The balancer first tries to move a leader off the store with the most leaders, and then onto
 //!    the store with the fewest. It then tries the store with the second most, the store with the
 //!    second fewest, and so on.
@@ -10,7 +10,8 @@
 //! 4. The leader counts must differ by at least twice the tolerance, so the source never ends up
 //!    with fewer leaders than the target.
 //!
-//! In addition, a transfer must not work against the hot-region balancer.
+//! In addition, a transfer must not work against the hot-region balancer. The tolerance is 1 for a
+//! target that has just recovered, so that it gets its leaders back even in a small cluster.
 
 use std::cmp::Reverse;
 
@@ -33,8 +34,8 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
     targets.sort_by_key(|&store| view.load(store).leaders);
 
     let &first_source = sources.first()?;
-    let &first_target = targets.first()?;
-    if view.load(first_source).leaders - view.load(first_target).leaders < min_difference(view) {
+    let most = view.load(first_source).leaders;
+    if targets.iter().all(|&store| most - view.load(store).leaders < min_difference(view, store)) {
         return None;
     }
 
@@ -57,10 +58,13 @@ fn can_be_source(view: &ClusterView<'_>, store: StoreId) -> bool {
     view.health.liveness(store) == Liveness::Serving
 }
 
-/// Returns the minimum difference in leader counts that justifies a transfer.
-fn min_difference(view: &ClusterView<'_>) -> i64 {
+/// Returns the minimum difference in leader counts that justifies a transfer to `target`.
+fn min_difference(view: &ClusterView<'_>, target: StoreId) -> i64 {
     if mutant!("balance_without_tolerance") {
         return 1;
+    }
+    if view.health.is_returning(target) {
+        return 2;
     }
     i64::try_from(view.config.leader_tolerance.max(1)).unwrap_or(i64::MAX).saturating_mul(2)
 }
@@ -91,7 +95,7 @@ fn transfer(
     target: StoreId,
 ) -> Option<Plan> {
     let difference = view.load(source).leaders - view.load(target).leaders;
-    if difference < min_difference(view) {
+    if difference < min_difference(view, target) {
         return None;
     }
 

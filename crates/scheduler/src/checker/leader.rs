@@ -1,8 +1,7 @@
 //! Moves leaders off stores whose disk is full.
 //!
-//! A full store rejects writes to the regions that it leads, but keeps replicating as a follower
-//! for as long as it can. Transferring leadership to a store with free space keeps the region
-//! writable. The other peers form a quorum even if the full store later stops replicating.
+//! A full store rejects writes to the regions that it leads. Transferring leadership to a store with
+//! free space keeps the region writable, as long as a quorum has free space.
 
 use crate::{
     cluster::{ClusterView, RegionInfo},

@@ -96,7 +96,9 @@ fn can_merge_into(
     let is_cheaper_reversed =
         !moves.is_empty() && target.weight() < source.weight() && is_small(view, target);
     let can_move = |&(from, to): &(StoreId, StoreId)| {
-        view.filter_peer_source(from).is_none() && view.filter_peer_target(to).is_none()
+        view.filter_peer_source(from).is_none()
+            && view.filter_peer_target(to).is_none()
+            && view.has_room(to, source)
     };
 
     !is_cheaper_reversed
@@ -125,6 +127,7 @@ fn is_mergeable(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
         && view.is_schedulable(region)
         && view.is_stable(region, StoreId::default())
         && region.region.peers.iter().all(|peer| view.health.is_serving(peer.store_id))
+        && !region.region.peers.iter().any(|peer| view.health.is_impaired(peer.store_id))
         && (!is_hot_spot(view, region) || mutant!("hot_regions_are_merged"))
 }
 

@@ -9,12 +9,14 @@
 //! 4. If there are too few voters, promote a leftover learner once it has caught up. If there is no
 //!    such learner, add a peer on the least loaded of the best isolated stores.
 //! 5. Replace a voter on a down or offline store with a leftover learner or a new peer.
-//! 6. Move voters apart if they needlessly share a failure domain, such as a host.
+//! 6. Move a voter off a store that is running out of disk space (`space.rs`).
+//! 7. Move voters apart if they needlessly share a failure domain, such as a host.
 
 use std::cmp::Reverse;
 
 use types::{Peer, PeerRole, StoreId, marks::mutant};
 
+use super::space;
 use crate::{
     cluster::{ClusterView, Liveness, RegionInfo},
     operator::Change,
@@ -44,6 +46,8 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         .iter()
         .copied()
         .filter(|learner| health.is_serving(learner.store_id) && !health.is_lost(region, learner))
+        // A learner on a full store cannot catch up.
+        .filter(|learner| !health.is_full(learner.store_id) || health.is_healthy(region, learner))
         .collect();
     candidates.sort_by_key(|candidate| !health.is_healthy(region, candidate));
     candidates.truncate(desired - retained_voters);
@@ -70,7 +74,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
     // counts towards the quorum.
     let to_replace = voters.iter().filter(|voter| must_replace(voter));
     let Some(to_replace) = to_replace.max_by_key(|voter| health.is_lost(region, voter)) else {
-        return improve_isolation(view, region);
+        return space::check(view, region).or_else(|| improve_isolation(view, region));
     };
 
     let desc = if health.is_lost(region, to_replace) {
@@ -97,8 +101,8 @@ fn improve_isolation(
 }
 
 /// Selects the voter to remove and returns its store. Only removals that leave a healthy quorum are
-/// considered. In order of preference, the selected voter is lost, on an offline store, on a
-/// disconnected store, lagging, poorly isolated, or on the most loaded store.
+/// considered. In order of preference, the selected voter is lost, corrupt, on an offline store, on
+/// a disconnected store, lagging, short of space, poorly isolated, or on the most loaded store.
 fn select_voter_to_remove(
     view: &ClusterView<'_>,
     region: &RegionInfo,
@@ -109,15 +113,17 @@ fn select_voter_to_remove(
         let weight = view.load(peer.store_id).weight;
         let isolation = Reverse(view.isolation(region, peer.store_id, peer.store_id));
         if mutant!("removals_ignore_health") {
-            return ([false; 4], isolation, weight);
+            return ([false; 6], isolation, weight);
         }
 
         let is_disconnected = health.liveness(peer.store_id) != Liveness::Serving;
         let faults = [
             health.is_lost(region, peer),
+            health.is_corrupt(region.region.id, peer.store_id),
             health.is_offline(peer),
             is_disconnected,
             !health.is_healthy(region, peer),
+            health.is_short_of_space(peer.store_id),
         ];
         (faults, isolation, weight)
     };

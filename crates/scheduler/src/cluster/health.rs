@@ -10,10 +10,10 @@ use std::{
     time::Duration,
 };
 
-use types::{Peer, StoreId, limits, marks::mutant};
+use types::{DiskLevel, Peer, PeerRole, StoreId, limits, marks::mutant};
 
 use super::{KnownStore, RegionInfo, StoreState};
-use crate::ScheduleConfig;
+use crate::{ScheduleConfig, eviction::Evictions};
 
 /// A store's liveness, derived from its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +33,7 @@ pub(crate) enum Liveness {
 pub(crate) struct Health<'a> {
     pub(super) stores: &'a BTreeMap<StoreId, KnownStore>,
     pub(super) purged: &'a BTreeSet<StoreId>,
+    pub(crate) evictions: &'a Evictions,
     /// When this scheduler started. Liveness timeouts of unregistered stores are measured from this
     /// time.
     pub(super) started_at: Duration,
@@ -92,13 +93,15 @@ impl<'a> Health<'a> {
         }
     }
 
-    /// Returns whether the store's disk is so full that its leaders reject writes. Returns false if
-    /// the reported capacity is below `DISK_RESERVE_BYTES`, because the real capacity is then
-    /// considered unknown.
+    /// Returns whether the store's disk is so full that its leaders reject writes. Older stores
+    /// report only their free space. A capacity below `DISK_RESERVE_BYTES` counts as unknown.
     pub(crate) fn is_full(&self, id: StoreId) -> bool {
         let reserve = limits::DISK_RESERVE_BYTES;
         let stats = self.store(id).and_then(|known| known.stats.as_ref());
-        stats.is_some_and(|stats| stats.capacity >= reserve && stats.available < reserve)
+        stats.is_some_and(|stats| {
+            stats.health.disk != DiskLevel::Sufficient
+                || (stats.capacity >= reserve && stats.available < reserve)
+        })
     }
 
     /// Returns whether the store is up and has sent a heartbeat recently.
@@ -106,14 +109,42 @@ impl<'a> Health<'a> {
         self.state(id) == Some(StoreState::Up) && self.liveness(id) == Liveness::Serving
     }
 
-    /// Returns whether a peer currently counts towards a quorum, i.e. it has caught up and its
-    /// store is live.
+    /// Returns whether a peer currently counts towards a quorum, i.e. it is responsive and has
+    /// caught up.
     pub(crate) fn is_healthy(&self, region: &RegionInfo, peer: &Peer) -> bool {
+        self.is_responsive(region, peer) && !is_pending(region, peer)
+    }
+
+    /// Returns whether the region can commit a conf change. A peer on a full store lags on purpose,
+    /// and catches up when the leader needs it for a quorum.
+    pub(crate) fn can_commit(&self, region: &RegionInfo) -> bool {
+        let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+        let can_acknowledge = |peer: &&Peer| {
+            self.is_responsive(region, peer)
+                && (!is_pending(region, peer) || self.is_full(peer.store_id))
+        };
+        2 * voters.clone().filter(can_acknowledge).count() > voters.count()
+    }
+
+    /// Returns whether any replica of the region may be corrupt.
+    pub(crate) fn has_corrupt_replica(&self, region: &RegionInfo) -> bool {
+        region.region.peers.iter().any(|peer| self.is_corrupt(region.region.id, peer.store_id))
+    }
+
+    /// Returns for how long the region's leader has been unable to reach a running store. This
+    /// comes from store heartbeats, because a hibernated region stops counting its peers' down time.
+    pub(crate) fn time_cut_off(&self, region: &RegionInfo, store: StoreId) -> Option<Duration> {
+        self.link_down_time(region.leader?.store_id, store)
+    }
+
+    /// Returns whether a peer is intact, on a live store, and in contact with its leader.
+    fn is_responsive(&self, region: &RegionInfo, peer: &Peer) -> bool {
         let is_store_live =
             matches!(self.state(peer.store_id), Some(StoreState::Up | StoreState::Offline))
                 && self.liveness(peer.store_id) == Liveness::Serving;
         is_store_live
-            && !is_pending(region, peer)
+            && !self.is_corrupt(region.region.id, peer.store_id)
+            && self.time_cut_off(region, peer.store_id).is_none()
             && !region.down_peers.iter().any(|(down, _)| down.id == peer.id)
     }
 
@@ -125,7 +156,9 @@ impl<'a> Health<'a> {
             Some(StoreState::Tombstone) => true,
             None | Some(StoreState::Up | StoreState::Offline) => {
                 let down_seconds_max = self.config.max_store_down_time.as_secs();
+                let time_cut_off = self.time_cut_off(region, peer.store_id);
                 self.liveness(peer.store_id) == Liveness::Down
+                    || time_cut_off.is_some_and(|time| time >= self.config.max_store_down_time)
                     || region
                         .down_peers
                         .iter()

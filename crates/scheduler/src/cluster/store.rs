@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use types::{StoreId, TimeStamp, codec::DecodeError, codec::Reader, codec::Writer};
+use types::{HealthReport, StoreId, TimeStamp, codec::DecodeError, codec::Reader, codec::Writer};
 
-use super::StoreRegions;
+use super::{Fault, StoreRegions};
 use crate::Now;
 
 /// The lifecycle state of a store.
@@ -141,7 +141,7 @@ pub struct StoreStats {
     pub applying_snapshots: u32,
     /// The store's start time in Unix seconds.
     pub start_time: u32,
-    /// Whether the store is overloaded and should be excluded from scheduling.
+    /// Whether the store is shutting down and should be excluded from scheduling.
     pub is_busy: bool,
     /// Bytes written since the previous heartbeat.
     pub bytes_written: u64,
@@ -157,6 +157,8 @@ pub struct StoreStats {
     pub queries_read: u64,
     /// The time since the previous heartbeat, which the traffic counters cover.
     pub interval: Duration,
+    /// The store's view of its own health.
+    pub health: HealthReport,
 }
 
 /// A store's metadata, latest statistics and region counts.
@@ -176,6 +178,8 @@ pub struct StoreInfo {
     pub is_stream_closed: bool,
     /// The store's region counts and sizes, aggregated from region heartbeats.
     pub regions: StoreRegions,
+    /// The store's faults as of its last heartbeat.
+    pub faults: Vec<Fault>,
 }
 
 /// Selects which stores to list.

@@ -49,6 +49,8 @@ pub(crate) struct Load {
     pub(crate) heat: Heat,
     /// The number of peers being added to the store.
     pub(crate) adding: usize,
+    /// The total weight of the peers that were added to the store and still need their snapshot.
+    pub(crate) receiving: i64,
     /// The number of peers being removed from the store.
     pub(crate) removing: usize,
 }
@@ -169,12 +171,11 @@ impl<'a> ClusterView<'a> {
         let is_accounted_for = |peer: &Peer| {
             self.health.state(peer.store_id).is_some() || self.health.is_lost(region, peer)
         };
-        let voters = peers.iter().filter(|peer| peer.role != PeerRole::Learner);
 
         heartbeat_age <= self.config.region_heartbeat_timeout
             && self.health.liveness(leader.store_id) == Liveness::Serving
             && peers.iter().all(is_accounted_for)
-            && self.health.has_majority(region, voters)
+            && self.health.can_commit(region)
     }
 
     /// Returns whether the region is stable enough to move its peer off store `source`. The region

@@ -211,8 +211,10 @@ fn replace(
 
     let is_leader = region.is_led_by(from) && !mutant!("leaders_are_removed");
     // Prefer an existing voter as the transferee, because the new voter cannot take over until it
-    // has caught up.
-    let next_leader = view.best_leader(region, from);
+    // has caught up. Wait for the new voter if only it is fit to lead.
+    let is_unfit = |store| view.health.is_unfit_to_lead(store);
+    let next_leader =
+        view.best_leader(region, from).filter(|&next| !is_unfit(next) || is_unfit(to));
     let transfer = |to| Step::TransferLeader { from, to };
     let is_source_down =
         view.health.is_lost(region, &old) || view.health.liveness(from) != Liveness::Serving;

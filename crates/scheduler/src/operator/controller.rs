@@ -30,6 +30,10 @@ const LATE_PEER_DELAY: Duration = Duration::from_secs(30);
 /// them.
 const SCATTERS_MAX: usize = 1024;
 
+/// The maximum number of concurrent transfers away from evicted stores. A transfer usually ends
+/// within one tick, so about 600 leaders move per second.
+const EVICTIONS_MAX: usize = 64;
+
 /// The status of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
@@ -55,6 +59,7 @@ pub(crate) enum Class {
     MoveLeaders,
     Merge,
     Hot,
+    Evict,
     Scatter,
 }
 
@@ -105,6 +110,7 @@ impl Operators {
             Class::MoveLeaders => config.leader_schedule_limit,
             Class::Merge => config.merge_schedule_limit,
             Class::Hot => config.hot_region_schedule_limit,
+            Class::Evict => EVICTIONS_MAX,
             Class::Scatter => SCATTERS_MAX,
         };
 
@@ -370,6 +376,7 @@ impl Operator {
             Cause::Replica => Class::Repair,
             Cause::Merge => Class::Merge,
             Cause::Hot => Class::Hot,
+            Cause::Evict => Class::Evict,
             Cause::Scatter => Class::Scatter,
             Cause::Balance if self.moves_peers() => Class::MovePeers,
             Cause::Balance => Class::MoveLeaders,

@@ -191,6 +191,11 @@ impl Step {
 
 /// A new peer needs a serving store that has no peer of the region.
 fn check_add_learner(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> Precondition {
+    // A full store accepts no snapshot, so the operator would only hold the region until it expires.
+    if health.is_full(peer.store_id) {
+        return Precondition::Failed("the new peer's store is full");
+    }
+
     if peer_by_id(region, peer.id).is_some() {
         // The peer exists and is catching up. Stop waiting if its store is down.
         return match health.liveness(peer.store_id) {
@@ -272,6 +277,17 @@ fn check_remove_peer(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> P
         return Precondition::Failed("the peer to remove is in a joint state");
     }
 
+    // Keep an intact copy until the corrupt voter is rebuilt or removed.
+    let is_corrupt = |voter: &Peer| health.is_corrupt(region.region.id, voter.store_id);
+    if health.is_healthy(region, peer) && voters(region).any(is_corrupt) {
+        if peer.role != PeerRole::Learner {
+            return Precondition::Failed("another replica of the region is corrupt");
+        }
+        if !health.is_offline(peer) || !health.has_majority(region, voters(region)) {
+            return Precondition::Wait;
+        }
+    }
+
     let remaining = voters(region).filter(|voter| voter.id != peer.id);
     if peer.role == PeerRole::Learner
         || health.has_majority(region, remaining)
@@ -293,6 +309,8 @@ fn check_transfer_leader(region: &RegionInfo, health: &Health<'_>, to: StoreId) 
 
     if health.is_healthy(region, voter) {
         Precondition::Met
+    } else if health.is_corrupt(region.region.id, to) {
+        Precondition::Failed("the transferee's replica is corrupt")
     } else if health.liveness(to) == Liveness::Serving {
         Precondition::Wait
     } else {
@@ -306,6 +324,8 @@ fn check_merge(region: &RegionInfo, health: &Health<'_>) -> Precondition {
     let peers = &region.region.peers;
     if peers.iter().any(|peer| health.is_lost(region, peer) || health.is_offline(peer)) {
         Precondition::Failed("a replica is down, or its store is being removed")
+    } else if health.has_corrupt_replica(region) {
+        Precondition::Failed("a replica is corrupt")
     } else if peers.iter().all(|peer| health.is_healthy(region, peer)) {
         Precondition::Met
     } else {

@@ -33,7 +33,9 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
         match next(shared)? {
             Next::Write(task) => {
                 let api_mode = task.api_mode();
+                shared.disk_timer.lock().start(shared.clock.monotonic());
                 let result = task.perform(&mut storage).map_err(poisoned)?;
+                shared.disk_timer.lock().finish(shared.clock.monotonic());
                 if let Some(api_mode) = api_mode {
                     dir.update_api_mode(api_mode).map_err(poisoned)?;
                 }

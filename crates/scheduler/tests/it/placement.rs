@@ -16,6 +16,7 @@
 
 mod harness;
 mod notation;
+mod sick_stores;
 
 use std::{error::Error, fmt::Write as _, fs, path::Path, time::Duration};
 

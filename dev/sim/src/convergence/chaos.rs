@@ -95,7 +95,7 @@ impl Cluster {
         }
     }
 
-    fn add_store(&mut self) {
+    pub(super) fn add_store(&mut self) {
         let Response { value, after } = self.call(|core, _| core.alloc_id(1)).unwrap();
         let id = StoreId(value.first);
         // A store cannot start until the allocation of its ID is durable.

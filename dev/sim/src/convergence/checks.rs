@@ -307,6 +307,7 @@ impl Cluster {
         }
 
         let blocker = self.missing_merge().or_else(|| self.traffic_blocker(&in_service));
+        let blocker = blocker.or_else(|| self.sickness_blocker(&in_service));
         blocker.or_else(|| self.imbalance(&in_service))
     }
 
@@ -365,7 +366,7 @@ impl Cluster {
         };
 
         for &from in in_service {
-            for &to in in_service {
+            for &to in in_service.iter().filter(|&&to| !self.is_sick(to)) {
                 // A region with traffic stays where it is if moving it would unbalance the traffic.
                 for group in self.groups.values().filter(|group| group.rates == [0; 2]) {
                     let region = &group.info.region;

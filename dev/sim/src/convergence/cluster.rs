@@ -18,7 +18,7 @@ use types::{
     StoreId,
 };
 
-use super::{Member, group::Group, merges};
+use super::{Member, group::Group, merges, sickness::Sickness};
 use crate::{
     counts::count,
     rng::Seed,
@@ -87,6 +87,8 @@ pub(crate) enum Event {
     SplitReport(Vec<Region>),
     Restart(StoreId),
     Crash,
+    /// Like `Crash`, but after the chaos phase.
+    Failover,
     StressReplicaRemoval,
     Chaos,
 }
@@ -131,6 +133,7 @@ pub(crate) struct Cluster {
     pub(super) last_hot_move: Option<Duration>,
     /// Whether faults are still being injected.
     pub(super) has_faults: bool,
+    pub(super) sickness: Sickness,
     loss: f64,
     delay: Duration,
 }
@@ -175,6 +178,7 @@ impl Cluster {
             last_activity: Duration::ZERO,
             last_hot_move: None,
             has_faults: true,
+            sickness: Sickness::NotStarted,
             pending_restarts: 0,
             loss: [0.0, 0.05, 0.15][rng.range(0..3) as usize],
             delay: Duration::from_millis([10, 500, 3000][rng.range(0..3) as usize]),
@@ -320,7 +324,7 @@ impl Cluster {
                 assert!(response.is_ok(), "split report was rejected: {response:?}");
             }
             Event::Restart(id) => self.restart_machine(id),
-            Event::Crash => self.crash_scheduler(),
+            Event::Crash | Event::Failover => self.crash_scheduler(),
             Event::StressReplicaRemoval => self.stress_replica_removal(),
             Event::Chaos => {
                 self.chaos();
@@ -430,13 +434,15 @@ impl Cluster {
         let is_connected = machine.is_alive() && self.now >= machine.partitioned_until;
         if is_connected && !self.is_lost() {
             let is_on_store = |group: &&Group| group.info.region.peer_on(id).is_some();
-            let stats = StoreStats {
+            let mut stats = StoreStats {
                 store_id: id,
                 capacity: 1 << 40,
                 available: 1 << 39,
                 region_count: self.groups.values().filter(is_on_store).count() as u32,
+                start_time: self.machines[&id].restarted_at.as_secs() as u32,
                 ..StoreStats::default()
             };
+            self.report_disk(&mut stats);
             let delay = self.random_delay();
             self.after(delay, Event::StoreHeartbeat(stats));
         }

@@ -8,6 +8,7 @@ use types::{RegionId, StoreId};
 use super::{
     cluster::{Cluster, MINUTE},
     group::Group,
+    sickness::Sickness,
 };
 use crate::counts::count;
 
@@ -119,10 +120,15 @@ impl Cluster {
     }
 
     /// Returns how long a balancer may take to find a move. Balancers sample regions at random, and
-    /// [`Cluster::convergence_blocker`] does not predict their moves of regions with traffic.
+    /// [`Cluster::convergence_blocker`] does not predict their moves of regions with traffic, or
+    /// to stores that are or were sick.
     pub(super) fn sampling_delay(&self) -> Duration {
         let has_traffic = self.groups.values().any(|group| group.rates != [0; 2]);
-        if has_traffic { 5 * MINUTE } else { Duration::ZERO }
+        if has_traffic || self.sickness != Sickness::NotStarted {
+            5 * MINUTE
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Scatters all regions as a new group. Asserts that the planned placement is even.

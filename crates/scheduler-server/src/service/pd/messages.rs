@@ -274,6 +274,7 @@ pub(super) fn stats_from_proto(stats: &pdpb::StoreStats) -> StoreStats {
         queries_written,
         queries_read,
         interval: duration(stats.interval.as_ref()),
+        health: stats.health.as_ref().map(convert::health::from_proto).unwrap_or_default(),
     }
 }
 

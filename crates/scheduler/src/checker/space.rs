@@ -1,0 +1,48 @@
+//! Moves replicas off stores that are running out of disk space.
+
+use types::{Peer, marks::mutant};
+
+use crate::{
+    cluster::{ClusterView, RegionInfo},
+    operator::Change,
+};
+
+/// Plans a move for a region whose peers are all voters.
+pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
+    let health = &view.health;
+    let peers = &region.region.peers;
+    let is_short = |peer: &&Peer| health.is_short_of_space(peer.store_id);
+    let mut sources: Vec<&Peer> = peers.iter().filter(is_short).collect();
+    if sources.is_empty() || mutant!("low_space_store_keeps_its_replicas") {
+        return None;
+    }
+
+    // A region that rejects writes does not wait for the moves of other regions to free up space.
+    let full = peers.iter().filter(|peer| health.is_full(peer.store_id)).count();
+    let rejects_writes = 2 * full >= peers.len();
+    sources.retain(|peer| {
+        let store = peer.store_id;
+        (view.needs_space(store) || (rejects_writes && health.is_full(store)))
+            && view.filter_peer_source(store).is_none()
+            && has_quorum_after_move(view, region, peer)
+    });
+
+    // Lagging peers contribute the least. The leader goes last, because it sends the snapshots.
+    sources.sort_by_key(|peer| {
+        let store = peer.store_id;
+        (health.is_healthy(region, peer), !health.is_full(store), region.is_led_by(store))
+    });
+    sources.into_iter().find_map(|peer| {
+        let from = peer.store_id;
+        let to = view.replacements(region, from).next()?;
+        Some(("move-off-low-space-store", Change::Replace { from, to }))
+    })
+}
+
+/// Returns whether a majority is healthy once a new peer has replaced `source`.
+fn has_quorum_after_move(view: &ClusterView<'_>, region: &RegionInfo, source: &Peer) -> bool {
+    let peers = &region.region.peers;
+    let others = peers.iter().filter(|peer| peer.id != source.id);
+    let healthy = others.filter(|peer| view.health.is_healthy(region, peer)).count();
+    2 * (healthy + 1) > peers.len()
+}

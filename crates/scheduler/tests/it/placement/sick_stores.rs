@@ -1,0 +1,318 @@
+//! Tests how the scheduler treats slow, full, corrupt and cut-off stores over time.
+
+use std::time::Duration;
+
+use scheduler::{
+    Change, Fault, RegionInfo, StoreStats,
+    testing::{self, Decision},
+};
+use types::{
+    DiskLevel, FeatureLevel, HealthReport, KeyRange, Region, RegionEpoch, RegionId, StoreId,
+};
+
+use super::{
+    harness::Harness,
+    notation::{format_operator, parse_peers},
+};
+
+const MIB: u64 = 1 << 20;
+const REGION_BYTES: u64 = 80 * MIB;
+
+/// Creates a cluster with large, fast disks, and one region for each list of peers.
+fn cluster(stores: u64, regions: &[&str]) -> Harness {
+    let mut cluster = Harness::new();
+    for id in 1..=stores {
+        cluster.put_store(id).unwrap();
+        cluster.set_disk(id, 100_000, 90_000);
+        cluster.set_latency(id, 2);
+    }
+
+    for (id, peers) in (1..).zip(regions) {
+        let (peers, leader) = parse_peers(id, peers).unwrap();
+        let range = KeyRange::new(format!("{id:03}"), format!("{:03}", id + 1));
+        let region = Region { id: RegionId(id), range, epoch: RegionEpoch::FIRST, peers };
+        cluster.report(RegionInfo {
+            region,
+            leader,
+            approximate_size: REGION_BYTES,
+            ..Default::default()
+        });
+    }
+    cluster.advance_time(0);
+    cluster
+}
+
+/// Creates three stores that lead four regions each.
+fn three_stores() -> Harness {
+    cluster(3, &["1* 2 3", "1 2* 3", "1 2 3*"].repeat(4))
+}
+
+impl Harness {
+    fn stats(&mut self, store: u64) -> &mut StoreStats {
+        &mut self.stores.get_mut(&store).unwrap().stats
+    }
+
+    fn set_latency(&mut self, store: u64, ms: u64) {
+        self.stats(store).health.disk_latency = Duration::from_millis(ms);
+    }
+
+    fn set_disk(&mut self, store: u64, capacity_mib: u64, available_mib: u64) {
+        self.stats(store).capacity = capacity_mib * MIB;
+        self.stats(store).available = available_mib * MIB;
+        self.store_heartbeat(store);
+    }
+
+    fn corrupt(&mut self, store: u64, region: u64) {
+        self.stats(store).health.corrupt_regions.push(RegionId(region));
+        self.stats(store).health.corrupt_count += 1;
+        self.store_heartbeat(store);
+    }
+
+    /// Runs the cluster. Leaders execute all steps, and replica moves change the stores' free space.
+    /// Returns whether any step was sent.
+    fn pass(&mut self, seconds: u64) -> bool {
+        let mut was_active = false;
+        for _ in 0..seconds {
+            let before: Vec<_> = self.stores.keys().map(|&id| (id, self.replicas(id))).collect();
+            self.run_for(Duration::from_secs(1));
+            was_active |= !self.steps.is_empty();
+            self.execute_all_steps();
+
+            for (id, replicas) in before {
+                let total = self.stats(id).available + replicas * REGION_BYTES;
+                self.stats(id).available = total - self.replicas(id) * REGION_BYTES;
+            }
+        }
+        was_active
+    }
+
+    fn replicas(&self, store: u64) -> u64 {
+        self.scheduler.get_store(StoreId(store)).unwrap().value.regions.regions
+    }
+
+    fn leaders(&self, store: u64) -> u64 {
+        self.scheduler.get_store(StoreId(store)).unwrap().value.regions.leaders
+    }
+
+    fn faults(&self, store: u64) -> Vec<Fault> {
+        self.scheduler.store_faults(StoreId(store))
+    }
+
+    fn repair(&mut self, region: u64) -> String {
+        let operator = self.decide(Decision::Replicas(RegionId(region)));
+        format_operator(operator.as_ref())
+    }
+
+    fn rejection(&mut self, region: u64, change: Change) -> String {
+        self.scheduler.add_operator(RegionId(region), change).unwrap_err().to_string()
+    }
+}
+
+#[test]
+fn sick_store_loses_its_leaders_and_gets_them_back() {
+    let check = |fault, make_sick: fn(&mut HealthReport)| {
+        let mut cluster = three_stores();
+        let healthy = cluster.stats(2).health.clone();
+        make_sick(&mut cluster.stats(2).health);
+        cluster.pass(31);
+        assert_eq!(cluster.faults(2), [fault, Fault::Evicted]);
+        assert!(cluster.leaders(2) == 0 || fault == Fault::StoreLink, "{fault:?}");
+        assert!(!cluster.pass(120), "{fault:?}");
+
+        cluster.stats(2).health = healthy;
+        cluster.pass(50);
+        assert_eq!(cluster.faults(2), []);
+        assert_eq!([1, 2, 3].map(|store| cluster.leaders(store)), [4; 3], "{fault:?}");
+    };
+
+    check(Fault::DiskSlow, |health| health.disk_latency = Duration::from_millis(250));
+    check(Fault::DiskHung, |health| health.fsync_age = Duration::from_secs(9));
+    check(Fault::Backlogged, |health| health.is_backlogged = true);
+    check(Fault::Backlogged, |health| health.engine_stall = Duration::from_secs(9));
+    check(Fault::SchedulerLink, |health| health.is_forwarded = true);
+    // These leaders have no quorum, so elections replace them instead of transfers.
+    check(Fault::StoreLink, |health| health.unreachable_stores = vec![StoreId(1), StoreId(3)]);
+}
+
+#[test]
+fn spikes_and_shared_slowness_are_no_faults() {
+    let mut cluster = three_stores();
+    for latencies in [[2, 900, 2], [2, 2, 2], [2, 900, 2], [2, 90, 2], [300, 900, 400]] {
+        for (store, ms) in (1..).zip(latencies) {
+            cluster.set_latency(store, ms);
+        }
+        assert!(!cluster.pass(20));
+        assert_eq!(cluster.faults(2), []);
+    }
+    assert!(!cluster.pass(300));
+    assert_eq!(cluster.faults(2), []);
+}
+
+#[test]
+fn no_store_is_evicted_while_most_are_slow() {
+    let mut cluster = three_stores();
+    cluster.set_latency(1, 250);
+    cluster.pass(40);
+    cluster.set_latency(2, 250);
+    cluster.pass(40);
+
+    assert_eq!([1, 2].map(|store| cluster.faults(store)), [[Fault::DiskSlow]; 2]);
+    assert!(cluster.leaders(2) > 0 && !cluster.pass(300));
+}
+
+#[test]
+fn store_that_is_slow_only_as_a_leader_is_retried_ever_more_rarely() {
+    let mut cluster = three_stores();
+    let mut evictions = 0;
+    for _ in 0..180 {
+        let had_leaders = cluster.leaders(2) > 0;
+        cluster.set_latency(2, if had_leaders { 250 } else { 2 });
+        cluster.pass(10);
+        evictions += u32::from(had_leaders && cluster.leaders(2) == 0);
+    }
+    assert_eq!(evictions, 4);
+}
+
+#[test]
+fn evictions_survive_a_failover() {
+    let mut cluster = three_stores();
+    cluster.set_latency(2, 250);
+    let _ = cluster.scheduler.evict_leaders(StoreId(3)).unwrap();
+    cluster.pass(40);
+    assert_eq!(cluster.leaders(1), 12);
+
+    cluster.restart();
+    assert!(!cluster.pass(400));
+
+    cluster.set_latency(2, 2);
+    assert!(cluster.scheduler.allow_leaders(StoreId(3)).value);
+    cluster.pass(60);
+    assert_eq!([1, 2, 3].map(|store| cluster.leaders(store)), [4; 3]);
+}
+
+#[test]
+fn store_gets_back_the_leaders_that_it_shed_while_cut_off() {
+    let mut cluster = three_stores();
+    cluster.stores.get_mut(&2).unwrap().is_disconnected = true;
+    for id in [2, 5, 8, 11] {
+        let info = cluster.regions[&id].clone();
+        cluster.report(RegionInfo { leader: Some(info.region.peers[0]), ..info });
+    }
+    cluster.pass(60);
+
+    cluster.stores.get_mut(&2).unwrap().is_disconnected = false;
+    assert!(!cluster.pass(30));
+    cluster.pass(30);
+    assert_eq!(cluster.leaders(2), 4);
+}
+
+#[test]
+fn unfit_store_leads_only_as_a_last_resort() {
+    let mut cluster = cluster(4, &["1* 2 3"]);
+    let _ = cluster.scheduler.evict_leaders(StoreId(2)).unwrap();
+    cluster.stats(3).health.is_backlogged = true;
+    cluster.store_heartbeat(3);
+    for to in [2, 3].map(StoreId) {
+        assert!(
+            cluster.rejection(1, Change::TransferLeader { to }).contains("evicted, full or sick")
+        );
+    }
+
+    let _ = cluster.scheduler.remove_store(StoreId(1)).unwrap();
+    assert!(cluster.repair(1).contains("transfer leader from store 1 to store 4"));
+
+    let _ = cluster.scheduler.evict_leaders(StoreId(4)).unwrap();
+    cluster.pass(5);
+    assert_eq!(cluster.replicas(1), 0);
+}
+
+#[test]
+fn sick_stores_receive_no_replicas() {
+    let mut cluster = cluster(6, &["1* 2"]);
+    cluster.set_latency(3, 250);
+    cluster.stats(4).health.is_backlogged = true;
+    cluster.stats(5).health.disk = DiskLevel::Low;
+    cluster.corrupt(6, 99);
+    cluster.advance_time(0);
+    cluster.advance_time(15);
+    assert!(!cluster.pass(60));
+}
+
+#[test]
+fn corrupt_replica_is_removed_first_and_neither_leads_nor_merges() {
+    let mut cluster = cluster(4, &["1* 2 3 4", "1* 2 3 4"]);
+    testing::set_level(&mut cluster.scheduler, FeatureLevel::REGION_MERGE);
+    cluster.corrupt(2, 1);
+    for change in [
+        Change::TransferLeader { to: StoreId(2) },
+        Change::Merge { target: RegionId(2) },
+        Change::Remove { store: StoreId(3) },
+    ] {
+        assert!(cluster.rejection(1, change).contains("corrupt"));
+    }
+
+    let _ = cluster.scheduler.remove_store(StoreId(4)).unwrap();
+    assert!(cluster.repair(1).ends_with("remove peer 12@2"));
+
+    for store in [1, 3, 4] {
+        assert!(cluster.scheduler.regions_without_intact_replica().is_empty());
+        cluster.corrupt(store, 1);
+        assert_eq!(cluster.repair(1), "none");
+    }
+    assert_eq!(cluster.scheduler.regions_without_intact_replica(), [RegionId(1)].into());
+}
+
+#[test]
+fn unreachable_peer_of_a_hibernated_region_is_replaced() {
+    for is_store_down in [true, false] {
+        // The region's heartbeats never report the peer as down.
+        let mut cluster = cluster(4, &["1* 2 3"]);
+        cluster.stats(1).health.unreachable_stores = vec![StoreId(3)];
+        cluster.stores.get_mut(&3).unwrap().is_disconnected = is_store_down;
+        assert!(!cluster.pass(1790));
+        cluster.pass(30);
+        assert_eq!([3, 4].map(|store| cluster.replicas(store)), [0, 1]);
+    }
+}
+
+#[test]
+fn low_space_store_gives_up_just_enough_replicas() {
+    let mut cluster = cluster(4, &["1* 2 3", "2* 3 4", "3* 4 1", "4* 1 2"].repeat(6));
+    // The floor is about 200 MiB, so two of the 18 replicas must leave.
+    cluster.set_disk(4, 2000, 50);
+    cluster.pass(120);
+    assert_eq!(cluster.replicas(4), 16);
+    assert!(!cluster.pass(1200));
+
+    cluster.set_disk(4, 2000, 1000);
+    cluster.pass(60);
+    assert!(cluster.replicas(4) > 16);
+}
+
+#[test]
+fn replicas_do_not_move_to_a_store_that_they_would_fill() {
+    let mut cluster = cluster(4, &["1* 2 3"; 8]);
+    cluster.set_disk(3, 700, 0);
+    cluster.set_disk(4, 700, 250);
+    cluster.pass(60);
+    assert_eq!(cluster.replicas(4), 1);
+    assert!(!cluster.pass(1200));
+}
+
+#[test]
+fn new_stores_rescue_a_full_cluster_with_lagging_followers() {
+    let mut cluster = cluster(6, &["1* 2 3"; 6]);
+    for store in 1..=3 {
+        cluster.set_disk(store, 700, 10);
+    }
+    for info in cluster.regions.clone().into_values() {
+        cluster.report(RegionInfo { pending_peers: info.region.peers[1..].to_vec(), ..info });
+    }
+
+    // Every region is writable before the next store heartbeat.
+    cluster.pass(9);
+    for info in cluster.regions.values() {
+        let moved = info.region.peers.iter().filter(|peer| peer.store_id.0 > 3).count();
+        assert!(moved >= 2 && info.leader.unwrap().store_id.0 > 3, "{info:?}");
+    }
+}
