@@ -21,6 +21,49 @@ groups:
         expr: max(pd_cluster_status{type="store_down_count"}) > 0
         labels: { severity: critical }
         annotations: { summary: "{{ $value }} stores are down" }
+      - alert: TinykvStoreDiskHung
+        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="disk_hung"}) > 0
+        labels: { severity: critical }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has an fsync that does not return" }
+      - alert: TinykvStoreFull
+        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="disk_full"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has no space for new data" }
+      - alert: TinykvReplicasCorrupt
+        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="corrupt"}) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has corrupt replicas that were not rebuilt" }
+      - alert: TinykvReplicasRebuilt
+        expr: increase(tinykv_store_rebuilt_replicas_total[1d]) > 0
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.instance }} has rebuilt corrupt replicas, so its disk may be failing" }
+      - alert: TinykvStoreSlow
+        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="disk_slow"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has a much slower disk than other stores" }
+      - alert: TinykvStoreBacklogged
+        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="backlogged"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} cannot keep up with writes" }
+      - alert: TinykvLinkBroken
+        expr: max by (address, store) (tinykv_scheduler_store_fault{fault=~"scheduler_link|store_link"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} cannot reach another running node" }
+      - alert: TinykvLeadersEvicted
+        expr: max by (address, store) (tinykv_scheduler_store_fault{fault=~"evicted|evicted_manually"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has had its leaders evicted for an hour" }
+      - alert: TinykvSchedulerDiskSlow
+        expr: tinykv_scheduler_disk_delay_seconds > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations: { summary: "A disk write of the scheduler {{ $labels.instance }} has taken {{ $value | humanizeDuration }}" }
       - alert: TinykvReplicasMissing
         expr: max(pd_regions_status{type=~"miss-peer-region-count|down-peer-region-count"}) > 0
         for: 15m

@@ -14,6 +14,7 @@ use types::{Peer, PeerRole, StoreId, limits::DISK_RESERVE_BYTES};
 
 use crate::{
     ClusterSnapshot, Finding,
+    faults::ADD_SPACE,
     format::{self, count},
     machines::Machines,
     quorum::{needed_stores, quorum_loss_advice},
@@ -54,8 +55,22 @@ pub struct StoreHealth {
 pub enum StoreCondition {
     /// The store is healthy.
     Up,
-    /// The store is overloaded.
+    /// The store is shutting down.
     Busy,
+    /// An fsync on the store does not return.
+    Hung,
+    /// The store's disk is much slower than those of other stores.
+    Slow,
+    /// The store accepts no new data.
+    Full,
+    /// The store cannot apply writes as fast as they arrive.
+    Backlogged,
+    /// The store has corrupt replicas.
+    Corrupt,
+    /// The store cannot reach the scheduler leader or another running store.
+    Partitioned,
+    /// The store has no other fault, but the scheduler keeps leaders off it.
+    Evicted,
     /// This machine cannot reach the store.
     Unreachable,
     /// The store's heartbeat is overdue.
@@ -74,12 +89,12 @@ pub enum StoreCondition {
 pub struct RegionCounts {
     /// The number of regions.
     pub count: usize,
-    /// The number of regions that cannot serve reads or writes, because they have no leader or no
-    /// quorum.
+    /// The number of regions that cannot serve reads or writes, because they have no leader, no
+    /// quorum or no intact replica.
     pub unavailable: usize,
     /// The number of regions without a leader on a reachable store.
     pub leaderless: usize,
-    /// The number of regions whose leader has a full disk.
+    /// The number of regions whose leader has a full disk, or that need a full store for a quorum.
     pub read_only: usize,
     /// The number of regions with fewer live replicas than expected. The expected number is the
     /// configured replica count, capped at the number of stores in the `Up` state.
@@ -104,7 +119,7 @@ impl Health {
         let mut machines = Machines::of(up);
         let (regions, counts) = count_regions(snapshot, up_stores, &mut machines);
 
-        let mut problems: Vec<Finding> = store_problems(snapshot).collect();
+        let mut problems = store_problems(snapshot);
 
         // A lost store cannot be decommissioned while a region needs that store for its quorum.
         // Omit the scheduler's decommission advice for such stores, because the advice would not
@@ -136,6 +151,7 @@ impl Health {
             ));
         }
 
+        notes.extend(snapshot.faults.eviction_notes());
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
         notes.extend(decommissioning(snapshot, &counts).map(Finding::without_remedy));
         notes.extend(upgrade_notes(snapshot));
@@ -182,6 +198,7 @@ fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
         problems.push(Finding::new(format!("scheduler {id} is unreachable: {reason}"), remedy));
     }
 
+    problems.extend(snapshot.faults.scheduler_problems());
     if !has_leader {
         problems.push(Finding::new(
             "the scheduler has no leader",
@@ -208,6 +225,7 @@ fn region_problems(
     // Base the recovery advice on the surviving stores instead of the available stores. A store
     // that this machine cannot reach may still be running.
     problems.extend(quorum_loss_advice(&snapshot.regions, &snapshot.surviving()));
+    problems.extend(snapshot.faults.region_problem());
     if regions.unknown_ranges > 0 {
         let ranges = count(regions.unknown_ranges, "range");
         problems.push(Finding::new(
@@ -220,9 +238,10 @@ fn region_problems(
         let read_only = count(regions.read_only, "region");
         problems.push(Finding::new(
             format!(
-                "{read_only} with a leader whose disk is full: only reads and deletes are accepted"
+                "{read_only} with a leader whose disk is full, or no quorum with free space: only \
+                 reads and deletes are accepted"
             ),
-            "free up disk space, delete data or add a store",
+            ADD_SPACE,
         ));
     }
 
@@ -287,12 +306,13 @@ fn count_regions(
     machines: &mut Machines,
 ) -> (RegionCounts, StoreCounts) {
     let available = snapshot.available_stores();
-    let is_full = |stats: &StoreStats| {
-        stats.capacity >= DISK_RESERVE_BYTES && stats.available < DISK_RESERVE_BYTES
+    let is_full = |(store, stats): &&(StoreInfo, StoreStats)| {
+        snapshot.faults.has(store.id, "disk_full")
+            || (stats.capacity >= DISK_RESERVE_BYTES && stats.available < DISK_RESERVE_BYTES)
     };
-    let full =
-        snapshot.stores.iter().filter(|(_, stats)| is_full(stats)).map(|(store, _)| store.id);
-    let full: BTreeSet<StoreId> = full.collect();
+    let full: BTreeSet<StoreId> =
+        snapshot.stores.iter().filter(is_full).map(|(store, _)| store.id).collect();
+    let writable = &available - &full;
 
     let mut regions = RegionCounts { count: snapshot.regions.len(), ..RegionCounts::default() };
     let mut counts = StoreCounts::new();
@@ -302,8 +322,11 @@ fn count_regions(
     for info in &snapshot.regions {
         let (_, live) = voters(info, &available);
         regions.leaderless += usize::from(!has_leader(info, &available));
-        regions.unavailable += usize::from(!is_available(info, &available));
-        regions.read_only += usize::from(info.leader.is_some_and(|leader| full.contains(&leader)));
+        let is_corrupt = snapshot.faults.regions_without_intact_replica.contains(&info.region.id.0);
+        regions.unavailable += usize::from(is_corrupt || !is_available(info, &available));
+        let is_leader_full = info.leader.is_some_and(|leader| full.contains(&leader));
+        let needs_full_store = has_quorum(info, &available) && !has_quorum(info, &writable);
+        regions.read_only += usize::from(is_leader_full || needs_full_store);
         let replicas = snapshot.replica_overrides.replicas(&info.region.range, snapshot.replicas);
         regions.under_replicated += usize::from(live < replicas.min(up_stores));
         regions.on_one_machine += usize::from(machines.check_region(info));
@@ -346,21 +369,28 @@ fn store_condition(
         StoreState::Tombstone => StoreCondition::Tombstone,
         StoreState::Up if is_down => StoreCondition::Down,
         StoreState::Up if is_disconnected => StoreCondition::Disconnected,
+        StoreState::Up if snapshot.faults.has(store.id, "disk_hung") => StoreCondition::Hung,
         StoreState::Up if is_unreachable => StoreCondition::Unreachable,
         StoreState::Up if stats.is_busy => StoreCondition::Busy,
-        StoreState::Up => StoreCondition::Up,
+        StoreState::Up => snapshot.faults.condition(store.id).unwrap_or(StoreCondition::Up),
     }
 }
 
-fn store_problems(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
+fn store_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     let needed = needed_stores(&snapshot.regions, &snapshot.available_stores());
-    snapshot
-        .stores
-        .iter()
-        .filter_map(move |(info, stats)| store_problem(snapshot, info, stats, &needed))
+    let mut problems = Vec::new();
+    for (store, stats) in &snapshot.stores {
+        problems.extend(store_problem(snapshot, store, stats, &needed));
+        // The faults of a disconnected store are outdated.
+        if !snapshot.is_disconnected(store) {
+            problems.extend(snapshot.faults.store_problems(store.id));
+        }
+    }
+    problems
 }
 
-/// Returns a store's problem. `needed` are the stores without which a region has no quorum.
+/// Returns a store's problem with reachability or disk space. `needed` are the stores without which
+/// a region has no quorum.
 fn store_problem(
     snapshot: &ClusterSnapshot,
     store: &StoreInfo,
@@ -372,8 +402,10 @@ fn store_problem(
     }
 
     let mut restart = "start the store, or check its log and the network".to_owned();
-    // A decommission cannot move the replicas of a region that has no quorum.
-    if store.state == StoreState::Up && !needed.contains(&store.id) {
+    // A decommission cannot move the replicas of a region that has no quorum. While replicas are
+    // corrupt, this store may hold the only intact copy.
+    let has_corruption = snapshot.faults.stores.values().any(|other| other.corrupt_replicas > 0);
+    if store.state == StoreState::Up && !needed.contains(&store.id) && !has_corruption {
         restart += &format!(
             "; if its disk is lost, replace it and run `tinykv stores remove {}`",
             store.id
@@ -384,18 +416,20 @@ fn store_problem(
     let (problem, remedy) = if snapshot.is_disconnected(store) {
         let age = Duration::from_millis(snapshot.heartbeat_age_ms(store).unwrap_or_default());
         (format!("no heartbeat for {}", format::duration(age)), restart.as_str())
-    } else if let Some(reason) = snapshot.unreachable_stores.get(&store.id) {
+    } else if let Some(reason) = snapshot.unreachable_stores.get(&store.id)
+        && !snapshot.faults.has(store.id, "disk_hung")
+    {
         (format!("unreachable at {}: {reason}", store.address), restart.as_str())
     } else if stats.is_busy {
+        ("shutting down".to_owned(), "wait for the store to exit, then start it again")
+    } else if snapshot.faults.has(store.id, "disk_full") {
+        let left = format::bytes(stats.available);
         (
-            "overloaded".to_owned(),
-            "reduce the load or add a store; `tinykv regions --hot` lists the busiest regions",
+            format!("only {left} of disk space left: the store is full and accepts no new data"),
+            ADD_SPACE,
         )
     } else if stats.capacity > 0 && free < LOW_DISK {
-        (
-            format!("only {} of disk space left", format::bytes(stats.available)),
-            "free up disk space or add a store; a store rejects writes when its disk is full",
-        )
+        (format!("only {} of disk space left", format::bytes(stats.available)), ADD_SPACE)
     } else {
         return None;
     };

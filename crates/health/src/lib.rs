@@ -4,13 +4,14 @@
 //! Collection and evaluation are separate. A [`ClusterSnapshot`] holds the facts, and
 //! [`Health::of`] is a pure function of a snapshot.
 //!
-//! A cluster is healthy if every node is reachable, and every region has a leader and the expected
-//! number of live replicas. The expected number is the configured replica count, capped at the
-//! number of stores.
+//! A cluster is healthy if every node is reachable and free of faults, and every region has a leader
+//! and the expected number of live replicas. The expected number is the configured replica count,
+//! capped at the number of stores.
 #![forbid(unsafe_code)]
 
 pub mod certificates;
 mod evaluate;
+mod faults;
 mod finding;
 pub mod format;
 pub mod gc;
@@ -22,6 +23,7 @@ mod snapshot;
 pub use evaluate::{
     Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, node_problems,
 };
+pub use faults::{Faults, StoreFaults};
 pub use finding::Finding;
 pub use keys::KeyFormat;
 pub use snapshot::{ClusterSnapshot, NEARLY_EMPTY_BYTES, replaced_stores};

@@ -16,6 +16,7 @@ use types::{
 };
 
 use crate::{
+    Faults,
     certificates::Reports,
     gc::{Advice, GcState},
 };
@@ -79,6 +80,8 @@ pub struct ClusterSnapshot {
     pub has_much_txn_data: bool,
     /// The certificates that the nodes use.
     pub tls: Reports,
+    /// The faults of running nodes. Empty if the scheduler's version does not report them.
+    pub faults: Faults,
 }
 
 impl ClusterSnapshot {
@@ -112,14 +115,16 @@ impl ClusterSnapshot {
         // These requests add optional details, so their failures do not fail the snapshot.
         let mut reachable = reachable_stores(&infos, &unreachable_stores);
         reachable.extend(reachable_schedulers(&members, &unreachable_members, endpoints));
-        let (plaintext_ports, tls, down_after, replica_overrides, gc) = tokio::join!(
+        let (plaintext_ports, tls, down_after, replica_overrides, gc, faults) = tokio::join!(
             client.plaintext_ports(&members, &infos),
             tls_reports(client, reachable),
             max_store_down_time(&get),
             replica_overrides(&get),
             get("gc/safepoint"),
+            get("faults"),
         );
         let gc = gc.map(|response| GcState::parse(&response, now_ms));
+        let faults = faults.ok().and_then(|response| serde_json::from_value(response).ok());
 
         let mut stores = Vec::new();
         let mut removal_blockers = Vec::new();
@@ -158,6 +163,7 @@ impl ClusterSnapshot {
             gc,
             has_much_txn_data,
             tls,
+            faults: faults.unwrap_or_default(),
         })
     }
 

@@ -5,6 +5,8 @@
 //! consistent. Keys are printed as upper-case hex, as in PD. Callers can change replica placement
 //! (`stores.rs`, `operators.rs`) and scheduling limits (`settings.rs`).
 
+mod eviction;
+mod faults;
 mod gc;
 mod keyspaces;
 mod labels;
@@ -76,6 +78,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/gc/safepoint/{id}", delete(gc::delete_service_safe_point))
         .route("/min-resolved-ts", get(resolved::by_scope))
         .route("/min-resolved-ts/{store}", get(resolved::by_store))
+        .route("/faults", get(faults::list))
         .merge(labels::router())
         .merge(members::router())
         .merge(placement_rules::router())
@@ -83,6 +86,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
 
     let router = Router::new()
         .nest("/pd/api/v1", api.merge(unsafe_recovery::router(recovery)))
+        .merge(eviction::router().with_state(pd.clone()))
         .nest("/pd/api/v2", keyspaces::router().with_state(pd))
         .route(
             "/api/v1/errors",

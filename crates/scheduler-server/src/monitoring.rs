@@ -1,4 +1,5 @@
 //! Reports cluster state through metrics and logs.
 
+pub(crate) mod member_disk;
 pub(crate) mod metrics;
 pub(crate) mod store_states;

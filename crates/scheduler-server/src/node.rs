@@ -42,7 +42,7 @@ use crate::{
     gc::Collector,
     http_api,
     members::{self, Forwarder, LocalMember, MembersService, join::JoiningService},
-    monitoring::{metrics::ClusterMetrics, store_states},
+    monitoring::{member_disk, metrics::ClusterMetrics, store_states},
     recovery::{self, quorum_loss::QuorumRecovery},
     service::{
         etcd::EtcdService,
@@ -128,6 +128,7 @@ impl SchedulerNode {
         let max_replicas = u32::try_from(config.replication.max_replicas).unwrap_or(u32::MAX);
         let pd = PdService::new(scheduler.clone(), cluster_id, member, max_replicas, process);
         tasks.spawn(push_operator_steps(pd.clone(), process.clone()));
+        tasks.spawn(member_disk::run(scheduler.clone(), process.clone()));
         tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
         let placement = PlacementService::new(scheduler.clone(), pd.clone(), local_member.clone());
 

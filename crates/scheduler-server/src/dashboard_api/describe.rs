@@ -64,21 +64,34 @@ pub(super) fn event(event: &Event, keys: &KeyFormat) -> ConsoleEvent {
     }
 }
 
-/// Describes a change of a store's liveness. Returns `None` for the other changes, because the
-/// scheduler core reports them.
-pub(super) fn liveness(id: StoreId, event: StoreEvent) -> Option<ConsoleEvent> {
+/// Describes a change of a store's liveness or faults. Returns `None` for the other changes, because
+/// the scheduler core reports them.
+pub(super) fn store_change(id: StoreId, event: StoreEvent) -> Option<ConsoleEvent> {
     let (severity, change) = match event {
-        StoreEvent::Disconnected => (Severity::Warning, "disconnected"),
-        StoreEvent::Down => {
-            (Severity::Critical, "is down, so the scheduler recreates its replicas elsewhere")
+        StoreEvent::Disconnected => (Severity::Warning, "disconnected".to_owned()),
+        StoreEvent::Down => (
+            Severity::Critical,
+            "is down, so the scheduler recreates its replicas elsewhere".to_owned(),
+        ),
+        StoreEvent::Reconnected => (Severity::Good, "reconnected".to_owned()),
+        StoreEvent::FaultStarted(fault) => {
+            (Severity::Warning, format!("has {}", fault.description()))
         }
-        StoreEvent::Reconnected => (Severity::Good, "reconnected"),
+        StoreEvent::FaultEnded(fault) => {
+            (Severity::Good, format!("no longer has {}", fault.description()))
+        }
         StoreEvent::Joined
         | StoreEvent::Decommissioning
         | StoreEvent::DecommissionCancelled
         | StoreEvent::Removed => return None,
     };
     Some(new(Topic::Store, severity, format!("store {id} {change}")))
+}
+
+/// Describes that all replicas of a region are corrupt.
+pub(super) fn corrupt_region(id: RegionId) -> ConsoleEvent {
+    let message = format!("region {id} has no intact replica");
+    ConsoleEvent { region_id: id.0, ..new(Topic::Region, Severity::Critical, message) }
 }
 
 fn operator(info: &OperatorInfo) -> ConsoleEvent {

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use health::{KeyFormat, gc::GcState};
+use health::{Faults, KeyFormat, gc::GcState};
 use proto::internal::{
     GetReportRequest, LeaderReport, ListRegionsRequest, NodeSecurity, ProbeRequest, RegionPage,
     ReportedRegion, StoreProbe, console_server::Console as _,
@@ -34,6 +34,7 @@ pub(super) struct Facts {
     pub(super) stores: BTreeMap<StoreId, Called<StoreProbe>>,
     pub(super) members: BTreeMap<u64, Called<NodeSecurity>>,
     pub(super) gc: Result<GcState, String>,
+    pub(super) faults: Faults,
 }
 
 /// Returns the facts, and the time that listing the regions took. Returns `None` if the scheduler
@@ -54,11 +55,12 @@ pub(super) async fn gather(
         let remote = (!nodes.is_local(leader)).then_some(leader);
         Ok((report, regions(nodes, local, remote).await?))
     };
-    let (from_leader, stores, members, gc) = tokio::join!(
+    let (from_leader, stores, members, gc, faults) = tokio::join!(
         from_leader,
         nodes.probe_stores(&topology, ProbeRequest { is_detailed: true, ..Default::default() }),
         nodes.probe_members(&topology),
         nodes.gc_state(&topology, now_ms),
+        nodes.faults(&topology),
     );
 
     // If the leader did not respond, fall back to this member's copy of the regions.
@@ -67,7 +69,10 @@ pub(super) async fn gather(
         Err(failure) => (Err(failure), regions(nodes, local, None).await.ok()?),
     };
     let cluster_id = nodes.cluster_id();
-    Some((Facts { now_ms, cluster_id, topology, keys, report, regions, stores, members, gc }, cost))
+    let faults = faults.unwrap_or_default();
+    let facts =
+        Facts { now_ms, cluster_id, topology, keys, report, regions, stores, members, gc, faults };
+    Some((facts, cost))
 }
 
 async fn report(nodes: &Nodes, local: &ConsoleService, leader: &Member) -> Called<LeaderReport> {

@@ -12,7 +12,7 @@ use std::{
 use client::{ClusterState, dial};
 use config::Config;
 use futures_util::future::join_all;
-use health::{KeyFormat, gc::GcState};
+use health::{Faults, KeyFormat, gc::GcState};
 use http_body_util::BodyExt as _;
 use proto::internal::{
     NodeSecurity, ProbeRequest, StoreProbe, console_client::ConsoleClient,
@@ -172,6 +172,23 @@ impl Nodes {
         topology: &Topology,
         now_ms: u64,
     ) -> Result<GcState, String> {
+        Ok(GcState::parse(
+            &self.get_from_leader(topology, "/pd/api/v1/gc/safepoint").await?,
+            now_ms,
+        ))
+    }
+
+    /// Fetches the nodes' faults, as `tinykv status` does. Returns `None` if the leader does not
+    /// respond or runs an older version.
+    pub(super) async fn faults(&self, topology: &Topology) -> Option<Faults> {
+        serde_json::from_value(self.get_from_leader(topology, "/pd/api/v1/faults").await.ok()?).ok()
+    }
+
+    async fn get_from_leader(
+        &self,
+        topology: &Topology,
+        path: &'static str,
+    ) -> Result<serde_json::Value, String> {
         let leader = topology.leader.as_ref().ok_or("the scheduler has no leader")?;
         let address =
             if self.is_local(leader) { &self.own_address } else { &leader.client_address };
@@ -179,14 +196,14 @@ impl Nodes {
         let fetch = async {
             let channel = self.channel(address).map_err(|status| dial::reason(&status))?;
             let mut request = http::Request::new(Body::empty());
-            *request.uri_mut() = http::Uri::from_static("/pd/api/v1/gc/safepoint");
+            *request.uri_mut() = http::Uri::from_static(path);
             let response = channel.oneshot(request).await.map_err(|e| dial::innermost(&e))?;
 
             let is_success = response.status().is_success();
             let body = response.into_body().collect().await.map_err(|e| dial::reason(&e))?;
             let body = body.to_bytes();
             match serde_json::from_slice(&body) {
-                Ok(json) if is_success => Ok(GcState::parse(&json, now_ms)),
+                Ok(json) if is_success => Ok(json),
                 Ok(serde_json::Value::String(message)) => Err(message),
                 _ => Err(String::from_utf8_lossy(&body).trim().to_owned()),
             }

@@ -180,6 +180,7 @@ impl Recorder {
         let mut watcher: Option<StoreWatcher> = None;
         let mut previous = self.clock.monotonic();
         let mut leaderless = 0;
+        let mut was_disk_slow = false;
 
         loop {
             let current = *leadership.borrow_and_update();
@@ -197,6 +198,7 @@ impl Recorder {
                 self.add_now(describe::new(Topic::Scheduler, Severity::Critical, message));
             }
 
+            was_disk_slow = self.watch_disk(nodes, was_disk_slow);
             self.add_core_events(nodes, scheduler.take_events(), previous);
             previous = self.clock.monotonic();
             if let Some(watcher) = &mut watcher {
@@ -230,15 +232,36 @@ impl Recorder {
         }
     }
 
+    /// Records a change in the state of this member's disk. Returns whether the disk is slow.
+    fn watch_disk(&self, nodes: &Nodes, was_slow: bool) -> bool {
+        let is_slow = nodes.pd.scheduler().disk_delay().is_some();
+        if is_slow != was_slow {
+            let (severity, verb) = if is_slow {
+                (Severity::Warning, "has")
+            } else {
+                (Severity::Good, "no longer has")
+            };
+            let message = format!("scheduler {} {verb} a slow or hung disk", nodes.pd.member().id);
+            self.add_now(describe::new(Topic::Scheduler, severity, message));
+        }
+        is_slow
+    }
+
     fn watch_stores(&self, nodes: &Nodes, watcher: &mut StoreWatcher) {
         let read = nodes.pd.scheduler().inspect(|member| {
             let stores = member.state().all_stores(StoreFilter::All).map(|stores| stores.value);
             let config = member.state().schedule_config().clone();
-            member.is_serving().then(|| (stores.unwrap_or_default(), config))
+            let corrupt = member.state().regions_without_intact_replica();
+            member.is_serving().then(|| (stores.unwrap_or_default(), corrupt, config))
         });
-        let Ok(Some((stores, config))) = read else { return };
+        let Ok(Some((stores, corrupt, config))) = read else { return };
+
+        for region in watcher.poll_corrupt_regions(corrupt) {
+            self.add_now(describe::corrupt_region(region));
+        }
         let changes = watcher.poll(&stores, &config, self.clock.monotonic());
-        let events = changes.into_iter().filter_map(|(id, change)| describe::liveness(id, change));
+        let events =
+            changes.into_iter().filter_map(|(id, change)| describe::store_change(id, change));
         for event in events {
             self.add_now(event);
         }

@@ -51,6 +51,8 @@ impl View {
             } else {
                 health::has_quorum(info, &available)
             };
+            region.is_available &=
+                !facts.faults.regions_without_intact_replica.contains(&region.id);
             for replica in &mut region.replicas {
                 replica.is_down |= !available.contains(&StoreId(replica.store));
             }
@@ -176,6 +178,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
         max_store_down_time: report
             .map(|report| Duration::from_millis(report.max_store_down_time_ms)),
         gc: facts.gc.clone(),
+        faults: facts.faults.clone(),
         tls,
     }
 }
@@ -337,6 +340,8 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
         } else {
             ("follower", if facts.has_leader() { Severity::Good } else { Severity::Warning })
         };
+        let is_slow = facts.faults.scheduler_disk_delay_ms.contains_key(&member.id);
+        let severity = if is_slow { Severity::Critical } else { severity };
         model::Scheduler {
             id: member.id,
             name: member.name.clone(),
@@ -354,6 +359,13 @@ fn describe_condition(condition: &StoreCondition) -> (&'static str, Severity) {
     match condition {
         StoreCondition::Up => ("up", Severity::Good),
         StoreCondition::Busy => ("busy", Severity::Warning),
+        StoreCondition::Hung => ("hung", Severity::Critical),
+        StoreCondition::Slow => ("slow", Severity::Warning),
+        StoreCondition::Full => ("full", Severity::Critical),
+        StoreCondition::Backlogged => ("backlogged", Severity::Warning),
+        StoreCondition::Corrupt => ("corrupt", Severity::Critical),
+        StoreCondition::Partitioned => ("partitioned", Severity::Warning),
+        StoreCondition::Evicted => ("evicted", Severity::Neutral),
         StoreCondition::Unreachable => ("unreachable", Severity::Critical),
         StoreCondition::Disconnected => ("disconnected", Severity::Critical),
         StoreCondition::Down => ("down", Severity::Critical),

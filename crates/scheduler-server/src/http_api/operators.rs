@@ -10,7 +10,7 @@ use scheduler::{Change, OperatorInfo, Status};
 use serde_json::{Map, Value};
 use types::{Bytes, RegionId, StoreId, limits::SPLIT_REGIONS_MAX};
 
-use super::{ApiError, ApiResult, call_core, parse_object, regions::from_hex, success};
+use super::{ApiError, ApiResult, call_core, eviction, parse_object, regions::from_hex, success};
 use crate::service::pd::PdService;
 
 /// Maximum number of split keys in one operator.
@@ -70,8 +70,9 @@ pub(super) async fn cancel(State(pd): State<PdService>, Path(region): Path<u64>)
     success("The pending operator is canceled.")
 }
 
-/// Lists the balancers, under the names that PD uses for them. The list is fixed. A balancer whose
-/// schedule limit is zero has `?status=paused`, and no balancer has `?status=disabled`.
+/// Lists the balancers, under the names that PD uses for them. A balancer whose schedule limit is
+/// zero has `?status=paused`, and no balancer has `?status=disabled`. The list includes
+/// `evict-leader-scheduler` while a store is evicted manually.
 pub(super) async fn schedulers(
     State(pd): State<PdService>,
     Query(parameters): Query<BTreeMap<String, String>>,
@@ -82,6 +83,9 @@ pub(super) async fn schedulers(
         ("balance-leader-scheduler", config.leader_schedule_limit),
         ("balance-region-scheduler", config.region_schedule_limit),
     ];
+    if !eviction::stores(&pd).await?.is_empty() {
+        balancers.push((eviction::NAME, usize::MAX));
+    }
 
     match parameters.get("status").map(String::as_str) {
         Some("paused") => balancers.retain(|&(_, limit)| limit == 0),

@@ -21,12 +21,12 @@ pub(crate) fn explain_unsupported(router: Router) -> Router {
         .fallback(unknown_route)
 }
 
-async fn wrong_method(method: Method, uri: Uri) -> Response {
+pub(super) async fn wrong_method(method: Method, uri: Uri) -> Response {
     let alternative = alternative(&pd_route(&uri)).unwrap_or(SEE_METHODS);
     unsupported::response(StatusCode::METHOD_NOT_ALLOWED, &method, uri.path(), alternative)
 }
 
-async fn unknown_route(method: Method, uri: Uri) -> Response {
+pub(super) async fn unknown_route(method: Method, uri: Uri) -> Response {
     let route = pd_route(&uri);
     let status = match route[..] {
         [] => StatusCode::NOT_FOUND,

@@ -180,6 +180,7 @@ impl Members for MembersService {
             learners,
             member_id,
             member_addresses: self.local_member.addresses(),
+            disk_delay_ms: crate::monitoring::member_disk::delay_ms(&self.local_member.scheduler),
             ..IntroduceResponse::default()
         };
         Ok(Response::new(response))

@@ -10,8 +10,8 @@ use futures_util::FutureExt;
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
 use rpc::monitoring::metrics::gauges;
 use scheduler::{
-    LogPosition, Now, RegionInfo, Response, Scheduler, SchedulerHandle, StoreFilter, StoreInfo,
-    StoreState,
+    Fault, LogPosition, Now, RegionInfo, Response, Scheduler, SchedulerHandle, StoreFilter,
+    StoreInfo, StoreState,
 };
 use types::{KeyRange, Peer, PeerRole, ReplicaOverrides, StoreId, limits::REGION_WEIGHT_MIN};
 
@@ -46,6 +46,7 @@ struct RegionCounts {
     leaderless: u64,
     /// Regions in which at least half of the voters are down or disconnected.
     without_quorum: u64,
+    without_intact_replica: usize,
 }
 
 /// The cluster-wide information needed to classify a region's health: the configured replica count,
@@ -77,7 +78,7 @@ impl ClusterMetrics {
     }
 
     /// Encodes the metrics that need no store or region data: whether this member is the leader,
-    /// and the time of the last backup.
+    /// its disk delay, and the time of the last backup.
     fn encode_member(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         // Every member exports this metric, not only the leader.
         let is_leader = f64::from(self.scheduler.check_leader().is_ok());
@@ -86,6 +87,12 @@ impl ClusterMetrics {
             "tinykv_scheduler_is_leader",
             "1 if this scheduler is the leader and serves requests, else 0",
             [(Vec::new(), is_leader)],
+        )?;
+        gauges(
+            encoder,
+            "tinykv_scheduler_disk_delay_seconds",
+            "Duration of a write to this scheduler's disk if the disk is slow or hung, else 0",
+            [(Vec::new(), self.scheduler.disk_delay().unwrap_or_default().as_secs_f64())],
         )?;
         if let Some(last_ms) = self.query(|scheduler, _| Ok(scheduler.last_backup_ms())) {
             gauges(
@@ -134,6 +141,20 @@ impl ClusterMetrics {
             status,
         )?;
 
+        let faults = stores.iter().flat_map(|info| {
+            Fault::ALL.map(|fault| {
+                let mut labels = store_labels(info);
+                labels.push(("fault", fault.name().to_owned()));
+                (labels, f64::from(info.faults.contains(&fault)))
+            })
+        });
+        gauges(
+            encoder,
+            "tinykv_scheduler_store_fault",
+            "1 if the store had the fault at its last heartbeat, else 0",
+            faults,
+        )?;
+
         let heartbeat_ages = stores.iter().map(|info| {
             let received =
                 info.last_heartbeat.map_or(self.started_at, |received| received.monotonic);
@@ -148,7 +169,9 @@ impl ClusterMetrics {
     }
 
     fn count_regions(&self, stores: &StoreSummary) -> RegionCounts {
-        let mut regions = RegionCounts::default();
+        let corrupt = self.query(|scheduler, _| Ok(scheduler.regions_without_intact_replica()));
+        let without_intact_replica = corrupt.unwrap_or_default().len();
+        let mut regions = RegionCounts { without_intact_replica, ..RegionCounts::default() };
         let mut rest = KeyRange::all();
         loop {
             let part = self
@@ -189,6 +212,10 @@ impl RegionCounts {
             [
                 (vec![("missing", "leader".to_owned())], self.leaderless as f64),
                 (vec![("missing", "majority".to_owned())], self.without_quorum as f64),
+                (
+                    vec![("missing", "intact_replica".to_owned())],
+                    self.without_intact_replica as f64,
+                ),
             ],
         )
     }
@@ -211,7 +238,8 @@ impl RegionCounts {
             (&mut self.with_leader, info.leader.is_some()),
             (&mut self.missing, info.region.peers.len() < replicas),
             (&mut self.extra, info.region.peers.len() > replicas),
-            (&mut self.down, !info.down_peers.is_empty()),
+            // A hibernated region may not report the peer on a disconnected store as down.
+            (&mut self.down, !info.down_peers.is_empty() || live_voters < voters),
             (&mut self.pending, !info.pending_peers.is_empty()),
             (&mut self.with_learner, voters < info.region.peers.len()),
             (
@@ -336,7 +364,7 @@ mod tests {
             all: 5,
             with_leader: 4,
             missing: 1,
-            down: 1,
+            down: 2,
             offline: 1,
             empty: 5,
             leaderless: 2,

@@ -1,17 +1,20 @@
-//! Logs store state changes, such as joining, disconnecting, reconnecting and decommissioning.
+//! Logs store state changes, such as joining, disconnecting, decommissioning and faults.
 //!
 //! Once per second, each store's state is compared with its state at the previous poll. Change
 //! detection ([`StoreWatcher::poll`]) is separate from logging.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use rpc::{net::listen, process::Process};
 use scheduler::{
-    Error, LogPosition, Response, ScheduleConfig, SchedulerHandle, StoreFilter, StoreInfo,
+    Error, Fault, LogPosition, Response, ScheduleConfig, SchedulerHandle, StoreFilter, StoreInfo,
     StoreState,
 };
 use tokio::time::MissedTickBehavior;
-use types::StoreId;
+use types::{RegionId, StoreId};
 
 /// Interval between polls of the store states.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -36,6 +39,8 @@ pub(crate) enum StoreEvent {
     Decommissioning,
     DecommissionCancelled,
     Removed,
+    FaultStarted(Fault),
+    FaultEnded(Fault),
 }
 
 /// Detects store state changes by comparing each poll with the previous poll.
@@ -45,11 +50,14 @@ pub(crate) struct StoreWatcher {
     /// heartbeat yet, the heartbeat age is measured from this time.
     started_at: Option<Duration>,
     stores: BTreeMap<StoreId, (StoreState, Liveness)>,
+    faults: BTreeMap<StoreId, Vec<Fault>>,
+    /// The regions without an intact replica.
+    corrupt_regions: BTreeSet<RegionId>,
 }
 
 impl StoreWatcher {
     /// Records the current state of `stores`, and returns the changes since the previous call. The
-    /// first call returns no changes.
+    /// first call returns only faults.
     pub(crate) fn poll(
         &mut self,
         stores: &[StoreInfo],
@@ -61,6 +69,8 @@ impl StoreWatcher {
 
         let mut events = Vec::new();
         for info in stores {
+            events.extend(self.fault_changes(info).into_iter().map(|event| (info.store.id, event)));
+
             let id = info.store.id;
             let state = info.store.state;
             let liveness = store_liveness(info, config, started_at, now);
@@ -93,6 +103,19 @@ impl StoreWatcher {
             }
         }
         events
+    }
+
+    /// Records the regions that have no intact replica, and returns those that are new.
+    pub(crate) fn poll_corrupt_regions(&mut self, regions: BTreeSet<RegionId>) -> Vec<RegionId> {
+        let before = std::mem::replace(&mut self.corrupt_regions, regions);
+        self.corrupt_regions.difference(&before).copied().collect()
+    }
+
+    fn fault_changes(&mut self, info: &StoreInfo) -> Vec<StoreEvent> {
+        let before = self.faults.insert(info.store.id, info.faults.clone()).unwrap_or_default();
+        let ended = before.iter().copied().filter(|fault| !info.faults.contains(fault));
+        let started = info.faults.iter().copied().filter(|fault| !before.contains(fault));
+        ended.map(StoreEvent::FaultEnded).chain(started.map(StoreEvent::FaultStarted)).collect()
     }
 }
 
@@ -136,12 +159,19 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
                 Err(error) => return Err(error),
             };
             let config = scheduler.schedule_config().clone();
-            Ok(Response { value: (stores, config, now.monotonic), after: LogPosition::default() })
+            let value = (stores, scheduler.regions_without_intact_replica(), config, now.monotonic);
+            Ok(Response { value, after: LogPosition::default() })
         });
         // The call fails if this member is not the active leader. Skip this poll in that case. If
         // the scheduler itself has failed, the `stop_on_failure` task reports the error.
-        let Ok((stores, config, now)) = polled.await else { continue };
+        let Ok((stores, corrupt, config, now)) = polled.await else { continue };
 
+        for region in watcher.poll_corrupt_regions(corrupt) {
+            tracing::error!(
+                region = region.0,
+                "region has no intact replica; keep all data directories"
+            );
+        }
         for (id, event) in watcher.poll(&stores, &config, now) {
             if let Some(info) = stores.iter().find(|info| info.store.id == id) {
                 log(info, event);
@@ -170,6 +200,19 @@ fn log(info: &StoreInfo, event: StoreEvent) {
         StoreEvent::DecommissionCancelled => {
             tracing::info!(store, address, "store decommissioning cancelled")
         }
+        StoreEvent::FaultStarted(fault) => {
+            let description = fault.description();
+            tracing::warn!(store, address, fault = fault.name(), "store has {description}");
+        }
+        StoreEvent::FaultEnded(fault) => {
+            let description = fault.description();
+            tracing::info!(
+                store,
+                address,
+                fault = fault.name(),
+                "store no longer has {description}"
+            );
+        }
         StoreEvent::Removed => tracing::info!(store, address, "store removed from the cluster"),
     }
 }
@@ -185,6 +228,20 @@ mod tests {
             received.map(|received| Now { monotonic: Duration::from_secs(received), wall_ms: 0 });
         let store = Store { id: StoreId(id), state, ..Store::default() };
         StoreInfo { store, last_heartbeat: received, ..StoreInfo::default() }
+    }
+
+    #[test]
+    fn reports_the_start_and_end_of_each_fault() {
+        let mut watcher = StoreWatcher::default();
+        let mut poll = |faults: &[Fault]| {
+            let info = StoreInfo { faults: faults.to_vec(), ..store(1, StoreState::Up, None) };
+            let events = watcher.poll(&[info], &ScheduleConfig::default(), Duration::ZERO);
+            events.into_iter().map(|(_, event)| event).collect::<Vec<_>>()
+        };
+
+        assert_eq!(poll(&[Fault::DiskSlow]), [StoreEvent::FaultStarted(Fault::DiskSlow)]);
+        assert_eq!(poll(&[Fault::DiskSlow]), []);
+        assert_eq!(poll(&[]), [StoreEvent::FaultEnded(Fault::DiskSlow)]);
     }
 
     #[test]

@@ -30,14 +30,22 @@ use super::{
 #[derive(Debug, Args)]
 #[command(after_long_help = "Store states:\n  \
         up                healthy\n  \
-        busy              overloaded\n  \
+        hung              an fsync does not return\n  \
+        slow              its disk is much slower than those of other stores\n  \
+        full              its disk has no space for new data\n  \
+        backlogged        writes arrive faster than the store applies them\n  \
+        corrupt           it has corrupt replicas\n  \
+        partitioned       it cannot reach the scheduler leader or another store\n  \
+        evicted           the scheduler keeps leaders off the store\n  \
+        busy              shutting down\n  \
         unreachable       this machine cannot connect to the store\n  \
         disconnected      the scheduler has received no heartbeat for 30 s\n  \
         down              no heartbeat for longer than schedule.max-store-down-time\n  \
         decommissioning   its replicas are moving to other stores (PD's Offline state)\n  \
         tombstone         removed permanently\n\n\
         JSON and plain output have \"unreached\" for unreachable, \"silent\" for disconnected, \
-        \"leaving\" for decommissioning and \"gone\" for tombstone.\n\n\
+        \"leaving\" for decommissioning and \"gone\" for tombstone. They have \"up\" for the \
+        states from hung to evicted, which JSON lists in \"faults\".\n\n\
          Lines that start with ! are problems, each with a remedy. Lines that start with · are \
          notes.\n\n\
          Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler \
@@ -103,6 +111,9 @@ struct Store {
     memory_used: u64,
     memory_total: u64,
     last_heartbeat_ms: u64,
+    /// The names of the store's faults, such as `disk_slow`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    faults: Vec<String>,
 }
 
 impl Store {
@@ -125,6 +136,7 @@ impl Store {
             memory_used: stats.memory_used,
             memory_total: stats.memory_total,
             last_heartbeat_ms: info.last_heartbeat_ms,
+            faults: snapshot.faults.of(info.id).to_vec(),
         }
     }
 }
@@ -389,6 +401,7 @@ mod tests {
             gc: Ok(GcState::default()),
             has_much_txn_data: false,
             tls: Reports::default(),
+            faults: health::Faults::default(),
         }
     }
 
@@ -411,6 +424,61 @@ mod tests {
             ]
         );
         assert!(!status.healthy && status.regions.unavailable == 0);
+    }
+
+    fn snapshot_with_faults(faults: serde_json::Value) -> ClusterSnapshot {
+        let stores = vec![store(1, 0), store(2, 0), store(3, 0)];
+        let faults = serde_json::from_value(faults).unwrap();
+        ClusterSnapshot { faults, ..make_snapshot(stores, &[region(7, Some(1), &[])]) }
+    }
+
+    #[test]
+    fn each_store_fault_has_a_state_and_a_finding() {
+        for (fault, state, finding) in [
+            ("disk_hung", "hung", "! store 2: hung disk"),
+            ("disk_slow", "slow", "! store 2: slow disk"),
+            ("disk_full", "full", "the store is full"),
+            ("backlogged", "backlogged", "! store 2: backlogged"),
+            ("corrupt", "corrupt", "! store 2: 1 corrupt replica (region 7)"),
+            ("scheduler_link", "partitioned", "! store 2: cannot reach the scheduler leader"),
+            ("store_link", "partitioned", "! store 2: cannot reach store 3"),
+            ("evicted", "evicted", "· store 2: leaders are evicted"),
+            ("evicted_manually", "evicted", "tinykv stores allow-leaders 2"),
+            ("of_a_newer_version", "up", "healthy"),
+        ] {
+            let faults = serde_json::json!({ "stores": { "2": {
+                "faults": [fault], "unreachable_stores": [3],
+                "corrupt_replicas": 1, "corrupt_regions": [7],
+            } } });
+            let status = Status::new(&snapshot_with_faults(faults));
+
+            let text = status.to_text(Format::Table, Style::Plain);
+            assert!(text.contains(finding), "{text}");
+            assert_eq!(status.stores[1].state.text(Format::Table), state);
+            assert_eq!(status.stores[1].state.text(Format::Json), "up");
+            assert_eq!(status.stores[1].faults, [fault]);
+        }
+    }
+
+    #[test]
+    fn hung_disks_and_corrupt_regions_are_named() {
+        let mut snapshot = snapshot_with_faults(serde_json::json!({
+            "stores": { "2": { "faults": ["disk_hung"], "disk_latency_ms": 20_000 } },
+            "scheduler_disk_delay_ms": { "5": 50_000 },
+            "regions_without_intact_replica": [7],
+        }));
+        snapshot.unreachable_stores.insert(StoreId(2), "timed out".to_owned());
+
+        let status = Status::new(&snapshot);
+        assert_eq!(status.regions.unavailable, 1);
+        assert_eq!(
+            status.problems[..3],
+            [
+                "store 2: hung disk: an fsync has not returned for 20.0 s",
+                "scheduler 5: slow or hung disk: a write has taken 50.0 s",
+                "1 region without an intact replica: 7",
+            ]
+        );
     }
 
     #[test]
@@ -480,7 +548,7 @@ mod tests {
         ! store 2: no heartbeat for 41.0 s
           try  start the store, or check its log and the network; if its disk is lost, replace it and run `tinykv stores remove 2`
         ! store 3: only 1.0 GiB of disk space left
-          try  free up disk space or add a store; a store rejects writes when its disk is full
+          try  delete data, enlarge the disk or add a store; do not delete files in the data directory
         ! 1 region without a leader
           try  start the stores that are down; a region with a majority of its replicas elects a leader within seconds
         ! 3 regions with fewer than 3 live replicas

@@ -1,4 +1,4 @@
-//! `tinykv stores`: lists and decommissions stores.
+//! `tinykv stores`: lists and decommissions stores, and evicts their leaders.
 
 use std::io::{self, Write as _};
 
@@ -42,6 +42,19 @@ enum Action {
     },
     /// Delete the records of all decommissioned (tombstone) stores.
     Forget,
+    /// Move all leaders off a store and keep them off, for example before maintenance.
+    ///
+    /// The store keeps its replicas, and keeps leading any region that no other store can lead. The
+    /// eviction survives restarts, until `tinykv stores allow-leaders` ends it.
+    EvictLeaders {
+        /// ID of the store to move leaders off.
+        store: u64,
+    },
+    /// End a manual eviction, so that the store gets its leaders back.
+    AllowLeaders {
+        /// ID of the evicted store.
+        store: u64,
+    },
 }
 
 /// Runs `tinykv stores`.
@@ -62,6 +75,17 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
         Some(Action::Restore { store }) => {
             let path = format!("store/{store}/state?state=Up");
             (Method::Post(json!({})), path, format!("store {store} is in service\n"))
+        }
+        Some(Action::EvictLeaders { store }) => {
+            let body = json!({ "name": "evict-leader-scheduler", "store_id": store });
+            let message = format!(
+                "evicting the leaders of store {store}; run `tinykv stores` to follow the progress\n"
+            );
+            (Method::Post(body), "schedulers".to_owned(), message)
+        }
+        Some(Action::AllowLeaders { store }) => {
+            let path = format!("schedulers/evict-leader-scheduler-{store}");
+            (Method::Delete, path, format!("ended the manual eviction of store {store}\n"))
         }
         Some(Action::Forget) => {
             let path = "stores/remove-tombstone".to_owned();

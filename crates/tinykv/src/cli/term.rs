@@ -56,6 +56,15 @@ impl From<StoreCondition> for Term {
             StoreCondition::Down => Term::new("down", "down"),
             StoreCondition::Decommissioning => Term::new("decommissioning", "leaving"),
             StoreCondition::Tombstone => Term::new("tombstone", "gone"),
+
+            // These stores are still up. JSON output lists their faults separately.
+            StoreCondition::Hung => Term::new("hung", "up"),
+            StoreCondition::Slow => Term::new("slow", "up"),
+            StoreCondition::Full => Term::new("full", "up"),
+            StoreCondition::Backlogged => Term::new("backlogged", "up"),
+            StoreCondition::Corrupt => Term::new("corrupt", "up"),
+            StoreCondition::Partitioned => Term::new("partitioned", "up"),
+            StoreCondition::Evicted => Term::new("evicted", "up"),
         }
     }
 }

@@ -1,0 +1,172 @@
+//! The faults of nodes that are running, as the scheduler diagnoses them, and their remedies.
+//!
+//! Several nodes may have a fault at once, and an operator may follow all remedies together. No
+//! remedy therefore stops a node or deletes its data.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use types::StoreId;
+
+use crate::{
+    Finding, StoreCondition,
+    format::{self, count},
+};
+
+/// The remedy for a store that is running out of disk space.
+pub(crate) const ADD_SPACE: &str =
+    "delete data, enlarge the disk or add a store; do not delete files in the data directory";
+
+/// The response to `GET /pd/api/v1/faults`. Fields may be added, but not renamed or removed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Faults {
+    /// The stores that have a fault, by ID.
+    pub stores: BTreeMap<u64, StoreFaults>,
+    /// How long a disk write takes on each scheduler member whose disk is slow or hung.
+    pub scheduler_disk_delay_ms: BTreeMap<u64, u64>,
+    /// The regions in which every replica is corrupt.
+    pub regions_without_intact_replica: Vec<u64>,
+}
+
+/// The faults of one store.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreFaults {
+    /// The names of the faults, most severe first.
+    pub faults: Vec<String>,
+    /// The median fsync latency, or the age of a hung fsync.
+    pub disk_latency_ms: u64,
+    /// The number of corrupt replicas.
+    pub corrupt_replicas: usize,
+    /// The regions of up to 256 corrupt replicas.
+    pub corrupt_regions: Vec<u64>,
+    /// The running stores that the store cannot reach.
+    pub unreachable_stores: Vec<u64>,
+}
+
+impl Faults {
+    /// Returns the names of a store's faults.
+    pub fn of(&self, store: StoreId) -> &[String] {
+        self.stores.get(&store.0).map_or(&[], |store| &store.faults)
+    }
+
+    pub(crate) fn has(&self, store: StoreId, fault: &str) -> bool {
+        self.of(store).iter().any(|name| name == fault)
+    }
+
+    /// Returns the condition that a store's most severe fault puts it in.
+    pub(crate) fn condition(&self, store: StoreId) -> Option<StoreCondition> {
+        self.of(store).iter().find_map(|fault| match fault.as_str() {
+            "disk_hung" => Some(StoreCondition::Hung),
+            "disk_slow" => Some(StoreCondition::Slow),
+            "disk_full" => Some(StoreCondition::Full),
+            "backlogged" => Some(StoreCondition::Backlogged),
+            "corrupt" => Some(StoreCondition::Corrupt),
+            "scheduler_link" | "store_link" => Some(StoreCondition::Partitioned),
+            "evicted" | "evicted_manually" => Some(StoreCondition::Evicted),
+            _ => None,
+        })
+    }
+
+    /// Returns a store's problems, except a lack of disk space.
+    pub(crate) fn store_problems(&self, id: StoreId) -> Vec<Finding> {
+        let Some(store) = self.stores.get(&id.0) else { return Vec::new() };
+        store.faults.iter().filter_map(|fault| store.problem(id, fault)).collect()
+    }
+
+    /// Returns a note for each eviction. The fault that caused an eviction is a separate problem.
+    pub(crate) fn eviction_notes(&self) -> Vec<Finding> {
+        let mut notes = Vec::new();
+        for id in self.stores.keys().copied().map(StoreId) {
+            if self.has(id, "evicted") {
+                notes.push(Finding::without_remedy(format!(
+                    "store {id}: leaders are evicted until the store has stayed healthy for a while"
+                )));
+            }
+            if self.has(id, "evicted_manually") {
+                notes.push(Finding::joined(
+                    &format!("store {id}: leaders are evicted by an administrator"),
+                    "; ",
+                    &format!("to end the eviction, run `tinykv stores allow-leaders {id}`"),
+                ));
+            }
+        }
+        notes
+    }
+
+    pub(crate) fn scheduler_problems(&self) -> impl Iterator<Item = Finding> {
+        self.scheduler_disk_delay_ms.iter().map(|(id, &delay_ms)| {
+            let delay = format::duration(Duration::from_millis(delay_ms));
+            Finding::new(
+                format!("scheduler {id}: slow or hung disk: a write has taken {delay}"),
+                "check the disk and the kernel log, and keep the data directory; if this member \
+                 is the leader, choose a healthy one with `tinykv scheduler transfer`",
+            )
+        })
+    }
+
+    pub(crate) fn region_problem(&self) -> Option<Finding> {
+        let ids = &self.regions_without_intact_replica;
+        (!ids.is_empty()).then(|| {
+            Finding::new(
+                format!("{} without an intact replica: {}", count(ids.len(), "region"), list(ids)),
+                "keep every data directory, because most of its keys are still intact; restore \
+                 the latest backup into a new cluster with `tinykv restore`",
+            )
+        })
+    }
+}
+
+impl StoreFaults {
+    fn problem(&self, id: StoreId, fault: &str) -> Option<Finding> {
+        let latency = format::duration(Duration::from_millis(self.disk_latency_ms));
+        let retire = format!(
+            "to retire the disk, run `tinykv stores remove {id}` and keep the store running until \
+             it is a tombstone"
+        );
+        let check_network = "check the network, firewall and DNS between these nodes".to_owned();
+
+        let (problem, remedy) = match fault {
+            "disk_hung" => (
+                format!("hung disk: an fsync has not returned for {latency}"),
+                format!("check the disk and the kernel log; {retire}"),
+            ),
+            "disk_slow" => (
+                format!("slow disk: an fsync takes {latency}"),
+                format!("check the disk and what else uses it; {retire}"),
+            ),
+            "backlogged" => (
+                "backlogged: writes arrive faster than the store applies them".to_owned(),
+                "check the disk's throughput and free space, reduce the write load or add a store"
+                    .to_owned(),
+            ),
+            "corrupt" => (
+                format!(
+                    "{} (region {})",
+                    count(self.corrupt_replicas, "corrupt replica"),
+                    list(&self.corrupt_regions)
+                ),
+                format!(
+                    "keep the data directory, and wait for the rebuild from an intact replica; \
+                     {retire}"
+                ),
+            ),
+            "scheduler_link" => {
+                ("cannot reach the scheduler leader directly".to_owned(), check_network)
+            }
+            "store_link" => {
+                (format!("cannot reach store {}", list(&self.unreachable_stores)), check_network)
+            }
+            _ => return None,
+        };
+        Some(Finding::new(format!("store {id}: {problem}"), remedy))
+    }
+}
+
+/// Lists the first few IDs.
+fn list(ids: &[u64]) -> String {
+    const NAMED: usize = 5;
+    let named: Vec<String> = ids.iter().take(NAMED).map(u64::to_string).collect();
+    named.join(", ") + if ids.len() > NAMED { " and others" } else { "" }
+}

@@ -1,0 +1,60 @@
+//! The HTTP handler that lists the faults of running nodes, for `tinykv status` and the dashboard.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{Json, extract::State};
+use futures_util::future::join_all;
+use health::{Faults, StoreFaults};
+use scheduler::{LogPosition, Response, Scheduler, StoreFilter, StoreInfo};
+
+use super::{ApiError, call_core};
+use crate::{
+    members::join::introduce,
+    monitoring::member_disk,
+    service::pd::{Member, PdService},
+};
+
+/// How long to wait for another member. Callers detect unreachable members by themselves, and the
+/// dashboard waits 1.2 s for the whole response.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// Lists the faults. Does not wait for durability, because this member's disk may hang.
+pub(super) async fn list(State(pd): State<PdService>) -> Result<Json<Faults>, ApiError> {
+    let scheduler_disk_delay_ms = member_disk_delays(&pd, &pd.members()?.0).await;
+    let faults = call_core(&pd, |scheduler, _| {
+        let stores = scheduler.all_stores(StoreFilter::ExceptTombstone)?.value;
+        let faulty = stores.into_iter().filter(|info| !info.faults.is_empty());
+        let regions = scheduler.regions_without_intact_replica();
+        let value = Faults {
+            stores: faulty.map(|info| (info.store.id.0, store_faults(scheduler, info))).collect(),
+            scheduler_disk_delay_ms,
+            regions_without_intact_replica: regions.iter().map(|id| id.0).collect(),
+        };
+        Ok(Response { value, after: LogPosition::default() })
+    });
+    Ok(Json(faults.await?))
+}
+
+fn store_faults(scheduler: &Scheduler, info: StoreInfo) -> StoreFaults {
+    let report = info.stats.unwrap_or_default().health;
+    StoreFaults {
+        faults: info.faults.iter().map(|fault| fault.name().to_owned()).collect(),
+        disk_latency_ms: u64::try_from(report.disk_latency.as_millis()).unwrap_or(u64::MAX),
+        corrupt_replicas: usize::try_from(report.corrupt_count).unwrap_or(usize::MAX),
+        corrupt_regions: report.corrupt_regions.iter().map(|id| id.0).collect(),
+        unreachable_stores: scheduler.broken_links(info.store.id).iter().map(|id| id.0).collect(),
+    }
+}
+
+/// Returns the delay in milliseconds of each member whose disk is slow or hung.
+async fn member_disk_delays(pd: &PdService, members: &[Member]) -> BTreeMap<u64, u64> {
+    let delays = members.iter().map(|member| async {
+        if member.id == pd.member().id {
+            return Some((member.id, member_disk::delay_ms(pd.scheduler())));
+        }
+        let call = introduce(&member.client_address, pd.security());
+        let response = tokio::time::timeout(MEMBER_TIMEOUT, call).await.ok()??;
+        (response.member_id == member.id).then_some((member.id, response.disk_delay_ms))
+    });
+    join_all(delays).await.into_iter().flatten().filter(|(_, delay_ms)| *delay_ms > 0).collect()
+}
