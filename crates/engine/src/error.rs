@@ -36,9 +36,17 @@ pub enum Error {
         /// A description of the corruption, including the offset if it is known.
         detail: String,
     },
-    /// The disk is full. If the disk fills up in the middle of a write, the engine instead returns
-    /// `Poisoned` with `DiskFull` as the cause. A store normally stops writing before the disk is
-    /// full (see `types::limits::DISK_RESERVE_BYTES`).
+    /// Some user data is unreadable. The engine keeps working, and lists the affected keys in
+    /// [`Engine::corrupt_ranges`](crate::Engine::corrupt_ranges).
+    #[error("{} is corrupt: {detail}", path.display())]
+    CorruptData {
+        /// The corrupt SST.
+        path: PathBuf,
+        /// A description of the corruption, including the offset if it is known.
+        detail: String,
+    },
+    /// The disk is full, and the operation can be retried. An engine that cannot undo a partial
+    /// write instead returns `Poisoned` with `DiskFull` as the cause.
     #[error("no space left for {}", path.display())]
     DiskFull {
         /// The data directory.
@@ -135,6 +143,15 @@ pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// Returns `fallback` if an optional read has hit corrupt data, which the engine has logged.
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+pub(crate) fn or_if_corrupt<T>(read: Result<T>, fallback: T) -> Result<T> {
+    match read {
+        Err(Error::CorruptData { .. }) => Ok(fallback),
+        read => read,
+    }
+}
+
 impl Error {
     /// Converts the error of an I/O operation on `path`. A full disk becomes `DiskFull`.
     pub fn io(operation: &'static str, path: &Path, source: io::Error) -> Error {
@@ -156,10 +173,17 @@ impl Error {
         }
     }
 
+    /// Returns true if a read has failed on corrupt user data, and the engine keeps working.
+    pub fn is_corrupt_data(&self) -> bool {
+        matches!(self, Error::CorruptData { .. })
+    }
+
     /// Returns the error class, which tells the caller how to react. Most engine errors are fatal.
     pub fn class(&self) -> ErrorClass {
         match self {
-            Error::DiskFull { .. } | Error::Interrupted => ErrorClass::BackOff,
+            Error::CorruptData { .. } | Error::DiskFull { .. } | Error::Interrupted => {
+                ErrorClass::BackOff
+            }
             Error::KeyLength { .. } => ErrorClass::Invalid,
             Error::Io { .. }
             | Error::Corrupt { .. }
@@ -178,7 +202,7 @@ impl Error {
     pub fn code(&self) -> Code {
         match self {
             Error::Io { .. } => Code::DiskIo,
-            Error::Corrupt { .. } => Code::Corrupt,
+            Error::Corrupt { .. } | Error::CorruptData { .. } => Code::Corrupt,
             Error::DiskFull { .. } | Error::NoSpaceToMigrate { .. } => Code::DiskFull,
             Error::Poisoned { .. } => Code::Poisoned,
             Error::Panicked { .. } => Code::Bug,

@@ -16,7 +16,7 @@
 //!    must be able to replay them, for example from a Raft log.
 //! 3. **Isolation.** A [`Snapshot`] and its iterators see exactly the batches written before the
 //!    snapshot was taken. Later writes, range deletions, flushes and compactions are invisible.
-//! 4. **Poisoning.** After a failed write, fsync or checksum verification, every call returns
+//! 4. **Poisoning.** After a failed write or fsync, or corruption of metadata, every call returns
 //!    [`Error::Poisoned`] until the engine is reopened. Nothing is retried, because the kernel
 //!    drops the dirty pages after a failed `fsync`. A batch whose write failed may be present after
 //!    a restart. A batch that fails validation ([`Error::KeyLength`]) modifies nothing and does not
@@ -28,6 +28,9 @@
 //!    splits it into several batches, so callers must not rely on it being atomic.
 //! 7. **Bulk loading** is not atomic either. After a crash, any subset of the loaded pairs may be
 //!    present. If any loaded pair survives, all writes made before the load survive too.
+//! 8. **Corrupt user data** fails the reads that need it, and never causes a wrong result. The
+//!    default engine keeps working (see [`Engine::corrupt_ranges`]). RocksDB is poisoned.
+//! 9. **A full disk** makes the default engine's writes and syncs wait. RocksDB is poisoned.
 //!
 //! Keys are 1 to 65,535 bytes long. Values are arbitrary bytes and may be empty.
 
@@ -53,6 +56,7 @@ mod mutants;
 mod newest;
 mod open;
 mod poison;
+mod ranges;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 // The tests of the WAL repair need no RocksDB, so they also run without it.
@@ -102,7 +106,6 @@ type PerCf<T> = [T; ColumnFamily::ALL.len()];
 pub type Listener = Box<dyn Fn() + Send + Sync>;
 
 /// The direction of iteration.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Direction {
     Forward,
@@ -110,7 +113,6 @@ enum Direction {
 }
 
 /// Returns the smallest key greater than `key`.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
 fn successor(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }
@@ -166,6 +168,16 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Applies a batch. On return, the batch is visible to new snapshots but is not yet durable.
     fn write(&self, batch: WriteBatch) -> Result<()>;
 
+    /// Returns true if a write of `bytes` bytes would now wait or be delayed. This does no I/O.
+    #[expect(unused_variables, reason = "only on-disk engines delay writes")]
+    fn would_block(&self, bytes: usize) -> bool {
+        false
+    }
+
+    /// Makes all current and future calls fail with [`Error::DiskFull`] instead of waiting for disk
+    /// space. Call this at shutdown, before joining the threads that write.
+    fn stop_waiting(&self) {}
+
     /// Blocks until every batch whose write returned before this call is durable.
     fn sync(&self) -> Result<()>;
 
@@ -194,12 +206,54 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// the pairs in batches. The load is not atomic, and the pairs are not yet durable on return.
     ///
     /// The column family must have no keys between the first and last loaded key, and that range
-    /// must not be written concurrently.
+    /// must not be written concurrently. A load that does not fit on the disk can fail with
+    /// [`Error::DiskFull`], because the engine cannot read `pairs` twice. The caller may repeat it.
     ///
     /// # Panics
     /// May panic if the keys are not sorted.
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         load::write(self, cf, pairs)
+    }
+
+    /// Starts to write SSTs that stay invisible until [`Engine::ingest`]. `name` must be a file name
+    /// without a dot. Returns `None` if the engine or its current format has no staging, in which
+    /// case the caller must use [`Engine::load`].
+    #[expect(unused_variables, reason = "only the default engine has staging")]
+    fn stage(&self, name: &str) -> Result<Option<Box<dyn Stager>>> {
+        Ok(None)
+    }
+
+    /// Returns the names of all finished stages, including those from before a restart.
+    fn staged(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Atomically replaces the contents of `ranges` with the pairs that the stage `name` has in
+    /// them. On return, the change and all earlier writes are durable. The stage remains, so the
+    /// call can be repeated after a crash. The ranges must not be written concurrently.
+    #[expect(unused_variables, reason = "only the default engine has staging")]
+    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        Err(Error::Corrupt { path: name.into(), detail: "the stage is missing".to_owned() })
+    }
+
+    /// Durably removes the stage `name`, if it exists. Ingested pairs are not affected. Until then,
+    /// the stage keeps its SSTs on disk and holds back [`Snapshot::sequence`].
+    #[expect(unused_variables, reason = "only the default engine has staging")]
+    fn unstage(&self, name: &str) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the sorted, disjoint key ranges in which a data column family is known to be
+    /// unreadable. A range deletion or an ingestion makes a range readable again. This does no I/O.
+    fn corrupt_ranges(&self) -> Vec<KeyRange> {
+        Vec::new()
+    }
+
+    /// Verifies about `bytes_max` bytes on disk, continuing after the previous call even across
+    /// restarts. Corrupt user data is not an error, and appears in [`Engine::corrupt_ranges`].
+    #[expect(unused_variables, reason = "only the default engine scrubs")]
+    fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
+        Ok(Scrubbed { bytes: 0, is_pass_complete: true })
     }
 
     /// Flushes all writes so far from memory to SSTs, and blocks until the SSTs are durable.
@@ -225,10 +279,15 @@ pub trait Engine: fmt::Debug + Send + Sync {
         0
     }
 
-    /// Returns false if a flush may run out of disk space, which would poison the engine. Callers
-    /// then skip an optional [`Engine::sync`].
+    /// Returns false if a flush may run out of disk space. Callers then skip an optional
+    /// [`Engine::sync`].
     fn has_space_to_flush(&self) -> bool {
         true
+    }
+
+    /// Returns true if running out of disk space does not poison the engine.
+    fn survives_full_disk(&self) -> bool {
+        false
     }
 
     /// Asks the engine to reclaim the space of obsolete data in the background. Called when the
@@ -250,6 +309,16 @@ pub trait Engine: fmt::Debug + Send + Sync {
 
     /// Returns the engine's counters and current sizes.
     fn statistics(&self) -> Statistics;
+}
+
+/// The writer of a stage (see [`Engine::stage`]). Dropping it deletes its SSTs. After an error,
+/// the caller must drop the writer. Invalid keys and [`Error::DiskFull`] do not poison the engine.
+pub trait Stager: Send {
+    /// Adds a pair. Fails unless the key is greater than all earlier keys of its column family.
+    fn put(&mut self, cf: ColumnFamily, key: Bytes, value: Bytes) -> Result<()>;
+
+    /// Makes the stage durable. It replaces any stage of the same name.
+    fn finish(self: Box<Self>) -> Result<()>;
 }
 
 /// An immutable point-in-time view of an engine. A snapshot keeps the engine's files open. The
@@ -316,6 +385,13 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     #[expect(unused_variables, reason = "only some engines track changes")]
     fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
         None
+    }
+
+    /// Returns the ranges of `cf` that are known to be unreadable. The layers of an engine use this
+    /// to implement [`Engine::corrupt_ranges`], which other callers should use.
+    #[expect(unused_variables, reason = "only some engines survive corruption")]
+    fn corrupt_ranges(&self, cf: ColumnFamily) -> Vec<KeyRange> {
+        Vec::new()
     }
 
     /// Records that the request that is reading this snapshot has added `bytes` bytes to its
@@ -387,6 +463,16 @@ pub struct Progress {
     /// The sequence number of the last batch that is known to be durable. All earlier batches are
     /// durable too.
     pub durable: u64,
+}
+
+/// The result of one [`Engine::scrub`] call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Scrubbed {
+    /// The approximate number of bytes read from disk.
+    pub bytes: u64,
+    /// Whether the call has reached the end of the data. The next call starts a new pass.
+    pub is_pass_complete: bool,
 }
 
 /// An engine's current sizes, and its counters since it was opened.

@@ -13,6 +13,7 @@
 mod caches;
 mod commit;
 mod compactor;
+mod damage;
 mod files;
 mod garbage;
 mod legacy;
@@ -21,14 +22,18 @@ mod merge;
 mod planner;
 mod run;
 mod runs;
+mod scrub;
 mod snapshot;
+mod space;
 mod sst;
+mod stage;
 mod step;
 mod summary;
 mod table;
 mod writer;
 
 use std::{
+    collections::BTreeMap,
     fmt,
     path::{Path, PathBuf},
     sync::{
@@ -46,10 +51,13 @@ use types::{Bytes, KeyRange};
 use self::{
     commit::Committer,
     compactor::{Compactor, LEAD_THREADS_MAX, Step},
+    damage::Damage,
     files::Files,
     planner::Load,
     runs::Runs,
     snapshot::LsmSnapshot,
+    space::{Allowance, Purpose, Space},
+    stage::{Stage, StageWriter},
     table::Entry,
     writer::{Output, write_tables},
 };
@@ -60,7 +68,7 @@ pub(crate) use self::{
 };
 use crate::{
     ColumnFamily, Engine, Error, Format, Listener, Op, Options, Pairs, PerCf, Poison, Progress,
-    Result, Snapshot, Statistics, TableStatistics, WriteBatch,
+    Result, Scrubbed, Snapshot, Stager, Statistics, TableStatistics, WriteBatch,
     middle::{EXACT_SCAN_BYTES_MAX, chunk_per_pair, middle_of, resolve_guess},
     open::Environment,
     write_buffer::CHANGE_OVERHEAD,
@@ -84,6 +92,9 @@ struct Core {
     current: ArcSwap<Version>,
     committer: Mutex<Committer>,
     compactor: Compactor,
+    space: Space,
+    stages: types::sync::Mutex<BTreeMap<String, Stage>>,
+    scrub_position: types::sync::Mutex<scrub::Position>,
     poison: Poison,
     /// The statistics of the current version.
     tables: ArcSwap<PerCf<TableStatistics>>,
@@ -102,10 +113,34 @@ impl Core {
         self.files.format() >= Format::Slices
     }
 
-    /// Runs `operation` unless the engine is poisoned, and poisons the engine if it fails.
+    fn damage(&self) -> &Damage {
+        &self.files.caches.damage
+    }
+
+    /// Runs `operation` unless the engine is poisoned, and poisons the engine if it fails fatally.
     fn checked<T>(&self, operation: impl FnOnce() -> Result<T>) -> Result<T> {
         self.poison.check()?;
-        operation().map_err(|error| self.poison.set(error))
+        operation().map_err(|error| match error {
+            Error::DiskFull { .. } => error,
+            Error::CorruptData { .. } if self.has_slices() => {
+                self.compactor.notify();
+                error
+            }
+            // Without slices, the engine cannot replace or avoid a part of an SST.
+            Error::CorruptData { path, detail } => self.poison.set(Error::Corrupt { path, detail }),
+            error => self.poison.set(error),
+        })
+    }
+
+    /// Runs a flush or a bulk load, and deletes its SSTs if they do not all fit on the disk.
+    fn checked_write(&self, write: impl FnOnce() -> Result<()>) -> Result<()> {
+        let written = self.checked(write);
+        if let Err(Error::DiskFull { .. }) = written {
+            self.space.was_full.store(true, Ordering::Relaxed);
+            while self.delete_replaced_files() {}
+            self.compactor.set_load(Load::Quiet);
+        }
+        written
     }
 
     /// Writes a drained batch to SSTs and commits them together with its range deletions.
@@ -125,6 +160,7 @@ impl Core {
 
     fn write_batch(&self, batch: WriteBatch, deletion_seqno: u64, seqno: u64) -> Result<()> {
         let sst_bytes = 2 * self.files.options.sst_bytes;
+        let mut allowance = self.space.admit_flush(&batch);
         let mut ops = batch.into_ops().into_iter().peekable();
         let mut changes = Vec::new();
         for cf in ColumnFamily::ALL {
@@ -136,10 +172,11 @@ impl Core {
 
             let entries =
                 std::iter::from_fn(|| ops.next_if(|op| op.cf() == cf)).map(|op| match op {
-                    Op::Put(_, key, value) => Ok(put_entry(key, value, seqno)),
-                    Op::Delete(_, key) => Ok(Entry::new_tombstone(key, seqno)),
+                    Op::Put(_, key, value) => put_entry(key, value, seqno),
+                    Op::Delete(_, key) => Entry::new_tombstone(key, seqno),
                     Op::DeleteRange(..) => panic!("range deletions must precede point writes"),
                 });
+            let entries = entries.map(|entry| allowance.admit(&self.space, entry));
             let slices = write_tables(&self.files, Output::upper(cf, sst_bytes), entries)?;
             changes.push((cf, deleted, slices));
         }
@@ -161,13 +198,15 @@ impl Core {
     }
 
     /// Writes sorted pairs to SSTs and commits them.
-    fn ingest(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+    fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         self.compactor.set_load(Load::Busy);
         self.wait_for_compactions()?;
 
         let output = Output { cf, sst_bytes: self.files.options.sst_bytes, is_bottom: true };
         self.files.with_sequence(|seqno| {
-            let entries = pairs.map(|(key, value)| Ok(put_entry(key, value, seqno)));
+            let mut allowance = Allowance::new(Purpose::NewData);
+            let entries = pairs
+                .map(|(key, value)| allowance.admit(&self.space, put_entry(key, value, seqno)));
             let slices = write_tables(&self.files, output, entries)?;
             self.commit(|version, conflicts| {
                 self.add_tables(&mut version[cf as usize], &mut conflicts[cf as usize], slices)
@@ -237,7 +276,7 @@ impl Engine for Lsm {
     /// Durably applies a batch. The operations must be sorted by column family. Within a column
     /// family, the range deletions must come first, followed by distinct keys in ascending order.
     fn write(&self, batch: WriteBatch) -> Result<()> {
-        self.core.checked(|| if batch.is_empty() { Ok(()) } else { self.core.flush(batch) })
+        self.core.checked_write(|| if batch.is_empty() { Ok(()) } else { self.core.flush(batch) })
     }
 
     fn sync(&self) -> Result<()> {
@@ -256,7 +295,39 @@ impl Engine for Lsm {
     }
 
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
-        self.core.checked(|| self.core.ingest(cf, pairs))
+        self.core.checked_write(|| self.core.load(cf, pairs))
+    }
+
+    fn stage(&self, name: &str) -> Result<Option<Box<dyn Stager>>> {
+        self.core.poison.check()?;
+        if self.core.files.format() < Format::Compressed {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(StageWriter::new(self.core.clone(), name)?)))
+    }
+
+    fn staged(&self) -> Vec<String> {
+        self.core.stages.lock().keys().cloned().collect()
+    }
+
+    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        self.core.ingest(name, ranges)
+    }
+
+    fn unstage(&self, name: &str) -> Result<()> {
+        self.core.checked(|| self.core.unstage(name))
+    }
+
+    /// Does nothing in rollback mode, where finding damage would only stop the store.
+    fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
+        if !self.core.has_slices() {
+            return Ok(Scrubbed { bytes: 0, is_pass_complete: true });
+        }
+        self.core.checked(|| self.core.scrub(bytes_max))
+    }
+
+    fn survives_full_disk(&self) -> bool {
+        true
     }
 
     /// Deletes the replaced SSTs that no snapshot reads. There is no memtable to flush.

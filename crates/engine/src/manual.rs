@@ -10,6 +10,9 @@ use crate::{
 
 /// The write buffer and the LSM tree, with a caller that runs their background work in steps. A
 /// write that would stall runs that work itself. Dropping the engine does no I/O, like a kill.
+///
+/// No call waits for disk space. On a full disk, a write exceeds the buffer's capacity, so the
+/// caller should check [`Engine::would_block`]. A sync fails with `DiskFull`, and can be repeated.
 #[derive(Debug)]
 pub struct ManualEngine {
     buffer: Arc<WriteBuffer>,

@@ -12,6 +12,8 @@
 //!
 //! The engine is deterministic. It has no threads, clocks or randomness of its own.
 
+mod corruption;
+
 use std::{
     fmt, io,
     path::PathBuf,
@@ -25,13 +27,17 @@ use arc_swap::ArcSwap;
 use runtime::Rng;
 use types::{Bytes, KeyRange};
 
+use self::corruption::Corruption;
 use crate::{
-    ColumnFamily, Engine, Error, Iter, Op, Progress, Result, Snapshot, Statistics, WriteBatch,
+    ColumnFamily, Direction, Engine, Error, Iter, Op, Progress, Result, Snapshot, Statistics,
+    WriteBatch,
     batch::owned,
     cf_trees::CfTrees,
     newest,
     poison::Poison,
+    ranges,
     row_cache::RowCache,
+    successor,
     tree::{Cursor, Entry},
 };
 
@@ -68,6 +74,7 @@ struct Shared {
 #[derive(Default)]
 struct Writer {
     trees: CfTrees<Bytes>,
+    corruption: Corruption,
     /// The sequence number of the last applied batch. A snapshot carries the sequence number of the
     /// last batch that it includes.
     number: u64,
@@ -81,6 +88,8 @@ struct Writer {
 struct Journal {
     /// The data as of the last sync.
     synced: CfTrees<Bytes>,
+    /// The unreadable ranges of `synced`.
+    corruption: Corruption,
     /// The batches written since the last sync, in order.
     unsynced: Vec<WriteBatch>,
 }
@@ -88,6 +97,7 @@ struct Journal {
 /// A snapshot of a memory engine.
 struct MemorySnapshot {
     trees: CfTrees<Bytes>,
+    corruption: Corruption,
     number: u64,
     shared: Arc<Shared>,
 }
@@ -95,6 +105,9 @@ struct MemorySnapshot {
 /// An iterator over a snapshot's immutable tree.
 struct MemoryIter {
     cursor: Cursor<Bytes>,
+    cf: ColumnFamily,
+    range: KeyRange,
+    corruption: Corruption,
     shared: Arc<Shared>,
 }
 
@@ -114,7 +127,7 @@ impl MemoryEngine {
     /// Creates an empty engine that can simulate crashes. The engine keeps a journal of the batches
     /// written since the last sync.
     pub fn with_journal() -> MemoryEngine {
-        MemoryEngine::restarted(CfTrees::default())
+        MemoryEngine::restarted(CfTrees::default(), Corruption::default())
     }
 
     /// Simulates a crash and returns the recovered engine, leaving `self` unchanged. The recovered
@@ -128,10 +141,12 @@ impl MemoryEngine {
         let Some(journal) = &writer.journal else { return MemoryEngine::new() };
         let surviving = rng.range(0..=journal.unsynced.len() as u64) as usize;
         let mut trees = journal.synced.clone();
+        let mut corruption = journal.corruption.clone();
         for batch in &journal.unsynced[..surviving] {
             apply(&mut trees, batch);
+            corruption.apply(batch);
         }
-        MemoryEngine::restarted(trees)
+        MemoryEngine::restarted(trees, corruption)
     }
 
     /// Returns the number of batches that a crash could lose.
@@ -155,16 +170,35 @@ impl MemoryEngine {
         self.shared.corrupt_read.store(true, Ordering::Relaxed);
     }
 
-    fn restarted(trees: CfTrees<Bytes>) -> MemoryEngine {
-        let journal = Journal { synced: trees.clone(), unsynced: Vec::new() };
+    /// Makes `range` unreadable in each data column family until a range deletion covers it there.
+    /// [`Engine::corrupt_ranges`] reports it at once. The corruption survives a crash, and does not
+    /// affect existing snapshots.
+    pub fn corrupt(&self, range: &KeyRange) {
+        let mut writer = self.shared.writer();
+        writer.corruption.add(range);
+        if let Some(journal) = &mut writer.journal {
+            journal.corruption.add(range);
+        }
+        self.publish(&writer);
+    }
+
+    fn restarted(trees: CfTrees<Bytes>, corruption: Corruption) -> MemoryEngine {
+        let journal = Journal { synced: trees.clone(), corruption, unsynced: Vec::new() };
         // Enable the row cache so that crash tests exercise it too.
         MemoryEngine::from_trees(trees, Some(journal), RowCache::new(TEST_ROW_CACHE_BYTES))
     }
 
     fn from_trees(trees: CfTrees<Bytes>, journal: Option<Journal>, rows: RowCache) -> MemoryEngine {
-        let writer = Writer { trees: trees.clone(), journal, ..Writer::default() };
+        let corruption =
+            journal.as_ref().map(|journal| journal.corruption.clone()).unwrap_or_default();
+        let writer = Writer {
+            trees: trees.clone(),
+            corruption: corruption.clone(),
+            journal,
+            ..Writer::default()
+        };
         let shared = Arc::new(Shared { writer: Mutex::new(writer), rows, ..Shared::default() });
-        let snapshot = MemorySnapshot { trees, number: 0, shared: shared.clone() };
+        let snapshot = MemorySnapshot { trees, corruption, number: 0, shared: shared.clone() };
         MemoryEngine { shared, published: Arc::new(ArcSwap::from_pointee(snapshot)) }
     }
 
@@ -174,6 +208,7 @@ impl MemoryEngine {
         let number = *number;
         self.published.store(Arc::new(MemorySnapshot {
             trees,
+            corruption: writer.corruption.clone(),
             number,
             shared: self.shared.clone(),
         }));
@@ -190,6 +225,7 @@ impl MemoryEngine {
         self.shared.batch_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
 
         apply(&mut writer.trees, &batch);
+        writer.corruption.apply(&batch);
         writer.number += 1;
         for op in batch.ops() {
             match op {
@@ -212,7 +248,11 @@ impl MemoryEngine {
     /// Makes all batches durable.
     fn persist(&self, writer: &mut Writer) {
         if let Some(journal) = &mut writer.journal {
-            *journal = Journal { synced: writer.trees.clone(), unsynced: Vec::new() };
+            *journal = Journal {
+                synced: writer.trees.clone(),
+                corruption: writer.corruption.clone(),
+                unsynced: Vec::new(),
+            };
         }
         self.shared.durable.store(writer.number, Ordering::Release);
     }
@@ -276,12 +316,19 @@ impl Engine for MemoryEngine {
                 batch.delete(cf, position.entry().key.clone());
                 at = position.next(tree).filter(|next| range.contains(&next.entry().key));
             }
+            if batch.is_empty() && ranges::overlap(writer.corruption.of(cf), range) {
+                batch.delete_range(cf, range.clone());
+            }
             if batch.is_empty() {
                 return Ok(());
             }
             self.apply(&mut writer, batch)?;
             self.publish(&writer);
         }
+    }
+
+    fn corrupt_ranges(&self) -> Vec<KeyRange> {
+        self.published.load().corruption.ranges()
     }
 
     fn flush(&self) -> Result<()> {
@@ -333,6 +380,7 @@ impl Engine for MemoryEngine {
 impl Snapshot for MemorySnapshot {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.shared.check_read()?;
+        self.corruption.check(cf, || KeyRange::new(key.to_vec(), successor(key)))?;
         if let Some(cached) = self.shared.rows.get(cf, key, self.number) {
             return Ok(cached);
         }
@@ -343,12 +391,14 @@ impl Snapshot for MemorySnapshot {
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         self.shared.check_read()?;
+        self.corruption.check(ColumnFamily::Write, || newest::range(key))?;
         let find = || newest::find(key, |cf, range| self.iter(cf, range));
         self.shared.rows.newest_or(key, self.number, find)
     }
 
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
         self.shared.check_read()?;
+        self.corruption.check(ColumnFamily::Default, || newest::range(key))?;
         let find = || {
             let stored = newest::versioned(key, value_version);
             Ok(self.trees[ColumnFamily::Default].get(&stored).cloned())
@@ -359,7 +409,13 @@ impl Snapshot for MemorySnapshot {
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.shared.check_read()?;
         let cursor = Cursor::new(&self.trees[cf], range);
-        Ok(Box::new(MemoryIter { cursor, shared: self.shared.clone() }))
+        Ok(Box::new(MemoryIter {
+            cursor,
+            cf,
+            range: range.clone(),
+            corruption: self.corruption.clone(),
+            shared: self.shared.clone(),
+        }))
     }
 }
 
@@ -370,10 +426,32 @@ impl fmt::Debug for MemorySnapshot {
 }
 
 impl MemoryIter {
-    fn step(&mut self, step: impl FnOnce(&mut Cursor<Bytes>)) -> Result<bool> {
+    /// Moves the cursor with `step`, which starts at the key `from` or at one end of the range.
+    fn step(
+        &mut self,
+        direction: Direction,
+        from: Option<&[u8]>,
+        step: impl FnOnce(&mut Cursor<Bytes>),
+    ) -> Result<bool> {
         self.shared.check_read().inspect_err(|_| self.cursor.invalidate())?;
         step(&mut self.cursor);
+
+        let checked = self.corruption.check(self.cf, || {
+            let to = self.cursor.entry().map(|entry| &entry.key[..]);
+            let (first, last) =
+                if direction == Direction::Forward { (from, to) } else { (to, from) };
+            let end = last.map(successor).unwrap_or_default();
+            KeyRange::new(first.unwrap_or_default().to_vec(), end).intersect(&self.range)
+        });
+        checked.inspect_err(|_| self.cursor.invalidate())?;
         Ok(self.valid())
+    }
+
+    /// Moves the cursor from its current key.
+    fn advance(&mut self, direction: Direction, step: fn(&mut Cursor<Bytes>)) -> Result<bool> {
+        let needs_key = self.valid() && !self.corruption.of(self.cf).is_empty();
+        let from = needs_key.then(|| self.key_bytes());
+        self.step(direction, from.as_deref(), step)
     }
 
     fn current(&self) -> &Entry<Bytes> {
@@ -383,27 +461,27 @@ impl MemoryIter {
 
 impl Iter for MemoryIter {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        self.step(|cursor| cursor.seek(key))
+        self.step(Direction::Forward, Some(key), |cursor| cursor.seek(key))
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
-        self.step(|cursor| cursor.seek_for_prev(key))
+        self.step(Direction::Backward, Some(key), |cursor| cursor.seek_for_prev(key))
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {
-        self.step(Cursor::seek_to_first)
+        self.step(Direction::Forward, None, Cursor::seek_to_first)
     }
 
     fn seek_to_last(&mut self) -> Result<bool> {
-        self.step(Cursor::seek_to_last)
+        self.step(Direction::Backward, None, Cursor::seek_to_last)
     }
 
     fn next(&mut self) -> Result<bool> {
-        self.step(Cursor::next)
+        self.advance(Direction::Forward, Cursor::next)
     }
 
     fn prev(&mut self) -> Result<bool> {
-        self.step(Cursor::prev)
+        self.advance(Direction::Backward, Cursor::prev)
     }
 
     fn valid(&self) -> bool {
@@ -525,6 +603,31 @@ mod tests {
         remaining.sort_unstable();
         remaining.dedup();
         assert_eq!(remaining, [0, DELETE_RANGE_KEYS, DELETE_RANGE_KEYS * 2, total]);
+    }
+
+    #[test]
+    fn corrupt_range_is_unreadable_until_it_is_deleted() {
+        let engine = MemoryEngine::with_journal();
+        for key in ["a", "c", "e"] {
+            put(&engine, key, "1");
+        }
+        engine.sync().unwrap();
+        let range = KeyRange::new("b", "d");
+        engine.corrupt(&range);
+
+        let engine = engine.crash(&mut Rng::new(1));
+        let snapshot = engine.snapshot().unwrap();
+        assert!(snapshot.get(ColumnFamily::Default, b"c").unwrap_err().is_corrupt_data());
+        let mut iter = snapshot.iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
+        assert!(iter.seek_to_first().unwrap() && iter.next().is_err());
+        assert!(iter.seek(b"d").unwrap() && iter.prev().is_err());
+        assert_eq!(engine.corrupt_ranges(), std::slice::from_ref(&range));
+
+        for cf in ColumnFamily::ALL {
+            engine.delete_range(cf, &range).unwrap();
+        }
+        assert_eq!(engine.corrupt_ranges(), []);
+        assert_eq!(keys(&engine), ["a", "e"]);
     }
 
     #[test]

@@ -21,6 +21,7 @@ mod deleted;
 mod drain;
 mod layer;
 mod lock_iter;
+mod throttle;
 mod window;
 
 use std::{
@@ -41,12 +42,13 @@ use types::{Bytes, KeyRange};
 use self::{
     backing::{BackingSnapshot, LockKeys},
     change::{Change, LOCK_CF},
+    drain::{Frozen, unless_disk_full},
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, Poison, Progress, Result, Snapshot,
-    Stalls, Statistics, WriteBatch, batch::owned, load, open::Environment, row_cache::RowCache,
-    tree::Tree,
+    ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, Poison, Progress, Result, Scrubbed,
+    Snapshot, Stager, Stalls, Statistics, WriteBatch, batch::owned, error::or_if_corrupt, load,
+    open::Environment, ranges, row_cache::RowCache, tree::Tree,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -137,9 +139,13 @@ impl Shared {
 /// State protected by the writer lock.
 struct Writer {
     newest: Layer,
-    /// The buffered changes that are currently being written to the backing engine, if any, and the
-    /// sequence number of their last batch.
-    draining: Option<(Arc<Layer>, u64)>,
+    draining: Option<Frozen>,
+    /// The time of the next drain, if the last one has found the disk full.
+    retry_at: Option<Duration>,
+    /// Whether callers wait while the disk is full.
+    waits_for_space: bool,
+    /// The delay that earlier writes have earned but not served.
+    delay: Duration,
     /// The time of the next check for an idle flush, and the last batch when it was scheduled.
     idle_check: Option<(Duration, u64)>,
     /// Incremented whenever a drain or bulk load changes the contents of `newest.base`, the
@@ -166,10 +172,15 @@ impl Writer {
         self.unflushed >= IDLE_FLUSH_BYTES_MIN || self.has_deletions
     }
 
+    /// Returns the capacity that the new and the frozen changes use.
+    fn undrained_bytes(&self) -> usize {
+        self.bytes + self.draining.as_ref().map_or(0, |frozen| frozen.bytes)
+    }
+
     /// Returns the size of the keys and values not yet written to the backing engine.
     fn buffered_bytes(&self) -> u64 {
         self.newest.changes.bytes()
-            + self.draining.as_ref().map_or(0, |(layer, _)| layer.changes.bytes())
+            + self.draining.as_ref().map_or(0, |frozen| frozen.layer.changes.bytes())
     }
 }
 
@@ -199,6 +210,9 @@ impl WriteBuffer {
         let writer = Writer {
             newest,
             draining: None,
+            retry_at: None,
+            waits_for_space: env.has_threads,
+            delay: Duration::ZERO,
             idle_check: None,
             generation: 0,
             bytes: 0,
@@ -294,40 +308,9 @@ impl Core {
         Ok(self.lock_keys.lock().expect("drain lock poisoned"))
     }
 
-    /// Returns true if the write buffer is full, so that writes must stall. The buffer normally
-    /// holds up to twice `limit` bytes. While a drain is in progress, the changes being drained are
-    /// assumed to take up half of that capacity.
-    fn is_full(&self, writer: &Writer) -> bool {
-        let capacity = if writer.draining.is_some() { self.limit } else { 2 * self.limit };
-        writer.bytes >= capacity
-    }
-
-    /// Blocks until the write buffer has room for another write, and returns the writer lock. Any
-    /// time spent waiting is recorded as a write stall.
-    fn wait_for_capacity(&self) -> Result<MutexGuard<'_, Writer>> {
-        let mut writer = self.writer();
-        if !self.is_full(&writer) {
-            return Ok(writer);
-        }
-
-        let clock = &self.env.clock;
-        let started_at = clock.monotonic();
-        writer.stalls.count += 1;
-        while self.is_full(&writer) {
-            self.check_poison()?;
-            if self.env.has_threads {
-                writer = self.shared.condvar.wait(writer).expect("writer lock poisoned");
-            } else {
-                drop(writer);
-                self.drain()?;
-                writer = self.writer();
-            }
-        }
-
-        let waited = clock.monotonic().saturating_sub(started_at);
-        writer.stalls.total += waited;
-        writer.stalls.longest = waited.max(writer.stalls.longest);
-        Ok(writer)
+    /// Returns true if a batch of this size is written through to the backing engine.
+    fn is_oversized(&self, bytes: usize) -> bool {
+        bytes > WRITE_THROUGH_BYTES.max(2 * self.limit)
     }
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
@@ -339,14 +322,14 @@ impl Core {
 
         let count = batch.len();
         let bytes = batch.bytes();
+        let charged = bytes + count * CHANGE_OVERHEAD;
         let (generation, mut in_base_flags) = self.find_locks_in_base(&batch)?;
-        let mut writer = self.wait_for_capacity()?;
+        let mut writer = self.wait_for_capacity(&batch, charged)?;
         if count > LARGE_BATCH_OPS || matches!(batch.ops(), [Op::DeleteRange(..)]) {
             self.publish(&writer);
         }
 
         writer.number += 1;
-        let charged = bytes + count * CHANGE_OVERHEAD;
         writer.bytes += charged;
         let wanted_flush = writer.wants_flush();
         writer.unflushed += charged;
@@ -371,8 +354,8 @@ impl Core {
 
         self.batches.fetch_add(1, Ordering::Relaxed);
         self.batch_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        if charged > WRITE_THROUGH_BYTES.max(2 * self.limit) {
-            self.drain()?;
+        if self.is_oversized(charged) {
+            unless_disk_full(self.drain())?;
         }
         Ok(())
     }
@@ -433,45 +416,54 @@ impl Core {
             let writer = self.writer();
             (writer.generation, writer.newest.base.clone())
         };
-        let in_base_flags = puts.map(|key| Ok(base.get(LOCK_CF, key)?.is_some()));
+        let in_base_flags =
+            puts.map(|key| or_if_corrupt(base.get(LOCK_CF, key).map(|lock| lock.is_some()), true));
         Ok((generation, in_base_flags.collect::<Result<_>>()?))
     }
 
     /// Bulk-loads pairs directly into the backing engine.
-    fn ingest(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
+    fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         // Drain the buffer first, because an older buffered deletion would hide a loaded pair.
-        self.drain()?;
+        self.wait_for_space(|| self.drain())?;
         self.engine.load(cf, pairs)?;
-        self.reload_backing(cf == LOCK_CF, |writer| {
-            writer.generation += 1;
-            writer.number += 1;
-            self.rows.clear(writer.number);
-            self.last_written.store(writer.number, Ordering::Release);
-        })
+        self.reload_backing(&mut *self.lock_keys()?, &[cf])
+    }
+
+    /// Replaces `ranges` with a stage of the backing engine.
+    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        // Drain the buffer first, because older buffered changes would hide the stage. Keep the
+        // drain lock, or a later drain could publish the stage along with stale cached rows.
+        let mut lock_keys = self.lock_keys()?;
+        self.freeze(&mut lock_keys)?;
+        self.write_frozen(&mut lock_keys)?;
+        self.engine.ingest(name, ranges)?;
+        self.reload_backing(&mut lock_keys, &ColumnFamily::ALL)
     }
 
     /// Takes a new snapshot of the backing engine and drops the old one, so that the backing engine
     /// can delete replaced SSTs.
     fn refresh_backing(&self) -> Result<()> {
-        self.reload_backing(false, |_| ())
+        self.reload_backing(&mut *self.lock_keys()?, &[])
     }
 
-    /// Replaces the write buffer's snapshot of the backing engine with a new one. Then calls
-    /// `update` on the writer state, and publishes a new snapshot of the write buffer to readers.
-    /// `has_new_locks` must be true if locks were written to the backing engine without a drain.
-    fn reload_backing(&self, has_new_locks: bool, update: impl FnOnce(&mut Writer)) -> Result<()> {
-        // Hold the `lock_keys` mutex throughout, to exclude concurrent drains. A drain also
-        // replaces the backing engine snapshot, so without the mutex an older snapshot could
-        // overwrite a newer one.
-        let mut lock_keys = self.lock_keys()?;
-        self.write_frozen(&mut lock_keys)?;
+    /// Replaces the write buffer's snapshot of the backing engine, and publishes the result.
+    /// `changed` lists the column families that were written without a drain. The drain lock keeps
+    /// an older snapshot from overwriting a newer one.
+    fn reload_backing(&self, lock_keys: &mut LockKeys, changed: &[ColumnFamily]) -> Result<()> {
+        unless_disk_full(self.write_frozen(lock_keys).map(drop))?;
         let snapshot = self.engine.snapshot()?;
-        if has_new_locks || !lock_keys.is_enabled() {
+        if changed.contains(&LOCK_CF) || !lock_keys.is_enabled() {
             *lock_keys = LockKeys::build(&*snapshot)?;
         }
+
         let mut writer = self.writer();
         writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
-        update(&mut writer);
+        if !changed.is_empty() {
+            writer.generation += 1;
+            writer.number += 1;
+            self.rows.clear(writer.number);
+            self.last_written.store(writer.number, Ordering::Release);
+        }
         self.publish(&writer);
         Ok(())
     }
@@ -505,13 +497,18 @@ fn holds_values(cf: ColumnFamily) -> bool {
     matches!(cf, ColumnFamily::Default | ColumnFamily::Write)
 }
 
-/// Returns a batch that deletes each key in `range`, or `None` if the range is not small.
+/// Returns a batch that deletes each key in `range`, or `None` if the range is large or corrupt.
 fn delete_each(
     view: &View,
     cf: ColumnFamily,
     range: &KeyRange,
     keys_max: usize,
 ) -> Result<Option<WriteBatch>> {
+    // The caches may still hold a block that is corrupt on disk.
+    if ranges::overlap(&view.layer.corrupt_ranges(cf), range) {
+        return Ok(None);
+    }
+
     let mut iter = view.iter_bounded(cf, range)?;
     let mut batch = WriteBatch::new();
     let mut bytes = 0;
@@ -520,7 +517,7 @@ fn delete_each(
         match moved {
             Ok(true) => bytes += iter.key().len() + iter.value().len(),
             Ok(false) => return Ok(Some(batch)),
-            Err(Error::Interrupted) => return Ok(None),
+            Err(Error::Interrupted | Error::CorruptData { .. }) => return Ok(None),
             Err(error) => return Err(error),
         }
         if batch.len() == keys_max || bytes > SMALL_RANGE_BYTES {
@@ -541,8 +538,17 @@ impl Engine for WriteBuffer {
         self.core.write(batch)
     }
 
+    fn would_block(&self, bytes: usize) -> bool {
+        self.core.would_block(bytes)
+    }
+
+    fn stop_waiting(&self) {
+        self.core.writer().waits_for_space = false;
+        self.core.shared.condvar.notify_all();
+    }
+
     fn sync(&self) -> Result<()> {
-        self.core.persist(|engine| engine.sync())
+        self.core.wait_for_space(|| self.core.persist(|engine| engine.sync()))
     }
 
     fn progress(&self) -> Progress {
@@ -567,11 +573,38 @@ impl Engine for WriteBuffer {
 
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         let bytes_min = load::INGEST_BYTES_MIN.min(2 * self.core.limit);
-        load::write_or_ingest(self, cf, pairs, bytes_min, |pairs| self.core.ingest(cf, pairs))
+        load::write_or_ingest(self, cf, pairs, bytes_min, |pairs| self.core.load(cf, pairs))
+    }
+
+    fn stage(&self, name: &str) -> Result<Option<Box<dyn Stager>>> {
+        self.core.engine.stage(name)
+    }
+
+    fn staged(&self) -> Vec<String> {
+        self.core.engine.staged()
+    }
+
+    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        self.core.wait_for_space(|| self.core.ingest(name, ranges))
+    }
+
+    fn unstage(&self, name: &str) -> Result<()> {
+        self.core.engine.unstage(name)
+    }
+
+    fn corrupt_ranges(&self) -> Vec<KeyRange> {
+        let writer = self.core.writer();
+        let corrupt = ColumnFamily::ALL.map(|cf| writer.newest.corrupt_ranges(cf));
+        drop(writer);
+        ranges::union(corrupt.concat())
+    }
+
+    fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
+        self.core.engine.scrub(bytes_max)
     }
 
     fn flush(&self) -> Result<()> {
-        self.core.flush()
+        self.core.wait_for_space(|| self.core.flush())
     }
 
     fn compact(&self) -> Result<()> {
@@ -587,7 +620,7 @@ impl Engine for WriteBuffer {
             let writer = self.core.writer();
             (
                 writer.newest.changes[cf].clone(),
-                writer.draining.as_ref().map(|(layer, _)| layer.changes[cf].clone()),
+                writer.draining.as_ref().map(|frozen| frozen.layer.changes[cf].clone()),
             )
         };
         let bytes = |tree: &Tree<_>| {
@@ -598,17 +631,22 @@ impl Engine for WriteBuffer {
     }
 
     fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
-        self.core.drain()?;
+        unless_disk_full(self.core.drain())?;
         self.core.engine.middle_key(cf, range)
     }
 
     fn headroom(&self) -> u64 {
         // Count buffered data twice, because RocksDB writes it to its WAL and then to SSTs.
-        2 * self.core.writer().buffered_bytes() + self.core.engine.headroom()
+        let buffered = self.core.writer().buffered_bytes();
+        2 * buffered + self.core.engine.headroom()
     }
 
     fn has_space_to_flush(&self) -> bool {
-        self.core.has_space_to_flush(&self.core.writer())
+        self.core.has_space_to_flush()
+    }
+
+    fn survives_full_disk(&self) -> bool {
+        self.core.engine.survives_full_disk()
     }
 
     fn reclaim_space(&self) {
@@ -616,7 +654,7 @@ impl Engine for WriteBuffer {
     }
 
     fn finalize_upgrade(&self, format: Format) -> Result<()> {
-        self.core.engine.finalize_upgrade(format)?;
+        self.core.wait_for_space(|| self.core.engine.finalize_upgrade(format))?;
         // Only a new snapshot has the features of the new format.
         self.core.refresh_backing()
     }

@@ -8,7 +8,7 @@ use runtime::{File, Fs};
 use rustc_hash::FxBuildHasher;
 use types::Bytes;
 
-use super::{legacy, summary::Summary};
+use super::{damage::Damage, legacy, summary::Summary};
 use crate::{CacheStatistics, Options, Result};
 
 /// The memory that a cached item needs besides its contents.
@@ -38,6 +38,7 @@ pub(super) struct Caches {
     pub(super) summaries: Cache<Arc<Summary>>,
     pub(super) descriptors: Descriptors,
     pub(super) legacy: ArcSwap<legacy::Readers>,
+    pub(super) damage: Damage,
     total: Budget,
 }
 
@@ -73,6 +74,7 @@ impl Caches {
             summaries: Cache::new(summary_bytes.max(SUMMARY_BYTES_MIN), ITEM_BYTES),
             descriptors: Descriptors { fs, open: Cache::new(total.open_files, 1) },
             legacy: ArcSwap::from_pointee(legacy::Readers::new(Budget::default())),
+            damage: Damage::default(),
             total,
         }
     }
@@ -211,7 +213,9 @@ impl Descriptors {
 
     /// Deletes a file that no manifest lists. If this fails, the next open deletes the file.
     pub(super) fn remove_unused(&self, path: &Path) {
-        if let Err(error) = self.fs.remove(path) {
+        if let Err(error) = self.fs.remove(path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
             tracing::warn!(path = %path.display(), %error, "cannot delete unused engine file");
         }
     }

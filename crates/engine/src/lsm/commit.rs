@@ -19,13 +19,17 @@ use super::{
     Core, Version,
     caches::Caches,
     compactor::Compactor,
+    damage::Hole,
     files::Files,
     manifest::{CfManifest, Manifest, ManifestFile},
     merge,
     planner::temporary_bytes,
     run::{Run, Slice},
     runs::Runs,
-    table::Entry,
+    scrub::Position,
+    space::{Purpose, Space},
+    stage::open_stages,
+    table::{Entry, Table},
     writer::{Output, write_tables},
 };
 use crate::{
@@ -35,8 +39,15 @@ use crate::{
 /// The file that a process locks while it has the engine open.
 const LOCK_FILE: &str = "engine.lock";
 
+/// A failed write of fjall's manifests cannot be undone, so it only starts with this much space.
+const FJALL_MANIFEST_BYTES: u64 = 1 << 20;
+
+/// The SSTs that a starting engine has added so far. Several slices and stages can share one.
+pub(super) type OpenTables = PerCf<HashMap<u64, Arc<Table>>>;
+
 /// For each column family with a running compaction step, the key ranges that other commits have
-/// deleted or added to the bottom run since the step started. The step must leave them unchanged.
+/// deleted or added to the bottom run since the step started, and the holes that the step skips.
+/// The step must leave them unchanged.
 pub(super) type Conflicts = PerCf<Option<Vec<KeyRange>>>;
 
 /// State protected by the commit lock.
@@ -99,10 +110,9 @@ impl Core {
         };
 
         let files = Files::new(caches, dir, &manifest, &Options { format, ..*options });
-        let mut version = ColumnFamily::ALL.map(|_| Runs::new(Vec::new()));
-        for cf in ColumnFamily::ALL {
-            version[cf as usize] = open_runs(&files, cf, &manifest.0[cf as usize])?;
-        }
+        let mut tables = OpenTables::default();
+        let version = open_version(&files, &manifest, &mut tables)?;
+        let stages = open_stages(dir, &files, &mut tables)?;
         files.reconcile()?;
         file.delete_unused_checkpoints()?;
 
@@ -118,12 +128,19 @@ impl Core {
                 conflicts: PerCf::default(),
             }),
             compactor: Compactor::new(env, options),
+            space: Space::new(env.fs.clone(), dir),
+            stages: types::sync::Mutex::new(stages),
+            scrub_position: types::sync::Mutex::new(Position::START),
             poison: Poison::default(),
             tables: ArcSwap::default(),
             headroom: AtomicU64::new(0),
             _lock: lock,
         };
         core.publish(version);
+        if core.has_slices() {
+            core.resume_scrub();
+            core.space.restore_ballast();
+        }
         Ok(core)
     }
 
@@ -132,7 +149,7 @@ impl Core {
     }
 
     /// Applies `edit` to a copy of the current version, makes the result durable and publishes it.
-    /// A failure to write the manifest poisons the engine.
+    /// After `DiskFull`, nothing has changed. Other failures to write the manifest poison the engine.
     pub(super) fn commit(
         &self,
         edit: impl FnOnce(&mut Version, &mut Conflicts) -> Result<()>,
@@ -152,16 +169,35 @@ impl Core {
             self.unlink_tables_outside(&version);
         }
         let manifest = committer.manifest_of(&version);
-        let written = match &mut committer.fjall {
-            Some(fjall) => fjall.write(&manifest),
-            None => committer.manifest.write(&manifest, self.files.format()),
-        };
-        // The manifest may be on disk despite the error. Poison the engine while `version` still
+
+        // The manifest may be on disk despite an error. Poison the engine while `version` still
         // refers to the new SSTs, so that they are not deleted.
-        written.map_err(|error| self.poison.set(error))?;
+        if let Some(fjall) = &mut committer.fjall {
+            self.space.check(Purpose::Deletion, FJALL_MANIFEST_BYTES)?;
+            fjall.write(&manifest).map_err(|error| self.poison.set(error))?;
+        } else {
+            self.checked(|| committer.manifest.write(&manifest, self.files.format()))?;
+        }
 
         self.publish(version);
         Ok(())
+    }
+
+    /// Verifies the manifest and its checkpoint, and rewrites them from memory if they are damaged.
+    pub(super) fn scrub_manifest(&self) -> Result<()> {
+        let mut committer = self.committer();
+        let mut reader =
+            ManifestFile::new(self.files.caches.clone(), &self.dir, &self.files.options);
+        let error = match reader.read() {
+            Ok(Some(_)) => return Ok(()),
+            Ok(None) => "the file is missing".to_owned(),
+            Err(error @ Error::Corrupt { .. }) => error.to_string(),
+            Err(error) => return Err(error),
+        };
+
+        tracing::error!(%error, "cannot read the engine's manifest, rewriting it");
+        let manifest = committer.manifest_of(&self.version());
+        self.checked(|| committer.manifest.rewrite(&manifest, self.files.format()))
     }
 
     /// Deletes the current SSTs that `version` lacks. Only a mutant does this.
@@ -255,9 +291,10 @@ impl Core {
     }
 
     /// Starts recording conflicts for a compaction step in `cf`. Returns the version to compact.
-    pub(super) fn begin_step(&self, cf: ColumnFamily) -> Arc<Version> {
+    pub(super) fn begin_step(&self, cf: ColumnFamily, holes: &[Hole]) -> Arc<Version> {
         let mut committer = self.committer();
-        committer.conflicts[cf as usize] = Some(Vec::new());
+        committer.conflicts[cf as usize] =
+            Some(holes.iter().map(|hole| hole.range.clone()).collect());
         self.version()
     }
 
@@ -267,7 +304,11 @@ impl Core {
 
     /// Deletes some of the replaced SSTs that nothing reads. Returns true if there were any.
     pub(super) fn delete_replaced_files(&self) -> bool {
-        self.files.delete_unused(|| self.poison.check().is_ok())
+        let has_deleted = self.files.delete_unused(|| self.poison.check().is_ok());
+        if has_deleted && self.has_slices() {
+            self.space.restore_ballast();
+        }
+        has_deleted
     }
 
     /// Returns true if some SSTs are not part of the current version.
@@ -287,7 +328,7 @@ impl Core {
         self.poison.check()?;
         let version = Version::clone(&self.current.load());
         let manifest = committer.manifest_of(&version);
-        committer.manifest.write(&manifest, format).map_err(|error| self.poison.set(error))?;
+        self.checked(|| committer.manifest.write(&manifest, format))?;
         self.files.set_format(format);
         self.publish(version);
 
@@ -299,13 +340,30 @@ impl Core {
     }
 }
 
-fn open_runs(files: &Files, cf: ColumnFamily, manifest: &CfManifest) -> Result<Runs> {
-    let mut tables = HashMap::new();
+/// Returns the runs that `manifest` lists, and adds their SSTs to `files`.
+pub(super) fn open_version(
+    files: &Files,
+    manifest: &Manifest,
+    tables: &mut OpenTables,
+) -> Result<Version> {
+    let mut version = ColumnFamily::ALL.map(|_| Runs::new(Vec::new()));
+    for cf in ColumnFamily::ALL {
+        version[cf as usize] = open_runs(files, cf, &manifest.0[cf as usize], tables)?;
+    }
+    Ok(version)
+}
+
+fn open_runs(
+    files: &Files,
+    cf: ColumnFamily,
+    manifest: &CfManifest,
+    tables: &mut OpenTables,
+) -> Result<Runs> {
     let mut runs = Vec::new();
     for run in &manifest.runs {
         let mut slices = Vec::new();
         for (record, range) in run {
-            let table = match tables.entry(record.id) {
+            let table = match tables[cf as usize].entry(record.id) {
                 hash_map::Entry::Occupied(open) => open.into_mut(),
                 hash_map::Entry::Vacant(unopened) => {
                     unopened.insert(files.add(cf, record.clone())?)

@@ -3,17 +3,20 @@
 use std::{
     sync::{
         Arc, Condvar, Mutex, MutexGuard, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use runtime::Clock;
-use types::{KeyRange, limits, sometimes};
+use types::{KeyRange, sometimes};
 
 use super::{
     Core,
+    damage::Hole,
     planner::{Conditions, Job, Load, Plan, Planner, upper_runs_max},
+    runs::Runs,
+    space::Purpose,
     step::{Merged, Width},
 };
 use crate::{ColumnFamily, Error, Format, Listener, Options, PerCf, Result, open::Environment};
@@ -46,8 +49,6 @@ pub(super) struct Compactor {
     state: Mutex<State>,
     changed: Condvar,
     is_closed: AtomicBool,
-    /// The disk space in bytes that compactions must leave free.
-    pub(super) reserve: AtomicU64,
     /// Called after each step, so that the write buffer can release the replaced SSTs.
     pub(super) listener: OnceLock<Listener>,
     clock: Arc<dyn Clock>,
@@ -59,6 +60,8 @@ struct Lane {
     planner: Planner,
     /// The output of a step that is waiting for its commit.
     merged: Vec<Merged>,
+    /// The number of discoveries of damage when the planner was created.
+    discoveries: u64,
 }
 
 struct State {
@@ -87,7 +90,13 @@ pub(super) enum Step {
 impl Compactor {
     pub(super) fn new(env: &Environment, options: &Options) -> Compactor {
         let clock = env.clock.clone();
-        let lane = |cf| Mutex::new(Lane { planner: Planner::new(cf, options), merged: Vec::new() });
+        let lane = |cf| {
+            Mutex::new(Lane {
+                planner: Planner::new(cf, options),
+                merged: Vec::new(),
+                discoveries: 0,
+            })
+        };
         let busy_until = clock.monotonic() + QUIET_AFTER;
         Compactor {
             lanes: ColumnFamily::ALL.map(lane),
@@ -101,7 +110,6 @@ impl Compactor {
             }),
             changed: Condvar::new(),
             is_closed: AtomicBool::new(false),
-            reserve: AtomicU64::new(limits::DISK_COMPACTION_RESERVE_BYTES),
             listener: OnceLock::new(),
             clock,
             has_threads: env.has_threads,
@@ -201,7 +209,8 @@ impl Core {
             state.is_paused = step == Step::NoSpace;
             let timeout = match step {
                 Step::Done => continue,
-                _ if has_deleted => continue,
+                // A step that ran out of space has only deleted its own output.
+                Step::NothingDue if has_deleted => continue,
                 _ if has_replaced_files => POLL_INTERVAL,
                 Step::NoSpace => RETRY_INTERVAL,
                 Step::NothingDue if load == Load::Busy => busy_for,
@@ -248,8 +257,11 @@ impl Core {
         } else {
             self.commit_step(cf, &std::mem::take(&mut lane.merged)).map(|()| Step::Done)
         };
-        if matches!(step, Err(Error::DiskFull { .. })) {
-            lane.planner.abandon();
+        match step {
+            Err(Error::DiskFull { .. }) => lane.planner.abandon(),
+            // The next plan avoids the new hole.
+            Err(Error::CorruptData { .. }) if self.has_slices() => return Ok(Step::Done),
+            _ => {}
         }
         unless_retryable(step)
     }
@@ -261,17 +273,30 @@ impl Core {
         load: Load,
         width: Width,
     ) -> Result<Step> {
+        let discoveries = self.damage().discoveries();
+        if lane.discoveries != discoveries {
+            lane.discoveries = discoveries;
+            lane.planner = Planner::new(cf, &self.files.options);
+        }
+
+        let runs = self.version()[cf as usize].clone();
+        let holes = self.holes(cf, &runs);
         let plan = lane.planner.next(Conditions {
-            runs: &self.version()[cf as usize],
+            runs: &runs,
+            holes: &holes,
             load,
             spare_bytes: self.spare_bytes(),
+            reclamation_bytes: self.space.spare_bytes(Purpose::Reclamation),
             has_slices: self.has_slices(),
             may_convert: self.needs_conversion(cf) && self.compactor.take_conversion_permit(load),
             step_ssts: width.parts,
         })?;
 
         match plan {
-            Plan::Run(jobs) => lane.merged = self.merge_step(cf, jobs, width)?,
+            Plan::Run(jobs) => lane.merged = self.merge_step(cf, jobs, width, &holes)?,
+            Plan::RunInHole(job) => {
+                lane.merged = self.merge_step(cf, std::slice::from_mut(job), width, &[])?;
+            }
             Plan::Incomplete => {}
             Plan::NoSpace => return Ok(Step::NoSpace),
             Plan::NothingDue => return Ok(Step::NothingDue),
@@ -303,14 +328,16 @@ impl Core {
     }
 
     /// Returns the free disk space that compactions may use.
-    pub(super) fn spare_bytes(&self) -> u64 {
-        match self.files.fs().space(&self.dir) {
-            (0, _) => u64::MAX,
-            (_, free) => free.saturating_sub(self.compactor.reserve.load(Ordering::Relaxed)),
-        }
+    fn spare_bytes(&self) -> u64 {
+        self.space.spare_bytes(Purpose::Compaction)
     }
 
-    /// Merges all runs of every column family, and returns when that is done.
+    /// Returns the holes that compactions must skip, which is only possible with slices.
+    fn holes(&self, cf: ColumnFamily, runs: &Runs) -> Vec<Hole> {
+        if self.has_slices() { self.damage().holes(cf, runs) } else { Vec::new() }
+    }
+
+    /// Merges all runs of every column family outside its holes, and returns when that is done.
     pub(super) fn compact_all(&self) -> Result<()> {
         for cf in ColumnFamily::ALL {
             let step = self.checked(|| unless_retryable(self.compact_cf(cf)));
@@ -334,8 +361,13 @@ impl Core {
         }
 
         loop {
-            let merged = self
-                .with_width(|width| self.merge_step(cf, std::slice::from_mut(&mut job), width))?;
+            let jobs = std::slice::from_mut(&mut job);
+            let holes = self.holes(cf, &self.version()[cf as usize]);
+            let merged = self.with_width(|width| self.merge_step(cf, jobs, width, &holes));
+            let merged = match merged {
+                Err(Error::CorruptData { .. }) if self.has_slices() => continue,
+                merged => merged?,
+            };
             if merged.is_empty() {
                 return Ok(Step::Done);
             }
@@ -360,6 +392,7 @@ impl Core {
             let events = self.compactor.state().events;
             let excess = ColumnFamily::ALL.map(|cf| {
                 let runs = &self.version()[cf as usize];
+                let runs = &runs.without(&self.holes(cf, runs));
                 let limit = upper_runs_max(cf, runs, Load::Busy, &self.files.options);
                 runs.upper().len().saturating_sub(2 * limit + 2) as u64
             });

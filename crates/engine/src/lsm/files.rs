@@ -42,7 +42,7 @@ pub(super) struct Files {
 /// The source of SST IDs and sequence numbers.
 struct Numbers {
     next: u64,
-    /// The sequence numbers of the flushes and bulk loads that are in flight.
+    /// The sequence numbers of the stages, and of the flushes and bulk loads in flight.
     uncommitted: BTreeSet<u64>,
 }
 
@@ -88,15 +88,28 @@ impl Files {
 
     /// Calls `commit` with a new sequence number for the entries that it commits.
     pub(super) fn with_sequence<T>(&self, commit: impl FnOnce(u64) -> T) -> T {
+        let sequence = self.hold_new_sequence();
+        let result = commit(sequence);
+        self.release_sequence(sequence);
+        result
+    }
+
+    /// Returns a new sequence number, which counts as uncommitted until it is released.
+    pub(super) fn hold_new_sequence(&self) -> u64 {
         let mut numbers = self.numbers.lock();
         let sequence = numbers.next;
         numbers.next += 1;
         numbers.uncommitted.insert(sequence);
-        drop(numbers);
+        sequence
+    }
 
-        let result = commit(sequence);
+    /// Makes a sequence number from before a restart count as uncommitted again.
+    pub(super) fn hold_sequence(&self, sequence: u64) {
+        self.numbers.lock().uncommitted.insert(sequence);
+    }
+
+    pub(super) fn release_sequence(&self, sequence: u64) {
         self.numbers.lock().uncommitted.remove(&sequence);
-        result
     }
 
     /// Returns the lowest sequence number that a future commit can give to a new entry.
@@ -128,7 +141,7 @@ impl Files {
         Ok(table)
     }
 
-    /// Checks that every SST has a file, and then deletes the files that belong to no SST. A crash
+    /// Reports the SSTs that have no file, and then deletes the files that belong to no SST. A crash
     /// leaves such files behind.
     pub(super) fn reconcile(&self) -> Result<()> {
         let mut orphans = BTreeSet::new();
@@ -139,7 +152,10 @@ impl Files {
 
         for table in self.tables.lock().iter() {
             if !orphans.remove(table.path()) {
-                return Err(read_error(table.path(), io::ErrorKind::NotFound.into()));
+                let error = table.report(read_error(table.path(), io::ErrorKind::NotFound.into()));
+                if !error.is_corrupt_data() {
+                    return Err(error);
+                }
             }
             if let Some(path) = table.summary_path() {
                 orphans.remove(path);

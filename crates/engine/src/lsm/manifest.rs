@@ -10,6 +10,7 @@
 mod encoding;
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -18,8 +19,11 @@ use runtime::Fs;
 use types::{KeyRange, codec::DecodeError, mutant, sometimes};
 
 use self::encoding::Checkpoint;
-use super::{caches::Caches, table::TableRecord};
-use crate::{ColumnFamily, Error, Format, Options, PerCf, Result};
+use super::{
+    caches::{Caches, Descriptors},
+    table::TableRecord,
+};
+use crate::{ColumnFamily, Error, Format, Options, PerCf, Result, is_disk_full};
 
 const FILE: &str = "MANIFEST";
 
@@ -48,6 +52,18 @@ pub(crate) struct CfManifest {
 
 type SliceRecord = (TableRecord, KeyRange);
 
+impl Manifest {
+    /// Encodes the manifest without reference to a checkpoint.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        encoding::encode(self, &Checkpoint::default())
+    }
+
+    /// Decodes the result of [`Manifest::encode`], which was stored at `path`.
+    pub(super) fn decode(bytes: &[u8], path: &Path) -> Result<Manifest> {
+        encoding::decode(bytes, &Checkpoint::default()).map_err(unreadable(path))
+    }
+}
+
 /// Reads and writes the manifest and its checkpoint.
 pub(super) struct ManifestFile {
     caches: Arc<Caches>,
@@ -75,7 +91,10 @@ impl ManifestFile {
         // The last process may have renamed the manifest without making the rename durable. The
         // engine is about to delete the files that only the previous manifest lists.
         let path = self.dir.join(FILE);
-        let bytes = self.fs().sync_dir(&self.dir).and_then(|()| self.fs().read(&path));
+        let bytes = self
+            .caches
+            .descriptors
+            .with_spare(|fs| fs.sync_dir(&self.dir).and_then(|()| fs.read(&path)));
         let Some(bytes) = bytes.map_err(|error| Error::io("manifest read", &path, error))? else {
             return Ok(None);
         };
@@ -90,14 +109,13 @@ impl ManifestFile {
 
     fn read_checkpoint(&mut self, number: u64) -> Result<()> {
         let path = self.checkpoint_path(number);
-        let bytes =
-            self.fs().read(&path).map_err(|error| Error::io("manifest read", &path, error))?;
+        let bytes = self.caches.descriptors.with_spare(|fs| fs.read(&path));
+        let bytes = bytes.map_err(|error| Error::io("manifest read", &path, error))?;
         let Some(bytes) = bytes else {
             return Err(Error::Corrupt { path, detail: "the file is missing".to_owned() });
         };
 
-        let manifest =
-            encoding::decode(&bytes, &Checkpoint::default()).map_err(unreadable(&path))?;
+        let manifest = Manifest::decode(&bytes, &path)?;
         self.checkpoint = Checkpoint::new(number, &manifest);
         self.credit = bytes.len();
         Ok(())
@@ -134,7 +152,7 @@ impl ManifestFile {
         Ok(manifest)
     }
 
-    /// Atomically and durably replaces the manifest.
+    /// Atomically and durably replaces the manifest. After `DiskFull`, nothing has changed.
     pub(super) fn write(&mut self, manifest: &Manifest, format: Format) -> Result<()> {
         let path = self.dir.join(FILE);
         if format < Format::Compressed {
@@ -147,18 +165,43 @@ impl ManifestFile {
             return self.replace(&path, &changes);
         }
 
-        sometimes!("engine writes a manifest checkpoint");
-        let number = self.checkpoint.number + 1;
-        let complete = encoding::encode(manifest, &Checkpoint::default());
-        self.replace(&self.checkpoint_path(number), &complete)?;
-        self.checkpoint = Checkpoint::new(number, manifest);
-        self.credit = complete.len();
-
-        if mutant!("engine_deletes_checkpoint_before_manifest") {
-            self.delete_unused_checkpoints()?;
+        match self.write_checkpoint(manifest) {
+            Err(Error::DiskFull { .. }) => self.replace(&path, &changes),
+            written => written,
         }
-        self.replace(&path, &encoding::encode(manifest, &self.checkpoint))?;
-        self.delete_unused_checkpoints()
+    }
+
+    /// Like [`write`](ManifestFile::write), but relies on no existing file.
+    pub(super) fn rewrite(&mut self, manifest: &Manifest, format: Format) -> Result<()> {
+        if self.checkpoint.number == 0 {
+            self.write(manifest, format)
+        } else {
+            self.write_checkpoint(manifest)
+        }
+    }
+
+    fn write_checkpoint(&mut self, manifest: &Manifest) -> Result<()> {
+        sometimes!("engine writes a manifest checkpoint");
+        let checkpoint = Checkpoint::new(self.checkpoint.number + 1, manifest);
+        let old_path = self.checkpoint_path(self.checkpoint.number);
+        let new_path = self.checkpoint_path(checkpoint.number);
+        let complete = manifest.encode();
+        self.replace(&new_path, &complete)?;
+
+        let descriptors = &self.caches.descriptors;
+        if mutant!("engine_deletes_checkpoint_before_manifest") {
+            descriptors.remove_unused(&old_path);
+        }
+        let written = self.replace(&self.dir.join(FILE), &encoding::encode(manifest, &checkpoint));
+        if let Err(Error::DiskFull { .. }) = written {
+            descriptors.remove_unused(&new_path);
+        }
+        written?;
+
+        descriptors.remove_unused(&old_path);
+        self.checkpoint = checkpoint;
+        self.credit = complete.len();
+        Ok(())
     }
 
     pub(super) fn delete_unused_checkpoints(&self) -> Result<()> {
@@ -174,14 +217,7 @@ impl ManifestFile {
     }
 
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<()> {
-        let replaced = self.caches.descriptors.with_spare(|fs| {
-            if mutant!("engine_skips_manifest_directory_fsync") {
-                let temporary = path.with_extension("tmp");
-                return fs.replace(&temporary, bytes).and_then(|()| fs.rename(&temporary, path));
-            }
-            fs.replace(path, bytes)
-        });
-        replaced.map_err(|error| Error::io("manifest write", path, error))
+        replace_file(&self.caches.descriptors, path, bytes)
     }
 
     fn checkpoint_path(&self, number: u64) -> PathBuf {
@@ -191,6 +227,37 @@ impl ManifestFile {
     fn fs(&self) -> &dyn Fs {
         &*self.caches.descriptors.fs
     }
+}
+
+/// Like [`Fs::replace`], but only returns `DiskFull` if the file is certain to be unchanged.
+pub(super) fn replace_file(descriptors: &Descriptors, path: &Path, bytes: &[u8]) -> Result<()> {
+    let temporary = path.with_extension("tmp");
+    let renamed = descriptors.with_spare(|fs| {
+        let file = fs.open(&temporary)?;
+        file.set_len(0)?;
+        file.write_all_at(bytes, 0)?;
+        file.sync()?;
+        fs.rename(&temporary, path)
+    });
+    if renamed.as_ref().is_err_and(is_disk_full) {
+        descriptors.remove_unused(&temporary);
+    }
+    renamed.map_err(|error| Error::io("manifest write", path, error))?;
+
+    if mutant!("engine_skips_manifest_directory_fsync") {
+        return Ok(());
+    }
+    sync_parent(descriptors, path)
+}
+
+/// Makes the rename or removal of `path` durable. Every failure is fatal, even on a full disk.
+pub(super) fn sync_parent(descriptors: &Descriptors, path: &Path) -> Result<()> {
+    let dir = path.parent().expect("a file must have a directory");
+    descriptors.with_spare(|fs| fs.sync_dir(dir)).map_err(|error: io::Error| Error::Io {
+        operation: "directory fsync",
+        path: dir.to_owned(),
+        source: Arc::new(error),
+    })
 }
 
 fn unreadable(path: &Path) -> impl Fn(DecodeError) -> Error {

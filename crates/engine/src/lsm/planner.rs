@@ -8,7 +8,10 @@
 //! - it is the next range in a sweep that moves the upper runs into the bottom run,
 //! - it is what remains of an SST whose other keys were deleted or moved,
 //! - it consists of many small slices, or
-//! - it is stored in a legacy SST.
+//! - it is stored in a damaged or legacy SST.
+//!
+//! These compactions leave out the *holes*, in which some run is unreadable (`damage.rs`). Within a
+//! hole, the runs above the damage are merged with each other, and keep their tombstones.
 //!
 //! The thresholds depend on the [`Load`]. A busy engine tolerates more garbage, in order to write
 //! less.
@@ -18,9 +21,12 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 use types::{Bytes, KeyRange};
 
 use super::{
+    damage::Hole,
     garbage::GarbageFinder,
     run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
+    space::Purpose,
+    table::Table,
 };
 use crate::{ColumnFamily, Compression, Options, Result};
 
@@ -66,18 +72,27 @@ pub(super) struct Job {
     pub(super) runs: RangeInclusive<u64>,
     /// The keys that remain to be merged.
     pub(super) range: KeyRange,
+    pub(super) purpose: Purpose,
 }
 
 impl Job {
+    fn new(runs: RangeInclusive<u64>, range: KeyRange) -> Job {
+        Job { runs, range, purpose: Purpose::Compaction }
+    }
+
+    fn reclaiming(self) -> Job {
+        Job { purpose: Purpose::Reclamation, ..self }
+    }
+
     /// Returns a job that merges all runs in `range`, or `None` if the range has no data.
     pub(super) fn all_runs(runs: &Runs, range: &KeyRange) -> Option<Job> {
-        runs::span(runs.all(), range).map(|range| Job { runs: ALL_RUNS, range })
+        runs::span(runs.all(), range).map(|range| Job::new(ALL_RUNS, range))
     }
 
     fn single_run(run: &Run, slices: &[Slice]) -> Option<Job> {
         let start = slices.first()?.range.start.clone();
         let end = slices.last()?.range.end.clone();
-        Some(Job { runs: run.id..=run.id, range: KeyRange::new(start, end) })
+        Some(Job::new(run.id..=run.id, KeyRange::new(start, end)))
     }
 
     pub(super) fn is_done(&self, runs: &Runs) -> bool {
@@ -90,6 +105,8 @@ impl Job {
 pub(super) enum Plan<'a> {
     /// The next step of these jobs should run. They share no data.
     Run(&'a mut [Job]),
+    /// The next step of this job should run. It merges intact runs within a hole.
+    RunInHole(&'a mut Job),
     /// The planner has not finished examining the SSTs, and should be called again.
     Incomplete,
     /// Compactions are due, but the disk has too little space for any of them.
@@ -101,9 +118,12 @@ pub(super) enum Plan<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Conditions<'a> {
     pub(super) runs: &'a Runs,
+    pub(super) holes: &'a [Hole],
     pub(super) load: Load,
     /// The disk space that compactions may use.
     pub(super) spare_bytes: u64,
+    /// The larger space that compactions may use in order to remove garbage.
+    pub(super) reclamation_bytes: u64,
     /// Whether the manifest can record slices that cover only part of an SST.
     pub(super) has_slices: bool,
     /// Whether a legacy SST may be rewritten only to change its format.
@@ -122,6 +142,8 @@ pub(super) struct Planner {
     tiers: Vec<Job>,
     /// The unfinished cleanups, which run together.
     cleanups: Vec<Job>,
+    /// The unfinished compaction within a hole.
+    in_hole: Option<Job>,
     /// Whether the last step belonged to a tier compaction. The two kinds of job take turns.
     was_tier: bool,
     /// The key at which the sweep continues.
@@ -140,6 +162,7 @@ impl Planner {
             options: options.clone(),
             tiers: Vec::new(),
             cleanups: Vec::new(),
+            in_hole: None,
             was_tier: false,
             sweep_from: Bytes::new(),
             garbage: GarbageFinder::default(),
@@ -155,6 +178,11 @@ impl Planner {
         }
         self.idle_at = None;
         self.lacks_space = false;
+
+        if let Some(job) = self.plan_hole(now)? {
+            return Ok(Plan::RunInHole(self.in_hole.insert(job)));
+        }
+        let now = Conditions { runs: &now.runs.without(now.holes), ..now };
 
         self.tiers.retain(|job| !job.is_done(now.runs));
         let tier = self.plan_tier(now)?;
@@ -179,6 +207,9 @@ impl Planner {
 
     /// Drops the jobs that [`next`](Planner::next) returned last, because they ran out of disk space.
     pub(super) fn abandon(&mut self) {
+        if self.in_hole.take().is_some() {
+            return;
+        }
         if self.was_tier {
             self.tiers.pop();
         } else {
@@ -192,18 +223,46 @@ impl Planner {
         let Some(job) = job else { return Ok(None) };
         let inputs = now.runs.select(&job.runs);
         let size = runs::size(inputs, &job.range)?;
-        let live = u128::from(size.values.saturating_sub(size.tombstones));
-        let mut output = (u128::from(size.bytes) * live / u128::from(size.values.max(1))) as u64;
 
-        // With compression, assume that the new files are no larger than the files that they replace.
+        // With compression, assume that the new files are as dense as the files that they replace.
+        let mut input = size.bytes;
         if self.options.compression != Compression::None {
             let slices = inputs.iter().flat_map(|run| run.slices_in(&job.range));
-            output = output.min(slices.map(|slice| slice.table.file_bytes()).sum());
+            input = input.min(slices.map(|slice| slice.table.file_bytes()).sum());
         }
+        let live = u128::from(size.values.saturating_sub(size.tombstones));
+        let output = (u128::from(input) * live / u128::from(size.values.max(1))) as u64;
+
         let needed = temporary_bytes(inputs, &job.range, output, now.has_slices, &self.options);
-        let fits = needed <= now.spare_bytes.max(SMALL_OUTPUT_BYTES);
+        let is_reclaiming = job.purpose == Purpose::Reclamation;
+        let spare_bytes = if is_reclaiming { now.reclamation_bytes } else { now.spare_bytes };
+        let fits = needed <= spare_bytes.max(SMALL_OUTPUT_BYTES);
         self.lacks_space |= !fits;
         Ok(fits.then_some(job))
+    }
+
+    /// Continues or starts a compaction that bounds the number of runs above a hole.
+    fn plan_hole(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
+        if let Some(job) = self.in_hole.take().filter(|job| !job.is_done(now.runs)) {
+            return Ok(Some(job));
+        }
+
+        for Hole { range, run } in now.holes {
+            let above = now.runs.select(&(run + 1..=u64::MAX)).iter();
+            let above = above.filter(|run| !run.slices_in(range).is_empty());
+            let above: Vec<_> = above.take(TIER_RUNS_MAX).collect();
+            if above.len() <= TIER_RUNS_MIN {
+                continue;
+            }
+
+            let sizes = above.iter().map(|run| Ok(run.size(range)?.bytes));
+            let (first, last) = best_window(&sizes.collect::<Result<Vec<u64>>>()?).into_inner();
+            let job = Job::new(above[first].id..=above[last].id, range.clone());
+            if let Some(job) = self.admit(Some(job), now)? {
+                return Ok(Some(job));
+            }
+        }
+        Ok(None)
     }
 
     fn plan_tier(&mut self, now: Conditions<'_>) -> Result<Option<Job>> {
@@ -220,7 +279,7 @@ impl Planner {
             let skipped = free.len() - count;
             let window = &free[skipped..][best_window(&sizes[skipped..])];
             let ids = window[0].id..=window[window.len() - 1].id;
-            runs::span(window, &all).map(|range| Job { runs: ids, range })
+            runs::span(window, &all).map(|range| Job::new(ids, range))
         };
 
         // Frequent syncs create small runs. A few of them do not count towards the limit, or each
@@ -259,7 +318,10 @@ impl Planner {
 
     /// Returns jobs of the most urgent kind of cleanup that is due.
     fn plan_cleanups(&mut self, now: Conditions<'_>) -> Result<Vec<Job>> {
-        let mut jobs = self.plan_garbage(now)?;
+        let mut jobs = self.admit_step(plan_rewrite(now.runs, Table::is_damaged), now)?;
+        if jobs.is_empty() {
+            jobs = self.plan_garbage(now)?;
+        }
         if jobs.is_empty() {
             let sweep = self.plan_sweep(now)?;
             jobs = self.admit_step(sweep, now)?;
@@ -275,8 +337,9 @@ impl Planner {
         if jobs.is_empty() {
             jobs = self.admit_step(self.plan_small_slices(now)?, now)?;
         }
-        if jobs.is_empty() {
-            jobs = self.admit_step(plan_conversion(now), now)?;
+        if jobs.is_empty() && now.may_convert {
+            let conversion = plan_rewrite(now.runs, |table| table.properties.is_legacy);
+            jobs = self.admit_step(conversion, now)?;
         }
         Ok(jobs)
     }
@@ -291,7 +354,7 @@ impl Planner {
                 range.start = range.start.max(last.range.end.clone());
             }
             if let Some(job) = Job::all_runs(now.runs, &range) {
-                match self.admit(Some(job), now)? {
+                match self.admit(Some(job.reclaiming()), now)? {
                     Some(job) => jobs.push(job),
                     None => is_rejected = true,
                 }
@@ -366,8 +429,8 @@ impl Planner {
             for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
                 let total = slice.table.data_bytes()?;
                 let remnant = Remnant { first: (run, slice), total, unused: total };
-                remnants.entry(slice.table.record.id).or_insert(remnant).unused -=
-                    slice.total()?.bytes;
+                let remnant = remnants.entry(slice.table.record.id).or_insert(remnant);
+                remnant.unused = remnant.unused.saturating_sub(slice.total()?.bytes);
             }
         }
 
@@ -388,7 +451,7 @@ impl Planner {
             let from = run.slices_in(&KeyRange::new(slice.range.start.clone(), ""));
             let id = slice.table.record.id;
             let count = from.iter().take_while(|next| next.table.record.id == id).count();
-            jobs.extend(Job::single_run(run, &from[..count]));
+            jobs.extend(Job::single_run(run, &from[..count]).map(Job::reclaiming));
         }
         Ok(jobs)
     }
@@ -406,6 +469,7 @@ impl Planner {
         let mut start = 0;
         while start < sizes.len() && jobs.len() < now.step_ssts {
             let count = count_fitting(sizes[start..].iter().copied(), self.options.sst_bytes);
+            let count = count_before_hole(&bottom.slices[start..start + count], now.holes);
             if count >= SMALL_SLICES_MIN {
                 jobs.extend(Job::single_run(bottom, &bottom.slices[start..start + count]));
                 start += count;
@@ -417,13 +481,10 @@ impl Planner {
     }
 }
 
-/// Returns a job that rewrites one slice of a legacy SST.
-fn plan_conversion(now: Conditions<'_>) -> Option<Job> {
-    if !now.may_convert {
-        return None;
-    }
-    now.runs.all().iter().find_map(|run| {
-        let slice = run.slices.iter().find(|slice| slice.table.properties.is_legacy)?;
+/// Returns a job that rewrites one slice of an SST for which `is_due` holds.
+fn plan_rewrite(runs: &Runs, is_due: fn(&Table) -> bool) -> Option<Job> {
+    runs.all().iter().find_map(|run| {
+        let slice = run.slices.iter().find(|slice| is_due(&slice.table))?;
         Job::single_run(run, std::slice::from_ref(slice))
     })
 }
@@ -473,6 +534,16 @@ fn count_fitting(sizes: impl Iterator<Item = u64>, limit: u64) -> usize {
         Some(*total)
     });
     totals.take_while(|total| *total <= limit).count()
+}
+
+/// Returns how many of the leading `slices` have no hole between them. A rewrite cannot join the
+/// slices on both sides of a hole.
+fn count_before_hole(slices: &[Slice], holes: &[Hole]) -> usize {
+    let Some(first) = slices.first() else { return 0 };
+    match holes.iter().find(|hole| hole.range.start > first.range.start) {
+        Some(hole) => slices.partition_point(|slice| slice.range.start < hole.range.start),
+        None => slices.len(),
+    }
 }
 
 /// Picks at least two adjacent runs to merge, given the sizes of the runs.

@@ -6,14 +6,18 @@ use rustc_hash::FxHashSet;
 use types::{Bytes, KeyRange};
 
 use super::{
+    damage::Hole,
     merge::Merge,
     planner::SWEEP_RATIO,
-    run::{Run, Slice, subtract},
+    run::{Run, Slice},
     sst::filter_hash,
     summary::Size,
     table::{Entry, ScanOptions},
 };
-use crate::{ColumnFamily, Direction, Result, TableStatistics, middle::Chunk, newest, successor};
+use crate::{
+    ColumnFamily, Direction, Result, TableStatistics, error::or_if_corrupt, middle::Chunk, newest,
+    ranges::subtract, successor,
+};
 
 /// The ID of the bottom run.
 pub(super) const BOTTOM: u64 = 0;
@@ -161,7 +165,8 @@ impl Runs {
             } else if span(&self.runs, &slice.range).is_none() {
                 vec![slice.range.clone()]
             } else if may_split {
-                self.find_gaps(&slice, bytes_min)?
+                // An unreadable block may hold any key.
+                or_if_corrupt(self.find_gaps(&slice, bytes_min), Vec::new())?
             } else {
                 Vec::new()
             };
@@ -171,7 +176,7 @@ impl Runs {
                 self.replace(&(BOTTOM..=BOTTOM), gap, std::slice::from_ref(&slice));
             }
             for rest in subtract(&slice.range, gaps.clone()) {
-                upper.extend(narrow_to_keys(&slice, &rest)?);
+                upper.extend(or_if_corrupt(narrow_to_keys(&slice, &rest), slice.clip(&rest))?);
             }
             filled.extend(gaps);
         }
@@ -241,6 +246,15 @@ impl Runs {
             let end = covered.next_back().unwrap_or(first).range.end.clone();
             self.replace(&(run.id..=run.id), &KeyRange::new(first.range.start.clone(), end), &[]);
         }
+    }
+
+    /// Returns the data outside `holes`, with the same run IDs and revision.
+    pub(super) fn without(&self, holes: &[Hole]) -> Runs {
+        let mut runs = self.clone();
+        for hole in holes {
+            runs.delete_range(&hole.range);
+        }
+        Runs { revision: self.revision, ..runs }
     }
 
     /// Deletes all entries in `range`.

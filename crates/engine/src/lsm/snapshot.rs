@@ -26,6 +26,8 @@ pub(super) struct LsmSnapshot {
     sequence: u64,
     /// Iterators skip the entries with a lower sequence number.
     since: u64,
+    /// Whether iterators read through the block cache.
+    use_cache: bool,
 }
 
 impl LsmSnapshot {
@@ -34,7 +36,7 @@ impl LsmSnapshot {
         // version, so that no commit can fall between the two.
         let tracks_changes = core.files.format() >= Format::Compressed;
         let sequence = if tracks_changes { core.files.uncommitted_sequence() } else { 0 };
-        LsmSnapshot { version: core.version(), core, sequence, since: 0 }
+        LsmSnapshot { version: core.version(), core, sequence, since: 0, use_cache: true }
     }
 
     fn open(&self, cf: ColumnFamily, range: &KeyRange, skip_max: usize) -> Result<Box<dyn Iter>> {
@@ -65,12 +67,21 @@ impl Snapshot for LsmSnapshot {
         Some(Arc::new(LsmSnapshot { since: sequence, ..self.clone() }))
     }
 
+    fn corrupt_ranges(&self, cf: ColumnFamily) -> Vec<KeyRange> {
+        let holes = self.core.damage().holes(cf, &self.version[cf as usize]);
+        holes.into_iter().map(|hole| hole.range).collect()
+    }
+
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.open(cf, range, usize::MAX)
     }
 
     fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.open(cf, range, TOMBSTONES_MAX)
+    }
+
+    fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        LsmSnapshot { use_cache: false, ..self.clone() }.iter(cf, range)
     }
 }
 
@@ -96,8 +107,8 @@ impl LsmIter {
     /// Moves to the first live pair in `direction` that is in both `range` and the iterator's range.
     fn open(&mut self, range: &KeyRange, direction: Direction) -> Result<bool> {
         self.merge = None;
-        let LsmSnapshot { version, core, since, .. } = &self.snapshot;
-        let options = ScanOptions { since: *since, ..ScanOptions::cached(direction) };
+        let LsmSnapshot { version, core, since, use_cache, .. } = &self.snapshot;
+        let options = ScanOptions { direction, use_cache: *use_cache, since: *since };
         let runs = version[self.cf as usize].all();
         let range = self.range.intersect(range);
         self.merge = Some(core.checked(|| Merge::new(runs, &range, options))?);

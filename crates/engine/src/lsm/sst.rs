@@ -24,7 +24,7 @@ use std::{
 };
 
 use lsm_tree::table::filter::standard_bloom::{Builder as Bloom, StandardBloomFilterReader};
-use types::Bytes;
+use types::{Bytes, KeyRange};
 
 pub(super) use self::{block::Codec, builder::Builder, entries::Entries};
 use self::{
@@ -36,7 +36,7 @@ use super::{
     summary::Summary,
     table::{Entry, read_error},
 };
-use crate::{ColumnFamily, Error, Result, VERSION_BYTES};
+use crate::{ColumnFamily, Error, Result, VERSION_BYTES, successor};
 
 /// The number of buckets per key in a data block's hash index, which speeds up point reads.
 pub(super) const HASH_RATIO: f32 = 1.33;
@@ -99,20 +99,21 @@ impl Sst {
         Sst { id, cf, path, file_bytes, caches, footer: OnceLock::new() }
     }
 
-    /// Returns the entry for `key`.
+    /// Returns the entry for `key`, without consulting the Bloom filter.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
-        if !self.may_contain(filter_hash(self.cf, key))? {
-            return Ok(None);
-        }
-
         let top_index = self.top_index()?;
         let Some((_, partition)) = top_index.targets_from(key).next() else { return Ok(None) };
         let [index] = self.handles(partition)?;
+        let index = self.cached(&self.caches.indexes, index);
+        let index = index.map_err(|error| self.report(keys_around(key, &[&top_index]), error))?;
 
-        let index = SortedBlock::new(self.cached(&self.caches.indexes, index)?);
+        let index = SortedBlock::new(index);
         let Some((_, target)) = index.targets_from(key).next() else { return Ok(None) };
         let [data] = self.handles(target)?;
-        Ok(SortedBlock::new(self.cached(&self.caches.blocks, data)?).get(key))
+        match self.cached(&self.caches.blocks, data) {
+            Ok(data) => Ok(SortedBlock::new(data).get(key)),
+            Err(error) => Err(self.report(keys_around(key, &[&top_index, &index]), error)),
+        }
     }
 
     /// Returns false if the Bloom filter shows that no key has the [`filter_hash`] `hash`.
@@ -128,6 +129,23 @@ impl Sst {
     pub(super) fn read_summary(&self) -> Result<Summary> {
         let block = self.read_block(self.footer()?.summary)?;
         Summary::decode(&block).map_err(|error| self.corrupt(format!("invalid summary: {error}")))
+    }
+
+    /// Reopens the file, drops it from the page cache, and verifies the footer and the top index.
+    pub(super) fn verify_root(&self) -> Result<()> {
+        self.caches.descriptors.close(self.id);
+        let file = self.caches.descriptors.get(self.id, &self.path);
+        file.map_err(|error| read_error(&self.path, error))?.evict_from(0);
+        self.read_block(self.read_footer()?.top_index).map(drop)
+    }
+
+    /// Verifies the Bloom filter and the summary, bypassing the caches.
+    pub(super) fn verify_hints(&self) -> Result<()> {
+        let footer = self.footer()?;
+        for number in 0..footer.shards() {
+            self.read_block(footer.shard(number))?;
+        }
+        self.read_summary().map(drop)
     }
 
     /// Closes the file, and frees its cached indexes and filters. Data blocks age out instead.
@@ -156,14 +174,18 @@ impl Sst {
         if let Some(footer) = self.footer.get() {
             return Ok(*footer);
         }
+        let footer = self.read_footer()?;
+        Ok(*self.footer.get_or_init(|| footer))
+    }
 
+    fn read_footer(&self) -> Result<Footer> {
         let offset = self.file_bytes.saturating_sub(FOOTER_BYTES as u64);
         let block = self.read_block(Handle { offset, len: FOOTER_BYTES as u32 })?;
         let Some(handles) = block.strip_suffix(MAGIC) else {
             return Err(self.corrupt("the footer has an unknown format".to_owned()));
         };
         let [first_shard, top_index, summary] = self.handles(handles)?;
-        Ok(*self.footer.get_or_init(|| Footer { first_shard, top_index, summary }))
+        Ok(Footer { first_shard, top_index, summary })
     }
 
     /// Returns a block from `cache`, after adding it if it is missing.
@@ -192,9 +214,21 @@ impl Sst {
         Handle::decode(bytes).ok_or_else(|| self.corrupt("invalid block handle".to_owned()))
     }
 
+    fn report(&self, range: KeyRange, error: Error) -> Error {
+        self.caches.damage.report((self.id, self.cf), range, error)
+    }
+
     fn corrupt(&self, detail: String) -> Error {
         Error::Corrupt { path: self.path.clone(), detail }
     }
+}
+
+/// Returns the range of all keys for which `indexes` lead to the same block as for `key`.
+fn keys_around(key: &[u8], indexes: &[&SortedBlock]) -> KeyRange {
+    let bounds = || indexes.iter().flat_map(|index| index.targets_from(&[])).map(|(last, _)| last);
+    let start = bounds().filter(|last| *last < key).max().map(successor);
+    let end = bounds().filter(|last| *last >= key).min().map(successor);
+    KeyRange::new(start.unwrap_or_default(), end.unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -13,14 +13,16 @@ use types::{KeyRange, mutant, sometimes};
 
 use super::{
     Core,
+    damage::Hole,
     merge::Merge,
     planner::{Job, SMALL_OUTPUT_BYTES, WHOLE_TABLE_STEP_SSTS},
-    run::{Run, Slice, subtract},
+    run::{Run, Slice},
     runs::{self, BOTTOM, Runs},
+    space::Purpose,
     table::ScanOptions,
     writer::{Output, write_tables},
 };
-use crate::{ColumnFamily, Error, Result, successor};
+use crate::{ColumnFamily, Error, Result, ranges::subtract, successor};
 
 /// The size of a step.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +39,7 @@ struct Part<'a> {
     job: usize,
     inputs: &'a [Run],
     range: KeyRange,
+    purpose: Purpose,
 }
 
 /// The uncommitted result of a step in one key range.
@@ -51,14 +54,15 @@ pub(super) struct Merged {
 impl Core {
     /// Merges the start of each job's range, and advances the job past it. The jobs must not share
     /// any data. The caller must hold the lane of `cf` until it has committed the result. The result
-    /// is empty if the jobs are done.
+    /// is empty if the jobs are done. The step neither reads nor changes the `holes`.
     pub(super) fn merge_step(
         &self,
         cf: ColumnFamily,
         jobs: &mut [Job],
         width: Width,
+        holes: &[Hole],
     ) -> Result<Vec<Merged>> {
-        let runs = self.begin_step(cf)[cf as usize].clone();
+        let runs = self.begin_step(cf, holes)[cf as usize].without(holes);
         let merged = self.merge_jobs(cf, &runs, jobs, width);
         if !matches!(merged.as_deref(), Ok([_, ..])) {
             self.end_step(cf);
@@ -81,7 +85,8 @@ impl Core {
             if let Some(first) = ranges.first() {
                 job.range.start = first.start.clone();
             }
-            parts.extend(ranges.into_iter().map(|range| Part { job: index, inputs, range }));
+            let part = |range| Part { job: index, inputs, range, purpose: job.purpose };
+            parts.extend(ranges.into_iter().map(part));
         }
 
         // If a part was larger than estimated and has stopped early, its job resumes there.
@@ -118,7 +123,10 @@ impl Core {
         threads: usize,
     ) -> Result<Vec<Merged>> {
         let merge = |parts: &[Part<'_>]| -> Result<Vec<Merged>> {
-            parts.iter().map(|part| self.merge_start(cf, part.inputs, part.range.clone())).collect()
+            parts
+                .iter()
+                .map(|part| self.merge_start(cf, part.inputs, part.range.clone(), part.purpose))
+                .collect()
         };
         if parts.is_empty() || !self.compactor.has_threads {
             return merge(parts);
@@ -153,6 +161,7 @@ impl Core {
         cf: ColumnFamily,
         inputs: &[Run],
         range: KeyRange,
+        purpose: Purpose,
     ) -> Result<Merged> {
         let sst_bytes = self.files.options.sst_bytes;
         let input_bytes = runs::size(inputs, &range)?.bytes;
@@ -187,8 +196,9 @@ impl Core {
                 written += (entry.key.user_key.len() + entry.value.len()) as u64;
                 if written > check_space_at {
                     check_space_at = written + SMALL_OUTPUT_BYTES;
-                    if self.spare_bytes() < entry.value.len() as u64 + SMALL_OUTPUT_BYTES {
-                        return Some(Err(Error::DiskFull { path: self.dir.clone() }));
+                    let needed = entry.value.len() as u64 + SMALL_OUTPUT_BYTES;
+                    if let Err(error) = self.space.check(purpose, needed) {
+                        return Some(Err(error));
                     }
                 }
                 is_full = written >= step_bytes;

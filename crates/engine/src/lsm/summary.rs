@@ -90,6 +90,11 @@ pub(super) struct Chunk<'a> {
 }
 
 impl Summary {
+    /// Returns a substitute for an unreadable summary, which places all data at `key`.
+    pub(super) fn of_one_chunk(key: Bytes, size: Size) -> Summary {
+        Summary { samples: vec![(key, size)], largest_entry: size.bytes / size.entries().max(1) }
+    }
+
     /// Returns the size of the whole SST.
     pub(super) fn total(&self) -> Size {
         self.first_samples(self.samples.len())

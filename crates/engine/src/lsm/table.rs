@@ -13,6 +13,7 @@ use types::KeyRange;
 
 use super::{
     caches::Caches,
+    damage::TableKey,
     legacy::{self, LegacySst, SUMMARIES_DIR, SUMMARY_FILE_BYTES_MIN},
     sst::{self, Sst},
     summary::{Size, Summary},
@@ -92,17 +93,23 @@ enum Reader {
 
 /// A cursor over an SST. It may also return entries beyond the range and before
 /// [`ScanOptions::since`].
-pub(super) enum Entries {
+pub(super) struct Entries {
+    table: Arc<Table>,
+    cursor: Cursor,
+}
+
+enum Cursor {
     Current(sst::Entries),
     Legacy(legacy::Entries),
 }
 
 impl Entries {
     pub(super) fn next(&mut self) -> Result<Option<Entry>> {
-        match self {
-            Entries::Current(entries) => entries.next(),
-            Entries::Legacy(entries) => entries.next(),
-        }
+        let entry = match &mut self.cursor {
+            Cursor::Current(entries) => entries.next(),
+            Cursor::Legacy(entries) => entries.next(),
+        };
+        entry.map_err(|error| self.table.report(error))
     }
 }
 
@@ -175,34 +182,78 @@ impl Table {
 
     /// Returns the newest entry for `key`.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Entry>> {
-        match &self.reader {
+        let entry = match &self.reader {
+            Reader::Current(_) if !self.may_contain(sst::filter_hash(self.cf, key))? => Ok(None),
             Reader::Current(sst) => sst.get(key),
             Reader::Legacy(sst) => sst.get(key),
-        }
+        };
+        entry.map_err(|error| self.report(error))
     }
 
     /// Returns false if no key has the [`sst::filter_hash`] `hash`.
     pub(super) fn may_contain(&self, hash: u64) -> Result<bool> {
         match &self.reader {
-            Reader::Current(sst) => sst.may_contain(hash),
+            Reader::Current(sst) => {
+                sst.may_contain(hash).or_else(|error| self.tolerate(error).map(|()| true))
+            }
             Reader::Legacy(_) => Ok(true),
         }
     }
 
     /// Returns a cursor that starts at one end of the bounded `range`.
-    pub(super) fn entries(&self, range: &KeyRange, options: ScanOptions) -> Result<Entries> {
-        match &self.reader {
+    pub(super) fn entries(
+        self: &Arc<Self>,
+        range: &KeyRange,
+        options: ScanOptions,
+    ) -> Result<Entries> {
+        let cursor = match &self.reader {
             Reader::Current(sst) => {
-                sst::Entries::new(sst.clone(), range.clone(), options).map(Entries::Current)
+                sst::Entries::new(sst.clone(), range.clone(), options).map(Cursor::Current)
             }
-            Reader::Legacy(sst) => sst.entries(range, options).map(Entries::Legacy),
+            Reader::Legacy(sst) => sst.entries(range, options).map(Cursor::Legacy),
+        };
+        Ok(Entries { cursor: cursor.map_err(|error| self.report(error))?, table: self.clone() })
+    }
+
+    /// Verifies the blocks that an uncached scan does not read from disk.
+    pub(super) fn verify_metadata(&self) -> Result<()> {
+        let Reader::Current(sst) = &self.reader else { return Ok(()) };
+        sst.verify_root().map_err(|error| self.report(error))?;
+        sst.verify_hints().or_else(|error| self.tolerate(error))
+    }
+
+    /// Records that `error` makes the whole SST unreadable, unless the reader has already
+    /// attributed it to one block.
+    pub(super) fn report(&self, error: Error) -> Error {
+        self.caches.damage.report(self.key(), self.properties.range.clone(), error)
+    }
+
+    /// Accepts corruption of the Bloom filter or the summary, which a rewrite restores.
+    fn tolerate(&self, error: Error) -> Result<()> {
+        if !matches!(error, Error::Corrupt { .. }) {
+            return Err(error);
         }
+        if self.caches.damage.mark(self.key()) {
+            tracing::warn!(%error, "cannot read SST filter or summary, rewriting the SST");
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.caches.damage.contains(self.key())
+    }
+
+    pub(super) fn key(&self) -> TableKey {
+        (self.record.id, self.cf)
     }
 
     /// Returns the summary, reading it from disk if it is not cached.
     pub(super) fn summary(&self) -> Result<Arc<Summary>> {
         self.caches.summaries.get_or_read(self.summary_key(), || {
-            let summary = self.read_summary()?;
+            let summary = self.read_summary().or_else(|error| {
+                let first_key = self.properties.range.start.clone();
+                self.tolerate(error).map(|()| Summary::of_one_chunk(first_key, self.size()))
+            })?;
             self.largest_entry.store(summary.largest_entry, Ordering::Relaxed);
             Ok(Arc::new(summary))
         })
@@ -258,6 +309,7 @@ impl Table {
     /// Closes the SST and deletes its files. A file that cannot be deleted now is deleted as an
     /// orphan when the engine is next opened.
     pub(super) fn delete(&self) {
+        self.caches.damage.forget(self.key());
         self.caches.summaries.remove(self.summary_key());
         match &self.reader {
             Reader::Current(sst) => sst.close(),
@@ -279,6 +331,7 @@ pub(super) fn read_error(path: &Path, error: io::Error) -> Error {
         io::ErrorKind::NotFound => "the SST is missing".to_owned(),
         io::ErrorKind::UnexpectedEof => "the SST is truncated".to_owned(),
         io::ErrorKind::InvalidData => format!("SST read: {error}"),
+        _ if runtime::fs::is_media_error(&error) => format!("SST read: {error}"),
         _ => return Error::io("SST read", path, error),
     };
     Error::Corrupt { path: path.to_owned(), detail }

@@ -1,7 +1,11 @@
 //! Tests for flushes and compactions. Most run without compaction threads, and execute each
 //! compaction step explicitly.
 
+mod corruption;
+mod faults;
+mod full_disk;
 mod scale;
+mod staging;
 
 use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 
@@ -215,12 +219,12 @@ fn step_keeps_concurrent_changes() {
             }
 
             let core = fixture.lsm.core.clone();
-            let version = core.begin_step(CF);
+            let version = core.begin_step(CF, &[]);
             let runs = version[CF as usize].all();
             let inputs = &runs[fixture.rng.range(0..runs.len() as u64) as usize..];
             let start = fixture.rng.range(0..2_000);
             let Some(span) = runs::span(inputs, &KeyRange::new(key(start), "")) else { continue };
-            let merged = core.merge_start(CF, inputs, span).unwrap();
+            let merged = core.merge_start(CF, inputs, span, Purpose::Compaction).unwrap();
 
             // Delete part of the merged range, and fill the resulting gap in the bottom run.
             let refill = (start + 20..start + 30).map(|number| (number, true)).collect();
@@ -349,13 +353,13 @@ fn compaction_needs_no_more_than_headroom() {
 fn compactions_wait_for_space_without_blocking_flushes() {
     let options = Options { worker_threads: 1, sst_bytes: 1 << 20, ..options() };
     let mut fixture = Fixture::new(&options);
-    fixture.lsm.core.compactor.reserve.store(u64::MAX, Ordering::Relaxed);
+    fixture.lsm.core.space.compaction_reserve.store(u64::MAX, Ordering::Relaxed);
     for _ in 0..30 {
         fixture.put(0..600);
     }
     assert_eq!(fixture.runs().upper().len(), 29);
     assert!(matches!(fixture.lsm.compact(), Err(Error::DiskFull { .. })));
-    fixture.lsm.core.compactor.reserve.store(0, Ordering::Relaxed);
+    fixture.lsm.core.space.compaction_reserve.store(0, Ordering::Relaxed);
     eventually_blocking(
         "compactions catch up",
         || fixture.runs().upper().len(),
@@ -370,7 +374,7 @@ fn full_disk_allows_compactions_that_write_little() {
     for half in 0..2 {
         fixture.put(half * 4_000..(half + 1) * 4_000);
     }
-    fixture.lsm.core.compactor.reserve.store(u64::MAX, Ordering::Relaxed);
+    fixture.lsm.core.space.compaction_reserve.store(u64::MAX, Ordering::Relaxed);
     // The first partition stays half full, so its cleanup does not fit. The second is emptied.
     fixture.delete((0..4_000).step_by(2).chain(4_000..8_000));
     for _ in 0..20 {
@@ -379,7 +383,7 @@ fn full_disk_allows_compactions_that_write_little() {
     }
     assert_eq!(fixture.step(Load::Quiet), Step::NoSpace);
     assert!(fixture.disk_bytes() < 4_200 * PAIR_BYTES && fixture.runs().upper().len() < 8);
-    fixture.lsm.core.compactor.reserve.store(0, Ordering::Relaxed);
+    fixture.lsm.core.space.compaction_reserve.store(0, Ordering::Relaxed);
     fixture.settle(Load::Quiet);
     assert!(fixture.space_amplification() < 1.1);
     fixture.check();
@@ -520,7 +524,7 @@ fn step_with_several_threads_merges_several_ssts() {
     let mut job = planner::Job::all_runs(&fixture.runs(), &KeyRange::all()).unwrap();
 
     let merged = core
-        .merge_step(CF, std::slice::from_mut(&mut job), step::Width { parts: 4, threads: 2 })
+        .merge_step(CF, std::slice::from_mut(&mut job), step::Width { parts: 4, threads: 2 }, &[])
         .unwrap();
     fixture.flush(Some(range(50..150)), BTreeMap::new());
     core.commit_step(CF, &merged).unwrap();
@@ -566,12 +570,8 @@ fn lost_summaries_are_rebuilt_and_orphans_are_deleted() {
 }
 
 #[test]
-fn missing_manifest_or_sst_is_corruption() {
-    for (lost, format) in [
-        ("MANIFEST", Format::NEWEST),
-        ("MANIFEST", Format::Fjall),
-        ("tables/default/3", Format::NEWEST),
-    ] {
+fn missing_manifest_is_corruption() {
+    for (lost, format) in [("MANIFEST", Format::NEWEST), ("MANIFEST", Format::Fjall)] {
         let Fixture { lsm, dir, .. } = Fixture::loaded(10);
         drop(lsm);
         fs::remove_file(dir.path().join(lost)).unwrap();

@@ -1,6 +1,6 @@
 //! Writes sorted entries to new SSTs. Flushes, compactions and bulk loads all use this writer.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use types::{Bytes, KeyRange, mutant};
 
@@ -74,12 +74,68 @@ pub(super) fn write_tables(
         slices.push(slice);
     }
 
-    if !is_legacy && !slices.is_empty() && !mutant!("engine_skips_sst_directory_fsync") {
-        let dir = files.table_dir(output.cf);
-        let synced = descriptors.with_spare(|fs| fs.sync_dir(dir));
-        synced.map_err(|error| Error::io("directory fsync", dir, error))?;
+    if !is_legacy && !slices.is_empty() {
+        sync_table_dir(files, output.cf)?;
     }
     Ok(slices)
+}
+
+/// Makes the names of the new SSTs of `cf` durable.
+pub(super) fn sync_table_dir(files: &Files, cf: ColumnFamily) -> Result<()> {
+    if mutant!("engine_skips_sst_directory_fsync") {
+        return Ok(());
+    }
+    let dir = files.table_dir(cf);
+    let synced = files.caches.descriptors.with_spare(|fs| fs.sync_dir(dir));
+    synced.map_err(|error| Error::io("directory fsync", dir, error))
+}
+
+/// A writer of one SST in the current format. The caller must delete an unfinished file.
+pub(super) struct SstWriter {
+    id: u64,
+    pub(super) path: PathBuf,
+    builder: sst::Builder,
+    contents: Contents,
+}
+
+impl SstWriter {
+    pub(super) fn create(files: &Files, output: Output, id: u64) -> Result<SstWriter> {
+        let path = files.path(output.cf, id);
+        let failed = |error| Error::io("SST write", &path, error);
+        let file = files.caches.descriptors.with_spare(|fs| fs.open(&path)).map_err(failed)?;
+        let codec = output.codec(files.options.compression);
+        let builder = sst::Builder::new(file, id, output.cf, codec, files.options.block_bytes)
+            .map_err(failed)?;
+        Ok(SstWriter { id, path, builder, contents: Contents::default() })
+    }
+
+    /// Adds the next entry in key order. Returns the uncompressed size of all entries so far.
+    pub(super) fn add(&mut self, entry: Entry) -> Result<u64> {
+        let bytes = self.contents.add(&entry);
+        self.builder.add(entry).map_err(|error| Error::io("SST write", &self.path, error))?;
+        Ok(bytes)
+    }
+
+    /// Completes the non-empty SST, and fsyncs it.
+    pub(super) fn finish(self) -> Result<(TableRecord, Summary)> {
+        let SstWriter { id, path, builder, contents } = self;
+        let summary = contents.sampler.finish(&contents.last_key);
+        let (file_bytes, data_blocks) =
+            builder.finish(&summary).map_err(|error| Error::io("SST write", &path, error))?;
+
+        let size = summary.total();
+        let properties = Some(Arc::new(Properties {
+            is_legacy: false,
+            range: KeyRange::new(contents.first_key, successor(&contents.last_key)),
+            file_bytes,
+            data_blocks,
+            values: size.values,
+            tombstones: size.tombstones,
+            largest_entry: summary.largest_entry,
+            sequence_max: contents.sequence_max,
+        }));
+        Ok((TableRecord { id, bytes: size.bytes, properties, ..TableRecord::default() }, summary))
+    }
 }
 
 fn write_current(
@@ -88,34 +144,13 @@ fn write_current(
     id: u64,
     entries: impl Iterator<Item = Result<Entry>>,
 ) -> Result<(TableRecord, Summary)> {
-    let path = files.path(output.cf, id);
-    let failed = |error| Error::io("SST write", &path, error);
-    let file = files.caches.descriptors.with_spare(|fs| fs.open(&path)).map_err(failed)?;
-    let codec = output.codec(files.options.compression);
-    let mut builder =
-        sst::Builder::new(file, id, output.cf, codec, files.options.block_bytes).map_err(failed)?;
-
-    let mut sequence_max = 0;
-    let (range, summary) = take_one_sst(entries, output.sst_bytes, |entry| {
-        if !entry.is_tombstone() {
-            sequence_max = entry.key.seqno.max(sequence_max);
+    let mut writer = SstWriter::create(files, output, id)?;
+    for entry in entries {
+        if writer.add(entry?)? >= output.sst_bytes {
+            break;
         }
-        builder.add(entry).map_err(failed)
-    })?;
-    let (file_bytes, data_blocks) = builder.finish(&summary).map_err(failed)?;
-
-    let size = summary.total();
-    let properties = Some(Arc::new(Properties {
-        is_legacy: false,
-        range,
-        file_bytes,
-        data_blocks,
-        values: size.values,
-        tombstones: size.tombstones,
-        largest_entry: summary.largest_entry,
-        sequence_max,
-    }));
-    Ok((TableRecord { id, bytes: size.bytes, properties, ..TableRecord::default() }, summary))
+    }
+    writer.finish()
 }
 
 fn write_legacy(
@@ -129,39 +164,45 @@ fn write_legacy(
     let mut builder =
         legacy::Builder::create(&path, id, &files.caches.legacy.load()).map_err(failed)?;
 
-    let (_, summary) =
-        take_one_sst(entries, output.sst_bytes, |entry| builder.add(entry).map_err(failed))?;
+    let mut contents = Contents::default();
+    for entry in entries {
+        let entry = entry?;
+        let bytes = contents.add(&entry);
+        builder.add(entry).map_err(failed)?;
+        if bytes >= output.sst_bytes {
+            break;
+        }
+    }
     let checksum = builder.finish().map_err(failed)?;
 
+    let summary = contents.sampler.finish(&contents.last_key);
     let bytes = summary.total().bytes;
     Ok((TableRecord { id, checksum, bytes, ..TableRecord::default() }, summary))
 }
 
-/// Passes the non-empty `entries` to `add` until they reach `sst_bytes`. Returns their key range
-/// and their summary.
-fn take_one_sst(
-    entries: impl Iterator<Item = Result<Entry>>,
-    sst_bytes: u64,
-    mut add: impl FnMut(Entry) -> Result<()>,
-) -> Result<(KeyRange, Summary)> {
-    let mut sampler = Sampler::default();
-    let mut first_key = Bytes::new();
-    let mut last_key = Vec::new();
+/// A description of the entries of an unfinished SST.
+#[derive(Default)]
+struct Contents {
+    sampler: Sampler,
+    first_key: Bytes,
+    last_key: Vec<u8>,
+    sequence_max: u64,
+}
 
-    for entry in entries {
-        let entry = entry?;
+impl Contents {
+    /// Records the next entry. Returns the size of all entries so far.
+    fn add(&mut self, entry: &Entry) -> u64 {
         let key = &entry.key.user_key[..];
-        assert!(key > &last_key[..], "SST keys must be ascending");
-        if first_key.is_empty() {
-            first_key = Bytes::copy_from_slice(key);
+        assert!(key > &self.last_key[..], "SST keys must be ascending");
+        if self.first_key.is_empty() {
+            self.first_key = Bytes::copy_from_slice(key);
         }
-        key.clone_into(&mut last_key);
-        sampler.add(key, (!entry.is_tombstone()).then(|| entry.value.len()));
+        key.clone_into(&mut self.last_key);
 
-        add(entry)?;
-        if sampler.total().bytes >= sst_bytes {
-            break;
+        if !entry.is_tombstone() {
+            self.sequence_max = entry.key.seqno.max(self.sequence_max);
         }
+        self.sampler.add(key, (!entry.is_tombstone()).then(|| entry.value.len()));
+        self.sampler.total().bytes
     }
-    Ok((KeyRange::new(first_key, successor(&last_key)), sampler.finish(&last_key)))
 }

@@ -32,10 +32,10 @@ pub(super) struct LockKeys(Option<Arc<[Bytes]>>);
 
 impl LockKeys {
     /// Builds the lock key index by scanning the lock column family of `snapshot`. The index stays
-    /// disabled if the scan would have to skip many tombstones.
+    /// disabled if the scan would have to skip many tombstones, or hits corrupt data.
     pub(super) fn build(snapshot: &dyn Snapshot) -> Result<LockKeys> {
         match LockKeys::scan(snapshot) {
-            Err(Error::Interrupted) => Ok(LockKeys(None)),
+            Err(Error::Interrupted | Error::CorruptData { .. }) => Ok(LockKeys(None)),
             scanned => scanned,
         }
     }
@@ -140,6 +140,10 @@ impl Snapshot for BackingSnapshot {
 
     fn since(&self, sequence: u64) -> Option<Arc<dyn Snapshot>> {
         self.snapshot.since(sequence)
+    }
+
+    fn corrupt_ranges(&self, cf: ColumnFamily) -> Vec<KeyRange> {
+        self.snapshot.corrupt_ranges(cf)
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {

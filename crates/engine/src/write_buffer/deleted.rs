@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use types::{Bytes, KeyRange};
 
-use crate::{ColumnFamily, Iter, PerCf, Result, Snapshot};
+use super::window::Open;
+use crate::{ColumnFamily, Iter, PerCf, Result, Snapshot, ranges::subtract};
 
 /// The deleted key ranges of each column family, sorted and disjoint. Cloning copies one pointer.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +28,15 @@ impl DeletedRanges {
         ranges.insert(ranges.partition_point(|other| other.start < range.start), range);
     }
 
+    /// Returns the parts of `range` that are not deleted, in key order.
+    pub(super) fn remainder(&self, cf: ColumnFamily, range: &KeyRange) -> Vec<KeyRange> {
+        let all = self.of(cf);
+        let first = all.partition_point(|other| !other.end.is_empty() && other.end <= range.start);
+        let overlapping =
+            all[first..].iter().take_while(|other| range.end.is_empty() || other.start < range.end);
+        subtract(range, overlapping.cloned().collect())
+    }
+
     /// Returns the deleted range that contains `key`.
     pub(super) fn find(&self, cf: ColumnFamily, key: &[u8]) -> Option<&KeyRange> {
         let ranges = self.of(cf);
@@ -43,8 +53,12 @@ pub(super) struct Masked {
 }
 
 impl Masked {
-    fn mask(&self, cf: ColumnFamily, iter: Box<dyn Iter>) -> Box<dyn Iter> {
-        Box::new(MaskedIter { iter, deleted: self.deleted.clone(), cf, is_valid: false })
+    fn open(&self, open: Open, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        let parts = self.deleted.remainder(cf, range);
+        if let [only] = &parts[..] {
+            return open(&*self.base, cf, only);
+        }
+        Ok(Box::new(MaskedIter { base: self.base.clone(), open, cf, parts, current: None }))
     }
 }
 
@@ -54,99 +68,107 @@ impl Snapshot for Masked {
     }
 
     fn iter(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(self.mask(cf, self.base.iter(cf, range)?))
+        self.open(|base, cf, range| base.iter(cf, range), cf, range)
     }
 
     fn iter_bounded(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(self.mask(cf, self.base.iter_bounded(cf, range)?))
+        self.open(|base, cf, range| base.iter_bounded(cf, range), cf, range)
     }
 
     fn scan(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(self.mask(cf, self.base.scan(cf, range)?))
+        self.open(|base, cf, range| base.scan(cf, range), cf, range)
     }
 }
 
-/// An iterator that skips each deleted range with one seek.
+/// An iterator over the parts of a range that are not deleted. It never reads a deleted range,
+/// which may be corrupt.
 struct MaskedIter {
-    iter: Box<dyn Iter>,
-    deleted: DeletedRanges,
+    base: Arc<dyn Snapshot>,
+    open: Open,
     cf: ColumnFamily,
-    is_valid: bool,
+    parts: Vec<KeyRange>,
+    /// The position of the current part, and its valid iterator.
+    current: Option<(usize, Box<dyn Iter>)>,
 }
 
 impl MaskedIter {
-    /// Runs `start`, and then calls `skip` for as long as the iterator is in a deleted range. Both
-    /// functions return whether the iterator is valid.
-    fn advance(
+    /// Moves to the first of the parts at `positions` in which `seek` finds a pair.
+    fn find(
         &mut self,
-        start: impl FnOnce(&mut dyn Iter) -> Result<bool>,
-        skip: fn(&mut dyn Iter, &KeyRange) -> Result<bool>,
+        positions: impl Iterator<Item = usize>,
+        seek: impl Fn(&mut dyn Iter) -> Result<bool>,
     ) -> Result<bool> {
-        self.is_valid = false;
-        let mut is_valid = start(&mut *self.iter)?;
-        while is_valid && let Some(range) = self.deleted.find(self.cf, self.iter.key()) {
-            is_valid = skip(&mut *self.iter, range)?;
+        let mut previous = self.current.take();
+        for position in positions {
+            let mut iter = match previous.take() {
+                Some((open, iter)) if open == position => iter,
+                _ => (self.open)(&*self.base, self.cf, &self.parts[position])?,
+            };
+            if seek(&mut *iter)? {
+                self.current = Some((position, iter));
+                return Ok(true);
+            }
         }
-        self.is_valid = is_valid;
-        Ok(is_valid)
+        Ok(false)
     }
-}
 
-fn skip_forward(iter: &mut dyn Iter, range: &KeyRange) -> Result<bool> {
-    Ok(!range.end.is_empty() && iter.seek(&range.end)?)
-}
-
-fn skip_backward(iter: &mut dyn Iter, range: &KeyRange) -> Result<bool> {
-    let is_valid = !range.start.is_empty() && iter.seek_for_prev(&range.start)?;
-    Ok(is_valid && (iter.key() != range.start || iter.prev()?))
+    fn current(&self) -> &dyn Iter {
+        &*self.current.as_ref().expect("iterator must be valid").1
+    }
 }
 
 impl Iter for MaskedIter {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        self.advance(|iter| iter.seek(key), skip_forward)
+        let first = self.parts.partition_point(|part| !part.end.is_empty() && part.end <= key);
+        self.find(first..self.parts.len(), |iter| iter.seek(key))
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
-        self.advance(|iter| iter.seek_for_prev(key), skip_backward)
+        let end = self.parts.partition_point(|part| part.start <= key);
+        self.find((0..end).rev(), |iter| iter.seek_for_prev(key))
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {
-        self.advance(|iter| iter.seek_to_first(), skip_forward)
+        self.find(0..self.parts.len(), |iter| iter.seek_to_first())
     }
 
     fn seek_to_last(&mut self) -> Result<bool> {
-        self.advance(|iter| iter.seek_to_last(), skip_backward)
+        self.find((0..self.parts.len()).rev(), |iter| iter.seek_to_last())
     }
 
     fn next(&mut self) -> Result<bool> {
-        Ok(self.is_valid && self.advance(|iter| iter.next(), skip_forward)?)
+        let Some((position, _)) = self.current else { return Ok(false) };
+        Ok(self.find(position..=position, |iter| iter.next())?
+            || self.find(position + 1..self.parts.len(), |iter| iter.seek_to_first())?)
     }
 
     fn prev(&mut self) -> Result<bool> {
-        Ok(self.is_valid && self.advance(|iter| iter.prev(), skip_backward)?)
+        let Some((position, _)) = self.current else { return Ok(false) };
+        Ok(self.find(position..=position, |iter| iter.prev())?
+            || self.find((0..position).rev(), |iter| iter.seek_to_last())?)
     }
 
     fn valid(&self) -> bool {
-        self.is_valid
+        self.current.is_some()
     }
 
     fn key(&self) -> &[u8] {
-        self.iter.key()
+        self.current().key()
     }
 
     fn value(&self) -> &[u8] {
-        self.iter.value()
+        self.current().value()
     }
 
     fn sequence(&self) -> u64 {
-        self.iter.sequence()
+        self.current().sequence()
     }
 
     fn key_bytes(&self) -> Bytes {
-        self.iter.key_bytes()
+        self.current().key_bytes()
     }
 
     fn value_bytes(&self) -> Bytes {
-        self.iter.value_bytes()
+        self.current().value_bytes()
     }
 }

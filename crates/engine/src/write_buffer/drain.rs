@@ -15,7 +15,7 @@ use super::{
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Result, WriteBatch,
+    ColumnFamily, Engine, Error, Result, WriteBatch,
     cf_trees::CfTrees,
     tree::{Cursor, Entry},
 };
@@ -28,6 +28,22 @@ const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(if cfg!(test) { 10 } el
 /// milliseconds for readers to stop using the in-memory copy. It can then free that memory itself.
 /// Most reads finish within this time.
 const READER_WAIT_MS: u32 = 50;
+
+/// How often a drain is retried while the disk is full.
+pub(super) const RETRY_INTERVAL: Duration =
+    Duration::from_millis(if cfg!(test) { 10 } else { 1_000 });
+
+/// Buffered changes that are being written to the backing engine.
+#[derive(Clone)]
+pub(super) struct Frozen {
+    pub(super) layer: Arc<Layer>,
+    /// The sequence number of the last batch.
+    number: u64,
+    /// The capacity that the changes have used.
+    pub(super) bytes: usize,
+    /// The time at which the drain started.
+    pub(super) at: Duration,
+}
 
 /// A step of the write buffer's background work.
 #[derive(Clone, Copy, Debug)]
@@ -64,18 +80,22 @@ impl Core {
         if writer.draining.is_some() {
             return Task::WriteFrozen;
         }
-        if writer.bytes >= self.limit {
+
+        let now = self.env.clock.monotonic();
+        if writer.retry_at.map_or(writer.bytes >= self.limit, |retry_at| now >= retry_at) {
             return Task::Freeze;
         }
         if std::mem::take(&mut writer.is_base_outdated) {
             return Task::RefreshBacking;
+        }
+        if let Some(retry_at) = writer.retry_at {
+            return Task::Wait(retry_at - now);
         }
         if !writer.wants_flush() {
             writer.idle_check = None;
             return Task::Wait(Duration::MAX);
         }
 
-        let now = self.env.clock.monotonic();
         let next_check = (now + IDLE_FLUSH_DELAY, writer.number);
         let (due_at, number) = *writer.idle_check.get_or_insert(next_check);
         if now < due_at {
@@ -83,8 +103,7 @@ impl Core {
         }
 
         // Flush if no batch has arrived during the delay, or if data has been deleted.
-        let is_due = writer.number == number || writer.has_deletions;
-        if is_due && self.has_space_to_flush(writer) {
+        if writer.number == number || writer.has_deletions {
             writer.idle_check = None;
             return Task::Flush;
         }
@@ -93,19 +112,18 @@ impl Core {
     }
 
     pub(super) fn run_task(&self, task: Task) -> Result<()> {
-        match task {
+        unless_disk_full(match task {
             Task::Freeze => self.freeze(&mut *self.lock_keys()?),
             Task::WriteFrozen => {
-                let drained = self.write_frozen(&mut *self.lock_keys()?)?;
-                if self.env.has_threads {
-                    self.free_drained(drained);
-                }
-                Ok(())
+                let drained = self.write_frozen(&mut *self.lock_keys()?);
+                drained.map(|drained| self.free_drained(drained))
             }
             Task::RefreshBacking => self.refresh_backing(),
-            Task::Flush => self.flush(),
-            Task::Wait(_) => Ok(()),
-        }
+            Task::Flush if self.engine.survives_full_disk() || self.has_space_to_flush() => {
+                self.flush()
+            }
+            Task::Flush | Task::Wait(_) => Ok(()),
+        })
     }
 
     /// Frees the in-memory changes that a drain has written to the backing engine. First waits
@@ -118,7 +136,7 @@ impl Core {
     fn free_drained(&self, drained: CfTrees<Change>) {
         let mut writer = self.writer();
         for _ in 0..READER_WAIT_MS {
-            if !drained.are_shared() {
+            if !self.env.has_threads || !drained.are_shared() {
                 break;
             }
             // Sleep for 1 ms with the writer lock released. The predicate is always true, so
@@ -130,7 +148,7 @@ impl Core {
         drop(writer);
     }
 
-    /// Writes all buffered changes to the backing engine.
+    /// Writes all buffered changes to the backing engine. After `DiskFull`, they are still buffered.
     pub(super) fn drain(&self) -> Result<()> {
         let mut lock_keys = self.lock_keys()?;
         self.freeze(&mut lock_keys)?;
@@ -141,7 +159,7 @@ impl Core {
     }
 
     /// Freezes the buffered changes. New writes go to an empty layer on top of them.
-    fn freeze(&self, lock_keys: &mut LockKeys) -> Result<()> {
+    pub(super) fn freeze(&self, lock_keys: &mut LockKeys) -> Result<()> {
         self.write_frozen(lock_keys)?;
         let mut writer = self.writer();
         if writer.bytes == 0 {
@@ -150,7 +168,8 @@ impl Core {
 
         let layer = Arc::new(writer.newest.clone());
         writer.newest = Layer::on(layer.clone());
-        writer.draining = Some((layer, writer.number));
+        let at = self.env.clock.monotonic();
+        writer.draining = Some(Frozen { layer, number: writer.number, bytes: writer.bytes, at });
         writer.generation += 1;
         writer.bytes = 0;
         if mutant!("engine_reports_durable_before_flush") {
@@ -166,17 +185,22 @@ impl Core {
     /// the caller can choose when to free them.
     pub(super) fn write_frozen(&self, lock_keys: &mut LockKeys) -> Result<CfTrees<Change>> {
         self.check_poison()?;
-        let Some((layer, number)) = self.writer().draining.clone() else {
+        let Some(Frozen { layer, number, .. }) = self.writer().draining.clone() else {
             return Ok(CfTrees::default());
         };
 
         // Write without the writer lock, so that reads and writes can continue.
         let result = self.engine.write(batch_of(&layer)).and_then(|()| self.engine.snapshot());
+        if let Err(error @ Error::DiskFull { .. }) = result {
+            self.thaw();
+            return Err(error);
+        }
         *lock_keys = lock_keys.with_changes(&layer.deleted, &layer.changes[LOCK_CF]);
         let progress = self.engine.progress();
 
         // Replace the frozen layer with a snapshot of the backing engine, which now contains it.
         let mut writer = self.writer();
+        let has_recovered = result.is_ok() && writer.retry_at.take().is_some();
         let result = result.map(|snapshot| {
             writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
             writer.draining = None;
@@ -190,7 +214,32 @@ impl Core {
         drop(writer);
         self.shared.condvar.notify_all();
 
+        if has_recovered {
+            tracing::info!(dir = %self.dir.display(), "flushed write buffer after the disk was full");
+        }
         result.map(|()| layer.changes.clone())
+    }
+
+    /// Joins the frozen changes with the newer ones after a drain has found the disk full. Later
+    /// deletions can then shrink the batch, and the buffer can release replaced SSTs.
+    fn thaw(&self) {
+        let mut writer = self.writer();
+        let Some(frozen) = writer.draining.take() else { return };
+        let mut layer = Layer::clone(&frozen.layer);
+        layer.absorb(&writer.newest);
+        writer.newest = layer;
+        writer.bytes += frozen.bytes;
+        writer.generation += 1;
+        self.publish(&writer);
+
+        let is_first = writer.retry_at.is_none();
+        writer.retry_at = Some(self.env.clock.monotonic() + RETRY_INTERVAL);
+        drop(writer);
+        self.shared.condvar.notify_all();
+
+        if is_first {
+            tracing::warn!(dir = %self.dir.display(), "cannot flush write buffer: the disk is full; retrying");
+        }
     }
 
     /// Makes all earlier writes durable by draining the buffer and then calling `persist` on the
@@ -215,11 +264,21 @@ impl Core {
 
     /// Returns true if the disk has enough free space for a flush. With RocksDB, a flush writes
     /// the buffered changes to the WAL, and then writes both those changes and the existing
-    /// memtables to SSTs. Running out of space during a flush would poison the engine.
-    pub(super) fn has_space_to_flush(&self, writer: &Writer) -> bool {
+    /// memtables to SSTs. Running out of space during a flush would poison RocksDB.
+    pub(super) fn has_space_to_flush(&self) -> bool {
         let (capacity, available) = self.env.fs.space(&self.dir);
-        let needed = 2 * writer.buffered_bytes() + self.engine.statistics().memory_bytes;
-        capacity == 0 || available >= needed + limits::DISK_LAST_RESERVE_BYTES / 2
+        let buffered = self.writer().buffered_bytes();
+        let needed = 2 * buffered + self.engine.statistics().memory_bytes;
+        let reserve = (limits::DISK_LAST_RESERVE_BYTES / 2).min(capacity / 8);
+        capacity == 0 || available >= needed + reserve
+    }
+}
+
+/// Accepts a drain that has found the disk full. It has been logged, and will be retried.
+pub(super) fn unless_disk_full(drained: Result<()>) -> Result<()> {
+    match drained {
+        Err(Error::DiskFull { .. }) => Ok(()),
+        drained => drained,
     }
 }
 

@@ -6,7 +6,7 @@ use std::{cmp::Ordering, sync::Arc};
 use types::{Bytes, KeyRange};
 
 use super::{
-    change::Change,
+    change::{self, Change, LOCK_CF},
     deleted::{DeletedRanges, Masked},
     window::{Open, Window},
 };
@@ -39,7 +39,11 @@ impl Snapshot for Layer {
     /// Avoids an iterator over the base where possible, because only `newest` uses Bloom filters.
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         let search = || newest::find(key, |cf, range| self.iter(cf, range));
-        let stored = self.base.newest(key)?;
+        let stored = match self.base.newest(key) {
+            // A range deletion in this layer may hide the corrupt data.
+            Err(Error::CorruptData { .. }) => return search(),
+            stored => stored?,
+        };
         if let Some((version, _)) = &stored
             && self.deleted.find(ColumnFamily::Write, &newest::versioned(key, *version)).is_some()
         {
@@ -55,6 +59,11 @@ impl Snapshot for Layer {
             (_, Some(value)) => Ok(Some((version, value.clone()))),
             (_, None) => search(),
         }
+    }
+
+    fn corrupt_ranges(&self, cf: ColumnFamily) -> Vec<KeyRange> {
+        let in_base = self.base.corrupt_ranges(cf);
+        in_base.iter().flat_map(|range| self.deleted.remainder(cf, range)).collect()
     }
 
     fn sequence(&self) -> u64 {
@@ -83,6 +92,29 @@ impl Layer {
     /// Returns a layer without changes on top of `base`.
     pub(super) fn on(base: Arc<dyn Snapshot>) -> Layer {
         Layer { changes: CfTrees::default(), deleted: DeletedRanges::default(), base }
+    }
+
+    /// Applies the changes of `newer`, which must be a layer directly on top of this one.
+    pub(super) fn absorb(&mut self, newer: &Layer) {
+        for cf in ColumnFamily::ALL {
+            let changes = &mut self.changes[cf];
+            for range in newer.deleted.of(cf) {
+                changes.remove_range(range);
+                self.deleted.insert(cf, range.clone());
+            }
+
+            let mut cursor = Cursor::new(&newer.changes[cf], &KeyRange::all());
+            cursor.seek_to_first();
+            while let Some(Entry { key, value: change }) = cursor.entry() {
+                if cf == LOCK_CF {
+                    let in_base = !matches!(change, Change::New(_));
+                    change::write_lock(changes, key, change.value().cloned(), in_base);
+                } else {
+                    changes.insert(key, change.clone());
+                }
+                cursor.next();
+            }
+        }
     }
 
     /// Returns an iterator that merges this layer's buffered changes with the pairs of the

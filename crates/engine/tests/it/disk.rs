@@ -12,7 +12,7 @@ use engine::{
     contract::disk::{self, copy_dir, count_numbered, files, write_numbered},
 };
 use runtime::Rng;
-use types::ErrorClass;
+use types::{ErrorClass, KeyRange};
 
 /// Returns a temporary directory and a function that opens an engine of the given kind.
 fn setup(kind: Kind) -> (tempfile::TempDir, impl Fn(&Path) -> Result<Arc<dyn Engine>>) {
@@ -186,7 +186,8 @@ macro_rules! disk_tests {
                             harmless += 1;
                         }
                         Err(error) => {
-                            assert_eq!(error.class(), ErrorClass::Fatal, "{location}: {error}");
+                            let is_fatal = error.class() == ErrorClass::Fatal;
+                            assert!(is_fatal || error.is_corrupt_data(), "{location}: {error}");
                             detected += 1;
                         }
                     }
@@ -198,7 +199,7 @@ macro_rules! disk_tests {
             }
 
             #[test]
-            fn corrupt_block_poisons_engine() {
+            fn corrupt_metadata_block_poisons_engine() {
                 let (dir, open) = setup($kind);
                 let copy = killed_after(60, true, dir.path(), &open);
                 let engine = open(&copy).unwrap();
@@ -209,7 +210,8 @@ macro_rules! disk_tests {
                     change(&table, |bytes| bytes[20] ^= 1);
                 }
 
-                let error = count_numbered(&*engine).unwrap_err();
+                let iter = old.iter(ColumnFamily::Meta, &KeyRange::all());
+                let error = iter.and_then(|mut iter| iter.seek_to_first()).unwrap_err();
                 // A compaction thread may read the block first, and poison the engine.
                 let cause = if let Error::Poisoned { cause } = &error { cause } else { &error };
                 assert!(matches!(cause, Error::Corrupt { .. }), "{error}");

@@ -7,10 +7,11 @@ use types::{Bytes, KeyRange};
 use super::{
     Sst,
     block::Handle,
+    keys_around,
     sorted::{Cursor, SortedBlock},
 };
 use crate::{
-    Direction, Result,
+    Direction, Error, Result,
     lsm::{
         caches::BlockCache,
         table::{Entry, ScanOptions},
@@ -27,7 +28,7 @@ pub(in crate::lsm) struct Entries {
     range: KeyRange,
     options: ScanOptions,
     partitions: Targets,
-    blocks: Targets,
+    blocks: Option<Targets>,
     data: Option<Cursor>,
     readahead: Readahead,
 }
@@ -40,15 +41,7 @@ impl Entries {
     ) -> Result<Entries> {
         let partitions = Targets::new(sst.top_index()?, &range, options.direction);
         let readahead = Readahead::default();
-        Ok(Entries {
-            sst,
-            range,
-            options,
-            partitions,
-            blocks: Targets(None),
-            data: None,
-            readahead,
-        })
+        Ok(Entries { sst, range, options, partitions, blocks: None, data: None, readahead })
     }
 
     pub(in crate::lsm) fn next(&mut self) -> Result<Option<Entry>> {
@@ -60,10 +53,8 @@ impl Entries {
                 return Ok(Some(entry));
             }
 
-            let Some(handle) = self.next_data_block()? else { return Ok(None) };
-            let cache = self.options.use_cache.then_some(&self.sst.caches.blocks);
-            let mut data =
-                SortedBlock::new(self.readahead.block(&self.sst, cache, handle)?).cursor();
+            let Some(block) = self.next_data_block()? else { return Ok(None) };
+            let mut data = SortedBlock::new(block).cursor();
             if self.data.is_none() {
                 data.seek_data(&self.range, direction);
             }
@@ -71,45 +62,76 @@ impl Entries {
         }
     }
 
-    fn next_data_block(&mut self) -> Result<Option<Handle>> {
+    fn next_data_block(&mut self) -> Result<Option<Bytes>> {
         loop {
-            if let Some(target) = self.blocks.next(&self.range, self.options) {
-                let [data] = self.sst.handles(&target.value)?;
-                return Ok(Some(data));
-            }
+            let blocks = self.blocks.as_mut();
+            let Some(target) = blocks.and_then(|blocks| blocks.next(&self.range, self.options))
+            else {
+                match self.partitions.next(&self.range, self.options) {
+                    Some(partition) => self.open_partition(&partition)?,
+                    None => return Ok(None),
+                }
+                continue;
+            };
 
-            let Some(partition) = self.partitions.next(&self.range, self.options) else {
-                return Ok(None);
-            };
-            let [index] = self.sst.handles(&partition.value)?;
-            let index = if self.options.use_cache {
-                self.sst.cached(&self.sst.caches.indexes, index)?
-            } else {
-                self.sst.read_block(index)?
-            };
-            self.blocks =
-                Targets::new(SortedBlock::new(index), &self.range, self.options.direction);
+            let [data] = self.sst.handles(&target.value)?;
+            let cache = self.options.use_cache.then_some(&self.sst.caches.blocks);
+            match self.readahead.block(&self.sst, cache, data) {
+                Ok(block) => return Ok(Some(block)),
+                Err(error) => self.on_unreadable(&target, error)?,
+            }
         }
+    }
+
+    fn open_partition(&mut self, partition: &Entry) -> Result<()> {
+        self.blocks = None;
+        let [index] = self.sst.handles(&partition.value)?;
+        let index = if self.options.use_cache {
+            self.sst.cached(&self.sst.caches.indexes, index)
+        } else {
+            self.sst.read_block(index)
+        };
+        let index = match index {
+            Ok(index) => SortedBlock::new(index),
+            Err(error) => return self.on_unreadable(partition, error),
+        };
+        self.blocks = Some(Targets::new(index, &self.range, self.options.direction));
+        Ok(())
+    }
+
+    /// Reports the block that the index entry `target` points to. The scan continues if the block
+    /// only borders on its range.
+    fn on_unreadable(&self, target: &Entry, error: Error) -> Result<()> {
+        let levels = self.blocks.iter().chain([&self.partitions]);
+        let indexes: Vec<_> = levels.map(|targets| targets.cursor.block()).collect();
+        let keys = keys_around(&target.key.user_key, &indexes);
+
+        let is_needed = !keys.intersect(&self.range).is_empty();
+        let error = self.sst.report(keys, error);
+        if is_needed || !error.is_corrupt_data() { Err(error) } else { Ok(()) }
     }
 }
 
-/// The unvisited entries of an index, or `None` past the end of the range.
-struct Targets(Option<Cursor>);
+/// The unvisited entries of an index.
+struct Targets {
+    cursor: Cursor,
+    is_past_range: bool,
+}
 
 impl Targets {
     fn new(index: SortedBlock, range: &KeyRange, direction: Direction) -> Targets {
         let mut cursor = index.cursor();
         cursor.seek_index(range, direction);
-        Targets(Some(cursor))
+        Targets { cursor, is_past_range: false }
     }
 
     /// Returns the next index entry whose target may hold entries for the scan.
     fn next(&mut self, range: &KeyRange, options: ScanOptions) -> Option<Entry> {
-        loop {
-            let target = self.0.as_mut()?.next(options.direction, 0)?;
+        while !self.is_past_range {
+            let target = self.cursor.next(options.direction, 0)?;
             let last_key = &target.key.user_key[..];
             match options.direction {
-                Direction::Forward if last_key >= &range.end[..] => self.0 = None,
+                Direction::Forward if last_key >= &range.end[..] => self.is_past_range = true,
                 Direction::Backward if last_key < &range.start[..] => return None,
                 _ => {}
             }
@@ -117,6 +139,7 @@ impl Targets {
                 return Some(target);
             }
         }
+        None
     }
 }
 
@@ -155,7 +178,11 @@ impl Readahead {
             let ahead = ahead.min(sst.file_bytes.saturating_sub(end));
             self.buffer.resize((len + ahead) as usize, 0);
             self.offset = handle.offset;
-            sst.read_at(&mut self.buffer, handle.offset)?;
+            if sst.read_at(&mut self.buffer, handle.offset).is_err() {
+                // The fault may be in a later block.
+                self.buffer.clear();
+                return sst.read_block(handle);
+            }
         }
 
         let start = (handle.offset - self.offset) as usize;

@@ -79,6 +79,10 @@ self_cell::self_cell!(
 );
 
 impl Cursor {
+    pub(super) fn block(&self) -> &SortedBlock {
+        self.borrow_owner()
+    }
+
     /// Skips the entries of a data block that precede `range` in `direction`.
     pub(super) fn seek_data(&mut self, range: &KeyRange, direction: Direction) {
         self.with_dependent_mut(|_, items| match direction {

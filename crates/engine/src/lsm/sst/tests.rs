@@ -52,6 +52,7 @@ fn open(id: u64, file: &[u8]) -> Arc<Sst> {
 /// Reads every block, and asserts that no successful read differs from `entries`.
 fn read_all(sst: &Sst, entries: &[Entry]) -> Result<()> {
     for expected in entries {
+        assert!(sst.may_contain(filter_hash(CF, &expected.key.user_key))?);
         let found = sst.get(&expected.key.user_key)?.unwrap();
         assert_eq!((&found.value, found.key.seqno), (&expected.value, expected.key.seqno));
         assert_eq!(found.is_tombstone(), expected.is_tombstone());
@@ -88,8 +89,12 @@ fn scans_start_at_any_key_in_both_directions() {
 #[test]
 fn damage_to_any_byte_is_reported_as_corruption() {
     let entries = sample(12);
-    let is_corrupt =
-        |id, file: &[u8]| matches!(read_all(&open(id, file), &entries), Err(Error::Corrupt { .. }));
+    let is_corrupt = |id, file: &[u8]| {
+        matches!(
+            read_all(&open(id, file), &entries),
+            Err(Error::Corrupt { .. } | Error::CorruptData { .. })
+        )
+    };
     for codec in CODECS {
         let intact = build(&entries, codec, 200);
         assert!(is_corrupt(2, &intact), "the file of another SST");
