@@ -1,6 +1,6 @@
 //! Implements `raft::Storage` for one region, on top of the store's shared Raft log.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 
 use raft::{ConfState, Entry, EntryKind, HardState, Snapshot, StorageError};
 use raft_log::{LogEntry, RaftLog};
@@ -23,13 +23,10 @@ pub(crate) struct LogStorage {
     /// The initial hard state and configuration. They are freed once Raft has read them, to save
     /// memory on a store with many peers.
     initial: RefCell<Option<Box<(HardState, ConfState)>>>,
-    /// The most recently generated snapshot, cached for Raft to send.
+    /// The generated snapshot that Raft sends with its next Ready.
     snapshot: RefCell<Option<Box<Snapshot>>>,
-    /// The minimum index of the snapshot that Raft has requested. Set only if the cached snapshot
-    /// could not satisfy the request.
-    requested_index: Cell<Option<u64>>,
-    /// Whether Raft has used the cached snapshot since the last call to `take_used`.
-    is_used: Cell<bool>,
+    /// The IDs of the peers for which Raft has requested a snapshot in vain.
+    requests: RefCell<Vec<u64>>,
 }
 
 impl LogStorage {
@@ -61,35 +58,26 @@ impl LogStorage {
             log,
             initial,
             snapshot: RefCell::default(),
-            requested_index: Cell::default(),
-            is_used: Cell::default(),
+            requests: RefCell::default(),
         })
     }
 
-    /// Returns and clears the minimum index of the snapshot that Raft has requested.
-    pub(crate) fn take_requested_index(&self) -> Option<u64> {
-        self.requested_index.take()
+    /// Returns and clears the IDs of the peers for which Raft has requested a snapshot.
+    pub(crate) fn take_requests(&self) -> Vec<u64> {
+        self.requests.take()
     }
 
-    /// Caches a generated snapshot. Returns the log position of the snapshot that it replaces.
-    pub(crate) fn cache_snapshot(&self, snapshot: Snapshot) -> Option<ApplyState> {
-        self.snapshot
-            .borrow_mut()
-            .replace(Box::new(snapshot))
-            .map(|previous| snapshot_position(&previous))
+    /// Provides a generated snapshot to Raft.
+    pub(crate) fn set_snapshot(&self, snapshot: Snapshot) {
+        self.snapshot.replace(Some(Box::new(snapshot)));
     }
 
-    /// Returns whether a snapshot is cached.
+    /// Returns whether a generated snapshot is available.
     pub(crate) fn has_snapshot(&self) -> bool {
         self.snapshot.borrow().is_some()
     }
 
-    /// Returns whether Raft has used the cached snapshot since the previous call.
-    pub(crate) fn take_used(&self) -> bool {
-        self.is_used.take()
-    }
-
-    /// Drops the cached snapshot and returns its log position. This is required when the region
+    /// Drops the current snapshot and returns its log position. This is required when the region
     /// changes, because the old snapshot may overlap regions that the receiver already has.
     pub(crate) fn drop_snapshot(&self) -> Option<ApplyState> {
         self.snapshot.borrow_mut().take().map(|previous| snapshot_position(&previous))
@@ -154,17 +142,16 @@ impl raft::Storage for LogStorage {
         self.log.bounds(self.region.0).map_or(0, |bounds| bounds.last_index)
     }
 
-    /// Returns the cached snapshot, or requests a new one. A snapshot taken before `to` joined the
+    /// Returns the current snapshot, or requests a new one. A snapshot taken before `to` joined the
     /// region is unusable, because its configuration does not include `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
         if let Some(snapshot) = &*self.snapshot.borrow()
             && request_index <= snapshot.meta.index
             && snapshot.meta.conf.contains(to)
         {
-            self.is_used.set(true);
             return Ok(Snapshot::clone(snapshot));
         }
-        self.requested_index.set(Some(request_index));
+        self.requests.borrow_mut().push(to);
         Err(StorageError::Unavailable)
     }
 }

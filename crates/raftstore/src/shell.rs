@@ -5,7 +5,7 @@
 //!    │                          ▲         │        │
 //!    │ lease reads              │         ▼        ▼
 //!    └──────► Views             ├───── raft-log  raft-apply: Applier
-//!                               └───── raft-jobs, raft-sync
+//!                               └───── raft-jobs, raft-sync, raft-generate, raft-install
 //! ```
 //!
 //! | thread | owns | waits for |
@@ -14,11 +14,14 @@
 //! | `raft-log` | the Raft log writer, during an fsync or maintenance | the poll thread |
 //! | `raft-apply` | the [`Applier`](crate::Applier), while it runs tasks | the poll thread |
 //! | `raft-sync` | - | engine fsync requests |
-//! | `raft-jobs` | - | snapshot and split check jobs |
+//! | `raft-jobs` | - | split checks, and deletions of received snapshots |
+//! | `raft-generate` | - | requests for snapshots |
+//! | `raft-install` | - | the applier's [jobs](crate::apply::RangeJob) |
 //!
 //! A handoff to another thread takes about a third as long as an fsync. When the inbox is empty,
 //! the poll thread therefore fsyncs the log and applies entries inline. Under load, it offloads
-//! both tasks and keeps processing the inbox.
+//! both tasks and keeps processing the inbox. It also offloads them while fsyncs are slow or the
+//! engine delays writes.
 //!
 //! The simulator runs without these threads, and drives the state machines through a
 //! `ManualDriver` (feature `manual-driver`).
@@ -49,7 +52,7 @@ pub use log::LogSyncs;
 #[cfg(feature = "manual-driver")]
 pub use manual_driver::ManualDriver;
 pub use start::{DiskSpaceFn, Options, Parts, StoreShell};
-pub use transport::{Inbox, Transport};
+pub use transport::{Inbox, OfferReply, Transport};
 pub use views::{ReadStamp, Replica, TickTimes, Views};
 
 use types::{Bytes, KeyRange, Region, RegionError, RegionId, TimeStamp};

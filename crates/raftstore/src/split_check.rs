@@ -129,6 +129,14 @@ impl SplitJob {
             SplitCheckKind::Half => halve(engine, &self.range, encoding),
         }
     }
+
+    /// Returns the result to report if [`SplitJob::run`] has failed. The result has no split keys,
+    /// and never shows the region as empty.
+    pub fn estimate(&self, engine: &dyn Engine) -> SplitCheck {
+        let sizes = Cf::ALL.map(|cf| engine.approximate_size(cf.into(), &self.range).unwrap_or(0));
+        let size = sizes.iter().sum::<u64>().max(1);
+        SplitCheck { size, keys: 1, is_estimate: true, split_keys: Vec::new() }
+    }
 }
 
 /// Measures the data in `range`, and finds split keys if it exceeds `limits`.

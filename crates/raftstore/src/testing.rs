@@ -26,9 +26,9 @@ use types::{
 
 use crate::{
     PeerView, RegionReport, SplitChild, StoreMessage,
-    apply::{Applier, Task},
+    apply::{Applier, RangeJob, Task},
     config::StoreConfig,
-    snapshot::{Descriptor, Snapshots},
+    snapshot::{Descriptor, Sending, Snapshots},
     split_check::{KeyEncoding, SplitJob},
     store::{self, Input, Output, Request, RequestKind, Response, Store, Token, check_read},
 };
@@ -42,17 +42,21 @@ type OldValue = Option<Bytes>;
 /// A running store and its pending background work.
 #[derive(Debug)]
 pub struct Node {
-    fs: SimFs,
+    /// The disk that holds the Raft log and the received snapshots.
+    pub fs: SimFs,
     /// The store's storage engine.
     pub engine: Arc<MemoryEngine>,
     /// The store's Raft log.
     pub log: RaftLog,
     log_writer: RaftLogWriter,
-    snapshots: Snapshots,
+    /// The store's outgoing and incoming snapshots.
+    pub snapshots: Snapshots,
     /// The store's state machine.
     pub store: Store<OldValue>,
     applier: Applier<KvMachine>,
     tasks: VecDeque<Task>,
+    /// The applier's jobs that have not run yet.
+    pub range_jobs: VecDeque<RangeJob>,
     needs_log_sync: bool,
     needs_log_maintenance: bool,
     /// The number of ticks on which log maintenance has run.
@@ -117,6 +121,7 @@ enum Job {
     SyncLog,
     SyncEngine,
     Apply,
+    Range,
     GenerateSnapshot,
     CheckSplit,
 }
@@ -124,7 +129,7 @@ enum Job {
 /// The outputs that the cluster performs after all other outputs of a store's loop iteration.
 #[derive(Debug, Default)]
 struct Deferred {
-    messages: Vec<StoreMessage>,
+    messages: Vec<(StoreMessage, Option<Sending>)>,
     cleared_reads: Vec<u64>,
     split_requests: Vec<(Region, Vec<Bytes>)>,
 }
@@ -150,6 +155,10 @@ pub struct Cluster {
     pub engine_sync_paused: BTreeSet<StoreId>,
     /// Stores whose appliers are paused.
     pub stalled: BTreeSet<StoreId>,
+    /// Stores that neither install snapshots nor delete the data of replicas.
+    pub range_jobs_paused: BTreeSet<StoreId>,
+    /// Stores whose incoming snapshots are delayed until [`Cluster::end_slow_snapshots`].
+    pub slow_receivers: BTreeSet<StoreId>,
     /// Regions whose snapshots are delayed until [`Cluster::end_slow_snapshots`].
     pub slow_snapshots: BTreeSet<RegionId>,
     /// The snapshot messages that are currently delayed.
@@ -164,7 +173,7 @@ pub struct Cluster {
     pub split_requests: Vec<(Region, Vec<Bytes>)>,
     /// The regions that each store has tried to fetch from the scheduler.
     pub fetched_regions: BTreeSet<(StoreId, RegionId)>,
-    /// Whether snapshot generation fails, as if the disk were full.
+    /// Whether snapshot generation fails.
     pub fail_snapshots: bool,
     /// The splits reported to the scheduler.
     pub reported_splits: Vec<Vec<Region>>,
@@ -219,6 +228,8 @@ impl Cluster {
             isolated: BTreeSet::new(),
             engine_sync_paused: BTreeSet::new(),
             stalled: BTreeSet::new(),
+            range_jobs_paused: BTreeSet::new(),
+            slow_receivers: BTreeSet::new(),
             slow_snapshots: BTreeSet::new(),
             late_snapshots: Vec::new(),
             reports: BTreeMap::new(),
@@ -273,7 +284,7 @@ impl Cluster {
         let shared: Arc<dyn Fs> = Arc::new(fs.clone());
         let (log, log_writer) =
             RaftLog::open(Arc::clone(&shared), &dir().join("raft"), &self.log_options).unwrap();
-        let snapshots = Snapshots::open(shared, &dir().join("snapshots")).unwrap();
+        let snapshots = Snapshots::open(shared, &dir().join("snapshots"), engine.clone()).unwrap();
 
         let config = StoreConfig { store_id: id, ..self.config.clone() };
         let rng = self.rng.fork();
@@ -296,6 +307,7 @@ impl Cluster {
             store,
             applier,
             tasks: VecDeque::new(),
+            range_jobs: VecDeque::new(),
             needs_log_sync: false,
             needs_log_maintenance: false,
             log_maintenance_runs: 0,
@@ -461,9 +473,9 @@ impl Cluster {
             self.perform(id, output, &mut deferred);
         }
 
-        for message in deferred.messages {
+        for (message, snapshot) in deferred.messages {
             self.sent += 1;
-            self.post(message);
+            self.post(message, snapshot);
         }
         for number in deferred.cleared_reads {
             self.step(id, Input::ReadCleared(number));
@@ -481,7 +493,10 @@ impl Cluster {
     fn perform(&mut self, id: StoreId, output: Output<OldValue>, deferred: &mut Deferred) {
         let node = self.nodes.get_mut(&id).unwrap();
         match output {
-            Output::Send(message) => deferred.messages.push(*message),
+            Output::Send(message) => {
+                let snapshot = Descriptor::of(&message).map(|it| node.snapshots.send(&it).unwrap());
+                deferred.messages.push((*message, snapshot));
+            }
             Output::SyncLog => {
                 node.needs_log_sync = true;
                 node.needs_log_maintenance = true;
@@ -490,19 +505,17 @@ impl Cluster {
             Output::SyncEngine => node.needs_engine_sync = true,
             Output::Apply(task) => node.tasks.push_back(task),
             Output::Install { peer_id, descriptor } => {
-                let source = node.snapshots.source(&descriptor).unwrap();
-                let Descriptor { region, applied, .. } = descriptor;
-                node.tasks.push_back(Task::Install { peer_id, region, applied, source });
+                node.tasks.push_back(node.snapshots.install_task(peer_id, descriptor));
             }
             Output::GenerateSnapshot { region_id } => {
                 node.snapshot_jobs.push_back(region_id);
                 node.max_snapshot_jobs = node.max_snapshot_jobs.max(node.snapshot_jobs.len());
             }
-            Output::DeleteReceivedSnapshots { region_id, applied } => {
+            Output::DeleteReceivedSnapshot { region_id, applied } => {
                 node.snapshots.delete_received(region_id, applied).unwrap();
             }
             Output::DeleteGeneratedSnapshot { region_id, applied } => {
-                node.snapshots.delete_generated(region_id, applied).unwrap();
+                node.snapshots.delete_generated(region_id, applied);
             }
             Output::Reply { token, result } => {
                 let outcome = match result {
@@ -594,6 +607,7 @@ impl Cluster {
             (Job::SyncLog, node.needs_log_sync),
             (Job::SyncEngine, node.needs_engine_sync && !self.engine_sync_paused.contains(&id)),
             (Job::Apply, !node.tasks.is_empty() && !self.stalled.contains(&id)),
+            (Job::Range, !node.range_jobs.is_empty() && !self.range_jobs_paused.contains(&id)),
             (Job::GenerateSnapshot, !node.snapshot_jobs.is_empty()),
             (Job::CheckSplit, !node.checks.is_empty()),
         ];
@@ -617,20 +631,28 @@ impl Cluster {
             Job::Apply => {
                 let count = self.rng.range(1..=node.tasks.len() as u64) as usize;
                 let tasks = node.tasks.drain(..count).collect();
-                Input::Applied(node.applier.apply(tasks).unwrap())
+                let results = node.applier.apply(tasks).unwrap();
+                node.range_jobs.extend(node.applier.take_jobs());
+                Input::Applied(results)
+            }
+            Job::Range => {
+                let result = node.range_jobs.pop_front().unwrap().run(&*node.engine);
+                node.tasks.push_back(Task::Finish(result));
+                return true;
             }
             Job::GenerateSnapshot => {
                 let region_id = node.snapshot_jobs.pop_front().unwrap();
                 let descriptor = if self.fail_snapshots {
                     None
                 } else {
-                    node.snapshots.generate(&*node.engine, region_id).unwrap()
+                    node.snapshots.generate(region_id).unwrap_or_default()
                 };
                 Input::SnapshotGenerated { region_id, descriptor }
             }
             Job::CheckSplit => {
                 let job = node.checks.pop_front().unwrap();
-                let found = job.run(&*node.engine, &self.config.split, KeyEncoding::Raw).unwrap();
+                let found = job.run(&*node.engine, &self.config.split, KeyEncoding::Raw);
+                let found = found.unwrap_or_else(|_| job.estimate(&*node.engine));
                 let SplitJob { region_id, epoch, .. } = job;
                 Input::SplitChecked { region_id, epoch, found }
             }

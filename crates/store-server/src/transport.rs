@@ -7,7 +7,7 @@
 //! ```text
 //!  raftstore ── send ──► Outbox ──► connect: batches ─── gRPC ──► receive: checks ── deliver ──► raftstore
 //!      │  (non-blocking) (one per store)                                                           ▲
-//!      └── send_snapshot ──────────────► snapshots: file parts ──► fsynced file ─────── deliver ───┘
+//!      └── send_snapshot ──────────────► snapshots: data parts ──► fsynced SSTs ─────── deliver ───┘
 //! ```
 //!
 //! The transport is lossy. A message is dropped and counted if a queue is full on either side or
@@ -27,7 +27,7 @@ pub(crate) mod wire;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, fmt, num::NonZeroU64, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use handshake::RemoteStores;
@@ -36,11 +36,11 @@ use proto::internal::store_transport_server::StoreTransportServer;
 use raftstore::{
     StoreMessage,
     shell::{Inbox, Transport},
-    snapshot::{Descriptor, Snapshots},
+    snapshot::{Sending, Snapshots},
 };
 use runtime::Rng;
 use snapshot_log::SnapshotLog;
-use snapshots::SendLimiter;
+use snapshots::Throttle;
 use tls::Security;
 use tokio::{runtime::Handle, sync::watch};
 use types::{ClusterId, ClusterLevel, StoreId, limits, sync::RwLock};
@@ -67,8 +67,8 @@ pub(crate) trait Addresses: fmt::Debug + Send + Sync + 'static {
 /// Transport options.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
-    /// The rate limit for sending one snapshot, in bytes per second. `None` means unlimited.
-    pub(crate) snapshot_bytes_per_second: Option<NonZeroU64>,
+    /// The rate limit for all outgoing snapshots, in bytes per second. 0 means unlimited.
+    pub(crate) snapshot_bytes_per_second: u64,
     /// The maximum size in bytes of each lane of an outbox. An empty lane accepts a single message
     /// of any size.
     pub(crate) queue_bytes_max: usize,
@@ -78,7 +78,7 @@ impl Options {
     /// Returns the options for a store with a memory budget of `bytes` for Raft messages.
     pub(crate) fn for_memory(bytes: usize) -> Options {
         let queue_bytes_max = bytes.min(limits::TRANSPORT_BYTES_WAITING_MAX);
-        Options { snapshot_bytes_per_second: None, queue_bytes_max }
+        Options { snapshot_bytes_per_second: 0, queue_bytes_max }
     }
 }
 
@@ -95,7 +95,6 @@ pub(crate) struct StoreTransport {
     shared: Arc<Shared>,
     runtime: Handle,
     addresses: Arc<dyn Addresses>,
-    sends: Arc<SendLimiter>,
 }
 
 /// State shared by the transport's tasks and its gRPC service.
@@ -110,6 +109,7 @@ struct Shared {
     options: Options,
     counters: Arc<Counters>,
     snapshot_log: SnapshotLog,
+    snapshot_throttle: Throttle,
     lifecycle: watch::Sender<Lifecycle>,
     /// One outbox per destination store. Entries are never removed, so the size is bounded by the
     /// number of stores that the cluster has ever had.
@@ -159,6 +159,7 @@ impl StoreTransport {
             options,
             counters: Arc::default(),
             snapshot_log: SnapshotLog::new(),
+            snapshot_throttle: Throttle::new(options.snapshot_bytes_per_second),
             lifecycle: watch::Sender::new(Lifecycle::Starting),
             outboxes: RwLock::default(),
         });
@@ -167,8 +168,7 @@ impl StoreTransport {
         let service = StoreTransportServer::new(receiver)
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
         let runtime = Handle::current();
-        let sends = Arc::default();
-        (Arc::new(StoreTransport { shared, runtime, addresses, sends }), service)
+        (Arc::new(StoreTransport { shared, runtime, addresses }), service)
     }
 
     /// Starts delivering messages to `inbox` and storing received snapshots in `snapshots`.
@@ -238,12 +238,10 @@ impl Transport for StoreTransport {
         }
     }
 
-    fn send_snapshot(&self, message: Box<StoreMessage>, descriptor: Descriptor, file: PathBuf) {
+    fn send_snapshot(&self, message: Box<StoreMessage>, data: Sending) {
         let shared = self.shared.clone();
         let addresses = self.addresses.clone();
-        let send =
-            snapshots::send(shared, addresses, self.sends.clone(), message, descriptor, file);
-        self.runtime.spawn(send);
+        self.runtime.spawn(snapshots::send(shared, addresses, message, data));
     }
 }
 

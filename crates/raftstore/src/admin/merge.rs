@@ -247,18 +247,15 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
         merge: Option<&MergeState>,
         region: &Arc<Region>,
-    ) -> Result<Option<Effect>> {
+    ) -> Option<Effect> {
         let source = merge.and_then(MergeState::source).filter(|source| supersedes(region, source));
-        let Some(absorbed) = source.and_then(|source| self.regions.remove(&source.id)) else {
-            return Ok(None);
-        };
+        let absorbed = self.regions.remove(&source?.id)?;
 
         sometimes!("store: snapshot of a merged region replaces the source");
         if !mutant!("snapshot_leaves_source_state") {
             put_absorbed(&mut self.batch, &absorbed.region);
         }
-        self.clear(&absorbed.region.range)?;
-        Ok(Some(Effect::Merged { region: region.clone(), source: absorbed.region }))
+        Some(Effect::Merged { region: region.clone(), source: absorbed.region })
     }
 }
 

@@ -1,6 +1,8 @@
 //! The interface through which a command reads and modifies the engine while it is applied.
 
-use engine::{ColumnFamily, Engine, WriteBatch};
+use std::sync::Arc;
+
+use engine::{ColumnFamily, Engine, Snapshot, WriteBatch};
 use types::{Bytes, Cf, Modify, RegionId, TimeStamp, safe_points::KeyspaceSafePoints};
 
 use crate::state::{self, ApplyState};
@@ -70,6 +72,12 @@ impl<'a> Changes<'a> {
     pub fn get(&mut self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, engine::Error> {
         self.flush()?;
         self.engine.snapshot()?.get(ColumnFamily::from(cf), key)
+    }
+
+    /// Returns an engine snapshot of the state before this command, and the command's log index.
+    pub fn snapshot(&mut self) -> Result<(Arc<dyn Snapshot>, u64), engine::Error> {
+        self.flush()?;
+        Ok((self.engine.snapshot()?, self.applied.index + 1))
     }
 
     /// Adds a write to the command.

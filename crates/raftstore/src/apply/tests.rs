@@ -124,11 +124,11 @@ fn snapshot_install_restores_and_reports_safe_point() {
     apply(&mut sender, vec![raise_entry(6, 20)]);
     let fs = SimFs::new();
     fs.create_dir_all(Path::new("/store")).unwrap();
-    let snapshots = Snapshots::open(Arc::new(fs.clone()), Path::new("/store/snapshots")).unwrap();
-    let generated = snapshots.generate(&engine, RegionId(1)).unwrap().unwrap();
-    let bytes =
-        fs.read(&snapshots.generated_path(RegionId(1), generated.applied)).unwrap().unwrap();
-    fs.replace(&snapshots.received_path(RegionId(1), generated.applied), &bytes).unwrap();
+    let dir = Path::new("/store/snapshots");
+    let snapshots = Snapshots::open(Arc::new(fs), dir, Arc::new(engine)).unwrap();
+    let generated = snapshots.generate(RegionId(1)).unwrap().unwrap();
+    let bytes = snapshots.send(&generated).unwrap().read_all().unwrap();
+    snapshots.receive_all(&generated, &bytes).unwrap();
     let found = snapshots.find_received(RegionId(1), generated.applied).unwrap();
     assert_eq!(found, Some(generated.clone()));
 
@@ -136,10 +136,9 @@ fn snapshot_install_restores_and_reports_safe_point() {
     let machine = SafePointMachine::default();
     let installed = machine.clone();
     let mut receiver = Applier::new(Arc::new(engine.clone()), machine);
-    let source = snapshots.source(&generated).unwrap();
-    let region = generated.region;
-    let applied = generated.applied;
-    receiver.apply(vec![Task::Install { peer_id: LOCAL_PEER, region, applied, source }]).unwrap();
+    receiver.apply(vec![snapshots.install_task(LOCAL_PEER, generated)]).unwrap();
+    let result = receiver.take_jobs().remove(0).run(&engine);
+    receiver.apply(vec![Task::Finish(result)]).unwrap();
     assert_eq!(safe_point(&engine, 1), 20);
     assert_eq!(*installed.0.lock(), [TimeStamp(20)]);
 }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use engine::Engine;
 use raft::Entry;
 use runtime::Clock;
 use types::{
@@ -12,7 +13,10 @@ use types::{
     sync::{Condvar, Mutex},
 };
 
-use super::inbox::{Inbox, InboxItem};
+use super::{
+    inbox::{Inbox, InboxItem},
+    jobs::{Job, JobQueues},
+};
 use crate::{
     apply::{Applied, Applier, StateMachine, Task},
     command::Payload,
@@ -25,6 +29,10 @@ use crate::{
 /// entry takes a few microseconds.
 const INLINE_ENTRIES: usize = 64;
 const INLINE_BYTES: usize = 64 << 10;
+
+/// An upper bound on the write buffer space that one byte of an entry takes. The engine charges a
+/// fixed overhead for each key, which dominates if the keys are short.
+const BUFFER_BYTES_PER_BYTE: usize = 8;
 
 /// A work item for the apply thread.
 #[derive(Debug)]
@@ -47,9 +55,11 @@ impl Work {
             Work::Task(Task::Entries { entries, .. }) => {
                 Some((entries.len(), entries.iter().map(|entry| entry.data.len()).sum()))
             }
-            Work::Task(Task::Register { .. } | Task::ForceLeader { .. }) => Some((0, 0)),
+            Work::Task(Task::Register { .. }) => Some((0, 0)),
             Work::Task(
                 Task::Install { .. }
+                | Task::Finish(_)
+                | Task::ForceLeader { .. }
                 | Task::Destroy { .. }
                 | Task::CreateEmpty { .. }
                 | Task::Sweep { .. },
@@ -59,8 +69,8 @@ impl Work {
     }
 }
 
-/// Returns whether `work` is small enough for the poll thread to apply inline.
-pub(super) fn can_apply_inline<M: StateMachine>(work: &[Work]) -> bool {
+/// Returns whether `work` is small enough for the poll thread, and would not wait for the engine.
+pub(super) fn can_apply_inline<M: StateMachine>(work: &[Work], engine: &dyn Engine) -> bool {
     let mut entries = 0;
     let mut bytes = 0;
     for item in work {
@@ -68,7 +78,9 @@ pub(super) fn can_apply_inline<M: StateMachine>(work: &[Work]) -> bool {
         entries += item_entries;
         bytes += item_bytes;
     }
-    entries <= INLINE_ENTRIES && bytes <= INLINE_BYTES
+    entries <= INLINE_ENTRIES
+        && bytes <= INLINE_BYTES
+        && !engine.would_block(bytes * BUFFER_BYTES_PER_BYTE)
 }
 
 #[derive(Debug, Default)]
@@ -82,6 +94,7 @@ struct WorkQueue {
 pub(super) struct ApplyWorker<M: StateMachine> {
     applier: Mutex<Applier<M>>,
     snapshots: Snapshots,
+    jobs: JobQueues,
     queue: Mutex<WorkQueue>,
     condvar: Condvar,
     clock: Arc<dyn Clock>,
@@ -92,12 +105,14 @@ impl<M: StateMachine> ApplyWorker<M> {
     pub(super) fn new(
         applier: Applier<M>,
         snapshots: Snapshots,
+        jobs: JobQueues,
         clock: Arc<dyn Clock>,
     ) -> ApplyWorker<M> {
         let queue = Mutex::default();
         let condvar = Condvar::new();
         let durations = Arc::default();
-        ApplyWorker { applier: Mutex::new(applier), snapshots, queue, condvar, clock, durations }
+        let applier = Mutex::new(applier);
+        ApplyWorker { applier, snapshots, jobs, queue, condvar, clock, durations }
     }
 
     /// Returns the shared histogram of apply durations, in microseconds.
@@ -109,22 +124,23 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// applying.
     pub(super) fn apply(&self, work: Vec<Work>) -> Result<Vec<Applied<M::Response>>> {
         let task = |work| match work {
-            Work::Task(task) => Ok(task),
+            Work::Task(task) => task,
             Work::Install { peer_id, descriptor } => {
-                let source = self.snapshots.source(&descriptor)?;
-                let Descriptor { region, applied, .. } = descriptor;
-                Ok(Task::Install { peer_id, region, applied, source })
+                self.snapshots.install_task(peer_id, descriptor)
             }
         };
 
         let start = self.clock.monotonic();
-        let tasks = work.into_iter().map(task).collect::<Result<Vec<Task>>>()?;
-        let applied = self.applier.lock().apply(tasks);
+        let mut applier = self.applier.lock();
+        let applied = applier.apply(work.into_iter().map(task).collect())?;
+        for job in applier.take_jobs() {
+            self.jobs.submit(Job::Range(job));
+        }
 
         let elapsed = self.clock.monotonic().saturating_sub(start);
         let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.durations.lock().add(micros);
-        applied
+        Ok(applied)
     }
 
     /// Queues `work` for the apply thread, which delivers one [`Input::Applied`] for each batch

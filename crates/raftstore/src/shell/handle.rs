@@ -1,19 +1,20 @@
 //! The thread-safe handle through which callers submit requests to a store.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use types::{
     Histogram, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId, TimeStamp, sync::Mutex,
 };
 
 use super::{
-    Inbox as InboxTrait, Views, Waiter,
+    Inbox as InboxTrait, OfferReply, Views, Waiter,
     inbox::{Inbox, InboxItem},
     log::LogSyncs,
     waiters::PendingRequest,
 };
 use crate::{
     message::StoreMessage,
+    snapshot::Descriptor,
     store::{Input, RequestKind},
 };
 
@@ -83,6 +84,16 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::DrainLeaders { stopping }));
     }
 
+    /// Sets whether the store leaves leadership to other stores. See [`Input::AvoidLeaders`].
+    pub fn avoid_leaders(&self, avoid: bool) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::AvoidLeaders(avoid)));
+    }
+
+    /// Returns the store's health as of its last tick.
+    pub fn health(&self) -> crate::StoreHealth {
+        self.views.health.read().clone()
+    }
+
     /// Delivers the scheduler's response to [`Events::fetch_region`](super::Events::fetch_region).
     pub fn region_fetched(&self, region: Region) {
         self.inbox.push_unbounded(InboxItem::Input(Input::RegionFetched(region)));
@@ -102,6 +113,14 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
     /// Returns the Raft log fsync statistics.
     pub fn log_syncs(&self) -> LogSyncs {
         self.syncs.lock().clone()
+    }
+
+    /// Returns for how long the current fsync or maintenance step of the Raft log has been running,
+    /// or zero if there is none.
+    pub fn log_sync_age(&self) -> Duration {
+        let started_at = self.syncs.lock().started_at;
+        started_at
+            .map_or(Duration::ZERO, |start| self.views.clock.monotonic().saturating_sub(start))
     }
 
     /// Returns a histogram of apply durations, in microseconds.
@@ -139,6 +158,10 @@ where
 {
     fn deliver(&self, messages: Vec<StoreMessage>) -> usize {
         self.inbox.messages(messages)
+    }
+
+    fn offer_snapshot(&self, descriptor: Descriptor, reply: OfferReply) {
+        self.inbox.push_unbounded(InboxItem::SnapshotOffer(Box::new(descriptor), reply));
     }
 
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool) {

@@ -12,12 +12,14 @@ use types::{
 
 use crate::{
     StoreConfig,
+    apply::RangeJobResult,
     error::Error,
     message::{MessageBody, StoreMessage},
+    snapshot::Descriptor,
     store::{Input, RequestKind},
 };
 
-use super::waiters::PendingRequest;
+use super::{OfferReply, waiters::PendingRequest};
 
 /// The retry delay suggested when the inbox is full. It covers a few loop iterations.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -39,6 +41,10 @@ pub(super) enum InboxItem<A, W> {
     Input(Input<A>),
     /// The apply thread's results for `count` work items.
     Applied { applied: Input<A>, count: usize },
+    /// The result of a job of the applier.
+    RangeJobDone(RangeJobResult),
+    /// Another store asks whether it should send a snapshot.
+    SnapshotOffer(Box<Descriptor>, OfferReply),
     /// The log thread has released the Raft log writer.
     LogIdle,
 }
@@ -205,6 +211,10 @@ impl<A, W> Inbox<A, W> {
 
     /// Records a fatal error and closes the inbox. Only the first error is kept.
     pub(super) fn fail(&self, error: Error) {
+        // A shutdown interrupts the threads that wait for disk space. The Raft log has their writes.
+        if matches!(error, Error::Engine(engine::Error::DiskFull { .. })) && self.is_closed() {
+            return;
+        }
         let _ = self.failure.set(error);
         self.close();
     }

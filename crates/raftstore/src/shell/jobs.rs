@@ -1,9 +1,16 @@
-//! Slow jobs that run off the poll thread: engine fsyncs, snapshot generation and deletion, and
-//! split checks.
+//! Slow jobs that run off the poll and apply threads. Engine syncs, snapshot generation,
+//! installations and split checks each have a thread, so that they do not wait for each other.
+//!
+//! A job can fail because of corrupt data or a full disk. It then logs the error, and the store
+//! retries later. Only a poisoned engine or a failed engine sync stops the store.
 
-use std::sync::{Arc, mpsc};
+use std::{
+    num::NonZeroU64,
+    sync::{Arc, mpsc},
+};
 
 use engine::Engine;
+use runtime::{Clock, LogLimiter};
 use types::RegionId;
 
 use super::{
@@ -11,7 +18,8 @@ use super::{
     inbox::{Inbox, InboxItem},
 };
 use crate::{
-    error::Result,
+    apply::RangeJob,
+    error::{Error, Result},
     snapshot::Snapshots,
     split_check::{KeyEncoding, SplitJob, SplitLimits},
     state::ApplyState,
@@ -23,16 +31,59 @@ use crate::{
 pub(super) enum Job {
     SyncEngine,
     GenerateSnapshot { region_id: RegionId },
-    DeleteReceivedSnapshots { region_id: RegionId, applied: ApplyState },
+    DeleteReceivedSnapshot { region_id: RegionId, applied: ApplyState },
     DeleteGeneratedSnapshot { region_id: RegionId, applied: ApplyState },
+    Range(RangeJob),
     CheckSplit(SplitJob),
+}
+
+/// The name and the queue of each job thread.
+pub(super) type JobReceivers = Vec<(&'static str, mpsc::Receiver<Job>)>;
+
+/// The queues of the job threads. The threads exit when all clones have been dropped.
+#[derive(Clone, Debug)]
+pub(super) struct JobQueues {
+    syncs: mpsc::Sender<Job>,
+    generations: mpsc::Sender<Job>,
+    installs: mpsc::Sender<Job>,
+    checks: mpsc::Sender<Job>,
+}
+
+impl JobQueues {
+    pub(super) fn new() -> (JobQueues, JobReceivers) {
+        let mut receivers = Vec::new();
+        let mut queue = |name| {
+            let (sender, receiver) = mpsc::channel();
+            receivers.push((name, receiver));
+            sender
+        };
+        let queues = JobQueues {
+            syncs: queue("raft-sync"),
+            generations: queue("raft-generate"),
+            installs: queue("raft-install"),
+            checks: queue("raft-jobs"),
+        };
+        (queues, receivers)
+    }
+
+    pub(super) fn submit(&self, job: Job) {
+        let queue = match job {
+            Job::SyncEngine => &self.syncs,
+            Job::GenerateSnapshot { .. } | Job::DeleteGeneratedSnapshot { .. } => &self.generations,
+            Job::Range(_) => &self.installs,
+            // An installation may be waiting for the disk space that the deletion frees.
+            Job::CheckSplit(_) | Job::DeleteReceivedSnapshot { .. } => &self.checks,
+        };
+        // A job thread exits early only if the store is stopping.
+        let _ = queue.send(job);
+    }
 }
 
 /// A callback that returns the current key encoding. The encoding is not fixed at startup, because
 /// a cluster's key mode may be chosen after the store starts.
 pub type KeyEncodingFn = Arc<dyn Fn() -> KeyEncoding + Send + Sync>;
 
-/// The resources that background jobs use.
+/// The resources of a job thread.
 #[derive(Clone)]
 pub(super) struct JobContext {
     pub(super) engine: Arc<dyn Engine>,
@@ -40,59 +91,66 @@ pub(super) struct JobContext {
     pub(super) limits: SplitLimits,
     pub(super) key_encoding: KeyEncodingFn,
     pub(super) events: Arc<dyn Events>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) log_limiter: LogLimiter,
 }
 
-/// Runs jobs in order, until the channel is closed or a job fails.
-pub(super) fn run<A, W>(
-    jobs: &mpsc::Receiver<Job>,
-    context: &JobContext,
-    inbox: &Arc<Inbox<A, W>>,
-) {
-    for job in jobs {
-        match run_job(job, context) {
-            Ok(Some(input)) => inbox.push_unbounded(InboxItem::Input(input)),
-            Ok(None) => {}
-            Err(error) => {
-                inbox.fail(error);
-                return;
+impl JobContext {
+    /// Runs jobs in order until the store stops. The next startup repeats the remaining ones.
+    pub(super) fn run<A, W>(mut self, jobs: &mpsc::Receiver<Job>, inbox: &Inbox<A, W>) {
+        for job in jobs.iter().take_while(|_| !inbox.is_closed()) {
+            let result = self.run_job(job, inbox).and_then(|()| Ok(self.engine.check_poison()?));
+            if let Err(error) = result {
+                return inbox.fail(error);
             }
         }
     }
-}
 
-fn run_job<A>(job: Job, context: &JobContext) -> Result<Option<Input<A>>> {
-    let JobContext { engine, snapshots, limits, key_encoding, events } = context;
-    match job {
-        Job::SyncEngine => {
-            engine.sync()?;
-            Ok(Some(Input::EngineSynced))
-        }
-        Job::GenerateSnapshot { region_id } => {
-            let descriptor = match snapshots.generate(&**engine, region_id) {
-                Ok(descriptor) => descriptor,
-                // A failure to write the file, for example on a full disk, is not fatal, and the
-                // peer retries later. An engine failure is fatal. A failed engine fails every later
-                // call too, so take an engine snapshot to tell the two cases apart.
-                Err(error) => {
-                    events.snapshot_failed(region_id, &error);
-                    engine.snapshot()?;
+    fn run_job<A, W>(&mut self, job: Job, inbox: &Inbox<A, W>) -> Result<()> {
+        let report = |input| inbox.push_unbounded(InboxItem::Input(input));
+        match job {
+            Job::SyncEngine => {
+                self.engine.sync()?;
+                report(Input::EngineSynced);
+            }
+            Job::GenerateSnapshot { region_id } => {
+                let descriptor = self.snapshots.generate(region_id).unwrap_or_else(|error| {
+                    self.events.snapshot_failed(region_id, &error);
                     None
+                });
+                report(Input::SnapshotGenerated { region_id, descriptor });
+            }
+            Job::DeleteReceivedSnapshot { region_id, applied } => {
+                if let Err(error) = self.snapshots.delete_received(region_id, applied) {
+                    self.log("failed to delete snapshot", Some(region_id), &error);
                 }
-            };
-            Ok(Some(Input::SnapshotGenerated { region_id, descriptor }))
+            }
+            Job::DeleteGeneratedSnapshot { region_id, applied } => {
+                self.snapshots.delete_generated(region_id, applied);
+            }
+            Job::Range(job) => {
+                let result = job.run(&*self.engine);
+                if let Some(error) = result.error() {
+                    self.log("failed to install or delete region data", result.region_id(), error);
+                }
+                inbox.push_unbounded(InboxItem::RangeJobDone(result));
+            }
+            Job::CheckSplit(job) => {
+                let SplitJob { region_id, epoch, .. } = job;
+                let found = job.run(&*self.engine, &self.limits, (self.key_encoding)());
+                let found = found.unwrap_or_else(|error| {
+                    self.log("split check failed", Some(region_id), &error);
+                    job.estimate(&*self.engine)
+                });
+                report(Input::SplitChecked { region_id, epoch, found });
+            }
         }
-        Job::DeleteReceivedSnapshots { region_id, applied } => {
-            snapshots.delete_received(region_id, applied)?;
-            Ok(None)
-        }
-        Job::DeleteGeneratedSnapshot { region_id, applied } => {
-            snapshots.delete_generated(region_id, applied)?;
-            Ok(None)
-        }
-        Job::CheckSplit(job) => {
-            let found = job.run(&**engine, limits, key_encoding())?;
-            let SplitJob { region_id, epoch, .. } = job;
-            Ok(Some(Input::SplitChecked { region_id, epoch, found }))
-        }
+        Ok(())
+    }
+
+    fn log(&mut self, message: &str, region_id: Option<RegionId>, error: &Error) {
+        let Some(suppressed) = self.log_limiter.admit(self.clock.monotonic()) else { return };
+        let region = region_id.map(|id| id.0);
+        tracing::warn!(region, %error, suppressed = NonZeroU64::new(suppressed), "{message}");
     }
 }

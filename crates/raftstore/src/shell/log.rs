@@ -3,9 +3,9 @@
 //! fsyncs.
 //!
 //! An idle poll thread fsyncs the log inline. It does so only while the log writer is free, so the
-//! two threads never block each other.
+//! two threads never block each other. After a slow fsync, it leaves the next ones to this thread.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use raft_log::{RaftLog, RaftLogWriter, Ticket};
 use runtime::Clock;
@@ -20,6 +20,12 @@ use crate::store::Input;
 /// The I/O budget of one maintenance step in bytes. The thread checks for fsync requests between
 /// steps.
 const MAINTENANCE_BYTES: u64 = 512 << 10;
+
+/// An fsync that takes this long is slow. A handoff to the log thread adds less than 1% to it.
+const SLOW_SYNC: Duration = Duration::from_millis(10);
+
+/// The number of consecutive fast fsyncs after which a slow disk counts as fast again.
+const RECOVERY_SYNCS: u32 = 100;
 
 /// The pending requests for the log thread.
 #[derive(Debug, Default)]
@@ -38,6 +44,10 @@ pub struct LogSyncs {
     pub micros: Histogram<24>,
     /// The total number of entries that had been appended when the last fsync started.
     appended: u64,
+    /// The start time of the running fsync or maintenance step.
+    pub(super) started_at: Option<Duration>,
+    /// The number of fast fsyncs that must still complete before the disk counts as fast.
+    recovery_syncs: u32,
 }
 
 /// The Raft log writer, and the pending fsync and maintenance requests.
@@ -69,15 +79,20 @@ impl LogWriter {
         Arc::clone(&self.stats)
     }
 
+    /// Returns whether a recent fsync was slow.
+    pub(super) fn is_slow(&self) -> bool {
+        self.stats.lock().recovery_syncs > 0
+    }
+
     /// Fsyncs the log on the calling thread. The caller must ensure that the writer is free.
     pub(super) fn sync(&self) -> raft_log::Result<Ticket> {
-        let mut writer = self.writer.lock();
         let appended = self.log.statistics().entries;
         let start = self.clock.monotonic();
-        let ticket = writer.sync()?;
+        let ticket = self.with_writer(RaftLogWriter::sync)?;
         let elapsed = self.clock.monotonic().saturating_sub(start);
 
         let mut stats = self.stats.lock();
+        stats.recovery_syncs = stats.recovery_syncs.saturating_sub(1);
         let previously_appended = std::mem::replace(&mut stats.appended, appended);
         stats.entries.add(appended.saturating_sub(previously_appended));
         stats.micros.add(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
@@ -100,6 +115,21 @@ impl LogWriter {
         self.request(|requests| requests.stop = true);
     }
 
+    /// Runs I/O on the writer. Publishes its start time, and records whether it was slow.
+    fn with_writer<T>(&self, io: impl FnOnce(&mut RaftLogWriter) -> T) -> T {
+        let mut writer = self.writer.lock();
+        let start = self.clock.monotonic();
+        self.stats.lock().started_at = Some(start);
+        let result = io(&mut writer);
+
+        let mut stats = self.stats.lock();
+        stats.started_at = None;
+        if self.clock.monotonic() >= start + SLOW_SYNC {
+            stats.recovery_syncs = RECOVERY_SYNCS;
+        }
+        result
+    }
+
     fn request(&self, change: impl FnOnce(&mut Requests)) {
         change(&mut self.requests.lock());
         self.condvar.notify_one();
@@ -109,7 +139,7 @@ impl LogWriter {
     fn sync_and_recycle(&self, report: impl Fn(Ticket)) -> raft_log::Result<()> {
         let ticket = self.sync()?;
         report(ticket);
-        let durable = self.writer.lock().recycle(MAINTENANCE_BYTES)?.durable;
+        let durable = self.with_writer(|writer| writer.recycle(MAINTENANCE_BYTES))?.durable;
         if ticket < durable {
             report(durable);
         }
@@ -118,7 +148,7 @@ impl LogWriter {
 
     /// Runs one maintenance step and reports the durable ticket. Returns whether more work is left.
     fn maintain(&self, report: impl Fn(Ticket)) -> raft_log::Result<bool> {
-        let maintenance = self.writer.lock().maintain(MAINTENANCE_BYTES)?;
+        let maintenance = self.with_writer(|writer| writer.maintain(MAINTENANCE_BYTES))?;
         report(maintenance.durable);
         Ok(maintenance.more)
     }

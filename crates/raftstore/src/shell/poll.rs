@@ -4,7 +4,7 @@
 use std::{
     collections::VecDeque,
     panic::{self, AssertUnwindSafe},
-    sync::{Arc, mpsc},
+    sync::Arc,
     task::Waker,
     time::Duration,
 };
@@ -16,7 +16,7 @@ use super::{
     Commits, DiskSpaceFn, Events, Transport, Views, Waiter,
     apply::{self, ApplyWorker, Work},
     inbox::{self, Inbox, InboxItem},
-    jobs::Job,
+    jobs::{Job, JobQueues},
     log::LogWriter,
     ticker::{Due, Ticker},
     traffic::{Actions, Monitor},
@@ -24,9 +24,9 @@ use super::{
     waiters::{PendingRequest, Waiters},
 };
 use crate::{
-    apply::StateMachine,
+    apply::{StateMachine, Task},
     error::{Error, Result},
-    message::{MessageBody, StoreMessage},
+    message::StoreMessage,
     snapshot::{Descriptor, Snapshots},
     store::{DiskSpace, Input, Output, Response, Store, Token},
 };
@@ -51,8 +51,7 @@ pub(super) struct Poll<M: StateMachine, W> {
     pub(super) traffic: Monitor,
     pub(super) log: Arc<LogWriter>,
     pub(super) apply: Arc<ApplyWorker<M>>,
-    pub(super) jobs: mpsc::Sender<Job>,
-    pub(super) syncs: mpsc::Sender<Job>,
+    pub(super) jobs: JobQueues,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) events: Arc<dyn Events>,
     pub(super) commits: Arc<dyn Commits>,
@@ -175,6 +174,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             self.store.step(Input::TicksMissed)?;
         }
 
+        *self.views.health.write() = self.store.health();
+
         let disk_space = (self.disk_space)();
         if disk_space != self.state.disk_space {
             self.state.disk_space = disk_space;
@@ -204,6 +205,15 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             InboxItem::Applied { applied, count } => {
                 self.state.applying -= count;
                 self.step_applied(applied)
+            }
+            InboxItem::RangeJobDone(result) => {
+                self.state.work.push(Work::Task(Task::Finish(result)));
+                Ok(())
+            }
+            InboxItem::SnapshotOffer(descriptor, reply) => {
+                // The transfer may have been aborted in the meantime.
+                let _ = reply.send(self.store.check_snapshot(&descriptor));
+                Ok(())
             }
             InboxItem::LogIdle => {
                 self.state.log_busy = false;
@@ -246,7 +256,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             if !self.state.work.is_empty() {
                 let work = std::mem::take(&mut self.state.work);
                 let is_idle = is_inbox_empty && self.state.applying == 0;
-                if is_idle && apply::can_apply_inline::<M>(&work) {
+                if is_idle && apply::can_apply_inline::<M>(&work, &*self.store.cx.engine) {
                     let applied = self.apply.apply(work)?;
                     self.step_applied(Input::Applied(applied))?;
                     continue;
@@ -255,7 +265,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.apply.submit(work);
             }
 
-            // Fsync the log: on the log thread under load, and inline otherwise.
+            // Fsync the log: on the log thread under load or on a slow disk, and inline otherwise.
             if !self.state.must_sync {
                 return Ok(());
             }
@@ -263,7 +273,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             self.state.log_changed = true;
             let is_heavy = std::mem::take(&mut self.state.log_bytes) > INLINE_BYTES
                 || self.state.waiters.len() > INLINE_WAITERS;
-            if self.state.log_busy || !is_inbox_empty || is_heavy {
+            if self.state.log_busy || !is_inbox_empty || is_heavy || self.log.is_slow() {
                 self.state.log_busy = true;
                 self.log.request_sync();
                 return Ok(());
@@ -282,15 +292,15 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             Output::Install { peer_id, descriptor } => {
                 self.state.work.push(Work::Install { peer_id, descriptor });
             }
-            Output::SyncEngine => self.submit(Job::SyncEngine),
+            Output::SyncEngine => self.jobs.submit(Job::SyncEngine),
             Output::GenerateSnapshot { region_id } => {
-                self.submit(Job::GenerateSnapshot { region_id });
+                self.jobs.submit(Job::GenerateSnapshot { region_id });
             }
-            Output::DeleteReceivedSnapshots { region_id, applied } => {
-                self.submit(Job::DeleteReceivedSnapshots { region_id, applied });
+            Output::DeleteReceivedSnapshot { region_id, applied } => {
+                self.jobs.submit(Job::DeleteReceivedSnapshot { region_id, applied });
             }
             Output::DeleteGeneratedSnapshot { region_id, applied } => {
-                self.submit(Job::DeleteGeneratedSnapshot { region_id, applied });
+                self.jobs.submit(Job::DeleteGeneratedSnapshot { region_id, applied });
             }
             Output::Reply { token, result } => self.respond(token, result),
             Output::Read { token, term, .. } => {
@@ -326,20 +336,13 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                     self.state.cleared_reads.push(number);
                 }
             }
-            Output::CheckSplit(job) => self.submit(Job::CheckSplit(job)),
+            Output::CheckSplit(job) => self.jobs.submit(Job::CheckSplit(job)),
             Output::AskSplit { region, keys } => self.events.ask_split(region, keys),
             Output::ReportSplit { regions } => self.events.report_split(regions),
             Output::LeadersDrained { transferred, remaining } => {
                 self.events.leaders_drained(transferred, remaining)
             }
         }
-    }
-
-    /// Queues a background job. Engine syncs have their own thread.
-    fn submit(&self, job: Job) {
-        let queue = if matches!(job, Job::SyncEngine) { &self.syncs } else { &self.jobs };
-        // The job threads outlive the poll thread unless the store has failed.
-        let _ = queue.send(job);
     }
 
     fn respond(&mut self, token: Token, result: Result<Response<M::Response>, RegionError>) {
@@ -356,16 +359,19 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     }
 
     fn enqueue_message(&mut self, message: Box<StoreMessage>) {
-        if let MessageBody::Raft { message: raft, .. } = &message.body
-            && let raft::MessageBody::Snapshot(snapshot) = &raft.body
-        {
-            // Decoding cannot fail, because this store encoded the descriptor.
-            let Ok(descriptor) = Descriptor::decode(&snapshot.data) else { return };
-            let file = self.snapshots.generated_path(descriptor.region.id, descriptor.applied);
-            self.transport.send_snapshot(message, descriptor, file);
-            return;
+        let Some(descriptor) = Descriptor::of(&message) else {
+            return self.state.outbox.push(*message);
+        };
+
+        match self.snapshots.send(&descriptor) {
+            Ok(data) => self.transport.send_snapshot(message, data),
+            Err(error) => {
+                let region_id = message.region_id;
+                self.events.snapshot_failed(region_id, &error);
+                let failed = Input::SnapshotSent { region_id, to: message.to.id, arrived: false };
+                self.inbox.push_unbounded(InboxItem::Input(failed));
+            }
         }
-        self.state.outbox.push(*message);
     }
 
     /// Sends the buffered messages and wakes the tasks whose requests have completed. The views
@@ -410,6 +416,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         }
         self.flush();
 
+        self.store.cx.engine.stop_waiting();
         self.log.stop();
         self.apply.stop();
         if let Some(error) = self.inbox.failure() {

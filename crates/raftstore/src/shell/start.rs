@@ -1,22 +1,17 @@
 //! Starts and stops a store's threads.
 
-use std::{
-    fmt, io,
-    sync::{Arc, mpsc},
-    thread::JoinHandle,
-    time::Duration,
-};
+use std::{fmt, io, sync::Arc, thread::JoinHandle, time::Duration};
 
 use engine::Engine;
 use raft::ReadMode;
 use raft_log::{RaftLog, RaftLogWriter};
-use runtime::Clock;
+use runtime::{Clock, LogLimiter};
 
 use super::{
     Commits, Events, StoreHandle, Transport, Views, Waiter,
     apply::ApplyWorker,
     inbox::{Capacity, Inbox},
-    jobs::{self, Job, JobContext, KeyEncodingFn},
+    jobs::{JobContext, JobQueues, JobReceivers, KeyEncodingFn},
     log::LogWriter,
     poll::{Poll, PollState},
     traffic::Monitor,
@@ -131,9 +126,13 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let inbox = Arc::new(Inbox::new(capacity));
         let views = Arc::new(Views::new(Arc::clone(&clock), lease));
         let log = Arc::new(LogWriter::new(log, log_writer, Arc::clone(&clock)));
-        let apply = Arc::new(ApplyWorker::new(applier, snapshots.clone(), Arc::clone(&clock)));
-        let (jobs, jobs_rx) = mpsc::channel();
-        let (syncs, syncs_rx) = mpsc::channel();
+        let (jobs, queues) = JobQueues::new();
+        let apply = Arc::new(ApplyWorker::new(
+            applier,
+            snapshots.clone(),
+            jobs.clone(),
+            Arc::clone(&clock),
+        ));
         let now = clock.monotonic();
 
         let handle = StoreHandle {
@@ -156,7 +155,6 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             log,
             apply,
             jobs,
-            syncs,
             transport,
             events,
             commits,
@@ -171,8 +169,10 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         poll.start()?;
 
         let events = Arc::clone(&poll.events);
-        let context = JobContext { engine, snapshots, limits, key_encoding, events };
-        let queues = [("raft-jobs", jobs_rx), ("raft-sync", syncs_rx)];
+        let clock = Arc::clone(&poll.clock);
+        let log_limiter = LogLimiter::default();
+        let context =
+            JobContext { engine, snapshots, limits, key_encoding, events, clock, log_limiter };
         let threads = Self::spawn_threads(&handle, poll, queues, &context)?;
         Ok(StoreShell { handle, threads })
     }
@@ -181,7 +181,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
     fn spawn_threads<M>(
         handle: &StoreHandle<A, W>,
         poll: Poll<M, W>,
-        queues: [(&str, mpsc::Receiver<Job>); 2],
+        queues: JobReceivers,
         context: &JobContext,
     ) -> Result<Vec<JoinHandle<()>>>
     where
@@ -204,7 +204,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         for (name, queue) in queues {
             let context = context.clone();
             let inbox = Arc::clone(&handle.inbox);
-            spawn(name, Box::new(move || jobs::run(&queue, &context, &inbox)))?;
+            spawn(name, Box::new(move || context.run(&queue, &inbox)))?;
         }
 
         let inbox = Arc::clone(&handle.inbox);

@@ -1,10 +1,16 @@
 //! The network interfaces of a store. The server implements [`Transport`] and calls [`Inbox`].
 
-use std::{fmt, path::PathBuf};
+use std::{fmt, sync::mpsc};
 
 use types::{PeerId, RegionId};
 
-use crate::{message::StoreMessage, snapshot::Descriptor};
+use crate::{
+    message::StoreMessage,
+    snapshot::{Descriptor, Rejection, Sending},
+};
+
+/// The channel for the response to [`Inbox::offer_snapshot`].
+pub type OfferReply = mpsc::Sender<Result<(), Rejection>>;
 
 /// Sends messages to other stores. A transport is lossy: it drops messages that it cannot queue or
 /// deliver.
@@ -12,9 +18,9 @@ pub trait Transport: fmt::Debug + Send + Sync {
     /// Sends each message to `message.to.store_id`, preserving the order per store. Never blocks.
     fn send(&self, messages: Vec<StoreMessage>);
 
-    /// Sends a Raft snapshot message together with the contents of `file`. Never blocks. The
+    /// Sends a Raft snapshot message together with the snapshot's data. Never blocks. The
     /// transport must report the result exactly once through [`Inbox::snapshot_sent`].
-    fn send_snapshot(&self, message: Box<StoreMessage>, descriptor: Descriptor, file: PathBuf);
+    fn send_snapshot(&self, message: Box<StoreMessage>, data: Sending);
 }
 
 /// Receives messages and delivery results from the transport. No method blocks.
@@ -22,9 +28,12 @@ pub trait Inbox: fmt::Debug + Send + Sync {
     /// Delivers messages from other stores, in order. Returns how many were accepted. The rest are
     /// dropped because the store is overloaded.
     ///
-    /// A snapshot message must be delivered only after its file is stored at
-    /// [`Snapshots::received_path`](crate::snapshot::Snapshots::received_path).
+    /// A snapshot message must be delivered exactly once, after
+    /// [`Receiving::finish`](crate::snapshot::Receiving::finish).
     fn deliver(&self, messages: Vec<StoreMessage>) -> usize;
+
+    /// Asks whether a snapshot is worth receiving. A store that is stopping may never respond.
+    fn offer_snapshot(&self, descriptor: Descriptor, reply: OfferReply);
 
     /// Reports whether a snapshot reached its recipient.
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool);

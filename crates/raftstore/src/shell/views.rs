@@ -40,12 +40,14 @@ const UNLIMITED: u64 = u64::MAX;
 
 /// The views of all initialized peers on a store. Only the poll thread updates them.
 pub struct Views {
-    clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<dyn Clock>,
     /// The lease duration, measured from the start of the tick in [`Lease::Since`].
     lease: Duration,
     stamp: AtomicU64,
     slots: RwLock<Slots>,
     pub(super) traffic: StoreCounters,
+    /// The store's health as of its last tick.
+    pub(super) health: RwLock<crate::StoreHealth>,
 }
 
 #[derive(Debug, Default)]
@@ -97,6 +99,7 @@ impl Views {
             stamp: AtomicU64::new(0),
             slots: RwLock::default(),
             traffic: StoreCounters::default(),
+            health: RwLock::default(),
         }
     }
 

@@ -4,7 +4,7 @@
 //! an empty region may only take keys that are neither owned nor reserved by another region.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     ops::Bound::{Excluded, Unbounded},
 };
 
@@ -14,6 +14,10 @@ use types::{
 };
 
 use crate::state::ApplyState;
+
+/// The number of discarded replicas that a store remembers. Each usually gets a new snapshot within
+/// seconds, and is then forgotten.
+const DISCARDED_MAX: usize = 256;
 
 /// The key ranges of a store's regions, and the reservations on them.
 #[derive(Debug, Default)]
@@ -30,6 +34,8 @@ pub(crate) struct RegionMap {
     /// Ranges whose change of owner is not durable yet. After a crash, the previous owner would
     /// replay its log into them.
     unsynced: Vec<KeyRange>,
+    /// The regions that have a log but no data, because their snapshot could not be installed.
+    discarded: VecDeque<Region>,
 }
 
 impl RegionMap {
@@ -143,12 +149,39 @@ impl RegionMap {
         is_free
     }
 
+    pub(crate) fn record_discarded(&mut self, region: Region) {
+        if self.discarded.len() >= DISCARDED_MAX {
+            self.discarded.pop_front();
+        }
+        self.discarded.push_back(region);
+    }
+
+    /// Returns whether `region` may still split off a discarded region. The split would create that
+    /// region's data at an index that its log no longer has.
+    pub(crate) fn predates_discarded(&self, region: &Region) -> bool {
+        self.discarded.iter().any(|discarded| {
+            discarded.id != region.id
+                && region.epoch.version < discarded.epoch.version
+                && region.range.contains(&discarded.range.start)
+        })
+    }
+
     pub(crate) fn release_accepted(&mut self) {
         self.accepted.clear();
     }
 
     pub(crate) fn reserve_installing(&mut self, region: &Region) {
+        self.discarded.retain(|discarded| discarded.id != region.id);
         self.installing.insert(region.id, region.range.clone());
+    }
+
+    /// Returns whether a snapshot may soon take keys that no region owns.
+    pub(crate) fn has_incoming(&self) -> bool {
+        !self.installing.is_empty() || !self.accepted.is_empty()
+    }
+
+    pub(crate) fn installing_count(&self) -> usize {
+        self.installing.len()
     }
 
     pub(crate) fn release_installing(&mut self, id: RegionId) {

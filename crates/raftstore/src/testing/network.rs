@@ -4,19 +4,15 @@
 //! ignore time and deliver messages in random order. [`Cluster::advance_millisecond`] uses virtual
 //! time, with message and disk delays derived from the seed.
 
-use std::{
-    fmt,
-    path::{Path, PathBuf},
-};
+use std::fmt;
 
-use raft::MessageBody as RaftBody;
-use runtime::{Fs, Rng};
+use runtime::Rng;
 use types::StoreId;
 
 use super::Cluster;
 use crate::{
-    message::{MessageBody, StoreMessage},
-    snapshot::Descriptor,
+    message::StoreMessage,
+    snapshot::{ReceiveError, Sending},
     store::Input,
 };
 
@@ -40,6 +36,7 @@ pub(super) struct InFlight {
     /// The arrival time in milliseconds. It is ignored unless the test uses virtual time.
     due: u64,
     message: StoreMessage,
+    snapshot: Option<Box<Sending>>,
 }
 
 impl Cluster {
@@ -60,9 +57,9 @@ impl Cluster {
     }
 
     /// Queues a message for delivery.
-    pub(super) fn post(&mut self, message: StoreMessage) {
+    pub(super) fn post(&mut self, message: StoreMessage, snapshot: Option<Sending>) {
         let due = self.now + if self.now == 0 { 0 } else { self.rng.range(self.delays.clone()) };
-        self.network.push(InFlight { due, message });
+        self.network.push(InFlight { due, message, snapshot: snapshot.map(Box::new) });
     }
 
     /// Advances virtual time by one millisecond. Delivers the messages that are due and runs some
@@ -73,7 +70,7 @@ impl Cluster {
         let due: Vec<InFlight> =
             self.network.extract_if(.., |in_flight| now >= in_flight.due).collect();
         for in_flight in due {
-            self.arrive(in_flight.message);
+            self.arrive(in_flight);
         }
         let ids: Vec<StoreId> = self.nodes.keys().copied().collect();
         for id in ids {
@@ -91,11 +88,12 @@ impl Cluster {
         }
         let at = self.rng.range(0..self.network.len() as u64) as usize;
         let in_flight = self.network.remove(at);
-        self.arrive(in_flight.message);
+        self.arrive(in_flight);
         true
     }
 
-    fn arrive(&mut self, message: StoreMessage) {
+    fn arrive(&mut self, in_flight: InFlight) {
+        let InFlight { message, snapshot, .. } = in_flight;
         let from = message.from.store_id;
         let to = message.to.store_id;
         let mut is_lost = self.isolated.contains(&from)
@@ -105,15 +103,14 @@ impl Cluster {
             is_lost |= drops(&message, &mut self.rng);
         }
 
-        // A snapshot message travels with its file, and its sender learns the result.
-        if let MessageBody::Raft { message: raft, .. } = &message.body
-            && let RaftBody::Snapshot(snapshot) = &raft.body
-        {
-            let descriptor = Descriptor::decode(&snapshot.data).unwrap();
-            let arrived = !is_lost && self.copy_snapshot(from, to, &descriptor);
+        // A snapshot message travels with its data, and its sender learns the result.
+        if let Some(snapshot) = snapshot {
+            let arrived = !is_lost && self.copy_snapshot(from, to, *snapshot);
             let region_id = message.region_id;
             let peer = message.to.id;
-            if arrived && self.slow_snapshots.contains(&region_id) {
+            let is_slow =
+                self.slow_snapshots.contains(&region_id) || self.slow_receivers.contains(&to);
+            if arrived && is_slow {
                 self.late_snapshots.push(message);
                 return;
             }
@@ -130,6 +127,7 @@ impl Cluster {
     /// Readies.
     pub fn end_slow_snapshots(&mut self) {
         self.slow_snapshots.clear();
+        self.slow_receivers.clear();
         let late = std::mem::take(&mut self.late_snapshots);
         for message in &late {
             let node = self
@@ -146,19 +144,16 @@ impl Cluster {
         }
     }
 
-    fn copy_snapshot(&mut self, from: StoreId, to: StoreId, descriptor: &Descriptor) -> bool {
-        let (Some(sender), Some(receiver)) = (self.nodes.get(&from), self.nodes.get(&to)) else {
+    fn copy_snapshot(&mut self, from: StoreId, to: StoreId, snapshot: Sending) -> bool {
+        let descriptor = snapshot.descriptor().clone();
+        let receiver = &self.nodes[&to];
+        if !self.nodes.contains_key(&from) || receiver.store.check_snapshot(&descriptor).is_err() {
             return false;
-        };
-        let region = descriptor.region.id;
-        let applied = descriptor.applied;
-        let Some(bytes) =
-            sender.fs.read(&sender.snapshots.generated_path(region, applied)).unwrap()
-        else {
-            return false;
-        };
-        let path: PathBuf = receiver.snapshots.received_path(region, applied);
-        receiver.fs.replace(Path::new(&path), &bytes).unwrap();
-        true
+        }
+
+        let Ok(bytes) = snapshot.read_all() else { return false };
+        let received = receiver.snapshots.receive_all(&descriptor, &bytes);
+        assert!(!matches!(received, Err(ReceiveError::Corrupt(_))), "{received:?}");
+        received.is_ok()
     }
 }

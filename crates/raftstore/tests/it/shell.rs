@@ -1,6 +1,8 @@
 //! Tests that run stores with real threads and clocks, on a simulated file system and an in-process
 //! network.
 
+mod stalls;
+
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -18,7 +20,7 @@ use raft_log::RaftLog;
 use raftstore::{
     PeerView, RegionReport, StoreConfig, StoreMessage,
     shell::{Commits, Events, Inbox, Options, Parts, StoreHandle, StoreShell, Transport, Waiter},
-    snapshot::{Descriptor, Snapshots},
+    snapshot::{Sending, Snapshots},
     split_check::KeyEncoding,
     store::{self, DiskSpace, RequestKind, Response, check_read},
     testing::{KvMachine, command, put},
@@ -60,14 +62,14 @@ impl Waiter<OldValue> for ChannelWaiter {
 /// An in-process network that delivers messages by calling the receiver's handle.
 #[derive(Debug, Default)]
 struct Network {
-    stores: Mutex<BTreeMap<StoreId, (Weak<Handle>, SimFs)>>,
+    stores: Mutex<BTreeMap<StoreId, (Weak<Handle>, Snapshots)>>,
 }
 
 impl Network {
-    fn inbox(&self, store: StoreId) -> Option<(Arc<Handle>, SimFs)> {
+    fn inbox(&self, store: StoreId) -> Option<(Arc<Handle>, Snapshots)> {
         let stores = self.stores.lock();
-        let (handle, fs) = stores.get(&store)?;
-        Some((handle.upgrade()?, fs.clone()))
+        let (handle, snapshots) = stores.get(&store)?;
+        Some((handle.upgrade()?, snapshots.clone()))
     }
 }
 
@@ -75,7 +77,6 @@ impl Network {
 #[derive(Debug)]
 struct Link {
     network: Arc<Network>,
-    fs: SimFs,
     store_id: StoreId,
 }
 
@@ -88,20 +89,16 @@ impl Transport for Link {
         }
     }
 
-    fn send_snapshot(&self, message: Box<StoreMessage>, descriptor: Descriptor, file: PathBuf) {
+    fn send_snapshot(&self, message: Box<StoreMessage>, data: Sending) {
         let region_id = message.region_id;
         let to = message.to.id;
         let target = self.network.inbox(message.to.store_id);
-        let bytes = self.fs.read(&file).unwrap();
-        let arrived = match (target, bytes) {
-            (Some((handle, fs)), Some(bytes)) => {
-                let snapshots = Snapshots::open(Arc::new(fs.clone()), &dir("snapshots")).unwrap();
-                let path = snapshots.received_path(descriptor.region.id, descriptor.applied);
-                fs.replace(&path, &bytes).unwrap();
-                handle.deliver(vec![*message]) == 1
-            }
-            _ => false,
-        };
+        let descriptor = data.descriptor().clone();
+        let bytes = data.read_all().unwrap();
+        let arrived = target.is_some_and(|(handle, snapshots)| {
+            snapshots.receive_all(&descriptor, &bytes).is_ok()
+                && handle.deliver(vec![*message]) == 1
+        });
         if let Some((handle, _)) = self.network.inbox(self.store_id) {
             handle.snapshot_sent(region_id, to, arrived);
         }
@@ -134,7 +131,7 @@ fn dir(name: &str) -> PathBuf {
 struct Node {
     shell: StoreShell<OldValue, ChannelWaiter>,
     handle: Arc<Handle>,
-    engine: Arc<MemoryEngine>,
+    engine: Arc<stalls::StallingEngine>,
 }
 
 struct Cluster {
@@ -170,6 +167,7 @@ impl Cluster {
 
     fn start(&mut self, id: StoreId) {
         let (fs, engine) = self.disks[&id].clone();
+        let engine = Arc::new(stalls::StallingEngine::new(engine));
         let shared: Arc<dyn Fs> = Arc::new(fs.clone());
         let (log, log_writer) = RaftLog::open(
             Arc::clone(&shared),
@@ -178,17 +176,14 @@ impl Cluster {
         )
         .unwrap();
 
+        let snapshots = Snapshots::open(shared, &dir("snapshots"), engine.clone()).unwrap();
         let parts = Parts {
             engine: Arc::clone(&engine) as Arc<dyn Engine>,
             log,
             log_writer,
-            snapshots: Snapshots::open(shared, &dir("snapshots")).unwrap(),
+            snapshots: snapshots.clone(),
             machine: KvMachine,
-            transport: Arc::new(Link {
-                network: Arc::clone(&self.network),
-                fs: fs.clone(),
-                store_id: id,
-            }),
+            transport: Arc::new(Link { network: Arc::clone(&self.network), store_id: id }),
             events: Arc::new(NoopHooks),
             commits: Arc::new(NoopHooks),
             clock: Arc::new(RealClock::new()),
@@ -203,7 +198,7 @@ impl Cluster {
 
         let shell = StoreShell::start(options, parts).unwrap();
         let handle = Arc::new(shell.handle().clone());
-        self.network.stores.lock().insert(id, (Arc::downgrade(&handle), fs));
+        self.network.stores.lock().insert(id, (Arc::downgrade(&handle), snapshots));
         self.nodes.insert(id, Node { shell, handle, engine });
     }
 

@@ -1,8 +1,9 @@
 //! Tests for snapshot concurrency limits, file cleanup, and races with splits and conf changes.
 
 use crate::common::{config, converge, must_change_region, must_put, random_steps_until, ticks};
-use raftstore::{StoreConfig, store::RequestKind, testing::Cluster};
-use types::{Peer, PeerId, PeerRole, Region, RegionId, StoreId};
+use raftstore::{StoreConfig, snapshot::Descriptor, store::RequestKind, testing::Cluster};
+use runtime::Fs;
+use types::{Cf, KeyRange, Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
 /// Builds a cluster with five regions on three stores, where one store needs a snapshot of every
 /// region. Returns the cluster and that store.
@@ -59,6 +60,7 @@ fn snapshot_concurrency_is_limited_and_files_are_deleted() {
     cluster.run_until(100, "all snapshot files are deleted", |cluster| {
         cluster.snapshot_files().is_empty()
     });
+    assert!(cluster.nodes.values().all(|node| node.snapshots.generated_count() == 0));
 }
 
 /// A store tracks its snapshots only in memory, so it must delete the untracked files after a
@@ -66,9 +68,10 @@ fn snapshot_concurrency_is_limited_and_files_are_deleted() {
 #[test]
 fn restart_removes_leftover_snapshot_files() {
     let (mut cluster, lagging) = cluster_with_lagging_store(2, config());
+    cluster.slow_receivers.insert(lagging);
     cluster
-        .run_until(100, "a snapshot is generated", |cluster| !cluster.snapshot_files().is_empty());
-    converge(&mut cluster);
+        .run_until(100, "a snapshot is received", |cluster| !cluster.snapshot_files().is_empty());
+    cluster.slow_receivers.clear();
     for id in 1..=3 {
         cluster.crash(StoreId(id));
     }
@@ -137,6 +140,7 @@ fn only_one_of_two_overlapping_snapshots_is_accepted() {
     cluster.end_slow_snapshots();
     converge(&mut cluster);
     assert_eq!(cluster.nodes[&SECOND].store.regions().count(), 2);
+    assert_eq!(cluster.snapshot_files(), [], "the dropped snapshot should be deleted too");
 }
 
 #[test]
@@ -276,5 +280,180 @@ fn split_child_with_a_log_but_no_data_gets_a_snapshot() {
         cluster.start(third);
         converge(&mut cluster);
         assert_eq!(cluster.pairs(victim, child).len() as u64, seed + 3);
+    }
+}
+
+/// Builds three stores. The first has a region for each of `keys`, and the others are empty.
+fn cluster_with_regions(seed: u64, keys: &[&str]) -> Cluster {
+    let mut cluster = Cluster::new(seed, 3, 1, config());
+    for key in keys {
+        must_put(&mut cluster, key, "1");
+        must_change_region(&mut cluster, key, |cluster, region| RequestKind::Split {
+            children: vec![cluster.split_child(region, key)],
+        });
+    }
+    cluster
+}
+
+fn add_learner(cluster: &mut Cluster, key: &str, store_id: StoreId) {
+    let learner = Peer { id: PeerId(cluster.new_id()), store_id, role: PeerRole::Learner };
+    must_change_region(cluster, key, |_, _| RequestKind::ConfChange {
+        changes: vec![(Some(PeerRole::Learner), learner)],
+    });
+}
+
+fn wait_for_key(cluster: &mut Cluster, store: StoreId, key: &str) {
+    cluster.run_until(100, "the key arrives", |it| it.value(store, Cf::Default, key).is_some());
+}
+
+fn wait_for_range_jobs(cluster: &mut Cluster, store: StoreId, count: usize) {
+    cluster.run_until(200, "the jobs are queued", |it| it.nodes[&store].range_jobs.len() == count);
+}
+
+#[test]
+fn hung_receiver_does_not_delay_other_receivers() {
+    let keys = ["a", "b", "c", "d", "e", "f"];
+    let mut cluster = cluster_with_regions(1, &keys);
+    cluster.slow_receivers.insert(SECOND);
+    for key in keys {
+        add_learner(&mut cluster, key, SECOND);
+    }
+
+    for key in keys {
+        add_learner(&mut cluster, key, StoreId(3));
+        wait_for_key(&mut cluster, StoreId(3), key);
+    }
+    assert_eq!(cluster.late_snapshots.len(), 2);
+    assert_eq!(cluster.nodes[&FIRST].snapshots.generated_count(), 0, "queued regions pin nothing");
+
+    // The transfers outlast Raft's own snapshot timeout, and are not started again.
+    ticks(&mut cluster, config().core.snapshot_ticks + 20);
+    assert_eq!(cluster.late_snapshots.len(), 2);
+    cluster.end_slow_snapshots();
+    converge(&mut cluster);
+}
+
+#[test]
+fn other_regions_apply_during_an_installation_and_a_deletion() {
+    let mut cluster = cluster_with_regions(1, &["a", "b", "c"]);
+    add_learner(&mut cluster, "a", SECOND);
+    add_learner(&mut cluster, "b", SECOND);
+    converge(&mut cluster);
+
+    cluster.range_jobs_paused.insert(SECOND);
+    remove_peer(&mut cluster, "b", SECOND);
+    add_learner(&mut cluster, "c", SECOND);
+    wait_for_range_jobs(&mut cluster, SECOND, 2);
+    must_put(&mut cluster, "c2", "1");
+    must_put(&mut cluster, "a2", "1");
+    wait_for_key(&mut cluster, SECOND, "a2");
+
+    cluster.range_jobs_paused.clear();
+    converge(&mut cluster);
+    assert_eq!(cluster.value(SECOND, Cf::Default, "b"), None);
+}
+
+#[test]
+fn peer_that_is_replaced_during_an_installation_keeps_no_old_data() {
+    for seed in 0..10 {
+        let mut cluster = cluster_with_regions(seed, &["a"]);
+        cluster.range_jobs_paused.insert(SECOND);
+        add_learner(&mut cluster, "a", SECOND);
+        wait_for_range_jobs(&mut cluster, SECOND, 1);
+
+        remove_peer(&mut cluster, "a", SECOND);
+        must_put(&mut cluster, "a", "2");
+        add_learner(&mut cluster, "a", SECOND);
+        ticks(&mut cluster, 5);
+
+        cluster.range_jobs_paused.clear();
+        converge(&mut cluster);
+        assert_eq!(cluster.snapshot_files(), []);
+    }
+}
+
+#[test]
+fn peer_gets_another_snapshot_if_the_stored_one_is_corrupt() {
+    for seed in 0..16 {
+        let [is_new, is_header, restarts, writes] = [1, 2, 4, 8].map(|bit| seed & bit != 0);
+        let mut cluster = cluster_with_regions(seed, &["a"]);
+        if is_new {
+            cluster.slow_receivers.insert(SECOND);
+            add_learner(&mut cluster, "a", SECOND);
+        } else {
+            add_learner(&mut cluster, "a", SECOND);
+            converge(&mut cluster);
+            cluster.nodes[&SECOND].engine.corrupt(&KeyRange::new("a", "b"));
+            cluster.slow_receivers.insert(SECOND);
+        }
+
+        // Flip a bit after the snapshot has been verified and stored.
+        cluster.run_until(100, "the snapshot is stored", |it| it.late_snapshots.len() == 1);
+        let (_, path) = cluster.snapshot_files().remove(0);
+        let fs = &cluster.nodes[&SECOND].fs;
+        let byte = if is_header { 20 } else { fs.read(&path).unwrap().unwrap().len() - 1 };
+        fs.flip_bit(&path, byte * 8).unwrap();
+
+        cluster.range_jobs_paused.insert(SECOND);
+        cluster.end_slow_snapshots();
+        wait_for_range_jobs(&mut cluster, SECOND, 1);
+        if writes {
+            must_put(&mut cluster, "a2", "1");
+        }
+        if restarts {
+            cluster.crash(SECOND);
+            cluster.start(SECOND);
+        }
+
+        cluster.range_jobs_paused.clear();
+        ticks(&mut cluster, 50);
+        converge(&mut cluster);
+        assert_eq!(cluster.snapshot_files(), [], "seed {seed}");
+    }
+}
+
+#[test]
+fn late_snapshot_of_a_parent_does_not_split_off_a_discarded_replica() {
+    let (mut cluster, child) = split_before_the_snapshot(4, true);
+    must_put(&mut cluster, "n", "2");
+    cluster.run_until(100, "both snapshots are stored", |it| it.late_snapshots.len() == 2);
+
+    // The child's snapshot arrives first, and is corrupt.
+    let descriptor = Descriptor::of(&cluster.late_snapshots[1]).unwrap();
+    let node = &cluster.nodes[&SECOND];
+    node.fs.flip_bit(&node.snapshots.received_path(child.id, descriptor.applied), 160).unwrap();
+    let parent_snapshot = cluster.late_snapshots.remove(0);
+    cluster.end_slow_snapshots();
+    while cluster.work(SECOND) {}
+    assert!(cluster.nodes[&SECOND].store.raft_status(child.id).is_none());
+
+    cluster.late_snapshots.push(parent_snapshot);
+    cluster.end_slow_snapshots();
+    converge(&mut cluster);
+}
+
+/// The snapshot has the replica's own applied index, and each prefix of its writes may survive.
+#[test]
+fn crash_during_a_rebuild_loses_no_data() {
+    for batches in 0.. {
+        let mut cluster = cluster_with_regions(1, &["a"]);
+        add_learner(&mut cluster, "a", SECOND);
+        converge(&mut cluster);
+
+        cluster.engine_sync_paused.insert(SECOND);
+        cluster.nodes[&SECOND].engine.corrupt(&KeyRange::new("a", "b"));
+        cluster.run_until(100, "the replica is rebuilt", |cluster| {
+            cluster.nodes[&SECOND].store.health().rebuilt_replicas == 1
+        });
+        if batches > cluster.nodes[&SECOND].engine.unsynced() {
+            assert!(batches > 3, "the installation should take several writes");
+            break;
+        }
+
+        cluster.crash_keeping(SECOND, batches);
+        cluster.engine_sync_paused.clear();
+        cluster.start(SECOND);
+        ticks(&mut cluster, 50);
+        converge(&mut cluster);
     }
 }

@@ -169,11 +169,9 @@ impl Rpc for Receiver {
             Either::Right((received, _)) => received,
         };
 
-        let counter = match &received {
-            Ok(()) => Counter::SnapshotsReceived,
-            Err(_) => Counter::SnapshotsNotReceived,
-        };
-        counters.add(counter, 1);
+        if received.is_err() {
+            counters.add(Counter::SnapshotsNotReceived, 1);
+        }
         received.map(|()| Response::new(SnapshotDone {}))
     }
 }

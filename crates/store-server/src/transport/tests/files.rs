@@ -1,14 +1,12 @@
 //! Tests for snapshot transfer between stores.
 
-use std::num::NonZeroU64;
-
 use bytes::Bytes;
 use prost::Message as _;
 use proto::internal::{
     SnapshotBegin, SnapshotData, SnapshotEnd, SnapshotPart, snapshot_part::Part,
 };
 use raft::MessageBody;
-use raftstore::message::MessageBody as StoreBody;
+use raftstore::{message::MessageBody as StoreBody, snapshot::Rejection};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -16,7 +14,7 @@ use types::{StoreId, limits};
 
 use super::{
     messages::{SENDER, peer},
-    node::{AddressBook, CLUSTER, Node, TestSnapshot, snapshot_metadata},
+    node::{AddressBook, CLUSTER, Node, TestSnapshot},
 };
 use crate::transport::{Counter, Options, wire};
 
@@ -27,15 +25,10 @@ async fn pair() -> (Node, Node) {
     (Node::start(SENDER, &addresses).await, Node::start(OTHER, &addresses).await)
 }
 
-/// Returns `len` bytes that vary with their offset, so that misplaced data is detected.
-fn content(len: usize) -> Vec<u8> {
-    (0..len).map(|at| (at ^ (at >> 8) ^ (at >> 16)) as u8).collect()
-}
-
 fn begin(node: &Node, snap: &TestSnapshot) -> SnapshotPart {
     let message = Bytes::from(wire::to_wire(snap.message.clone()).encode_to_vec());
     let crc32c = crc32c::crc32c(&message);
-    let begin = SnapshotBegin { hello: Some(node.hello()), message, crc32c };
+    let begin = SnapshotBegin { hello: Some(node.hello()), message, crc32c, is_offer: false };
     SnapshotPart { part: Some(Part::Begin(begin)) }
 }
 
@@ -63,8 +56,9 @@ fn outcome(snap: &TestSnapshot, arrived: bool) -> (types::RegionId, types::PeerI
 #[tokio::test]
 async fn snapshot_file_arrives_intact_before_its_message() {
     let (sender, receiver) = pair().await;
-    let bytes = content(5 * limits::SNAPSHOT_PART_BYTES + 12_345);
-    let snap = sender.make_snapshot(4, OTHER, &bytes);
+    sender.enable_offers();
+    let snap = TestSnapshot::new(4, OTHER, 5 * limits::SNAPSHOT_PART_BYTES);
+    let bytes = snap.bytes();
     sender.send_snapshot(&snap);
     let events = receiver.wait_for_events(|events| !events.messages.is_empty()).await;
     assert_eq!(events.messages, std::slice::from_ref(&snap.message));
@@ -79,11 +73,11 @@ async fn snapshot_file_arrives_intact_before_its_message() {
 }
 
 #[tokio::test]
-async fn queued_snapshots_are_each_reported_once() {
+async fn concurrent_snapshots_are_each_reported_once() {
     let (sender, receiver) = pair().await;
-    let count = 3 * limits::SNAPSHOT_SENDS_MAX as u64;
+    let count = limits::SNAPSHOT_RECEIVES_MAX as u64;
     let all: Vec<TestSnapshot> =
-        (1..=count).map(|region| sender.make_snapshot(region, OTHER, &content(100_000))).collect();
+        (1..=count).map(|region| TestSnapshot::new(region, OTHER, 100_000)).collect();
     for snap in &all {
         sender.send_snapshot(snap);
     }
@@ -95,35 +89,41 @@ async fn queued_snapshots_are_each_reported_once() {
 }
 
 #[tokio::test]
-async fn missing_file_or_receiver_is_reported_as_failure() {
+async fn missing_receiver_is_reported_as_failure() {
     let addresses = AddressBook::default();
     let sender = Node::start(SENDER, &addresses).await;
-    let no_receiver = sender.make_snapshot(1, OTHER, b"bytes");
+    let no_receiver = TestSnapshot::new(1, OTHER, 10);
     sender.send_snapshot(&no_receiver);
     let events = sender.wait_for_events(|events| events.snapshots.len() == 1).await;
     assert_eq!(events.snapshots, [outcome(&no_receiver, false)]);
+    assert_eq!(sender.count(Counter::SnapshotsNotSent), 1);
+}
 
-    let receiver = Node::start(OTHER, &addresses).await;
-    let no_file = snapshot_metadata(2, OTHER, 5);
-    sender.send_snapshot(&no_file);
+#[tokio::test]
+async fn unwanted_snapshot_is_rejected_before_its_data_is_sent() {
+    let (sender, receiver) = pair().await;
+    sender.enable_offers();
+    let snap = TestSnapshot::new(1, OTHER, 1 << 20);
+
+    *receiver.inbox.verdict.lock() = Err(Rejection::Overlap);
+    sender.send_snapshot(&snap);
+    sender.wait_for_events(|events| events.snapshots.len() == 1).await;
+
+    *receiver.inbox.verdict.lock() = Ok(());
+    receiver.fs.set_capacity(Some(1 << 20));
+    sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| events.snapshots.len() == 2).await;
-    assert_eq!(events.snapshots[1], outcome(&no_file, false));
 
-    let mut wrong_size = sender.make_snapshot(3, OTHER, b"bytes");
-    wrong_size.descriptor.bytes += 1;
-    sender.send_snapshot(&wrong_size);
-    let events = sender.wait_for_events(|events| events.snapshots.len() == 3).await;
-    assert_eq!(events.snapshots[2], outcome(&wrong_size, false));
-
+    assert_eq!(events.snapshots, [outcome(&snap, false); 2]);
+    assert_eq!(sender.count(Counter::SnapshotBytesSent), 0);
     assert!(receiver.files().is_empty());
-    assert_eq!(sender.count(Counter::SnapshotsNotSent), 3);
 }
 
 #[tokio::test]
 async fn full_disk_fails_snapshot_and_removes_file() {
     let (sender, receiver) = pair().await;
     receiver.fs.set_capacity(Some(1 << 20));
-    let snap = sender.make_snapshot(1, OTHER, &content(3 << 20));
+    let snap = TestSnapshot::new(1, OTHER, 3 << 20);
     sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, false)]);
@@ -135,7 +135,7 @@ async fn full_disk_fails_snapshot_and_removes_file() {
 async fn fsync_failure_fails_snapshot() {
     let (sender, receiver) = pair().await;
     receiver.fs.fail_sync(0);
-    let snap = sender.make_snapshot(1, OTHER, b"bytes");
+    let snap = TestSnapshot::new(1, OTHER, 10);
     sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, false)]);
@@ -146,20 +146,21 @@ async fn fsync_failure_fails_snapshot() {
 async fn full_inbox_fails_snapshot() {
     let (sender, receiver) = pair().await;
     *receiver.inbox.capacity.lock() = 0;
-    let snap = sender.make_snapshot(1, OTHER, b"bytes");
+    let snap = TestSnapshot::new(1, OTHER, 10);
     sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, false)]);
     assert_eq!(receiver.count(Counter::SnapshotsNotReceived), 1);
+    assert!(receiver.files().is_empty());
 }
 
 #[tokio::test]
 async fn sender_disconnect_removes_partial_file() {
     let (_sender, receiver) = pair().await;
-    let snap = snapshot_metadata(1, OTHER, 1000);
+    let snap = TestSnapshot::new(1, OTHER, 1000);
     let (parts, sent) = mpsc::channel(8);
     parts.send(begin(&receiver, &snap)).await.unwrap();
-    parts.send(data(0, &content(500))).await.unwrap();
+    parts.send(data(0, &snap.bytes()[..500])).await.unwrap();
     let mut client = receiver.client().await;
     let response = tokio::spawn(async move { client.snapshot(ReceiverStream::new(sent)).await });
     receiver.wait_until(|receiver| receiver.count(Counter::SnapshotBytesReceived) == 500).await;
@@ -173,11 +174,10 @@ async fn sender_disconnect_removes_partial_file() {
 async fn receiver_shutdown_fails_snapshot_and_removes_file() {
     let addresses = AddressBook::default();
     // Limit the rate so that the transfer cannot finish during the test.
-    let options =
-        Options { snapshot_bytes_per_second: NonZeroU64::new(1000), ..Options::default() };
+    let options = Options { snapshot_bytes_per_second: 1000, ..Options::default() };
     let sender = Node::start_in(CLUSTER, SENDER, &addresses, options).await;
     let receiver = Node::start(OTHER, &addresses).await;
-    let snap = sender.make_snapshot(1, OTHER, &content(2 * limits::SNAPSHOT_PART_BYTES));
+    let snap = TestSnapshot::new(1, OTHER, 2 * limits::SNAPSHOT_PART_BYTES);
     sender.send_snapshot(&snap);
     receiver.wait_until(|receiver| receiver.count(Counter::SnapshotBytesReceived) > 0).await;
     receiver.transport.stop();
@@ -190,11 +190,10 @@ async fn receiver_shutdown_fails_snapshot_and_removes_file() {
 async fn snapshot_respects_rate_limit() {
     let addresses = AddressBook::default();
     let rate = 10 * limits::SNAPSHOT_PART_BYTES as u64;
-    let options =
-        Options { snapshot_bytes_per_second: NonZeroU64::new(rate), ..Options::default() };
+    let options = Options { snapshot_bytes_per_second: rate, ..Options::default() };
     let sender = Node::start_in(CLUSTER, SENDER, &addresses, options).await;
     let receiver = Node::start(OTHER, &addresses).await;
-    let snap = sender.make_snapshot(1, OTHER, &content(3 * limits::SNAPSHOT_PART_BYTES));
+    let snap = TestSnapshot::new(1, OTHER, 3 * limits::SNAPSHOT_PART_BYTES);
     let start = Instant::now();
     sender.send_snapshot(&snap);
     receiver.wait_for_events(|events| !events.messages.is_empty()).await;
@@ -208,7 +207,7 @@ async fn rejects_snapshots_beyond_concurrency_limit() {
     let mut streams = Vec::new();
     for region in 1..=limits::SNAPSHOT_RECEIVES_MAX as u64 {
         let (parts, sent) = mpsc::channel(8);
-        parts.send(begin(&receiver, &snapshot_metadata(region, OTHER, 10))).await.unwrap();
+        parts.send(begin(&receiver, &TestSnapshot::new(region, OTHER, 10))).await.unwrap();
         let mut client = receiver.client().await;
         let response =
             tokio::spawn(async move { client.snapshot(ReceiverStream::new(sent)).await });
@@ -216,18 +215,19 @@ async fn rejects_snapshots_beyond_concurrency_limit() {
     }
     receiver.wait_until(|receiver| receiver.files().len() == streams.len()).await;
 
-    let one_more = snapshot_metadata(9, OTHER, 10);
+    let one_more = TestSnapshot::new(9, OTHER, 10);
     let status = send_parts(&receiver, vec![begin(&receiver, &one_more)]).await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
-    let snap = sender.make_snapshot(9, OTHER, b"bytes");
+    let snap = TestSnapshot::new(9, OTHER, 10);
     sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| !events.snapshots.is_empty()).await;
     assert_eq!(events.snapshots, [outcome(&snap, false)]);
 
     // Finishing one transfer frees a slot.
     let (parts, response) = streams.remove(0);
-    parts.send(data(0, b"0123456789")).await.unwrap();
-    parts.send(end(b"0123456789")).await.unwrap();
+    let bytes = TestSnapshot::new(1, OTHER, 10).bytes();
+    parts.send(data(0, &bytes)).await.unwrap();
+    parts.send(end(&bytes)).await.unwrap();
     assert!(response.await.unwrap().is_ok());
     sender.send_snapshot(&snap);
     let events = sender.wait_for_events(|events| events.snapshots.len() == 2).await;
@@ -237,8 +237,8 @@ async fn rejects_snapshots_beyond_concurrency_limit() {
 #[tokio::test]
 async fn rejects_corrupt_missing_or_duplicate_parts() {
     let (_sender, receiver) = pair().await;
-    let bytes = content(1000);
-    let snap = snapshot_metadata(1, OTHER, 1000);
+    let snap = TestSnapshot::new(1, OTHER, 1000);
+    let bytes = snap.bytes();
     let assert_rejected = async |parts: Vec<SnapshotPart>, code: Code| {
         let mut all = vec![begin(&receiver, &snap)];
         all.extend(parts);
@@ -257,13 +257,18 @@ async fn rejects_corrupt_missing_or_duplicate_parts() {
     assert_rejected(vec![second.clone(), end(&bytes)], Code::InvalidArgument).await;
     assert_rejected(vec![first.clone(), first.clone(), end(&bytes)], Code::InvalidArgument).await;
     assert_rejected(vec![first.clone(), second.clone()], Code::DataLoss).await;
-    assert_rejected(vec![first.clone(), end(&bytes[..500])], Code::InvalidArgument).await;
-    assert_rejected(vec![first.clone(), end(&bytes)], Code::DataLoss).await;
-    let other_bytes = vec![1; 1000];
+    assert_rejected(vec![first.clone(), end(&bytes[..500])], Code::DataLoss).await;
+    assert_rejected(vec![first.clone(), end(&bytes)], Code::InvalidArgument).await;
+    let other_bytes = vec![1; bytes.len()];
     assert_rejected(vec![first.clone(), second.clone(), end(&other_bytes)], Code::DataLoss).await;
-    assert_rejected(vec![data(0, &[bytes.clone(), bytes.clone()].concat())], Code::Internal).await;
+    assert_rejected(vec![data(0, &[bytes.clone(), bytes.clone()].concat())], Code::DataLoss).await;
     assert_rejected(vec![begin(&receiver, &snap)], Code::InvalidArgument).await;
     assert_rejected(vec![SnapshotPart { part: None }], Code::InvalidArgument).await;
+
+    // A bit has flipped on the sender before it computed the checksums of the parts.
+    let mut flipped = bytes.clone();
+    flipped[700] ^= 1;
+    assert_rejected(vec![data(0, &flipped), end(&flipped)], Code::DataLoss).await;
     assert!(receiver.events().messages.is_empty());
 
     let complete = vec![begin(&receiver, &snap), first, second, end(&bytes)];
@@ -271,13 +276,11 @@ async fn rejects_corrupt_missing_or_duplicate_parts() {
     assert_eq!(receiver.events().messages.len(), 1);
 }
 
-/// The receiver must reject an inconsistent snapshot on arrival, because a store treats an invalid
-/// snapshot file on its own disk as a fatal error.
 #[tokio::test]
 async fn rejects_snapshot_that_mismatches_its_message() {
     let (_sender, receiver) = pair().await;
     let assert_rejected = async |tamper: fn(&mut TestSnapshot)| {
-        let mut snap = snapshot_metadata(1, OTHER, 10);
+        let mut snap = TestSnapshot::new(1, OTHER, 10);
         tamper(&mut snap);
         let status = send_parts(&receiver, vec![begin(&receiver, &snap)]).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
@@ -300,7 +303,7 @@ async fn rejects_snapshot_that_mismatches_its_message() {
     assert_rejected(|snap| snap.message.to.id.0 += 1).await;
     assert_rejected(|snap| snap.message.body = StoreBody::CheckStalePeer).await;
 
-    let mut wrong = begin(&receiver, &snapshot_metadata(1, OTHER, 10));
+    let mut wrong = begin(&receiver, &TestSnapshot::new(1, OTHER, 10));
     if let Some(Part::Begin(begin)) = &mut wrong.part {
         begin.hello.as_mut().unwrap().cluster_id += 1;
     }

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use engine::{Engine, MemoryEngine, WriteBatch};
 use eventually::eventually;
 use futures_util::future::BoxFuture;
 use proto::internal::{StreamHello, store_transport_client::StoreTransportClient};
@@ -18,9 +19,8 @@ use raft::MessageBody;
 use raftstore::{
     StoreMessage,
     message::MessageBody as StoreBody,
-    shell::{Inbox, Transport as _},
-    snapshot::{Descriptor, Snapshots},
-    state::ApplyState,
+    shell::{Inbox, OfferReply, Transport as _},
+    snapshot::{Descriptor, Rejection, Snapshots},
 };
 use rpc::{
     admission::large_requests::LargeRequestPool,
@@ -38,8 +38,8 @@ use tokio::{
 };
 use tonic::transport::Channel;
 use types::{
-    ClusterId, ClusterLevel, Code, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId,
-    sync::Mutex,
+    Bytes, Cf, ClusterId, ClusterLevel, Code, FeatureLevel, KeyRange, PeerId, Region, RegionEpoch,
+    RegionId, StoreId, sync::Mutex,
 };
 
 use super::messages::{SENDER, peer, raft};
@@ -95,6 +95,8 @@ pub(super) struct InboxEvents {
 pub(super) struct RecordingInbox {
     events: watch::Sender<InboxEvents>,
     pub(super) capacity: Mutex<usize>,
+    /// The response to offers of snapshots.
+    pub(super) verdict: Mutex<Result<(), Rejection>>,
 }
 
 impl Inbox for RecordingInbox {
@@ -105,6 +107,10 @@ impl Inbox for RecordingInbox {
         let accepted = messages.len();
         self.events.send_modify(|events| events.messages.extend(messages));
         accepted
+    }
+
+    fn offer_snapshot(&self, _: Descriptor, reply: OfferReply) {
+        reply.send(*self.verdict.lock()).unwrap();
     }
 
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool) {
@@ -152,10 +158,11 @@ impl Node {
         let server = tokio::spawn(listen::serve(listener, Protocol::Http2, service, acceptor));
 
         let fs = SimFs::new();
-        fs.create_dir_all(Path::new("/store")).unwrap();
-        let snapshots = Snapshots::open(Arc::new(fs.clone()), Path::new(DIR)).unwrap();
+        let snapshots = open_snapshots(&fs, MemoryEngine::new());
+        let verdict = Mutex::new(Ok(()));
         let capacity = Mutex::new(usize::MAX);
-        let inbox = Arc::new(RecordingInbox { events: watch::Sender::default(), capacity });
+        let inbox =
+            Arc::new(RecordingInbox { events: watch::Sender::default(), capacity, verdict });
         transport.start(inbox.clone(), snapshots.clone());
         Node { store, transport, inbox, fs, snapshots, phase, address, server }
     }
@@ -219,20 +226,14 @@ impl Node {
         }
     }
 
-    /// Writes a snapshot file for `region` with the given content, addressed to the store `to`.
-    pub(super) fn make_snapshot(&self, region: u64, to: StoreId, bytes: &[u8]) -> TestSnapshot {
-        let snap = snapshot_metadata(region, to, bytes.len() as u64);
-        let Descriptor { region, applied, .. } = &snap.descriptor;
-        let file = self.snapshots.generated_path(region.id, *applied);
-        self.fs.replace(&file, bytes).unwrap();
-        snap
+    /// Raises the feature level, so that the store offers large snapshots before it sends them.
+    pub(super) fn enable_offers(&self) {
+        self.transport.shared.level.raise(FeatureLevel::STREAMED_SNAPSHOTS);
     }
 
     pub(super) fn send_snapshot(&self, snap: &TestSnapshot) {
-        let Descriptor { region, applied, .. } = &snap.descriptor;
-        let file = self.snapshots.generated_path(region.id, *applied);
-        let message = Box::new(snap.message.clone());
-        self.transport.send_snapshot(message, snap.descriptor.clone(), file);
+        let data = snap.source.send(&snap.descriptor).unwrap();
+        self.transport.send_snapshot(Box::new(snap.message.clone()), data);
     }
 
     /// Returns the content of a received snapshot file, if it exists.
@@ -275,23 +276,45 @@ impl Node {
     }
 }
 
-/// A snapshot's Raft message and its descriptor.
+fn open_snapshots(fs: &SimFs, engine: MemoryEngine) -> Snapshots {
+    fs.create_dir_all(Path::new("/store")).unwrap();
+    Snapshots::open(Arc::new(fs.clone()), Path::new(DIR), Arc::new(engine)).unwrap()
+}
+
+/// A generated snapshot and its Raft message.
 #[derive(Clone)]
 pub(super) struct TestSnapshot {
     pub(super) message: StoreMessage,
     pub(super) descriptor: Descriptor,
+    source: Snapshots,
 }
 
-/// Builds the message and descriptor for a snapshot of `region`. The snapshot's size is `bytes`,
-/// and it is addressed to the peer on the store `to`.
-pub(super) fn snapshot_metadata(region: u64, to: StoreId, bytes: u64) -> TestSnapshot {
-    let applied = ApplyState { index: 9, term: 1 };
-    let peers = vec![peer(region, SENDER), peer(region, to)];
-    let range = KeyRange::new("a", "b");
-    let state = Region { id: RegionId(region), range, epoch: RegionEpoch::FIRST, peers };
-    let descriptor = Descriptor { region: state, applied, bytes };
-    let message = raft(region, to, MessageBody::Snapshot(Box::new(descriptor.to_raft())));
-    TestSnapshot { message, descriptor }
+impl TestSnapshot {
+    /// Generates a snapshot of `region` with about `bytes` bytes, for the peer on the store `to`.
+    pub(super) fn new(region: u64, to: StoreId, bytes: usize) -> TestSnapshot {
+        let peers = vec![peer(region, SENDER), peer(region, to)];
+        let range = KeyRange::new("a", "b");
+        let state = Region { id: RegionId(region), range, epoch: RegionEpoch::FIRST, peers };
+        let engine = MemoryEngine::new();
+        raftstore::store::bootstrap(&engine, &[state]).unwrap();
+
+        let mut batch = WriteBatch::new();
+        for number in 0..bytes.div_ceil(1000) {
+            let key = Bytes::from(format!("a{number}"));
+            batch.put(Cf::Default, key, Bytes::from(vec![number as u8; 1000]));
+        }
+        engine.write(batch).unwrap();
+
+        let source = open_snapshots(&SimFs::new(), engine);
+        let descriptor = source.generate(RegionId(region)).unwrap().unwrap();
+        let message = raft(region, to, MessageBody::Snapshot(Box::new(descriptor.to_raft())));
+        TestSnapshot { message, descriptor, source }
+    }
+
+    /// Returns the snapshot's records.
+    pub(super) fn bytes(&self) -> Vec<u8> {
+        self.source.send(&self.descriptor).unwrap().read_all().unwrap().into()
+    }
 }
 
 /// Extracts the tags from [`numbered`](super::messages::numbered) messages.

@@ -8,7 +8,7 @@ use types::{ClusterId, StoreId, limits};
 
 use super::{
     messages::{SENDER, append, commit, heartbeat, numbered},
-    node::{AddressBook, CLUSTER, Node, numbers, snapshot_metadata},
+    node::{AddressBook, CLUSTER, Node, TestSnapshot, numbers},
 };
 use crate::transport::{Counter, Options, wire};
 
@@ -255,7 +255,7 @@ async fn invalid_message_ends_stream() {
     let third = StoreId(3);
     let mut wrong_source = heartbeat(1, OTHER);
     wrong_source.from.store_id = third;
-    let snapshot = snapshot_metadata(1, OTHER, 10).message;
+    let snapshot = TestSnapshot::new(1, OTHER, 10).message;
 
     for message in [heartbeat(1, third), wrong_source, snapshot] {
         let sent = batch(Some(receiver.hello()), &[heartbeat(9, OTHER), message]);
@@ -276,7 +276,7 @@ async fn invalid_message_ends_stream() {
 #[tokio::test]
 async fn snapshot_in_message_batch_is_dropped() {
     let (sender, receiver, _addresses) = pair().await;
-    sender.transport.send(vec![snapshot_metadata(1, OTHER, 10).message, numbered(1, OTHER, 1)]);
+    sender.transport.send(vec![TestSnapshot::new(1, OTHER, 10).message, numbered(1, OTHER, 1)]);
     let events = receiver.wait_for_events(|events| !events.messages.is_empty()).await;
     assert_eq!(numbers(&events.messages), [1]);
     assert_eq!(sender.count(Counter::DroppedInvalid), 1);

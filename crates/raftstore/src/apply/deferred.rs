@@ -1,0 +1,75 @@
+//! Holds back the apply tasks that depend on an unfinished [`RangeJob`](super::RangeJob).
+//!
+//! The tasks of one region keep their order. The target of a merge also waits for its source, whose
+//! data it takes over. Other tasks may overtake a job, because the store reserves the job's key
+//! ranges until it has the result.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use types::RegionId;
+
+use super::{AppliedRegion, Task};
+
+/// The unfinished jobs, and the tasks that wait for them.
+#[derive(Debug, Default)]
+pub(super) struct Deferred {
+    /// The regions of each unfinished job, oldest first.
+    jobs: VecDeque<Vec<RegionId>>,
+    /// The regions that have an unfinished job. A region has at most one.
+    busy: BTreeSet<RegionId>,
+    tasks: Vec<Task>,
+    /// The regions that `tasks` depend on.
+    waiting: BTreeSet<RegionId>,
+    /// Whether one of `tasks` may touch any region, so that all later tasks must wait too.
+    has_barrier: bool,
+}
+
+impl Deferred {
+    /// Returns `task` if it can run now, and keeps it otherwise.
+    pub(super) fn admit(
+        &mut self,
+        task: Task,
+        replicas: &BTreeMap<RegionId, Box<AppliedRegion>>,
+    ) -> Option<Task> {
+        if self.jobs.is_empty() {
+            return Some(task);
+        }
+
+        let region_id = match &task {
+            Task::Finish(_) => return Some(task),
+            Task::Entries { region_id, .. } => Some(*region_id),
+            Task::Register { region, .. } => Some(region.id),
+            Task::Install { region, .. } | Task::Destroy { region, .. } => Some(region.id),
+            Task::Sweep { .. } => None,
+            Task::ForceLeader { .. } | Task::CreateEmpty { .. } => {
+                self.has_barrier = true;
+                None
+            }
+        };
+        let source = region_id.and_then(|id| replicas.get(&id)?.merge.as_ref()?.source());
+        let regions = region_id.into_iter().chain(source.map(|source| source.id));
+
+        let is_blocked = |id| self.busy.contains(&id) || self.waiting.contains(&id);
+        if !self.has_barrier && !regions.clone().any(is_blocked) {
+            return Some(task);
+        }
+        self.waiting.extend(regions);
+        self.tasks.push(task);
+        None
+    }
+
+    pub(super) fn on_job_started(&mut self, regions: Vec<RegionId>) {
+        self.busy.extend(&regions);
+        self.jobs.push_back(regions);
+    }
+
+    /// Removes the oldest job, and returns all waiting tasks. The caller must admit them again.
+    pub(super) fn on_job_finished(&mut self) -> Vec<Task> {
+        for region_id in self.jobs.pop_front().unwrap_or_default() {
+            self.busy.remove(&region_id);
+        }
+        self.waiting.clear();
+        self.has_barrier = false;
+        std::mem::take(&mut self.tasks)
+    }
+}

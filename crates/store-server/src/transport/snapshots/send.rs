@@ -1,0 +1,267 @@
+//! Sends snapshots. The raftstore limits the number of concurrent transfers, and this module limits
+//! their total throughput and the time for which a receiver can hold one up.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::stream;
+use prost::Message as _;
+use proto::internal::{
+    SnapshotBegin, SnapshotData, SnapshotEnd, SnapshotPart, snapshot_part::Part,
+    store_transport_client::StoreTransportClient,
+};
+use raftstore::{StoreMessage, shell::Inbox, snapshot::Sending};
+use runtime::RateLimiter;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout},
+};
+use tonic::Status;
+use types::{FeatureLevel, PeerId, RegionId, limits, sync::Mutex};
+
+use super::{PARTS_QUEUED_MAX, spawn_worker};
+use crate::transport::{Addresses, Shared, connect::dial_store, counters::Counter, wire};
+
+/// How long the receiver may take to make a snapshot durable. This takes several fsyncs, during
+/// which the sender no longer pins any data.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The idle time that the rate limit makes up for. It covers the inaccuracy of timers.
+const BURST: Duration = Duration::from_millis(10);
+
+/// The minimum number of parts per second under the rate limit. A store has at most 16 transfers, so
+/// each sends a part every second, and its receiver sees no stall.
+const PARTS_PER_SECOND_MIN: u64 = 16;
+
+/// The rate limit that all outgoing snapshots of a store share.
+#[derive(Debug)]
+pub(in crate::transport) struct Throttle {
+    limiter: Mutex<RateLimiter>,
+    started_at: Instant,
+    part_bytes: usize,
+}
+
+impl Throttle {
+    /// Creates a rate limit. 0 means no limit.
+    pub(in crate::transport) fn new(bytes_per_second: u64) -> Throttle {
+        let part_bytes_max = limits::SNAPSHOT_PART_BYTES as u64;
+        let part_bytes = match bytes_per_second {
+            0 => part_bytes_max,
+            rate => rate.div_ceil(PARTS_PER_SECOND_MIN).min(part_bytes_max),
+        };
+        let limiter = Mutex::new(RateLimiter::new(bytes_per_second).with_burst(BURST));
+        Throttle { limiter, started_at: Instant::now(), part_bytes: part_bytes as usize }
+    }
+
+    async fn wait(&self, bytes: u64) {
+        let delay = self.limiter.lock().consume(self.started_at.elapsed(), bytes);
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+    }
+}
+
+/// A guard that reports a snapshot's outcome to the raftstore when it is dropped. The outcome is
+/// thus reported exactly once, even if the transfer is cancelled.
+struct Outcome {
+    inbox: Arc<dyn Inbox>,
+    region: RegionId,
+    to: PeerId,
+    arrived: bool,
+}
+
+impl Drop for Outcome {
+    fn drop(&mut self) {
+        self.inbox.snapshot_sent(self.region, self.to, self.arrived);
+    }
+}
+
+/// Sends a snapshot and reports success or failure to the raftstore.
+pub(in crate::transport) async fn send(
+    shared: Arc<Shared>,
+    addresses: Arc<dyn Addresses>,
+    message: Box<StoreMessage>,
+    data: Sending,
+) {
+    let Some(running) = shared.wait_until_running().await else { return };
+    let inbox = running.inbox.clone();
+    let mut outcome =
+        Outcome { inbox, region: message.region_id, to: message.to.id, arrived: false };
+    let descriptor = data.descriptor().clone();
+
+    let sent = tokio::select! {
+        sent = transfer(&shared, &*addresses, &message, data) => sent,
+        () = shared.stopped() => Err("store is shutting down".to_owned()),
+    };
+    match sent {
+        Ok(()) => {
+            outcome.arrived = true;
+            shared.counters.add(Counter::SnapshotsSent, 1);
+            shared.snapshot_log.on_sent(&message, &descriptor);
+        }
+        Err(problem) => {
+            shared.counters.add(Counter::SnapshotsNotSent, 1);
+            shared.snapshot_log.on_send_failed(&message, &descriptor, &problem);
+        }
+    }
+}
+
+async fn transfer(
+    shared: &Shared,
+    addresses: &dyn Addresses,
+    message: &StoreMessage,
+    data: Sending,
+) -> Result<(), String> {
+    // Use a separate connection. Streams on one connection share a flow control window, so a
+    // snapshot would delay Raft messages.
+    let dialed = timeout(limits::SNAPSHOT_STALL_MAX, dial_store(addresses, message.to.store_id));
+    let channel = dialed.await.map_err(|_| "timed out connecting to the receiver")??;
+    let mut client = StoreTransportClient::new(channel);
+
+    let begin = begin(shared, message);
+    let is_large = data.descriptor().bytes > shared.snapshot_throttle.part_bytes as u64;
+    if is_large && shared.level.get() >= FeatureLevel::STREAMED_SNAPSHOTS {
+        let part = Some(Part::Begin(SnapshotBegin { is_offer: true, ..begin.clone() }));
+        let response = client.snapshot(stream::iter([SnapshotPart { part }]));
+        let response = timeout(limits::SNAPSHOT_STALL_MAX, response).await;
+        response.map_err(|_| "receiver did not respond to the offer")?.map_err(describe)?;
+    }
+
+    let (connection, mut parts) = mpsc::channel(1);
+    let mut response = pin!(client.snapshot(stream::poll_fn(move |cx| parts.poll_recv(cx))));
+    tokio::select! {
+        response = &mut response => return response.map(drop).map_err(describe),
+        streamed = stream_parts(shared, begin, data, connection) => streamed?,
+    }
+
+    let response = timeout(FINISH_TIMEOUT, response).await;
+    response.map_err(|_| "receiver did not confirm the snapshot")?.map(drop).map_err(describe)
+}
+
+fn begin(shared: &Shared, message: &StoreMessage) -> SnapshotBegin {
+    let hello = Some(shared.hello(message.to.store_id));
+    let message = Bytes::from(wire::to_wire(message.clone()).encode_to_vec());
+    SnapshotBegin { hello, crc32c: crc32c::crc32c(&message), message, is_offer: false }
+}
+
+/// Reads a snapshot on a separate thread, and passes its parts to the connection.
+async fn stream_parts(
+    shared: &Shared,
+    begin: SnapshotBegin,
+    data: Sending,
+    connection: mpsc::Sender<SnapshotPart>,
+) -> Result<(), String> {
+    let throttle = &shared.snapshot_throttle;
+    let part_bytes = throttle.part_bytes;
+    let (sender, parts) = mpsc::channel(PARTS_QUEUED_MAX);
+    let reader =
+        spawn_worker("snapshot-send", move || read_parts(begin, data, part_bytes, &sender));
+
+    let count = |bytes| shared.counters.add(Counter::SnapshotBytesSent, bytes);
+    forward(parts, &connection, throttle, count).await?;
+
+    let read = reader.await.map_err(|error| error.to_string())?;
+    read.map_err(|error| format!("cannot read the snapshot: {error}"))
+}
+
+/// Produces all parts of a snapshot, unless the transfer is aborted.
+fn read_parts(
+    begin: SnapshotBegin,
+    mut snapshot: Sending,
+    part_bytes: usize,
+    parts: &mpsc::Sender<Part>,
+) -> raftstore::Result<()> {
+    let mut end = SnapshotEnd::default();
+    let mut part = Part::Begin(begin);
+    while parts.blocking_send(part).is_ok() {
+        let data = snapshot.read(part_bytes)?;
+        if data.is_empty() {
+            // If the transfer has been aborted, its task reports the reason.
+            let _ = parts.blocking_send(Part::End(end));
+            break;
+        }
+
+        let offset = end.bytes;
+        end.bytes += data.len() as u64;
+        end.crc32c = crc32c::crc32c_append(end.crc32c, &data);
+        part = Part::Data(SnapshotData { offset, crc32c: crc32c::crc32c(&data), data });
+    }
+    Ok(())
+}
+
+/// Forwards parts under the rate limit until either side closes, and counts their bytes.
+///
+/// The receiver has a time budget. Waiting for the receiver uses it up, and each byte refills it at
+/// the minimum rate. Waiting for the rate limit is free, so a throttled transfer never times out.
+async fn forward(
+    mut parts: mpsc::Receiver<Part>,
+    connection: &mpsc::Sender<SnapshotPart>,
+    throttle: &Throttle,
+    count: impl Fn(u64),
+) -> Result<(), &'static str> {
+    let mut budget = limits::SNAPSHOT_STALL_MAX;
+    loop {
+        let part = timeout(limits::SNAPSHOT_STALL_MAX, parts.recv()).await;
+        let Some(part) = part.map_err(|_| "reading the snapshot stalled")? else { return Ok(()) };
+        let bytes = if let Part::Data(part) = &part { part.data.len() as u64 } else { 0 };
+        throttle.wait(bytes).await;
+
+        let start = Instant::now();
+        let sent = timeout(budget, connection.send(SnapshotPart { part: Some(part) })).await;
+        if sent.map_err(|_| "receiver is stalled or too slow")?.is_err() {
+            return Ok(());
+        }
+        count(bytes);
+
+        let refill_s = bytes as f64 / limits::SNAPSHOT_BYTES_PER_SECOND_MIN as f64;
+        budget = budget.saturating_sub(start.elapsed()) + Duration::from_secs_f64(refill_s);
+        budget = budget.min(limits::SNAPSHOT_STALL_MAX);
+    }
+}
+
+fn describe(status: Status) -> String {
+    format!("{}: {}", status.code(), status.message())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Forwards 1,000 parts to a receiver that takes `delay` for each.
+    async fn forward_to_receiver(throttle: &Throttle, delay: Duration) -> Result<(), &'static str> {
+        let data = SnapshotData { data: vec![0; throttle.part_bytes].into(), ..Default::default() };
+        let (sender, parts) = mpsc::channel(1000);
+        while sender.try_send(Part::Data(data.clone())).is_ok() {}
+        drop(sender);
+
+        let (connection, mut received) = mpsc::channel(1);
+        tokio::spawn(async move {
+            while received.recv().await.is_some() {
+                sleep(delay).await;
+            }
+        });
+        forward(parts, &connection, throttle, |_| ()).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn throttled_transfers_share_the_limit_and_do_not_time_out() {
+        let throttle = Throttle::new(1600);
+        let start = Instant::now();
+        let transfer = || forward_to_receiver(&throttle, Duration::ZERO);
+
+        assert_eq!(tokio::join!(transfer(), transfer()), (Ok(()), Ok(())));
+        assert_eq!(start.elapsed().as_secs_f64().round(), 125.0, "200 kB at 1,600 bytes/s");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn transfer_to_a_slow_or_hung_receiver_is_aborted() {
+        let throttle = Throttle::new(0);
+        assert!(forward_to_receiver(&throttle, Duration::from_millis(400)).await.is_ok());
+
+        for delay_s in [1, 3600] {
+            let start = Instant::now();
+            assert!(forward_to_receiver(&throttle, Duration::from_secs(delay_s)).await.is_err());
+            assert!(start.elapsed() < Duration::from_secs(60));
+        }
+    }
+}
