@@ -74,7 +74,9 @@ const ALIASES: &[Alias] = &[
     ("rocksdb.max-background-jobs", "storage.compaction-threads", same),
     ("rocksdb.defaultcf.write-buffer-size", "storage.write-buffer-size", same),
     ("rocksdb.defaultcf.target-file-size-base", "storage.sst-size", same),
+    ("raft-engine.purge-threshold", "raftstore.raft-log-purge-threshold", same),
     // Names from older TiKV releases.
+    ("server.snap-max-write-bytes-per-sec", "server.snap-io-max-bytes-per-sec", same),
     ("raftstore.region-max-size", "coprocessor.region-max-size", same),
     ("raftstore.region-split-size", "coprocessor.region-split-size", same),
     ("log-level", "log.level", same),

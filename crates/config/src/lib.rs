@@ -174,6 +174,9 @@ settings! {
         /// its response is larger than the entire quota. With 0, the quota is derived from
         /// `memory.limit`, and is typically 10 to 20% of that limit.
         end_point_memory_quota "server.end-point-memory-quota": ByteSize = ByteSize(0);
+        /// The maximum rate, in bytes per second, at which a store sends region snapshots. 0 means
+        /// no limit.
+        snap_io_max_bytes_per_sec "server.snap-io-max-bytes-per-sec": ByteSize = ByteSize::mib(100);
     }
     /// The scheduler's addresses and membership, and how stores and clients find the scheduler.
     scheduler: SchedulerSettings {
@@ -282,6 +285,9 @@ settings! {
         /// Whether to replace a replica atomically with Raft joint consensus. If false, the new
         /// voter is added before the old one is removed, so the region briefly has an extra voter.
         enable_joint_consensus "schedule.enable-joint-consensus": bool = true;
+        /// Whether to move leaders off a store that is much slower than the other stores, or partly
+        /// cut off from them. The store gets leaders again after it has recovered.
+        enable_evict_slow_store "schedule.enable-evict-slow-store": bool = true;
     }
     /// The number of replicas and their placement.
     replication: ReplicationSettings {
@@ -338,6 +344,11 @@ settings! {
         /// How often a store scans for expired keys and deletes them. The scan only reclaims disk
         /// space. Reads never return expired keys, even if the keys have not been deleted yet.
         ttl_check_poll_interval "storage.ttl-check-poll-interval": Duration = Duration::from_secs(12 * 3600);
+        /// How often a store reads all its SSTs to find corruption in data that no request reads.
+        /// The scrub is spread over this interval. 0s disables the scrub.
+        scrub_interval "storage.scrub-interval": Duration = Duration::from_secs(7 * 24 * 3600);
+        /// The maximum rate, in bytes per second, at which the scrub reads. 0 means no limit.
+        scrub_max_bytes_per_sec "storage.scrub-max-bytes-per-sec": ByteSize = ByteSize::mib(16);
     }
     /// The RocksDB engine. Applies only if `storage.engine` is `rocksdb`.
     rocksdb: RocksDbSettings {
@@ -374,6 +385,10 @@ settings! {
         raft_log_gc_tick_interval "raftstore.raft-log-gc-tick-interval": Duration = Duration::from_secs(3);
         /// The number of applied entries in a region's Raft log that triggers log compaction.
         raft_log_gc_count_limit "raftstore.raft-log-gc-count-limit": usize = 73_000;
+        /// The size limit of a store's Raft log, for all regions together. Above the limit, logs are
+        /// truncated even if a lagging replica then needs a snapshot. The limit is lowered to a
+        /// tenth of the disk, but is at least 16MiB.
+        raft_log_purge_threshold "raftstore.raft-log-purge-threshold": ByteSize = ByteSize::gib(10);
         /// How often a store checks whether its regions are large enough to split. 0s disables
         /// automatic splits, so that regions split only on request.
         split_region_check_tick_interval "raftstore.split-region-check-tick-interval": Duration = Duration::from_secs(10);

@@ -26,6 +26,7 @@ const SINGLE_COMPACTION_BELOW: ByteSize = ByteSize::gib(2);
 /// Caps on the individual shares. Larger values do not improve performance.
 const ROW_CACHE_MAX: ByteSize = ByteSize::mib(64);
 const RAFT_LOG_MAX: ByteSize = ByteSize::mib(32);
+const APPLY_BACKLOG_MAX: ByteSize = ByteSize::mib(128);
 const REQUESTS_MAX: ByteSize = ByteSize::mib(64);
 
 /// The part of the cache budget that is reserved for the block cache before the row cache is sized.
@@ -110,6 +111,12 @@ impl MemorySettings {
     /// the quota.
     pub fn messages(&self) -> ByteSize {
         self.sixteenths(1).min(ByteSize(limits::RAFT_BYTES_WAITING_MAX as u64))
+    }
+
+    /// Returns the quota for committed entries that wait in memory for the applier. These are the
+    /// most recent entries, so they usually share their memory with the Raft log's cache.
+    pub fn apply_backlog(&self) -> ByteSize {
+        self.sixteenths(1).clamp(ByteSize(limits::ENTRY_BYTES_MAX as u64), APPLY_BACKLOG_MAX)
     }
 
     /// Returns the largest target size for new SSTs. Existing files keep their size.

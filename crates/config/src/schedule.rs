@@ -90,6 +90,7 @@ impl ScheduleSettings {
             max_pending_peer_count,
             low_space_ratio,
             enable_joint_consensus,
+            enable_evict_slow_store,
         } = *self;
 
         *schedule = ScheduleConfig {
@@ -105,6 +106,7 @@ impl ScheduleSettings {
             max_snapshot_count: u32::try_from(max_snapshot_count).unwrap_or(u32::MAX),
             max_pending_peer_count: max_pending_peer_count as u64,
             low_space_ratio,
+            enable_evict_slow_store,
             change_style: if enable_joint_consensus {
                 ChangeStyle::Joint
             } else {
@@ -132,6 +134,7 @@ impl ScheduleSettings {
                 .unwrap_or(usize::MAX),
             low_space_ratio: schedule.low_space_ratio,
             enable_joint_consensus: schedule.change_style == ChangeStyle::Joint,
+            enable_evict_slow_store: schedule.enable_evict_slow_store,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! that only servers need, and re-exports the other conversions from the `client` crate. Lower
 //! layers, such as `storage` and `raftstore`, never see protobuf messages.
 
+pub mod health;
 pub mod inventory;
 pub mod raft_message;
 

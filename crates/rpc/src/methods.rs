@@ -194,6 +194,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("tinykv.internal.StoreRecovery", Peer, "GoOnAlone BeginEmpty"),
     ("tinykv.internal.StoreTransport", Peer, "Messages Snapshot"),
     ("tinykv.internal.TxnExport", Read, "Written"),
+    ("tinykv.internal.Verify", Admin, "HashReplica ProposeCheck"),
     (HTTP, Read, "GET HEAD"),
     (HTTP, Admin, "POST PUT PATCH DELETE"),
 ];

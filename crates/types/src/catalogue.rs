@@ -507,17 +507,17 @@ catalogue! {
         title: "disk is full",
         cause: "The disk that holds the data directory has too little free space. Writes are \
                 rejected, but reads still work.",
-        remedy: "free up or add disk space",
+        remedy: "delete data, free up or add disk space, or add a store",
         retryable: true, alias: "KV:Raftstore:DiskFull"
     }
     Corrupt = "TK6003" {
         title: "data is corrupt",
         cause: "Stored data failed a checksum or consistency check. Likely causes are a disk \
-                fault, a memory fault, or another program modifying the files.",
-        remedy: "move the corrupt directory aside, and start the node with an empty directory to \
-                 rebuild its data from the other replicas; if there are no other replicas, run \
-                 `tinykv recover regions` (for a store) or `tinykv recover scheduler`, then \
-                 `tinykv restore --only-missing`",
+                fault, a memory fault, or another program modifying the files. A running store \
+                rebuilds a corrupt replica automatically if the region has a healthy one.",
+        remedy: "keep the data directory, and run `tinykv status`; replace a node that cannot \
+                 start only while all other nodes are up and every region has a leader; otherwise \
+                 see `tinykv recover --help` and `tinykv restore --only-missing`",
         retryable: false, alias: ""
     }
     Poisoned = "TK6004" {

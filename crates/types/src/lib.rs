@@ -23,6 +23,7 @@ pub mod cf;
 pub mod codec;
 pub mod context;
 pub mod error;
+pub mod health;
 pub mod histogram;
 pub mod ids;
 pub mod incarnation;
@@ -47,6 +48,7 @@ pub use catalogue::Code;
 pub use cf::Cf;
 pub use context::RequestContext;
 pub use error::{ErrorClass, RegionError};
+pub use health::{DiskLevel, HealthReport};
 pub use histogram::Histogram;
 pub use ids::{ClusterId, PeerId, RegionId, StoreId};
 #[allow(deprecated, reason = "released name")]

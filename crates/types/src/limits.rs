@@ -392,8 +392,8 @@ pub const INCARNATION_INTERVAL: Duration = Duration::from_secs(60);
 /// chunks use 4 MiB of memory.
 pub const SNAPSHOT_PART_BYTES: usize = 512 * KIB;
 
-/// The maximum number of snapshots that a store sends concurrently. Each transfer competes with
-/// client requests for disk reads.
+/// The maximum number of snapshots that a store sends concurrently, apart from the first snapshot
+/// to each other store. Each transfer competes with client requests for disk reads.
 pub const SNAPSHOT_SENDS_MAX: usize = 4;
 
 /// The maximum number of snapshots that a store receives concurrently, from all other stores
@@ -410,7 +410,7 @@ pub const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a snapshot transfer may stall before it is aborted.
 pub const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(20);
 
-/// The minimum snapshot transfer rate. A slower transfer is aborted, because the log that the
+/// The minimum rate of a snapshot receiver. A slower transfer is aborted, because the log that the
 /// receiver must replay after the snapshot keeps growing during the transfer.
 pub const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = MIB as u64;
 

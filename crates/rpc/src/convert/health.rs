@@ -1,0 +1,81 @@
+//! Converts the health in a store heartbeat to and from protobuf.
+
+use std::time::Duration;
+
+use proto::pdpb::{StoreHealth, store_health};
+use types::{DiskLevel, HealthReport, RegionId, StoreId};
+
+/// Encodes a store's health.
+pub fn to_proto(report: &HealthReport) -> StoreHealth {
+    let saturate = |count: u128| u64::try_from(count).unwrap_or(u64::MAX);
+    let disk = match report.disk {
+        DiskLevel::Full => store_health::DiskLevel::Full,
+        DiskLevel::Low => store_health::DiskLevel::Low,
+        _ => store_health::DiskLevel::Sufficient,
+    };
+
+    StoreHealth {
+        disk: disk.into(),
+        disk_latency_us: saturate(report.disk_latency.as_micros()),
+        fsync_age_ms: saturate(report.fsync_age.as_millis()),
+        engine_stall_ms: saturate(report.engine_stall.as_millis()),
+        apply_stall_ms: saturate(report.apply_stall.as_millis()),
+        corrupt_regions: report.corrupt_regions.iter().map(|id| id.0).collect(),
+        corrupt_count: report.corrupt_count,
+        rebuilt_replicas: report.rebuilt_replicas,
+        unreachable_stores: report.unreachable_stores.iter().map(|id| id.0).collect(),
+        log_bytes: report.log_bytes,
+        apply_backlog_bytes: report.apply_backlog_bytes,
+        is_backlogged: report.is_backlogged,
+        is_forwarded: report.is_forwarded,
+    }
+}
+
+/// Decodes a store's health.
+pub fn from_proto(health: &StoreHealth) -> HealthReport {
+    let mut report = HealthReport::default();
+    report.disk = match health.disk() {
+        store_health::DiskLevel::Sufficient => DiskLevel::Sufficient,
+        store_health::DiskLevel::Low => DiskLevel::Low,
+        store_health::DiskLevel::Full => DiskLevel::Full,
+    };
+    report.disk_latency = Duration::from_micros(health.disk_latency_us);
+    report.fsync_age = Duration::from_millis(health.fsync_age_ms);
+    report.engine_stall = Duration::from_millis(health.engine_stall_ms);
+    report.apply_stall = Duration::from_millis(health.apply_stall_ms);
+    report.corrupt_regions = health.corrupt_regions.iter().copied().map(RegionId).collect();
+    report.corrupt_count = health.corrupt_count;
+    report.rebuilt_replicas = health.rebuilt_replicas;
+    report.unreachable_stores = health.unreachable_stores.iter().copied().map(StoreId).collect();
+    report.log_bytes = health.log_bytes;
+    report.apply_backlog_bytes = health.apply_backlog_bytes;
+    report.is_backlogged = health.is_backlogged;
+    report.is_forwarded = health.is_forwarded;
+    report
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn health_round_trips() {
+        let health = StoreHealth {
+            disk: 1,
+            disk_latency_us: 2,
+            fsync_age_ms: 3,
+            engine_stall_ms: 4,
+            apply_stall_ms: 5,
+            corrupt_regions: vec![6],
+            corrupt_count: 7,
+            rebuilt_replicas: 8,
+            unreachable_stores: vec![9],
+            log_bytes: 10,
+            apply_backlog_bytes: 11,
+            is_backlogged: true,
+            is_forwarded: true,
+        };
+        assert_eq!(to_proto(&from_proto(&health)), health);
+        assert_eq!(from_proto(&StoreHealth::default()), HealthReport::default());
+    }
+}
