@@ -415,7 +415,10 @@ impl Call {
         let error = match error {
             StoreError::Region(error) => error,
             StoreError::NotNow(reason) => {
-                let error = Error::refused(Code::ServerIsBusy, reason);
+                let error = match crate::error::split_code(&reason) {
+                    (Some(Code::Corrupt), message) => Error::refused(Code::Corrupt, message),
+                    _ => Error::refused(Code::ServerIsBusy, reason),
+                };
                 return self.back_off(id, BackoffReason::NoLeader, Duration::ZERO, error, ctx);
             }
             StoreError::Refused { code: Code::InvalidRequest, .. }
@@ -558,7 +561,9 @@ impl Call {
         let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
             return Ok(());
         };
-        sub_request.first_error.get_or_insert(error);
+        if sub_request.first_error.is_none() || error.code() == Code::Corrupt {
+            sub_request.first_error = Some(error);
+        }
         let duration = sub_request.backoff.next(reason).max(min_delay);
         if ctx.now.saturating_add(duration) >= self.deadline {
             return Err(self.timeout_error(id, ctx.now));

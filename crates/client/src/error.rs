@@ -53,6 +53,12 @@ pub(crate) fn split_code(text: &str) -> (Option<Code>, String) {
     }
 }
 
+/// Returns true if a store's error message says that its replica is corrupt.
+#[cfg(feature = "grpc")]
+pub(crate) fn names_corruption(text: &str) -> bool {
+    split_code(text).0 == Some(Code::Corrupt)
+}
+
 /// An error returned by a client operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {

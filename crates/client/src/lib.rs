@@ -16,7 +16,8 @@
 //!    [`Error::Undetermined`], never a definite failure.
 //! 2. Every retry loop is bounded by the call's deadline, and every retry after the first one backs
 //!    off ([`backoff`]).
-//! 3. A timeout error carries the first error that occurred, not the last.
+//! 3. A timeout error carries the first error that occurred, not the last. Only corruption takes
+//!    precedence over an earlier error.
 //!
 //! All modules except `shell` are deterministic. They do not read a clock, use a system random
 //! source or depend on protobuf. Time and random seeds are passed in.

@@ -8,6 +8,7 @@
 //! | `export.rs` | region exports for backups |
 //! | `gc.rs` | one round of MVCC garbage collection |
 //! | `gc_barrier.rs` | protecting open transactions from garbage collection |
+//! | `verify.rs` | comparing the replicas of regions |
 //! | `keyspace.rs` | selecting, listing and creating keyspaces |
 //! | `policy.rs` | copying resource groups, placement rules and label rules |
 //! | `cluster.rs` | cluster metadata: scheduler members, stores and regions |
@@ -50,6 +51,8 @@ mod send_txn;
 mod tls_probe;
 mod tso;
 mod txn;
+#[doc(hidden)]
+pub mod verify;
 #[doc(hidden)]
 pub mod wire;
 
@@ -348,7 +351,12 @@ impl Client {
                     let context = self.wire_context(&mut target, &request);
                     let sending = send::to_store(connection, &target, request, context, ttls);
                     match tokio::time::timeout(timeout, sending).await {
-                        Ok(Ok(reply)) => Input::Reply(piece, reply),
+                        Ok(Ok(reply)) => {
+                            if let Err(error) = &reply {
+                                inner.connections.on_store_error(&target.address, error);
+                            }
+                            Input::Reply(piece, reply)
+                        }
                         Ok(Err(failure)) => Input::Failed(piece, failure),
                         Err(_) => Input::Failed(
                             piece,

@@ -11,12 +11,17 @@ use std::{
 };
 
 use tls::Security;
-use types::sync::Mutex;
+use tokio::time::Instant;
+use types::{Code, RegionError, sync::Mutex};
 
 use super::{commands::Connection, dial::Dialer};
+use crate::request::StoreError;
 
 /// The maximum number of background commands per `BatchCommands` message.
 const BACKGROUND_BATCH_MAX: usize = 128;
+
+/// The minimum age of a pool that is closed. It limits the reconnects while DNS is out of date.
+const POOL_AGE_MIN: Duration = Duration::from_millis(500);
 
 /// A pool of connections per store, used round-robin.
 #[derive(Debug)]
@@ -32,6 +37,7 @@ pub(super) struct Connections {
 struct Pool {
     connections: Vec<Connection>,
     next: AtomicUsize,
+    created_at: Instant,
     /// A batching connection for background commands, such as commits of secondary keys. `None` if
     /// the regular connections already use batching.
     background: Option<Connection>,
@@ -67,6 +73,21 @@ impl Connections {
         Ok(pool.background.clone().unwrap_or_else(|| pool.next()))
     }
 
+    /// Closes the connections to `address` if `error` shows that they lead to the wrong store. The
+    /// next request then resolves the host name again. Requests in flight are not affected.
+    pub(super) fn on_store_error(&self, address: &str, error: &StoreError) {
+        let (StoreError::Region(RegionError::StoreNotMatch { .. })
+        | StoreError::Refused { code: Code::ClusterMismatch, .. }) = error
+        else {
+            return;
+        };
+
+        let mut stores = self.stores.lock();
+        if stores.get(address).is_some_and(|pool| pool.created_at.elapsed() >= POOL_AGE_MIN) {
+            stores.remove(address);
+        }
+    }
+
     fn pool(&self, address: &Arc<str>) -> Result<Arc<Pool>, String> {
         let mut stores = self.stores.lock();
         if let Some(pool) = stores.get(address) {
@@ -83,7 +104,9 @@ impl Connections {
         let open = |channel| Connection::new(channel, self.batch);
         let connections = channels.into_iter().map(open).collect();
 
-        let pool = Arc::new(Pool { connections, next: AtomicUsize::new(0), background });
+        let created_at = Instant::now();
+        let pool =
+            Arc::new(Pool { connections, next: AtomicUsize::new(0), created_at, background });
         stores.insert(Arc::clone(address), Arc::clone(&pool));
         Ok(pool)
     }

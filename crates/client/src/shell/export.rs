@@ -15,7 +15,9 @@ use types::{Bytes, Cf, Code, KeyRange, TimeStamp};
 
 use super::{Client, send, wire};
 use crate::{
-    Error, ExpiringPair, KeyLayout, Result, raw,
+    Error, ExpiringPair, KeyLayout, Result,
+    error::names_corruption,
+    raw,
     request::{Failure, StoreError, Target},
 };
 
@@ -176,7 +178,13 @@ impl Client {
         error: &str,
     ) -> Result<()> {
         if let Some(error) = region_error {
-            return Err(match wire::region_error(*error, &target.context) {
+            let error = wire::region_error(*error, &target.context);
+            self.inner.connections.on_store_error(&target.address, &error);
+            return Err(match error {
+                // A healthy replica is about to take over, so the caller should retry.
+                StoreError::NotNow(reason) if names_corruption(&reason) => {
+                    Error::refused(Code::NotLeader, wire::split_code(&reason).1)
+                }
                 StoreError::Region(error) => {
                     self.inner.routes.lock().on_region_error(target, &error);
                     Error::Region(error)
@@ -200,8 +208,7 @@ impl Client {
             Ok(StoreError::Refused { code: Code::Unsupported, .. }) => {
                 let store = target.store;
                 let address = &target.address;
-                let message =
-                    format!("store {store} at {address} does not support this backup request");
+                let message = format!("store {store} at {address} does not support this request");
                 Error::refused(Code::Unsupported, message)
             }
             Ok(StoreError::Refused { code, message }) => Error::Refused { code, message },

@@ -115,6 +115,8 @@ impl<'a> Failover<'a> {
 
     /// Records that a member could not serve the request.
     pub(super) fn on_unavailable(&mut self, endpoint: String, reason: String) {
+        self.scheduler.record_unavailable(&endpoint);
+
         // The leader may be tried twice in one round, so keep only its latest failure.
         self.failures.retain(|failure| failure.endpoint != endpoint);
         self.failures.push(EndpointFailure { endpoint, reason });

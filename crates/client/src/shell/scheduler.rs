@@ -11,6 +11,8 @@
 //! cluster now runs at a member's address, that cluster rejects the request, and the client tries
 //! the next member.
 
+mod link;
+
 use std::{
     collections::{HashMap, HashSet},
     future::Future,
@@ -34,10 +36,14 @@ use proto::{
     pdpb::{self, pd_client::PdClient},
 };
 use tls::Security;
-use tokio::{sync::OnceCell, time::Instant};
+use tokio::{
+    sync::{OnceCell, watch},
+    time::Instant,
+};
 use tonic::{Code as GrpcCode, Response, Status, transport::Channel};
 use types::{ApiMode, ClusterId, Code, KeyMode, parse::address, sync::Mutex};
 
+use self::link::{MemberChannel, Relay, member_channel};
 use super::{
     ClusterState,
     dial::{self, Dialer},
@@ -60,6 +66,9 @@ const MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between probes of the member that holds a store's heartbeat stream.
 const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The minimum age of a channel that is closed because it may lead to the wrong member.
+const CHANNEL_AGE_MIN: Duration = Duration::from_secs(5);
+
 /// The poll interval while waiting for the first store to choose the API mode.
 const API_MODE_POLL: Duration = Duration::from_millis(100);
 
@@ -74,6 +83,8 @@ pub struct Scheduler {
     timeout: Duration,
     security: Security,
     members: Mutex<Members>,
+    /// Whether probes have found no way to the leader since its last response.
+    is_unreachable: watch::Sender<bool>,
 }
 
 /// The known scheduler members and their channels. All addresses are `host:port`.
@@ -94,7 +105,12 @@ struct Members {
     /// Members whose last request timed out. They are tried last, because a timeout is the most
     /// expensive failure.
     unresponsive: HashSet<String>,
-    channels: HashMap<String, Channel>,
+    /// The member that forwards requests while the leader is not directly reachable.
+    relay: Option<Relay>,
+    /// The start of the current series of failed probes.
+    failing_since: Option<Instant>,
+    /// The channels, with their creation times.
+    channels: HashMap<String, (Channel, Instant)>,
 }
 
 impl Members {
@@ -162,11 +178,11 @@ impl Members {
         timeout: Duration,
         security: &Security,
     ) -> Result<Channel> {
-        if let Some(channel) = self.channels.get(address) {
+        if let Some((channel, _)) = self.channels.get(address) {
             return Ok(channel.clone());
         }
         let channel = Dialer::to(address, timeout, security)?.connect_lazy();
-        self.channels.insert(address.to_owned(), channel.clone());
+        self.channels.insert(address.to_owned(), (channel.clone(), Instant::now()));
         Ok(channel)
     }
 }
@@ -314,7 +330,8 @@ impl Scheduler {
         let members = Mutex::new(members);
         let cluster_id = OnceCell::new();
         let api_mode = OnceLock::new();
-        Ok(Scheduler { cluster_id, api_mode, timeout, security, members })
+        let is_unreachable = watch::Sender::new(false);
+        Ok(Scheduler { cluster_id, api_mode, timeout, security, members, is_unreachable })
     }
 
     /// Pins this client to the cluster with the given ID. By default, the client adopts the ID of
@@ -334,6 +351,7 @@ impl Scheduler {
             timeout: self.timeout,
             security: self.security.clone(),
             members: Mutex::new(members),
+            is_unreachable: watch::Sender::new(false),
         }
     }
 
@@ -420,6 +438,16 @@ impl Scheduler {
         }
     }
 
+    /// Records that `address` could not serve a request. If it is the leader's address, its host
+    /// name may have moved since the channel connected, so the name is resolved again.
+    pub(super) fn record_unavailable(&self, address: &str) {
+        let mut members = self.members.lock();
+        let age = members.channels.get(address).map(|(_, created_at)| created_at.elapsed());
+        if members.leader.as_deref() == Some(address) && age >= Some(CHANNEL_AGE_MIN) {
+            members.channels.remove(address);
+        }
+    }
+
     /// Records that a request to `address` timed out.
     pub(super) fn record_timeout(&self, address: &str) {
         self.members.lock().unresponsive.insert(address.to_owned());
@@ -460,7 +488,7 @@ impl Scheduler {
     /// Sends a request to each member in turn until one responds.
     pub(super) async fn call_with_failover<T, F>(
         &self,
-        make_rpc: impl Fn(Channel) -> F,
+        make_rpc: impl Fn(MemberChannel) -> F,
     ) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -468,13 +496,25 @@ impl Scheduler {
         self.ensure_cluster_id().await?;
         let mut failover = Failover::new(self);
         loop {
-            let (address, time_limit) = failover.next().await?;
-            let rpc = make_rpc(self.channel(&address)?);
+            let relay = self.members.lock().relay.clone();
+            let (address, time_limit) = match &relay {
+                Some(relay) => (relay.member.clone(), self.timeout),
+                None => failover.next().await?,
+            };
+
+            let rpc = make_rpc(member_channel(self.channel(&address)?, relay.as_ref()));
             match tokio::time::timeout(time_limit, rpc).await {
                 Ok(Ok(response)) => {
-                    self.record_response(&address).await;
+                    self.record_reachable();
+                    if relay.is_none() {
+                        self.record_response(&address).await;
+                    }
                     return Ok(response.into_inner());
                 }
+                Ok(Err(status)) if relay.is_some() && link::is_relay_failure(&status) => {
+                    self.members.lock().relay = None;
+                }
+                Err(_) if relay.is_some() => self.members.lock().relay = None,
                 Ok(Err(status)) if should_fail_over(&status) => {
                     failover.on_unavailable(address, dial::reason(&status));
                 }
@@ -506,14 +546,18 @@ impl Scheduler {
     /// A paused or partitioned leader leaves its streams open until a keepalive expires. The owner
     /// of a stream uses this method to move to the new leader sooner.
     pub async fn until_failover(&self) {
-        let serving = self.members.lock().preferred.clone();
+        let route = || {
+            let members = self.members.lock();
+            (members.preferred.clone(), members.relay.clone())
+        };
+        let serving = route();
         loop {
             tokio::time::sleep(LEADER_PROBE_INTERVAL).await;
             if self.is_single_member() {
                 continue;
             }
             let probe = self.is_bootstrapped(pdpb::IsBootstrappedRequest::default()).await;
-            if probe.is_ok() && self.members.lock().preferred != serving {
+            if probe.is_ok() && route() != serving {
                 return;
             }
         }

@@ -13,7 +13,7 @@ use types::{
 };
 
 pub(super) use crate::error::split_code;
-use crate::{KeyLayout, Pair, request::StoreError};
+use crate::{KeyLayout, Pair, error::names_corruption, request::StoreError};
 
 /// The `request_source` of a backup's reads. For such a read, a store ignores the versions that
 /// were ingested after the read timestamp.
@@ -131,6 +131,12 @@ pub(super) fn rejection(text: &str) -> StoreError {
 /// treated as transient, because all region errors except `undetermined_result` and `stale_command`
 /// mean that the request was not executed.
 pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> StoreError {
+    // A corrupt replica responds with `NotLeader`. Keep its message, in case no other replica takes
+    // over.
+    if error.not_leader.is_some() && names_corruption(&error.message) {
+        return StoreError::NotNow(error.message);
+    }
+
     let region = context.region_id;
     StoreError::Region(if let Some(not_leader) = error.not_leader {
         let leader = not_leader.leader.filter(|peer| peer.store_id != 0);

@@ -9,9 +9,13 @@ use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 use client::{
     AmbiguousWrites, CallOptions, Client, Direction, KeyLayout, Kind, Options, Pair, StoreState,
-    TimeToLive,
+    TimeToLive, scheduler::Scheduler,
 };
 use eventually::eventually;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+};
 use tonic::Status;
 use types::{ApiMode, Bytes, Cf, Code, KeyMode, KeyRange, StoreId};
 
@@ -307,7 +311,7 @@ async fn one_live_scheduler_member_is_enough() {
 
 #[tokio::test]
 async fn non_grpc_server_is_reported() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let mut open = Vec::new();
@@ -377,4 +381,41 @@ async fn cluster_metadata_is_read_from_scheduler() {
     );
     assert_eq!(client.region_of(client.layout(), "z").await.unwrap().unwrap().region.id.0, 2);
     assert_eq!(client.max_peer_count().await, Ok(3));
+}
+
+#[tokio::test]
+async fn client_reconnects_when_a_name_leads_to_the_wrong_store() {
+    let cluster = Cluster::start(1, 2);
+    let options = Options { connections_per_store: 1, ..options() };
+    let client = Client::connect(cluster.endpoints(), options).await.unwrap();
+    let stores = client.stores().await.unwrap();
+
+    // The proxy stands for a host name that resolves to store 2 at first, and to store 1 later.
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    cluster.move_store(1, proxy.local_addr().unwrap().to_string());
+    tokio::spawn(async move {
+        for store in [&stores[1]].into_iter().chain(std::iter::repeat(&stores[0])) {
+            let (mut inbound, _) = proxy.accept().await.unwrap();
+            let mut outbound = TcpStream::connect(&store.address).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut inbound, &mut outbound).await });
+        }
+    });
+
+    eventually("a put succeeds", async || client.raw().put("a", "1").await, Result::is_ok)
+        .await
+        .unwrap();
+    assert!(cluster.requests_to(2) > 0);
+}
+
+#[tokio::test]
+async fn requests_do_not_wait_for_a_scheduler_that_fails_its_probes() {
+    let (address, _blackhole) = cluster::blackhole_address().await;
+    let scheduler = Scheduler::new([address], Duration::from_millis(100)).unwrap();
+    let probe = async { while !scheduler.probe_leader().await {} };
+    let request = scheduler.unless_unreachable(std::future::pending::<client::Result<()>>());
+
+    tokio::select! {
+        () = probe => panic!("the probe should fail"),
+        result = request => assert_eq!(result.unwrap_err().code(), Code::SchedulerUnreachable),
+    }
 }
