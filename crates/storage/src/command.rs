@@ -31,6 +31,11 @@ pub(crate) enum Command {
         /// The candidate keys, in stored encoding.
         keys: Vec<(Cf, Bytes)>,
     },
+    /// Marks the log index at which replicas are compared (`consistency.rs`). Changes no data.
+    Check {
+        /// The random ID of the consistency check.
+        id: u64,
+    },
 }
 
 /// Replaces or deletes a value if it equals the expected value.
@@ -92,6 +97,7 @@ impl Command {
             }
             Command::CompareAndSwap(cas) => cas.key.len() + len(&cas.expected) + len(&cas.new),
             Command::RemoveExpired { keys, .. } => keys.iter().map(|(_, key)| key.len()).sum(),
+            Command::Check { .. } => 0,
         }
     }
 
@@ -110,6 +116,7 @@ impl Command {
             }
             Command::CompareAndSwap(cas) => Some((cas.key.clone(), cas.key.clone())),
             Command::RemoveExpired { keys, .. } => bounds(keys.iter().map(|(_, key)| key.clone())),
+            Command::Check { .. } => None,
         }
     }
 
@@ -123,7 +130,7 @@ impl Command {
                 changes.iter().all(is_deletion)
             }
             Command::CompareAndSwap(cas) => cas.new.is_none(),
-            Command::RemoveExpired { .. } => true,
+            Command::RemoveExpired { .. } | Command::Check { .. } => true,
         }
     }
 }

@@ -23,6 +23,7 @@ const COMPARE_AND_SWAP: u8 = 4;
 const REMOVE_EXPIRED: u8 = 5;
 const GC: u8 = 6;
 const GC_WITH_KEYSPACES: u8 = 7;
+const CHECK: u8 = 8;
 
 const UNKNOWN_KIND: DecodeError = DecodeError::NewerKind("a command");
 
@@ -55,6 +56,9 @@ pub(crate) fn encode(command: &Command) -> Bytes {
             put_option(&mut writer, expected.as_ref());
             put_option(&mut writer, new.as_ref());
         }
+        Command::Check { id } => {
+            writer.u8(CHECK).u64(*id);
+        }
         Command::RemoveExpired { now_ms, keys } => {
             writer.u8(REMOVE_EXPIRED).u64(*now_ms).u32(count(keys.len()));
             for (cf, key) in keys {
@@ -84,6 +88,7 @@ fn encoded_len(command: &Command) -> usize {
             };
             13 + keyspaces + changes.iter().map(change_len).sum::<usize>()
         }
+        Command::Check { .. } => 9,
         Command::CompareAndSwap(_) => 24 + command.size(),
         Command::RemoveExpired { keys, .. } => 13 + 5 * keys.len() + command.size(),
     }
@@ -130,6 +135,7 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
             }
             Command::RemoveExpired { now_ms, keys }
         }
+        CHECK => Command::Check { id: reader.u64()? },
         kind => Command::Change(get_change(kind, bytes, &mut reader)?),
     };
 
@@ -218,11 +224,9 @@ mod tests {
 
     #[test]
     fn unknown_command_is_reported_as_newer_not_corrupt() {
-        for entry in [
-            &[VERSION, GC_WITH_KEYSPACES + 1][..],
-            &[VERSION + 1, 0],
-            &[VERSION, CHANGES, 0, 0, 0, 1, 9],
-        ] {
+        for entry in
+            [&[VERSION, CHECK + 1][..], &[VERSION + 1, 0], &[VERSION, CHANGES, 0, 0, 0, 1, 9]]
+        {
             let error = decode(&Bytes::copy_from_slice(entry)).unwrap_err();
             assert!(error.is_newer(), "{entry:?}: {error}");
         }
@@ -248,6 +252,7 @@ mod tests {
             Command::Gc { safe_points: with_keyspace(), changes: vec![delete.clone()] },
             Command::Changes(vec![put, delete, range]),
             Command::Changes(Vec::new()),
+            Command::Check { id: 7 },
             Command::CompareAndSwap(cas),
             Command::RemoveExpired { now_ms: 1 << 40, keys: expired },
         ] {
@@ -286,6 +291,11 @@ mod tests {
         let keyspaces = [0, 0, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 7];
         let golden = [&[1, 7], &golden[2..10], &keyspaces, &golden[10..]].concat();
         assert_eq!(encode(&Command::Gc { safe_points: with_keyspace(), changes }), golden);
+    }
+
+    #[test]
+    fn check_matches_golden_bytes() {
+        assert_eq!(&encode(&Command::Check { id: 7 })[..], [1, 8, 0, 0, 0, 0, 0, 0, 0, 7]);
     }
 
     fn with_keyspace() -> SafePoints {

@@ -123,6 +123,16 @@ impl Error {
         }
     }
 
+    /// Returns true if the operation has read corrupt data. Other key ranges may still be readable.
+    pub fn is_corruption(&self) -> bool {
+        self.code() == Code::Corrupt
+    }
+
+    /// Returns true if this store's replica is corrupt, so that another replica may succeed.
+    pub fn is_corrupt_replica(&self) -> bool {
+        matches!(self, Error::Engine(error) if error.is_corrupt_data())
+    }
+
     /// Returns the error's code in the error catalogue.
     pub fn code(&self) -> Code {
         match self {

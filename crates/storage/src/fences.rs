@@ -7,6 +7,9 @@
 //!
 //! Only the applier changes the index. It adds a key before the fence reaches the engine, and
 //! removes the key after the fence has left the engine.
+//!
+//! A region whose locks are corrupt cannot be indexed. Its requests scan the engine instead, and
+//! fail until the replica has been rebuilt.
 
 use std::{
     collections::BTreeSet,
@@ -38,6 +41,10 @@ struct Shared {
     /// Lets requests skip the lock.
     is_empty: AtomicBool,
     removals: AtomicU64,
+    /// The ranges whose fences are unknown, because their locks are corrupt.
+    unindexed: RwLock<Vec<KeyRange>>,
+    /// Whether `unindexed` has ever had a range. Lets requests skip the lock.
+    has_unindexed: AtomicBool,
 }
 
 /// A request's search for fences. It must start before the request takes its snapshot.
@@ -61,6 +68,8 @@ impl FenceIndex {
             keys: RwLock::default(),
             is_empty: AtomicBool::new(true),
             removals: AtomicU64::new(0),
+            unindexed: RwLock::default(),
+            has_unindexed: AtomicBool::new(false),
         }))
     }
 
@@ -70,6 +79,32 @@ impl FenceIndex {
             self.insert(key);
         }
         Ok(())
+    }
+
+    /// Like [`load`](Self::load), but records the range as unindexed if its locks are corrupt.
+    pub(crate) fn load_or_defer(&self, snapshot: &dyn Snapshot, range: &KeyRange) -> Result<()> {
+        let is_corrupt = match self.load(snapshot, range) {
+            Ok(()) => false,
+            Err(error) if error.is_corrupt_data() => true,
+            Err(error) => return Err(error),
+        };
+
+        let mut unindexed = self.0.unindexed.write();
+        unindexed.retain(|known| known != range);
+        if is_corrupt {
+            unindexed.push(range.clone());
+            self.0.has_unindexed.store(true, SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Returns the unindexed ranges that overlap `range`.
+    fn unindexed_in(&self, range: &KeyRange) -> Vec<KeyRange> {
+        if !self.0.has_unindexed.load(SeqCst) {
+            return Vec::new();
+        }
+        let unindexed = self.0.unindexed.read();
+        unindexed.iter().filter(|known| !known.intersect(range).is_empty()).cloned().collect()
     }
 
     pub(crate) fn search(&self) -> FenceSearch<'_> {
@@ -136,9 +171,10 @@ impl FenceIndex {
 impl FenceSearch<'_> {
     /// Returns the fences that `snapshot` has in `region`, in key order.
     pub(crate) fn find(&self, snapshot: &dyn Snapshot, region: &Region) -> Result<Vec<Fence>> {
+        let is_indexed = self.index.unindexed_in(&region.range).is_empty();
         let mut keys = self.index.keys_in(&region.range);
-        if self.index.0.removals.load(SeqCst) != self.removals {
-            // The snapshot may hold a fence that has left the index since.
+        if !is_indexed || self.index.0.removals.load(SeqCst) != self.removals {
+            // The snapshot may hold a fence that is not in the index.
             keys = self.index.scan(snapshot, &region.range)?;
         }
         keys.iter().filter_map(|key| self.index.read(snapshot, key).transpose()).collect()
@@ -177,6 +213,10 @@ impl FenceTracker {
             return Ok(());
         }
 
+        if !self.index.unindexed_in(parent).is_empty() {
+            self.index.load(&*changes.snapshot()?.0, parent)?;
+        }
+
         for key in self.index.keys_in(parent) {
             let record = changes.get(Cf::Lock, &key)?;
             let Some(fence) = record.and_then(|record| self.index.decode(&key, &record)) else {
@@ -209,14 +249,22 @@ impl FenceTracker {
             return Ok(());
         }
         self.doubtful.extend(self.index.keys_in(range));
-        self.index.load(&*engine.snapshot()?, range)
+
+        let snapshot = engine.snapshot()?;
+        for range in self.index.unindexed_in(range).iter().chain([range]) {
+            self.index.load_or_defer(&*snapshot, range)?;
+        }
+        Ok(())
     }
 
     /// Removes the keys of lifted fences. All applied changes must be in the engine.
     pub(crate) fn prune(&mut self, engine: &dyn Engine) -> Result<()> {
         for key in self.doubtful.drain(..) {
-            if self.index.read(&*engine.snapshot()?, &key)?.is_none() {
-                self.index.remove(&key);
+            match self.index.read(&*engine.snapshot()?, &key) {
+                Ok(None) => self.index.remove(&key),
+                Err(error) if !error.is_corrupt_data() => return Err(error),
+                // An unreadable key may still hold a fence.
+                Ok(Some(_)) | Err(_) => {}
             }
         }
         Ok(())

@@ -23,6 +23,7 @@
 #![forbid(unsafe_code)]
 
 mod command;
+mod consistency;
 mod entry;
 mod error;
 mod fences;
@@ -47,6 +48,7 @@ mod txn_write;
 mod value;
 
 pub use command::Swapped;
+pub use consistency::{PendingCheck, ReplicaHasher};
 pub use error::{Error, Result};
 pub use garbage::ScanCost;
 pub use identity::{Identity, StoreIdent};

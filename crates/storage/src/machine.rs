@@ -12,6 +12,7 @@ use types::{
 
 use crate::{
     command::{Command, CommandResult, CompareAndSwap, Swapped},
+    consistency::ConsistencyChecks,
     entry,
     fences::{FenceIndex, FenceTracker},
     safe_point::SafePoint,
@@ -26,6 +27,7 @@ pub(crate) struct CommandMachine {
     /// The store's GC safe point. Transactional requests are checked against it.
     safe_point: SafePoint,
     fences: FenceTracker,
+    pub(crate) consistency: ConsistencyChecks,
 }
 
 impl StateMachine for CommandMachine {
@@ -97,13 +99,18 @@ impl StateMachine for CommandMachine {
             }
             Command::CompareAndSwap(cas) => self.compare_and_swap(cas, changes),
             Command::RemoveExpired { now_ms, keys } => self.remove_expired(keys, now_ms, changes),
+            Command::Check { id } => {
+                self.consistency.on_applied(id, changes)?;
+                Ok(CommandResult::Done)
+            }
         }
     }
 }
 
 impl CommandMachine {
     pub(crate) fn new(api: ApiMode, safe_point: SafePoint, fences: FenceIndex) -> CommandMachine {
-        CommandMachine { api, safe_point, fences: FenceTracker::new(fences) }
+        let consistency = ConsistencyChecks::default();
+        CommandMachine { api, safe_point, fences: FenceTracker::new(fences), consistency }
     }
 
     fn compare_and_swap(

@@ -1,5 +1,6 @@
 //! The I/O shell of this crate. Only these modules start threads, wait or read clocks.
 
+mod consistency;
 #[cfg(feature = "manual-driver")]
 mod driven;
 mod executor;

@@ -43,7 +43,7 @@ impl Checks {
             Command::Change(change) => (std::slice::from_ref(change), None),
             Command::Changes(changes) => (&changes[..], None),
             Command::CompareAndSwap(cas) => (&[][..], Some(&cas.key)),
-            Command::Gc { .. } | Command::RemoveExpired { .. } => return,
+            Command::Gc { .. } | Command::RemoveExpired { .. } | Command::Check { .. } => return,
         };
         let query = match changes.first() {
             Some(Modify::Delete { .. }) => Query::Delete,

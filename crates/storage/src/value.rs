@@ -83,16 +83,26 @@ pub(crate) fn decode_unexpired(
     Ok((!parts.is_expired(now_ms)).then(|| stored.slice(..parts.len)))
 }
 
+/// Stands for the file name in the errors about records.
+const RECORD_PATH: &str = "a stored record";
+
 /// Returns a corruption error for a stored key or value that cannot be decoded.
 pub(crate) fn corruption_error(
     cf: Cf,
     stored_key: &[u8],
     error: impl std::fmt::Display,
 ) -> engine::Error {
-    engine::Error::Corrupt {
-        path: format!("column family {cf}").into(),
-        detail: format!("key {}: {error}", key::display(stored_key)),
-    }
+    undecodable(format!("column family {cf}, key {}: {error}", key::display(stored_key)))
+}
+
+/// Returns the error for a record that the engine has read intact, but that cannot be decoded.
+pub(crate) fn undecodable(detail: String) -> engine::Error {
+    engine::Error::Corrupt { path: RECORD_PATH.into(), detail }
+}
+
+/// Returns true if `error` was created by [`undecodable`].
+pub(crate) fn is_undecodable(error: &engine::Error) -> bool {
+    matches!(error, engine::Error::Corrupt { path, .. } if path.as_os_str() == RECORD_PATH)
 }
 
 #[cfg(test)]

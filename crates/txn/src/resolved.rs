@@ -18,13 +18,15 @@ use crate::{
 };
 
 /// Returns the regions whose locks may commit at or below `ts`. Each entry holds the region's range
-/// and the timestamp up to which none of the region's locks can commit.
+/// and the timestamp up to which none of the region's locks can commit. Only the locks in the
+/// encoded key range `within` are scanned.
 ///
 /// The callback `region` maps an encoded key to the range of its region, and to a flag that says
 /// whether to scan that region. If the callback returns `None`, the key is treated as a single-key
 /// range. `bounds` can show that a pipelined transaction commits later than its locks say.
 pub fn held_back(
     snapshot: &dyn Snapshot,
+    within: &KeyRange,
     ts: TimeStamp,
     bounds: &CommitBounds,
     mut region: impl FnMut(&[u8]) -> Option<(KeyRange, bool)>,
@@ -35,7 +37,7 @@ pub fn held_back(
     }
 
     let bounds = bounds.to_map();
-    let mut locks = snapshot.iter(ColumnFamily::Lock, &KeyRange::all())?;
+    let mut locks = snapshot.iter(ColumnFamily::Lock, within)?;
     let mut valid = locks.seek_to_first()?;
     while valid {
         let (range, should_scan) =

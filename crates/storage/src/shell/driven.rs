@@ -15,7 +15,8 @@ use types::{ApiMode, KeyRange, RegionError, TimeStamp};
 
 use super::{proposal::Ticket, resolved::Transactions};
 use crate::{
-    command::CommandResult, fences::FenceIndex, machine::CommandMachine, safe_point::SafePoint,
+    command::CommandResult, consistency::ConsistencyChecks, fences::FenceIndex,
+    machine::CommandMachine, safe_point::SafePoint,
 };
 
 /// The request side of an externally driven store. Pass it to
@@ -25,6 +26,7 @@ pub struct Driven {
     pub(super) log: RaftLog,
     pub(super) safe_point: SafePoint,
     pub(super) fences: FenceIndex,
+    pub(super) consistency: ConsistencyChecks,
     pub(super) concurrency: Arc<Concurrency>,
 }
 
@@ -60,10 +62,11 @@ impl Driven {
         let safe_point = SafePoint::default();
         let fences = FenceIndex::new(api);
         let machine = CommandMachine::new(api, safe_point.clone(), fences.clone());
+        let consistency = machine.consistency.clone();
         let concurrency = Arc::new(Concurrency::new());
         let commits = Transactions(Arc::clone(&concurrency));
         (
-            Driven { handle, log, safe_point, fences, concurrency },
+            Driven { handle, log, safe_point, fences, consistency, concurrency },
             Driver { manual_driver, commits },
             EntryApplier(machine),
         )

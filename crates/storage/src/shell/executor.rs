@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     Error, Purpose, Result, TxnWrite, command::Command, fences::FenceIndex, pick, raw::Routed,
-    regions, safe_point::SafePoint,
+    regions, safe_point::SafePoint, value,
 };
 
 /// A pending TSO request. Resolves to a timestamp or an error message.
@@ -45,6 +45,12 @@ pub type TimestampFuture = Pin<Box<dyn Future<Output = Result<TimeStamp, String>
 pub trait TimestampOracle: Send + Sync {
     /// Fetches a timestamp that is greater than all previously allocated ones.
     fn timestamp(&self) -> TimestampFuture;
+
+    /// Runs `persist`, which fsyncs a fetched timestamp and can wait for a full or hung disk. An
+    /// oracle that runs on an async runtime must keep that runtime's other tasks going.
+    fn run_blocking(&self, persist: &dyn Fn() -> Result<()>) -> Result<()> {
+        persist()
+    }
 }
 
 /// The maximum number of attempts to evaluate a command. An attempt is repeated if the region's
@@ -550,10 +556,7 @@ impl Storage {
     pub(super) fn txn_error(&self, error: txn::Error) -> Error {
         let error = match error {
             txn::Error::Engine(error) => error,
-            other => engine::Error::Corrupt {
-                path: "transactional data".into(),
-                detail: other.to_string(),
-            },
+            other => value::undecodable(other.to_string()),
         };
         self.inner().on_engine_error(&error);
         error.into()

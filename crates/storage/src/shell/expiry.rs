@@ -95,7 +95,11 @@ impl Storage {
             records_max: keys_max - sweep.examined as usize,
             keys_max,
         };
-        let page = self.scan_page(&scan, &*self.view()?.into_snapshot(), &part)?;
+        let page = match self.scan_page(&scan, &*self.view()?.into_snapshot(), &part) {
+            // Leave the rest of the region to a sweep after the replica has been rebuilt.
+            Err(error) if error.is_corruption() => return Ok((part.end, false)),
+            page => page?,
+        };
         sweep.examined += page.records as u64;
         sweep.cost += page.cost;
         if led_region.is_some()

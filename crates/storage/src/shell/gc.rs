@@ -121,7 +121,7 @@ impl GcPass {
     ///
     /// Returns an error if the engine fails or the safe point is in the future. Region errors are
     /// not returned: if this store no longer leads a region, the step skips it and leaves its GC to
-    /// the new leader.
+    /// the new leader. The step also skips the rest of a region that has corrupt data.
     pub async fn step(&mut self, storage: &Storage) -> Result<usize> {
         let Some((api_version, range)) = self.remaining.last().cloned() else { return Ok(0) };
 
@@ -150,6 +150,7 @@ impl GcPass {
             Err(Error::Region(RegionError::EpochNotMatch { .. })) => return Ok(0),
             // Leave the region to a later pass, or to its new leader.
             Err(Error::Region(_) | Error::FlashbackInProgress { .. }) => (0, subrange.end),
+            Err(error) if error.is_corruption() => (0, subrange.end),
             Err(error) => return Err(error),
         };
 

@@ -82,6 +82,7 @@ impl Storage {
         let checks = self.inner().checks();
         let now_ms = self.inner().now_ms();
         let swap = checks.stored_swap(Cf::Default, key, (expected, new), 0, now_ms)?;
+        self.inner().check_readable(&swap)?;
         self.write_atomically(|| {
             let region = checks.regions.at(&swap.key)?;
             Some(vec![Routed::new(region, swap.clone().into(), false)])
@@ -138,8 +139,11 @@ impl Storage {
     fn has_data(&self) -> Result<bool> {
         let snapshot = self.view()?.into_snapshot();
         for cf in Cf::ALL {
-            if snapshot.iter(cf.into(), &KeyRange::all())?.seek_to_first()? {
-                return Ok(true);
+            let iter = snapshot.iter(cf.into(), &KeyRange::all());
+            match iter.and_then(|mut iter| iter.seek_to_first()) {
+                Ok(false) => {}
+                Err(error) if !error.is_corrupt_data() => return Err(error.into()),
+                Ok(true) | Err(_) => return Ok(true),
             }
         }
         Ok(false)

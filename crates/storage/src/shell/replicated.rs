@@ -11,17 +11,18 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     task::Waker,
+    time::Duration,
 };
 
 use engine::{Engine, Snapshot, WriteBatch};
 use raft_log::RaftLog;
 use raftstore::{
-    StoreConfig, StoreMessage,
+    StoreConfig, StoreHealth, StoreMessage,
     shell::{
         self, Commits, DiskSpaceFn, Events, Inbox, Parts, StoreHandle, StoreShell, Transport,
         Views, Waiter,
     },
-    snapshot::Snapshots,
+    snapshot::{Descriptor, Snapshots},
     split_check::KeyEncoding,
     store::{RequestKind, Response, check_read},
 };
@@ -36,8 +37,8 @@ use super::{
     storage::LeaderSnapshot,
 };
 use crate::{
-    Error, Result, command::CommandResult, entry, identity, key_mode::KeyModeCell,
-    machine::CommandMachine, raw::Routed,
+    Error, Result, command::CommandResult, consistency::ConsistencyChecks, entry, identity,
+    key_mode::KeyModeCell, machine::CommandMachine, raw::Routed,
 };
 
 /// The components of a replicated store, other than its engine.
@@ -45,7 +46,7 @@ pub struct Replication {
     /// The raftstore configuration.
     pub config: StoreConfig,
     /// The Raft tick interval.
-    pub tick: std::time::Duration,
+    pub tick: Duration,
     /// The Raft log shared by all regions.
     pub log: RaftLog,
     /// The write half of the Raft log.
@@ -93,6 +94,21 @@ impl RaftHandle {
         self.0.drain_leaders(stopping);
     }
 
+    /// Sets whether other stores should lead this store's regions.
+    pub fn avoid_leaders(&self, avoids: bool) {
+        self.0.avoid_leaders(avoids);
+    }
+
+    /// Returns the raftstore's last published health.
+    pub fn health(&self) -> StoreHealth {
+        self.0.health()
+    }
+
+    /// Returns the age of the Raft log's fsync in flight, or zero if there is none.
+    pub fn log_sync_age(&self) -> Duration {
+        self.0.log_sync_age()
+    }
+
     /// Delivers a region that was fetched from the scheduler in response to
     /// [`Events::fetch_region`].
     pub fn region_fetched(&self, region: Region) {
@@ -128,6 +144,10 @@ impl Inbox for RaftHandle {
         self.0.deliver(messages)
     }
 
+    fn offer_snapshot(&self, descriptor: Descriptor, reply: shell::OfferReply) {
+        self.0.offer_snapshot(descriptor, reply);
+    }
+
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool) {
         self.0.snapshot_sent(region_id, to, arrived);
     }
@@ -144,6 +164,7 @@ pub(super) struct Replicated {
     shell: Mutex<Option<StoreShell<CommandResult, Ticket>>>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) key_mode: Arc<KeyModeCell>,
+    pub(super) consistency: ConsistencyChecks,
     log: RaftLog,
     /// Whether the store has a scheduler, which keeps the authoritative copy of the key mode.
     has_pinner: bool,
@@ -189,6 +210,7 @@ impl Replicated {
         } = replication;
 
         let api = machine.api;
+        let consistency = machine.consistency.clone();
         let parts = Parts {
             engine: Arc::clone(&engine),
             log: log.clone(),
@@ -212,7 +234,17 @@ impl Replicated {
         let handle = RaftHandle(shell.handle().clone());
         let shell = Mutex::new(Some(shell));
         let commands = AtomicU64::new(0);
-        Ok(Replicated { engine, handle, shell, clock, key_mode, log, has_pinner, commands })
+        Ok(Replicated {
+            engine,
+            handle,
+            shell,
+            clock,
+            key_mode,
+            consistency,
+            log,
+            has_pinner,
+            commands,
+        })
     }
 
     /// Like [`start`](Replicated::start), but starts no threads. The store's state machines are
@@ -224,12 +256,22 @@ impl Replicated {
         (key_mode, has_pinner): (KeyModeCell, bool),
         driven: super::Driven,
     ) -> Replicated {
-        let super::Driven { handle, log, .. } = driven;
+        let super::Driven { handle, log, consistency, .. } = driven;
         let handle = RaftHandle(handle);
         let shell = Mutex::new(None);
         let key_mode = Arc::new(key_mode);
         let commands = AtomicU64::new(0);
-        Replicated { engine, handle, shell, clock, key_mode, log, has_pinner, commands }
+        Replicated {
+            engine,
+            handle,
+            shell,
+            clock,
+            key_mode,
+            consistency,
+            log,
+            has_pinner,
+            commands,
+        }
     }
 
     /// Proposes a command to its region. For a transactional command, `term` is the leader term in
@@ -262,6 +304,10 @@ impl Replicated {
 
         let mut batch = WriteBatch::new();
         identity::put_key_mode(&mut batch, mode);
+        if self.has_pinner && self.engine.would_block(batch.bytes()) {
+            // The caller is a network thread. A later write persists the mode.
+            return Ok(());
+        }
         self.engine.write(batch)?;
         if !self.has_pinner {
             self.engine.sync()?;
@@ -352,6 +398,7 @@ impl Replicated {
         let handle = self.handle.clone();
         let (slot, ticket) = Slot::new();
 
+        self.consistency.before_destroy(&range);
         runtime::task::spawn("destroy-range", move || {
             let done = destroy_range(&*engine, &range);
             handle.0.range_destroyed(range);

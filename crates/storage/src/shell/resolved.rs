@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use engine::Snapshot;
 use raftstore::shell::Commits;
 use txn::{Concurrency, pipelined::CommitBounds, resolved};
 use types::{ApiMode, KeyMode, KeyRange, TimeStamp};
@@ -95,20 +96,52 @@ impl Storage {
             return Ok(());
         }
 
-        let views = replicated.handle.views();
-        let region =
-            |key: &[u8]| views.at(key).map(|view| (view.region.range.clone(), view.is_leader()));
-        let mut locked = self
-            .with_txn_records(&*snapshot, |records| {
-                resolved::held_back(records, ts, self.commit_bounds(), region)
-            })
-            .map_err(|error| self.txn_error(error))?;
+        let mut locked = match self.scan_locks_in(&*snapshot, &KeyRange::all(), ts) {
+            Err(error) if error.is_corruption() => self.scan_locks_by_region(&*snapshot, ts)?,
+            result => result?,
+        };
         for (key, until) in &in_flight {
             locked.push((resolved::single_key_range(key), *until));
         }
 
         replicated.handle.locks_scanned(since, ts, locked);
         Ok(())
+    }
+
+    /// Scans the locks of each region separately, so that corruption holds back only its own region.
+    fn scan_locks_by_region(
+        &self,
+        snapshot: &dyn Snapshot,
+        ts: TimeStamp,
+    ) -> Result<Vec<(KeyRange, TimeStamp)>> {
+        let mut locked = Vec::new();
+        let mut remaining = KeyRange::all();
+        loop {
+            let (part, _) = self.inner().checks().regions.first_part(&remaining);
+            remaining.start = part.end.clone();
+            match self.scan_locks_in(snapshot, &part, ts) {
+                Err(error) if error.is_corruption() => locked.push((part, TimeStamp::ZERO)),
+                result => locked.extend(result?),
+            }
+            if remaining.start.is_empty() {
+                return Ok(locked);
+            }
+        }
+    }
+
+    fn scan_locks_in(
+        &self,
+        snapshot: &dyn Snapshot,
+        range: &KeyRange,
+        ts: TimeStamp,
+    ) -> Result<Vec<(KeyRange, TimeStamp)>> {
+        let views = self.raft().views();
+        let region =
+            |key: &[u8]| views.at(key).map(|view| (view.region.range.clone(), view.is_leader()));
+        self.with_txn_records(snapshot, |records| {
+            resolved::held_back(records, range, ts, self.commit_bounds(), region)
+        })
+        .map_err(|error| self.txn_error(error))
     }
 
     /// Returns the announced commit bounds of pipelined transactions. The resolved timestamp relies

@@ -49,18 +49,19 @@ impl Storage {
     fn persist_marks(&self) -> engine::Result<()> {
         let engine = self.inner().replicated().engine();
 
-        // Marks only save work, so they must not make a full disk stop the store.
+        // Marks only save work, so scans must not wait for disk space on their behalf.
         if !engine.has_space_to_flush() {
             return Ok(());
         }
 
-        // Hold the lock during the write, so that older marks cannot overwrite newer ones.
-        let mut marks = self.inner().marks.lock();
-        let batch = marks.take_changes();
+        // One thread writes at a time, so that older marks cannot overwrite newer ones. The write
+        // can wait, and scans keep using the marks in the meantime.
+        let writing = self.inner().marks_writer.lock();
+        let batch = self.inner().marks.lock().take_changes();
         if !batch.is_empty() {
             engine.write(batch)?;
         }
-        drop(marks);
+        drop(writing);
 
         let progress = engine.progress();
         if progress.durable < progress.written { engine.sync() } else { Ok(()) }

@@ -7,10 +7,12 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use engine::{Engine, Snapshot};
-use runtime::Clock;
+use raftstore::state::PeerState;
+use runtime::{Clock, LogLimiter};
 use txn::Concurrency;
 use types::{
     ApiMode, Bytes, Cf, KeyMode, KeyRange, Region, RegionId, RequestContext, TimeStamp, sync::Mutex,
@@ -25,6 +27,7 @@ use super::{
 };
 use crate::{
     Error, KeyModePinner, KvPair, Result, Statistics, StoreIdent, Swapped,
+    command::{Command, CompareAndSwap},
     fences::FenceIndex,
     garbage::Marks,
     identity::{self, Identity},
@@ -34,7 +37,7 @@ use crate::{
     raw::{Checks, Routed},
     regions::{Access, Regions},
     safe_point::SafePoint,
-    seen,
+    seen, value,
 };
 
 /// The scheduler services that a [`Storage`] depends on.
@@ -72,11 +75,15 @@ pub(super) struct Inner {
     executor: Executor,
     /// What MVCC GC and the TTL sweep know from their earlier scans.
     pub(super) marks: Mutex<Marks>,
+    /// Held while changed marks are written to the engine.
+    pub(super) marks_writer: Mutex<()>,
     /// The stored key ranges that the current TTL sweep has yet to scan, in reverse order.
     pub(super) unswept: Mutex<Vec<(Cf, KeyRange)>>,
     /// The earliest expiry time that a write or the current TTL sweep has seen since that sweep
     /// started, or `u64::MAX`.
     pub(super) next_expiry_ms: AtomicU64,
+    /// Limits the log messages about records that cannot be decoded.
+    undecodable_log: Mutex<LogLimiter>,
 }
 
 /// The leader's applied state, against which a transactional command is evaluated.
@@ -163,8 +170,10 @@ impl Storage {
             key_mode_pinner,
             executor,
             marks: Mutex::new(marks),
+            marks_writer: Mutex::default(),
             unswept: Mutex::default(),
             next_expiry_ms: AtomicU64::new(u64::MAX),
+            undecodable_log: Mutex::new(LogLimiter::new(1, Duration::from_secs(60))),
         };
         Storage { inner: Arc::new(inner) }
     }
@@ -363,7 +372,13 @@ impl Storage {
     ) -> Proposal<Swapped> {
         let now_ms = self.inner.now_ms();
         self.inner.note_ttls(&[ttl_s], now_ms);
-        self.write(|checks| checks.compare_and_swap(ctx, cf, key, expected, new, ttl_s, now_ms))
+        self.write(|checks| {
+            let routed = checks.compare_and_swap(ctx, cf, key, expected, new, ttl_s, now_ms)?;
+            if let Command::CompareAndSwap(swap) = &routed.command {
+                self.inner.check_readable(swap)?;
+            }
+            Ok(routed)
+        })
     }
 
     /// Deletes all keys in `[start, end)` from every column family of this store, regardless of
@@ -429,14 +444,36 @@ impl Inner {
     /// Records the expiry times of a write, for [`Storage::has_expired_keys`].
     pub(super) fn note_ttls(&self, ttls_s: &[u64], now_ms: u64) {
         if let Some(at) =
-            ttls_s.iter().filter_map(|ttl_s| crate::value::expire_at_ms(now_ms, *ttl_s)).min()
+            ttls_s.iter().filter_map(|ttl_s| value::expire_at_ms(now_ms, *ttl_s)).min()
         {
             self.next_expiry_ms.fetch_min(at, Ordering::Relaxed);
         }
     }
 
+    /// Rejects a compare-and-swap of a corrupt key. Its entry could not be applied, and would halt
+    /// the whole region if there is no healthy replica. The applier handles all other errors.
+    pub(super) fn check_readable(&self, swap: &CompareAndSwap) -> Result<()> {
+        let snapshot = self.replicated.snapshot();
+        match snapshot.and_then(|snapshot| snapshot.get(swap.cf.into(), &swap.key)) {
+            Err(error) if error.is_corrupt_data() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Stops the store if `error` is fatal. A record that cannot be decoded fails only its readers,
+    /// because all replicas may have that record.
     pub(super) fn on_engine_error(&self, error: &engine::Error) {
-        self.replicated.handle.on_engine_error(error);
+        if !value::is_undecodable(error) {
+            return self.replicated.handle.on_engine_error(error);
+        }
+
+        // The error contains a user key, so only the reader gets it.
+        let now = self.replicated.clock.monotonic();
+        if let Some(suppressed) = self.undecodable_log.lock().admit(now) {
+            let store = self.ident.store_id.0;
+            let remedy = "run `tinykv verify` to compare the replicas";
+            tracing::error!(store, code = %error.code(), suppressed, remedy, "cannot decode a stored record");
+        }
     }
 
     /// Proposes a raw write in a v1 cluster, given the result of pinning the key mode.
@@ -568,8 +605,20 @@ fn load_identity(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreId
 
 /// Indexes the store's flashback fences. A raw store has none, and may have much data to scan.
 fn load_fences(engine: &dyn Engine, key_mode: &KeyModeCell, fences: &FenceIndex) -> Result<()> {
-    if key_mode.get() != Some(KeyMode::Raw) {
-        fences.load(&*engine.snapshot()?, &KeyRange::all())?;
+    if key_mode.get() == Some(KeyMode::Raw) {
+        return Ok(());
+    }
+
+    let snapshot = engine.snapshot()?;
+    match fences.load(&*snapshot, &KeyRange::all()) {
+        Err(error) if error.is_corrupt_data() => {}
+        result => return Ok(result?),
+    }
+
+    // Confine the corruption to its regions.
+    let identity = identity::load(engine)?.ok_or_else(identity::missing_identity_error)?;
+    for state in identity.regions.iter().filter(|state| state.state != PeerState::Tombstone) {
+        fences.load_or_defer(&*snapshot, &state.region.range)?;
     }
     Ok(())
 }

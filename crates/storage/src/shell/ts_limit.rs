@@ -122,7 +122,10 @@ impl Storage {
             let _permit = executor.acquire_persist_permit().await;
             if limit.needs_persisting(now) {
                 runtime::offload::enter_heavy().await;
-                self.persist_seen(now)?;
+                match &executor.timestamps {
+                    Some(timestamps) => timestamps.run_blocking(&|| self.persist_seen(now))?,
+                    None => self.persist_seen(now)?,
+                }
             }
         }
         Ok(limit.observe(now, &*self.inner().replicated().clock))

@@ -17,7 +17,10 @@ use eventually::eventually_blocking;
 use raftstore::store::DiskSpace;
 use runtime::Rng;
 use storage::{Error, KeyModePinner, PinKeyModeFuture, Proposal, Result, StorageOptions};
-use txn::commands::{BatchRollback, Commit, Mutation, MutationOp, Prewrite, TxnHeartBeat};
+use txn::commands::{
+    BatchRollback, Commit, Mutation, MutationOp, PessimisticKey, PessimisticLock, Prewrite,
+    TxnHeartBeat,
+};
 use types::{
     ApiMode, Bytes, Cf, ErrorClass, KeyMode, RegionError, RequestContext, TimeStamp, limits,
     sync::Mutex,
@@ -503,6 +506,17 @@ fn almost_full_disk_allows_deletes_and_pending_transactions() {
     assert!(is_full(write(&store, ctx, prewrite(MutationOp::Put, 20)).unwrap_err()));
     write(&store, allowed(ctx), prewrite(MutationOp::Put, 20)).unwrap();
     write(&store, ctx, roll_back(20)).unwrap();
+    let lock = PessimisticLock {
+        keys: vec![PessimisticKey { key: key.clone(), should_not_exist: false }],
+        primary: key.clone(),
+        start_ts: TimeStamp(25),
+        for_update_ts: TimeStamp(25),
+        ..PessimisticLock::default()
+    };
+    write(&store, ctx, lock).unwrap();
+    write(&store, ctx, roll_back(25)).unwrap();
+    write(&store, ctx, prewrite(MutationOp::Lock, 27)).unwrap();
+    write(&store, ctx, roll_back(27)).unwrap();
     write(&store, ctx, prewrite(MutationOp::Del, 30)).unwrap();
 
     store.set_disk_space(DiskSpace::None);

@@ -4,6 +4,8 @@
 
 runtime::intercept_disk_io!();
 
+mod consistency;
+mod corruption;
 mod crash;
 mod expiry;
 mod failing_disk;

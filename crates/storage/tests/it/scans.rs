@@ -3,6 +3,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use engine::{Engine, ManualEngine};
+use raftstore::store::DiskSpace;
 use runtime::{
     Rng,
     sim::{SimClock, SimFs},
@@ -92,4 +93,27 @@ fn sweep_reads_a_key_only_when_it_is_new_or_due() {
         assert!(store.storage.has_expired_keys(), "skipped keys should start a sweep too");
         assert_eq!([sweep(&store), sweep(&store)], [(3, 3), (0, 0)]);
     }
+}
+
+#[test]
+fn gc_and_range_destruction_work_on_an_almost_full_disk() {
+    let fs = SimFs::new();
+    let store = Store::with(ApiMode::V2, open_engine(&fs), StorageOptions::default());
+    commit(&store, 10);
+    commit(&store, 20);
+    store.engine.flush().unwrap();
+
+    // Checkpoints skip the marks and the flush, which would have to wait for space.
+    store.set_disk_space(DiskSpace::Low);
+    fs.set_capacity(Some(fs.used_bytes()));
+    assert_eq!(collect(&store, 30), Some(1));
+    let skipped = store.engine.progress();
+    assert!(skipped.durable < skipped.written);
+
+    fs.set_capacity(None);
+    store.storage.checkpoint_scans().unwrap();
+    assert!(store.engine.progress().durable > skipped.written, "the marks should be written now");
+
+    store.storage.unsafe_destroy_range(bytes("x\0\0\0a"), bytes("x\0\0\0z")).wait().unwrap();
+    assert!(store.storage.stopped().is_none());
 }

@@ -21,7 +21,7 @@ use raft_log::RaftLog;
 use raftstore::{
     RegionReport, StoreConfig, StoreMessage,
     shell::{Events, Transport},
-    snapshot::{Descriptor, Snapshots},
+    snapshot::{Sending, Snapshots},
     store::DiskSpace,
 };
 use runtime::{
@@ -119,7 +119,8 @@ impl Store {
             tick: TICK_INTERVAL,
             log,
             log_writer,
-            snapshots: Snapshots::open(fs, &dir.join("snapshots")).map_err(startup_error)?,
+            snapshots: Snapshots::open(fs, &dir.join("snapshots"), engine.clone())
+                .map_err(startup_error)?,
             transport: events.clone(),
             events: events.clone(),
             rng: Rng::new(1),
@@ -269,7 +270,7 @@ impl Transport for Standalone {
         panic!("unexpected messages from a standalone store: {messages:?}");
     }
 
-    fn send_snapshot(&self, message: Box<StoreMessage>, _: Descriptor, _: PathBuf) {
+    fn send_snapshot(&self, message: Box<StoreMessage>, _: Sending) {
         panic!("unexpected snapshot from a standalone store: {message:?}");
     }
 }

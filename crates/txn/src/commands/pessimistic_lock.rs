@@ -139,8 +139,9 @@ impl Command for PessimisticLock {
         self.keys.iter().map(|requested| key::encoded_len(requested.key.len()) + lock).sum()
     }
 
+    /// A lock is small and temporary. TiDB needs locks to drop a table or to delete rows.
     fn adds_data(&self) -> bool {
-        true
+        false
     }
 
     /// The request reads at `for_update_ts`, and that read must stay valid even if the lock is

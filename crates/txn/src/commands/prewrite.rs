@@ -202,10 +202,12 @@ impl Command for Prewrite {
             .sum()
     }
 
-    /// A prewrite that only deletes keys does not count as adding data. It adds locks, but
+    /// A prewrite that only deletes or locks keys does not count as adding data. It adds locks, but
     /// ultimately frees more space than it uses.
     fn adds_data(&self) -> bool {
-        self.mutations.iter().any(|mutation| mutation.op != MutationOp::Del)
+        self.mutations
+            .iter()
+            .any(|mutation| matches!(mutation.op, MutationOp::Put | MutationOp::Insert))
     }
 
     /// Checking that a key does not exist counts as a read at `start_ts`.

@@ -25,7 +25,8 @@ fn stored(start: &str, end: &str) -> KeyRange {
 fn held_ranges(store: &Store, at: u64, scan_second: bool) -> Vec<(KeyRange, TimeStamp)> {
     let regions = [(stored("", "m"), true), (stored("m", ""), scan_second)];
     let region = |key: &[u8]| regions.iter().find(|(range, _)| range.contains(key)).cloned();
-    held_back(&*store.snapshot(), ts(at), &CommitBounds::default(), region).unwrap()
+    held_back(&*store.snapshot(), &KeyRange::all(), ts(at), &CommitBounds::default(), region)
+        .unwrap()
 }
 
 #[test]
@@ -34,8 +35,9 @@ fn announced_bound_applies_only_to_flushed_locks() {
     store.must_prewrite(&prewrite(10, vec![put("a", "1")]).into_flush(NonZeroU64::MIN));
     let bounds = CommitBounds::default();
     let until = |store: &Store| {
-        let held =
-            held_back(&*store.snapshot(), ts(100), &bounds, |_| Some((KeyRange::all(), true)));
+        let held = held_back(&*store.snapshot(), &KeyRange::all(), ts(100), &bounds, |_| {
+            Some((KeyRange::all(), true))
+        });
         held.unwrap().pop().map(|(_, until)| until)
     };
     assert_eq!(until(&store), Some(ts(10)));
