@@ -2,7 +2,11 @@
 //! Both the store server and the simulator drive this code.
 #![forbid(unsafe_code)]
 
+mod disk;
+mod health;
 pub mod operator;
 mod registration;
 
+pub use disk::{Reserve, SpaceLimits, log_bytes_max};
+pub use health::{Change, Condition, HealthMonitor, Sample};
 pub use registration::Registration;

@@ -6,6 +6,7 @@ pub(crate) mod disk;
 mod engine_failure;
 mod events;
 mod fsync;
+mod health;
 mod leader_transfer;
 mod leadership;
 mod metrics;
@@ -33,15 +34,18 @@ use crate::{
     kv::{latency::RpcLatency, reads::Reads},
     node::{
         data::{StoreData, agree_on_api_mode},
+        disk::Disk,
         events::StoreEvents,
+        health::{Health, HealthWatcher},
         leader_transfer::LeaderTransfer,
     },
     scheduler_client::{
-        SchedulerClient, StoreMeta, registration::Registrar, unreported::Unreported,
+        SchedulerClient, StoreMeta, heartbeats::Heartbeats, registration::Registrar,
+        unreported::Unreported,
     },
     service::{mux::StoreGate, presence::PresenceService},
     transport::{self, StoreTransport},
-    workers::{engine_upgrade, expiry, mvcc_gc, seen_ts, throttle::Throttle},
+    workers::{engine_upgrade, expiry, mvcc_gc, scrub, seen_ts, throttle::Throttle},
 };
 
 pub use data::StoreMemory;
@@ -98,7 +102,7 @@ impl StoreNode {
         let cluster = agree_on_api_mode(config, nth, process, &scheduler).await?;
         let config = &adopt_api_mode(config, process, cluster.api);
         let start_timestamp_s = process.clock.wall().as_secs();
-        let data = StoreData::open(config, nth, process, &scheduler, &cluster, memory).await?;
+        let mut data = StoreData::open(config, nth, process, &scheduler, &cluster, memory).await?;
         let cluster_id = data.ident.cluster_id;
         let store_id = data.ident.store_id;
         let meta = store_meta(config, store_id, addr, status_addr, start_timestamp_s).await;
@@ -115,7 +119,11 @@ impl StoreNode {
                 .await?;
 
         let level = registrar.level();
-        let options = transport::Options::for_memory(bytes(config.memory.messages()));
+        data.snapshots = data.snapshots.with_level(level.clone());
+        let options = transport::Options {
+            snapshot_bytes_per_second: config.server.snap_io_max_bytes_per_sec.0,
+            ..transport::Options::for_memory(bytes(config.memory.messages()))
+        };
         let incarnation = registrar.incarnation();
         let addresses = Arc::new(scheduler.clone());
         let (transport, transport_service) = StoreTransport::new(
@@ -131,7 +139,11 @@ impl StoreNode {
         let engine = Arc::clone(&data.engine);
         let unreported = Unreported::default();
         let dir = data.dir.as_ref().map(|dir| dir.path().to_owned());
-        let context = Context { config, process, scheduler, meta, engine, dir, unreported };
+        let disk = data.disk.clone();
+        let health =
+            Health::new(process.clock.monotonic(), config.raftstore.raft_base_tick_interval);
+        let context =
+            Context { config, process, scheduler, meta, engine, dir, disk, health, unreported };
         let events = Arc::new(StoreEvents::new(&context));
         if let Some(dir) = &data.dir {
             engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
@@ -140,6 +152,7 @@ impl StoreNode {
         let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
         let mut unfinished = UnfinishedStart(Some(storage.clone()));
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
+        tasks.spawn(context.watch_health(&storage, &leader_transfer.heartbeats, &transport).run());
         let elected = wait_for_leaders(storage.raft(), &context.scheduler, store_id);
         if tokio::time::timeout(LEADER_WAIT_TIMEOUT, elected).await.is_err() {
             tracing::warn!("timed out waiting for the store's regions to elect a leader");
@@ -256,6 +269,8 @@ struct Context<'a> {
     engine: Arc<dyn Engine>,
     /// The data directory, or `None` for an in-memory store.
     dir: Option<PathBuf>,
+    disk: Option<Arc<Disk>>,
+    health: Health,
     unreported: Unreported,
 }
 
@@ -268,9 +283,10 @@ impl Context<'_> {
         transport: &Arc<StoreTransport>,
         events: &Arc<StoreEvents>,
     ) -> Result<(Storage, Option<Arc<DataDir>>), StartError> {
-        let StoreData { ident, engine, log, log_writer, snapshots, dir } = data;
+        let StoreData { ident, engine, log, log_writer, snapshots, dir, disk, log_bytes_max } =
+            data;
         let replication = Replication {
-            config: settings::store_config(self.config, ident.store_id),
+            config: settings::store_config(self.config, ident.store_id, log_bytes_max),
             tick: self.config.raftstore.raft_base_tick_interval,
             log,
             log_writer,
@@ -278,8 +294,11 @@ impl Context<'_> {
             transport: Arc::clone(transport) as Arc<dyn raftstore::shell::Transport>,
             events: Arc::clone(events) as Arc<dyn Events>,
             rng: Rng::from_entropy(),
-            disk_space: match &dir {
-                Some(dir) => disk::space_checker(dir.path().to_owned(), Arc::clone(&engine)),
+            disk_space: match disk {
+                Some(disk) => {
+                    let engine = Arc::clone(&engine);
+                    Arc::new(move || disk.check_space(&*engine))
+                }
                 None => Arc::new(DiskSpace::default),
             },
         };
@@ -294,6 +313,24 @@ impl Context<'_> {
         Ok((storage, dir))
     }
 
+    fn watch_health(
+        &self,
+        storage: &Storage,
+        heartbeats: &Heartbeats,
+        transport: &StoreTransport,
+    ) -> HealthWatcher {
+        HealthWatcher {
+            health: self.health.clone(),
+            storage: storage.clone(),
+            engine: Arc::clone(&self.engine),
+            disk: self.disk.clone(),
+            scheduler: self.scheduler.clone(),
+            heartbeats: heartbeats.clone(),
+            transport: transport.counters(),
+            process: self.process.clone(),
+        }
+    }
+
     fn spawn_workers(&self, storage: &Storage, level: ClusterLevel, tasks: &mut JoinSet<()>) {
         let &Context { config, process, ref scheduler, .. } = self;
         let throttle = || Throttle::new(config, process.clock.clone());
@@ -306,6 +343,11 @@ impl Context<'_> {
             process.clone(),
         ));
         tasks.spawn(seen_ts::run(storage.clone(), level, process.clone()));
+        if self.dir.is_some()
+            && let Some(pace) = scrub::Pace::new(config)
+        {
+            tasks.spawn(scrub::run(self.meta.id, Arc::clone(&self.engine), pace, process.clone()));
+        }
         if config.storage.api.has_ttl() {
             let interval = config.storage.ttl_check_poll_interval;
             tasks.spawn(expiry::run(storage.clone(), interval, throttle(), process.clone()));

@@ -14,6 +14,8 @@
 //! - Lock waits, which look up the deadlock detector and the region of the lock's primary.
 //! - Splits, which need IDs for the new regions.
 //!
+//! These calls fail at once while probes show that the scheduler leader is unreachable.
+//!
 //! This file contains the individual calls. Background work is in the submodules: `heartbeats.rs`
 //! sends heartbeats, `operators.rs` executes operator steps, and `registration.rs` registers the
 //! store and renews the registration.
@@ -38,13 +40,13 @@ use storage::{KeyModePinner, PinKeyModeFuture, TimestampFuture, TimestampOracle}
 use tls::Security;
 use tonic::{Status, codegen::BoxStream};
 use types::{
-    ApiMode, ClusterId, Code, FeatureLevel, KeyMode, PeerId, Region, RegionId, Seen, StoreId,
-    TimeStamp,
+    ApiMode, ClusterId, Code, FeatureLevel, HealthReport, KeyMode, PeerId, Region, RegionId, Seen,
+    StoreId, TimeStamp,
     safe_points::{KeyspaceSafePoints, SafePoints},
     timestamp::LOGICAL_BITS,
 };
 
-use crate::transport::Addresses;
+use crate::{transport::Addresses, workers::throttle::allow_blocking};
 
 /// The timeout for one scheduler request.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -121,6 +123,7 @@ pub(crate) struct StoreReport {
     pub(crate) applying_snapshots: u32,
     /// The traffic since the previous store heartbeat.
     pub(crate) traffic: raftstore::traffic::TrafficReport,
+    pub(crate) health: HealthReport,
 }
 
 /// A client for the scheduler. Clones share the connection.
@@ -146,7 +149,9 @@ macro_rules! call_pd {
                 check(response.header.as_ref())?;
                 response
             }
-            SchedulerClient::Remote(scheduler) => scheduler.$call($request).await?,
+            SchedulerClient::Remote(scheduler) => {
+                scheduler.unless_unreachable(scheduler.$call($request)).await?
+            }
         }
     };
 }
@@ -189,6 +194,20 @@ impl SchedulerClient {
         Ok(SchedulerClient::Remote(Arc::clone(local.remote.get_or_init(|| remote))))
     }
 
+    /// Returns true if the scheduler leader responds, directly or through another member.
+    pub(crate) async fn probe_leader(&self) -> bool {
+        match self.leader_client() {
+            Ok(SchedulerClient::Local(_)) => true,
+            Ok(SchedulerClient::Remote(scheduler)) => scheduler.probe_leader().await,
+            Err(_) => false,
+        }
+    }
+
+    /// Returns true if another member forwards this store's calls to the scheduler leader.
+    pub(crate) fn is_forwarded(&self) -> bool {
+        matches!(self.leader_client(), Ok(SchedulerClient::Remote(remote)) if remote.is_forwarded())
+    }
+
     /// Fetches the cluster-wide settings.
     pub(crate) async fn cluster_state(&self) -> Result<ClusterState> {
         let state = match &self.leader_client()? {
@@ -223,9 +242,13 @@ impl SchedulerClient {
         api_mode(response.decided)
     }
 
-    /// Returns true if the cluster has been bootstrapped with its first store.
+    /// Returns true if the cluster has been bootstrapped with its first store. This call waits for an
+    /// election, so that heartbeats resume as soon as there is a leader.
     pub(crate) async fn is_bootstrapped(&self) -> Result<bool> {
         let request = pdpb::IsBootstrappedRequest { header: None };
+        if let SchedulerClient::Remote(scheduler) = self.leader_client()? {
+            return Ok(scheduler.is_bootstrapped(request).await?.bootstrapped);
+        }
         Ok(call_pd!(self.is_bootstrapped(request)).bootstrapped)
     }
 
@@ -396,11 +419,11 @@ impl SchedulerClient {
         Ok(())
     }
 
-    /// Sends a store heartbeat.
+    /// Sends a store heartbeat. Returns true if the scheduler keeps leaders off the store.
     ///
     /// # Errors
     /// Returns `StoreRemoved` if the store has been permanently removed from the cluster.
-    pub(crate) async fn report_store(&self, report: &StoreReport) -> Result<()> {
+    pub(crate) async fn report_store(&self, report: &StoreReport) -> Result<bool> {
         let totals = &report.traffic.totals;
         let stats = pdpb::StoreStats {
             store_id: report.store_id.0,
@@ -419,14 +442,15 @@ impl SchedulerClient {
             keys_written: totals.keys_written,
             query_stats: Some(heartbeats::queries_to_proto(totals)),
             interval: Some(heartbeats::interval_to_proto(&report.traffic)),
+            health: Some(convert::health::to_proto(&report.health)),
             ..pdpb::StoreStats::default()
         };
 
-        call_pd!(self.store_heartbeat(pdpb::StoreHeartbeatRequest {
+        let response = call_pd!(self.store_heartbeat(pdpb::StoreHeartbeatRequest {
             stats: Some(stats),
             ..pdpb::StoreHeartbeatRequest::default()
         }));
-        Ok(())
+        Ok(response.is_evicted)
     }
 
     /// Reports a store's resolved timestamp. The store has applied all commits at or below this
@@ -506,7 +530,9 @@ impl SchedulerClient {
                 let request = internal::LatchKeyModeRequest { cluster_id, wanted };
                 local.internal.latch_key_mode(request).await?
             }
-            SchedulerClient::Remote(scheduler) => scheduler.pin_key_mode(wanted).await?,
+            SchedulerClient::Remote(scheduler) => {
+                scheduler.unless_unreachable(scheduler.pin_key_mode(wanted)).await?
+            }
         };
         convert::key_mode(response.decided).ok_or_else(|| {
             SchedulerError::new(
@@ -541,6 +567,10 @@ impl TimestampOracle for SchedulerClient {
     fn timestamp(&self) -> TimestampFuture {
         let scheduler = self.clone();
         Box::pin(async move { scheduler.timestamp_now().await.map_err(|error| error.to_string()) })
+    }
+
+    fn run_blocking(&self, persist: &dyn Fn() -> storage::Result<()>) -> storage::Result<()> {
+        allow_blocking(persist)
     }
 }
 

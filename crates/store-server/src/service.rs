@@ -3,6 +3,7 @@
 //! [`mux`] routes each request to its service. [`tikv`], [`batch_commands`] and [`tinykv`] serve
 //! clients by calling [`crate::kv`]. Other stores call [`deadlock`], the scheduler calls
 //! [`presence`], [`monitor`] and [`recovery`], and backups call [`raw_export`] and [`txn_export`].
+//! `tinykv verify` calls [`verify`].
 
 mod batch_commands;
 pub(crate) mod deadlock;
@@ -18,3 +19,4 @@ pub(crate) mod status;
 pub(crate) mod tikv;
 pub(crate) mod tinykv;
 pub(crate) mod txn_export;
+pub(crate) mod verify;

@@ -5,5 +5,6 @@ pub(crate) mod engine_upgrade;
 pub(crate) mod expiry;
 pub(crate) mod mvcc_gc;
 pub(crate) mod resolved_ts;
+pub(crate) mod scrub;
 pub(crate) mod seen_ts;
 pub(crate) mod throttle;

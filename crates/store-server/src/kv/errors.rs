@@ -97,6 +97,13 @@ pub(crate) enum WireError {
 
 pub(crate) fn to_wire(error: &Error) -> WireError {
     match error {
+        // The replica is about to give up its leadership. All official clients retry `NotLeader`
+        // with a short backoff, and tinykv's client also recognises the code in the message.
+        _ if error.is_corrupt_replica() => WireError::Region(Box::new(errorpb::Error {
+            message: text(error),
+            not_leader: Some(errorpb::NotLeader::default()),
+            ..errorpb::Error::default()
+        })),
         Error::Region(error) => WireError::Region(region_error(error)),
         // Nothing was written, and the scheduler outage is temporary. Return a region error,
         // because clients retry only region errors automatically.
@@ -199,6 +206,8 @@ responses_with_text!(
     proto::tinykv::kvrpc::RawScanResponse,
     proto::internal::RawExportPart,
     proto::internal::WrittenResponse,
+    proto::internal::HashReplicaResponse,
+    proto::internal::ProposeCheckResponse,
 );
 
 impl ErrorResponse for coprocessor::Response {
@@ -359,6 +368,26 @@ mod tests {
         assert!(put.region_error.unwrap().server_is_busy.is_some() && put.error.is_empty());
         let prewrite = kvrpcpb::PrewriteResponse::failed(&error);
         assert!(prewrite.region_error.is_some() && prewrite.errors.is_empty());
+    }
+
+    #[test]
+    fn corrupt_replica_sends_clients_to_another_replica() {
+        use engine::Engine as _;
+
+        let engine = engine::MemoryEngine::new();
+        engine.corrupt(&types::KeyRange::all());
+        let read = engine.snapshot().unwrap().get(engine::ColumnFamily::Default, b"k");
+        let error = Error::Engine(read.unwrap_err());
+
+        for region_error in [
+            kvrpcpb::RawScanResponse::failed(&error).region_error,
+            kvrpcpb::PrewriteResponse::failed(&error).region_error,
+            coprocessor::Response::failed(&error).region_error,
+            proto::internal::RawExportPart::failed(&error).region_error,
+        ] {
+            let region_error = region_error.unwrap();
+            assert!(region_error.not_leader.is_some() && region_error.message.contains("TK6003"));
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ use storage::{StoreIdent, identity};
 use types::{Code, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
 use super::{
-    disk,
+    disk::{self, Disk},
     fsync::{SyncPolicy, SyncedFs},
 };
 use crate::{
@@ -47,6 +47,10 @@ pub(crate) struct StoreData {
     pub(crate) snapshots: Snapshots,
     /// Holds the data directory lock. `None` for an in-memory store.
     pub(crate) dir: Option<Arc<DataDir>>,
+    /// `None` for an in-memory store.
+    pub(crate) disk: Option<Arc<Disk>>,
+    /// The size limit of the Raft log.
+    pub(crate) log_bytes_max: u64,
 }
 
 impl StoreData {
@@ -64,7 +68,8 @@ impl StoreData {
         memory: &StoreMemory,
     ) -> Result<StoreData, StartError> {
         let path = store_dir(config, nth);
-        let opened = open_engine(config, process, scheduler, cluster, memory, path.clone()).await?;
+        let disk = Arc::new(Disk::new(process.fs.clone(), path.clone()));
+        let opened = open_engine(config, process, scheduler, cluster, memory, &disk).await?;
         let (engine, ident, dir) = opened;
 
         let is_persistent = dir.is_some();
@@ -74,26 +79,33 @@ impl StoreData {
             Arc::new(memory.fs.clone())
         };
         let cache_bytes = bytes(config.memory.raft_log());
+        let capacity = if is_persistent { disk::space(&path).0 } else { config.memory.limit.0 };
+        let log_bytes_max =
+            store_control::log_bytes_max(config.raftstore.raft_log_purge_threshold.0, capacity);
 
         // Opening the Raft log reads its contents, which can take seconds on a long-running store.
+        let snapshot_engine = Arc::clone(&engine);
         let (log, log_writer, snapshots) = blocking(move || {
             if !is_persistent {
                 fs.create_dir_all(&path).map_err(|error| create_dir_error(&path, error))?;
             }
             let options = if is_persistent {
-                raft_log::Options::on_disk(disk::space(&path).0)
+                // A low limit needs the small segments of the disk that would have this limit.
+                raft_log::Options::on_disk(capacity.min(log_bytes_max.saturating_mul(10)))
             } else {
                 raft_log::Options::in_memory()
             };
             let options = raft_log::Options { cache_bytes, ..options };
             let opened = RaftLog::open(Arc::clone(&fs), &path.join("raft"), &options);
             let (log, log_writer) = opened.map_err(raftstore::Error::Log)?;
-            let snapshots = Snapshots::open(fs, &path.join("snapshots"))?;
+            let snapshots = Snapshots::open(fs, &path.join("snapshots"), snapshot_engine)?;
             Ok::<_, raftstore::Error>((log, log_writer, snapshots))
         })
         .await?;
 
-        Ok(StoreData { ident, engine, log, log_writer, snapshots, dir: dir.map(Arc::new) })
+        let dir = dir.map(Arc::new);
+        let disk = is_persistent.then_some(disk);
+        Ok(StoreData { ident, engine, log, log_writer, snapshots, dir, disk, log_bytes_max })
     }
 }
 
@@ -179,8 +191,9 @@ async fn open_engine(
     scheduler: &SchedulerClient,
     cluster: &ClusterState,
     memory: &StoreMemory,
-    path: PathBuf,
+    disk: &Arc<Disk>,
 ) -> Result<(Arc<dyn Engine>, StoreIdent, Option<DataDir>), StartError> {
+    let path = disk.dir.clone();
     let kind = match config.storage.engine {
         EngineKind::Memory => Kind::Memory,
         EngineKind::Lsm => Kind::Lsm,
@@ -204,10 +217,11 @@ async fn open_engine(
     // Opening the engine can take seconds, because it may have to replay a WAL.
     let fs = process.fs.clone();
     let engine_path = path.join("engine");
+    let disk = Arc::clone(disk);
     let (locked, engine) = blocking(move || {
         let locked = LockedDir::lock(fs, &path)?;
-        if !locked.is_new() {
-            disk::prepare_reserve(&path, disk::space(&path).1);
+        if let Err(error) = disk.prepare_start() {
+            tracing::warn!(%error, "failed to release reserved disk space");
         }
         Ok::<_, StartError>((locked, engine::open(kind, &engine_path, &options)?))
     })
@@ -223,7 +237,6 @@ async fn open_engine(
         let created = Arc::clone(&engine);
         let dir = blocking(move || {
             let dir = locked.create(identity)?;
-            disk::prepare_reserve(dir.path(), disk::space(dir.path()).1);
             dir.finalize_upgrade(&*fs, &*created, format)?;
             Ok::<_, engine::Error>(dir)
         })

@@ -1,18 +1,20 @@
-//! Tracks a store's free disk space and decides which writes the store can accept.
+//! Tracks a store's free disk space, maintains its reserve file, and probes its disk's latency.
 //!
-//! The engine reserves some free space for itself ([`Engine::headroom`]), because a compaction
-//! writes its output before it deletes its input. Writes that add data must leave
-//! `limits::DISK_RESERVE_BYTES` free on top of that headroom. Deletions, commits and rollbacks only
-//! have to leave `limits::DISK_LAST_RESERVE_BYTES` free.
+//! The engine needs some free space for itself ([`Engine::headroom`]), because a compaction writes
+//! its output before it deletes its input. [`SpaceLimits`] and [`Reserve`] make the decisions.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use engine::Engine;
-use raftstore::{shell::DiskSpaceFn, store::DiskSpace};
-use types::{limits, sync::Mutex};
+use raftstore::store::DiskSpace;
+use runtime::{Clock, Fs, fs::File};
+use store_control::{Reserve, SpaceLimits};
+use types::sync::Mutex;
 
 pub(crate) use runtime::real::disk_space as space;
 
@@ -20,62 +22,169 @@ pub(crate) use runtime::real::disk_space as space;
 /// treated as zero and the engine is not queried.
 const HEADROOM_MAX: u64 = 4 << 30;
 
-/// The extra free space required before a store resumes accepting writes. The margin prevents
-/// flapping when the free space is close to a threshold.
-const HYSTERESIS_BYTES: u64 = limits::DISK_RESERVE_BYTES / 8;
-
-/// The name and size of a file that holds disk space for the store's next start.
+/// The file that holds disk space for emergencies. It contains only zeros.
 const RESERVE_FILE: &str = "RESERVE";
-const RESERVE_FILE_BYTES: usize = 1 << 20;
 
-/// Deletes the reserve file in the data directory `dir` if the disk is full, and creates it
-/// otherwise. Every start writes a few small files, which must also fit on a full disk. Errors are
-/// ignored, because the store works without the file.
-pub(crate) fn prepare_reserve(dir: &Path, available: u64) {
-    let path = dir.join(RESERVE_FILE);
-    if available < RESERVE_FILE_BYTES as u64 {
-        let _ = std::fs::remove_file(path);
-    } else if available >= limits::DISK_LAST_RESERVE_BYTES && !path.exists() {
-        let _ = std::fs::write(path, vec![0; RESERVE_FILE_BYTES]);
-    }
+/// The size of one write to the reserve file.
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// The size of a latency probe's write, which is one page.
+const PROBE_BYTES: usize = 4096;
+
+/// The disk that holds a store's data directory.
+#[derive(Debug)]
+pub(crate) struct Disk {
+    fs: Arc<dyn Fs>,
+    pub(super) dir: PathBuf,
+    /// Never held during I/O, because the Raft thread and the health monitor read it.
+    state: Mutex<State>,
 }
 
-/// Returns a callback that checks the free space on the disk that holds `path`. The callback logs
-/// level changes, and asks the engine to reclaim space while space is low. A disk of unknown
-/// capacity is assumed to have enough space.
-pub(crate) fn space_checker(path: PathBuf, engine: Arc<dyn Engine>) -> DiskSpaceFn {
-    let last = Mutex::new(DiskSpace::default());
-    Arc::new(move || {
-        let mut last = last.lock();
-        let (capacity, available) = space(&path);
-        let headroom = headroom(&*engine, available);
-        let level = match capacity {
-            0 => DiskSpace::Sufficient,
-            _ => space_level(available, headroom, *last),
-        };
+#[derive(Debug, Default)]
+struct State {
+    level: DiskSpace,
+    reserve: Reserve,
+    /// The start of the probe in flight.
+    probing_since: Option<Duration>,
+    /// The latency of a probe that has not been collected yet.
+    probe_latency: Option<Duration>,
+}
+
+impl Disk {
+    pub(crate) fn new(fs: Arc<dyn Fs>, dir: PathBuf) -> Disk {
+        Disk { fs, dir, state: Mutex::default() }
+    }
+
+    /// Releases reserved space if the disk has none for the files that every start writes. The
+    /// caller must have locked the directory.
+    pub(crate) fn prepare_start(&self) -> io::Result<()> {
+        if !self.fs.exists(&self.dir.join(RESERVE_FILE))? {
+            return Ok(());
+        }
+        let (_, available) = self.fs.space(&self.dir);
+        self.resize_reserve(Reserve::at_start(self.reserve_file()?.len()?, available))
+    }
+
+    /// Releases, restores or grows the reserve, depending on the free space.
+    pub(crate) fn adjust_reserve(&self, engine: &dyn Engine) -> io::Result<()> {
+        let (capacity, available) = self.fs.space(&self.dir);
+        if capacity == 0 {
+            return Ok(());
+        }
+
+        let engine::Statistics { disk_bytes, memory_bytes, .. } = engine.statistics();
+        let target_bytes = Reserve::target_bytes(capacity, available, disk_bytes);
+        let current = self.state.lock().reserve;
+        let after_flush = available.saturating_sub(memory_bytes);
+        let next = current.next(target_bytes, after_flush, headroom(engine, available));
+        if next == current { Ok(()) } else { self.resize_reserve(next) }
+    }
+
+    /// Checks the free space, and asks the engine to reclaim space while it is low. A disk of
+    /// unknown capacity is assumed to have enough space.
+    pub(crate) fn check_space(&self, engine: &dyn Engine) -> DiskSpace {
+        let (capacity, available) = self.fs.space(&self.dir);
+        if capacity == 0 {
+            return DiskSpace::Sufficient;
+        }
+        let headroom = headroom(engine, available);
+
+        // New data must not use the space that the reserve has released.
+        let mut state = self.state.lock();
+        let previous = state.level;
+        let level = SpaceLimits::default().level(
+            available,
+            headroom + state.reserve.released_bytes,
+            previous,
+        );
+        state.level = level;
+        drop(state);
 
         if level != DiskSpace::Sufficient {
             engine.reclaim_space();
         }
-
-        if level != *last {
-            let path = path.display();
-            match level {
-                DiskSpace::Sufficient => {
-                    tracing::info!(%path, available, "disk space recovered, accepting writes")
-                }
-                DiskSpace::Low => tracing::warn!(
-                    %path, available, headroom,
-                    "disk almost full, accepting only deletions, commits and rollbacks"
-                ),
-                DiskSpace::None => {
-                    tracing::warn!(%path, available, "disk full, rejecting writes")
-                }
-            }
-            *last = level;
+        if level != previous {
+            self.log_level(level, available, headroom);
         }
         level
-    })
+    }
+
+    /// Returns the result of the last [`Disk::check_space`].
+    pub(crate) fn level(&self) -> DiskSpace {
+        self.state.lock().level
+    }
+
+    /// Measures a small write and its fsync. Overwriting the reserve needs no free space.
+    pub(crate) fn probe(&self, clock: &dyn Clock) -> io::Result<()> {
+        let started = clock.monotonic();
+        self.state.lock().probing_since = Some(started);
+        let result = self.reserve_file().and_then(|file| {
+            file.write_all_at(&[0; PROBE_BYTES], 0)?;
+            file.sync()
+        });
+
+        let mut state = self.state.lock();
+        state.probing_since = None;
+        state.probe_latency = result.is_ok().then(|| clock.monotonic() - started);
+        result
+    }
+
+    /// Returns the latency of the last probe, if it has finished since the previous call.
+    pub(crate) fn take_probe_latency(&self) -> Option<Duration> {
+        self.state.lock().probe_latency.take()
+    }
+
+    /// Returns the age of the probe in flight, or zero if there is none.
+    pub(crate) fn probe_age(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.state.lock().probing_since.unwrap_or(now))
+    }
+
+    fn resize_reserve(&self, next: Reserve) -> io::Result<()> {
+        let file = self.reserve_file()?;
+        let bytes = file.len()?;
+        let path = self.dir.display();
+
+        if next.bytes < bytes {
+            // Account for the space first, so that it is never mistaken for space for new data.
+            self.state.lock().reserve = next;
+            file.set_len(next.bytes)?;
+            if next.released_bytes > 0 {
+                tracing::warn!(%path, bytes = bytes - next.bytes, "released reserved disk space");
+            }
+            return Ok(());
+        }
+
+        if let Err(error) = write_zeros(&*file, bytes, next.bytes) {
+            file.set_len(bytes)?;
+            return Err(error);
+        }
+        let previous = std::mem::replace(&mut self.state.lock().reserve, next);
+        if previous.released_bytes > next.released_bytes {
+            tracing::info!(%path, bytes = next.bytes, "restored reserved disk space");
+        }
+        Ok(())
+    }
+
+    fn reserve_file(&self) -> io::Result<Arc<dyn File>> {
+        self.fs.open(&self.dir.join(RESERVE_FILE))
+    }
+
+    fn log_level(&self, level: DiskSpace, available: u64, headroom: u64) {
+        let path = self.dir.display();
+        let remedy = types::Code::DiskFull.entry().remedy;
+        match level {
+            DiskSpace::Sufficient => {
+                tracing::info!(%path, available, "disk space recovered, accepting writes")
+            }
+            DiskSpace::Low => tracing::warn!(
+                %path, available, headroom, remedy,
+                "disk almost full, accepting only deletions, commits and rollbacks"
+            ),
+            DiskSpace::None => {
+                tracing::warn!(%path, available, remedy, "disk full, rejecting writes")
+            }
+        }
+    }
 }
 
 /// Returns the capacity of the disk that holds `path`, and the number of bytes available for data.
@@ -88,50 +197,69 @@ fn headroom(engine: &dyn Engine, available: u64) -> u64 {
     if available < HEADROOM_MAX { engine.headroom() } else { 0 }
 }
 
-/// Returns the disk space level for `available` free bytes, given the previous level.
-fn space_level(available: u64, headroom: u64, previous: DiskSpace) -> DiskSpace {
-    let meets = |level: DiskSpace, reserve: u64| {
-        let slack = if previous < level { HYSTERESIS_BYTES } else { 0 };
-        available >= reserve + slack
-    };
-    if meets(DiskSpace::Sufficient, limits::DISK_RESERVE_BYTES + headroom) {
-        DiskSpace::Sufficient
-    } else if meets(DiskSpace::Low, limits::DISK_LAST_RESERVE_BYTES) {
-        DiskSpace::Low
-    } else {
-        DiskSpace::None
+/// Fills a range of `file`. Merely extending the file would leave a hole that takes no space.
+fn write_zeros(file: &dyn File, start: u64, end: u64) -> io::Result<()> {
+    let zeros = vec![0; CHUNK_BYTES as usize];
+    for offset in (start..end).step_by(zeros.len()) {
+        file.write_all_at(&zeros[..CHUNK_BYTES.min(end - offset) as usize], offset)?;
+        file.start_writeback()?;
     }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use engine::MemoryEngine;
+    use eventually::eventually_blocking;
+    use runtime::sim::{SimClock, SimFs};
+
     use super::*;
 
-    #[test]
-    fn space_level_has_two_thresholds_with_hysteresis() {
-        const MIB: u64 = 1 << 20;
-        use DiskSpace::{Low, None, Sufficient};
-        // The engine's headroom is 100 MiB.
-        let free = [300, 164, 163, 171, 172, 163, 24, 23, 31, 32, 171, 0, 300];
-        let expected = [
-            Sufficient, Sufficient, Low, Low, Sufficient, Low, Low, None, None, Low, Low, None,
-            Sufficient,
-        ];
-        let mut last = Sufficient;
-        for (free, expected) in free.into_iter().zip(expected) {
-            last = space_level(free * MIB, 100 * MIB, last);
-            assert_eq!(last, expected, "{free} MiB free");
-        }
+    const MIB: u64 = 1 << 20;
+
+    fn open(fs: &SimFs) -> Disk {
+        let disk = Disk::new(Arc::new(fs.clone()), "/".into());
+        disk.prepare_start().unwrap();
+        disk
     }
 
     #[test]
-    fn reserve_file_is_released_on_full_disk() {
-        let dir = tempfile::tempdir().unwrap();
-        let exists_after = |available| {
-            prepare_reserve(dir.path(), available);
-            dir.path().join(RESERVE_FILE).exists()
+    fn full_disk_gets_space_for_deletions_and_for_a_restart() {
+        let fs = SimFs::new();
+        let engine = MemoryEngine::new();
+        let disk = open(&fs);
+        let with_capacity = |mib: u64| {
+            fs.set_capacity(Some(mib * MIB));
+            disk.adjust_reserve(&engine).unwrap();
+            (fs.used_bytes() / MIB, disk.check_space(&engine))
         };
-        let available = [1 << 30, 2 << 20, 0, 2 << 20, 1 << 30];
-        assert_eq!(available.map(exists_after), [true, true, false, false, true]);
+
+        assert_eq!(with_capacity(400), (48, DiskSpace::Sufficient));
+        assert_eq!(with_capacity(48), (8, DiskSpace::Low));
+        assert_eq!(with_capacity(100), (8, DiskSpace::Low), "the reserve comes before new data");
+        assert_eq!(with_capacity(400), (48, DiskSpace::Sufficient));
+
+        assert_eq!(with_capacity(8), (8, DiskSpace::None));
+        open(&fs);
+        assert_eq!(fs.space(Path::new("/")).1, MIB / 2);
+    }
+
+    #[test]
+    fn hung_probe_has_an_age_and_later_a_latency() {
+        let fs = SimFs::new();
+        let disk = open(&fs);
+        let clock = SimClock::new(Duration::ZERO);
+        let delay = Duration::from_secs(7);
+
+        fs.hold_syncs();
+        std::thread::scope(|scope| {
+            scope.spawn(|| disk.probe(&clock).unwrap());
+            let age = || disk.probe_age(clock.monotonic() + delay);
+            eventually_blocking("the probe starts", age, |age| *age == delay);
+            clock.advance(delay);
+            fs.release_syncs();
+        });
+        assert_eq!(disk.probe_age(clock.monotonic()), Duration::ZERO);
+        assert_eq!(disk.take_probe_latency(), Some(delay));
     }
 }

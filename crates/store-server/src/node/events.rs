@@ -21,7 +21,7 @@ use tokio::{
 };
 use types::{Bytes, KeyRange, Region, RegionId, limits, sync::Mutex};
 
-use super::{Context, disk};
+use super::{Context, disk, health::Health};
 use crate::{
     node::{
         leader_transfer::{LeaderTransfer, Outcome},
@@ -204,6 +204,7 @@ fn reporting(
         engine: Arc::clone(engine),
         storage: storage.clone(),
         dir: dir.clone(),
+        health: context.health.clone(),
         start_timestamp_s: meta.start_timestamp_s,
         is_stopping: Arc::clone(is_stopping),
         reported_traffic: Mutex::default(),
@@ -228,6 +229,10 @@ fn reporting(
             let raft = raft.clone();
             Box::new(move || raft.report_all())
         },
+        set_evicted: {
+            let health = context.health.clone();
+            Box::new(move |is_evicted| health.set_evicted(is_evicted))
+        },
         on_step: {
             let operators = operators.clone();
             Box::new(move |step| operators.execute(step))
@@ -240,6 +245,7 @@ struct StoreReporter {
     engine: Arc<dyn Engine>,
     storage: Storage,
     dir: Option<PathBuf>,
+    health: Health,
     start_timestamp_s: u64,
     /// Set when the store is shutting down.
     is_stopping: Arc<AtomicBool>,
@@ -267,6 +273,7 @@ impl StoreReporter {
             regions: u32::try_from(self.storage.regions().len()).unwrap_or(u32::MAX),
             start_timestamp_s: self.start_timestamp_s,
             is_busy: self.is_stopping.load(Ordering::Relaxed),
+            health: self.health.report(),
             ..StoreReport::default()
         }
     }

@@ -58,6 +58,10 @@ impl Fs for SyncedFs {
         Ok(Arc::new(SyncedFile { file: self.fs.open(path)?, policy: self.policy }))
     }
 
+    fn space(&self, path: &Path) -> (u64, u64) {
+        self.fs.space(path)
+    }
+
     fn exists(&self, path: &Path) -> io::Result<bool> {
         self.fs.exists(path)
     }

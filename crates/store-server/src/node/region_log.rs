@@ -67,6 +67,8 @@ impl RegionLog {
             Kind::SnapshotInstalled { index } => log!("installed snapshot", index = index),
             Kind::Removed => log!("removed peer"),
             Kind::Recovered => log!("recovered region with a single peer"),
+            Kind::Corrupt => log!("found corrupt replica"),
+            Kind::Rebuilt => log!("rebuilt corrupt replica"),
             Kind::MessageDropped { reason } => {
                 log!("dropped invalid Raft message", reason = reason)
             }

@@ -11,7 +11,7 @@ use proto::{
     internal::{
         raw_export_server::RawExportServer, store_monitor_server::StoreMonitorServer,
         store_recovery_server::StoreRecoveryServer, store_transport_server::StoreTransportServer,
-        txn_export_server::TxnExportServer,
+        txn_export_server::TxnExportServer, verify_server::VerifyServer,
     },
     tikvpb::tikv_server::TikvServer,
     tinykvpb::tiny_kv_server::TinyKvServer,
@@ -20,6 +20,7 @@ use rpc::{
     admission::memory_quota::request_quota,
     monitoring::{health::HealthService, metrics::Metrics, probes::Probes},
     net::{mux::HttpMux, web_guard},
+    process::Process,
 };
 use storage::Storage;
 use types::{ClusterLevel, limits};
@@ -33,7 +34,7 @@ use crate::{
         deadlock::DeadlockService, forward::Forwarding, import::ImportService,
         monitor::MonitorService, mux::StoreMux, raw_export::RawExportService,
         recovery::RecoveryService, status, tikv::TikvService, tinykv::TinyKvService,
-        txn_export::TxnExportService,
+        txn_export::TxnExportService, verify::VerifyService,
     },
     transport::{Receiver, StoreTransport},
     workers::deadlock_detector::DeadlockDetector,
@@ -103,6 +104,11 @@ pub(super) fn grpc(
             storage.clone(),
             store_to_proto(meta),
         )),
+        verify: VerifyServer::new(VerifyService {
+            storage: storage.clone(),
+            level: level.clone(),
+            process: Process::clone(process),
+        }),
         raw_export: RawExportServer::new(RawExportService::new(storage.clone(), reads.clone())),
     }
 }
@@ -123,6 +129,7 @@ pub(super) fn status(
             engine: Arc::clone(engine),
             dir: dir.clone(),
         }),
+        Box::new(context.health.clone()),
         Box::new(latency),
         Box::new(ReadMetrics(reads.clone())),
         Box::new(TransportMetrics(transport.counters())),

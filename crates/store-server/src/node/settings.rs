@@ -23,7 +23,7 @@ pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, Sta
 }
 
 /// Builds the raftstore configuration.
-pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
+pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u64) -> StoreConfig {
     let raftstore = &config.raftstore;
     let regions = &config.coprocessor;
     let tick = raftstore.raft_base_tick_interval;
@@ -36,6 +36,7 @@ pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
         u32::try_from(raftstore.raft_election_timeout_ticks).unwrap_or(8);
     settings.core.heartbeat_ticks = u32::try_from(raftstore.raft_heartbeat_ticks).unwrap_or(2);
 
+    settings.log_bytes_max = log_bytes_max;
     settings.log_gc_ticks = ticks(raftstore.raft_log_gc_tick_interval);
     settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.log_gc_retain_entries = raftstore.raft_log_gc_count_limit as u64;
@@ -50,6 +51,7 @@ pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
 
     settings.resolve_ticks = ticks(config.resolved_ts.advance_ts_interval).into();
     settings.stale_ticks = 4 * settings.core.election_ticks;
+    settings.apply_bytes_max = bytes(config.memory.apply_backlog());
     settings.inbox_request_bytes_max = bytes(config.memory.writes());
     settings.inbox_message_bytes_max = bytes(config.memory.messages());
 

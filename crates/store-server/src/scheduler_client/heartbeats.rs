@@ -53,7 +53,7 @@ pub(crate) struct Reporting {
     pub(crate) tick: Duration,
     /// The interval between store heartbeats.
     pub(crate) store_interval: Duration,
-    /// Returns the store's current statistics. May read from disk.
+    /// Returns the store's current statistics. Must not wait for an fsync or the Raft thread.
     pub(crate) store_report: Box<dyn Fn() -> StoreReport + Send + Sync>,
     /// Returns the store's resolved timestamp, or zero if it is unknown.
     pub(crate) resolved_ts: Box<dyn Fn() -> TimeStamp + Send + Sync>,
@@ -62,6 +62,8 @@ pub(crate) struct Reporting {
     pub(crate) resolve_interval: Duration,
     /// Requests a new report from every region that this store leads. Must not block.
     pub(crate) resend: Box<dyn Fn() + Send + Sync>,
+    /// Receives whether the scheduler keeps leaders off this store. Must not block.
+    pub(crate) set_evicted: Box<dyn Fn(bool) + Send + Sync>,
     /// Handles an operator step. Must not block. The callback may drop a step, because the
     /// scheduler resends unfinished steps.
     pub(crate) on_step: Box<dyn Fn(DispatchedStep) + Send + Sync>,
@@ -358,7 +360,7 @@ impl Reporter {
             };
 
             match reported {
-                Ok(()) => {}
+                Ok(is_evicted) => (self.reporting.set_evicted)(is_evicted),
                 Err(error) if error.code == Code::StoreRemoved => return error,
                 Err(error) => {
                     tracing::warn!(%error, code = %error.code, "store heartbeat failed");

@@ -13,6 +13,7 @@ use proto::{
         presence_server::PresenceServer, raw_export_server::RawExportServer,
         store_monitor_server::StoreMonitorServer, store_recovery_server::StoreRecoveryServer,
         store_transport_server::StoreTransportServer, txn_export_server::TxnExportServer,
+        verify_server::VerifyServer,
     },
     tikvpb::tikv_server::TikvServer,
     tinykvpb::tiny_kv_server::TinyKvServer,
@@ -29,7 +30,7 @@ use tower::Service;
 use super::{
     deadlock::DeadlockService, forward::Forwarding, import::ImportService, monitor::MonitorService,
     presence::PresenceService, raw_export::RawExportService, recovery::RecoveryService,
-    tikv::TikvService, tinykv::TinyKvService, txn_export::TxnExportService,
+    tikv::TikvService, tinykv::TinyKvService, txn_export::TxnExportService, verify::VerifyService,
 };
 use crate::transport::Receiver;
 
@@ -46,6 +47,7 @@ pub(crate) struct StoreMux {
     pub(crate) recovery: StoreRecoveryServer<RecoveryService>,
     pub(crate) raw_export: RawExportServer<RawExportService>,
     pub(crate) txn_export: TxnExportServer<TxnExportService>,
+    pub(crate) verify: VerifyServer<VerifyService>,
     pub(crate) monitor: StoreMonitorServer<MonitorService>,
     pub(crate) health: HealthServer<HealthService>,
 }
@@ -70,6 +72,7 @@ impl StoreMux {
             "tinykv.internal.StoreRecovery" => Either::Left(self.recovery.clone().call(request)),
             "tinykv.internal.RawExport" => Either::Left(self.raw_export.clone().call(request)),
             "tinykv.internal.TxnExport" => Either::Left(self.txn_export.clone().call(request)),
+            "tinykv.internal.Verify" => Either::Left(self.verify.clone().call(request)),
             "tinykv.internal.StoreMonitor" => Either::Left(self.monitor.clone().call(request)),
             "grpc.health.v1.Health" => Either::Left(self.health.clone().call(request)),
             _ => Either::Right(ready(Ok(unimplemented_service(&request)))),

@@ -67,7 +67,7 @@ pub(super) async fn scanning<T>(future: impl Future<Output = T>) -> T {
 
 /// Moves this thread's other tasks to another thread during `work`, if the runtime can do that.
 /// Unlike a spawned job, `work` cannot keep the store open after its task has been stopped.
-fn allow_blocking<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn allow_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),

@@ -90,8 +90,6 @@ impl From<txn::KeyError> for Failure {
 #[derive(Debug, Default)]
 pub(crate) struct Channels(Mutex<BTreeMap<StoreId, Channel>>);
 
-impl Channels {}
-
 type Remote<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
 
 /// A request that must be executed by a region's leader, which may be local or remote.
@@ -172,6 +170,10 @@ impl KvService {
             match response {
                 Ok(response) => match response.region_error() {
                     None => return Ok((response, count.max(1))),
+                    Some(error) if error.store_not_match.is_some() => {
+                        self.channels().0.lock().remove(&store);
+                        cause = format!("another store has taken the address of store {store}");
+                    }
                     // Omit the region error's message, because it may contain a key outside the
                     // caller's prefix.
                     Some(_) => cause = format!("store {store} returned a region error"),

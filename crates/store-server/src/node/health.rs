@@ -1,0 +1,163 @@
+//! Watches a store's health, and publishes it in heartbeats, the log and metrics.
+//!
+//! Sampling does no I/O and does not wait for the Raft thread, so a store can report its own hung
+//! disk. The probes of the disk and of the scheduler run concurrently with the sampling.
+
+mod log;
+mod metrics;
+
+use std::{sync::Arc, time::Duration};
+
+use engine::Engine;
+use rpc::{net::listen, process::Process, timer};
+use runtime::LogLimiter;
+use storage::Storage;
+use store_control::{HealthMonitor, Sample};
+use types::{HealthReport, Histogram, sync::Mutex};
+
+use self::log::HealthLog;
+use super::disk::Disk;
+use crate::{
+    scheduler_client::{SchedulerClient, heartbeats::Heartbeats},
+    transport::{Counter, Counters},
+};
+
+/// The interval between samples, and between probes.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after a failed probe of the scheduler. Requests fail until a probe succeeds.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The health of a store. Clones share the state.
+#[derive(Clone, Debug)]
+pub(super) struct Health(Arc<Mutex<HealthMonitor>>);
+
+impl Health {
+    pub(super) fn new(now: Duration, raft_tick: Duration) -> Health {
+        Health(Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick))))
+    }
+
+    pub(super) fn report(&self) -> HealthReport {
+        self.0.lock().report().clone()
+    }
+
+    pub(super) fn set_evicted(&self, is_evicted: bool) {
+        self.0.lock().set_evicted(is_evicted);
+    }
+}
+
+/// The task that keeps a store's [`Health`] up to date.
+pub(super) struct HealthWatcher {
+    pub(super) health: Health,
+    pub(super) storage: Storage,
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) disk: Option<Arc<Disk>>,
+    pub(super) scheduler: SchedulerClient,
+    pub(super) heartbeats: Heartbeats,
+    pub(super) transport: Arc<Counters>,
+    pub(super) process: Process,
+}
+
+impl HealthWatcher {
+    /// Runs until the process drains.
+    pub(super) async fn run(self) {
+        let watch = async {
+            tokio::select! {
+                () = self.keep_sampling() => {}
+                () = self.keep_probing_scheduler() => {}
+                () = listen::until_draining(self.process.phase()) => {}
+            }
+            // Shutdown waits for the workers, which may be waiting for disk space.
+            self.engine.stop_waiting();
+        };
+        tokio::join!(watch, self.maintain_disk());
+    }
+
+    async fn keep_sampling(&self) {
+        let mut ticks = timer::ticks(INTERVAL);
+        let mut log = HealthLog::new(self.storage.ident().store_id);
+        let mut fsyncs = Histogram::default();
+
+        loop {
+            ticks.tick().await;
+            let now = self.process.clock.monotonic();
+            let sample = self.sample(now, &mut fsyncs);
+            let changes = self.health.0.lock().observe(now, sample);
+            if changes.is_empty() {
+                continue;
+            }
+
+            self.storage.raft().avoid_leaders(self.health.0.lock().avoids_leaders());
+            self.heartbeats.report_store();
+            let report = self.health.report();
+            for change in changes {
+                log.record(now, change, &report);
+            }
+        }
+    }
+
+    /// `fsyncs` holds the Raft log's fsync latencies as of the previous sample.
+    fn sample(&self, now: Duration, fsyncs: &mut Histogram<24>) -> Sample {
+        let mut sample = Sample {
+            is_engine_stalled: self.engine.would_block(1),
+            is_forwarded: self.scheduler.is_forwarded(),
+            raftstore: self.storage.raft().health(),
+            ..Sample::default()
+        };
+        let Some(disk) = &self.disk else { return sample };
+
+        let previous = std::mem::replace(fsyncs, self.storage.statistics().sync_micros);
+        let count = fsyncs.buckets.iter().sum::<u64>() - previous.buckets.iter().sum::<u64>();
+        let mean = (fsyncs.sum - previous.sum).checked_div(count).map(Duration::from_micros);
+
+        sample.disk_space = disk.level();
+        sample.fsync_latency = mean.or(disk.take_probe_latency());
+        sample.fsync_age = self.storage.raft().log_sync_age().max(disk.probe_age(now));
+        sample
+    }
+
+    async fn keep_probing_scheduler(&self) {
+        loop {
+            if self.scheduler.probe_leader().await {
+                self.health.0.lock().on_scheduler_response(self.process.clock.monotonic());
+                tokio::time::sleep(INTERVAL).await;
+            } else {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Adjusts the reserve, and probes the disk while the Raft log is idle. Finishes its I/O before
+    /// it returns, because the directory is unlocked afterwards.
+    async fn maintain_disk(&self) {
+        let Some(disk) = &self.disk else { return };
+        let mut ticks = timer::ticks(INTERVAL);
+        let mut warnings = LogLimiter::new(1, Duration::from_secs(60));
+        let mut last_syncs = 0;
+
+        loop {
+            // A store without peers cannot transfer its leaders, so it leaves an idle disk alone.
+            let syncs = self.storage.statistics().syncs;
+            let must_probe = syncs == last_syncs && self.transport.get(Counter::Received) > 0;
+            last_syncs = syncs;
+
+            let disk = Arc::clone(disk);
+            let engine = Arc::clone(&self.engine);
+            let clock = self.process.clock.clone();
+            let job = tokio::task::spawn_blocking(move || {
+                disk.adjust_reserve(&*engine)?;
+                if must_probe { disk.probe(&*clock) } else { Ok(()) }
+            });
+            if let Err(error) = job.await.unwrap_or_else(|error| Err(error.into()))
+                && let Some(suppressed) = warnings.admit(self.process.clock.monotonic())
+            {
+                tracing::warn!(%error, suppressed, "failed to write the reserve file");
+            }
+
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = listen::until_draining(self.process.phase()) => return,
+            }
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The `tinykv.internal.Verify` service, which hashes replicas for `tinykv verify`.
+//!
+//! Each check runs in its own task and never waits for the caller. A stuck caller therefore cannot
+//! keep an engine snapshot open.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use proto::{
+    internal::{
+        HashReplicaRequest, HashReplicaResponse, ProposeCheckRequest, ProposeCheckResponse,
+        verify_server::Verify,
+    },
+    kvrpcpb,
+};
+use rpc::{convert, net::listen, process::Process};
+use runtime::RateLimiter;
+use storage::{Error, PendingCheck, RangeSet, Storage};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tonic::{Request, Response, Status, codegen::BoxStream};
+use types::{ClusterLevel, FeatureLevel, KeyRange};
+
+use crate::{kv::errors::ErrorResponse, workers::throttle::allow_blocking};
+
+/// The amount of data that is hashed without yielding.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// The unused time that a check may catch up on. It covers the duration of a step.
+const BURST: Duration = Duration::from_millis(100);
+
+/// The longest time between two responses, by which the caller knows that the store is alive.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The time limit of a check. The lowest rate of `tinykv verify` hashes 900 MiB in this time.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// A store's consistency check service.
+#[derive(Clone, Debug)]
+pub(crate) struct VerifyService {
+    pub(crate) storage: Storage,
+    pub(crate) level: ClusterLevel,
+    pub(crate) process: Process,
+}
+
+type Progress = watch::Sender<HashReplicaResponse>;
+
+impl Verify for VerifyService {
+    async fn hash_replica(
+        &self,
+        request: Request<HashReplicaRequest>,
+    ) -> Result<Response<BoxStream<HashReplicaResponse>>, Status> {
+        let request = request.into_inner();
+        let context = convert::context(request.context.as_ref());
+        let check = match self.storage.register_check(&context, request.check_id) {
+            Ok(check) => check,
+            Err(error) => return Ok(Response::new(stream::iter([Ok(failure(&error))]).boxed())),
+        };
+
+        let (progress, mut latest) = watch::channel(HashReplicaResponse::default());
+        latest.mark_changed();
+        tokio::spawn(run(check, request, progress, self.process.clone()));
+
+        let responses = stream::unfold(latest, |mut latest| async move {
+            if let Ok(Err(_closed)) = timeout(PROGRESS_INTERVAL, latest.changed()).await {
+                return None;
+            }
+            let response = latest.borrow_and_update().clone();
+            Some((Ok(response), latest))
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+
+    async fn propose_check(
+        &self,
+        request: Request<ProposeCheckRequest>,
+    ) -> Result<Response<ProposeCheckResponse>, Status> {
+        let required = FeatureLevel::CONSISTENCY_CHECK;
+        if self.level.get() < required {
+            let message = format!("consistency checks need feature level {required}");
+            return Err(Status::failed_precondition(message));
+        }
+
+        let request = request.into_inner();
+        let context = convert::context(request.context.as_ref());
+        Ok(Response::new(match self.storage.propose_check(&context, request.check_id).await {
+            Ok(()) => ProposeCheckResponse::default(),
+            Err(error) => ProposeCheckResponse::failed(&error),
+        }))
+    }
+}
+
+/// Runs a check until it finishes, times out or is no longer needed.
+async fn run(
+    check: PendingCheck,
+    request: HashReplicaRequest,
+    progress: Progress,
+    process: Process,
+) {
+    let result = tokio::select! {
+        result = hash(&check, request, &progress, &process) => result,
+        () = sleep(CHECK_TIMEOUT) => return,
+        () = progress.closed() => return,
+        () = listen::until_draining(process.phase()) => return,
+    };
+    progress.send_replace(result.unwrap_or_else(|error| failure(&error)));
+}
+
+/// Waits for the check's entry, hashes the replica, and returns the final response.
+async fn hash(
+    check: &PendingCheck,
+    request: HashReplicaRequest,
+    progress: &Progress,
+    process: &Process,
+) -> storage::Result<HashReplicaResponse> {
+    let mut excluded = RangeSet::default();
+    for range in request.excluded {
+        excluded.add(KeyRange { start: range.start_key, end: range.end_key });
+    }
+
+    let mut hasher = check.applied(excluded).await;
+    let mut response =
+        HashReplicaResponse { index: hasher.index, ..HashReplicaResponse::default() };
+    let mut rate = RateLimiter::new(request.bytes_per_second).with_burst(BURST);
+    // Start without a burst, so that the limit also holds across many small regions.
+    rate.consume(process.clock.monotonic() + BURST, 0);
+
+    while response.hash.is_none() {
+        progress.send_replace(response.clone());
+        response.hash = allow_blocking(|| hasher.step(STEP_BYTES))?;
+        sleep(rate.consume(process.clock.monotonic(), hasher.bytes - response.bytes)).await;
+        response.keys = hasher.keys;
+        response.bytes = hasher.bytes;
+    }
+
+    for range in check.destroyed_ranges() {
+        response.destroyed.push(kvrpcpb::KeyRange { start_key: range.start, end_key: range.end });
+    }
+    Ok(response)
+}
+
+fn failure(error: &Error) -> HashReplicaResponse {
+    if error.is_corruption() {
+        HashReplicaResponse { corruption: error.to_string(), ..HashReplicaResponse::default() }
+    } else {
+        HashReplicaResponse::failed(error)
+    }
+}
