@@ -32,6 +32,7 @@ mod status;
 mod stores;
 mod term;
 mod txn_data;
+mod verify;
 
 use std::{process::ExitCode, time::Duration};
 
@@ -160,6 +161,8 @@ enum Command {
     Gc(gc::GcArgs),
     /// List or remove GC barriers (service safe points).
     Barriers(barriers::BarriersArgs),
+    /// Check that all replicas of each region hold the same data.
+    Verify(verify::VerifyArgs),
     /// Diagnose problems with this machine and the cluster, and suggest fixes.
     Doctor(doctor::DoctorArgs),
     /// Show the cluster's feature level, or raise it to finalize an upgrade.
@@ -215,6 +218,7 @@ pub fn main() -> ExitCode {
         Command::Operators(args) => operators::run(global, args),
         Command::Gc(args) => gc::run(global, args),
         Command::Barriers(args) => barriers::run(global, args),
+        Command::Verify(args) => verify::run(global, &args),
         Command::Doctor(args) => doctor::run(global, args),
         Command::Level(args) => level::run(global, args),
         Command::Scheduler(args) => scheduler::run(global, args),

@@ -1,6 +1,7 @@
 //! Tests of the scheduler's port, as used by PD, TinyScheduler and etcd clients, and over HTTP.
 
 mod diagnostics;
+mod eviction;
 mod placement_rules;
 mod tidb;
 mod unsupported;

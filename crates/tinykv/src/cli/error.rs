@@ -40,7 +40,7 @@ pub enum Exit {
     /// The operation is not allowed in the cluster's current state, or this version does not
     /// support it.
     Refused = 7,
-    /// `tinykv status` or `tinykv doctor` found a problem.
+    /// `tinykv status`, `tinykv doctor` or `tinykv verify` found a problem.
     Unhealthy = 8,
     /// An internal error occurred, which indicates a bug in tinykv.
     Bug = 70,

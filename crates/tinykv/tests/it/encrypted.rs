@@ -70,6 +70,9 @@ fn issued_certificates_enforce_tls_and_roles() {
     assert_eq!(run("app", &["restore", "backups", "--prefix", "hello", "--to", "old"]).0, 0);
     assert_eq!(run("reader", &["get", "old"]).1, "world\n");
 
+    assert_eq!(run("app", &["verify"]).0, 7);
+    assert!(run("ops", &["verify"]).1.contains("all replicas match"));
+
     // A GC barrier appears in the status output, and only the admin role can remove the barrier.
     let name = "change feed/1?";
     block_on(async {

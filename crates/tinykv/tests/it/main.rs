@@ -28,5 +28,7 @@ mod reference;
 #[expect(deprecated, reason = "released programs use the former names")]
 mod released;
 mod schedulers;
+mod store_health;
 mod tidb;
 mod transactions;
+mod verify;
