@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clap::{Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::{Table, presets};
 use sim::{
     report::Totals,
-    runner::{self, EngineKind, Mutant, Seeds, Settings, Simulation},
+    runner::{self, EngineKind, Mode, Mutant, Seeds, Settings, Sickness, Simulation},
     swarm::SECOND,
     world::TraceText,
 };
@@ -25,21 +25,11 @@ pub(crate) enum Command {
         /// Stop starting new seeds after this many minutes.
         #[arg(long)]
         minutes: Option<f64>,
-        /// Virtual seconds of fault injection per seed. The default depends on the simulation.
-        #[arg(long)]
-        chaos: Option<u64>,
         /// Number of worker threads. Defaults to the number of CPU cores.
         #[arg(long)]
         threads: Option<usize>,
-        /// Number of machines. By default, each seed determines the number.
-        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
-        machines: Option<u8>,
-        /// Storage engine of the `store` simulation. By default, a quarter of the seeds use `lsm`.
-        #[arg(long)]
-        engine: Option<EngineKind>,
-        /// Name of a mutant (a deliberate bug) to enable.
-        #[arg(long)]
-        mutant: Option<String>,
+        #[command(flatten)]
+        overrides: Overrides,
         /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
@@ -54,18 +44,8 @@ pub(crate) enum Command {
         /// Print every event.
         #[arg(long)]
         trace: bool,
-        /// Virtual seconds of fault injection. The default depends on the simulation.
-        #[arg(long)]
-        chaos: Option<u64>,
-        /// Number of machines. By default, the seed determines the number.
-        #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
-        machines: Option<u8>,
-        /// Storage engine of the `store` simulation. By default, a quarter of the seeds use `lsm`.
-        #[arg(long)]
-        engine: Option<EngineKind>,
-        /// Name of a mutant (a deliberate bug) to enable.
-        #[arg(long)]
-        mutant: Option<String>,
+        #[command(flatten)]
+        overrides: Overrides,
     },
     /// Enables each mutant (a deliberate bug) in turn and checks that some seed catches it.
     Mutants {
@@ -94,6 +74,30 @@ pub(crate) enum Command {
     },
 }
 
+/// Flags that override the settings of each seed.
+#[derive(Args)]
+pub(crate) struct Overrides {
+    /// Virtual seconds of fault injection per seed. The default depends on the simulation.
+    #[arg(long)]
+    chaos: Option<u64>,
+    /// Number of machines. By default, each seed determines the number.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
+    machines: Option<u8>,
+    /// Storage engine of the `store` simulation. By default, a quarter of the seeds use `lsm`.
+    #[arg(long)]
+    engine: Option<EngineKind>,
+    /// Mode of the `store` simulation. By default, a fifth of the seeds use `liveness`, which has
+    /// at least three machines.
+    #[arg(long)]
+    mode: Option<Mode>,
+    /// Lasting fault of the `store` simulation. Implies `--mode liveness`.
+    #[arg(long)]
+    sickness: Option<Sickness>,
+    /// Name of a mutant (a deliberate bug) to enable.
+    #[arg(long)]
+    mutant: Option<String>,
+}
+
 /// The output format for results.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
@@ -105,26 +109,16 @@ impl Command {
     /// Runs the command against simulation `S`. Returns true on success.
     pub(crate) fn execute<S: Simulation>(self) -> bool {
         match self {
-            Command::Run {
-                seeds,
-                from,
-                minutes,
-                chaos,
-                threads,
-                machines,
-                engine,
-                mutant,
-                output,
-            } => {
+            Command::Run { seeds, from, minutes, threads, overrides, output } => {
                 let time = minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
                 let seeds = Seeds { from, count: seeds, time_limit: time, failures_max: 10 };
-                let settings = settings::<S>(chaos, machines, engine, mutant.as_deref());
+                let settings = settings::<S>(overrides);
                 let threads = threads.unwrap_or_else(runner::cores);
                 print_run(&runner::run::<S>(seeds, settings, threads), output)
             }
-            Command::Replay { seed, until, trace, chaos, machines, engine, mutant } => {
+            Command::Replay { seed, until, trace, overrides } => {
                 let text = if trace { TraceText::Print } else { TraceText::Off };
-                let settings = settings::<S>(chaos, machines, engine, mutant.as_deref());
+                let settings = settings::<S>(overrides);
                 replay::<S>(seed, Settings { text, until, ..settings })
             }
             Command::Mutants { from, seeds, only, first, count, threads, output } => {
@@ -136,12 +130,8 @@ impl Command {
     }
 }
 
-fn settings<S: Simulation>(
-    chaos: Option<u64>,
-    machines: Option<u8>,
-    engine: Option<EngineKind>,
-    mutant: Option<&str>,
-) -> Settings {
+fn settings<S: Simulation>(overrides: Overrides) -> Settings {
+    let Overrides { chaos, machines, engine, mode, sickness, mutant } = overrides;
     let mutant = mutant.map(|name| {
         let known = S::MUTANTS.iter().copied().flatten().find(|mutant| mutant.0 == name);
         known.unwrap_or_else(|| panic!("unknown mutant {name}; run `mutants` to list them")).0
@@ -149,7 +139,14 @@ fn settings<S: Simulation>(
     let machines = machines.map(usize::from);
     let defaults = mutant.map_or(S::DEFAULT_SETTINGS, S::mutant_settings);
     let chaos = chaos.map_or(defaults.chaos, |seconds| seconds * SECOND);
-    Settings { chaos, machines, engine: engine.or(defaults.engine), ..defaults }
+    Settings {
+        chaos,
+        machines,
+        engine: engine.or(defaults.engine),
+        mode: mode.or(defaults.mode),
+        sickness: sickness.or(defaults.sickness),
+        ..defaults
+    }
 }
 
 fn print_run(totals: &Totals, output: Output) -> bool {

@@ -67,6 +67,10 @@ pub enum FaultKind {
     SyncError,
     /// A disk runs out of space.
     FullDisk,
+    /// A store's disk has little or no free space.
+    LowSpace,
+    /// A part of a store's data becomes unreadable.
+    Corrupt,
     /// A machine loses its disk and restarts with a new identity.
     Wipe,
     /// One follower stops receiving the leader's messages. When that follower campaigns, the leader
@@ -99,6 +103,8 @@ impl FaultKind {
             FaultKind::StallApplier => "applier_stalls",
             FaultKind::SyncError => "sync_errors",
             FaultKind::FullDisk => "full_disks",
+            FaultKind::LowSpace => "disks_low_on_space",
+            FaultKind::Corrupt => "corruption_attempts",
             FaultKind::Wipe => "disks_lost",
             FaultKind::ForceElection => "forced_elections",
         }
@@ -177,6 +183,10 @@ pub enum FollowUp {
     RollBackDisk(MachineId),
     /// Clone the machine's disk.
     CloneDisk(MachineId),
+    /// Leave the store little or no free space for the given duration.
+    LowSpace(MachineId, Time),
+    /// Corrupt some of the store's data, if other stores have intact copies.
+    Corrupt(MachineId),
 }
 
 /// Timeouts of the system under test, in microseconds. The nemesis scales its faults to them.
@@ -443,6 +453,8 @@ impl Nemesis {
                 }
             }
             FaultKind::CloneDisk => follow_up = FollowUp::CloneDisk(machine),
+            FaultKind::LowSpace => follow_up = FollowUp::LowSpace(machine, 3 * duration),
+            FaultKind::Corrupt => follow_up = FollowUp::Corrupt(machine),
             FaultKind::Partition => {
                 self.partition(world, machine);
                 world.schedule(duration, NemesisAction::Heal.into());
@@ -513,7 +525,9 @@ impl Nemesis {
             | FaultKind::Freeze
             | FaultKind::SyncError => is_running,
             FaultKind::Wipe => is_running && view.wipeable.contains(&machine),
-            FaultKind::CloneDisk => is_running && !view.schedulers.contains(&machine),
+            FaultKind::CloneDisk | FaultKind::LowSpace | FaultKind::Corrupt => {
+                is_running && !view.schedulers.contains(&machine)
+            }
             FaultKind::LongOutage => is_running && view.schedulers != (machine..machine + 1),
             FaultKind::RollBackDisk => view.schedulers.len() <= 1,
             _ => true,

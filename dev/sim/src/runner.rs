@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use clap::ValueEnum;
 use runtime::{Clock, real::RealClock};
 use types::sync::Mutex;
 
@@ -45,15 +46,53 @@ pub struct Settings {
     pub machines: Option<usize>,
     /// Overrides the storage engine that the seed picks.
     pub engine: Option<EngineKind>,
+    /// Overrides the mode that the seed picks.
+    pub mode: Option<Mode>,
+    /// Overrides the lasting fault that the seed picks. Implies [`Mode::Liveness`].
+    pub sickness: Option<Sickness>,
 }
 
 /// The storage engine of the simulated stores.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum EngineKind {
     /// The memory engine, which models what a crash can lose.
     Memory,
     /// The default on-disk engine, on the simulated file system.
     Lsm,
+}
+
+/// The emphasis of a cluster run. The safety checkers run in both modes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Mode {
+    /// A long chaos phase with a heavy workload.
+    Safety,
+    /// A short chaos phase, after which a minority of the stores stays sick.
+    Liveness,
+}
+
+/// A lasting fault of a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Sickness {
+    /// The machine has no power.
+    Down,
+    /// The disk has almost no free space.
+    Full,
+    /// Every fsync takes hundreds of milliseconds.
+    SlowDisk,
+    /// No fsync completes.
+    HungDisk,
+    /// The engine and the applier are slower than the writers. The Raft log is fast.
+    SlowEngine,
+    /// The store's data becomes corrupt again and again.
+    Corrupt,
+    /// Data becomes corrupt on several stores, in different regions.
+    CorruptSeveral,
+    /// The link to one other store is cut, in one or both directions.
+    CutLink,
+    /// The links to all other stores are cut in one direction.
+    CutOneWay,
+    /// The links to all scheduler members are cut.
+    CutScheduler,
 }
 
 impl Settings {
@@ -66,6 +105,8 @@ impl Settings {
             mutant: None,
             machines: None,
             engine: None,
+            mode: None,
+            sickness: None,
         }
     }
 }
@@ -231,15 +272,19 @@ fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     if let Some(machines) = settings.machines {
         command += &format!(" --machines {machines}");
     }
-    match settings.engine {
-        Some(EngineKind::Memory) => command += " --engine memory",
-        Some(EngineKind::Lsm) => command += " --engine lsm",
-        None => {}
-    }
+    command += &flag("engine", settings.engine);
+    command += &flag("mode", settings.mode);
+    command += &flag("sickness", settings.sickness);
     if let Some(mutant) = settings.mutant {
         command += &format!(" --mutant {mutant}");
     }
     command
+}
+
+/// Formats a command-line flag with a leading space. Returns an empty string without a value.
+fn flag(name: &str, value: Option<impl ValueEnum>) -> String {
+    let value = value.and_then(|value| value.to_possible_value());
+    value.map_or_else(String::new, |value| format!(" --{name} {}", value.get_name()))
 }
 
 /// The result of running one seed.

@@ -10,13 +10,16 @@
 //! - `clients` reads and writes keys using possibly stale routes, and `txn` runs transactional
 //!   workloads.
 //! - `placement` simulates an admin that splits and merges regions and moves peers at random.
+//! - `sickness` and `corruption` inject lasting faults, and `liveness` checks that the cluster copes.
 //! - `invariants` and `merges` check the stores, and `check::history` checks the client histories.
 
 mod clients;
 mod command;
+mod corruption;
 mod final_state;
 mod harness;
 mod invariants;
+mod liveness;
 mod lsm;
 mod machine;
 mod members;
@@ -30,12 +33,13 @@ mod registration;
 mod required;
 mod run;
 mod schedulers;
+mod sickness;
 mod txn;
 mod world;
 
-pub use run::Stores;
+pub use run::{LIVENESS_MUTANTS, Stores};
 
-use crate::nemesis::NemesisAction;
+use crate::{nemesis::NemesisAction, world::MachineId};
 use raftstore::store::Token;
 use types::RegionId;
 
@@ -67,6 +71,8 @@ pub(crate) enum Action {
     ReplaceScheduler,
     /// The nemesis injects or heals a fault.
     Fault(NemesisAction),
+    /// A store that was low on space gets its space back.
+    FreeSpace(MachineId),
     /// Checks whether the current phase has reached its goal.
     CheckPhase,
 }

@@ -403,7 +403,9 @@ impl RaftGroup {
             FollowUp::Nothing
             | FollowUp::ApplierStalls(..)
             | FollowUp::RollBackDisk(_)
-            | FollowUp::CloneDisk(_) => {}
+            | FollowUp::CloneDisk(_)
+            | FollowUp::LowSpace(..)
+            | FollowUp::Corrupt(_) => {}
             FollowUp::DiskLost(machine) => self.new_disk(machine),
         }
     }

@@ -83,6 +83,7 @@ pub(super) struct Clients {
     pending: BTreeMap<Token, Pending>,
     last_value: u64,
     logical_clock: u64,
+    acknowledged_writes: u64,
     /// Keys that the liveness check has yet to complete, each with its `(written, read)` flags.
     required_keys: BTreeMap<usize, (bool, bool)>,
     is_stopped: bool,
@@ -90,7 +91,7 @@ pub(super) struct Clients {
 
 /// Returns the key with the given index. The key is encoded like a transactional key, so that it is
 /// a valid split key.
-fn name(key: usize) -> Bytes {
+pub(super) fn name(key: usize) -> Bytes {
     types::key::encode(format!("k{key:04}").as_bytes())
 }
 
@@ -106,6 +107,7 @@ impl Clients {
             pending: BTreeMap::new(),
             last_value: 0,
             logical_clock: 0,
+            acknowledged_writes: 0,
             required_keys: BTreeMap::new(),
             is_stopped: false,
         }
@@ -113,6 +115,10 @@ impl Clients {
 
     pub(super) fn names(&self) -> &[Bytes] {
         &self.names
+    }
+
+    pub(super) fn acknowledged_writes(&self) -> u64 {
+        self.acknowledged_writes
     }
 
     /// Returns a unique, increasing logical time for the history.
@@ -149,7 +155,11 @@ impl Clients {
     }
 
     fn schedule_next(&mut self, world: &mut World, client_index: usize) {
-        let mean = if self.required_keys.is_empty() { self.options.think_time } else { 2_000 };
+        let mean = if self.required_keys.is_empty() {
+            self.options.think_time
+        } else {
+            self.options.retry_time
+        };
         let delay = exponential(&mut self.rng, mean) + 1;
         world.schedule(delay, Action::Client(client_index));
     }
@@ -248,7 +258,8 @@ impl Clients {
         let value = self.last_value;
         let last = Some(self.likely_values[key]).filter(|value| *value > 0);
         let (action, command) = match self.rng.range(0..10) {
-            0 | 1 => (HistoryAction::Delete, Command::Delete),
+            // A required key needs new data, because a nearly full store still accepts deletes.
+            0 | 1 if self.required_keys.is_empty() => (HistoryAction::Delete, Command::Delete),
             2..5 => {
                 let expected = if self.rng.chance(0.8) { last } else { None };
                 let new = value;
@@ -261,14 +272,11 @@ impl Clients {
         let operation = self.histories[key].begin(action, begin);
 
         let name = self.names[key].clone();
-        let command = command.encode(&name);
-        let kind = RequestKind::Write {
-            first: name.clone(),
-            last: name,
-            command,
-            term: None,
-            is_urgent: false,
-        };
+        let is_urgent = command == Command::Delete;
+        let padding = if is_urgent { 0 } else { self.options.command_padding };
+        let command = command.encode(&name, padding);
+        let kind =
+            RequestKind::Write { first: name.clone(), last: name, command, term: None, is_urgent };
         let region = route.region.clone();
         let pending = Pending { client_index, region, op: PendingOp::Write { key, operation } };
         self.send(world, route, kind, None, pending);
@@ -395,6 +403,7 @@ impl Clients {
                 let before = Some(*before).filter(|value| *value > 0);
                 self.histories[*key].completed(*operation, end, Observation::Equals(before));
                 count("writes_acknowledged");
+                self.acknowledged_writes += 1;
                 self.record_progress(*key, |done| done.0 = true);
                 if let Some(value) = before {
                     self.likely_values[*key] = value;

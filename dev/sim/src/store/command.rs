@@ -27,7 +27,8 @@ pub(super) enum Command {
 }
 
 impl Command {
-    pub(super) fn encode(self, key: &Bytes) -> Bytes {
+    /// Encodes the command, followed by `padding` bytes that the state machine ignores.
+    pub(super) fn encode(self, key: &Bytes, padding: usize) -> Bytes {
         let mut writer = Writer::new();
         match self {
             Command::Put(value) => writer.u8(PUT).bytes(key).u64(value),
@@ -36,7 +37,9 @@ impl Command {
                 writer.u8(SWAP).bytes(key).u64(expected.unwrap_or(0)).u64(new)
             }
         };
-        writer.finish().into()
+        let mut bytes = writer.finish();
+        bytes.resize(bytes.len() + padding, 0);
+        bytes.into()
     }
 }
 

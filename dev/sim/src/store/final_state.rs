@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use types::{Bytes, KeyRange, Region, RegionId, StoreId};
 
-use super::world::World;
+use super::{corruption::readable_ranges, world::World};
 use crate::world::MachineId;
 
 impl World {
@@ -23,6 +23,12 @@ impl World {
 
     /// Returns the reason why the cluster has not converged, or `None` if it has.
     pub(super) fn find_divergence(&self) -> Option<String> {
+        if let Some((_, store, _)) = self.stores().find(|it| self.has_corrupt_replica(it.0)) {
+            return Some(format!("store {store} has a corrupt replica"));
+        }
+        if let Some((_, store, _)) = self.stores().find(|it| it.2.has_range_jobs()) {
+            return Some(format!("store {store} is still replacing data"));
+        }
         let regions = self.regions();
 
         // The regions must cover the key space exactly once.
@@ -83,9 +89,10 @@ impl World {
             // Every key on the store must belong to one of its regions.
             let ranges: Vec<&KeyRange> =
                 process.store.regions().map(|region| &region.range).collect();
-            let pairs = self.content(machine, &KeyRange::all());
+            let readable = readable_ranges(&self.disk(machine).engine().corrupt_ranges());
+            let mut pairs = readable.iter().flat_map(|range| self.content(machine, range));
             if let Some((key, _)) =
-                pairs.iter().find(|(key, _)| ranges.iter().all(|range| !range.contains(key)))
+                pairs.find(|(key, _)| ranges.iter().all(|range| !range.contains(key)))
             {
                 return Some(format!("store {store} has key {key:?} outside all of its regions"));
             }

@@ -262,6 +262,8 @@ impl Checker {
                     Effect::CompactLog { .. } => count("compactions"),
                     Effect::Installed { .. } => count("snapshots_installed"),
                     Effect::Destroyed => count("peers_destroyed"),
+                    Effect::Halted => count("replicas_halted"),
+                    Effect::Discarded { .. } => count("snapshots_discarded"),
                     Effect::Recovered { region } => {
                         self.on_force_leader(region.id, applied.state.index)
                     }
@@ -306,8 +308,8 @@ impl Checker {
             return;
         }
 
-        let content = content_hash(snapshot, &found.region.range)
-            ^ mix(found.region.epoch.version ^ found.region.epoch.conf_ver << 32);
+        let Some(hash) = content_hash(snapshot, &found.region.range) else { return };
+        let content = hash ^ mix(found.region.epoch.version ^ found.region.epoch.conf_ver << 32);
         let index = applied.state.index;
         let first = *self.contents.entry((region_id, index)).or_insert(content);
         count("contents_compared");
@@ -470,24 +472,28 @@ fn with_region_context(region: RegionId, violation: Violation) -> Violation {
     Violation { details, ..violation }
 }
 
-/// Returns a hash of all key-value pairs in `range`.
-pub(super) fn content_hash(snapshot: &dyn Snapshot, range: &KeyRange) -> u64 {
+/// Returns a hash of all key-value pairs in `range`, or `None` if some are corrupt.
+pub(super) fn content_hash(snapshot: &dyn Snapshot, range: &KeyRange) -> Option<u64> {
     let mut hash = 0;
     walk(snapshot, range, |_, pair| {
         hash = mix(hash ^ fingerprint(pair.key()));
         hash = mix(hash ^ fingerprint(pair.value()));
-    });
-    hash
+    })?;
+    Some(hash)
 }
 
-/// Returns all key-value pairs in `range`.
-pub(super) fn pairs(snapshot: &dyn Snapshot, range: &KeyRange) -> Pairs {
+/// Returns all key-value pairs in `range`, or `None` if some are corrupt.
+pub(super) fn pairs(snapshot: &dyn Snapshot, range: &KeyRange) -> Option<Pairs> {
     let mut pairs = Vec::new();
-    walk(snapshot, range, |cf, pair| pairs.push((cf, pair.key_bytes(), pair.value_bytes())));
-    pairs
+    walk(snapshot, range, |cf, pair| pairs.push((cf, pair.key_bytes(), pair.value_bytes())))?;
+    Some(pairs)
 }
 
-fn walk(snapshot: &dyn Snapshot, range: &KeyRange, mut visit: impl FnMut(Cf, &dyn Iter)) {
+fn walk(
+    snapshot: &dyn Snapshot,
+    range: &KeyRange,
+    mut visit: impl FnMut(Cf, &dyn Iter),
+) -> Option<()> {
     let mut walk = || -> Result<(), engine::Error> {
         for cf in Cf::ALL {
             let mut iter = snapshot.iter(ColumnFamily::from(cf), range)?;
@@ -499,5 +505,5 @@ fn walk(snapshot: &dyn Snapshot, range: &KeyRange, mut visit: impl FnMut(Cf, &dy
         }
         Ok(())
     };
-    walk().expect("engine read should succeed");
+    walk().inspect_err(|error| assert!(error.is_corrupt_data(), "read failed: {error}")).ok()
 }

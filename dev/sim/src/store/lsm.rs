@@ -15,7 +15,7 @@ mod recorder;
 use std::{
     cell::RefCell,
     fmt, io,
-    path::Path,
+    path::{Path, PathBuf},
     rc::Rc,
     sync::{
         Arc,
@@ -24,11 +24,12 @@ use std::{
     time::Duration,
 };
 
-use engine::{Engine, ManualEngine, MemoryEngine, Work};
+use engine::{ColumnFamily, Engine, ManualEngine, MemoryEngine, Work};
 use runtime::{
     Clock, Fs, Rng,
     sim::{SimClock, SimFs},
 };
+use types::Cf;
 
 pub(super) use self::options::LsmOptions;
 use self::{
@@ -39,7 +40,7 @@ use self::{
 use crate::{
     checker::{Verdict, Violation},
     counts::count,
-    rng::pick,
+    rng::{index, pick},
     world::{Files, network::exponential},
 };
 
@@ -60,6 +61,12 @@ const RECOVERY_OPERATIONS: u64 = 8;
 /// An engine without writes must run out of work within this many rounds of steps. It has at most a
 /// few thousand SSTs.
 const SETTLE_ROUNDS_MAX: usize = 20_000;
+
+/// The bytes that a background step scrubs after a bit flip.
+const SCRUB_BYTES: u64 = 32 << 10;
+
+/// The scrub's current pass may have left a flipped bit behind, so only the next one must find it.
+const SCRUB_PASSES: usize = 2;
 
 /// The first violation by any engine of a run. Engines recover where no checker is within reach.
 #[derive(Clone, Debug, Default)]
@@ -110,18 +117,22 @@ pub(super) struct Lsm {
     /// event ends and the violation is reported.
     manual: Option<ManualEngine>,
     recorder: Arc<Recorder>,
+    /// The number of bits that were ever flipped in the engine's files.
+    flipped_bits: usize,
+    /// The number of scrub passes that must end before all corruption is known.
+    scrub_passes: usize,
 }
 
 impl Lsm {
     /// Creates an engine on an empty disk.
     pub(super) fn create(files: &mut Files, options: LsmOptions, violations: Violations) -> Lsm {
-        Lsm::open(files, options, violations, Model::default())
+        Lsm::open(files, options, violations, Model::default(), 0)
     }
 
     /// Opens the engine in `files`, which is a crash-consistent copy of this engine's disk.
     pub(super) fn open_copy(&self, files: &mut Files) -> Lsm {
         let model = self.recorder.with_model(Model::clone);
-        Lsm::open(files, self.options.clone(), self.violations.clone(), model)
+        Lsm::open(files, self.options.clone(), self.violations.clone(), model, self.flipped_bits)
     }
 
     /// Ends the engine's process, and recovers the engine from its files.
@@ -138,10 +149,11 @@ impl Lsm {
         options: LsmOptions,
         violations: Violations,
         mut model: Model,
+        flipped_bits: usize,
     ) -> Lsm {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let stops_after_deletion = Arc::new(AtomicBool::new(false));
-        let recovered = recover(files, &mut model, |fs| {
+        let recovered = recover(files, &mut model, flipped_bits, |fs| {
             let fs = EngineFs { fs, stops_after_deletion: stops_after_deletion.clone() };
             ManualEngine::open(Arc::new(fs), clock.clone(), Path::new(DIR), &options.engine)
         });
@@ -152,7 +164,17 @@ impl Lsm {
             None => Arc::new(MemoryEngine::new()),
         };
         let recorder = Arc::new(Recorder::new(engine, model));
-        Lsm { options, violations, clock, stops_after_deletion, manual, recorder }
+        let scrub_passes = if flipped_bits > 0 { SCRUB_PASSES } else { 0 };
+        Lsm {
+            options,
+            violations,
+            clock,
+            stops_after_deletion,
+            manual,
+            recorder,
+            flipped_bits,
+            scrub_passes,
+        }
     }
 
     pub(super) fn engine(&self) -> Arc<dyn Engine> {
@@ -175,6 +197,44 @@ impl Lsm {
             ));
         }
         self.recorder.check_poison()
+    }
+
+    /// Flips a random bit in an SST with user data. Returns the SST, if there is one.
+    pub(super) fn flip_bit(&mut self, files: &mut Files) -> Option<PathBuf> {
+        let fs = files.fs().clone();
+        let tables = self.recorder.statistics().tables?;
+        let mut ssts = Vec::new();
+        for cf in Cf::ALL.map(ColumnFamily::from) {
+            // The scrub cannot find a flip in an unfinished SST, so all files must be in use.
+            let paths = fs.list(&Path::new(DIR).join("tables").join(cf.name())).ok()?;
+            if paths.len() as u64 == tables[cf as usize].ssts {
+                ssts.extend(paths);
+            }
+        }
+        if ssts.is_empty() {
+            return None;
+        }
+
+        let path = ssts.swap_remove(index(files.rng(), ssts.len()));
+        let bytes = fs.read(&path).ok()?.filter(|bytes| !bytes.is_empty())?;
+        fs.flip_bit(&path, index(files.rng(), 8 * bytes.len())).ok()?;
+        count("engine_bits_flipped");
+        self.flipped_bits += 1;
+        self.scrub_passes = SCRUB_PASSES;
+        Some(path)
+    }
+
+    /// Returns true if the files may have corruption that the engine has not found yet.
+    pub(super) fn awaits_scrub(&self) -> bool {
+        self.scrub_passes > 0
+    }
+
+    /// Runs one step of the scrub. To save time, the scrub only runs after a bit flip.
+    pub(super) fn scrub(&mut self) -> engine::Result<()> {
+        if self.awaits_scrub() && self.recorder.scrub(SCRUB_BYTES)?.is_pass_complete {
+            self.scrub_passes -= 1;
+        }
+        Ok(())
     }
 
     /// Runs one background step. Returns true if there was work to do.
@@ -242,7 +302,7 @@ impl Lsm {
     }
 
     fn check_content(&self) -> Verdict {
-        let found = read_content(&*self.recorder).map_err(unexpected)?;
+        let found = read_content(&*self.recorder, self.flipped_bits).map_err(unexpected)?;
         self.recorder.with_model(|model| model.check(&found))
     }
 }
@@ -257,6 +317,7 @@ impl fmt::Debug for Lsm {
 fn recover(
     files: &mut Files,
     model: &mut Model,
+    flipped_bits: usize,
     open: impl Fn(SimFs) -> engine::Result<ManualEngine>,
 ) -> Result<ManualEngine, Violation> {
     loop {
@@ -273,7 +334,7 @@ fn recover(
         } else {
             let failed = |error: engine::Error| Violation::new("engine reopens", error.to_string());
             let manual = opened.map_err(failed)?;
-            model.on_recovered(read_content(&*manual.engine()).map_err(failed)?)?;
+            model.on_recovered(&read_content(&*manual.engine(), flipped_bits).map_err(failed)?)?;
             check_files(&fs, &*manual.engine())?;
             count("engine_recoveries");
             if !exits_again {
@@ -295,14 +356,14 @@ fn inject_fault(files: &mut Files, mean: u64) {
     }
 }
 
-/// Checks that an idle engine without snapshots has no unused SSTs or manifest checkpoints.
+/// Checks that an idle engine without snapshots or stages has no unused SSTs or checkpoints.
 fn check_files(fs: &SimFs, engine: &dyn Engine) -> Verdict {
     let list = |dir: &Path| fs.list(dir).expect("engine directory should exist");
     let dir = Path::new(DIR);
 
     let in_use: u64 = engine.statistics().tables.iter().flatten().map(|tables| tables.ssts).sum();
     let ssts: Vec<_> = list(&dir.join("tables")).iter().flat_map(|cf| list(cf)).collect();
-    if ssts.len() as u64 != in_use {
+    if ssts.len() as u64 != in_use && engine.staged().is_empty() {
         let details = format!("{in_use} SSTs are in use, but {} exist: {ssts:?}", ssts.len());
         return Err(Violation::new("engine leaks no files", details));
     }

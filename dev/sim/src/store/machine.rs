@@ -4,12 +4,14 @@ use std::{path::Path, sync::Arc};
 
 use engine::{Engine, MemoryEngine};
 use runtime::Fs;
+use types::KeyRange;
 
 use super::{
     Action,
     harness::Harness,
     lsm::{Exit, Lsm, LsmOptions, Violations},
     process::{Envelope, Event, StoreProcess},
+    sickness::Condition,
 };
 use crate::{
     scheduler::{self, SchedulerProcess},
@@ -181,6 +183,7 @@ pub(super) fn fatal(context: &mut ProcessContext<'_>, property: &'static str, er
 pub(super) struct Disks {
     pub(super) files: Files,
     engine: DiskEngine,
+    pub(super) condition: Condition,
 }
 
 /// A machine's storage engine. It recovers as soon as its process exits, so it is always open.
@@ -212,6 +215,22 @@ impl Disks {
         }
     }
 
+    /// Returns the memory engine, if the machine uses that engine.
+    pub(super) fn memory_engine(&self) -> Option<&MemoryEngine> {
+        match &self.engine {
+            DiskEngine::Memory(engine) => Some(engine),
+            DiskEngine::Lsm(_) => None,
+        }
+    }
+
+    /// Returns the key ranges that are unreadable, or may turn out to be.
+    pub(super) fn suspect_ranges(&self) -> Vec<KeyRange> {
+        match &self.engine {
+            DiskEngine::Lsm(lsm) if lsm.awaits_scrub() => vec![KeyRange::all()],
+            _ => self.engine().corrupt_ranges(),
+        }
+    }
+
     /// Returns an error if the engine can no longer be read, so that its store must exit.
     pub(super) fn check_engine(&self) -> engine::Result<()> {
         match &self.engine {
@@ -227,7 +246,11 @@ impl Disk for Disks {
         let dir_created =
             fs.create_dir_all(Path::new("/store")).and_then(|()| fs.sync_dir(Path::new("/")));
         dir_created.expect("creating a directory on an empty disk should succeed");
-        Disks { files, engine: DiskEngine::Memory(Arc::new(MemoryEngine::with_journal())) }
+        Disks {
+            files,
+            engine: DiskEngine::Memory(Arc::new(MemoryEngine::with_journal())),
+            condition: Condition::default(),
+        }
     }
 
     fn files(&self) -> &Files {
@@ -266,6 +289,6 @@ impl Disk for Disks {
             }
             DiskEngine::Lsm(lsm) => DiskEngine::Lsm(Box::new(lsm.open_copy(&mut files))),
         };
-        Disks { files, engine }
+        Disks { files, engine, condition: Condition::default() }
     }
 }

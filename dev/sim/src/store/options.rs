@@ -10,12 +10,13 @@ use scheduler::{ChangeStyle, ScheduleConfig};
 use types::StoreId;
 
 use super::{
+    liveness::{APPLY_BYTES_MAX, LOG_BYTES_MAX},
     lsm::LsmOptions,
     txn::{GcOptions, JobMix},
 };
 use crate::{
     rng::{Seed, index, log_uniform, pick},
-    runner::EngineKind,
+    runner::{EngineKind, Sickness},
     swarm::{SECOND, Swarm},
 };
 
@@ -32,6 +33,8 @@ pub(super) struct Options {
     pub(super) keys: usize,
     /// The number of filler bytes in each value.
     pub(super) padding: usize,
+    /// The number of filler bytes in each command that adds data. They only take space in the log.
+    pub(super) command_padding: usize,
     /// The number of non-transactional clients.
     pub(super) clients: usize,
     /// The number of transactional clients.
@@ -50,6 +53,8 @@ pub(super) struct Options {
     pub(super) accounts: usize,
     /// The mean think time between two operations of a client.
     pub(super) think_time: u64,
+    /// The mean think time while a liveness check is waiting for the clients.
+    pub(super) retry_time: u64,
     /// The request timeout of non-transactional clients.
     pub(super) client_timeout: u64,
     /// The probability that a client deliberately uses a stale route.
@@ -89,10 +94,14 @@ pub(super) struct Options {
     pub(super) snapshot_delay: u64,
     /// The maximum number of snapshots that a store sends, or receives, concurrently.
     pub(super) snapshots_max: usize,
+    /// The size from which a received snapshot is written to SSTs.
+    pub(super) stage_bytes_min: u64,
     /// The size of a Raft log segment in bytes.
     pub(super) segment_bytes: u32,
     /// The Raft log's `purge_bytes`, in segments.
     pub(super) purge_segments: u64,
+    /// The maximum number of log maintenance steps per tick.
+    pub(super) maintenance_steps: usize,
     /// The probability per tick that an engine flushes by itself.
     pub(super) flush_probability: f64,
     /// The settings of the on-disk engine. With `None`, the stores use the memory engine.
@@ -110,6 +119,8 @@ pub(super) struct Options {
     /// Whether the run ends by permanently losing at least half of the stores and recovering the
     /// cluster from the surviving stores.
     pub(super) ends_with_quorum_loss: bool,
+    /// The lasting fault of a run in liveness mode.
+    pub(super) sickness: Option<Sickness>,
 }
 
 impl Options {
@@ -136,6 +147,7 @@ impl Options {
             replicas,
             keys: log_uniform(rng, 3.0, 1_000.0) as usize,
             padding: *pick(rng, &[0, 0, 20, 300]),
+            command_padding: 0,
             clients: 1 + index(rng, 8),
             txn_clients: *pick(rng, &[0, 2, 4, 8]),
             accounts: *pick(rng, &[4, 6, 12]),
@@ -158,6 +170,7 @@ impl Options {
                 ],
             ),
             think_time: log_uniform(rng, 4_000.0, 150_000.0) as u64,
+            retry_time: 2_000,
             client_timeout,
             stale_routes: zero_or_log_uniform(rng, 0.01, 0.3),
             request_delay: log_uniform(rng, 20.0, 3_000.0) as u64,
@@ -177,8 +190,10 @@ impl Options {
             read_delay,
             snapshot_delay: log_uniform(rng, 1_000.0, 2_000_000.0) as u64,
             snapshots_max: 1 + index(rng, 4),
+            stage_bytes_min: 0,
             segment_bytes: *pick(rng, &[4 << 10, 16 << 10, 64 << 10, 1 << 20]),
             purge_segments: 4,
+            maintenance_steps: 1,
             flush_probability: 0.0,
             lsm: LsmOptions::sample(seed, engine),
             schedulers: *pick(&mut seed.stream("schedulers"), &[1, 3]),
@@ -187,6 +202,7 @@ impl Options {
             executes_operators: false,
             persist_timestamp_interval: SECOND,
             ends_with_quorum_loss: false,
+            sickness: None,
         };
         options.sample_from_other_streams(seed, swarm);
         options
@@ -236,6 +252,15 @@ impl Options {
         self.store.log_idle_ticks = rng.range(2..=50);
         self.store.log_idle_bytes = log_uniform(rng, 100.0, 100_000.0) as u64;
 
+        let rng = &mut seed.stream("health");
+        self.schedule.sick_store_time = Duration::from_secs(rng.range(2..=5));
+        self.schedule.eviction_probation = Duration::from_secs(rng.range(4..=10));
+        self.stage_bytes_min = *pick(rng, &[0, 0, 1 << 10, 1 << 20]);
+        if rng.chance(0.3) {
+            self.store.log_bytes_max = LOG_BYTES_MAX;
+            self.store.apply_bytes_max = *pick(rng, &[1 << 10, 16 << 10]);
+        }
+
         let rng = &mut seed.stream("losses");
         self.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
         self.ends_with_quorum_loss = swarm.machines > 1 && rng.chance(0.25);
@@ -263,6 +288,60 @@ impl Options {
             // high. A high max timestamp would hide bugs that let a transaction commit below the
             // timestamp of an earlier read.
             self.store.resolve_ticks = *pick(rng, &[0, 1, 10, 50]);
+        }
+    }
+
+    /// Adapts the options to the liveness mode.
+    pub(super) fn set_sickness(&mut self, seed: Seed, sickness: Sickness) {
+        let rng = &mut seed.stream("liveness options");
+        self.sickness = Some(sickness);
+        self.replicas = self.replicas.max(3);
+        self.ends_with_quorum_loss = false;
+        self.round_trip_interval = 0;
+        self.replace_interval = 0;
+
+        // Few but large writes reach the limits in few events.
+        self.keys = self.keys.clamp(8, 40);
+        self.command_padding = 1 << 10;
+        self.clients = 2;
+        self.think_time = 80_000;
+        self.retry_time = 40_000;
+        self.regions_max = self.regions_max.min(3 + index(rng, 4));
+        self.split_interval = self.split_interval.min(SECOND);
+        self.jobs = JobMix::None;
+        self.txn_clients = usize::from(self.txn_clients > 4);
+        if self.txn_clients == 0 {
+            self.gc = None;
+            self.store.resolve_ticks = 0;
+        }
+
+        // Only growing data fills a disk.
+        if sickness == Sickness::Full {
+            self.keys = 300;
+            self.padding = self.command_padding;
+        }
+
+        // The stores that are not sick must keep up with the writers.
+        for lag in [&mut self.apply_lag, &mut self.applied_delay, &mut self.read_delay] {
+            *lag = (*lag).min(5_000);
+        }
+        self.engine_sync = self.engine_sync.min(50_000);
+        self.snapshot_delay = self.snapshot_delay.min(100_000);
+        self.client_timeout = self.client_timeout.min(SECOND);
+        self.maintenance_steps = 32;
+        self.store.log_gc_ticks = self.store.log_gc_ticks.min(5);
+
+        // As in production, the limits of a single region usually exceed the store's limits.
+        self.segment_bytes = 8 << 10;
+        self.purge_segments = 4;
+        self.store.log_bytes_max = LOG_BYTES_MAX;
+        self.store.apply_bytes_max = APPLY_BYTES_MAX as usize;
+        self.store.core.max_apply_bytes = self.store.core.max_apply_bytes.min(8 << 10);
+        self.store.core.max_message_bytes = self.store.core.max_message_bytes.min(8 << 10);
+        if rng.chance(0.8) {
+            self.store.log_gc_bytes = 1 << 20;
+            self.store.log_gc_entries = 10_000;
+            self.store.log_gc_retain_entries = 10_000;
         }
     }
 

@@ -7,6 +7,7 @@
 //! passing a read from the store to the engine.
 
 mod event;
+mod health;
 mod reads;
 mod transport;
 mod txns;
@@ -19,16 +20,17 @@ use raft::ReadMode;
 use raft_log::{RaftLog, RaftLogWriter};
 use raftstore::{
     Applier, Error, Store, StoreConfig,
-    apply::Task,
+    apply::{RangeJob, Task},
     shell::{TickTimes, Views},
-    snapshot::{Descriptor, Snapshots},
+    snapshot::Snapshots,
     store::{Input, Output, Response},
 };
 use runtime::{Clock, Fs, Rng, sim::SimClock};
 use storage::{Driven, Driver, Storage, StorageOptions, StoreIdent, identity};
 use store_control::Registration;
-use types::{ApiMode, ClusterId, FeatureLevel, KeyMode, StoreId};
+use types::{ApiMode, ClusterId, ClusterLevel, FeatureLevel, KeyMode, StoreId};
 
+use self::health::Health;
 use super::{
     command::Kv,
     harness::{Harness, Outcome},
@@ -79,11 +81,15 @@ pub(super) struct StoreProcess {
     /// Tasks queued for the applier.
     tasks: VecDeque<Task>,
     is_applying: bool,
+    /// The installations and deletions that run beside the applier, in order.
+    range_jobs: VecDeque<RangeJob>,
     /// The applier is stalled until this time.
     pub(super) applier_stalled_until: Time,
     is_syncing_log: bool,
     /// Whether another log fsync is needed after the in-flight fsync completes.
     needs_log_sync: bool,
+    /// The payload bytes that had been appended to the log at the last fsync.
+    synced_bytes: u64,
     /// The region state that is published to reader threads.
     views: Arc<Views>,
     clock: Arc<SimClock>,
@@ -97,6 +103,7 @@ pub(super) struct StoreProcess {
     /// The number of snapshots being sent.
     snapshots_in_flight: usize,
     pub(super) registration: Registration,
+    pub(super) health: Health,
     /// The transactional request path. `driver` connects the request path to the store core, and
     /// `futures` holds the in-flight requests.
     pub(super) storage: Storage,
@@ -126,7 +133,9 @@ impl StoreProcess {
         };
         let dir = Path::new("/store");
         let (log, log_writer) = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options)?;
-        let snapshots = Snapshots::open(fs, &dir.join("snapshots"))?;
+        let snapshots = Snapshots::open(fs, &dir.join("snapshots"), Arc::clone(&engine))?
+            .with_level(ClusterLevel::new(FeatureLevel::NEWEST))
+            .with_stage_bytes_min(options.stage_bytes_min);
 
         let config = StoreConfig { store_id, ..options.store.clone() };
         // Compute the lease duration in the same way as the store's production shell.
@@ -145,7 +154,7 @@ impl StoreProcess {
             Driven::new(ApiMode::V1, log.clone(), Arc::clone(&views), FIRST_TOKEN);
         let storage_options = StorageOptions {
             key_mode_pinner: Some(Arc::new(PinTxnMode)),
-            timestamps: Some(Arc::new(StoreTimestamps(harness.port.clone()))),
+            timestamps: Some(Arc::new(StoreTimestamps(harness.port.clone(), store_id))),
         };
         let dyn_clock = Arc::clone(&clock) as Arc<dyn Clock>;
         let storage = open_storage(store_id, &engine, dyn_clock, driven, storage_options);
@@ -163,9 +172,11 @@ impl StoreProcess {
             snapshots,
             tasks: VecDeque::new(),
             is_applying: false,
+            range_jobs: VecDeque::new(),
             applier_stalled_until: 0,
             is_syncing_log: false,
             needs_log_sync: false,
+            synced_bytes: 0,
             views,
             clock,
             clock_reading: now,
@@ -174,6 +185,7 @@ impl StoreProcess {
             is_batching: false,
             snapshots_in_flight: 0,
             registration,
+            health: Health::new(Duration::from_micros(now), Duration::from_micros(options.tick)),
             storage,
             driver,
             futures: Tasks::default(),
@@ -237,6 +249,7 @@ impl StoreProcess {
             Event::Started => self.on_started(context),
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
+                self.check_health(context)?;
                 self.tick(context)?;
                 flush_engine_at_random(context)?;
                 self.maintain(context)
@@ -249,15 +262,13 @@ impl StoreProcess {
             }
             Event::Store(input) => self.input(*input, context),
             Event::LogSync(ticket) => self.on_log_synced(ticket, context),
-            Event::EngineSync => {
-                context.disk.engine().sync().or_violates("engine fsync succeeds")?;
-                self.input(Input::EngineSynced, context)
-            }
+            Event::EngineSync => self.sync_engine(context),
+            Event::RangeJob => self.run_range_job(context),
             Event::EngineStep => work::step_engine(context),
             Event::Apply => self.apply(context),
             Event::Applied(results) => self.on_applied(results, context),
             Event::GenerateSnapshot(region_id) => {
-                let generated = self.snapshots.generate(&*context.disk.engine(), region_id);
+                let generated = self.snapshots.generate(region_id);
                 let descriptor = generated.or_violates("snapshot build succeeds")?;
                 self.input(Input::SnapshotGenerated { region_id, descriptor }, context)
             }
@@ -281,6 +292,11 @@ impl StoreProcess {
             }
             Event::RegistrationResult(Err(error)) => {
                 fatal(context, "store stays registered", &error.to_string());
+                Ok(())
+            }
+            Event::HeartbeatResponse { is_evicted } => {
+                self.health.monitor.on_scheduler_response(self.clock.monotonic());
+                self.health.monitor.set_evicted(is_evicted);
                 Ok(())
             }
             Event::BatchEnd => {
@@ -370,27 +386,23 @@ impl StoreProcess {
                 Output::SyncLog => self.sync_log(context)?,
                 Output::SyncEngine => {
                     let flush = exponential(context.rng, context.harness.options.engine_sync);
-                    let delay = disk_delay(context) + flush;
+                    let delay = disk_delay(context) + flush + context.disk.condition.engine_delay;
                     context.after(delay, Event::EngineSync.into());
                 }
                 Output::Apply(task) => self.enqueue_apply(task, context),
                 Output::Install { peer_id, descriptor } => {
-                    let found = self.snapshots.source(&descriptor);
-                    let source = found.or_violates("received snapshot is found")?;
-                    let Descriptor { region, applied, .. } = descriptor;
-                    self.enqueue_apply(Task::Install { peer_id, region, applied, source }, context);
+                    self.enqueue_apply(self.snapshots.install_task(peer_id, descriptor), context);
                 }
                 Output::GenerateSnapshot { region_id } => {
                     let delay = exponential(context.rng, context.harness.options.snapshot_delay);
                     context.after(delay, Event::GenerateSnapshot(region_id).into());
                 }
-                Output::DeleteReceivedSnapshots { region_id, applied } => {
+                Output::DeleteReceivedSnapshot { region_id, applied } => {
                     let deleted = self.snapshots.delete_received(region_id, applied);
                     deleted.or_violates("snapshot cleanup succeeds")?;
                 }
                 Output::DeleteGeneratedSnapshot { region_id, applied } => {
-                    let deleted = self.snapshots.delete_generated(region_id, applied);
-                    deleted.or_violates("snapshot cleanup succeeds")?;
+                    self.snapshots.delete_generated(region_id, applied);
                 }
                 Output::Reply { token, result } if token >= FIRST_TOKEN => {
                     context.trace.note(token.0);
@@ -464,7 +476,9 @@ fn flush_engine_at_random(context: &mut ProcessContext<'_>) -> StepResult {
 /// Samples the latency of the next disk operation, including any stall.
 fn disk_delay(context: &mut ProcessContext<'_>) -> Time {
     let now = context.now();
-    context.disk.files.free_at(now) - now + context.disk.files.latency()
+    context.disk.files.free_at(now) - now
+        + context.disk.files.latency()
+        + context.disk.condition.fsync_delay
 }
 
 /// Samples the delay between two steps of a reader thread.

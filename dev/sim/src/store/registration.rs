@@ -14,6 +14,7 @@ use super::{
     machine::{Disks, Process, ProcessContext, fatal},
     operators::{RPC_LATENCY_MAX, rpc_latency},
     process::{Event, StoreProcess},
+    sickness::DISK_SCALE,
     world::World,
 };
 use crate::{
@@ -191,8 +192,13 @@ impl StoreProcess {
         let reports_seen = seen.is_some();
         let newest = self.registration.incarnation();
         let is_new = self.registration.is_pending();
-        let stats =
-            StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() };
+        let stats = StoreStats {
+            store_id,
+            capacity: 1 << 40,
+            available: context.disk.free_space().map_or(1 << 39, |free| free * DISK_SCALE),
+            health: self.health.monitor.report().clone(),
+            ..StoreStats::default()
+        };
         let faults_ended = context.harness.faults_ended;
 
         let request: CoreRequest<Process> = Box::new(move |core, now| {
@@ -218,9 +224,13 @@ impl StoreProcess {
                 renewal = joined.map(|Response { after, .. }| Response { value: (), after });
             }
             let _ = core.store_heartbeat(now, stats);
+            let is_evicted = core.is_evicted(store_id);
 
             let after = renewal.as_ref().map_or(core.position(), |response| response.after);
             let respond = move |context: &mut ProcessContext<'_>| {
+                if !context.network.is_blocked(context.machine(), machine) {
+                    context.notify(1, pid, Event::HeartbeatResponse { is_evicted }.into());
+                }
                 if reports_seen {
                     let scheduler = context.machine();
                     context.harness.on_seen_reported(store_id, scheduler, context.now());

@@ -9,6 +9,13 @@ pub(super) const REQUIRED: &[Required] = &[COMMON, RARE, LSM];
 /// The coverage required if no seed uses the on-disk engine.
 pub(super) const REQUIRED_WITHOUT_LSM: &[Required] = &[COMMON, RARE];
 
+/// The coverage required if all seeds run in liveness mode.
+pub(super) const REQUIRED_OF_LIVENESS: &[Required] = &[Required {
+    min_seeds: 150,
+    probes: &[],
+    counts: &["corruptions", "evictions", "liveness_rounds", "replicas_rebuilt", "sick_stores"],
+}];
+
 const COMMON: Required = Required { min_seeds: 150, probes: COMMON_PROBES, counts: COUNTS };
 const RARE: Required = Required { min_seeds: 3_000, probes: RARE_PROBES, counts: &[] };
 const LSM: Required = Required { min_seeds: 150, probes: LSM_PROBES, counts: LSM_COUNTS };
@@ -82,12 +89,14 @@ const COUNTS: &[&str] = &[
     "clogs",
     "compactions",
     "contents_compared",
+    "corruptions",
     "crash_loops",
     "crashes",
     "disk_clones_rejected",
     "disk_rollbacks",
     "disk_stalls",
     "disks_lost",
+    "disks_low_on_space",
     "follower_reads",
     "freezes",
     "kills",
@@ -102,6 +111,7 @@ const COUNTS: &[&str] = &[
     "power_losses",
     "quorums_lost",
     "reads_completed",
+    "replicas_rebuilt",
     "scans",
     "scheduler_crashes",
     "scheduler_disks_lost",

@@ -1,13 +1,15 @@
-//! The cluster scenario. A run has up to four phases:
+//! The cluster scenario. A run has up to five phases:
 //!
 //! 1. **Chaos**: faults are injected while clients write and read, regions split and merge, and
 //!    peers move.
 //! 2. **Survivors**: faults stop, but one store may stay down if every region tolerates that.
 //!    Within the liveness bound, a sample of keys from every region must be written and read, and
 //!    the scheduler must restore the replica count of every region.
-//! 3. **All**: all machines recover and the clients stop. Replicas must converge, stale peers must
+//! 3. **Sick** (only in liveness mode): a minority of the stores has a lasting fault, and the
+//!    cluster must keep serving with bounded resources.
+//! 4. **All**: all machines recover and the clients stop. Replicas must converge, stale peers must
 //!    be destroyed, and the regions must cover the key space exactly once.
-//! 4. **Loss** (only in some runs): at least half of the stores are lost permanently, and the
+//! 5. **Loss** (only in some runs): at least half of the stores are lost permanently, and the
 //!    cluster is recovered from the surviving stores. The cluster must converge again, and a region
 //!    that had a surviving replica must not lose any data. The loss may interrupt merges.
 //!
@@ -25,13 +27,15 @@ use super::{
     Action,
     clients::{Clients, is_voter},
     harness::{Harness, Outcome},
+    liveness::Liveness,
     machine::Process,
     options::Options,
     placement::Placement,
     process::Event,
     recovery::Recovery,
     registration::{Clones, Registrant},
-    required::{REQUIRED, REQUIRED_WITHOUT_LSM},
+    required::{REQUIRED, REQUIRED_OF_LIVENESS, REQUIRED_WITHOUT_LSM},
+    sickness::{Condition, SPACE_LIMITS, STORES_MIN},
     txn::Txns,
     world::World,
 };
@@ -41,7 +45,7 @@ use crate::{
     nemesis::{FaultKind, FollowUp, Nemesis, NemesisAction, Timeouts, View},
     required::Required,
     rng::{Seed, index, log_uniform, pick, shuffle},
-    runner::{self, EngineKind, Run, Scenario, Settings, Simulation},
+    runner::{self, EngineKind, Mode, Run, Scenario, Settings, Sickness, Simulation},
     swarm::{Fault, SECOND, Swarm},
     world::{MachineClock, MachineId, Side, Time, network::exponential},
 };
@@ -56,13 +60,30 @@ const CHECK_INTERVAL: u64 = 200_000;
 /// shorter.
 const LSM_SLOWDOWN: u64 = 3;
 
+/// The liveness mode shortens the chaos phase by this factor.
+const LIVENESS_CHAOS_DIVISOR: u64 = 12;
+
+/// The time within which a cluster with sick stores must serve the required writes. A healthy
+/// cluster needs about 15 s.
+const SICK_TIMEOUT: Time = 120 * SECOND;
+
 /// The maximum wall clock jump, which is one hour.
 const CLOCK_JUMP_MAX: Time = 3_600 * SECOND;
+
+/// The mutants that the liveness mode catches, each with the fault that exposes it.
+pub const LIVENESS_MUTANTS: &[(&str, Sickness)] = &[
+    ("log_limit_is_ignored", Sickness::Down),
+    ("full_follower_accepts_data", Sickness::Full),
+    ("apply_backlog_is_unbounded", Sickness::SlowEngine),
+    ("corrupt_replica_is_not_rebuilt", Sickness::Corrupt),
+    ("sick_store_keeps_leaders", Sickness::CutScheduler),
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Chaos,
     Survivors,
+    Sick,
     All,
     Loss,
     Done,
@@ -92,6 +113,7 @@ struct Cluster {
     to_lose: Vec<MachineId>,
     clones: Clones,
     recovery: Recovery,
+    liveness: Option<Liveness>,
     /// Whether the final history checks have already run.
     is_checked: bool,
 }
@@ -114,7 +136,15 @@ impl Simulation for Stores {
     }
 
     fn required(settings: Settings) -> &'static [Required] {
-        if settings.engine == Some(EngineKind::Memory) { REQUIRED_WITHOUT_LSM } else { REQUIRED }
+        if settings.sickness.is_some() {
+            &[]
+        } else if settings.mode == Some(Mode::Liveness) {
+            REQUIRED_OF_LIVENESS
+        } else if settings.engine == Some(EngineKind::Memory) {
+            REQUIRED_WITHOUT_LSM
+        } else {
+            REQUIRED
+        }
     }
 
     /// Only the engine's mutants need the on-disk engine. The others use the faster memory engine.
@@ -122,7 +152,15 @@ impl Simulation for Stores {
     fn mutant_settings(name: &'static str) -> Settings {
         let needs_lsm = engine::MUTANTS.iter().any(|mutant| mutant.0 == name);
         let engine = if needs_lsm { EngineKind::Lsm } else { EngineKind::Memory };
-        Settings { mutant: Some(name), engine: Some(engine), ..Self::DEFAULT_SETTINGS }
+        let sickness = LIVENESS_MUTANTS.iter().find(|mutant| mutant.0 == name).map(|it| it.1);
+        let mode = if sickness.is_some() { Mode::Liveness } else { Mode::Safety };
+        Settings {
+            mutant: Some(name),
+            engine: Some(engine),
+            mode: Some(mode),
+            sickness,
+            ..Self::DEFAULT_SETTINGS
+        }
     }
 }
 
@@ -148,11 +186,13 @@ impl Scenario for Cluster {
         (FaultKind::SyncError, 3.0, 20.0),
         (FaultKind::LongOutage, 10.0, 30.0),
         (FaultKind::Wipe, 8.0, 30.0),
+        (FaultKind::LowSpace, 2.0, 20.0),
+        (FaultKind::Corrupt, 1.0, 10.0),
     ];
     type Node = Process;
 
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Cluster {
-        let options = Options::sample(root, &swarm, settings.engine);
+        let (swarm, options) = sample(root, swarm, settings);
         let stores = swarm.machines;
         let mut world_options = swarm.world_options(settings.text);
         // Scheduler machines start with the correct wall clock time.
@@ -169,8 +209,13 @@ impl Scenario for Cluster {
         let leader = options.election_max();
         let machine = options.down_after;
         let timeouts = Timeouts { leader, machine, clock_jump: CLOCK_JUMP_MAX };
-        let chaos =
-            if options.lsm.is_some() { settings.chaos / LSM_SLOWDOWN } else { settings.chaos };
+        let chaos = if options.sickness.is_some() {
+            settings.chaos / LIVENESS_CHAOS_DIVISOR
+        } else if options.lsm.is_some() {
+            settings.chaos / LSM_SLOWDOWN
+        } else {
+            settings.chaos
+        };
         Cluster {
             world,
             clients: Clients::new(&options, root.stream("clients")),
@@ -185,6 +230,7 @@ impl Scenario for Cluster {
             to_lose: Vec::new(),
             clones: Clones::default(),
             recovery: Recovery::default(),
+            liveness: None,
             is_checked: false,
             swarm,
             options,
@@ -291,6 +337,8 @@ impl Scenario for Cluster {
             }
             Action::Fault(_) if self.phase != Phase::Chaos => {}
             Action::Fault(nemesis_action) => self.run_nemesis(nemesis_action),
+            Action::FreeSpace(_) if self.phase != Phase::Chaos => {}
+            Action::FreeSpace(machine) => self.world.disk_mut(machine).condition.capacity = None,
             Action::CheckPhase => self.check_phase()?,
         }
 
@@ -322,6 +370,11 @@ impl Scenario for Cluster {
                     self.world.describe()
                 );
                 Err(Violation::new("surviving stores serve all keys and restore replicas", details))
+            }
+            Phase::Sick => {
+                let seconds = SICK_TIMEOUT / SECOND;
+                let details = format!("too few writes in {seconds} s{}", self.world.describe());
+                Err(Violation::new("requests finish in time", details))
             }
             Phase::All | Phase::Loss => {
                 let reason = self.world.find_divergence().unwrap_or_default();
@@ -398,6 +451,17 @@ impl Cluster {
             FollowUp::Nothing => {}
             FollowUp::RollBackDisk(machine) => self.world.roll_back_scheduler(machine),
             FollowUp::CloneDisk(machine) => self.clones.make(&mut self.world, machine),
+            FollowUp::LowSpace(machine, duration) => {
+                let free_max = *pick(&mut self.rng, &[2_000, SPACE_LIMITS.low_bytes]);
+                self.world.disk_mut(machine).set_free_space(self.rng.range(0..free_max));
+                self.world.schedule(duration, Action::FreeSpace(machine));
+            }
+            // Merges could combine the corruption of several stores in one region.
+            FollowUp::Corrupt(machine) => {
+                if self.world.corrupt_machines().all(|other| other == machine) {
+                    self.world.corrupt(machine, &mut self.rng);
+                }
+            }
             FollowUp::DiskLost(machine) => {
                 self.world.create_engine(machine);
                 let old = self.world.harness.stores[machine];
@@ -485,6 +549,7 @@ impl Cluster {
     /// - All other machines are running, and no other store is about to be declared down.
     /// - Every region with a peer on the machine keeps its quorum without that peer and without the
     ///   peers on stores that were lost earlier.
+    /// - No replica is corrupt.
     /// - No log contains an unapplied conf change, and all peers agree on their region's epoch.
     /// - The scheduler is not recovering from a disk rollback. That recovery needs a report from
     ///   every store.
@@ -500,6 +565,7 @@ impl Cluster {
                 .filter(|machine| !self.dead.contains(machine))
                 .all(is_responsive)
             || self.world.harness.is_rolled_back
+            || self.world.corrupt_machines().next().is_some()
         {
             return false;
         }
@@ -585,7 +651,7 @@ impl Cluster {
         }
 
         // Pick a store to take down later, once the cluster can tolerate its loss.
-        if self.rng.chance(0.6) {
+        if self.options.sickness.is_none() && self.rng.chance(0.6) {
             self.to_take_down = Some(index(&mut self.rng, self.world.harness.stores.len()));
         }
 
@@ -604,7 +670,7 @@ impl Cluster {
     fn require_progress(&mut self) {
         let mut keys: Vec<usize> = (0..self.options.keys).collect();
         shuffle(&mut self.rng, &mut keys);
-        keys.truncate(LIVENESS_KEYS);
+        keys.truncate(if self.options.sickness.is_some() { 1 } else { LIVENESS_KEYS });
         // Include at least one key from each region.
         let names = self.clients.names();
         let one_per_region: Vec<usize> = self
@@ -634,10 +700,44 @@ impl Cluster {
         self.nemesis.stop(&mut self.world, &self.swarm);
         for machine in 0..self.world.len() {
             self.world.with(machine, |process, _| process.stall_applier(0));
+            self.world.disk_mut(machine).condition = Condition::default();
             if self.world.disk(machine).files.is_faulty() {
                 self.world.crash(machine);
             }
         }
+    }
+
+    /// Makes as many stores sick as a region tolerates. Does nothing while replicas are moving.
+    fn try_enter_sick_phase(&mut self, sickness: Sickness) {
+        let mut sick: Vec<MachineId> = (0..self.world.harness.stores.len()).collect();
+        shuffle(&mut self.rng, &mut sick);
+        if self.rng.chance(0.7) {
+            sick.sort_by_key(|&machine| !self.hosts_leader(machine));
+        }
+        sick.truncate(self.options.replicas / 2);
+        if !sick.iter().all(|&machine| self.tolerates_loss_of(machine)) {
+            return;
+        }
+
+        if sickness == Sickness::Down {
+            self.dead.extend(&sick);
+        }
+        let rng = self.rng.fork();
+        self.liveness = Some(Liveness::start(&mut self.world, &self.clients, sickness, sick, rng));
+        self.phase = Phase::Sick;
+        self.deadline = self.world.now() + SICK_TIMEOUT;
+    }
+
+    /// Ends the lasting faults. Only a hung disk needs a restart.
+    fn leave_sick_phase(&mut self) {
+        let now = self.world.now();
+        for machine in 0..self.world.harness.stores.len() {
+            self.world.disk_mut(machine).condition = Condition::default();
+            if self.world.disk(machine).files.free_at(now) > now {
+                self.world.crash(machine);
+            }
+        }
+        self.enter_all_phase();
     }
 
     fn enter_all_phase(&mut self) {
@@ -737,7 +837,17 @@ impl Cluster {
                     && self.txns.outstanding_keys().is_empty()
                     && self.placement.is_fully_replicated(&self.world)
                 {
-                    self.enter_all_phase();
+                    match self.options.sickness {
+                        Some(sickness) => self.try_enter_sick_phase(sickness),
+                        None => self.enter_all_phase(),
+                    }
+                }
+            }
+            Phase::Sick => {
+                if let Some(liveness) = &mut self.liveness
+                    && liveness.step(&mut self.world, &mut self.clients, &mut self.txns)?
+                {
+                    self.leave_sick_phase();
                 }
             }
             Phase::All if self.all_running() && self.world.find_divergence().is_none() => {
@@ -766,6 +876,22 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// Samples the options of a run. The liveness mode also picks its own number of stores.
+fn sample(root: Seed, swarm: Swarm, settings: Settings) -> (Swarm, Options) {
+    let Some(sickness) = Sickness::sample(root, settings) else {
+        let options = Options::sample(root, &swarm, settings.engine);
+        return (swarm, options);
+    };
+
+    // Three stores are the hardest case, because the replicas of the sick store cannot move.
+    let sampled = *pick(&mut root.stream("liveness stores"), &[3, 3, 3, 4, 5]);
+    let stores = settings.machines.unwrap_or(sampled).max(STORES_MIN);
+    let swarm = Swarm::sample(root, Some(stores), Cluster::FAULTS);
+    let mut options = Options::sample(root, &swarm, settings.engine);
+    options.set_sickness(root, sickness);
+    (swarm, options)
 }
 
 /// Returns true if the region's log contains a conf change after index `applied`.

@@ -77,6 +77,8 @@ pub(super) enum Effect {
     RunAt(ScheduledCallback),
     /// Fetches a timestamp from the scheduler.
     Timestamp(Sender<TimeStamp>),
+    /// Fetches a timestamp for a store, unless it is cut off from all scheduler members.
+    StoreTimestamp(StoreId, Sender<TimeStamp>),
     /// Advances the scheduler's safe point to at least the given timestamp, and responds with the
     /// resulting safe point.
     SafePoint(TimeStamp, Sender<TimeStamp>),
@@ -290,6 +292,13 @@ impl Txns {
         match effect {
             Effect::RunAt(ScheduledCallback { at, callback: respond }) => {
                 world.run_after(at.saturating_sub(world.now()), respond)
+            }
+            Effect::StoreTimestamp(store, reply) => {
+                if let Some(machine) = world.harness.machine_of(store)
+                    && !world.harness.schedulers().all(|to| world.network.is_blocked(machine, to))
+                {
+                    self.perform(world, Effect::Timestamp(reply));
+                }
             }
             Effect::Timestamp(_) if world.harness.is_rolled_back => {}
             Effect::Timestamp(reply) => {

@@ -217,6 +217,7 @@ impl World {
     pub(super) fn stored(&self, machine: MachineId, range: &KeyRange) -> Pairs {
         let snapshot = self.disk(machine).engine().snapshot();
         pairs(&*snapshot.expect("engine snapshot should succeed"), range)
+            .expect("data should be intact")
     }
 
     /// Describes the status of every peer on every running store, one per line.

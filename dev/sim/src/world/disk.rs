@@ -123,7 +123,7 @@ impl Files {
 
     /// Limits the free space to `free_space` bytes. `None` removes the limit.
     pub fn set_free_space(&mut self, free_space: Option<u64>) {
-        self.capacity = free_space.map(|free_space| self.used(Path::new("/")) + free_space);
+        self.capacity = free_space.map(|free_space| self.fs.used_bytes() + free_space);
         self.fs.set_capacity(self.capacity);
     }
 
@@ -152,7 +152,7 @@ impl Files {
     }
 
     /// Returns the total size of all files under `dir`, recursively.
-    fn used(&self, dir: &Path) -> u64 {
+    pub fn used(&self, dir: &Path) -> u64 {
         let paths = self.fs.list(dir).unwrap_or_default();
         let size = |path: &Path| self.fs.open(path).and_then(|file| file.len());
         paths.iter().map(|path| size(path).unwrap_or_else(|_| self.used(path))).sum()

@@ -6,12 +6,13 @@
 
 use std::collections::BTreeSet;
 
+use clap::ValueEnum;
 use sim::{
     convergence::Clusters,
     etcd::Etcd,
     raft::RaftGroup,
-    runner::{self, EngineKind, Seeds, Settings, Simulation},
-    store::Stores,
+    runner::{self, EngineKind, Mode, Seeds, Settings, Sickness, Simulation},
+    store::{LIVENESS_MUTANTS, Stores},
     swarm::SECOND,
 };
 
@@ -72,6 +73,7 @@ fn raft_simulation_catches_mutant() {
 fn store_simulation_is_deterministic() {
     assert_deterministic::<Stores>(6, Settings { engine: Some(EngineKind::Memory), ..SHORT });
     assert_deterministic::<Stores>(3, Settings { engine: Some(EngineKind::Lsm), ..SHORT });
+    assert_deterministic::<Stores>(1, Settings { mode: Some(Mode::Liveness), ..SHORT });
 }
 
 #[test]
@@ -82,6 +84,31 @@ fn store_simulation_has_no_violations() {
 #[test]
 fn store_simulation_catches_mutant() {
     assert_mutant_caught::<Stores>("read_before_applied");
+}
+
+#[test]
+fn cluster_serves_with_each_kind_of_sick_store() {
+    for (seed, &sickness) in (1..).zip(Sickness::value_variants()) {
+        let settings = Settings { sickness: Some(sickness), ..Stores::DEFAULT_SETTINGS };
+        let run = Stores::run(seed, settings);
+        assert!(run.violation.is_none(), "seed {seed}, {sickness:?}: {:?}", run.violation);
+        assert!(run.counts["liveness_rounds"] > 1, "seed {seed} ran too few rounds");
+    }
+}
+
+#[test]
+fn liveness_mode_catches_all_its_mutants() {
+    let mutants: Vec<_> = LIVENESS_MUTANTS.iter().map(|(name, _)| (*name, "")).collect();
+    let results = runner::mutants::<Stores>(&mutants, 1, 20, 1);
+    let properties: Vec<_> = results.iter().map(|mutant| mutant.property.as_deref()).collect();
+    let expected = [
+        "the Raft log is bounded",
+        "no disk fills up",
+        "the apply queue is bounded",
+        "corrupt replicas are rebuilt",
+        "sick stores lose their leaders",
+    ];
+    assert_eq!(properties, expected.map(Some), "{results:#?}");
 }
 
 #[test]

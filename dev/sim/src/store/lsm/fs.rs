@@ -37,6 +37,10 @@ impl Fs for EngineFs {
         self.fs.open(path)
     }
 
+    fn space(&self, path: &Path) -> (u64, u64) {
+        self.fs.space(path)
+    }
+
     fn exists(&self, path: &Path) -> io::Result<bool> {
         self.fs.exists(path)
     }

@@ -1,89 +1,108 @@
 //! A model of an engine: its current pairs, and the states to which a crash may revert it.
 //!
-//! A state is kept as a fingerprint, which is the XOR of the hashes of its pairs. A write updates
-//! the fingerprint without visiting the other pairs.
+//! Each batch that is not durable keeps the values that it replaced, so that a recovery can undo it.
+//! The comparisons skip the ranges that the engine reports as corrupt, if corruption was injected.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use engine::{ColumnFamily, Engine, Op};
 use types::{Bytes, KeyRange};
 
 use crate::{
     checker::{Verdict, Violation},
-    hash::{fingerprint, mix},
+    store::corruption::readable_ranges,
 };
 
-/// The pairs of all column families.
-pub(super) type Content = BTreeMap<(ColumnFamily, Bytes), Bytes>;
+type Key = (ColumnFamily, Bytes);
+
+/// The values that a batch replaced, in the order of its operations.
+type Undo = Vec<(Key, Option<Bytes>)>;
+
+/// The readable pairs of an engine.
+#[derive(Debug)]
+pub(super) struct Content {
+    pairs: BTreeMap<Key, Bytes>,
+    corrupt: Vec<KeyRange>,
+}
+
+impl Content {
+    /// Returns true if `key` is readable and does not have the value `expected`.
+    fn contradicts(&self, key: &Key, expected: Option<&Bytes>) -> bool {
+        let is_corrupt =
+            key.0 != ColumnFamily::Meta && self.corrupt.iter().any(|range| range.contains(&key.1));
+        !is_corrupt && self.pairs.get(key) != expected
+    }
+}
 
 /// The expected content of one engine.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
-    content: Content,
-    /// The fingerprint of the newest state that the engine has reported as durable.
-    durable: u64,
-    /// The sequence number and the resulting fingerprint of each later batch.
-    pending: VecDeque<(u64, u64)>,
+    content: BTreeMap<Key, Bytes>,
+    /// The batches that the engine has not reported as durable, with their sequence numbers.
+    pending: VecDeque<(u64, Undo)>,
+    /// The puts of each stage that may exist, by name.
+    pub(super) stages: BTreeMap<String, Vec<Op>>,
 }
 
 impl Model {
     /// Applies the batch with the sequence number `number`.
     pub(super) fn write(&mut self, number: u64, ops: Vec<Op>) {
-        let mut state = self.pending.back().map_or(self.durable, |(_, state)| *state);
+        let mut undo = Undo::new();
         for op in ops {
             match op {
-                Op::Put(cf, key, value) => {
-                    state ^= self.remove(cf, &key) ^ hash(cf, &key, &value);
-                    self.content.insert((cf, key), value);
-                }
-                Op::Delete(cf, key) => state ^= self.remove(cf, &key),
+                Op::Put(cf, key, value) => undo.push(self.replace((cf, key), Some(value))),
+                Op::Delete(cf, key) => undo.push(self.replace((cf, key), None)),
                 Op::DeleteRange(cf, range) => {
                     for key in self.keys_in(cf, &range) {
-                        state ^= self.remove(cf, &key);
+                        undo.push(self.replace((cf, key), None));
                     }
                 }
             }
         }
-        self.pending.push_back((number, state));
+        self.pending.push_back((number, undo));
     }
 
     /// Records that all batches up to the sequence number `durable` must survive a crash.
     pub(super) fn on_durable(&mut self, durable: u64) {
-        while let Some(&(number, state)) = self.pending.front()
-            && number <= durable
-        {
-            self.durable = state;
-            self.pending.pop_front();
-        }
+        while self.pending.pop_front_if(|(number, _)| *number <= durable).is_some() {}
     }
 
     /// Checks that a running engine holds exactly the written pairs.
     pub(super) fn check(&self, found: &Content) -> Verdict {
-        if *found == self.content {
-            return Ok(());
-        }
-        Err(Violation::new("engine reads match its writes", self.difference(found)))
+        let Some(key) = self.differences(found).pop_first() else { return Ok(()) };
+        Err(Violation::new("engine reads match its writes", self.describe(&key, found)))
     }
 
     /// Checks that a recovered engine holds a prefix of the batches, including the durable ones.
     /// The recovered state counts as durable, because the store truncates its log accordingly.
-    pub(super) fn on_recovered(&mut self, found: Content) -> Verdict {
-        let state = found.iter().fold(0, |state, ((cf, key), value)| state ^ hash(*cf, key, value));
-        if state != self.durable && self.pending.iter().all(|(_, pending)| *pending != state) {
-            let details = format!(
-                "recovered neither the durable state nor one of the {} later states; {}",
-                self.pending.len(),
-                self.difference(&found)
-            );
-            return Err(Violation::new("engine keeps durable writes", details));
+    pub(super) fn on_recovered(&mut self, found: &Content) -> Verdict {
+        let mut differences = self.differences(found);
+        while let Some(key) = differences.first() {
+            let Some((_, undo)) = self.pending.pop_back() else {
+                let key = self.describe(key, found);
+                let details = format!("recovered neither the durable state nor a later one; {key}");
+                return Err(Violation::new("engine keeps durable writes", details));
+            };
+            for (key, value) in undo.into_iter().rev() {
+                if found.contradicts(&key, value.as_ref()) {
+                    differences.insert(key.clone());
+                } else {
+                    differences.remove(&key);
+                }
+                self.replace(key, value);
+            }
         }
-        *self = Model { content: found, durable: state, pending: VecDeque::new() };
+        self.pending.clear();
         Ok(())
     }
 
-    /// Removes a pair, and returns its hash, or 0 if it did not exist.
-    fn remove(&mut self, cf: ColumnFamily, key: &Bytes) -> u64 {
-        self.content.remove(&(cf, key.clone())).map_or(0, |value| hash(cf, key, &value))
+    /// Sets or removes a value. Returns the key and its previous value.
+    fn replace(&mut self, key: Key, value: Option<Bytes>) -> (Key, Option<Bytes>) {
+        let previous = match value {
+            Some(value) => self.content.insert(key.clone(), value),
+            None => self.content.remove(&key),
+        };
+        (key, previous)
     }
 
     fn keys_in(&self, cf: ColumnFamily, range: &KeyRange) -> Vec<Bytes> {
@@ -92,33 +111,47 @@ impl Model {
         keys.map(|(_, key)| key.clone()).collect()
     }
 
-    /// Describes one key whose value in `found` is not the last written value.
-    fn difference(&self, found: &Content) -> String {
-        let mut keys = self.content.keys().chain(found.keys());
-        let key = keys.find(|key| self.content.get(key) != found.get(key));
-        key.map_or_else(String::new, |key| {
-            format!("{key:?} is {:?}, last written {:?}", found.get(key), self.content.get(key))
-        })
+    /// Returns the readable keys whose value in `found` is not the model's.
+    fn differences(&self, found: &Content) -> BTreeSet<Key> {
+        if found.pairs == self.content {
+            return BTreeSet::new();
+        }
+        let keys = self.content.keys().chain(found.pairs.keys());
+        keys.filter(|key| found.contradicts(key, self.content.get(key))).cloned().collect()
+    }
+
+    fn describe(&self, key: &Key, found: &Content) -> String {
+        format!("{key:?} is {:?}, expected {:?}", found.pairs.get(key), self.content.get(key))
     }
 }
 
-/// Reads all pairs of an engine.
-pub(super) fn read_content(engine: &dyn Engine) -> engine::Result<Content> {
+/// Reads all pairs of an engine. If a bit was flipped in its files, everything outside the ranges
+/// that the engine reports as corrupt must be readable.
+pub(super) fn read_content(engine: &dyn Engine, flipped_bits: usize) -> engine::Result<Content> {
+    let corrupt_ranges = || if flipped_bits > 0 { engine.corrupt_ranges() } else { Vec::new() };
+    loop {
+        let corrupt = corrupt_ranges();
+        match read_pairs(engine, &corrupt) {
+            Err(error) if error.is_corrupt_data() && corrupt_ranges() != corrupt => {}
+            pairs => return Ok(Content { pairs: pairs?, corrupt }),
+        }
+    }
+}
+
+fn read_pairs(engine: &dyn Engine, corrupt: &[KeyRange]) -> engine::Result<BTreeMap<Key, Bytes>> {
     let snapshot = engine.snapshot()?;
     let mut pairs = Vec::new();
     for cf in ColumnFamily::ALL {
-        let mut iter = snapshot.scan(cf, &KeyRange::all())?;
-        let mut is_valid = iter.seek_to_first()?;
-        while is_valid {
-            pairs.push(((cf, iter.key_bytes()), iter.value_bytes()));
-            is_valid = iter.next()?;
+        for range in readable_ranges(if cf == ColumnFamily::Meta { &[] } else { corrupt }) {
+            let mut iter = snapshot.scan(cf, &range)?;
+            let mut is_valid = iter.seek_to_first()?;
+            while is_valid {
+                pairs.push(((cf, iter.key_bytes()), iter.value_bytes()));
+                is_valid = iter.next()?;
+            }
         }
     }
-    Ok(Content::from_iter(pairs))
-}
-
-fn hash(cf: ColumnFamily, key: &[u8], value: &[u8]) -> u64 {
-    mix(mix(mix(fingerprint(key)) ^ cf as u64) ^ fingerprint(value))
+    Ok(BTreeMap::from_iter(pairs))
 }
 
 #[cfg(test)]
@@ -129,7 +162,8 @@ mod tests {
 
     /// Returns one pair for each letter in `keys`.
     fn content(keys: &str) -> Content {
-        keys.bytes().map(|key| ((CF, vec![key].into()), Bytes::new())).collect()
+        let pairs = keys.bytes().map(|key| ((CF, vec![key].into()), Bytes::new())).collect();
+        Content { pairs, corrupt: Vec::new() }
     }
 
     /// Returns a model that has passed through the states a, ab (durable), abcd and ad.
@@ -148,18 +182,27 @@ mod tests {
     #[test]
     fn recovery_must_yield_a_prefix_with_all_durable_batches() {
         for keys in ["ab", "abcd", "ad"] {
-            assert!(model().on_recovered(content(keys)).is_ok(), "{keys}");
+            assert!(model().on_recovered(&content(keys)).is_ok(), "{keys}");
         }
         for keys in ["", "a", "abc", "acd"] {
-            assert!(model().on_recovered(content(keys)).is_err(), "{keys}");
+            assert!(model().on_recovered(&content(keys)).is_err(), "{keys}");
         }
     }
 
     #[test]
     fn recovered_state_must_survive_the_next_crash() {
         let mut model = model();
-        model.on_recovered(content("abcd")).unwrap();
-        assert!(model.on_recovered(content("ab")).is_err());
+        model.on_recovered(&content("abcd")).unwrap();
+        assert!(model.on_recovered(&content("ab")).is_err());
+    }
+
+    #[test]
+    fn corruption_excuses_only_its_own_range() {
+        let without_a = |keys| Content { corrupt: vec![KeyRange::new("a", "b")], ..content(keys) };
+        assert!(model().check(&without_a("d")).is_ok());
+        assert!(model().check(&without_a("")).is_err());
+        assert!(model().on_recovered(&without_a("bcd")).is_ok());
+        assert!(model().on_recovered(&without_a("bc")).is_err());
     }
 
     #[test]

@@ -2,7 +2,10 @@
 
 use std::{fmt, sync::Arc};
 
-use engine::{ColumnFamily, Engine, Op, Pairs, Progress, Result, Snapshot, Statistics, WriteBatch};
+use engine::{
+    ColumnFamily, Engine, Error, Op, Pairs, Progress, Result, Scrubbed, Snapshot, Stager,
+    Statistics, WriteBatch,
+};
 use types::{Bytes, KeyRange, sync::Mutex};
 
 use super::model::Model;
@@ -10,12 +13,12 @@ use super::model::Model;
 /// The engine that a store sees. Reads go straight to the real engine.
 pub(super) struct Recorder {
     engine: Arc<dyn Engine>,
-    model: Mutex<Model>,
+    model: Arc<Mutex<Model>>,
 }
 
 impl Recorder {
     pub(super) fn new(engine: Arc<dyn Engine>, model: Model) -> Recorder {
-        Recorder { engine, model: Mutex::new(model) }
+        Recorder { engine, model: Arc::new(Mutex::new(model)) }
     }
 
     /// Calls `read` with the model, which includes the engine's latest durability report.
@@ -27,6 +30,9 @@ impl Recorder {
 
     /// Records a write. A failed write may survive a crash, but is never known to be durable.
     fn record_write(&self, ops: Vec<Op>, result: Result<()>) -> Result<()> {
+        if let Err(Error::DiskFull { .. }) = result {
+            return result;
+        }
         let number = if result.is_ok() { self.engine.progress().written } else { u64::MAX };
         self.model.lock().write(number, ops);
         result
@@ -54,6 +60,33 @@ impl Engine for Recorder {
             pairs.inspect(|(key, value)| ops.push(Op::Put(cf, key.clone(), value.clone())));
         let result = self.engine.load(cf, &mut pairs);
         self.record_write(ops, result)
+    }
+
+    fn stage(&self, name: &str) -> Result<Option<Box<dyn Stager>>> {
+        let Some(stager) = self.engine.stage(name)? else { return Ok(None) };
+        let model = self.model.clone();
+        Ok(Some(Box::new(StageRecorder { stager, model, name: name.to_owned(), puts: Vec::new() })))
+    }
+
+    fn staged(&self) -> Vec<String> {
+        self.engine.staged()
+    }
+
+    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        let staged = self.model.lock().stages.get(name).cloned().unwrap_or_default();
+        let mut ops = Vec::new();
+        for (cf, range) in ranges {
+            let is_inside = |op: &&Op| matches!(op, Op::Put(_, key, _) if range.contains(key));
+            ops.push(Op::DeleteRange(*cf, range.clone()));
+            ops.extend(staged.iter().filter(|op| op.cf() == *cf).filter(is_inside).cloned());
+        }
+        self.record_sync(self.record_write(ops, self.engine.ingest(name, ranges)))
+    }
+
+    fn unstage(&self, name: &str) -> Result<()> {
+        self.engine.unstage(name)?;
+        self.model.lock().stages.remove(name);
+        Ok(())
     }
 
     fn sync(&self) -> Result<()> {
@@ -88,6 +121,22 @@ impl Engine for Recorder {
         self.engine.middle_key(cf, range)
     }
 
+    fn would_block(&self, bytes: usize) -> bool {
+        self.engine.would_block(bytes)
+    }
+
+    fn corrupt_ranges(&self) -> Vec<KeyRange> {
+        self.engine.corrupt_ranges()
+    }
+
+    fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
+        self.engine.scrub(bytes_max)
+    }
+
+    fn has_space_to_flush(&self) -> bool {
+        self.engine.has_space_to_flush()
+    }
+
     fn headroom(&self) -> u64 {
         self.engine.headroom()
     }
@@ -104,5 +153,25 @@ impl Engine for Recorder {
 impl fmt::Debug for Recorder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.engine.fmt(f)
+    }
+}
+
+/// Records the pairs of a stage in the model.
+struct StageRecorder {
+    stager: Box<dyn Stager>,
+    model: Arc<Mutex<Model>>,
+    name: String,
+    puts: Vec<Op>,
+}
+
+impl Stager for StageRecorder {
+    fn put(&mut self, cf: ColumnFamily, key: Bytes, value: Bytes) -> Result<()> {
+        self.puts.push(Op::Put(cf, key.clone(), value.clone()));
+        self.stager.put(cf, key, value)
+    }
+
+    fn finish(self: Box<Self>) -> Result<()> {
+        self.model.lock().stages.insert(self.name, self.puts);
+        self.stager.finish()
     }
 }

@@ -59,6 +59,8 @@ pub(in crate::store) enum Event {
     EngineStep,
     Apply,
     Applied(Vec<Applied<WriteResult>>),
+    /// The oldest pending installation or deletion of a key range runs.
+    RangeJob,
     GenerateSnapshot(RegionId),
     Read {
         token: Token,
@@ -72,6 +74,10 @@ pub(in crate::store) enum Event {
     CheckSplit(SplitJob),
     /// The input batch has ended, so the store's outputs can be processed.
     BatchEnd,
+    /// The response to a store heartbeat.
+    HeartbeatResponse {
+        is_evicted: bool,
+    },
     /// The scheduler has accepted the store's newest incarnation, or has rejected the store.
     RegistrationResult(Result<Option<Incarnation>, scheduler::Error>),
 }
@@ -125,6 +131,8 @@ impl Traced for Event {
             Event::Store(_) => (15, 0),
             Event::RegistrationResult(_) => (16, 0),
             Event::EngineStep => (17, 0),
+            Event::HeartbeatResponse { is_evicted } => (18, u64::from(*is_evicted)),
+            Event::RangeJob => (19, 0),
         };
         mix(detail << 5 | kind)
     }

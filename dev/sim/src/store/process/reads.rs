@@ -5,7 +5,7 @@ use raftstore::{
     shell::ReadStamp,
     store::{Input, Request, Token, check_read},
 };
-use types::{Bytes, Cf, RegionId};
+use types::{Bytes, Cf, KeyRange, RegionError, RegionId};
 
 use super::{
     Event, FIRST_TOKEN, OrViolates, Outcome, ProcessContext, StepResult, StoreProcess, read_delay,
@@ -76,9 +76,9 @@ impl StoreProcess {
             .flatten();
         let Some(range) = range else { return false };
         if let Some(read_range) = context.harness.read_ranges.get(&request.token) {
-            let found = raw(pairs(snapshot, &read_range.intersect(&range)));
+            let outcome = scan(snapshot, request.region_id, &read_range.intersect(&range));
             count("lease_reads");
-            respond(request.token, Outcome::Read(found), context);
+            respond(request.token, outcome, context);
         }
         true
     }
@@ -99,13 +99,19 @@ impl StoreProcess {
         let snapshot = context.disk.engine().snapshot().expect("engine snapshot should succeed");
         let outcome = match check_read(&*snapshot, region_id, version, term) {
             // Only return keys that belong to the region.
-            Ok(region) => {
-                Outcome::Read(raw(pairs(&*snapshot, &read_range.intersect(&region.range))))
-            }
+            Ok(region) => scan(&*snapshot, region_id, &read_range.intersect(&region.range)),
             Err(rejected) => Outcome::Error(rejected.or_violates("engine read succeeds")?),
         };
         respond(token, outcome, context);
         Ok(())
+    }
+}
+
+/// Reads `range`. Like the server, a corrupt replica sends the client to another replica.
+fn scan(snapshot: &dyn Snapshot, region: RegionId, range: &KeyRange) -> Outcome {
+    match pairs(snapshot, range) {
+        Some(pairs) => Outcome::Read(raw(pairs)),
+        None => Outcome::Error(RegionError::NotLeader { region, leader: None }),
     }
 }
 

@@ -1,11 +1,10 @@
 //! Transports messages and snapshot files between stores.
 
-use std::sync::Arc;
-
-use raft::MessageBody as RaftBody;
-use raftstore::{StoreMessage, message::MessageBody, snapshot::Descriptor, store::Input};
-use runtime::Fs;
-use types::Bytes;
+use raftstore::{
+    StoreMessage,
+    snapshot::{Descriptor, ReceiveError},
+    store::Input,
+};
 
 use super::{
     Envelope, Event, NetMessage, OrViolates, ProcessContext, StepResult, StoreProcess, exponential,
@@ -18,7 +17,7 @@ impl StoreProcess {
     pub(super) fn send(&mut self, message: Box<StoreMessage>, context: &mut ProcessContext<'_>) {
         let to = context.harness.machine_of(message.to.store_id);
         context.line(|| format!("-> {to:?} {message:?}"));
-        if let Some(descriptor) = snapshot_in(&message) {
+        if let Some(descriptor) = Descriptor::of(&message) {
             return self.send_snapshot(message, &descriptor, context);
         }
         // Drop the message if the target store no longer exists.
@@ -39,10 +38,9 @@ impl StoreProcess {
         let peer = message.to.id;
         let failed = Event::SnapshotSent { region_id, to: peer, arrived: false };
 
-        let path = self.snapshots.generated_path(descriptor.region.id, descriptor.applied);
-        let file = context.disk.files.fs().read(&path);
+        let file = self.snapshots.send(descriptor).and_then(|sending| sending.read_all());
         let is_over_limit = self.snapshots_in_flight > context.harness.options.snapshots_max;
-        let (Ok(Some(bytes)), Some(to), false) = (file, to, is_over_limit) else {
+        let (Ok(bytes), Some(to), false) = (file, to, is_over_limit) else {
             return context.after(1, failed.into());
         };
 
@@ -50,7 +48,7 @@ impl StoreProcess {
         match context.network.send(context.now(), context.machine(), to).first() {
             None => context.after(SNAPSHOT_TIMEOUT, failed.into()),
             Some(time) => {
-                let file = Some((Bytes::from(bytes), context.pid()));
+                let file = Some((bytes, context.pid()));
                 context.deliver_at(
                     time + transfer_time,
                     to,
@@ -67,21 +65,47 @@ impl StoreProcess {
     ) -> StepResult {
         let Envelope { message, file } = envelope;
         if let Some((bytes, sender)) = file
-            && let Some(descriptor) = snapshot_in(&message)
+            && let Some(descriptor) = Descriptor::of(&message)
         {
-            let path = self.snapshots.received_path(descriptor.region.id, descriptor.applied);
-            let written = context.disk.files.fs().replace(&path, &bytes).map_err(|error| {
-                let operation = "snapshot receive";
-                let source = Arc::new(error);
-                engine::Error::Io { operation, path, source }
-            });
+            let received = self.receive_snapshot(&descriptor, &bytes, context);
             let region_id = message.region_id;
             let to = message.to.id;
-            let arrived = written.is_ok();
+            let arrived = matches!(received, Ok(true));
             context.notify(1, sender, Event::SnapshotSent { region_id, to, arrived }.into());
-            written.or_violates("snapshot receive succeeds")?;
+            if !received? {
+                return Ok(());
+            }
         }
         self.input(Input::Message(message), context)
+    }
+
+    /// Stores a snapshot. Returns false if the store rejects it or has no space for it.
+    fn receive_snapshot(
+        &mut self,
+        descriptor: &Descriptor,
+        bytes: &[u8],
+        context: &mut ProcessContext<'_>,
+    ) -> StepResult<bool> {
+        // In production, the store can change between this check and the end of the transfer.
+        let is_checked = context.harness.faults_ended || context.rng.chance(0.5);
+        if is_checked && let Err(rejection) = self.store.check_snapshot(descriptor) {
+            context.line(|| format!("rejects the snapshot: {rejection:?}"));
+            return Ok(false);
+        }
+
+        let received =
+            context.disk.with_space_limit(|_| self.snapshots.receive_all(descriptor, bytes));
+        context.line(|| format!("receives a snapshot of {} bytes: {received:?}", bytes.len()));
+        let may_be_full =
+            context.disk.free_space().is_some() && !context.disk.files.fs().has_failed();
+        match received {
+            Ok(()) => Ok(true),
+            Err(ReceiveError::Corrupt(error)) => panic!("snapshot should decode: {error}"),
+            Err(ReceiveError::Failed(error)) if !may_be_full => {
+                Err(error).or_violates("snapshot receive succeeds")
+            }
+            Err(_) => Ok(false),
+        }
     }
 
     /// Handles an undelivered message. The store core is always notified of an undelivered
@@ -101,11 +125,4 @@ impl StoreProcess {
             Ok(())
         }
     }
-}
-
-/// Returns the snapshot descriptor in `message`, if it is a snapshot message.
-fn snapshot_in(message: &StoreMessage) -> Option<Descriptor> {
-    let MessageBody::Raft { message: raft, .. } = &message.body else { return None };
-    let RaftBody::Snapshot(snapshot) = &raft.body else { return None };
-    Some(Descriptor::decode(&snapshot.data).expect("snapshot descriptor should decode"))
 }

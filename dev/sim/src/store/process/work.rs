@@ -4,6 +4,7 @@
 use engine::Work;
 use raft_log::Ticket;
 use raftstore::{
+    Error,
     apply::{Applied, Task},
     split_check::{KeyEncoding, SplitJob},
     store::Input,
@@ -14,7 +15,20 @@ use super::{
     Event, OrViolates, ProcessContext, StepResult, StoreProcess, check_engine, disk_delay,
     exponential,
 };
-use crate::{rng::pick, store::machine::WriteResult};
+use crate::{
+    counts::count,
+    rng::pick,
+    store::machine::{WriteResult, fatal},
+};
+
+/// The maximum number of tasks that a slow engine absorbs at once.
+const SLOW_BATCH_TASKS: usize = 4;
+
+/// The I/O budget of one step of log maintenance.
+const MAINTENANCE_BYTES: u64 = 16 << 10;
+
+/// The interval at which work that waits for disk space is retried, in microseconds.
+const SPACE_RETRY: u64 = 200_000;
 
 impl StoreProcess {
     pub(super) fn sync_log(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
@@ -25,11 +39,8 @@ impl StoreProcess {
         self.is_syncing_log = true;
         // Sometimes fsync right away, because data may become durable long before the completion is
         // reported.
-        let early_ticket = if context.rng.chance(0.5) {
-            Some(self.log_writer.sync().or_violates("log fsync succeeds")?)
-        } else {
-            None
-        };
+        let early_ticket =
+            if context.rng.chance(0.5) { Some(self.write_log(context)?) } else { None };
         let delay = disk_delay(context);
         context.after(delay, Event::LogSync(early_ticket).into());
         Ok(())
@@ -40,15 +51,39 @@ impl StoreProcess {
         early_ticket: Option<Ticket>,
         context: &mut ProcessContext<'_>,
     ) -> StepResult {
-        let ticket = match early_ticket {
+        let mut ticket = match early_ticket {
             Some(ticket) => ticket,
-            None => self.log_writer.sync().or_violates("log fsync succeeds")?,
+            None => self.write_log(context)?,
         };
+
+        // As in production, the log thread recycles segments between two fsyncs.
+        if self.needs_log_sync {
+            let recycled =
+                context.disk.with_space_limit(|_| self.log_writer.recycle(MAINTENANCE_BYTES));
+            ticket = recycled.or_violates("log maintenance succeeds")?.durable;
+        }
+
         self.is_syncing_log = false;
         if std::mem::take(&mut self.needs_log_sync) {
             self.sync_log(context)?;
         }
         self.input(Input::LogSynced(ticket), context)
+    }
+
+    fn write_log(&mut self, context: &mut ProcessContext<'_>) -> StepResult<Ticket> {
+        let synced = context.disk.with_space_limit(|_| self.log_writer.sync());
+        let statistics = self.log.statistics();
+        if statistics.is_waiting_for_space {
+            count("log_writes_out_of_space");
+        } else {
+            self.synced_bytes = statistics.appended_bytes;
+        }
+        synced.or_violates("log fsync succeeds")
+    }
+
+    /// Returns the bytes of entries that wait in memory for the log writer.
+    pub(in crate::store) fn unsynced_bytes(&self) -> u64 {
+        self.log.statistics().appended_bytes - self.synced_bytes
     }
 
     /// Runs a bounded amount of log maintenance. Does nothing while an fsync is in flight, because
@@ -57,9 +92,28 @@ impl StoreProcess {
         if self.is_syncing_log {
             return Ok(());
         }
-        let maintained =
-            self.log_writer.maintain(16 << 10).or_violates("log maintenance succeeds")?;
-        self.input(Input::LogSynced(maintained.durable), context)
+        let mut durable = self.log.durable();
+        for _ in 0..context.harness.options.maintenance_steps {
+            let step =
+                context.disk.with_space_limit(|_| self.log_writer.maintain(MAINTENANCE_BYTES));
+            let step = step.or_violates("log maintenance succeeds")?;
+            durable = step.durable;
+            if !step.more {
+                break;
+            }
+        }
+        self.input(Input::LogSynced(durable), context)
+    }
+
+    pub(super) fn sync_engine(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        let synced = context.disk.with_space_limit(|disk| disk.engine().sync());
+        if matches!(synced, Err(engine::Error::DiskFull { .. })) {
+            count("engine_syncs_out_of_space");
+            context.after(SPACE_RETRY, Event::EngineSync.into());
+            return Ok(());
+        }
+        synced.or_violates("engine fsync succeeds")?;
+        self.input(Input::EngineSynced, context)
     }
 
     pub(super) fn check_split(
@@ -71,12 +125,24 @@ impl StoreProcess {
         // for the non-transactional clients' keys, which have no suffix and are left unchanged.
         let limits = &context.harness.options.store.split;
         let found = job.run(&*context.disk.engine(), limits, KeyEncoding::Encoded);
-        let found = found.or_violates("split check succeeds")?;
+        let found = match found {
+            Err(error) if is_corrupt_data(&error) => job.estimate(&*context.disk.engine()),
+            found => found.or_violates("split check succeeds")?,
+        };
         let SplitJob { region_id, epoch, .. } = job;
         self.input(Input::SplitChecked { region_id, epoch, found }, context)
     }
 
     // Applier.
+
+    /// Returns the bytes of entries that wait in memory for the applier.
+    pub(in crate::store) fn unapplied_bytes(&self) -> u64 {
+        let entries = self.tasks.iter().flat_map(|task| match task {
+            Task::Entries { entries, .. } => &entries[..],
+            _ => &[],
+        });
+        entries.map(|entry| entry.data.len() as u64).sum()
+    }
 
     pub(super) fn enqueue_apply(&mut self, task: Task, context: &mut ProcessContext<'_>) {
         if let Task::Entries { region_id, peer_id, entries } = &task {
@@ -90,20 +156,49 @@ impl StoreProcess {
     fn wake_applier(&mut self, context: &mut ProcessContext<'_>) {
         if !self.is_applying && !self.tasks.is_empty() {
             self.is_applying = true;
-            let lag = exponential(context.rng, context.harness.options.apply_lag);
+            let lag = exponential(context.rng, context.harness.options.apply_lag)
+                + context.disk.condition.engine_delay;
             let delay = self.applier_stalled_until.saturating_sub(context.now()) + lag;
             context.after(delay, Event::Apply.into());
         }
     }
 
     pub(super) fn apply(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
-        let count = context.rng.range(1..=self.tasks.len() as u64) as usize;
+        if context.disk.is_engine_waiting_for_space() {
+            context.after(SPACE_RETRY, Event::Apply.into());
+            return Ok(());
+        }
+
+        let mut count = context.rng.range(1..=self.tasks.len() as u64) as usize;
+        if context.disk.condition.engine_delay > 0 {
+            count = count.min(SLOW_BATCH_TASKS);
+        }
         let tasks = self.tasks.drain(..count).collect();
         let results = self.applier.apply(tasks).or_violates("apply succeeds")?;
         check_engine(context)?;
         context.harness.checker.on_apply(self.store_id, &*context.disk.engine(), &results);
         let delay = exponential(context.rng, context.harness.options.applied_delay);
         context.after(delay, Event::Applied(results).into());
+
+        for job in self.applier.take_jobs() {
+            self.range_jobs.push_back(job);
+            schedule_range_job(context);
+        }
+        Ok(())
+    }
+
+    pub(in crate::store) fn has_range_jobs(&self) -> bool {
+        !self.range_jobs.is_empty()
+    }
+
+    pub(super) fn run_range_job(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        let job = self.range_jobs.pop_front().expect("each event should have a job");
+        let result = job.run(&*context.disk.engine());
+        if let Some(error) = result.error() {
+            fatal(context, "range replacement succeeds", &error.to_string());
+            return Ok(());
+        }
+        self.enqueue_apply(Task::Finish(result), context);
         Ok(())
     }
 
@@ -130,6 +225,16 @@ impl StoreProcess {
     }
 }
 
+fn is_corrupt_data(error: &Error) -> bool {
+    matches!(error, Error::Engine(error) if error.is_corrupt_data())
+}
+
+fn schedule_range_job(context: &mut ProcessContext<'_>) {
+    let lag = exponential(context.rng, context.harness.options.snapshot_delay / 4);
+    let delay = lag + disk_delay(context) + context.disk.condition.engine_delay;
+    context.after(delay, Event::RangeJob.into());
+}
+
 /// Schedules the next background step of the on-disk engine, if the store uses that engine.
 pub(super) fn schedule_engine_step(context: &mut ProcessContext<'_>) {
     let Some(options) = &context.harness.options.lsm else { return };
@@ -141,17 +246,19 @@ pub(super) fn schedule_engine_step(context: &mut ProcessContext<'_>) {
 pub(super) fn step_engine(context: &mut ProcessContext<'_>) -> StepResult {
     schedule_engine_step(context);
     let now = context.monotonic();
-    let Some((lsm, files)) = context.disk.lsm() else { return Ok(()) };
-
-    lsm.set_clock(now);
     let work = *pick(context.rng, &[Work::Flush, Work::Compact, Work::Compact, Work::DeleteFiles]);
-    let result = if context.harness.faults_ended {
-        lsm.step(files, work)
-    } else {
-        lsm.step_with_faults(files, work)
-    };
+    let result = context.disk.with_space_limit(|disk| {
+        let Some((lsm, files)) = disk.lsm() else { return Ok(false) };
+        lsm.set_clock(now);
+        lsm.scrub()?;
+        if context.harness.faults_ended {
+            lsm.step(files, work)
+        } else {
+            lsm.step_with_faults(files, work)
+        }
+    });
 
-    context.trace.note(files.fs().operations());
+    context.trace.note(context.disk.files.fs().operations());
     context.line(|| format!("engine step {work:?}: {result:?}"));
     result.map(drop).or_violates("engine keeps running")
 }

@@ -16,7 +16,7 @@ use storage::{
     TimestampOracle, WaitFuture, user_range,
 };
 use txn::{KeyError, Lock, Read, WaitFor, commands, pipelined::read_flushed};
-use types::{Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, TimeStamp};
+use types::{Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, StoreId, TimeStamp};
 
 use super::{CallError, Effect, Extension, TxnCall, TxnPort, port};
 use crate::{counts::count, world::Time};
@@ -27,12 +27,15 @@ const RESOLVE_BATCH_LOCKS: usize = 2;
 
 /// Fetches timestamps for a store from the simulated scheduler.
 #[derive(Debug)]
-pub(in crate::store) struct StoreTimestamps(pub(in crate::store) TxnPort);
+pub(in crate::store) struct StoreTimestamps(
+    pub(in crate::store) TxnPort,
+    pub(in crate::store) StoreId,
+);
 
 impl TimestampOracle for StoreTimestamps {
     fn timestamp(&self) -> TimestampFuture {
         let (reply, response) = port::oneshot();
-        self.0.emit(Effect::Timestamp(reply));
+        self.0.emit(Effect::StoreTimestamp(self.1, reply));
         Box::pin(async move { response.await.ok_or_else(|| "scheduler is unavailable".to_owned()) })
     }
 }
@@ -219,7 +222,7 @@ impl Store<'_> {
     }
 
     async fn ingest(&self, prewrite: Prewrite) -> storage::Result<TxnResponse> {
-        let received_ts = StoreTimestamps(self.port.clone())
+        let received_ts = StoreTimestamps(self.port.clone(), self.storage.ident().store_id)
             .timestamp()
             .await
             .map_err(|reason| RegionError::ServerIsBusy { reason, retry_after: Duration::ZERO })?;

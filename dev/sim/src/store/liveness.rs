@@ -1,0 +1,253 @@
+//! Checks that the cluster stays available while a minority of its stores stays sick.
+//!
+//! Random faults heal, and so hide any outage that lasts only as long as its fault. Here nothing
+//! heals until the checks have passed. The idea is that of TigerBeetle's liveness mode.
+//!
+//! The clients work in rounds, each of which writes and reads a key in every region. The checks
+//! look at responses, files and the driver's queues, and ignore the stores' health reports.
+
+use std::path::Path;
+
+use runtime::Rng;
+use types::Bytes;
+
+use super::{clients::Clients, txn::Txns, world::World};
+use crate::{
+    checker::{Verdict, Violation},
+    counts::count,
+    rng::{index, pick},
+    runner::Sickness,
+    swarm::SECOND,
+    world::{MachineId, Time},
+};
+
+/// The stores' limit for the Raft log on disk.
+pub(super) const LOG_BYTES_MAX: u64 = 64 << 10;
+
+/// The stores' limit for entries that wait for the applier.
+pub(super) const APPLY_BYTES_MAX: u64 = 16 << 10;
+
+/// The bound on a store's log files. Up to half of a log is garbage, and the clients write about
+/// 32 KiB while a truncation waits for the engine.
+const LOG_BOUND: u64 = 2 * LOG_BYTES_MAX + (32 << 10);
+
+/// The bound on all of a store's files. The live data takes less than 64 KiB, and may also exist in
+/// snapshots and in SSTs that await compaction.
+const DISK_BOUND: u64 = LOG_BOUND + (512 << 10);
+
+/// The space that a store must leave on a small disk, so that it can still vote and delete.
+const FREE_BYTES_MIN: u64 = 4 << 10;
+
+/// The bound on each queue. A store checks its limit before it adds a batch of entries.
+const QUEUE_BOUND: u64 = 3 * APPLY_BYTES_MAX;
+
+/// The number of writes that the cluster must serve. Their entries exceed [`LOG_BOUND`] by half.
+const WRITES_MIN: u64 = 280;
+
+/// The time within which a round must finish. It allows for evicting a slow leader.
+const ROUND_TIMEOUT: Time = 30 * SECOND;
+
+/// The same limit once the cluster has settled. It allows for several failed elections.
+const SETTLED_ROUND_TIMEOUT: Time = 15 * SECOND;
+
+/// The time within which sick stores must lose their leaders, and corrupt replicas be rebuilt.
+const REACTION_TIMEOUT: Time = 60 * SECOND;
+
+/// How long the cluster must stay settled, which shows that leaders do not flap.
+const SETTLED_MIN: Time = 4 * SECOND;
+
+/// Corruption recurs for this long, with this probability per check.
+const CORRUPTION_PERIOD: Time = 6 * SECOND;
+const CORRUPTION_PROBABILITY: f64 = 0.3;
+
+/// The state of the phase with sick stores.
+pub(super) struct Liveness {
+    sickness: Sickness,
+    sick: Vec<MachineId>,
+    rng: Rng,
+    started_at: Time,
+    restart_at: Option<Time>,
+    /// The number of acknowledged writes at which the phase may end.
+    writes_goal: u64,
+    round_started_at: Time,
+    /// The last time at which a sick store led a region, or a replica was corrupt.
+    unsettled_at: Time,
+    /// The start of the round of transactions, which runs once the cluster has settled.
+    txns_started_at: Option<Time>,
+}
+
+impl Liveness {
+    /// Makes the machines in `sick` sick.
+    pub(super) fn start(
+        world: &mut World,
+        clients: &Clients,
+        sickness: Sickness,
+        sick: Vec<MachineId>,
+        mut rng: Rng,
+    ) -> Liveness {
+        for &machine in &sick {
+            world.make_sick(machine, sickness, &mut rng);
+        }
+        let now = world.now();
+        Liveness {
+            sickness,
+            sick,
+            restart_at: rng.chance(0.4).then(|| now + rng.range(0..15 * SECOND)),
+            rng,
+            started_at: now,
+            writes_goal: clients.acknowledged_writes() + WRITES_MIN,
+            round_started_at: now,
+            unsettled_at: now,
+            txns_started_at: None,
+        }
+    }
+
+    /// Runs all checks, and starts the next round if it is due. Returns true if the phase is over.
+    pub(super) fn step(
+        &mut self,
+        world: &mut World,
+        clients: &mut Clients,
+        txns: &mut Txns,
+    ) -> Result<bool, Violation> {
+        let now = world.now();
+        self.corrupt(world);
+        self.restart(world);
+        for machine in 0..world.harness.stores.len() {
+            self.check_resources(world, machine)?;
+        }
+        self.check_requests(world, clients, txns)?;
+        if let Some((property, details)) = self.find_unsettled(world, clients.names()) {
+            self.unsettled_at = now;
+            if now > self.started_at + REACTION_TIMEOUT {
+                return Err(self.violation(world, property, &details));
+            }
+        }
+        if clients.outstanding_keys() > 0 {
+            return Ok(false);
+        }
+
+        count("liveness_rounds");
+        if now >= self.unsettled_at + SETTLED_MIN {
+            if self.txns_started_at.is_none() {
+                self.txns_started_at = Some(now);
+                txns.require_progress(world);
+            }
+            if clients.acknowledged_writes() >= self.writes_goal
+                && txns.outstanding_keys().is_empty()
+            {
+                return Ok(true);
+            }
+        }
+        self.start_round(world, clients);
+        Ok(false)
+    }
+
+    /// Requires a write and a read of a random key in each region.
+    fn start_round(&mut self, world: &World, clients: &mut Clients) {
+        let names = clients.names();
+        let mut keys = Vec::new();
+        for known in world.scheduler_regions() {
+            let is_inside = |key: &usize| known.region.range.contains(&names[*key]);
+            let inside: Vec<usize> = (0..names.len()).filter(is_inside).collect();
+            if !inside.is_empty() {
+                keys.push(*pick(&mut self.rng, &inside));
+            }
+        }
+        clients.require_keys(keys.into_iter());
+        self.round_started_at = world.now();
+    }
+
+    fn corrupt(&mut self, world: &mut World) {
+        let machine = match self.sickness {
+            Sickness::Corrupt => *pick(&mut self.rng, &self.sick),
+            Sickness::CorruptSeveral => index(&mut self.rng, world.harness.stores.len()),
+            _ => return,
+        };
+        if world.now() < self.started_at + CORRUPTION_PERIOD
+            && self.rng.chance(CORRUPTION_PROBABILITY)
+        {
+            world.corrupt(machine, &mut self.rng);
+        }
+    }
+
+    /// Sometimes restarts a sick store, which must then replay its log within the same bounds.
+    fn restart(&mut self, world: &mut World) {
+        if self.sickness.allows_restart()
+            && self.restart_at.take_if(|time| world.now() >= *time).is_some()
+        {
+            count("sick_stores_restarted");
+            let machine = *pick(&mut self.rng, &self.sick);
+            world.crash(machine);
+            world.boot(machine);
+        }
+    }
+
+    /// Checks that a store is running, and that its files and queues are within their bounds.
+    fn check_resources(&self, world: &World, machine: MachineId) -> Verdict {
+        let is_starting = world.harness.pending_joins.contains_key(&machine);
+        if self.sick.contains(&machine) && (self.sickness == Sickness::Down || is_starting) {
+            return Ok(());
+        }
+        let Some(store) = world.store(machine) else {
+            return Err(self.violation(world, "no store exits", &format!("m{machine} is down")));
+        };
+
+        let disk = world.disk(machine);
+        let capacity = disk.condition.capacity.map_or(DISK_BOUND, |bytes| bytes - FREE_BYTES_MIN);
+        for (property, bytes, bound) in [
+            ("the Raft log is bounded", disk.files.used(Path::new("/store/raft")), LOG_BOUND),
+            ("no disk fills up", disk.used_bytes(), capacity),
+            ("the apply queue is bounded", store.unapplied_bytes(), QUEUE_BOUND),
+            ("the log queue is bounded", store.unsynced_bytes(), QUEUE_BOUND),
+        ] {
+            if bytes > bound {
+                let details = format!("m{machine} has {bytes} bytes, and the bound is {bound}");
+                return Err(self.violation(world, property, &details));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_requests(&self, world: &World, clients: &Clients, txns: &Txns) -> Verdict {
+        let is_overdue = |started_at| world.now() > started_at + ROUND_TIMEOUT;
+        let settled_deadline = self.round_started_at.max(self.unsettled_at) + SETTLED_ROUND_TIMEOUT;
+        let details = if (is_overdue(self.round_started_at) || world.now() > settled_deadline)
+            && let Some((key, (is_written, _))) = clients.first_outstanding_key()
+        {
+            format!("{key:?} cannot be {}", if is_written { "read" } else { "written" })
+        } else if self.txns_started_at.is_some_and(is_overdue)
+            && let Some(key) = txns.outstanding_keys().first()
+        {
+            format!("no transaction can lock {key:?}")
+        } else {
+            return Ok(());
+        };
+        Err(self.violation(world, "requests finish in time", &details))
+    }
+
+    /// Returns a property that the cluster has yet to restore, with details.
+    fn find_unsettled(&self, world: &World, names: &[Bytes]) -> Option<(&'static str, String)> {
+        if let Some(machine) = world.corrupt_machines().next() {
+            return Some(("corrupt replicas are rebuilt", format!("m{machine} has corrupt data")));
+        }
+        if !self.sickness.loses_leaders() {
+            return None;
+        }
+
+        // An idle region does not notice that its leader is cut off, until a request arrives.
+        let (machine, region) = world.regions().into_values().find(|(machine, region)| {
+            self.sick.contains(machine) && names.iter().any(|name| region.range.contains(name))
+        })?;
+        Some(("sick stores lose their leaders", format!("m{machine} leads region {}", region.id)))
+    }
+
+    fn violation(&self, world: &World, property: &'static str, details: &str) -> Violation {
+        let Liveness { sickness, sick, .. } = self;
+        let seconds = (world.now() - self.started_at) / SECOND;
+        let stores = world.describe();
+        Violation::new(
+            property,
+            format!("{details}, after {seconds} s of {sickness:?} on machines {sick:?}{stores}"),
+        )
+    }
+}

@@ -1,0 +1,96 @@
+//! Samples a store's disk and drives its health monitor, like the server's health thread.
+
+use std::time::Duration;
+
+use raftstore::store::{DiskSpace, Input};
+use store_control::{Change, Condition, HealthMonitor, Sample};
+
+use super::{ProcessContext, StepResult, StoreProcess, disk_delay};
+use crate::{
+    counts::{count, count_by},
+    store::sickness::SPACE_LIMITS,
+};
+
+/// The interval between two samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The monitor, and what the store core has been told.
+pub(in crate::store) struct Health {
+    pub(in crate::store) monitor: HealthMonitor,
+    sampled_at: Duration,
+    /// The start of a disk probe that waits for a stalled disk.
+    probe_started_at: Option<Duration>,
+    disk_space: DiskSpace,
+    avoids_leaders: bool,
+}
+
+impl Health {
+    pub(super) fn new(now: Duration, tick: Duration) -> Health {
+        Health {
+            monitor: HealthMonitor::new(now, tick),
+            sampled_at: now,
+            probe_started_at: None,
+            disk_space: DiskSpace::Sufficient,
+            avoids_leaders: false,
+        }
+    }
+}
+
+impl StoreProcess {
+    pub(super) fn check_health(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        self.check_space(context)?;
+
+        let now = Duration::from_micros(self.clock_reading);
+        if now >= self.health.sampled_at + SAMPLE_INTERVAL {
+            self.health.sampled_at = now;
+            let sample = self.sample(now, context);
+            for change in self.health.monitor.observe(now, sample) {
+                context.line(|| format!("health: {change:?}"));
+                match change {
+                    Change::Rebuilt(replicas) => count_by("replicas_rebuilt", replicas),
+                    Change::Started(Condition::Evicted) => count("evictions"),
+                    _ => {}
+                }
+            }
+        }
+
+        let avoids_leaders = self.health.monitor.avoids_leaders();
+        if avoids_leaders != self.health.avoids_leaders {
+            self.health.avoids_leaders = avoids_leaders;
+            self.input(Input::AvoidLeaders(avoids_leaders), context)?;
+        }
+        Ok(())
+    }
+
+    fn check_space(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        let engine = context.disk.engine();
+        let level = match context.disk.free_space() {
+            Some(free) => SPACE_LIMITS.level(free, engine.headroom(), self.health.disk_space),
+            None => DiskSpace::Sufficient,
+        };
+        if level != DiskSpace::Sufficient {
+            engine.reclaim_space();
+        }
+        if level != self.health.disk_space {
+            self.health.disk_space = level;
+            self.input(Input::DiskSpace(level), context)?;
+        }
+        Ok(())
+    }
+
+    fn sample(&mut self, now: Duration, context: &mut ProcessContext<'_>) -> Sample {
+        let is_stalled = context.disk.files.free_at(context.now()) > context.now();
+        let probe_started_at = self.health.probe_started_at.unwrap_or(now);
+        self.health.probe_started_at = is_stalled.then_some(probe_started_at);
+        let is_engine_slow = context.disk.condition.engine_delay > 0 && self.is_applying;
+
+        Sample {
+            disk_space: self.health.disk_space,
+            fsync_latency: (!is_stalled).then(|| Duration::from_micros(disk_delay(context))),
+            fsync_age: now.saturating_sub(self.health.probe_started_at.unwrap_or(now)),
+            is_engine_stalled: is_engine_slow || context.disk.is_engine_waiting_for_space(),
+            is_forwarded: false,
+            raftstore: self.store.health(),
+        }
+    }
+}
