@@ -84,6 +84,9 @@ impl Spares {
 /// a write group.
 const REWRITE_BYTES_MIN: u64 = 16 << 10;
 
+/// A segment is sealed, rewritten, marked as obsolete and freed.
+const STEPS_PER_SEGMENT: usize = 4;
+
 /// A segment is sparse if its live data is at most this fraction (1/n) of its capacity.
 const SPARSE_DIVISOR: u64 = 16;
 
@@ -109,7 +112,18 @@ impl RaftLogWriter {
     /// # Errors
     /// Returns the same errors as `maintain`.
     pub fn recycle(&mut self, budget_bytes: u64) -> Result<Maintenance> {
-        self.step(budget_bytes, Self::next_recycling_task)
+        let mut maintenance = self.step(budget_bytes, Self::next_recycling_task)?;
+
+        // One fsync of a slow disk can write several segments, so one step may not keep up. The
+        // steps are limited, because the caller's next fsync waits for them.
+        let segments = self.shared.state.lock().index.segments.len();
+        for _ in 0..STEPS_PER_SEGMENT * segments {
+            if self.next_overdue_task().is_none() {
+                break;
+            }
+            maintenance = self.step(budget_bytes, Self::next_overdue_task)?;
+        }
+        Ok(maintenance)
     }
 
     fn step(&mut self, budget_bytes: u64, next: fn(&Self) -> Option<Task>) -> Result<Maintenance> {
@@ -157,6 +171,17 @@ impl RaftLogWriter {
             return Some(Task::MarkObsolete);
         }
         is_sparse(oldest, state.is_idle()).then_some(Task::Rewrite)
+    }
+
+    /// Returns the next step towards freeing a segment, if the log is far too large.
+    fn next_overdue_task(&self) -> Option<Task> {
+        let task = self.next_recycling_task();
+        let state = self.shared.state.lock();
+        let segments = &state.index.segments;
+        if segments.capacity() / 2 <= segments.live_bytes().max(self.shared.options.purge_bytes) {
+            return None;
+        }
+        task.or(self.is_too_large(&state).then_some(Task::Rewrite))
     }
 
     fn next_task(&self) -> Option<Task> {

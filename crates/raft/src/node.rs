@@ -133,6 +133,10 @@ pub struct PeerStatus {
     pub committed: u64,
     /// The replication state.
     pub kind: ProgressKind,
+    /// Whether the member has requested a snapshot, or is being sent one.
+    pub needs_snapshot: bool,
+    /// Whether the driver has [suspended](Node::suspend_replication) replication to the member.
+    pub is_suspended: bool,
     /// Whether the member has responded since the last quorum check.
     pub is_active: bool,
     /// Ticks since the member's last response. Always 0 for the leader itself.
@@ -422,6 +426,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             next: progress.next,
             committed: progress.committed,
             kind: progress.kind(),
+            needs_snapshot: progress.needs_snapshot || progress.kind() == ProgressKind::Snapshot,
+            is_suspended: progress.is_suspended,
             is_active: progress.is_active,
             ticks_since_contact: if progress.id == self.config.id {
                 0

@@ -9,17 +9,20 @@
 //!
 //! Applying is deterministic: the effect of an entry depends only on the entry and the preceding
 //! state. An entry is either applied or rejected, for example because the region epoch changed
-//! after it was proposed. An engine failure stops the store.
+//! after it was proposed. An entry that needs corrupt data halts its region until a snapshot
+//! arrives. Any other engine failure stops the store.
 
 mod changes;
+mod deferred;
 mod region;
+mod replace;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use engine::{ColumnFamily, Engine, WriteBatch};
+use engine::{Engine, WriteBatch};
 use raft::{ConfChange, Entry, EntryKind};
 use types::{
-    Bytes, Cf, KeyRange, PeerId, Region, RegionId, TimeStamp, limits,
+    Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, limits,
     marks::{mutant, sometimes},
     safe_points::KeyspaceSafePoints,
 };
@@ -29,12 +32,13 @@ use crate::{
     command::{AdminCommand, Payload},
     error::{Error, Result},
     merge_state::MergeState,
-    snapshot::SnapshotSource,
+    snapshot::StoredSnapshot,
     state::{self, ApplyState, PeerState, RegionState},
 };
 
 pub use changes::{Changes, Written};
 pub(crate) use region::AppliedRegion;
+pub use replace::{RangeJob, RangeJobResult};
 
 /// The replicated state machine that interprets write commands. `storage` implements it for raw and
 /// transactional commands.
@@ -93,7 +97,7 @@ pub trait StateMachine: Send {
     }
 }
 
-/// A unit of work for the applier. Tasks run in submission order.
+/// A unit of work for the applier. The tasks of a region run in submission order.
 #[derive(Debug)]
 pub enum Task {
     /// Registers a peer whose data is already in the engine.
@@ -122,9 +126,11 @@ pub enum Task {
         region: Region,
         /// The snapshot's index and term.
         applied: ApplyState,
-        /// The snapshot's data.
-        source: Box<dyn SnapshotSource>,
+        /// The snapshot's data, or the reason why it is unreadable.
+        source: Box<Result<StoredSnapshot>>,
     },
+    /// Completes the task that started a [`RangeJob`].
+    Finish(RangeJobResult),
     /// Writes a tombstone for a destroyed peer and deletes its data.
     Destroy {
         /// The region to record in the tombstone.
@@ -251,6 +257,14 @@ pub enum Effect {
         /// The region's merge state from the snapshot.
         merge: Option<MergeState>,
     },
+    /// The next entry needs corrupt data, so the peer applies nothing until it installs a snapshot.
+    Halted,
+    /// A snapshot could not be installed, and the replica's data and records have been deleted. The
+    /// peer keeps its log and its vote, and needs another snapshot.
+    Discarded {
+        /// The key ranges that a crash could still return to the replica.
+        ranges: Vec<KeyRange>,
+    },
     /// The data of a destroyed peer has been deleted.
     Destroyed,
     /// A [`Task::ForceLeader`] or [`Task::CreateEmpty`] has made this store's peer the region's
@@ -268,6 +282,9 @@ pub struct Applier<M> {
     /// The values are boxed because each task removes its region from the map and reinserts it.
     pub(crate) regions: BTreeMap<RegionId, Box<AppliedRegion>>,
     pub(crate) batch: WriteBatch,
+    /// The jobs that the driver has not taken yet.
+    jobs: Vec<RangeJob>,
+    deferred: deferred::Deferred,
 }
 
 impl<M> fmt::Debug for Applier<M> {
@@ -279,10 +296,19 @@ impl<M> fmt::Debug for Applier<M> {
 impl<M: StateMachine> Applier<M> {
     /// Creates an applier with no registered regions.
     pub fn new(engine: Arc<dyn Engine>, machine: M) -> Applier<M> {
-        Applier { engine, machine, regions: BTreeMap::new(), batch: WriteBatch::new() }
+        Applier {
+            engine,
+            machine,
+            regions: BTreeMap::new(),
+            batch: WriteBatch::new(),
+            jobs: Vec::new(),
+            deferred: Default::default(),
+        }
     }
 
-    /// Runs `tasks` in order. On return, all of their writes are in the engine but not fsynced.
+    /// Runs `tasks`. On return, the writes of all results are in the engine but not fsynced. The
+    /// caller must then [take the jobs](Applier::take_jobs). A task that starts a job or depends on
+    /// one has its result in a later call.
     ///
     /// # Errors
     /// Returns an error if the engine fails or an entry cannot be decoded. The store must then
@@ -290,37 +316,49 @@ impl<M: StateMachine> Applier<M> {
     pub fn apply(&mut self, tasks: Vec<Task>) -> Result<Vec<Applied<M::Response>>> {
         let mut results = Vec::with_capacity(tasks.len());
         for task in tasks {
-            match task {
-                Task::Register { region, peer_id, applied } => {
-                    self.register(region, peer_id, applied)?;
-                }
-                Task::Entries { region_id, peer_id, entries } => {
-                    // Skip entries for a peer that was destroyed or replaced by a newer peer.
-                    let Some(mut replica) = self.regions.remove(&region_id) else { continue };
-                    if replica.peer_id == peer_id {
-                        results.push(self.apply_entries(&mut replica, entries)?);
-                    }
-                    self.regions.insert(region_id, replica);
-                }
-                Task::Install { peer_id, region, applied, source } => {
-                    results.push(self.install(peer_id, region, applied, source)?);
-                }
-                Task::Destroy { region, ranges } => {
-                    results.push(self.destroy(region, &ranges)?);
-                }
-                Task::ForceLeader { peer_id, region } => {
-                    results.push(self.apply_force_leader(peer_id, region)?)
-                }
-                Task::CreateEmpty { peer_id, region } => {
-                    results.push(self.apply_create_empty(peer_id, region)?);
-                }
-                Task::Sweep { ranges } => self.sweep(&ranges)?,
-            }
+            self.run_task(task, &mut results)?;
         }
 
         self.flush()?;
         self.machine.after_write(&*self.engine)?;
         Ok(results)
+    }
+
+    fn run_task(&mut self, task: Task, results: &mut Vec<Applied<M::Response>>) -> Result<()> {
+        let Some(task) = self.deferred.admit(task, &self.regions) else { return Ok(()) };
+        match task {
+            Task::Register { region, peer_id, applied } => {
+                self.register(region, peer_id, applied)?;
+            }
+            Task::Entries { region_id, peer_id, entries } => {
+                // Skip entries for a peer that was destroyed or replaced by a newer peer.
+                let Some(mut replica) = self.regions.remove(&region_id) else { return Ok(()) };
+                if replica.peer_id == peer_id {
+                    results.push(self.apply_entries(&mut replica, entries)?);
+                }
+                self.regions.insert(region_id, replica);
+            }
+            Task::Install { peer_id, region, applied, source } => {
+                self.start_install(peer_id, region, applied, source);
+            }
+            Task::Finish(result) => {
+                results.extend(self.finish_job(result)?);
+                for task in self.deferred.on_job_finished() {
+                    self.run_task(task, results)?;
+                }
+            }
+            Task::Destroy { region, ranges } => {
+                results.extend(self.start_destroy(region, ranges));
+            }
+            Task::ForceLeader { peer_id, region } => {
+                results.push(self.apply_force_leader(peer_id, region)?)
+            }
+            Task::CreateEmpty { peer_id, region } => {
+                results.push(self.apply_create_empty(peer_id, region)?);
+            }
+            Task::Sweep { ranges } => self.start_sweep(ranges),
+        }
+        Ok(())
     }
 
     fn register(
@@ -371,7 +409,7 @@ impl<M: StateMachine> Applier<M> {
         for entry in entries {
             let index = entry.index;
             let term = entry.term;
-            if index <= replica.applied.index || replica.is_removed {
+            if index <= replica.applied.index || replica.is_removed || replica.is_halted {
                 continue;
             }
             assert_eq!(
@@ -382,7 +420,15 @@ impl<M: StateMachine> Applier<M> {
 
             let outcome = match entry.kind {
                 EntryKind::Normal => {
-                    self.apply_normal(replica, &entry, &mut effects, &mut written)?
+                    match self.apply_normal(replica, &entry, &mut effects, &mut written) {
+                        // A command reads before it writes, so the entry has had no effect.
+                        Err(Error::Engine(error)) if error.is_corrupt_data() => {
+                            replica.is_halted = true;
+                            effects.push(Effect::Halted);
+                            break;
+                        }
+                        outcome => outcome?,
+                    }
                 }
                 EntryKind::ConfChange => {
                     let change = ConfChange::decode(&entry.data)
@@ -455,150 +501,9 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Replaces a region's data and state with those of a snapshot.
-    fn install(
-        &mut self,
-        peer_id: PeerId,
-        region: Region,
-        applied: ApplyState,
-        mut source: Box<dyn SnapshotSource>,
-    ) -> Result<Applied<M::Response>> {
-        let region_id = region.id;
-        let region = Arc::new(region);
-
-        // Raise the safe points first, because the snapshot may lack versions below them.
-        let safe_point = source.safe_point();
-        if let Some(raised) = self.machine.raise_keyspaces(&source.keyspace_safe_points()) {
-            state::put_keyspace_safe_points(&mut self.batch, &raised);
-        }
-        self.machine.before_install(safe_point);
-
-        // Drop the old replica, and the source of a merge that the snapshot includes.
-        let merge = source.merge_state().filter(|_| !mutant!("snapshot_omits_merge_state"));
-        let old = self.regions.remove(&region_id);
-        let old_merge = old.as_ref().and_then(|replica| replica.merge.as_deref());
-        let merged = self.absorb_by_snapshot(old_merge, &region)?;
-        let old_range = old.map(|replica| replica.region.range.clone());
-        // Clear the old range too, because it may be larger than the snapshot's range.
-        for range in old_range.iter().chain([&region.range]) {
-            if !mutant!("snapshot_keeps_old_data") {
-                self.clear(range)?;
-            }
-        }
-
-        if mutant!("snapshot_state_before_its_data") {
-            self.put_installed(&region, applied, safe_point);
-            self.flush()?;
-        }
-        // Load the data before the apply state, which marks the installation as complete.
-        self.load_snapshot(&mut *source)?;
-        self.machine.after_replace(&*self.engine, &region.range)?;
-        self.put_installed(&region, applied, safe_point);
-        MergeState::save(&mut self.batch, region_id, merge.as_ref());
-        self.flush()?;
-
-        let mut replica = AppliedRegion::new(region.clone(), peer_id, applied, safe_point);
-        replica.merge = merge.clone().map(Box::new);
-        self.regions.insert(region_id, Box::new(replica));
-
-        let installed = Effect::Installed { region, merge };
-        let mut result = Applied::from_effect(region_id, peer_id, applied, installed);
-        result.effects.splice(..0, merged);
-        Ok(result)
-    }
-
-    /// Bulk-loads a snapshot's data into the engine, with one load per column family.
-    fn load_snapshot(&self, source: &mut dyn SnapshotSource) -> Result<()> {
-        let mut first_chunk = source.next()?;
-        while let Some((cf, pairs)) = first_chunk {
-            // Join the chunks of this column family. The read that ends them yields an error, the
-            // end of the snapshot, or the first chunk of the next column family.
-            let mut pairs = pairs.into_iter();
-            let mut last_read = None;
-            let mut cf_pairs = std::iter::from_fn(|| {
-                while last_read.is_none() {
-                    if let Some(pair) = pairs.next() {
-                        return Some(pair);
-                    }
-                    match source.next() {
-                        Ok(Some((next_cf, chunk))) if next_cf == cf => pairs = chunk.into_iter(),
-                        other => last_read = Some(other),
-                    }
-                }
-                None
-            });
-
-            self.engine.load(cf.into(), &mut cf_pairs)?;
-            first_chunk = last_read.unwrap_or(Ok(None))?;
-        }
-        Ok(())
-    }
-
     pub(crate) fn put_region(&mut self, region: &Region) {
         let state = RegionState { state: PeerState::Normal, region: region.clone() };
         state::put_region_state(&mut self.batch, &state);
-    }
-
-    fn put_installed(&mut self, region: &Region, applied: ApplyState, safe_point: TimeStamp) {
-        self.put_region(region);
-        state::put_apply_state(&mut self.batch, region.id, applied);
-        match safe_point {
-            TimeStamp::ZERO => state::delete_safe_point(&mut self.batch, region.id),
-            safe_point => state::put_safe_point(&mut self.batch, region.id, safe_point),
-        }
-    }
-
-    fn destroy(&mut self, mut region: Region, ranges: &[KeyRange]) -> Result<Applied<M::Response>> {
-        let region_id = region.id;
-        let replica = self.regions.remove(&region_id);
-        let peer_id = replica.as_ref().map_or(PeerId(0), |replica| replica.peer_id);
-
-        // Prefer the applier's range to the ranges in the task. The store may not know yet that a
-        // recently applied split moved part of the old range to other regions.
-        let applied_ranges = replica.map(|replica| [replica.region.range.clone()]);
-        let ranges = match &applied_ranges {
-            Some(applied_ranges) => {
-                region.range = applied_ranges[0].clone();
-                &applied_ranges[..]
-            }
-            None => ranges,
-        };
-
-        // Write the tombstone first, so that a crash cannot leave a live peer with partial data.
-        let state = RegionState { state: PeerState::Tombstone, region };
-        state::put_region_state(&mut self.batch, &state);
-        self.flush()?;
-        for range in ranges {
-            self.clear(range)?;
-            self.machine.after_replace(&*self.engine, range)?;
-        }
-
-        // Deleting the apply state marks the cleanup as complete, so that a restart does not repeat
-        // the cleanup.
-        state::delete_peer_records(&mut self.batch, region_id);
-        Ok(Applied::from_effect(region_id, peer_id, ApplyState::default(), Effect::Destroyed))
-    }
-
-    fn sweep(&mut self, ranges: &[KeyRange]) -> Result<()> {
-        self.flush()?;
-        let snapshot = self.engine.snapshot()?;
-        for cf in Cf::ALL {
-            for range in ranges {
-                if snapshot.iter(ColumnFamily::from(cf), range)?.seek_to_first()? {
-                    sometimes!("store: leftover data outside any region is deleted");
-                    self.engine.delete_range(ColumnFamily::from(cf), range)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    pub(crate) fn clear(&mut self, range: &KeyRange) -> Result<()> {
-        self.flush()?;
-        for cf in Cf::ALL {
-            self.engine.delete_range(ColumnFamily::from(cf), range)?;
-        }
-        Ok(())
     }
 
     fn flush(&mut self) -> Result<()> {

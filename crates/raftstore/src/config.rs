@@ -23,6 +23,12 @@ pub struct StoreConfig {
     pub log_gc_bytes: u64,
     /// The number of applied entries that log compaction retains for a lagging follower.
     pub log_gc_retain_entries: u64,
+    /// The limit on the entries of all regions in the Raft log, in bytes. It is at least eight log
+    /// segments. The store keeps at most half of this amount for absent or lagging members.
+    pub log_bytes_max: u64,
+    /// The limit on the entries that wait in memory for the applier, in bytes. Twice this amount
+    /// may wait for a log fsync.
+    pub apply_bytes_max: usize,
     /// The number of ticks with few writes after which the store counts as idle. An idle store
     /// frees all of its Raft log except the open segment.
     pub log_idle_ticks: u64,
@@ -52,13 +58,13 @@ pub struct StoreConfig {
     pub merge_pause_ticks: u64,
     /// The maximum number of snapshots generated concurrently. Further requests are queued.
     pub snapshots_generating_max: usize,
-    /// The maximum number of snapshots sent concurrently. Further sends are retried later.
+    /// The maximum number of snapshots sent concurrently. One store receives at most half of them.
+    /// The first snapshot to each store may exceed the limit. Further requests are queued.
     pub snapshots_sending_max: usize,
     /// The maximum number of snapshots installed concurrently. The store drops further snapshots,
     /// and the leader resends them.
     pub snapshots_receiving_max: usize,
-    /// The number of ticks for which an unused snapshot stays cached. The same value is the backoff
-    /// after snapshot generation fails.
+    /// The backoff after snapshot generation fails, in ticks.
     pub snapshot_ticks: u64,
     /// The number of ticks without a leader after which a peer checks whether it has been removed
     /// from its region.
@@ -97,6 +103,8 @@ impl StoreConfig {
             log_gc_entries: 73_000,
             log_gc_bytes: 72 << 20,
             log_gc_retain_entries: 73_000,
+            log_bytes_max: 4 << 30,
+            apply_bytes_max: 64 << 20,
             log_idle_ticks: 200,
             log_idle_bytes: 512 << 10,
             report_ticks: 600,
@@ -110,7 +118,7 @@ impl StoreConfig {
             split_checks_max: 8,
             merge_pause_ticks: 10,
             snapshots_generating_max: 4,
-            snapshots_sending_max: 4,
+            snapshots_sending_max: limits::SNAPSHOT_SENDS_MAX,
             snapshots_receiving_max: 4,
             snapshot_ticks: 100,
             stale_ticks: 32,

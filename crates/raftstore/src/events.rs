@@ -25,7 +25,7 @@ pub enum Input<A> {
     /// The driver was paused and skipped ticks, so more time has elapsed than the store has
     /// counted.
     TicksMissed,
-    /// A message from another store. A snapshot message is delivered only after its file has
+    /// A message from another store. A snapshot message is delivered only after its data has
     /// arrived.
     Message(Box<StoreMessage>),
     /// A request from a client or the scheduler.
@@ -64,9 +64,12 @@ pub enum Input<A> {
     /// The data in this range was deleted from the engine without a Raft entry, so the regions that
     /// overlap the range must be measured again.
     RangeDestroyed(KeyRange),
-    /// The free disk space level has changed. The level only restricts write requests to leaders on
-    /// this store. Reads, admin commands and replication to followers continue at any level.
+    /// The free disk space level has changed. The level restricts writes to this store's leaders and
+    /// followers. Reads and admin commands continue at any level.
     DiskSpace(DiskSpace),
+    /// Sets whether the store leaves leadership to other stores, for example because it is slow.
+    /// No leader moves if the other stores avoid leaders too.
+    AvoidLeaders(bool),
     /// Requests a heartbeat from every leader on this store, because the scheduler may have lost
     /// its region state.
     ReportAll,
@@ -108,7 +111,8 @@ pub enum Input<A> {
 /// An action that the driver must perform for the store.
 #[derive(Debug)]
 pub enum Output<A> {
-    /// Send this message. A snapshot message must be sent together with its file.
+    /// Send this message. For a snapshot message, call
+    /// [`Snapshots::send`](crate::snapshot::Snapshots::send) before performing any later output.
     Send(Box<StoreMessage>),
     /// Fsync the Raft log, then deliver [`Input::LogSynced`].
     SyncLog,
@@ -119,7 +123,7 @@ pub enum Output<A> {
     SyncEngine,
     /// Pass this task to the applier.
     Apply(Task),
-    /// Open the file of a received snapshot and pass it to the applier as [`Task::Install`].
+    /// Open a received snapshot and pass it to the applier as [`Task::Install`].
     Install {
         /// The peer that installs the snapshot.
         peer_id: PeerId,
@@ -131,14 +135,14 @@ pub enum Output<A> {
         /// The region to snapshot.
         region_id: RegionId,
     },
-    /// Delete the files of a region's received snapshots.
-    DeleteReceivedSnapshots {
-        /// The snapshots' region.
+    /// Delete a received snapshot.
+    DeleteReceivedSnapshot {
+        /// The snapshot's region.
         region_id: RegionId,
-        /// The log position of the newest snapshot to delete.
+        /// The snapshot's log position.
         applied: ApplyState,
     },
-    /// Delete the file of a snapshot that this store generated.
+    /// Release a snapshot that this store generated.
     DeleteGeneratedSnapshot {
         /// The snapshot's region.
         region_id: RegionId,

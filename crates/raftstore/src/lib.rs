@@ -78,4 +78,4 @@ pub use peer::view::{Lease, PeerView};
 pub use region_event::{RegionEvent, RegionEventKind};
 pub use replicas::replicas;
 pub use report::RegionReport;
-pub use store::Store;
+pub use store::{Store, StoreHealth};

@@ -47,6 +47,9 @@ pub enum MessageBody {
     Wake,
     /// A store-level liveness signal. It replaces the Raft heartbeats of all hibernated regions.
     Ping,
+    /// A store-level report that the sender is impaired or has recovered. Earlier releases receive
+    /// it as a [`MessageBody::Ping`].
+    Status(StoreStatus),
     /// Notifies the receiver that it was removed from the region and must destroy itself.
     PeerRemoved {
         /// A newer state of the region that does not include the receiver.
@@ -89,6 +92,20 @@ pub enum MessageBody {
         /// The regions that did not reach a quorum.
         except: Vec<RegionId>,
     },
+}
+
+/// What the other stores need to know about a store's health. The default is a healthy store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoreStatus {
+    /// The free disk space level.
+    pub disk_space: crate::store::DiskSpace,
+    /// Whether the store must persist or apply its log before it takes more entries.
+    pub is_backlogged: bool,
+    /// Whether the store should lead only the regions that no other store can lead.
+    pub avoids_leaders: bool,
+    /// The regions whose replica is corrupt. The list is truncated if it is long.
+    pub corrupt_regions: Vec<RegionId>,
 }
 
 /// A leader's notice to one follower that the region is hibernating.

@@ -8,7 +8,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "applied_index_before_its_effects",
         "the applied index survives a crash, but the entry's writes do not",
     ),
+    ("apply_backlog_is_unbounded", "a store with a slow engine runs out of memory"),
+    ("corrupt_replica_is_not_rebuilt", "a corrupt replica stays corrupt"),
     ("follower_read_skips_max_ts", "a transaction commits below the timestamp of a follower read"),
+    ("full_follower_accepts_data", "a follower fills its disk to the last byte"),
     ("leader_ignores_disk_stall", "a leader with a stalled disk does not step down"),
     ("lease_behind_followers", "a lease read returns older data than a follower has returned"),
     (
@@ -24,6 +27,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "log_truncated_before_engine_flush",
         "a queued log truncation removes entries whose writes the engine can still lose",
     ),
+    ("log_limit_is_ignored", "the Raft log fills the disk while another store is down"),
     ("merge_clears_source_keys", "a merge deletes the keys of the absorbed region"),
     ("merge_ignores_source_version", "a merged region has a lower version than its source"),
     ("merge_is_cancelled_on_timeout", "a merge is cancelled although its source is sealed"),
@@ -37,6 +41,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a replica serves a stale read before applying the required entries",
     ),
     ("restart_forgets_merge", "a merge never ends after a restart"),
+    ("sick_store_keeps_leaders", "a slow or cut-off store keeps its leaders"),
     (
         "single_peer_responds_before_fsync",
         "a single-peer region acknowledges a write that is lost in a crash",

@@ -29,7 +29,6 @@ use types::{
 use self::{
     heartbeat::LastHeartbeat, hibernation::Hibernation, lifecycle::Lifecycle,
     read_queue::ReadQueue, ready::UnpersistedReady, size::ApproximateSize,
-    snapshot_sender::SnapshotSender,
 };
 use crate::{
     admin::ProposedAdmin,
@@ -76,7 +75,6 @@ pub(crate) struct Peer {
     /// Whether the region is the sealed source of a merge. It then serves no reads or writes.
     pub(crate) is_sealed: bool,
     pub(crate) hibernation: Hibernation,
-    pub(crate) snapshot_sender: SnapshotSender,
     /// Ticks since the last message from a leader.
     pub(crate) leaderless_ticks: u32,
     /// Whether no Raft message has arrived since the last stale check.
@@ -142,7 +140,6 @@ impl Peer {
             lifecycle,
             is_sealed: false,
             hibernation: Hibernation::default(),
-            snapshot_sender: SnapshotSender::default(),
             leaderless_ticks: 0,
             is_unheard: false,
             max_seen_conf_ver: 0,
@@ -163,6 +160,27 @@ impl Peer {
         self.node.role().role == RoleKind::Leader
     }
 
+    /// Returns whether this peer is the leader, and has heard from the member `id` within an
+    /// election timeout.
+    pub(crate) fn is_responsive(&self, config: &StoreConfig, id: u64) -> bool {
+        let timeout = u64::from(config.core.election_ticks);
+        self.node.peers().any(|member| member.id == id && member.ticks_since_contact < timeout)
+    }
+
+    /// Lets an impaired peer campaign after the other members. An impaired follower also redirects
+    /// its waiting reads to the leader, because it may not catch up soon.
+    pub(crate) fn set_impaired<A>(
+        &mut self,
+        config: &StoreConfig,
+        is_impaired: bool,
+        out: &mut Vec<Output<A>>,
+    ) {
+        self.node.set_priority(config.core.priority.saturating_sub(is_impaired.into()));
+        if is_impaired && !self.is_leader() {
+            self.reads.fail_all(&self.not_leader(), out);
+        }
+    }
+
     /// Frees the buffers that an idle peer does not need.
     pub(crate) fn shrink(&mut self) {
         self.node.shrink();
@@ -179,9 +197,9 @@ impl Peer {
             && self.unpersisted.is_empty()
             && self.proposals.is_empty()
             && self.reads.is_empty()
-            && !self.snapshot_sender.is_generating()
             && !self.node.storage().has_snapshot()
             && !self.node.needs_ticks()
+            && !self.node.needs_snapshot()
             && !self.node.has_ready()
     }
 

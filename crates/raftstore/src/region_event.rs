@@ -68,6 +68,10 @@ pub enum RegionEventKind {
     Removed,
     /// Unsafe recovery has made the peer the region's only member.
     Recovered,
+    /// The engine cannot read some of the peer's data.
+    Corrupt,
+    /// A snapshot has replaced the peer's corrupt data.
+    Rebuilt,
     /// The peer has dropped an invalid Raft message.
     MessageDropped {
         /// Why the message is invalid.

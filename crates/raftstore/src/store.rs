@@ -9,10 +9,16 @@
 //! (`open.rs`, `lifecycle.rs`). Every other job belongs to a component. Each component has private
 //! state and borrows the shared `Context`.
 
+mod apply_queue;
 mod atomic_writes;
+mod backlog;
 mod context;
 mod drain;
+mod full_followers;
+mod health;
 mod hibernate;
+mod installs;
+mod leader_shedding;
 mod lifecycle;
 mod log_gc;
 mod merger;
@@ -21,6 +27,7 @@ mod open;
 mod reads;
 mod region_events;
 mod region_map;
+mod repair;
 mod reports;
 mod requests;
 mod resolved;
@@ -28,6 +35,7 @@ mod scan_queue;
 mod snapshots;
 mod split_checker;
 mod status;
+mod statuses;
 mod truncations;
 mod worklist;
 
@@ -47,6 +55,7 @@ use crate::{
     merge_state::{MergePoint, MergeState},
     message::StoreMessage,
     region_event::RegionEvent,
+    snapshot::Descriptor,
     state::ApplyState,
 };
 
@@ -55,6 +64,7 @@ pub use crate::{
     request::{DiskSpace, RegionWrite, Request, RequestKind, Response, Token},
 };
 pub(crate) use context::Context;
+pub use health::StoreHealth;
 pub(crate) use lifecycle::initial_log;
 pub use open::bootstrap;
 pub use reads::check_read;
@@ -67,7 +77,9 @@ pub(crate) enum AfterSync {
     TruncateLogs,
     /// Remove the log of a destroyed peer and release its ranges.
     FinishDestroy(RegionId),
-    /// Delete the files of a region's received snapshots, up to this log position.
+    /// Release the ranges of a replica whose snapshot could not be installed.
+    FinishDiscard(RegionId),
+    /// Delete a region's received snapshot at this log position.
     DeleteSnapshot(RegionId, ApplyState),
     /// Release the reservation on a split child's range.
     ReleaseRange(KeyRange),
@@ -94,11 +106,19 @@ pub struct Store<A> {
     truncations: Truncations,
     log_gc: log_gc::LogGc,
     disk_space: DiskSpace,
+    apply_queue: apply_queue::ApplyQueue,
+    backlog: backlog::Backlog,
+    statuses: statuses::Statuses,
+    full_followers: full_followers::FullFollowers,
+    repairs: repair::Repairs,
+    shedding: leader_shedding::LeaderShedding,
     pub(crate) hibernator: hibernate::Hibernator,
     reporter: reports::Reporter,
     split_checker: split_checker::SplitChecker,
     merger: merger::Merger,
     snapshots: snapshots::SnapshotScheduler,
+    /// The snapshots that have arrived since the last [`Store::handle_ready`].
+    arrived_snapshots: Vec<Descriptor>,
     resolver: resolved::Resolver,
     follower_reads: reads::FollowerReads,
     atomic_writes: atomic_writes::AtomicWrites<A>,
@@ -136,7 +156,10 @@ impl<A> Store<A> {
         match input {
             Input::Tick => self.tick()?,
             Input::TicksMissed => self.expire_leases(),
-            Input::Message(message) => self.on_message(*message)?,
+            Input::Message(message) => {
+                self.arrived_snapshots.extend(Descriptor::of(&message));
+                self.on_message(*message)?;
+            }
             Input::Request(request) => self.on_request(request)?,
             Input::LogSynced(ticket) => {
                 self.on_log_synced(ticket);
@@ -148,7 +171,11 @@ impl<A> Store<A> {
                 }
             }
             Input::EngineSynced => self.on_engine_synced()?,
-            Input::DiskSpace(disk_space) => self.disk_space = disk_space,
+            Input::DiskSpace(disk_space) => {
+                self.disk_space = disk_space;
+                self.publish_status();
+            }
+            Input::AvoidLeaders(is_requested) => self.shedding.is_requested = is_requested,
             Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
             Input::Report(regions) => self.reporter.report(cx, &mut self.split_checker, regions),
             Input::DrainLeaders { stopping } => {
@@ -200,6 +227,7 @@ impl<A> Store<A> {
 
         // Completing a Ready can produce another one, so repeat until no peer has any.
         let mut must_sync = false;
+        self.apply_queue.advance(&mut self.cx);
         while !self.cx.dirty.is_empty() {
             let dirty = self.cx.dirty.take();
             must_sync |= self.persist_readies(&dirty)?;
@@ -213,8 +241,10 @@ impl<A> Store<A> {
                     self.cx.dirty.push(region_id);
                 }
             }
+            self.apply_queue.advance(&mut self.cx);
         }
         self.regions.release_accepted();
+        self.delete_dropped_snapshots();
         self.atomic_writes.join_replies(&mut self.cx.out);
 
         // One log fsync covers all Readies. At most one engine sync is in progress.
@@ -238,11 +268,16 @@ impl<A> Store<A> {
         let mut batch = LogBatch::new();
         let mut persisting = Vec::new();
         for &region_id in dirty {
+            self.full_followers.update(&mut self.cx, &self.statuses, region_id);
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
-            let sends_max = self.cx.config.snapshots_sending_max;
-            let may_send = |to| self.snapshots.may_send(region_id, to, sends_max);
+            self.apply_queue.admit(&self.cx.config, peer);
+
+            let may_send = |to| self.snapshots.may_send(region_id, to);
             if let Some(ready) = peer.take_ready(&mut batch, &mut self.cx.out, may_send)? {
                 must_sync |= ready.must_sync;
+                if let Some((last_index, bytes)) = ready.delivered {
+                    self.apply_queue.submit(peer, last_index, bytes, self.cx.ticks);
+                }
                 if let Some(region) = ready.snapshot_region() {
                     self.regions.reserve_installing(region);
                 }
@@ -281,6 +316,7 @@ impl<A> Store<A> {
 
     fn tick(&mut self) -> Result<()> {
         self.cx.ticks += 1;
+        self.tick_health();
         self.merger.tick(&mut self.cx, &mut self.hibernator);
         let due = self.tick_peers();
 
@@ -294,6 +330,7 @@ impl<A> Store<A> {
         }
         self.reporter.report_due(cx, &mut self.split_checker);
         self.split_checker.tick(cx);
+        self.snapshots.tick(cx);
 
         self.hibernator.hibernate_leaders(cx, due.idle_leaders);
         for region_id in due.pending_hibernation {
@@ -307,7 +344,13 @@ impl<A> Store<A> {
         }
 
         self.truncations.tick(cx, &mut self.after_sync)?;
-        self.log_gc.tick(cx, &self.regions, &self.hibernator, &mut self.truncations);
+        self.log_gc.tick(
+            cx,
+            &self.regions,
+            &self.hibernator,
+            self.disk_space,
+            &mut self.truncations,
+        );
         Ok(())
     }
 
@@ -315,6 +358,8 @@ impl<A> Store<A> {
     fn tick_peers(&mut self) -> DuePeers {
         let cx = &mut self.cx;
         let mut due = DuePeers::default();
+        let status = self.statuses.local();
+        let is_store_impaired = status.avoids_leaders || status.disk_space < DiskSpace::Sufficient;
         let is_gc_tick = cx.ticks.is_multiple_of(u64::from(cx.config.log_gc_ticks.max(1)));
         let idle_timeout =
             hibernate::idle_timeout(&cx.config, cx.peers.len() - self.hibernator.count());
@@ -324,6 +369,16 @@ impl<A> Store<A> {
                 cx.peers.get_mut(&region_id).filter(|peer| !peer.hibernation.is_hibernated());
             let Some(peer) = peer else { continue };
             cx.awake.push(region_id);
+
+            let is_impaired = is_store_impaired
+                || self.repairs.corrupt.contains(&region_id)
+                || self.apply_queue.is_waiting(region_id);
+            peer.set_impaired(&cx.config, is_impaired, &mut cx.out);
+            if self.backlog.is_log_hung() && peer.has_unpersisted_ready() && !peer.is_leader() {
+                continue;
+            }
+
+            self.hibernator.observe_followers(&cx.config, cx.ticks, peer);
             peer.hibernation.tick();
 
             peer.leaderless_ticks = if peer.is_leader() { 0 } else { peer.leaderless_ticks + 1 };
@@ -340,17 +395,13 @@ impl<A> Store<A> {
                 compact_log::propose_if_due(&cx.config, &cx.log, peer);
                 self.log_gc.observe_followers(&cx.config, &cx.log, cx.ticks, peer);
             }
-            if is_gc_tick && peer.node.storage().has_snapshot() {
-                peer.expire_snapshot(cx.ticks, cx.config.snapshot_ticks, &mut cx.out);
-            }
             if peer.is_heartbeat_stale(&cx.config) {
                 due.stale_heartbeat.push(region_id);
             }
 
             // Do not tick a leader that is about to hibernate, so that it sends no more Raft
             // heartbeats.
-            if hibernate::is_idle(&cx.config, idle_timeout, peer)
-                && self.hibernator.are_all_reachable(&cx.config, cx.ticks, peer)
+            if self.hibernator.is_idle(&cx.config, cx.ticks, idle_timeout, peer)
                 && (!self.merger.involves(region_id) || mutant!("merging_leader_hibernates"))
             {
                 due.idle_leaders.push(region_id);
@@ -405,6 +456,11 @@ impl<A> Store<A> {
             }
         }
 
+        if let Some(Effect::Discarded { ranges }) = effects.last() {
+            self.on_discarded(region_id, applied.state, ranges.clone());
+            return Ok(());
+        }
+
         // A destroyed peer's log and snapshot files are needed until its tombstone is durable.
         if effects.iter().any(|effect| matches!(effect, Effect::Destroyed)) {
             self.after_sync.push(AfterSync::FinishDestroy(region_id));
@@ -454,6 +510,9 @@ impl<A> Store<A> {
                 self.post_apply_split(regions, is_leader, resolved_ts)?;
             }
         }
+        if matches!(effects.last(), Some(Effect::Halted)) {
+            self.on_halted(region_id);
+        }
         Ok(())
     }
 
@@ -470,7 +529,7 @@ impl<A> Store<A> {
         // the split's children need their votes to elect leaders.
         peer.node.broadcast_commit();
 
-        // The region may have changed, which makes a cached snapshot unusable.
+        // The region may have changed, which makes a generated snapshot unusable.
         if !matches!(effect, Effect::CompactLog { .. }) {
             peer.drop_snapshot(&mut self.cx.out);
         }
@@ -503,13 +562,17 @@ impl<A> Store<A> {
                 peer.lifecycle.finish_install();
                 self.regions.release_installing(region_id);
                 self.replace_region(region);
+                self.finish_rebuild(region_id);
                 if mutant!("snapshot_deleted_before_engine_sync") {
-                    self.cx.out.push(Output::DeleteReceivedSnapshots { region_id, applied: state });
+                    self.cx.out.push(Output::DeleteReceivedSnapshot { region_id, applied: state });
                 } else {
                     self.after_sync.push(AfterSync::DeleteSnapshot(region_id, state));
                 }
             }
-            Effect::Destroyed | Effect::Recovered { .. } => {}
+            Effect::Destroyed
+            | Effect::Discarded { .. }
+            | Effect::Halted
+            | Effect::Recovered { .. } => {}
         }
         Ok(())
     }
@@ -546,11 +609,12 @@ impl<A> Store<A> {
                     }
                     self.regions.release_destroying(region_id);
                 }
+                AfterSync::FinishDiscard(region_id) => self.regions.release_destroying(region_id),
                 AfterSync::RestartAsSoleVoter(region, applied) => {
                     self.restart_as_sole_voter(region, applied)?;
                 }
                 AfterSync::DeleteSnapshot(region_id, applied) => {
-                    self.cx.out.push(Output::DeleteReceivedSnapshots { region_id, applied });
+                    self.cx.out.push(Output::DeleteReceivedSnapshot { region_id, applied });
                 }
                 AfterSync::AcknowledgeMerge(source, point) => {
                     self.merger.on_engine_synced(&mut self.cx, source, point);

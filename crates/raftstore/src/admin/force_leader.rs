@@ -78,6 +78,10 @@ impl<A> Store<A> {
             return Ok(Err(peer.invalid(reason).into()));
         }
 
+        if peer.node.needs_snapshot() {
+            return Ok(Err(peer.corrupt().into()));
+        }
+
         // A learner never campaigns, so it can still report a leader that has failed.
         let has_leader = peer.node.role().leader != 0 && peer.member().role != PeerRole::Learner;
         if has_leader || !peer.lifecycle.is_active() {

@@ -24,6 +24,8 @@ pub(crate) struct AppliedRegion {
     pub(crate) safe_point: TimeStamp,
     /// Whether the peer has applied its own removal. If so, it ignores all later entries.
     pub(crate) is_removed: bool,
+    /// Whether an entry needed corrupt data. If so, the peer ignores it and all later entries.
+    pub(crate) is_halted: bool,
     /// The region's part in a pending merge.
     pub(crate) merge: Option<Box<MergeState>>,
 }
@@ -42,6 +44,7 @@ impl AppliedRegion {
             applied,
             safe_point,
             is_removed: false,
+            is_halted: false,
             merge: None,
         }
     }

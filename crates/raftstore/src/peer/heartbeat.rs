@@ -64,13 +64,14 @@ impl Peer {
     }
 }
 
-/// Returns the pending peers, which need a snapshot or lag far behind the leader.
+/// Returns the pending peers, which need a snapshot, get no entries or lag far behind the leader.
 fn pending<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = PeerId> + 'a {
     let first = peer.node.first_index();
     let last = peer.node.last_index();
     let max_lag = config.log_gc_entries;
     let is_pending = move |member: &raft::PeerStatus| {
-        member.kind == raft::ProgressKind::Snapshot
+        member.needs_snapshot
+            || member.is_suspended
             || member.matched + 1 < first
             || member.matched.saturating_add(max_lag) < last
     };

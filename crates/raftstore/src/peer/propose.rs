@@ -81,6 +81,8 @@ impl Peer {
     pub(crate) fn check_leader(&self) -> Admission {
         if self.is_leader() && !self.lifecycle.is_removed() {
             Ok(())
+        } else if self.node.needs_snapshot() && self.node.role().leader == 0 {
+            Err(self.corrupt().into())
         } else {
             Err(self.not_leader().into())
         }
@@ -137,6 +139,11 @@ impl Peer {
         } else {
             self.busy("a merge is in progress")
         }
+    }
+
+    /// Returns the error of a replica that cannot serve until it is rebuilt.
+    pub(crate) fn corrupt(&self) -> RegionError {
+        self.busy("the replica is corrupt")
     }
 
     pub(crate) fn invalid(&self, reason: &str) -> RegionError {

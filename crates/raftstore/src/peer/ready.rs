@@ -3,8 +3,9 @@
 use raft::{Message, MessageBody, Ready, Snapshot, SnapshotStatus};
 use raft_log::{LogBatch, Ticket};
 use types::{
-    KeyRange, Peer as Member, PeerId, Region, RegionError, TimeStamp, codec::DecodeError,
-    marks::sometimes,
+    KeyRange, Peer as Member, PeerId, Region, RegionError, TimeStamp,
+    codec::DecodeError,
+    marks::{mutant, sometimes},
 };
 
 use super::Peer;
@@ -38,6 +39,8 @@ pub(crate) struct Persisting {
     /// Whether the Ready needs an fsync. If not, the Ready counts as durable as soon as all earlier
     /// Readies are durable.
     pub(crate) must_sync: bool,
+    /// The last index and the size of the entries that the Ready has passed to the applier.
+    pub(crate) delivered: Option<(u64, usize)>,
 }
 
 impl Persisting {
@@ -99,6 +102,9 @@ impl Peer {
                 self.send(message, out);
             }
         }
+        let delivered = committed
+            .last()
+            .map(|last| (last.index, committed.iter().map(raft::Entry::cost).sum()));
         if !committed.is_empty() {
             let task = Task::Entries { region_id: region, peer_id: self.id, entries: committed };
             out.push(Output::Apply(task));
@@ -112,7 +118,7 @@ impl Peer {
             messages: messages_after_persist,
             snapshot,
         };
-        Ok(Some(Persisting { ready, unsent, must_sync }))
+        Ok(Some(Persisting { ready, unsent, must_sync, delivered }))
     }
 
     /// Starts the log at a received snapshot in `batch`, and marks the peer as installing it.
@@ -129,7 +135,7 @@ impl Peer {
             return Err(Error::corrupt(region, DecodeError::Invalid("snapshot index")));
         }
 
-        if keeps_entries {
+        if keeps_entries && !mutant!("rebuild_drops_entries") {
             batch.compact_to(region.0, snapshot.meta.index);
         } else {
             batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);
@@ -143,7 +149,7 @@ impl Peer {
 
     /// Records that a Ready's log writes were appended with `ticket`.
     pub(crate) fn appended(&mut self, persisting: Persisting, ticket: Ticket) {
-        let Persisting { mut ready, unsent, must_sync } = persisting;
+        let Persisting { mut ready, unsent, must_sync, .. } = persisting;
         let previous_ticket = self.unpersisted.back().map_or(Ticket(0), |ready| ready.ticket);
         ready.ticket = if must_sync { ticket } else { previous_ticket };
         self.unpersisted.push_back(ready);

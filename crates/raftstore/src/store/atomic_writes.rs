@@ -125,7 +125,7 @@ impl<A> Store<A> {
     fn can_propose(&self, parts: &[RegionWrite], space: DiskSpace) -> Result<bool, RegionError> {
         let config = &self.cx.config;
         let bytes_max = config.core.max_uncommitted_bytes.saturating_sub(RESERVED_BYTES);
-        let mut is_ready = true;
+        let mut is_ready = !self.backlog.is_backlogged();
 
         for part in parts {
             let region = part.region_id;
@@ -200,6 +200,10 @@ impl<A> Store<A> {
 }
 
 fn check_sole_voter(peer: &Peer) -> Result<(), RegionError> {
+    if peer.node.needs_snapshot() {
+        return Err(peer.corrupt());
+    }
+
     if peer.node.is_quorum(|member| member == peer.id.0) {
         Ok(())
     } else {

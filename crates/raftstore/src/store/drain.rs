@@ -47,13 +47,12 @@ impl LeaderDrain {
     /// Starts transfers for the remaining leaders, and reports when the drain is done. Called on
     /// every tick.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, hibernator: &mut Hibernator) {
-        let timeout = u64::from(cx.config.core.election_ticks);
         let mut in_flight = 0;
         let mut candidates: Vec<RegionId> = Vec::new();
         for (region_id, peer) in &cx.peers {
             if peer.node.is_transferring_leader() {
                 in_flight += 1;
-            } else if peer.is_leader() && self.can_transfer(peer, cx.config.store_id, timeout) {
+            } else if peer.is_leader() && self.can_transfer(&cx.config, peer) {
                 candidates.push(*region_id);
             }
         }
@@ -82,16 +81,14 @@ impl LeaderDrain {
 
     /// Returns whether the region has transfer attempts left and has a responsive voter on a store
     /// that is not shutting down.
-    fn can_transfer(&self, peer: &Peer, local_store: StoreId, timeout: u64) -> bool {
+    fn can_transfer(&self, config: &crate::StoreConfig, peer: &Peer) -> bool {
         let count = self.attempts.get(&peer.region_id()).map_or(0, |attempts| attempts.count);
-        let is_responsive = |id: u64| {
-            let mut members = peer.node.peers();
-            members.any(|member| member.id == id && member.ticks_since_contact < timeout)
-        };
         let can_lead = |member: &Member| {
             let is_elsewhere =
-                member.store_id != local_store && !self.stopping.contains(&member.store_id);
-            is_elsewhere && member.role != PeerRole::Learner && is_responsive(member.id.0)
+                member.store_id != config.store_id && !self.stopping.contains(&member.store_id);
+            is_elsewhere
+                && member.role != PeerRole::Learner
+                && peer.is_responsive(config, member.id.0)
         };
 
         count < ATTEMPTS_MAX

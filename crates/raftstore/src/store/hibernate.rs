@@ -12,11 +12,14 @@
 //! elections. A follower also wakes periodically unless the leader's store has confirmed its term,
 //! because the leader may have been destroyed while its store is still up.
 //!
+//! A member whose store is down does not keep a region awake, as long as the others form a quorum.
+//! The leader wakes when that store sends a message again, so that the member can catch up.
+//!
 //! Safety does not depend on hibernation, because a hibernated peer merely receives no ticks. A
 //! leader gives up its lease before it hibernates, and contacts a quorum before its first read
 //! after waking. At worst, a hibernated follower rejects vote requests for longer than necessary.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raft::{Message, MessageBody as RaftBody, ProgressKind, RoleKind};
 use types::{Bytes, Peer as Member, RegionId, StoreId};
@@ -41,6 +44,9 @@ const PENDING_TICKS_MAX: u32 = 4;
 /// frees its buffers.
 const SHRINK_TICKS: u64 = 50;
 
+/// The maximum number of leaders that wake per tick for a store that has returned.
+const RETURN_WAKES_MAX: usize = 256;
+
 /// Manages hibernation for a store, and tracks the liveness of other stores. Each peer holds its
 /// own hibernation state.
 #[derive(Debug, Default)]
@@ -51,6 +57,10 @@ pub(crate) struct Hibernator {
     partners: BTreeMap<StoreId, usize>,
     /// The tick of the last message from each store.
     last_contact: BTreeMap<StoreId, u64>,
+    /// The regions whose leader hibernated without its member on a store, by that store.
+    absent: BTreeMap<StoreId, BTreeSet<RegionId>>,
+    /// The last tick at which an awake leader had a down member on each store.
+    seen_down: BTreeMap<StoreId, u64>,
     /// The start key of the last region that `wake_unconfirmed` checked.
     scan_cursor: Option<Bytes>,
     /// Recently woken regions that still hold their buffers, each with the tick of its next shrink
@@ -69,7 +79,7 @@ impl Hibernator {
         self.last_contact.insert(store, now);
     }
 
-    fn ticks_since_contact(&self, store: StoreId, now: u64) -> u64 {
+    pub(super) fn ticks_since_contact(&self, store: StoreId, now: u64) -> u64 {
         self.last_contact.get(&store).map_or(u64::MAX, |last_contact| now - last_contact)
     }
 
@@ -92,13 +102,75 @@ impl Hibernator {
         self.partners.keys().copied().filter(move |store| !self.is_reachable(config, now, *store))
     }
 
+    /// Returns whether this store pings `store`, because they share a hibernated region.
+    pub(super) fn is_partner(&self, store: StoreId) -> bool {
+        self.partners.contains_key(&store)
+    }
+
+    /// Returns the stores that have sent a message since the tick `since`.
+    pub(super) fn contacts_since(&self, since: u64) -> impl Iterator<Item = StoreId> {
+        self.last_contact.iter().filter(move |(_, at)| **at >= since).map(|(store, _)| *store)
+    }
+
+    /// Records the stores on which a follower of an awake leader is down.
+    pub(super) fn observe_followers(&mut self, config: &StoreConfig, now: u64, peer: &Peer) {
+        let down = peer.node.peers().filter(|it| it.ticks_since_contact >= config.down_ticks);
+        for member in down.filter_map(|follower| peer.find(follower.id)) {
+            self.seen_down.insert(member.store_id, now);
+        }
+    }
+
+    /// Returns the stores that should be sending messages to this store, and have stopped.
+    pub(super) fn down_stores(&self, config: &StoreConfig, now: u64) -> Vec<StoreId> {
+        let awaited = self.seen_down.iter().filter(|(_, at)| **at == now).map(|(store, _)| store);
+        let expected: BTreeSet<StoreId> = awaited.chain(self.partners.keys()).copied().collect();
+        let is_down = |store: &StoreId| self.ticks_since_contact(*store, now) >= config.down_ticks;
+        expected.into_iter().filter(is_down).collect()
+    }
+
+    /// Returns whether a peer is a leader that has been idle for `timeout` ticks. A quorum must have
+    /// the whole log, and the stores of all other members must be down.
+    pub(super) fn is_idle(
+        &self,
+        config: &StoreConfig,
+        now: u64,
+        timeout: u32,
+        peer: &Peer,
+    ) -> bool {
+        if timeout == 0
+            || peer.hibernation.idle_ticks() < timeout
+            || !peer.is_leader()
+            || !peer.is_quiescent()
+        {
+            return false;
+        }
+
+        let is_present = |id: u64| {
+            let is_reachable = |member: Member| self.is_reachable(config, now, member.store_id);
+            id == peer.id.0 || peer.find(id).is_some_and(is_reachable)
+        };
+        let is_settled = |member: raft::PeerStatus| {
+            // The scheduler must first learn that the member is down.
+            if !is_present(member.id) {
+                return member.ticks_since_contact >= config.down_ticks;
+            }
+            has_whole_log(config, peer, &member)
+        };
+        let mut followers = peer.node.peers().filter(|member| member.id != peer.id.0);
+        followers.all(is_settled) && peer.node.is_quorum(is_present)
+    }
+
     fn add(&mut self, leader: StoreId, others: impl Iterator<Item = StoreId>, now: u64) {
         *self.by_leader.entry(leader).or_default() += 1;
         for store in others {
-            *self.partners.entry(store).or_default() += 1;
-            // The other store is only now hibernating the region and has not sent a ping yet, so
+            let shared = self.partners.entry(store).or_default();
+            *shared += 1;
+
+            // A new partner is only now hibernating the region and has not sent a ping yet, so
             // restart the timeout for that store.
-            self.last_contact.insert(store, now);
+            if *shared == 1 && !self.absent.contains_key(&store) {
+                self.last_contact.insert(store, now);
+            }
         }
     }
 
@@ -129,6 +201,9 @@ impl Hibernator {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
         if let Some(leader) = peer.hibernation.wake() {
             self.remove(leader, other_stores(peer, cx.config.store_id));
+            for regions in self.absent.values_mut() {
+                regions.remove(&region_id);
+            }
             cx.awake.push(region_id);
         }
         cx.dirty.push(region_id);
@@ -181,6 +256,13 @@ impl Hibernator {
             let term = peer.node.term();
             let index = peer.node.last_index();
             for to in peer.region.peers.iter().filter(|member| member.id != peer.id) {
+                // A notice would tell an absent member that it has the whole log.
+                let progress = peer.node.peers().find(|member| member.id == to.id.0);
+                if !progress.is_some_and(|follower| has_whole_log(&cx.config, peer, &follower)) {
+                    self.absent.entry(to.store_id).or_default().insert(region_id);
+                    continue;
+                }
+
                 let notice = HibernateNotice { region_id, from: peer.id, to: to.id, term, index };
                 notices.entry(to.store_id).or_default().push(notice);
             }
@@ -200,9 +282,22 @@ impl Hibernator {
         notice: HibernateNotice,
     ) {
         let HibernateNotice { region_id, from, to, .. } = notice;
-        let Some(peer) = cx.peers.get_mut(&region_id).filter(|peer| peer.id == to) else { return };
+        let leader = Member { id: from, store_id, ..Member::default() };
+        let Some(peer) = cx.peers.get_mut(&region_id) else {
+            // The peer has discarded its data, and only a Raft message can recreate it.
+            cx.out.push(super::Output::Send(Box::new(StoreMessage {
+                region_id,
+                from: Member { id: to, store_id: cx.config.store_id, ..Member::default() },
+                to: leader,
+                epoch: Default::default(),
+                body: MessageBody::Wake,
+            })));
+            return;
+        };
+        if peer.id != to {
+            return;
+        }
         if !is_caught_up(peer, notice) {
-            let leader = Member { id: from, store_id, ..Member::default() };
             cx.out.push(peer.message_to(leader, MessageBody::Wake));
             return;
         }
@@ -235,8 +330,23 @@ impl Hibernator {
         }
 
         self.wake_followers_of_unreachable(cx);
+        self.wake_leaders_of_returned(cx);
         self.wake_unconfirmed(cx, regions);
         self.shrink_hibernated(cx);
+    }
+
+    /// Wakes some of the leaders whose absent member's store is reachable again.
+    fn wake_leaders_of_returned<A>(&mut self, cx: &mut Context<A>) {
+        self.absent.retain(|_, regions| !regions.is_empty());
+        let returned = self
+            .absent
+            .iter()
+            .filter(|(store, _)| self.is_reachable(&cx.config, cx.ticks, **store));
+        let due: Vec<RegionId> =
+            returned.flat_map(|(_, regions)| regions).copied().take(RETURN_WAKES_MAX).collect();
+        for region_id in due {
+            self.wake(cx, region_id);
+        }
     }
 
     /// Wakes the hibernated followers whose leader's store has stopped pinging.
@@ -305,25 +415,11 @@ pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
     u32::try_from(if outlasts_heartbeat { timeout } else { max_ticks.min(1) }).unwrap_or(u32::MAX)
 }
 
-/// Returns whether a peer is a leader that has been idle for `timeout` ticks, with all members
-/// responsive and caught up.
-pub(super) fn is_idle(config: &StoreConfig, timeout: u32, peer: &Peer) -> bool {
-    if timeout == 0
-        || peer.hibernation.idle_ticks() < timeout
-        || !peer.is_leader()
-        || !peer.is_quiescent()
-    {
-        return false;
-    }
-
-    let last = peer.node.last_index();
-    let election_timeout = u64::from(config.core.election_ticks);
-    let mut members = peer.node.peers().filter(|member| member.id != peer.id.0);
-    members.all(|member| {
-        member.kind == ProgressKind::Replicate
-            && member.matched == last
-            && member.ticks_since_contact < election_timeout
-    })
+/// Returns whether a follower is responsive and has acknowledged the leader's whole log.
+fn has_whole_log(config: &StoreConfig, leader: &Peer, follower: &raft::PeerStatus) -> bool {
+    follower.kind == ProgressKind::Replicate
+        && follower.matched == leader.node.last_index()
+        && follower.ticks_since_contact < u64::from(config.core.election_ticks)
 }
 
 /// Returns whether a peer follows the leader that sent `notice`, with the same term and last index.

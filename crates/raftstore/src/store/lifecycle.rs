@@ -122,6 +122,8 @@ impl<A> Store<A> {
         peer.abort_requests(&mut self.cx.out);
         self.cx.out.push(Output::PeerStopped { region_id });
         self.regions.remove(&peer.region);
+        self.repairs.forget(region_id);
+        self.full_followers.forget(region_id);
         peer.drop_snapshot(&mut self.cx.out);
         self.snapshots.cancel_sends(region_id);
         Some(peer)

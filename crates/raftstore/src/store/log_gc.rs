@@ -13,23 +13,35 @@
 //! index therefore depends on what the peer knows about the other members:
 //!
 //! - A leader truncates up to the slowest member's match index.
-//! - A hibernated peer truncates all its entries, because a region hibernates only when every
-//!   member has the whole log.
+//! - A hibernated follower truncates all its entries unless another member's store is down, because
+//!   a region hibernates only when every reachable member has the whole log.
 //! - An awake follower does not know the other members' progress, and may become their leader. It
 //!   truncates only when the log is large or the store is idle, and only up to its last old entry.
 //!   It does not truncate while this store sees that another member's store is down or catching up,
 //!   as during a rolling restart.
+//!
+//! The store's own disk comes first. Whatever other members need, a peer truncates the entries that
+//! are older than half of the store-wide limit. It truncates more if the log still approaches the
+//! limit, or if the disk is low on space.
 
 use std::collections::BTreeMap;
 
 use raft_log::RaftLog;
-use types::{Bytes, StoreId, marks::sometimes};
+use types::{
+    Bytes, StoreId,
+    marks::{mutant, sometimes},
+};
 
-use super::{Context, Output, RegionMap, hibernate::Hibernator, truncations::Truncations};
+use super::{
+    Context, DiskSpace, Output, RegionMap, hibernate::Hibernator, truncations::Truncations,
+};
 use crate::{config::StoreConfig, peer::Peer};
 
 /// The number of newest segments that a busy store leaves alone.
-const BUSY_SEGMENTS: usize = 2;
+pub(super) const BUSY_SEGMENTS: usize = 2;
+
+/// The smallest store-wide limit, in segments. A healthy store under load needs about half of it.
+const LIMIT_SEGMENTS_MIN: u64 = 8;
 
 /// The maximum number of regions that a scan visits per tick.
 const REGIONS_PER_TICK: usize = 256;
@@ -81,11 +93,14 @@ impl LogGc {
         cx: &mut Context<A>,
         regions: &RegionMap,
         hibernator: &Hibernator,
+        disk_space: DiskSpace,
         truncations: &mut Truncations,
     ) {
-        self.detect_idle(cx);
+        self.detect_idle(cx, disk_space);
         self.update_lagging(cx, hibernator);
-        if cx.ticks < self.next_scan || !cx.log.has_old_entries(self.keep()) {
+        let keep_max = segments_to_keep_max(cx, disk_space);
+        let is_paused = cx.ticks < self.next_scan && !is_urgent(cx);
+        if is_paused || !cx.log.has_old_entries(self.keep().min(keep_max)) {
             return;
         }
 
@@ -100,7 +115,7 @@ impl LogGc {
             // a further engine flush.
             if !truncations.contains(region_id)
                 && let Some(peer) = cx.peers.get(&region_id)
-                && let Some(index) = self.truncation_index(&cx.log, peer)
+                && let Some(index) = self.truncation_index(&cx.log, peer, keep_max)
             {
                 truncations.push(cx, region_id, peer.id, index);
             }
@@ -117,11 +132,13 @@ impl LogGc {
     }
 
     /// Marks the store as busy as soon as a window exceeds `log_idle_bytes`, and as idle when a
-    /// window of `log_idle_ticks` ends below that limit.
-    fn detect_idle<A>(&mut self, cx: &mut Context<A>) {
+    /// window of `log_idle_ticks` ends below that limit. A store that is low on space counts as
+    /// idle at once, so that it frees its spare segments.
+    fn detect_idle<A>(&mut self, cx: &mut Context<A>, disk_space: DiskSpace) {
+        let is_low = disk_space < DiskSpace::Sufficient;
         let appended = cx.log.statistics().appended_bytes;
-        let is_idle = appended - self.window_bytes <= cx.config.log_idle_bytes;
-        if is_idle && cx.ticks < self.window_start + cx.config.log_idle_ticks {
+        let is_idle = is_low || appended - self.window_bytes <= cx.config.log_idle_bytes;
+        if is_idle && !is_low && cx.ticks < self.window_start + cx.config.log_idle_ticks {
             return;
         }
 
@@ -147,27 +164,30 @@ impl LogGc {
     }
 
     /// Returns the index up to which the peer's log should be truncated, if at all.
-    fn truncation_index(&self, log: &RaftLog, peer: &Peer) -> Option<u64> {
-        let region = peer.region_id().0;
+    fn truncation_index(&self, log: &RaftLog, peer: &Peer, keep_max: usize) -> Option<u64> {
         // The log of a peer that is installing a snapshot already starts after its applied index.
-        if !peer.lifecycle.is_active() || log.old_entries(region, self.keep()) == 0 {
+        if !peer.lifecycle.is_active() {
             return None;
         }
 
-        let index = if peer.hibernation.is_hibernated() {
-            sometimes!("store: hibernated peer has old log entries");
-            peer.applied.index
-        } else if peer.is_leader() {
-            sometimes!("store: leader has old log entries");
-            // This also retains the entries after any snapshot that is being generated or sent,
-            // because the recipient's match index is below the snapshot's index.
-            peer.node.peers().map(|member| member.matched).min()?
-        } else {
-            self.follower_index(log, peer)?
-        };
-
-        let index = index.min(peer.applied.index);
+        let forced_index = log.last_old_index(peer.region_id().0, keep_max);
+        let index = self.unneeded_index(log, peer).max(forced_index)?.min(peer.applied.index);
         (index >= peer.node.first_index()).then_some(index)
+    }
+
+    /// Returns the index up to which no other member needs the log, if the peer has old entries.
+    fn unneeded_index(&self, log: &RaftLog, peer: &Peer) -> Option<u64> {
+        if log.old_entries(peer.region_id().0, self.keep()) == 0 {
+            return None;
+        }
+        if !peer.is_leader() {
+            return self.follower_index(log, peer);
+        }
+
+        sometimes!("store: leader has old log entries");
+        // This also retains the entries after any snapshot that is being generated or sent,
+        // because the recipient's match index is below the snapshot's index.
+        peer.node.peers().map(|member| member.matched).min()
     }
 
     fn follower_index(&self, log: &RaftLog, peer: &Peer) -> Option<u64> {
@@ -179,6 +199,11 @@ impl LogGc {
             return None;
         }
 
+        if peer.hibernation.is_hibernated() {
+            sometimes!("store: hibernated peer has old log entries");
+            return Some(peer.applied.index);
+        }
+
         // Stay well below `purge_bytes`, at which the log starts to rewrite live entries.
         let options = log.options();
         let large = (options.purge_bytes / 2 / u64::from(options.segment_bytes)) as usize;
@@ -187,4 +212,33 @@ impl LogGc {
         sometimes!("store: follower has old log entries");
         Some(index)
     }
+}
+
+/// Returns the store-wide limit on the log's live data, in bytes.
+pub(super) fn log_limit<A>(cx: &Context<A>) -> u64 {
+    if mutant!("log_limit_is_ignored") {
+        return u64::MAX;
+    }
+    cx.config.log_bytes_max.max(LIMIT_SEGMENTS_MIN * u64::from(cx.log.options().segment_bytes))
+}
+
+/// Returns the size above which a log with this limit must shrink at once.
+pub(super) fn urgent_size(limit: u64) -> u64 {
+    limit / 4 * 3
+}
+
+pub(super) fn is_urgent<A>(cx: &Context<A>) -> bool {
+    cx.log.statistics().live_bytes > urgent_size(log_limit(cx))
+}
+
+/// Returns the number of newest segments in which peers may retain entries for other members.
+fn segments_to_keep_max<A>(cx: &Context<A>, disk_space: DiskSpace) -> usize {
+    let segment_bytes = u64::from(cx.log.options().segment_bytes);
+    let half = usize::try_from(log_limit(cx) / 2 / segment_bytes).unwrap_or(usize::MAX);
+
+    // Large batches get oversized segments, so even a few segments can exceed the limit.
+    if is_urgent(cx) && !cx.log.has_old_entries(half) {
+        return usize::from(cx.log.has_old_entries(1));
+    }
+    if disk_space < DiskSpace::Sufficient { BUSY_SEGMENTS } else { half }
 }

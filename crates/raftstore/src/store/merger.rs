@@ -121,7 +121,7 @@ impl Merger {
                 self.pending.remove(&region_id);
                 self.pending.remove(&source.id);
             }
-            Effect::Destroyed => _ = self.pending.remove(&region_id),
+            Effect::Destroyed | Effect::Discarded { .. } => _ = self.pending.remove(&region_id),
             Effect::Recovered { .. } => {
                 let ended = self.pending.remove(&region_id);
                 if let Some(source) = ended.as_ref().and_then(|ended| ended.state.source())
@@ -130,7 +130,10 @@ impl Merger {
                     self.left_by_recovery.insert(source.id, (source.epoch, now));
                 }
             }
-            Effect::ConfChange { .. } | Effect::Split { .. } | Effect::CompactLog { .. } => {}
+            Effect::ConfChange { .. }
+            | Effect::Split { .. }
+            | Effect::CompactLog { .. }
+            | Effect::Halted => {}
         }
     }
 
@@ -373,7 +376,8 @@ impl Merger {
             let Some(check) = self.checks.get(&source.id) else { continue };
             let is_applied = cx.peers.get(&source.id).is_some_and(|peer| {
                 let is_current = peer.lifecycle.is_active() && peer.region.epoch == source.epoch;
-                is_current && peer.applied.index >= check.point.last
+                // A snapshot of the source must not arrive after the target has taken its keys.
+                is_current && peer.applied.index >= check.point.last && !peer.node.needs_snapshot()
             });
             if check.point.id == id && check.stage == Stage::Applying && is_applied {
                 ready.push((source.id, check.point));

@@ -55,7 +55,13 @@ impl<A> Store<A> {
                 self.hibernator.wake(&mut self.cx, region_id);
                 self.on_check_stale_peer(&message)?;
             }
+            // The sender may wait for this store to return, although it has no peer here yet.
+            MessageBody::Ping if !self.hibernator.is_partner(from_store) => {
+                let status = self.statuses.local().clone();
+                self.cx.send_to_store(from_store, MessageBody::Status(status));
+            }
             MessageBody::Ping => {}
+            MessageBody::Status(status) => self.statuses.receive(from_store, status, self.cx.ticks),
             MessageBody::Hibernate { regions } => {
                 for notice in regions {
                     if let Some(heartbeat) =
@@ -166,8 +172,18 @@ impl<A> Store<A> {
         self.create_peer_for_message(message)
     }
 
+    /// Returns false if this store's disk cannot keep up with a message, which is then dropped.
+    fn has_room_for(&mut self, region_id: RegionId, message: &RaftBody) -> bool {
+        let is_hung = self.backlog.is_log_hung()
+            && self.cx.peers.get(&region_id).is_some_and(|peer| peer.has_unpersisted_ready());
+        !is_hung && self.backlog.admit(&self.cx, self.disk_space, message)
+    }
+
     /// Steps a peer's Raft node, and wakes the peer unless the message needs no action.
     fn step_peer(&mut self, region_id: RegionId, raft: Message) -> Result<()> {
+        if !self.has_room_for(region_id, &raft.body) {
+            return Ok(());
+        }
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
 
         // Classify the message before Raft consumes it.
@@ -293,7 +309,9 @@ impl<A> Store<A> {
     fn accepts_snapshot(&mut self, region_id: RegionId, data: &[u8], to: u64) -> bool {
         // The transport has already rejected a snapshot with an invalid descriptor.
         let Ok(Descriptor { region, .. }) = Descriptor::decode(data) else { return false };
-        if region.peers.iter().all(|peer| peer.id.0 != to) {
+        if region.peers.iter().all(|peer| peer.id.0 != to)
+            || self.regions.predates_discarded(&region)
+        {
             return false;
         }
         self.destroy_superseded(region_id, &region.range, region.epoch.version);

@@ -22,7 +22,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::{Context, Output, Store, initial_log};
+use super::{Context, Output, Store, initial_log, installs};
 use crate::{
     admin::merge::{put_absorbed, supersedes},
     apply::Task,
@@ -99,15 +99,12 @@ impl<A> Store<A> {
         // logs and snapshot files based on the engine's contents, so make those contents durable
         // first.
         engine.sync()?;
+        installs::discard_unreadable(&*engine, &log, snapshots)?;
         remove_absorbed_sources(&*engine, &log, snapshots)?;
 
         let mut store = Store::new(config, engine, log, rng);
         store.open_regions(snapshots)?;
-
-        // Only the resumed installations still need their snapshot files.
-        let installing = store.cx.peers.values().filter_map(|peer| peer.lifecycle.installing());
-        let needed = installing.map(|snapshot| (snapshot.region.id, snapshot.applied)).collect();
-        snapshots.remove_all_except(&needed)?;
+        store.delete_unused_snapshots(snapshots);
         Ok(store)
     }
 
@@ -134,11 +131,18 @@ impl<A> Store<A> {
             truncations: Default::default(),
             log_gc: Default::default(),
             disk_space: Default::default(),
+            apply_queue: Default::default(),
+            backlog: Default::default(),
+            statuses: Default::default(),
+            full_followers: Default::default(),
+            repairs: Default::default(),
+            shedding: Default::default(),
             hibernator: Default::default(),
             reporter: Default::default(),
             split_checker: Default::default(),
             merger: Default::default(),
             snapshots: Default::default(),
+            arrived_snapshots: Vec::new(),
             resolver: Default::default(),
             follower_reads: Default::default(),
             atomic_writes: Default::default(),

@@ -57,7 +57,10 @@ impl<A> Store<A> {
                 (region, RegionEventKind::SnapshotInstalled { index: applied.state.index })
             }
             Effect::Recovered { region } => (region, RegionEventKind::Recovered),
-            Effect::CompactLog { .. } | Effect::Destroyed => return,
+            Effect::CompactLog { .. }
+            | Effect::Destroyed
+            | Effect::Discarded { .. }
+            | Effect::Halted => return,
         };
 
         self.record_event(region, applied.peer_id, kind);

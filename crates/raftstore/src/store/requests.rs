@@ -58,11 +58,9 @@ impl<A> Store<A> {
             RequestKind::Read { replica_read: true } | RequestKind::ReadAt { .. }
         );
 
-        // Only the leader checks for disk space. A follower must apply all committed entries.
-        let admission = if is_leader && self.disk_space < request.kind.required_space() {
-            Err(RegionError::DiskFull { store: local_store, region: region_id }.into())
-        } else {
-            self.dispatch(request)?
+        let admission = match self.check_capacity(region_id, request.kind.required_space()) {
+            Ok(()) => self.dispatch(request)?,
+            Err(error) => Err(error.into()),
         };
 
         // Wake a follower only for reads that it must forward to the leader. A follower rejects

@@ -3,7 +3,7 @@
 //! The Raft log is the engine's WAL, so an applied entry may be discarded only after its writes are
 //! durable in the engine. Syncing the engine can force a memtable flush, which creates small SSTs.
 //! A truncation therefore waits for the engine to flush by itself. It forces a sync only after
-//! [`StoreConfig::log_gc_ticks`](crate::StoreConfig).
+//! [`StoreConfig::log_gc_ticks`](crate::StoreConfig), or when the log is close to its limit.
 
 use std::collections::{VecDeque, hash_map::Entry};
 
@@ -110,7 +110,8 @@ impl Truncations {
             }
         }
 
-        let timeout = u64::from(cx.config.log_gc_ticks);
+        let is_urgent = super::log_gc::is_urgent(cx);
+        let timeout = if is_urgent { 0 } else { u64::from(cx.config.log_gc_ticks) };
         let is_overdue = self.queue.front().is_some_and(|(since, _)| cx.ticks >= since + timeout);
         if is_overdue && self.forced.is_empty() {
             sometimes!("store: log truncation forces an engine sync");

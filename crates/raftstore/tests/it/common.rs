@@ -1,11 +1,13 @@
 //! Shared helpers for tests that use the deterministic test cluster.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use raftstore::{
     StoreConfig,
     store::RequestKind,
     testing::{Cluster, Outcome},
 };
-use types::{Peer, PeerId, PeerRole, Region, StoreId};
+use types::{Peer, PeerId, PeerRole, Region, StoreId, marks::set_mutant};
 
 /// Returns a configuration that compacts Raft logs aggressively.
 pub(crate) fn config() -> StoreConfig {
@@ -132,4 +134,19 @@ fn matches_leader(cluster: &Cluster, region: &Region, store: StoreId) -> bool {
     node.store.regions().any(|other| other == region)
         && node.store.applied(region.id) == cluster.nodes[&leader].store.applied(region.id)
         && cluster.pairs(store, region) == cluster.pairs(leader, region)
+}
+
+/// Runs `scenario` with several seeds. The scenario must pass with each seed, and must fail with
+/// each seed under each of the `mutants`.
+pub(crate) fn check(mutants: &[&'static str], scenario: impl Fn(u64)) {
+    for seed in 1..=3 {
+        scenario(seed);
+        for mutant in mutants {
+            println!("seed {seed} should fail with the mutant {mutant}");
+            set_mutant(Some(mutant));
+            let result = catch_unwind(AssertUnwindSafe(|| scenario(seed)));
+            set_mutant(None);
+            assert!(result.is_err(), "seed {seed} does not detect the mutant {mutant}");
+        }
+    }
 }

@@ -105,11 +105,11 @@ fn offline_follower_catches_up_after_hibernation() {
     must_put(&mut cluster, "b", "2");
     converge(&mut cluster);
     wait_all_hibernated(&mut cluster);
-    // A region with an unresponsive member does not hibernate.
+    // The region hibernates without the isolated member, which must still catch up.
     cluster.isolated.insert(offline);
     must_put(&mut cluster, "c", "3");
     ticks(&mut cluster, 100);
-    assert_eq!(cluster.nodes[&leader].store.hibernated_count(), 0);
+    assert_eq!(cluster.nodes[&leader].store.hibernated_count(), 1);
     cluster.isolated.clear();
     converge(&mut cluster);
 }

@@ -17,5 +17,6 @@ mod project3b;
 mod reports;
 mod resolved;
 mod shell;
+mod sick;
 mod snapshots;
 mod store;

@@ -12,19 +12,18 @@ mod reads;
 mod recovery;
 mod snapshots;
 
-use std::{
-    ops::{Deref, DerefMut},
-    panic::{AssertUnwindSafe, catch_unwind},
-};
+use std::ops::{Deref, DerefMut};
 
 use raftstore::{
     MergeState, StoreConfig,
     store::{RequestKind, Token},
     testing::{Cluster, Outcome},
 };
-use types::{Cf, PeerRole, Region, RegionError, RegionId, StoreId, marks::set_mutant};
+use types::{Cf, PeerRole, Region, RegionError, RegionId, StoreId};
 
-use crate::common::{config, converge, member, must_change_region, must_get, must_put, ticks};
+use crate::common::{
+    check, config, converge, member, must_change_region, must_get, must_put, ticks,
+};
 
 /// The store that leads the target.
 const FIRST: StoreId = StoreId(1);
@@ -34,21 +33,6 @@ const SECOND: StoreId = StoreId(2);
 const THIRD: StoreId = StoreId(3);
 /// A store without replicas, if the regions have three.
 const SPARE: StoreId = StoreId(4);
-
-/// Runs `scenario` with several seeds. The scenario must pass with each seed, and must fail with
-/// each seed under each of the `mutants`.
-fn check(mutants: &[&'static str], scenario: impl Fn(u64)) {
-    for seed in 1..=3 {
-        scenario(seed);
-        for mutant in mutants {
-            println!("seed {seed} should fail with the mutant {mutant}");
-            set_mutant(Some(mutant));
-            let result = catch_unwind(AssertUnwindSafe(|| scenario(seed)));
-            set_mutant(None);
-            assert!(result.is_err(), "seed {seed} does not detect the mutant {mutant}");
-        }
-    }
-}
 
 /// Returns a configuration whose sources wait for acknowledgements for longer than any scenario.
 fn long_pause() -> StoreConfig {

@@ -1,0 +1,111 @@
+//! Summarizes a store's health for its driver and for the other stores, and admits writes by it.
+
+use types::{RegionError, RegionId, StoreId};
+
+use super::{DiskSpace, Store};
+use crate::message::StoreStatus;
+
+/// The maximum number of corrupt regions that a store lists.
+const LISTED_REGIONS_MAX: usize = 256;
+
+/// Leaders start to reject new data when the applier is this many ticks behind. The share of
+/// rejected writes then grows, so that clients back off gradually.
+const BUSY_START_TICKS: u64 = 20;
+
+/// Leaders reject all new data when the applier is this many ticks behind.
+const BUSY_ALL_TICKS: u64 = 50;
+
+/// A store's own view of its health.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoreHealth {
+    /// The first 256 regions whose replica is corrupt.
+    pub corrupt_regions: Vec<RegionId>,
+    /// The number of corrupt replicas.
+    pub corrupt_count: usize,
+    /// The number of corrupt replicas that were rebuilt since the store started.
+    pub rebuilt_replicas: u64,
+    /// The stores that share a region with this store, and do not respond.
+    pub unreachable_stores: Vec<StoreId>,
+    /// The size of the Raft log's files.
+    pub log_bytes: u64,
+    /// The size of the entries that wait in memory for the applier.
+    pub apply_backlog_bytes: u64,
+    /// The number of ticks for which the oldest of those entries has waited.
+    pub apply_stalled_ticks: u64,
+    /// Whether the store takes no writes until it has persisted or applied more of its log.
+    pub is_backlogged: bool,
+}
+
+impl<A> Store<A> {
+    /// Returns the store's health as of the last tick.
+    pub fn health(&self) -> StoreHealth {
+        StoreHealth {
+            corrupt_regions: self.statuses.local().corrupt_regions.clone(),
+            corrupt_count: self.repairs.corrupt.len(),
+            rebuilt_replicas: self.repairs.rebuilt,
+            unreachable_stores: self.hibernator.down_stores(&self.cx.config, self.cx.ticks),
+            log_bytes: self.cx.log.statistics().disk_bytes,
+            apply_backlog_bytes: self.apply_queue.bytes() as u64,
+            apply_stalled_ticks: self.apply_queue.delay(self.cx.ticks),
+            is_backlogged: self.backlog.is_backlogged(),
+        }
+    }
+
+    /// Checks the store's health, and reacts to its own and the other stores' problems.
+    pub(super) fn tick_health(&mut self) {
+        self.apply_queue.tick(&self.cx, &self.merger, self.regions.installing_count() > 0);
+        self.backlog.tick(&mut self.cx, !self.unpersisted.is_empty());
+        self.tick_repairs();
+        self.publish_status();
+
+        self.statuses.tick(&self.cx, &self.hibernator);
+        self.full_followers.tick(&mut self.cx, &self.statuses);
+        self.shed_leaders();
+    }
+
+    pub(super) fn publish_status(&mut self) {
+        let is_backlogged = self.backlog.is_backlogged();
+        let is_applier_behind = self.apply_queue.lag(self.cx.ticks) > BUSY_START_TICKS;
+        let corrupt = self.repairs.corrupt.iter().copied();
+        let status = StoreStatus {
+            disk_space: self.disk_space,
+            is_backlogged,
+            avoids_leaders: self.shedding.is_requested || is_backlogged || is_applier_behind,
+            corrupt_regions: corrupt.take(LISTED_REGIONS_MAX).collect(),
+        };
+        self.statuses.publish(&mut self.cx, &self.hibernator, status);
+    }
+
+    /// Checks that a leader and a quorum of its followers have room for a request that needs the
+    /// space level `required`. Only writes need any.
+    pub(super) fn check_capacity(
+        &mut self,
+        region_id: RegionId,
+        required: DiskSpace,
+    ) -> Result<(), RegionError> {
+        let leader = self.cx.peers.get(&region_id).filter(|peer| peer.is_leader());
+        let Some(leader) = leader.filter(|_| required > DiskSpace::None) else { return Ok(()) };
+
+        if self.disk_space < required {
+            return Err(RegionError::DiskFull {
+                store: self.cx.config.store_id,
+                region: region_id,
+            });
+        }
+        if self.backlog.is_backlogged() {
+            return Err(leader.busy("the store has a Raft log backlog"));
+        }
+
+        // Commits and rollbacks are exempt, because they release locks.
+        let delay = self.apply_queue.delay(self.cx.ticks);
+        if required == DiskSpace::Sufficient
+            && delay > BUSY_START_TICKS
+            && delay > self.rng.range(BUSY_START_TICKS..BUSY_ALL_TICKS)
+        {
+            return Err(leader.busy("the storage engine cannot keep up with writes"));
+        }
+
+        self.full_followers.admit(&self.cx, &self.statuses, leader, required)
+    }
+}
