@@ -178,6 +178,11 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// space. Call this at shutdown, before joining the threads that write.
     fn stop_waiting(&self) {}
 
+    /// Returns true if the last flush has found the disk full or a quota exceeded. This does no I/O.
+    fn is_waiting_for_space(&self) -> bool {
+        false
+    }
+
     /// Blocks until every batch whose write returned before this call is durable.
     fn sync(&self) -> Result<()>;
 

@@ -542,6 +542,10 @@ impl Engine for WriteBuffer {
         self.core.would_block(bytes)
     }
 
+    fn is_waiting_for_space(&self) -> bool {
+        self.core.writer().retry_at.is_some()
+    }
+
     fn stop_waiting(&self) {
         self.core.writer().waits_for_space = false;
         self.core.shared.condvar.notify_all();

@@ -191,7 +191,7 @@ impl Core {
         let error = match reader.read() {
             Ok(Some(_)) => return Ok(()),
             Ok(None) => "the file is missing".to_owned(),
-            Err(error @ Error::Corrupt { .. }) => error.to_string(),
+            Err(error @ (Error::Corrupt { .. } | Error::Io { .. })) => error.to_string(),
             Err(error) => return Err(error),
         };
 

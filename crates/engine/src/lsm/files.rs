@@ -150,8 +150,10 @@ impl Files {
             orphans.extend(listed.map_err(|error| Error::io("listing of SSTs", dir, error))?);
         }
 
+        let mut is_any_missing = false;
         for table in self.tables.lock().iter() {
             if !orphans.remove(table.path()) {
+                is_any_missing = true;
                 let error = table.report(read_error(table.path(), io::ErrorKind::NotFound.into()));
                 if !error.is_corrupt_data() {
                     return Err(error);
@@ -164,11 +166,20 @@ impl Files {
 
         for path in orphans {
             let name = path.file_name().unwrap_or_default();
-            if name.as_encoded_bytes().iter().all(u8::is_ascii_hexdigit) {
-                sometimes!("engine deletes an orphaned SST");
-                let removed = self.fs().remove(&path);
-                removed.map_err(|error| Error::io("cleanup of unused SSTs", &path, error))?;
+            if !name.as_encoded_bytes().iter().all(u8::is_ascii_hexdigit) {
+                continue;
             }
+
+            // The manifest may be out of date, and this file may then hold the missing data.
+            let removed = if is_any_missing {
+                let kept = path.with_extension("orphan");
+                tracing::warn!(path = %kept.display(), "an SST is missing, keeping an unused file");
+                self.fs().rename(&path, &kept)
+            } else {
+                sometimes!("engine deletes an orphaned SST");
+                self.fs().remove(&path)
+            };
+            removed.map_err(|error| Error::io("cleanup of unused SSTs", &path, error))?;
         }
         Ok(())
     }

@@ -82,10 +82,12 @@ fn missing_or_truncated_sst_is_replaced_by_an_ingestion() {
         machine.put_and_sync(100..200);
         machine.fs.open(&sst).unwrap().set_len(500).unwrap();
         if is_missing {
-            machine.fs.remove(&sst).unwrap();
+            machine.fs.rename(&sst, &sst.with_file_name("fff")).unwrap();
         }
 
         machine.restart();
+        let kept = sst.with_file_name("fff.orphan");
+        assert_eq!(machine.fs.remove(&kept).is_ok(), is_missing);
         assert!(machine.get(5).unwrap_err().is_corrupt_data());
         machine.put_and_sync(50..150);
         machine.settle();
