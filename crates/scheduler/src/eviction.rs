@@ -18,7 +18,7 @@ use types::{RegionId, StoreId, marks::mutant};
 
 use crate::{
     Change, Response, Result, Scheduler, StoreState,
-    cluster::{ClusterView, Health, Liveness, StoreRole},
+    cluster::{ClusterView, Health, StoreRole},
     operator::{Cause, Class, Plan, Priority},
 };
 
@@ -117,12 +117,6 @@ impl Health<'_> {
             self.is_well(*id, slow_latency) && !self.evictions.automatic.contains_key(id)
         };
         2 * self.serving_stores().filter(can_take_over).count() > self.serving_stores().count()
-    }
-
-    /// Disconnected stores count as not sick, so that lost heartbeats end no eviction.
-    fn are_most_stores_sick(&self) -> bool {
-        let sick = self.serving_stores().filter(|&id| self.is_sick(id)).count();
-        2 * sick > self.up_stores().filter(|&id| self.liveness(id) != Liveness::Down).count()
     }
 }
 

@@ -23,8 +23,10 @@ pub enum FilterReason {
     Busy,
     /// The store's leaders are evicted.
     Evicted,
-    /// The store is slow, backlogged or cut off, or has corrupt replicas.
+    /// The store is slow, backlogged or cut off.
     Sick,
+    /// The store has corrupt replicas, but passes all other filters.
+    Corrupt,
     /// The store's disk is nearly full.
     LowSpace,
     /// The store has reached `max_snapshot_count`.
@@ -45,6 +47,7 @@ impl FilterReason {
             FilterReason::Busy => "busy",
             FilterReason::Evicted => "evicted",
             FilterReason::Sick => "sick",
+            FilterReason::Corrupt => "corrupt replicas",
             FilterReason::LowSpace => "low on space",
             FilterReason::Snapshots => "too many snapshots",
             FilterReason::Pending => "too many pending peers",
@@ -70,9 +73,7 @@ impl ClusterView<'_> {
             return Some(reason);
         }
         // A manual eviction is no sign of sickness, and concerns only leaders.
-        if self.health.has_fault(store, Fault::Evicted)
-            || self.health.has_fault(store, Fault::Corrupt)
-        {
+        if self.health.has_fault(store, Fault::Evicted) {
             return Some(FilterReason::Sick);
         }
 
@@ -89,6 +90,8 @@ impl ClusterView<'_> {
             Some(FilterReason::Pending)
         } else if self.load(store).adding >= self.config.store_add_limit {
             Some(FilterReason::Limit)
+        } else if self.health.has_fault(store, Fault::Corrupt) {
+            Some(FilterReason::Corrupt)
         } else {
             None
         }
@@ -142,10 +145,29 @@ impl ClusterView<'_> {
         replaces: Option<StoreId>,
     ) -> Option<StoreId> {
         let except = replaces.unwrap_or_default();
-        let targets = self.targets_for(region, except);
-        targets.min_by_key(|&store| {
-            (Reverse(self.isolation(region, store, except)), !self.has_room(store, region))
-        })
+        let is_allowed = |store: &StoreId| self.can_hold(region, *store, except);
+        let rank = |&store: &StoreId| {
+            let isolation = Reverse(self.isolation(region, store, except));
+            (isolation, !self.has_room(store, region), self.load(store).weight)
+        };
+        let best = self.targets().iter().copied().filter(is_allowed).min_by_key(rank);
+        if best.is_some() || self.stores().filter(is_allowed).any(|id| self.is_target_soon(id)) {
+            return best;
+        }
+
+        // A replica that cannot be rebuilt stays corrupt. It must not block other regions' repairs.
+        let is_last_resort = |&store: &StoreId| {
+            self.filter_peer_target(store) == Some(FilterReason::Corrupt)
+                && !self.health.is_corrupt(region.region.id, store)
+        };
+        self.stores().filter(is_allowed).filter(is_last_resort).min_by_key(rank)
+    }
+
+    /// Returns whether only a momentary limit, if anything, keeps `store` from receiving a peer.
+    pub(crate) fn is_target_soon(&self, store: StoreId) -> bool {
+        use FilterReason::{Limit, Pending, Snapshots};
+        matches!(self.filter_peer_target(store), None | Some(Limit | Pending | Snapshots))
+            && !self.health.has_fault(store, Fault::Corrupt)
     }
 
     /// Returns the stores that can take over the region's peer from store `source` without reducing
@@ -161,22 +183,17 @@ impl ClusterView<'_> {
     /// Returns whether store `to` has no peer of the region but room for one, and is at least as
     /// well isolated from the other peers as store `from`.
     pub(crate) fn can_replace(&self, region: &RegionInfo, from: StoreId, to: StoreId) -> bool {
-        region.region.peer_on(to).is_none()
+        self.can_hold(region, to, from)
             && self.has_room(to, region)
-            && self.health.time_cut_off(region, to).is_none()
-            && !self.violates_isolation_level(region, to, from)
             && self.isolation(region, from, from) <= self.isolation(region, to, from)
     }
 
-    /// Returns the stores that can receive a new peer of the region, least loaded first. The peer
-    /// on store `except` does not count for isolation.
-    fn targets_for(&self, region: &RegionInfo, except: StoreId) -> impl Iterator<Item = StoreId> {
-        let targets = self.targets().iter().copied();
-        targets.filter(move |&store| {
-            region.region.peer_on(store).is_none()
-                && self.health.time_cut_off(region, store).is_none()
-                && !self.violates_isolation_level(region, store, except)
-        })
+    /// Returns whether the region may have a new peer on `store`. The peer on store `except` does
+    /// not count for isolation.
+    fn can_hold(&self, region: &RegionInfo, store: StoreId, except: StoreId) -> bool {
+        region.region.peer_on(store).is_none()
+            && self.health.time_cut_off(region, store).is_none()
+            && !self.violates_isolation_level(region, store, except)
     }
 
     /// Returns the best store, other than `except`, to lead the region. Picks the store with the

@@ -14,7 +14,7 @@ use std::{
 use types::{PeerRole, RegionId, StoreId, marks::mutant};
 
 use crate::{
-    Change, Error, FilterReason, LogPosition, RegionInfo, Response, Result, Scheduler,
+    Change, Error, LogPosition, RegionInfo, Response, Result, Scheduler,
     cluster::ClusterView,
     operator::{Cause, Class, Plan, Priority},
 };
@@ -130,11 +130,7 @@ fn choose_stores(
 ) -> (Vec<StoreId>, Option<StoreId>) {
     let count = |counts: &BTreeMap<StoreId, u64>, store| counts.get(&store).copied().unwrap_or(0);
     // Momentary limits would skew the choice. The operator waits for its turn instead.
-    let can_receive = |store: &StoreId| {
-        use FilterReason::{Limit, Pending, Snapshots};
-        matches!(view.filter_peer_target(*store), None | Some(Limit | Pending | Snapshots))
-    };
-    let targets: Vec<StoreId> = view.stores().filter(can_receive).collect();
+    let targets: Vec<StoreId> = view.stores().filter(|&store| view.is_target_soon(store)).collect();
 
     // Move the peers off the most used stores first.
     let mut placed = region.clone();

@@ -11,7 +11,7 @@ use types::{HealthReport, RegionId, StoreId};
 use super::{Health, KnownStore, Liveness, StoreState};
 
 /// A disk is slow if its median fsync takes this long, and [`SLOW_FACTOR`] times as long as that of
-/// the fastest store. A loaded hard disk takes about 30 ms.
+/// the median store. A loaded hard disk takes about 30 ms.
 const SLOW_LATENCY: Duration = Duration::from_millis(100);
 const SLOW_FACTOR: u32 = 5;
 
@@ -157,12 +157,17 @@ impl<'a> Health<'a> {
     /// those of older versions, are no basis for a comparison.
     pub(crate) fn slow_latency(&self) -> Duration {
         let latencies = self.serving_stores().filter_map(|id| Some(self.report(id)?.disk_latency));
-        let fastest = latencies.filter(|latency| !latency.is_zero()).min();
-        fastest.unwrap_or(Duration::MAX).saturating_mul(SLOW_FACTOR).max(SLOW_LATENCY)
+        let mut latencies: Vec<Duration> = latencies.filter(|latency| !latency.is_zero()).collect();
+        latencies.sort_unstable();
+
+        // Of two stores, the faster one counts as the median.
+        let middle = if latencies.len() == 2 { 0 } else { latencies.len() / 2 };
+        let median = latencies.get(middle).unwrap_or(&Duration::MAX);
+        median.saturating_mul(SLOW_FACTOR).max(SLOW_LATENCY)
     }
 
     /// Returns the stores in state `Up`.
-    pub(crate) fn up_stores(&self) -> impl Iterator<Item = StoreId> {
+    fn up_stores(&self) -> impl Iterator<Item = StoreId> {
         self.stores.keys().copied().filter(|&id| self.state(id) == Some(StoreState::Up))
     }
 
@@ -195,10 +200,18 @@ impl<'a> Health<'a> {
         count > 0 && 2 * count >= self.serving_stores().count()
     }
 
-    /// Returns whether the store is sick, or cannot take writes right now.
+    /// Returns whether a majority of the stores is sick. Disconnected stores count as not sick, so
+    /// that lost heartbeats end no eviction.
+    pub(crate) fn are_most_stores_sick(&self) -> bool {
+        let sick = self.serving_stores().filter(|&id| self.is_sick(id)).count();
+        2 * sick > self.up_stores().filter(|&id| self.liveness(id) != Liveness::Down).count()
+    }
+
+    /// Returns whether the store cannot take writes right now, or is sick while most are not.
     pub(crate) fn is_impaired(&self, id: StoreId) -> bool {
         let is_blocked = |report: &HealthReport| report.is_backlogged || report.is_disk_hung();
-        self.report(id).is_some_and(is_blocked) || self.is_sick(id)
+        self.report(id).is_some_and(is_blocked)
+            || (self.is_sick(id) && !self.are_most_stores_sick())
     }
 
     /// Returns the running stores that store `id` has been unable to reach for a while.

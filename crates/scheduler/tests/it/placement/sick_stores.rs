@@ -154,10 +154,37 @@ fn no_store_is_evicted_while_most_are_slow() {
     cluster.set_latency(1, 250);
     cluster.pass(40);
     cluster.set_latency(2, 250);
-    cluster.pass(40);
+    cluster.pass(80);
 
-    assert_eq!([1, 2].map(|store| cluster.faults(store)), [[Fault::DiskSlow]; 2]);
-    assert!(cluster.leaders(2) > 0 && !cluster.pass(300));
+    assert_eq!([1, 2].map(|store| cluster.faults(store)), [[]; 2]);
+    assert!(cluster.leaders(1) > 0 && cluster.leaders(2) > 0 && !cluster.pass(300));
+}
+
+#[test]
+fn loaded_stores_stay_targets_beside_an_idle_one() {
+    let mut cluster = cluster(4, &["1* 2 3"]);
+    for store in 1..=3 {
+        cluster.set_latency(store, 250);
+        cluster.stats(store).health.engine_stall = Duration::from_secs(9);
+    }
+    cluster.pass(60);
+
+    assert_eq!(cluster.faults(1), [Fault::Backlogged]);
+    assert_eq!(testing::filter_reasons(&cluster.scheduler, StoreId(1)), [None; 3]);
+}
+
+#[test]
+fn store_with_corruption_receives_only_repairs_that_have_no_other_target() {
+    let mut cluster = cluster(4, &["1* 2"]);
+    cluster.corrupt(3, 99);
+    assert!(cluster.repair(1).contains("add learner new@4"));
+
+    cluster.stats(4).receiving_snapshots = 9;
+    cluster.store_heartbeat(4);
+    assert_eq!(cluster.repair(1), "none");
+
+    let _ = cluster.scheduler.remove_store(StoreId(4)).unwrap();
+    assert!(cluster.repair(1).contains("add learner new@3"));
 }
 
 #[test]
@@ -228,11 +255,10 @@ fn unfit_store_leads_only_as_a_last_resort() {
 
 #[test]
 fn sick_stores_receive_no_replicas() {
-    let mut cluster = cluster(6, &["1* 2"]);
+    let mut cluster = cluster(5, &["1* 2"]);
     cluster.set_latency(3, 250);
     cluster.stats(4).health.is_backlogged = true;
     cluster.stats(5).health.disk = DiskLevel::Low;
-    cluster.corrupt(6, 99);
     cluster.advance_time(0);
     cluster.advance_time(15);
     assert!(!cluster.pass(60));
