@@ -18,7 +18,10 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 
-use crate::process::{Process, log_tail};
+use crate::{
+    admin::Admin,
+    process::{Process, log_tail},
+};
 
 /// How long a node may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -92,7 +95,10 @@ pub struct Node {
     /// Whether the node belongs to the cluster. True even while the node is down, and false for a
     /// spare or decommissioned store.
     pub is_member: bool,
-    status_addr: String,
+    /// The address of a store's status server.
+    pub status_addr: String,
+    /// Additional environment variables for the next start.
+    pub environment: Vec<(&'static str, PathBuf)>,
     log: PathBuf,
     ready_file: PathBuf,
     process: Option<Process>,
@@ -143,6 +149,7 @@ impl Cluster {
                 addr: port()?,
                 advertised: port()?,
                 status_addr: port()?,
+                environment: Vec::new(),
                 version,
                 data: node_dir.join("data"),
                 is_member: node_id != NodeId::Store(launch.stores + 1),
@@ -223,6 +230,7 @@ impl Cluster {
         };
 
         let mut command = tinykv_command(binary);
+        command.envs(node.environment.clone());
         command
             .arg(if launch.schedulers == 0 { "dev" } else { "start" })
             .arg("--data")
@@ -256,6 +264,11 @@ impl Cluster {
 
         node.process = Some(Process::spawn(command, node.ready_file.clone(), node.log.clone())?);
         Ok(())
+    }
+
+    /// Returns a handle for administrative commands.
+    pub(crate) fn admin(&self) -> Admin {
+        Admin { binary: self.launch.binary.clone(), endpoints: self.endpoints() }
     }
 
     /// Runs a tinykv CLI command against the cluster and returns its stdout.
@@ -402,7 +415,7 @@ impl Cluster {
 
 /// Creates a command for `binary` that does not inherit the caller's `TINYKV_*` environment
 /// variables.
-fn tinykv_command(binary: &Path) -> Command {
+pub(crate) fn tinykv_command(binary: &Path) -> Command {
     let mut command = Command::new(binary);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("TINYKV_") {

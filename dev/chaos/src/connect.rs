@@ -21,6 +21,9 @@ pub(crate) const STORES: usize = 3;
 /// The polling interval while waiting for a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The pause between two attempts of [`retry`], which may each start a process.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The interval between refreshes of the region list from the scheduler.
 const REGION_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -69,7 +72,7 @@ pub(crate) async fn dial_stores(cluster: &Cluster, client: &Tinykv) -> anyhow::R
     Ok(direct)
 }
 
-/// Waits until every region has a replica on every store.
+/// Waits until every region has a leader and [`STORES`] replicas.
 pub(crate) async fn wait_for_replication(client: &Tinykv, regions: &Regions) -> anyhow::Result<()> {
     let found = wait_for(async || {
         let found = client.regions().await?;
@@ -113,4 +116,23 @@ pub(crate) async fn wait_for<T>(
         sleep(POLL_INTERVAL).await;
     }
     bail!("timed out after {AVAILABILITY_TIMEOUT:?}: {last}")
+}
+
+/// Repeats `attempt` until it succeeds. Returns the error of the first attempt that starts after
+/// `limit`, so a stall of the whole machine cannot cause a timeout without another attempt.
+pub(crate) async fn retry<T>(
+    limit: Duration,
+    mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let started = Instant::now();
+    loop {
+        let is_last = started.elapsed() > limit;
+        match attempt().await {
+            Ok(value) => return Ok(value),
+            Err(error) if is_last => {
+                return Err(error.context(format!("timed out after {limit:?}")));
+            }
+            Err(_) => sleep(RETRY_INTERVAL).await,
+        }
+    }
 }

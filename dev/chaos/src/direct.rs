@@ -24,8 +24,9 @@ use crate::{
     cluster::NodeId,
     history::Recorder,
     kv::{CallResult, Failure, Kv},
-    load::{hot_key, pick_key},
+    load::{Profile, hot_key, pick_key},
     merges::{MergeCounter, MergeCounts},
+    sick::MoveCounter,
     txn_history::{self, KEYS, TxnRecorder},
 };
 
@@ -50,23 +51,35 @@ pub fn region_key(layout: KeyLayout, key: &Bytes) -> Bytes {
     layout.region_key(&layout.request_key(key.clone()))
 }
 
-/// A shared cache of the cluster's regions, which also counts their merges.
+/// A shared cache of the cluster's regions, which also counts their merges and moves.
 #[derive(Clone, Debug, Default)]
 pub struct Regions {
     list: Arc<Mutex<Vec<Region>>>,
     counter: Arc<Mutex<MergeCounter>>,
+    moves: Arc<Mutex<MoveCounter>>,
 }
 
 impl Regions {
     /// Replaces the cached regions. The list must be in key order.
     pub fn set(&self, regions: Vec<Region>) {
         self.counter.lock().observe(&regions);
+        self.moves.lock().observe(&regions);
         *self.list.lock() = regions;
     }
 
     /// Returns the number of merges that the lists have shown so far.
     pub fn merges(&self) -> MergeCounts {
         self.counter.lock().counts()
+    }
+
+    /// Returns the number of replica moves that the lists have shown so far.
+    pub fn moves(&self) -> u64 {
+        self.moves.lock().count
+    }
+
+    /// Returns a random region.
+    pub fn choose(&self, rng: &mut fastrand::Rng) -> Option<Region> {
+        rng.choice(self.list.lock().iter()).cloned()
     }
 
     /// Returns the pairs of consecutive regions whose boundary separates the region keys `first`
@@ -113,6 +126,11 @@ impl Direct {
     pub fn new(node_id: NodeId, id: u64, addr: &str) -> anyhow::Result<Direct> {
         let channel = Endpoint::try_from(format!("http://{addr}"))?.connect_lazy();
         Ok(Direct { node_id, id, client: TikvClient::new(channel) })
+    }
+
+    /// Returns true if `region` has a peer on this store.
+    pub fn has_replica(&self, region: &Region) -> bool {
+        region.peers.iter().any(|peer| peer.store_id.0 == self.id)
     }
 
     /// Reads the raw `key` from this store only.
@@ -208,10 +226,10 @@ fn peer_to_proto(peer: Peer) -> metapb::Peer {
     metapb::Peer { id: peer.id.0, store_id: peer.store_id.0, ..metapb::Peer::default() }
 }
 
-/// The interval between reads to each store.
-const READ_INTERVAL: Duration = Duration::from_millis(25);
+/// The first task ID of the readers in the history. Workload tasks have lower IDs.
+const FIRST_TASK: u16 = 1000;
 
-/// The maximum number of in-flight reads per store. At one read per `READ_INTERVAL`, the limit is
+/// The maximum number of in-flight reads per store. At the default read interval, the limit is
 /// reached after a pause of about three seconds.
 const IN_FLIGHT_MAX: usize = 128;
 
@@ -226,21 +244,20 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Starts one reader per store. The readers record their operations under consecutive task IDs
-    /// starting at `task_id`, and fetch timestamps through `clock`.
+    /// Starts one reader per store. The readers fetch timestamps through `clock`.
     pub fn start<K: Kv>(
         stores: &[Direct],
         regions: &Regions,
         recorder: &Recorder,
         txns: &TxnRecorder,
         clock: &K,
-        task_id: u16,
+        profile: Profile,
         seed: u64,
     ) -> Readers {
         let (stop, stopped) = watch::channel(false);
         let mut seeds = fastrand::Rng::with_seed(seed);
         let mut tasks = JoinSet::new();
-        for (store, task_id) in stores.iter().zip(task_id..) {
+        for (store, task_id) in stores.iter().zip(FIRST_TASK..) {
             let reader = Reader {
                 store: store.clone(),
                 regions: regions.clone(),
@@ -248,6 +265,7 @@ impl Readers {
                 txns: txns.clone(),
                 clock: clock.clone(),
                 task_id,
+                interval: profile.read_interval,
             };
             tasks.spawn(reader.run(seeds.fork(), stopped.clone()));
         }
@@ -273,6 +291,7 @@ struct Reader<K> {
     txns: TxnRecorder,
     clock: K,
     task_id: u16,
+    interval: Duration,
 }
 
 impl<K: Kv> Reader<K> {
@@ -280,7 +299,7 @@ impl<K: Kv> Reader<K> {
         let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
         let mut reads: JoinSet<bool> = JoinSet::new();
         let mut completed = 0;
-        let mut interval = tokio::time::interval(READ_INTERVAL);
+        let mut interval = tokio::time::interval(self.interval);
 
         loop {
             tokio::select! {

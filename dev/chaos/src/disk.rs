@@ -153,13 +153,13 @@ impl Drop for LoopDisk {
     }
 }
 
-/// Fills the disk with a file at `path` until about `remaining` bytes are free.
+/// Creates or extends the file at `path` until about `remaining` bytes are free.
 ///
 /// # Errors
 /// Returns any I/O error other than `ENOSPC`.
 pub fn fill(disk: &LoopDisk, path: &Path, remaining: u64) -> anyhow::Result<()> {
-    let file = fs::File::create(path)?;
-    let mut allocated = 0;
+    let file = fs::File::options().create(true).append(true).open(path)?;
+    let mut allocated = file.metadata()?.len();
     // Allocate in decreasing steps and tolerate `ENOSPC`, because a file cannot use all of the
     // reported free space.
     for step in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {

@@ -57,8 +57,17 @@ impl Disks {
     /// # Errors
     /// Returns any I/O error other than `ENOSPC`.
     pub fn fill(&mut self, node_id: NodeId, completely: bool) -> anyhow::Result<()> {
+        self.leave_free(node_id, if completely { 0 } else { NEARLY_FULL_FREE_BYTES })
+    }
+
+    /// Fills a store's disk until at most `free_bytes` are free. A repeated call takes the space
+    /// that the store has freed since.
+    ///
+    /// # Errors
+    /// Returns any I/O error other than `ENOSPC`.
+    pub fn leave_free(&mut self, node_id: NodeId, free_bytes: u64) -> anyhow::Result<()> {
         let filler = self.filler(node_id)?;
-        fill(self.disk(node_id)?, &filler, if completely { 0 } else { NEARLY_FULL_FREE_BYTES })
+        fill(self.disk(node_id)?, &filler, free_bytes)
     }
 
     /// Removes the filler file and fsyncs the directory, so that a later power cut cannot bring the

@@ -39,6 +39,8 @@ impl fmt::Display for Failure {
     }
 }
 
+impl std::error::Error for Failure {}
+
 /// The result of a client call.
 pub type CallResult<T> = Result<T, Failure>;
 

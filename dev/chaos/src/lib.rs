@@ -10,14 +10,16 @@
 //! | test run | [`run`], [`report`] |
 //! | nodes | [`cluster`], [`process`], [`network`], [`disks`], [`disk`] |
 //! | nemeses | [`nemesis`] plans faults; [`stage`], `members` and `one_store` inject them |
+//! | lasting faults | [`sick`], [`fsync_delay`], [`throughput`] |
 //! | region merge | [`merges`], `emptied` |
-//! | clients | [`kv`], [`txns`], [`dial`], `connect` |
+//! | clients | [`kv`], [`txns`], [`dial`], `connect`, `admin` |
 //! | workloads | [`load`], [`txn_load`], [`direct`], [`pollers`], [`probe`], [`values`] |
 //! | checkers | [`history`], [`txn_history`], [`monitor`], [`verify`] |
 //!
 //! The harness uses only tinykv's public API, and tinykv does not link this crate.
 #![forbid(unsafe_code)]
 
+mod admin;
 pub mod cluster;
 mod connect;
 pub mod dial;
@@ -25,6 +27,7 @@ pub mod direct;
 pub mod disk;
 pub mod disks;
 mod emptied;
+pub mod fsync_delay;
 pub mod history;
 pub mod kv;
 pub mod load;
@@ -39,7 +42,9 @@ pub mod probe;
 pub mod process;
 pub mod report;
 pub mod run;
+pub mod sick;
 pub mod stage;
+pub mod throughput;
 pub mod txn_history;
 pub mod txn_load;
 pub mod txns;

@@ -32,6 +32,12 @@ pub struct Profile {
     after_failure: Duration,
     /// The interval between ID and timestamp requests.
     scheduler_interval: Duration,
+    /// The delay between a probe client's requests.
+    pub(crate) probe_interval: Duration,
+    /// The interval between direct reads to each store.
+    pub(crate) read_interval: Duration,
+    /// The delay between the writes of large values, in a run with lasting faults.
+    pub(crate) bulk_interval: Duration,
     /// Picks the key of an operation.
     pick_key: fn(&mut fastrand::Rng) -> Bytes,
 }
@@ -43,6 +49,9 @@ impl Profile {
         think_max: Duration::from_millis(24),
         after_failure: Duration::from_millis(10),
         scheduler_interval: Duration::from_millis(20),
+        probe_interval: Duration::from_millis(10),
+        read_interval: Duration::from_millis(25),
+        bulk_interval: Duration::from_millis(25),
         pick_key,
     };
 
@@ -53,11 +62,26 @@ impl Profile {
         after_failure: Duration::from_millis(5),
         scheduler_interval: Duration::from_millis(1),
         pick_key: |rng| if rng.u32(0..8) == 0 { hot_key(rng) } else { key(rng.u32(0..6 * KEYS)) },
+        ..Profile::MODERATE
     };
 
     /// A load without any delays, for tests against in-memory fakes.
     pub const NO_DELAY: Profile =
         Profile { think_max: Duration::ZERO, after_failure: Duration::ZERO, ..Profile::MODERATE };
+
+    /// Returns this profile with `percent` of its maximum request rate.
+    #[must_use]
+    pub fn scaled(self, percent: u32) -> Profile {
+        let scale = |delay: Duration| delay * 100 / percent;
+        Profile {
+            think_max: scale(self.think_max),
+            scheduler_interval: scale(self.scheduler_interval),
+            probe_interval: scale(self.probe_interval),
+            read_interval: scale(self.read_interval),
+            bulk_interval: scale(self.bulk_interval),
+            ..self
+        }
+    }
 
     /// Sleeps for the think time after an operation. Returns early if the workload is stopped.
     pub(crate) async fn pause(

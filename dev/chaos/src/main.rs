@@ -16,11 +16,13 @@ use std::{
 
 use anyhow::{Context, bail};
 use chaos::{
+    load::Profile,
     nemesis::{Nemesis, Scenario},
-    report::Report,
     run::{Mode, Options, run},
+    throughput::{self, Fault},
 };
 use clap::{Parser, ValueEnum};
+use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Inject faults into tinykv processes under load. By default, runs every nemesis against three
@@ -54,6 +56,20 @@ struct Cli {
     /// handful, and no request may fail.
     #[arg(long, value_name = "N", conflicts_with_all = ["kills", "losses", "only", "older"], value_parser = clap::value_parser!(u32).range(10..=10_000))]
     emptied_regions: Option<u32>,
+    /// Instead of brief faults, inject this many lasting faults into four stores. Every region must
+    /// keep serving. --minutes can end the run earlier.
+    #[arg(long, value_name = "N", conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions", "engine"])]
+    sick_stores: Option<u32>,
+    /// The number of seconds for which a lasting fault stays after the cluster has reacted to it.
+    #[arg(long, default_value_t = 20, value_name = "S", requires = "sick_stores")]
+    hold: u64,
+    /// Instead of checking histories, measure put throughput a minute after one of three stores
+    /// gets this fault.
+    #[arg(long, value_name = "FAULT", conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions", "sick_stores", "only", "load", "minutes"])]
+    throughput: Option<Fault>,
+    /// The request rate of a cluster's workloads, as a percentage of the default.
+    #[arg(long, default_value_t = 100, value_name = "PERCENT", conflicts_with = "one_store", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    load: u32,
     /// Stop injecting faults after this many minutes. The run fails if it has not reached --kills
     /// by then.
     #[arg(long, value_name = "M")]
@@ -83,6 +99,29 @@ struct Cli {
     /// Also write the report to this file as JSON.
     #[arg(long, value_name = "FILE")]
     report_file: Option<PathBuf>,
+}
+
+impl Cli {
+    fn mode(&self) -> anyhow::Result<Mode> {
+        let only = self.only.clone();
+        if let Some(faults) = self.sick_stores {
+            return Ok(Mode::SickStores { faults, only, hold: Duration::from_secs(self.hold) });
+        }
+        if let Some(lasting) = only.iter().find(|nemesis| matches!(nemesis, Nemesis::Sick(_))) {
+            bail!("the fault {} needs --sick-stores", lasting.name());
+        }
+
+        Ok(match (self.one_store, self.losses, self.emptied_regions) {
+            (Some(scenario), ..) => {
+                Mode::OneStore { scenario, rounds: self.rounds, writers: self.writers }
+            }
+            (None, Some(leader_faults), _) => {
+                Mode::SchedulerFaults { leader_faults, interval: Duration::from_secs(self.every) }
+            }
+            (None, None, Some(regions)) => Mode::EmptiedRegions { regions },
+            (None, None, None) => Mode::AllFaults { kills: self.kills, only },
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -123,8 +162,21 @@ impl Scratch {
     }
 }
 
-fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()
+/// Runs `future` until it completes or a signal arrives. Dropping the future kills the node
+/// processes and releases the loop devices.
+fn block_on<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let outcome = runtime.block_on(async {
+        let mut terminate = signal(SignalKind::terminate())?;
+        tokio::select! {
+            output = future => Ok(output),
+            _ = terminate.recv() => bail!("stopped by SIGTERM"),
+            _ = tokio::signal::ctrl_c() => bail!("stopped by ctrl-c"),
+        }
+    });
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    outcome
 }
 
 fn existing(binary: &Path) -> anyhow::Result<PathBuf> {
@@ -138,29 +190,28 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(binary) => binary,
         None => std::env::current_exe()?.with_file_name("tinykv"),
     };
-
-    let mode = match (options.one_store, options.losses, options.emptied_regions) {
-        (Some(scenario), ..) => {
-            Mode::OneStore { scenario, rounds: options.rounds, writers: options.writers }
-        }
-        (None, Some(leader_faults), _) => {
-            Mode::SchedulerFaults { leader_faults, interval: Duration::from_secs(options.every) }
-        }
-        (None, None, Some(regions)) => Mode::EmptiedRegions { regions },
-        (None, None, None) => Mode::AllFaults { kills: options.kills, only: options.only.clone() },
-    };
+    let binary = existing(&binary)?;
+    let dir = scratch.path().to_owned();
     let engine = options.engine.iter().map(|engine| format!("storage.engine={engine}"));
+    let settings = engine.chain(options.settings.clone()).collect();
+
+    if let Some(fault) = options.throughput {
+        let throughput = block_on(throughput::measure(fault, binary, dir, settings))??;
+        print(&throughput, &throughput.to_string(), &options)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
     let run_options = Options {
-        binary: existing(&binary)?,
-        dir: scratch.path().to_owned(),
-        mode,
+        binary,
+        dir,
+        mode: options.mode()?,
+        profile: Profile::MODERATE.scaled(options.load),
         limit: options.minutes.map(|minutes| Duration::from_secs(60 * minutes)),
         seed: options.seed,
-        settings: engine.chain(options.settings.clone()).collect(),
+        settings,
         older: options.older.as_deref().map(existing).transpose()?,
     };
 
-    let runtime = runtime()?;
     let run = run(run_options, |event, planned| {
         eprintln!(
             "{:7} ms: {} {} (one of {planned} faults): took {} ms, writes unavailable for {} ms, \
@@ -169,27 +220,16 @@ fn main() -> anyhow::Result<ExitCode> {
         );
     });
 
-    // Dropping the `run` future kills the node processes and releases the loop devices.
-    let outcome = runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        tokio::select! {
-            report = run => Ok(report),
-            _ = terminate.recv() => bail!("stopped by SIGTERM"),
-            _ = tokio::signal::ctrl_c() => bail!("stopped by ctrl-c"),
-        }
-    });
-    runtime.shutdown_timeout(Duration::from_secs(1));
-
-    let mut report = outcome?;
+    let mut report = block_on(run)?;
     let is_ok = report.passed() || report.is_skipped();
     if !is_ok {
         report.kept_in = Some(scratch.keep().display().to_string());
     }
-    print(&report, &options)?;
+    print(&report, &report.to_text(), &options)?;
     Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn print(report: &Report, options: &Cli) -> anyhow::Result<()> {
+fn print(report: &impl Serialize, text: &str, options: &Cli) -> anyhow::Result<()> {
     let json = serde_json::to_string_pretty(report)?;
     if let Some(file) = &options.report_file {
         if let Some(dir) = file.parent() {
@@ -199,7 +239,7 @@ fn print(report: &Report, options: &Cli) -> anyhow::Result<()> {
     }
     let mut stdout = std::io::stdout().lock();
     match options.output {
-        Output::Text => write!(stdout, "{}", report.to_text())?,
+        Output::Text => write!(stdout, "{text}")?,
         Output::Json => writeln!(stdout, "{json}")?,
     }
     Ok(())

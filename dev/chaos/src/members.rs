@@ -64,7 +64,7 @@ impl Stage {
     }
 
     /// Waits until every scheduler member is a voter.
-    async fn wait_for_voters(&self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for_voters(&self) -> anyhow::Result<()> {
         let count = self.cluster.schedulers().len();
         let all_vote = wait_for(async || {
             let members = self.client.members().await?;
@@ -74,7 +74,7 @@ impl Stage {
         all_vote.await.context("not all scheduler members are voters")
     }
 
-    async fn scheduler_leader(&self) -> anyhow::Result<NodeId> {
+    pub(crate) async fn scheduler_leader(&self) -> anyhow::Result<NodeId> {
         let leader = wait_for(async || {
             let members = self.client.members().await?;
             let leader = members.into_iter().find(|member| member.is_leader);

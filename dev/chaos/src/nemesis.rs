@@ -1,7 +1,7 @@
 //! The available nemeses (types of fault), and the random plans that determine their order in a
 //! run.
 
-use crate::cluster::NodeId;
+use crate::{cluster::NodeId, sick::Sickness};
 
 /// A type of fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +32,8 @@ pub enum Nemesis {
     SyncFailure,
     /// Temporarily fills a store's disk.
     DiskFull,
+    /// Keeps a store sick until the cluster has reacted.
+    Sick(Sickness),
     /// Kills the scheduler leader with SIGKILL, and restarts it after a failover.
     KillSchedulerLeader,
     /// Pauses the scheduler leader with SIGSTOP, and resumes it after a failover.
@@ -171,6 +173,7 @@ impl Nemesis {
             Nemesis::PowerCutAll => "power-cut-all",
             Nemesis::SyncFailure => "sync-failure",
             Nemesis::DiskFull => "disk-full",
+            Nemesis::Sick(sickness) => sickness.name(),
             Nemesis::KillSchedulerLeader => "kill-leading-scheduler",
             Nemesis::PauseSchedulerLeader => "pause-leading-scheduler",
             Nemesis::PartitionSchedulerLeader => "cut-leading-scheduler",
@@ -211,7 +214,11 @@ impl Nemesis {
     pub fn needs_disks(self) -> bool {
         matches!(
             self,
-            Nemesis::PowerCut | Nemesis::PowerCutAll | Nemesis::SyncFailure | Nemesis::DiskFull
+            Nemesis::PowerCut
+                | Nemesis::PowerCutAll
+                | Nemesis::SyncFailure
+                | Nemesis::DiskFull
+                | Nemesis::Sick(Sickness::NearlyFull | Sickness::Full)
         ) || [Scenario::PowerCut, Scenario::DiskFull].iter().any(|s| s.nemeses().contains(&self))
     }
 
@@ -240,10 +247,9 @@ impl std::str::FromStr for Nemesis {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Nemesis, String> {
-        let names: Vec<_> = Nemesis::ALL.iter().map(|nemesis| nemesis.name()).collect();
-        Nemesis::ALL
-            .into_iter()
-            .find(|nemesis| nemesis.name() == name)
+        let mut all = Nemesis::ALL.into_iter().chain(Sickness::ALL.map(Nemesis::Sick));
+        let names: Vec<_> = all.clone().map(Nemesis::name).collect();
+        all.find(|nemesis| nemesis.name() == name)
             .ok_or_else(|| format!("expected one of {}", names.join(", ")))
     }
 }
@@ -275,6 +281,20 @@ pub fn plan_scheduler_faults(leader_faults: u32, rng: &mut fastrand::Rng) -> Vec
     rng.shuffle(&mut plan);
     plan.extend(Nemesis::MEMBERSHIP_CHANGES);
     plan
+}
+
+/// Returns a plan with `faults` lasting faults, in which every kind occurs before any repeats.
+///
+/// If `only` is not empty, the plan contains only those nemeses.
+pub fn plan_sick_stores(faults: u32, only: &[Nemesis], rng: &mut fastrand::Rng) -> Vec<Nemesis> {
+    let all = Sickness::ALL.map(Nemesis::Sick);
+    let kinds = if only.is_empty() { &all } else { only };
+    let shuffled = || {
+        let mut kinds = kinds.to_vec();
+        rng.shuffle(&mut kinds);
+        kinds
+    };
+    std::iter::repeat_with(shuffled).flatten().take(faults as usize).collect()
 }
 
 /// A network fault, as a set of directed links to cut or slow down.
@@ -369,6 +389,16 @@ mod tests {
             "{plan:?}"
         );
         assert_eq!(plan[4..], Nemesis::MEMBERSHIP_CHANGES);
+    }
+
+    #[test]
+    fn every_lasting_fault_occurs_before_any_repeats() {
+        let plan = plan_sick_stores(20, &[], &mut fastrand::Rng::with_seed(1));
+        assert_eq!(plan.len(), 20);
+        for nemesis in Sickness::ALL.map(Nemesis::Sick) {
+            assert!(plan[..Sickness::ALL.len()].contains(&nemesis), "{nemesis:?}");
+            assert_eq!(nemesis.name().parse(), Ok(nemesis));
+        }
     }
 
     #[test]

@@ -5,6 +5,9 @@
 //! each direction. A cut link stalls data and delivers it when the link heals, as TCP does during a
 //! short partition. New connections also stall.
 //!
+//! Identifying a source is slow on a busy machine, so it happens in the background. Data waits for
+//! the result only while one of the target node's links is impaired.
+//!
 //! Data within a connection is never lost, modified or reordered.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
@@ -18,6 +21,7 @@ use tokio::{
     },
     sync::watch,
     task::JoinSet,
+    time::Instant,
 };
 use types::sync::Mutex;
 
@@ -41,7 +45,7 @@ type Links = BTreeMap<(NodeId, NodeId), Flow>;
 #[derive(Debug)]
 pub struct Network {
     links: watch::Sender<Links>,
-    processes: Arc<Mutex<Vec<(NodeId, u32)>>>,
+    sources: Arc<Sources>,
     _listeners: JoinSet<()>,
 }
 
@@ -55,7 +59,7 @@ impl Network {
     /// Returns an error if an address cannot be bound.
     pub async fn start(cluster: &Cluster) -> anyhow::Result<Network> {
         let (links, link_states) = watch::channel(Links::new());
-        let processes = Arc::new(Mutex::new(Vec::new()));
+        let sources = Arc::new(Sources::default());
         let mut listeners = JoinSet::new();
         // A single process has no links to cut.
         for node in cluster.nodes().iter().filter(|_| !cluster.is_one_store()) {
@@ -66,17 +70,17 @@ impl Network {
                 to: node.node_id,
                 addr: node.addr.clone(),
                 links: link_states.clone(),
-                processes: Arc::clone(&processes),
+                sources: Arc::clone(&sources),
             };
             listeners.spawn(proxy.serve(listener));
         }
-        Ok(Network { links, processes, _listeners: listeners })
+        Ok(Network { links, sources, _listeners: listeners })
     }
 
     /// Updates the process IDs used to identify the source of a connection. Must be called after
     /// starting a node.
     pub fn update_pids(&self, cluster: &Cluster) {
-        *self.processes.lock() = cluster.pids();
+        *self.sources.processes.lock() = cluster.pids();
     }
 
     /// Sets the state of the link from `from` to `to`.
@@ -98,7 +102,7 @@ struct Proxy {
     to: NodeId,
     addr: String,
     links: watch::Receiver<Links>,
-    processes: Arc<Mutex<Vec<(NodeId, u32)>>>,
+    sources: Arc<Sources>,
 }
 
 impl Proxy {
@@ -117,18 +121,21 @@ impl Proxy {
         }
     }
 
-    async fn connect(mut self, inbound: TcpStream, peer: SocketAddr) {
-        let processes = self.processes.lock().clone();
-        let from = source_node(peer.port(), &processes).unwrap_or(NodeId::Client);
-        wait_for_link(&mut self.links, from, self.to).await;
+    async fn connect(self, inbound: TcpStream, peer: SocketAddr) {
+        let source = self.sources.identify(peer.port());
+        let mut request_link =
+            Link { links: self.links, source, target: self.to, is_reverse: false };
+        let response_link = Link { is_reverse: true, ..request_link.clone() };
+        request_link.wait().await;
+
         // If the node refuses the connection, close the incoming connection too.
         let Ok(outbound) = TcpStream::connect(&self.addr).await else { return };
         let _ = (inbound.set_nodelay(true), outbound.set_nodelay(true));
         let (inbound_read, inbound_write) = inbound.into_split();
         let (outbound_read, outbound_write) = outbound.into_split();
         let mut halves = JoinSet::new();
-        halves.spawn(pump(inbound_read, outbound_write, self.links.clone(), from, self.to));
-        halves.spawn(pump(outbound_read, inbound_write, self.links, self.to, from));
+        halves.spawn(pump(inbound_read, outbound_write, request_link));
+        halves.spawn(pump(outbound_read, inbound_write, response_link));
         // A clean EOF closes only one direction. An error closes both directions.
         while let Some(Ok(Ok(()))) = halves.join_next().await {}
     }
@@ -137,14 +144,12 @@ impl Proxy {
 async fn pump(
     mut read: OwnedReadHalf,
     mut write: OwnedWriteHalf,
-    mut links: watch::Receiver<Links>,
-    from: NodeId,
-    to: NodeId,
+    mut link: Link,
 ) -> std::io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let count = read.read(&mut buffer).await;
-        wait_for_link(&mut links, from, to).await;
+        link.wait().await;
         match count? {
             0 => return write.shutdown().await,
             count => write.write_all(&buffer[..count]).await?,
@@ -152,21 +157,74 @@ async fn pump(
     }
 }
 
-/// Waits until the link from `from` to `to` lets data through.
-async fn wait_for_link(links: &mut watch::Receiver<Links>, from: NodeId, to: NodeId) {
-    let flow = |links: &Links| links.get(&(from, to)).copied().unwrap_or_default();
-    let now = flow(&links.borrow());
-    if let Flow::Slow(delay) = now {
-        tokio::time::sleep(delay).await;
-    }
-    // `wait_for` only fails if the `Network` was dropped, and then this task is aborted anyway.
-    let _ = links.wait_for(|links| flow(links) != Flow::Cut).await;
+/// The link that one direction of a connection uses.
+#[derive(Clone)]
+struct Link {
+    links: watch::Receiver<Links>,
+    /// The node that opened the connection, once it is identified.
+    source: watch::Receiver<Option<NodeId>>,
+    target: NodeId,
+    /// Whether data flows from the target to the source.
+    is_reverse: bool,
 }
 
-/// Returns the node whose process owns the socket with the local port `port`.
-fn source_node(port: u16, processes: &[(NodeId, u32)]) -> Option<NodeId> {
-    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    let socket = format!("socket:[{}]", inode_of(&table, port)?);
+impl Link {
+    /// Waits until the link lets data through.
+    async fn wait(&mut self) {
+        let target = self.target;
+        if !self.links.borrow().keys().any(|(from, to)| *from == target || *to == target) {
+            return;
+        }
+
+        let source = self.source.wait_for(Option::is_some).await.ok().and_then(|source| *source);
+        let source = source.unwrap_or(NodeId::Client);
+        let ends = if self.is_reverse { (target, source) } else { (source, target) };
+        let flow = |links: &Links| links.get(&ends).copied().unwrap_or_default();
+        let now = flow(&self.links.borrow());
+        if let Flow::Slow(delay) = now {
+            tokio::time::sleep(delay).await;
+        }
+        // `wait_for` only fails if the `Network` was dropped, and then this task is aborted anyway.
+        let _ = self.links.wait_for(|links| flow(links) != Flow::Cut).await;
+    }
+}
+
+/// Identifies the nodes that open connections.
+#[derive(Debug, Default)]
+struct Sources {
+    processes: Mutex<Vec<(NodeId, u32)>>,
+    /// The kernel's TCP table, and when its read started. Concurrent connections share one read.
+    table: Mutex<(String, Option<Instant>)>,
+}
+
+impl Sources {
+    /// Starts to identify the source of a connection that was just accepted from `port`.
+    fn identify(self: Arc<Self>, port: u16) -> watch::Receiver<Option<NodeId>> {
+        let accepted_at = Instant::now();
+        let (sender, receiver) = watch::channel(None);
+        tokio::task::spawn_blocking(move || {
+            let inode = self.inode(port, accepted_at);
+            let processes = self.processes.lock().clone();
+            let owner = inode.and_then(|inode| owner_of(inode, &processes));
+            sender.send_replace(Some(owner.unwrap_or(NodeId::Client)));
+        });
+        receiver
+    }
+
+    fn inode(&self, port: u16, accepted_at: Instant) -> Option<u64> {
+        let mut guard = self.table.lock();
+        let (table, read_at) = &mut *guard;
+        if read_at.is_none_or(|read_at| read_at <= accepted_at) {
+            *read_at = Some(Instant::now());
+            *table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+        }
+        inode_of(table, port)
+    }
+}
+
+/// Returns the node whose process owns the socket `inode`.
+fn owner_of(inode: u64, processes: &[(NodeId, u32)]) -> Option<NodeId> {
+    let socket = format!("socket:[{inode}]");
     let owns_socket = |pid: u32| {
         let Ok(files) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
         files.flatten().any(|file| {
@@ -212,8 +270,9 @@ mod tests {
         let dialled = listener.local_addr().unwrap();
         let (links, link_states) = watch::channel(Links::new());
         // Register the test process as store 2, so that its connections use that store's links.
-        let processes = Arc::new(Mutex::new(vec![(NodeId::Store(2), std::process::id())]));
-        let proxy = Proxy { to: NodeId::Store(1), addr, links: link_states, processes };
+        let sources = Arc::new(Sources::default());
+        *sources.processes.lock() = vec![(NodeId::Store(2), std::process::id())];
+        let proxy = Proxy { to: NodeId::Store(1), addr, links: link_states, sources };
         tasks.spawn(proxy.serve(listener));
         (dialled, links, tasks)
     }

@@ -20,12 +20,11 @@ use crate::{
 /// last region of the raw workload.
 pub const PROBE_KEY: Bytes = Bytes::from_static(b"chaos/probe");
 
-/// The delay between a probe client's requests.
-const PROBE_INTERVAL: Duration = Duration::from_millis(10);
-
 /// A set of probe tasks and their measurements. Dropping this value aborts the tasks.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Probe {
+    /// The delay between a client's requests.
+    interval: Duration,
     /// The times of successful responses in the current window. The first entry is the last success
     /// before the window.
     successes: Arc<Mutex<Vec<Instant>>>,
@@ -35,6 +34,16 @@ pub struct Probe {
 }
 
 impl Probe {
+    /// Creates a probe without tasks. Its clients will wait for `interval` after each request.
+    pub fn new(interval: Duration) -> Probe {
+        Probe {
+            interval,
+            successes: Arc::default(),
+            started: watch::Sender::default(),
+            tasks: JoinSet::new(),
+        }
+    }
+
     /// Starts writing the probe key from each client. The clients should have a short timeout.
     pub fn start_writes<K: Kv>(&mut self, clients: &[K]) {
         self.start(clients, |client| async move {
@@ -69,6 +78,7 @@ impl Probe {
             let successes = Arc::clone(&self.successes);
             let change = self.started.clone();
             let request = request.clone();
+            let interval = self.interval;
             self.tasks.spawn(async move {
                 loop {
                     let started = Instant::now();
@@ -76,7 +86,7 @@ impl Probe {
                         successes.lock().push(Instant::now());
                         change.send_modify(|last| *last = (*last).max(Some(started)));
                     }
-                    tokio::time::sleep(PROBE_INTERVAL).await;
+                    tokio::time::sleep(interval).await;
                 }
             });
         }

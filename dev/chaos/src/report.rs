@@ -12,6 +12,7 @@ use crate::{
     merges::MergeCounts,
     nemesis::{Nemesis, Scenario},
     probe::percentile,
+    sick::Sickness,
     stage::millis,
     txn_history::TxnCounts,
 };
@@ -21,6 +22,9 @@ const VIOLATIONS_SHOWN_MAX: usize = 20;
 
 /// The key in [`Report::gaps`] for the fault-free periods between nemeses.
 const QUIET_PERIODS: &str = "between faults";
+
+/// The [`Report::scenario`] of a run with lasting faults.
+const SICK_STORES: &str = "sick-stores";
 
 /// One execution of a nemesis.
 #[derive(Clone, Debug, Serialize)]
@@ -55,7 +59,7 @@ pub struct Gaps {
 /// The result of one run.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// The run's topology: `cluster` or `one-store`.
+    /// The run's topology: `cluster`, `sick-stores` or `one-store`.
     pub scenario: &'static str,
     /// The random seed of the run.
     pub seed: u64,
@@ -119,6 +123,10 @@ pub struct Report {
     /// The number of completed region merges.
     #[serde(flatten)]
     pub merges: MergeCounts,
+    /// The number of completed replica moves.
+    pub moves: u64,
+    /// Whether `tinykv verify` passed at the end. Only a run with lasting faults runs the command.
+    pub verified: bool,
     /// The number of regions that the run empties, or 0 if it injects faults instead.
     pub emptied_regions: u32,
     /// The time from the first deletion until the emptied regions had merged into a handful.
@@ -172,6 +180,12 @@ impl Report {
     /// Creates an empty report for a run that empties `regions` regions.
     pub fn emptied_regions(seed: u64, regions: u32) -> Report {
         Report { scenario: "cluster", seed, emptied_regions: regions, ..Report::default() }
+    }
+
+    /// Creates an empty report for a run with lasting faults.
+    pub fn sick_stores(seed: u64) -> Report {
+        let nemeses = Sickness::ALL.map(|sickness| (sickness.name(), 0)).into();
+        Report { scenario: SICK_STORES, seed, nemeses, ..Report::default() }
     }
 
     /// Records the startup times of the only store.
@@ -274,6 +288,7 @@ impl Report {
             && self.losses_requested <= self.losses
             && (self.allows_client_errors() || self.client_errors == 0)
             && self.has_expected_merges()
+            && (self.scenario != SICK_STORES || (self.verified && self.moves > 0))
             && self.counts.acknowledged_writes > 0
             && (self.rounds_requested > 0 || self.txn_counts.transactions > 0)
             && self.lost == 0
@@ -364,6 +379,21 @@ impl Report {
     }
 
     fn summary_line(&self) -> String {
+        if self.scenario == SICK_STORES {
+            return format!(
+                "lasting faults: {}, replica moves: {}, verified: {}, lost: {}, linearizable: {}, \
+                 lost commits: {}, anomalies: {}, other violations: {}\n",
+                self.rounds_executed,
+                self.moves,
+                self.verified,
+                self.lost,
+                self.linearizable,
+                self.lost_commits,
+                self.anomalies,
+                self.other_violations
+            );
+        }
+
         if self.emptied_regions > 0 {
             return format!(
                 "emptied regions: {}, merged after: {} ms, longest request: {} ms, failed \
@@ -515,6 +545,20 @@ mod tests {
         assert!(report.passed());
         report.record_failures(Tally { indeterminate: 1, ..Tally::default() });
         assert!(!report.passed());
+    }
+
+    #[test]
+    fn sick_stores_run_needs_moves_and_verified_replicas() {
+        let mut report = Report::sick_stores(1);
+        let nemesis = Nemesis::Sick(Sickness::Down);
+        report.counts.acknowledged_writes = 1;
+        report.txn_counts.transactions = 1;
+        report.merges = MergeCounts { raw_merges: 1, txn_merges: 1 };
+        report.record_event(nemesis, event(nemesis, 10));
+        finish(&mut report);
+        for (moves, verified, passed) in [(0, true, false), (1, false, false), (1, true, true)] {
+            assert_eq!(Report { moves, verified, ..report.clone() }.passed(), passed);
+        }
     }
 
     #[test]

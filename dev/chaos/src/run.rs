@@ -26,22 +26,23 @@ use tokio::{
 use crate::{
     cluster::{Cluster, ClusterLaunch},
     connect::{
-        AVAILABILITY_TIMEOUT, POLL_INTERVAL, STORES, dial_all, dial_stores, probe_dialer, wait_for,
-        wait_for_replication, watch_regions, workload_dialer,
+        AVAILABILITY_TIMEOUT, POLL_INTERVAL, STORES, dial_all, dial_stores, probe_dialer, retry,
+        wait_for, wait_for_replication, watch_regions, workload_dialer,
     },
     dial::Dialer,
     direct::{Direct, RAW, ReadAs, Readers, Regions},
     disks::Disks,
-    emptied,
+    emptied, fsync_delay,
     history::Recorder,
     load::{Profile, RawLoad, Tally},
     merges::{reshape, workload_keys},
     monitor::Monitor,
-    nemesis::{Nemesis, Scenario, plan, plan_scheduler_faults},
+    nemesis::{Nemesis, Scenario, plan, plan_scheduler_faults, plan_sick_stores},
     network::Network,
     pollers::Pollers,
     probe::Probe,
     report::{Event, Report},
+    sick,
     stage::{Stage, millis},
     txn_history::TxnRecorder,
     txn_load::{TxnLoad, fill, read_snapshot},
@@ -57,9 +58,6 @@ const TASKS_PER_CLIENT: u16 = 4;
 
 /// The number of transactional workload tasks per client.
 const TXN_TASKS_PER_CLIENT: u16 = 4;
-
-/// The first task ID of the direct readers in the history. Workload tasks have lower IDs.
-const FIRST_READER_TASK: u16 = 1000;
 
 /// The number of availability probe clients.
 const PROBES: u64 = 2;
@@ -89,6 +87,8 @@ pub struct Options {
     pub mode: Mode,
     /// The time limit, after which no new nemesis starts.
     pub limit: Option<Duration>,
+    /// The request rate of a cluster's workloads.
+    pub profile: Profile,
     /// The random seed for the fault plan and the workloads.
     pub seed: u64,
     /// Additional settings for all nodes, as `KEY=VALUE`.
@@ -116,6 +116,15 @@ pub enum Mode {
         /// The interval between faults.
         interval: Duration,
     },
+    /// Lasting faults against four stores and three scheduler members.
+    SickStores {
+        /// The number of faults, unless the time limit ends the run earlier.
+        faults: u32,
+        /// The nemeses to run. An empty list selects all lasting faults.
+        only: Vec<Nemesis>,
+        /// How long a fault stays in place after the cluster has reacted to it.
+        hold: Duration,
+    },
     /// Three stores without faults, on which many regions are emptied and must merge. Clients must
     /// see no errors.
     EmptiedRegions {
@@ -138,6 +147,7 @@ impl Options {
         let (schedulers, stores, settings) = match self.mode {
             Mode::AllFaults { .. } => (1, STORES, &SETTINGS[..]),
             Mode::SchedulerFaults { .. } => (3, STORES, &SETTINGS[..]),
+            Mode::SickStores { .. } => (3, sick::STORES, &sick::SETTINGS[..]),
             Mode::EmptiedRegions { .. } => (1, STORES, &emptied::SETTINGS[..]),
             Mode::OneStore { .. } => (0, 1, &[][..]),
         };
@@ -159,6 +169,7 @@ impl Options {
             Mode::SchedulerFaults { leader_faults, .. } => {
                 plan_scheduler_faults(*leader_faults, rng)
             }
+            Mode::SickStores { faults, only, .. } => plan_sick_stores(*faults, only, rng),
             Mode::EmptiedRegions { regions } => vec![Nemesis::EmptyRegions(*regions)],
             Mode::OneStore { scenario, rounds, .. } => scenario.plan(*rounds, rng),
         };
@@ -175,20 +186,25 @@ impl Options {
             Mode::OneStore { scenario: Scenario::Pause, .. } => (50, 300),
             Mode::OneStore { scenario: Scenario::PowerCut, .. } => (50, 800),
             Mode::OneStore { scenario: Scenario::DiskFull, .. } => (100, 400),
-            Mode::AllFaults { .. } | Mode::SchedulerFaults { .. } | Mode::EmptiedRegions { .. } => {
-                (200, 800)
-            }
+            Mode::AllFaults { .. }
+            | Mode::SchedulerFaults { .. }
+            | Mode::SickStores { .. }
+            | Mode::EmptiedRegions { .. } => (200, 800),
         }
     }
 
     /// Returns the size of each loop disk in MiB. The one-store power cut scenario writes at full
     /// speed and must not fill the disk, so it gets a larger disk.
     fn disk_mib(&self) -> u64 {
-        if matches!(self.mode, Mode::OneStore { scenario: Scenario::PowerCut, .. }) {
-            2048
-        } else {
-            512
+        match self.mode {
+            Mode::OneStore { scenario: Scenario::PowerCut, .. } => 2048,
+            Mode::SickStores { .. } => 1024,
+            _ => 512,
         }
+    }
+
+    fn has_sick_stores(&self) -> bool {
+        matches!(self.mode, Mode::SickStores { .. })
     }
 }
 
@@ -198,6 +214,7 @@ pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
     let report = match options.mode {
         Mode::AllFaults { kills, .. } => Report::new(options.seed, kills, 0),
         Mode::SchedulerFaults { leader_faults, .. } => Report::new(options.seed, 0, leader_faults),
+        Mode::SickStores { .. } => Report::sick_stores(options.seed),
         Mode::EmptiedRegions { regions } => Report::emptied_regions(options.seed, regions),
         Mode::OneStore { scenario, rounds, .. } => {
             Report::one_store(options.seed, scenario, rounds)
@@ -241,6 +258,7 @@ impl Run {
         };
         stage.stop_load().await;
         self.report.merges = stage.regions.merges();
+        self.report.moves = stage.regions.moves();
         self.report.record_failures(stage.failures.clone());
         outcome.with_context(|| stage.cluster.log_tails())?;
         for node_id in [stage.cluster.stores(), stage.cluster.schedulers()].concat() {
@@ -258,12 +276,18 @@ impl Run {
         if self.report.is_skipped() {
             return Ok(None);
         }
+        if self.options.has_sick_stores() {
+            fsync_delay::install(&mut cluster)?;
+        }
 
         let network = Network::start(&cluster).await?;
         for node_id in cluster.node_ids() {
             cluster.start(node_id)?;
             // The proxies need the node's process ID before the node opens a connection.
             network.update_pids(&cluster);
+        }
+        if self.options.has_sick_stores() {
+            sick::wait_until_healthy(&cluster.admin()).await?;
         }
         let starts = vec![millis(cluster.wait_until_ready().await?)];
 
@@ -273,12 +297,13 @@ impl Run {
             cluster,
             network,
             disks,
-            probe: Probe::default(),
-            tso_probe: Probe::default(),
+            probe: Probe::new(self.options.profile.probe_interval),
+            tso_probe: Probe::new(self.options.profile.probe_interval),
             client: clients.remove(0),
             direct: Vec::new(),
             regions: Regions::default(),
             recorder: self.recorder.clone(),
+            txns: self.txns.clone(),
             monitor: self.monitor.clone(),
             load: None,
             failures: Tally::default(),
@@ -286,6 +311,10 @@ impl Run {
                 writers
             } else {
                 0
+            },
+            hold: match self.options.mode {
+                Mode::SickStores { hold, .. } => hold,
+                _ => Duration::ZERO,
             },
             starts,
             rng,
@@ -312,7 +341,7 @@ impl Run {
     /// Returns the client configuration. Clients use a short per-attempt timeout only if the run
     /// injects store faults and there are other replicas to fail over to.
     fn dialer(&self) -> fn(u64) -> Dialer {
-        if matches!(self.options.mode, Mode::AllFaults { .. }) {
+        if matches!(self.options.mode, Mode::AllFaults { .. } | Mode::SickStores { .. }) {
             workload_dialer
         } else {
             Dialer::without_failover
@@ -350,9 +379,10 @@ impl Run {
         // These tasks keep running during the final reads.
         let mut background = JoinSet::new();
         background.spawn(watch_regions(client.clone(), stage.regions.clone()));
-        stage.start_probes(
-            &dial_all(&stage.cluster.endpoints(), other_seed, PROBES, probe_dialer).await?,
-        );
+        // A run with lasting faults must pass on a machine that is too slow for short timeouts.
+        let dialer = if self.options.has_sick_stores() { workload_dialer } else { probe_dialer };
+        stage
+            .start_probes(&dial_all(&stage.cluster.endpoints(), other_seed, PROBES, dialer).await?);
         let _pollers = Pollers::start(&stage.cluster, client.cluster_id(), &self.monitor)?;
         if !stage.probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
             bail!("the new cluster did not acknowledge a write within {AVAILABILITY_TIMEOUT:?}");
@@ -361,53 +391,60 @@ impl Run {
             .await
             .context("cannot initialise the transactional keys")?;
 
+        let profile = self.options.profile;
+        let mut bulk_tasks = JoinSet::new();
+        if self.options.has_sick_stores() {
+            bulk_tasks = stage.prepare_sick_stores(profile).await?;
+        }
+
         stage.begin = Instant::now();
         let seed = stage.rng.u64(..);
         let recorder = &self.recorder;
         let txns = &self.txns;
-        let load = RawLoad::start(
-            &clients,
-            TASKS_PER_CLIENT,
-            recorder,
-            &self.monitor,
-            Profile::MODERATE,
-            seed,
-        );
-        let txn_load =
-            TxnLoad::start(&clients, TXN_TASKS_PER_CLIENT, txns, Profile::MODERATE, seed);
-        let readers = Readers::start(
-            &stage.direct,
-            &stage.regions,
-            recorder,
-            txns,
-            &client,
-            FIRST_READER_TASK,
-            seed,
-        );
+        let load =
+            RawLoad::start(&clients, TASKS_PER_CLIENT, recorder, &self.monitor, profile, seed);
+        let txn_load = TxnLoad::start(&clients, TXN_TASKS_PER_CLIENT, txns, profile, seed);
+        let readers =
+            Readers::start(&stage.direct, &stage.regions, recorder, txns, &client, profile, seed);
         let outcome = match self.options.mode {
             Mode::EmptiedRegions { .. } => self.inject_faults(stage, progress).await,
             _ => self.inject_faults_among_merges(stage, &mut background, progress).await,
         };
+        bulk_tasks.shutdown().await;
         stage.failures.add(load.stop().await);
         stage.failures.add(txn_load.stop().await);
         self.report.direct_reads = readers.stop().await;
         self.report.regions = stage.regions.count();
         outcome?;
+        self.read_final_state(stage).await
+    }
 
-        self.last = read_back(&client, &self.recorder, Pending::MayApply).await?;
+    /// Reads every key from the leader and from each replica, after the workloads have stopped.
+    async fn read_final_state(&mut self, stage: &mut Stage) -> anyhow::Result<()> {
+        let client = &stage.client;
+        let read = async || read_back(client, &self.recorder, Pending::MayApply).await;
+        self.last = if self.options.has_sick_stores() {
+            retry(sick::REACTION_TIMEOUT, read).await?
+        } else {
+            read().await?
+        };
         for key in self.recorder.keys() {
             for store in &stage.direct {
-                self.read_replica(store, &stage.regions, &key).await?;
-                self.report.replica_reads += 1;
+                let has_read = self.read_replica(store, &stage.regions, &key).await?;
+                self.report.replica_reads += u64::from(has_read);
             }
         }
         // This read also resolves the locks left by crashed clients.
-        let last = wait_for(async || {
-            read_snapshot(&client, &self.txns, ReadMethod::Batch).await.map(Some)
-        })
-        .await;
+        let last =
+            wait_for(async || read_snapshot(client, &self.txns, ReadMethod::Batch).await.map(Some))
+                .await;
         self.last_txns = Some(last.context("cannot read the final transactional snapshot")?);
-        Ok(())
+
+        if self.options.has_sick_stores() {
+            stage.cluster.admin().verify(sick::REACTION_TIMEOUT).await?;
+            self.report.verified = true;
+        }
+        stage.check_no_exits().await
     }
 
     /// Starts tasks in `background` that merge and split both workloads' regions, and then injects
@@ -484,23 +521,27 @@ impl Run {
         report
     }
 
+    /// Reads `key` from one store. Returns false if all replicas of the key are on other stores.
     async fn read_replica(
         &self,
         store: &Direct,
         regions: &Regions,
         key: &Bytes,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<bool> {
         let begin = Instant::now();
         loop {
             // The scheduler's list has a gap until both halves of a split have reported.
             let region = wait_for(async || Ok(regions.locate(RAW, key))).await;
             let region = region.with_context(|| format!("no region contains {key:?}"))?;
+            if region.peers.len() >= STORES && !store.has_replica(&region) {
+                return Ok(false);
+            }
 
             let invocation = self.recorder.invoke(HARNESS_TASK, key, Action::Read);
             match store.get(&region, key.clone(), ReadAs::Replica, AVAILABILITY_TIMEOUT).await {
                 Ok(found) => {
                     self.recorder.read(invocation, found.as_deref());
-                    return Ok(());
+                    return Ok(true);
                 }
                 // Retry, because the region may have just split, merged or elected a new leader.
                 Err(failure) => {

@@ -22,6 +22,7 @@ use crate::{
     network::{Flow, Network},
     probe::{PROBE_KEY, Probe},
     report::Event,
+    txn_history::TxnRecorder,
 };
 
 /// The timeout of the leader read that tests whether a store is the leader.
@@ -56,6 +57,8 @@ pub struct Stage {
     pub regions: Regions,
     /// The history of raw operations.
     pub recorder: Recorder,
+    /// The history of transactions.
+    pub txns: TxnRecorder,
     /// Checks IDs and timestamps.
     pub monitor: Monitor,
     /// The raw workload, while it is running.
@@ -64,6 +67,8 @@ pub struct Stage {
     pub failures: Tally,
     /// The number of workload tasks in one-store mode.
     pub writers: u16,
+    /// How long a lasting fault stays in place after the cluster has reacted to it.
+    pub hold: Duration,
     /// Startup times in one-store mode, in milliseconds.
     pub starts: Vec<u64>,
     /// The random number generator that picks the affected nodes and the delays.
@@ -126,6 +131,7 @@ impl Stage {
             Nemesis::PowerCutAll => self.power_cut(&self.cluster.stores()).await?,
             Nemesis::SyncFailure => self.sync_failure().await?,
             Nemesis::DiskFull => self.disk_full().await?,
+            Nemesis::Sick(sickness) => Box::pin(self.sicken(sickness)).await?,
             Nemesis::Upgrade => self.switch_version(Version::Newer).await?,
             Nemesis::Downgrade => self.switch_version(Version::Older).await?,
             Nemesis::RaiseLevel => self.raise_level().await?,
@@ -215,6 +221,11 @@ impl Stage {
         if !self.tso_probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
             bail!("the TSO was unavailable for {AVAILABILITY_TIMEOUT:?} with all nodes running");
         }
+        self.check_no_exits().await
+    }
+
+    /// Fails if a node has exited unexpectedly.
+    pub(crate) async fn check_no_exits(&mut self) -> anyhow::Result<()> {
         let exited = self.cluster.reap_unexpected_exits().await?;
         if !exited.is_empty() {
             bail!("{}", exited.join("\n"));

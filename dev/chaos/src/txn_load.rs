@@ -139,6 +139,19 @@ pub async fn read_snapshot<T: Txns>(
     Ok((ts, recorder.snapshot(ts, &found).ok_or_else(corrupt)?))
 }
 
+/// Commits a transaction that writes the key `number`. An account is paid by its neighbour.
+pub(crate) async fn update<T: Txns>(
+    txns: &T,
+    recorder: &TxnRecorder,
+    number: Key,
+) -> CallResult<()> {
+    let mut by = vec![(number, 1)];
+    if number < ACCOUNTS {
+        by.push(((number + 1) % ACCOUNTS, -1));
+    }
+    change(txns, recorder, &by, Locking::Pessimistic, CommitMode::Async, End::Commit).await
+}
+
 /// Commits a transaction and records the outcome.
 async fn commit<T: Txn>(
     txn: T,

@@ -108,6 +108,7 @@ const SUITES: &[Suite] = &[
     Suite::new("chaos-schedulers", 100, 36, |root, share| {
         faults::schedulers(root, Harness::Release, share.amount, SCHEDULER_FAULT_INTERVAL)
     }),
+    Suite::new("chaos-sick-stores", 28, 40, |root, share| faults::sick_stores(root, share.amount)),
     Suite::new("upgrade", 30, 15, |root, share| {
         faults::upgrade(root, Harness::Release, programs::PREVIOUS_RELEASE, share.amount)
     }),

@@ -253,6 +253,33 @@ pub(crate) fn emptied_regions(root: &Path) -> anyhow::Result<Executed> {
     Ok(Executed::new(report.raw_merges, description))
 }
 
+/// The fields that xtask reads from the `chaos` report after a run with lasting faults.
+#[derive(Debug, Deserialize)]
+struct SickStoresReport {
+    rounds_executed: u64,
+    moves: u64,
+    acknowledged_writes: u64,
+    transactions: u64,
+    skipped: Vec<String>,
+}
+
+/// Injects `faults` lasting faults into a cluster under load. Every region must keep serving.
+pub(crate) fn sick_stores(root: &Path, faults: u64) -> anyhow::Result<Executed> {
+    let limit = 5 * ROUND_TIMEOUT * u32::try_from(faults)?.max(5);
+    let arguments = [format!("--sick-stores={faults}")];
+    let report: SickStoresReport =
+        chaos(root, Engine::Default, Harness::Release, "sick-stores", &arguments, limit)?;
+    let description = format!(
+        "lasting faults, {} fault types skipped, {} replica moves, {} writes acknowledged, {} \
+         transactions committed",
+        report.skipped.len(),
+        report.moves,
+        report.acknowledged_writes,
+        report.transactions
+    );
+    Ok(Executed::new(report.rounds_executed, description))
+}
+
 /// Runs the `chaos` binary against a release build of tinykv, and returns its JSON report.
 fn chaos<R: DeserializeOwned>(
     root: &Path,
