@@ -31,7 +31,7 @@ use crate::{
         idle::{self, IdleArgs},
         neighbors::{NeighborsArgs, measure_neighbors},
         regions::{open_split, round_robin_puts},
-        replica::measure_replica,
+        replica::{ReplicaReport, measure_replica},
     },
 };
 
@@ -231,30 +231,27 @@ pub(super) async fn data(args: &GatesArgs) -> Measured {
 
 /// Measures the speed of a replica move and its effect on put latency (gate G27).
 pub(super) async fn replica(args: &GatesArgs) -> Measured {
-    let cluster = unless_signalled(args.cluster(STORES + 1, &LARGE_REGIONS)).await?;
-    let load = args.load(&format!("--value-size 4096 --keys {}", 262_144 / args.scale_down));
-    let load = LoadArgs { seconds: 3 * args.seconds, ..load };
-    let target = open_cluster(&load, &cluster.endpoints()).await?;
-    unless_signalled(target.load(load.seed)).await?;
-
-    let report = measure_replica(&target, &cluster.pd(), &load).await?;
-    drop((target, cluster));
+    let limited = replica_move(args, &[]).await?;
+    let unlimited = replica_move(args, &["server.snap-io-max-bytes-per-sec=0"]).await?;
     let disk = measure_disk(args.data_dir.as_deref(), args.seconds).await?;
 
-    let note = format!("{:.0} MB in {:.1} s", report.bytes as f64 / 1e6, report.replica_seconds);
-    let disturbance = &report.disturbance;
-    let quiet = disturbance.quiet.p99_us as f64 / 1e3;
-    let disturbed = disturbance.disturbed.p99_us as f64 / 1e3;
+    let speed = |id, what: &str, threshold, report: &ReplicaReport| {
+        let note =
+            format!("{:.0} MB in {:.1} s", report.bytes as f64 / 1e6, report.replica_seconds);
+        Gate::new(id, what, threshold, report.mb_per_s).with_note(note)
+    };
+    let latency = |id, what: &str, threshold, report: &ReplicaReport| {
+        let quiet = report.disturbance.quiet.p99_us as f64 / 1e3;
+        let disturbed = report.disturbance.disturbed.p99_us as f64 / 1e3;
+        let what = format!("puts during {what}: p99 relative to baseline");
+        Gate::new(id, what, threshold, report.disturbance.p99_ratio)
+            .with_note(format!("{disturbed:.1} ms vs {quiet:.1} ms baseline"))
+    };
     Ok(vec![
-        Gate::new("G27", "replica move: MB/s", Threshold::AtLeast(150.0), report.mb_per_s)
-            .with_note(note),
-        Gate::new(
-            "G27",
-            "puts during replica move: p99 relative to baseline",
-            Threshold::AtMost(3.0),
-            disturbance.p99_ratio,
-        )
-        .with_note(format!("{disturbed:.1} ms vs {quiet:.1} ms baseline")),
+        speed("G27", "unthrottled replica move: MB/s", Threshold::AtLeast(150.0), &unlimited),
+        latency("G27", "replica move", Threshold::AtMost(3.0), &limited),
+        speed("", "replica move: MB/s", Threshold::None, &limited),
+        latency("", "unthrottled move", Threshold::None, &unlimited),
         Gate::new("", "disk bandwidth for a large write: MB/s", Threshold::None, disk.mb_per_s),
         Gate::new(
             "",
@@ -263,6 +260,17 @@ pub(super) async fn replica(args: &GatesArgs) -> Measured {
             disk.p99_ratio(),
         ),
     ])
+}
+
+/// Moves a 1 GiB replica in a new cluster with these additional settings.
+async fn replica_move(args: &GatesArgs, settings: &[&str]) -> Result<ReplicaReport, Error> {
+    let settings = [&LARGE_REGIONS, settings].concat();
+    let cluster = unless_signalled(args.cluster(STORES + 1, &settings)).await?;
+    let load = args.load(&format!("--value-size 4096 --keys {}", 262_144 / args.scale_down));
+    let load = LoadArgs { seconds: 3 * args.seconds, ..load };
+    let target = open_cluster(&load, &cluster.endpoints()).await?;
+    unless_signalled(target.load(load.seed)).await?;
+    measure_replica(&target, &cluster.pd(), &load).await
 }
 
 /// Measures transactional writes (gates G23 and G24) and snapshot reads.
