@@ -345,7 +345,7 @@ settings! {
         /// space. Reads never return expired keys, even if the keys have not been deleted yet.
         ttl_check_poll_interval "storage.ttl-check-poll-interval": Duration = Duration::from_secs(12 * 3600);
         /// How often a store reads all its SSTs to find corruption in data that no request reads.
-        /// The scrub is spread over this interval. 0s disables the scrub.
+        /// The scrub is spread over this interval. 0s disables the scrub. RocksDB has no scrub.
         scrub_interval "storage.scrub-interval": Duration = Duration::from_secs(7 * 24 * 3600);
         /// The maximum rate, in bytes per second, at which the scrub reads. 0 means no limit.
         scrub_max_bytes_per_sec "storage.scrub-max-bytes-per-sec": ByteSize = ByteSize::mib(16);

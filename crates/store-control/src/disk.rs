@@ -49,7 +49,7 @@ impl SpaceLimits {
     /// extra space, which prevents flapping.
     pub fn level(&self, available: u64, headroom: u64, previous: DiskSpace) -> DiskSpace {
         let meets = |level: DiskSpace, reserve: u64| {
-            let slack = if previous < level { self.low_bytes / 8 } else { 0 };
+            let slack = if previous < level { self.slack() } else { 0 };
             available >= reserve + slack
         };
 
@@ -60,6 +60,10 @@ impl SpaceLimits {
         } else {
             DiskSpace::None
         }
+    }
+
+    fn slack(&self) -> u64 {
+        self.low_bytes / 8
     }
 }
 
@@ -89,7 +93,13 @@ impl Reserve {
         if available >= RESERVE_BYTES_MIN {
             return reserve;
         }
-        reserve.resized(bytes.saturating_sub(BYTES_PER_START).min(START_BYTES))
+        reserve.release_for_start()
+    }
+
+    /// Releases the space that one start usually needs.
+    #[must_use]
+    pub fn release_for_start(self) -> Reserve {
+        self.resized(self.bytes.saturating_sub(BYTES_PER_START).min(START_BYTES))
     }
 
     /// Returns the size that the file should have while there is enough space.
@@ -103,24 +113,20 @@ impl Reserve {
     #[must_use]
     pub fn next(self, target_bytes: u64, available: u64, headroom: u64) -> Reserve {
         let limits = SpaceLimits::default();
-        if available < limits.full_bytes {
+        if available < limits.full_bytes.max(headroom) {
             return self.resized(self.bytes.min(START_BYTES));
         }
 
-        // Growth must leave as much space for data as it takes.
-        let can_take = |bytes: u64| {
-            limits.level(available, headroom + bytes, DiskSpace::Low) == DiskSpace::Sufficient
-        };
-        let missing = target_bytes.saturating_sub(self.bytes);
-        let bytes = if missing > 0 && can_take(2 * missing) {
-            target_bytes
-        } else if can_take(self.released_bytes) {
-            (self.bytes + self.released_bytes).min(RESCUE_BYTES.max(2 * target_bytes))
-        } else {
-            // Even an almost full disk has space for the files of the next start.
-            return Reserve { bytes: self.bytes.max(RESERVE_BYTES_MIN), ..self };
-        };
-        Reserve { bytes: bytes.max(RESERVE_BYTES_MIN), released_bytes: 0 }
+        // The reserve takes only space without which the store still accepts new data.
+        let surplus = available.saturating_sub(limits.low_bytes + limits.slack() + headroom);
+        if surplus < self.released_bytes {
+            return self;
+        }
+        let restored = self.bytes + self.released_bytes;
+        let grown = target_bytes.min(self.bytes + surplus / MIB * MIB);
+        let bytes =
+            restored.max(grown).clamp(RESERVE_BYTES_MIN, RESCUE_BYTES.max(2 * target_bytes));
+        Reserve { bytes, released_bytes: 0 }
     }
 
     fn resized(self, bytes: u64) -> Reserve {
@@ -170,7 +176,8 @@ mod tests {
             reserve = reserve.next(48 * MIB, free * MIB, 0);
             (reserve.bytes / MIB, reserve.released_bytes / MIB)
         });
-        assert_eq!(sizes, [(1, 0), (48, 0), (48, 0), (8, 40), (8, 40), (8, 40), (48, 0), (48, 0)]);
+        assert_eq!(sizes, [(28, 0), (48, 0), (48, 0), (8, 40), (8, 40), (8, 40), (48, 0), (48, 0)]);
+        assert_eq!(reserve.next(48 * MIB, 90 * MIB, 91 * MIB).bytes, 8 * MIB, "for a compaction");
         assert_eq!(SpaceLimits::default().level(40 * MIB, 0, DiskSpace::None), DiskSpace::Low);
     }
 

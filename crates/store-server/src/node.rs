@@ -16,7 +16,7 @@ mod replicas;
 mod services;
 mod settings;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use config::{Config, StartError, as_configured, bytes, reachable_address};
 use engine::{Engine, data_dir::DataDir};
@@ -55,6 +55,9 @@ pub use replicas::Replica;
 /// limit the duration of the wait and the number of regions to wait for.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_WAIT_REGIONS: usize = 16;
+
+/// The time between two releases of reserved space at startup. The engine retries once a second.
+const SPACE_RELEASE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A running store.
 #[derive(Debug)]
@@ -114,9 +117,12 @@ impl StoreNode {
         if let Some(listener) = listener {
             tasks.spawn(listen::serve(listener, Protocol::Http2, gate.clone(), process.acceptor()));
         }
-        let registrar =
-            Registrar::register(&scheduler, &meta, &data.engine, &data.log, &cluster, start_nonce)
-                .await?;
+        let registration =
+            Registrar::register(&scheduler, &meta, &data.engine, &data.log, &cluster, start_nonce);
+        let registrar = tokio::select! {
+            registrar = registration => registrar?,
+            never = make_space_to_register(config, &data) => match never {},
+        };
 
         let level = registrar.level();
         data.snapshots = data.snapshots.with_level(level.clone());
@@ -241,6 +247,22 @@ impl Drop for UnfinishedStart {
     fn drop(&mut self) {
         if let Some(storage) = &self.0 {
             storage.shutdown();
+        }
+    }
+}
+
+/// Releases reserved space while the registration's write waits for space. Once the reserve is empty,
+/// a server keeps waiting, and an embedded store fails to start.
+async fn make_space_to_register(config: &Config, data: &StoreData) -> Infallible {
+    loop {
+        tokio::time::sleep(SPACE_RELEASE_INTERVAL).await;
+        if let Some(disk) = &data.disk
+            && data.engine.is_waiting_for_space()
+        {
+            let has_released = disk.release_for_start();
+            if !has_released && config.server.addr.is_empty() {
+                data.engine.stop_waiting();
+            }
         }
     }
 }

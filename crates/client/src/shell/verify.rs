@@ -39,6 +39,10 @@ const REGIONS_PER_PAGE: usize = 1024;
 /// The minimum number of attempts before a replica counts as unavailable.
 const ATTEMPTS_MIN: u32 = 3;
 
+/// How long a replica may lag in any attempt but the last. A replica that is removed or installs a
+/// snapshot never applies the check, and a new attempt is then faster than waiting.
+const RETRY_LAG: Duration = Duration::from_secs(1);
+
 /// How long a failing store is skipped, so that it does not delay each of its regions.
 const SKIP_DURATION: Duration = Duration::from_secs(60);
 
@@ -236,7 +240,9 @@ impl Verifier {
         }
 
         let proposed = self.propose(&region, leader, check_id).await;
-        let finishes = waiting.into_iter().map(|waiting| self.finish(waiting, proposed.clone()));
+        let lag_max = if on_failure == OnFailure::Retry { RETRY_LAG } else { self.timeout() };
+        let finishes =
+            waiting.into_iter().map(|waiting| self.finish(waiting, proposed.clone(), lag_max));
         let results = join_all(finishes).await;
         if on_failure == OnFailure::Retry {
             self.check_failures(&region, &results)?;
@@ -315,7 +321,12 @@ impl Verifier {
     }
 
     /// Waits for a replica's hash, and for the ranges that its store has destroyed.
-    async fn finish(&self, waiting: Result<Waiting>, proposed: Result<()>) -> Result<Hashed> {
+    async fn finish(
+        &self,
+        waiting: Result<Waiting>,
+        proposed: Result<()>,
+        lag_max: Duration,
+    ) -> Result<Hashed> {
         let mut waiting = waiting?;
         proposed.map_err(|error| {
             Error::refused(Code::NotLeader, format!("cannot propose the check: {error}"))
@@ -328,7 +339,7 @@ impl Verifier {
             if let Some(hash) = hash {
                 return Ok((ReplicaHash { index, hash, keys, bytes }, destroyed));
             }
-            if index == 0 && started.elapsed() >= self.timeout() {
+            if index == 0 && started.elapsed() >= lag_max {
                 return Err(Error::refused(Code::Timeout, "the replica lags behind its leader"));
             }
         }

@@ -347,7 +347,7 @@ async fn exports_all_metrics_used_by_alerts() {
             |word: &&str| ["pd_", "tikv_", "tinykv_"].iter().any(|prefix| word.starts_with(prefix));
         for name in words.filter(is_cluster_metric) {
             assert!(
-                metrics.contains(&format!("\n{name}{{")),
+                ['{', ' '].iter().any(|next| metrics.contains(&format!("\n{name}{next}"))),
                 "metric {name} from rule {rule} is missing:\n{metrics}"
             );
             names += 1;

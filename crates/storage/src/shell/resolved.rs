@@ -58,7 +58,7 @@ impl Storage {
         Some(ts)
     }
 
-    fn warn_ts_not_persisted(&self, error: &Error) {
+    pub(super) fn warn_ts_not_persisted(&self, error: &Error) {
         let now = self.inner().replicated().clock.monotonic();
         let Some(suppressed) = self.inner().executor().persist_warnings.lock().admit(now) else {
             return;

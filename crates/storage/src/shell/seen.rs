@@ -37,11 +37,21 @@ impl Storage {
     /// [`ts_to_resolve`](Storage::ts_to_resolve). The method fsyncs the engine on the calling
     /// thread.
     ///
+    /// On a full disk, the method only logs a warning, so that reads do not wait for space.
+    ///
     /// # Errors
     ///
     /// Returns an error if the engine fails.
     pub fn persist_seen(&self, ts: TimeStamp) -> Result<()> {
-        seen::persist_ts(self.inner().replicated().engine(), ts)?;
+        let engine = self.inner().replicated().engine();
+        if engine.is_waiting_for_space() || !engine.has_space_to_flush() {
+            self.warn_ts_not_persisted(
+                &engine::Error::DiskFull { path: "store data".into() }.into(),
+            );
+            return Ok(());
+        }
+
+        seen::persist_ts(engine, ts)?;
         self.inner().executor().ts_limit.raise_persisted_bound(seen::bound_after_crash(ts));
         Ok(())
     }

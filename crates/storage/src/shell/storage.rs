@@ -285,6 +285,25 @@ impl Storage {
         self.inner.replicated.stopped()
     }
 
+    /// Returns true if the Raft log has found the disk full, and waits for space.
+    pub fn is_log_waiting_for_space(&self) -> bool {
+        self.inner.replicated.log().statistics().is_waiting_for_space
+    }
+
+    /// Returns true if accepted writes cannot finish until the disk has more space.
+    pub fn are_writes_waiting_for_space(&self) -> bool {
+        let is_engine_waiting = self.inner.replicated.engine().is_waiting_for_space();
+        self.is_log_waiting_for_space()
+            || (is_engine_waiting && self.raft().health().apply_stalled_ticks > 0)
+    }
+
+    /// Stops the store with a full-disk error. The writes that wait for space become undetermined.
+    pub fn fail_for_lack_of_space(&self) {
+        let error = engine::Error::DiskFull { path: "store data".into() };
+        self.raft().0.fail(raftstore::Error::Engine(error));
+        self.inner.replicated.engine().stop_waiting();
+    }
+
     /// Returns the size of the Raft log's files.
     pub fn log_disk_bytes(&self) -> u64 {
         self.inner.replicated.log().statistics().disk_bytes

@@ -565,3 +565,17 @@ fn write<C: storage::TxnWrite>(
     let written = store.release_and_wait(store.storage.txn_write(&ctx, command))?;
     Ok(written.unwrap_or_else(|error| panic!("{error:?}")))
 }
+
+#[test]
+fn write_that_waits_for_space_ends_when_the_store_gives_up() {
+    let store = Store::new(ApiMode::V1);
+    store.put("a", "1");
+    store.disk.set_capacity(Some(store.disk.used_bytes()));
+    let put =
+        store.storage.raw_put(&store.context(b""), "", bytes("a"), vec![7; 1 << 16].into(), 0);
+
+    let is_waiting = || store.storage.are_writes_waiting_for_space();
+    eventually_blocking("the write waits", is_waiting, |is_waiting| *is_waiting);
+    store.storage.fail_for_lack_of_space();
+    assert_undetermined(put.wait());
+}

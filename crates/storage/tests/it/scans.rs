@@ -107,6 +107,7 @@ fn gc_and_range_destruction_work_on_an_almost_full_disk() {
     store.set_disk_space(DiskSpace::Low);
     fs.set_capacity(Some(fs.used_bytes()));
     assert_eq!(collect(&store, 30), Some(1));
+    store.storage.persist_seen(TimeStamp(40)).unwrap();
     let skipped = store.engine.progress();
     assert!(skipped.durable < skipped.written);
 

@@ -44,6 +44,7 @@ pub(crate) struct Disk {
 struct State {
     level: DiskSpace,
     reserve: Reserve,
+    is_log_waiting: bool,
     /// The start of the probe in flight.
     probing_since: Option<Duration>,
     /// The latency of a probe that has not been collected yet.
@@ -65,6 +66,20 @@ impl Disk {
         self.resize_reserve(Reserve::at_start(self.reserve_file()?.len()?, available))
     }
 
+    /// Releases more space for a start that waits for it. Returns false if the reserve is empty.
+    pub(crate) fn release_for_start(&self) -> bool {
+        let current = self.state.lock().reserve;
+        if let Err(error) = self.resize_reserve(current.release_for_start()) {
+            tracing::warn!(%error, "failed to release reserved disk space");
+        }
+        current.bytes > 0
+    }
+
+    /// Records whether the Raft log waits for space. The free space does not reflect a quota.
+    pub(crate) fn set_log_waiting(&self, is_waiting: bool) {
+        self.state.lock().is_log_waiting = is_waiting;
+    }
+
     /// Releases, restores or grows the reserve, depending on the free space.
     pub(crate) fn adjust_reserve(&self, engine: &dyn Engine) -> io::Result<()> {
         let (capacity, available) = self.fs.space(&self.dir);
@@ -75,7 +90,8 @@ impl Disk {
         let engine::Statistics { disk_bytes, memory_bytes, .. } = engine.statistics();
         let target_bytes = Reserve::target_bytes(capacity, available, disk_bytes);
         let current = self.state.lock().reserve;
-        let after_flush = available.saturating_sub(memory_bytes);
+        let is_waiting = engine.is_waiting_for_space() || self.state.lock().is_log_waiting;
+        let after_flush = if is_waiting { 0 } else { available.saturating_sub(memory_bytes) };
         let next = current.next(target_bytes, after_flush, headroom(engine, available));
         if next == current { Ok(()) } else { self.resize_reserve(next) }
     }
@@ -88,15 +104,17 @@ impl Disk {
             return DiskSpace::Sufficient;
         }
         let headroom = headroom(engine, available);
+        let is_engine_waiting = engine.is_waiting_for_space();
 
-        // New data must not use the space that the reserve has released.
         let mut state = self.state.lock();
         let previous = state.level;
-        let level = SpaceLimits::default().level(
-            available,
-            headroom + state.reserve.released_bytes,
-            previous,
-        );
+        let mut level = SpaceLimits::default().level(available, headroom, previous);
+        if state.is_log_waiting {
+            level = DiskSpace::None;
+        } else if is_engine_waiting || state.reserve.released_bytes > 0 {
+            // Deletions can get the engine going again, but new data must not use released space.
+            level = level.min(DiskSpace::Low);
+        }
         state.level = level;
         drop(state);
 
@@ -238,6 +256,11 @@ mod tests {
         assert_eq!(with_capacity(48), (8, DiskSpace::Low));
         assert_eq!(with_capacity(100), (8, DiskSpace::Low), "the reserve comes before new data");
         assert_eq!(with_capacity(400), (48, DiskSpace::Sufficient));
+
+        // A quota shows only in failed writes.
+        disk.set_log_waiting(true);
+        assert_eq!(with_capacity(400), (8, DiskSpace::None));
+        disk.set_log_waiting(false);
 
         assert_eq!(with_capacity(8), (8, DiskSpace::None));
         open(&fs);

@@ -140,6 +140,7 @@ impl HealthWatcher {
             let syncs = self.storage.statistics().syncs;
             let must_probe = syncs == last_syncs && self.transport.get(Counter::Received) > 0;
             last_syncs = syncs;
+            disk.set_log_waiting(self.storage.is_log_waiting_for_space());
 
             let disk = Arc::clone(disk);
             let engine = Arc::clone(&self.engine);

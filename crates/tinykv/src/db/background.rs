@@ -19,14 +19,18 @@ impl Background {
         Ok(Background(Some(crate::runtime(1)?)))
     }
 
+    /// Runs `task` until it finishes or the runtime is dropped.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.as_ref().expect("runtime should exist until it is dropped").spawn(task);
+    }
+
     /// Runs `task` and waits for its output.
     pub(super) fn run<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> Result<T> {
         let (sender, receiver) = mpsc::sync_channel(1);
-        let runtime = self.0.as_ref().expect("runtime should exist until it is dropped");
-        runtime.spawn(async move {
+        self.spawn(async move {
             let _ = sender.send(task.await);
         });
         let message = "the database's startup or shutdown panicked";

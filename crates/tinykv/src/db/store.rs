@@ -3,10 +3,10 @@
 //! These handles can outlive the database. Closing takes the storage and all engine snapshots away
 //! from them, so that the directory can be opened again.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use storage::Storage;
-use types::{ApiMode, Bytes, Code, RegionError, sync::RwLock};
+use types::{ApiMode, Bytes, Code, RegionError, limits, sync::RwLock};
 
 use super::{
     Snapshot,
@@ -124,6 +124,19 @@ impl Store {
         let storage = self.storage.read();
         operation(storage.as_ref().ok_or_else(closed_error)?)
     }
+}
+
+/// Stops the store once writes have waited too long for disk space. Embedded writes have no timeout,
+/// and closing the database waits for them.
+pub(super) async fn limit_waits_for_space(storage: Storage) {
+    let interval = Duration::from_secs(1);
+    let mut waited = Duration::ZERO;
+    while waited < limits::DRAIN_TIMEOUT {
+        tokio::time::sleep(interval).await;
+        waited =
+            if storage.are_writes_waiting_for_space() { waited + interval } else { Duration::ZERO };
+    }
+    storage.fail_for_lack_of_space();
 }
 
 /// Returns the error for an operation on a closed database.

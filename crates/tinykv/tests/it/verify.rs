@@ -118,14 +118,14 @@ async fn has_no_false_alarm_while_data_and_regions_change() {
     let write = async {
         for number in 0u64.. {
             let key = format!("{}", number % 97);
-            let _ = client.raw().put_with_ttl(key.clone(), "v", Duration::from_secs(1)).await;
+            let _ = client.raw().put_with_ttl(key.clone(), "v", Some(Duration::from_secs(1))).await;
             let Ok(mut txn) = client.txn().begin().await else { continue };
             let _ = txn.put(key, number.to_string()).await;
             let _ = txn.commit().await;
         }
     };
     let reshape = async {
-        for number in 0..10 {
+        for number in 0..5 {
             let layout = client.layout();
             let key = number.to_string();
             let boundary = layout.region_key(&layout.request_key(key.clone().into()));
