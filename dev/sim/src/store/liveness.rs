@@ -11,7 +11,7 @@ use std::path::Path;
 use runtime::Rng;
 use types::Bytes;
 
-use super::{clients::Clients, txn::Txns, world::World};
+use super::{clients::Clients, sickness::SPACE_LIMITS, txn::Txns, world::World};
 use crate::{
     checker::{Verdict, Violation},
     counts::count,
@@ -112,6 +112,7 @@ impl Liveness {
         let now = world.now();
         self.corrupt(world);
         self.restart(world);
+        self.refill_disks(world);
         for machine in 0..world.harness.stores.len() {
             self.check_resources(world, machine)?;
         }
@@ -170,6 +171,16 @@ impl Liveness {
         }
     }
 
+    /// Keeps full disks full. A store that drops enough data would otherwise recover, and may lead.
+    fn refill_disks(&self, world: &mut World) {
+        for &machine in &self.sick {
+            let disk = world.disk_mut(machine);
+            if disk.free_space().is_some_and(|free| free > SPACE_LIMITS.low_bytes) {
+                disk.set_free_space(SPACE_LIMITS.low_bytes * 3 / 4);
+            }
+        }
+    }
+
     /// Sometimes restarts a sick store, which must then replay its log within the same bounds.
     fn restart(&mut self, world: &mut World) {
         if self.sickness.allows_restart()
@@ -185,7 +196,7 @@ impl Liveness {
     /// Checks that a store is running, and that its files and queues are within their bounds.
     fn check_resources(&self, world: &World, machine: MachineId) -> Verdict {
         let is_starting = world.harness.pending_joins.contains_key(&machine);
-        if self.sick.contains(&machine) && (self.sickness == Sickness::Down || is_starting) {
+        if self.is_down(machine) || (is_starting && self.sick.contains(&machine)) {
             return Ok(());
         }
         let Some(store) = world.store(machine) else {
@@ -227,7 +238,8 @@ impl Liveness {
 
     /// Returns a property that the cluster has yet to restore, with details.
     fn find_unsettled(&self, world: &World, names: &[Bytes]) -> Option<(&'static str, String)> {
-        if let Some(machine) = world.corrupt_machines().next() {
+        // After a crash, a store's data counts as suspect until the store runs and scrubs it.
+        if let Some(machine) = world.corrupt_machines().find(|&machine| !self.is_down(machine)) {
             return Some(("corrupt replicas are rebuilt", format!("m{machine} has corrupt data")));
         }
         if !self.sickness.loses_leaders() {
@@ -239,6 +251,10 @@ impl Liveness {
             self.sick.contains(machine) && names.iter().any(|name| region.range.contains(name))
         })?;
         Some(("sick stores lose their leaders", format!("m{machine} leads region {}", region.id)))
+    }
+
+    fn is_down(&self, machine: MachineId) -> bool {
+        self.sickness == Sickness::Down && self.sick.contains(&machine)
     }
 
     fn violation(&self, world: &World, property: &'static str, details: &str) -> Violation {

@@ -268,8 +268,10 @@ impl StoreProcess {
             Event::Apply => self.apply(context),
             Event::Applied(results) => self.on_applied(results, context),
             Event::GenerateSnapshot(region_id) => {
-                let generated = self.snapshots.generate(region_id);
-                let descriptor = generated.or_violates("snapshot build succeeds")?;
+                let descriptor = match self.snapshots.generate(region_id) {
+                    Err(error) if work::is_corrupt_data(&error) => None,
+                    generated => generated.or_violates("snapshot build succeeds")?,
+                };
                 self.input(Input::SnapshotGenerated { region_id, descriptor }, context)
             }
             Event::CheckSplit(job) => self.check_split(job, context),

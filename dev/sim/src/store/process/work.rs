@@ -225,7 +225,7 @@ impl StoreProcess {
     }
 }
 
-fn is_corrupt_data(error: &Error) -> bool {
+pub(super) fn is_corrupt_data(error: &Error) -> bool {
     matches!(error, Error::Engine(error) if error.is_corrupt_data())
 }
 
