@@ -39,6 +39,8 @@ struct Writes {
     write_index: u64,
     /// The region's size when a follower fell behind, or 0 if it is unknown.
     suspended_size: u64,
+    /// The region's epoch version at that time. A split does not count as shrinking.
+    version: u64,
     /// The tick of the last snapshot offer.
     offered_at: u64,
     /// The tick of the last write that added data.
@@ -107,7 +109,9 @@ impl FullFollowers {
             }
         }
 
-        if low_on_space.is_empty() || writes.suspended_size == 0 {
+        let version = peer.region.epoch.version;
+        if low_on_space.is_empty() || writes.suspended_size == 0 || writes.version != version {
+            writes.version = version;
             writes.suspended_size = peer.size.bytes;
         }
         if !low_on_space.is_empty() && writes.is_offer_due(&cx.config, &cx.log, peer, cx.ticks) {
@@ -153,6 +157,7 @@ impl Writes {
             data_index: index,
             write_index: index,
             suspended_size: 0,
+            version: leader.region.epoch.version,
             offered_at: now,
             written_at: now,
         }
