@@ -22,7 +22,8 @@ use proto::{
 use raft::{Entry, Message, MessageBody};
 use raftstore::{
     MergeId, MergePoint, StoreMessage,
-    message::{HibernateNotice, MessageBody as StoreBody, ResolvedRegion},
+    message::{HibernateNotice, MessageBody as StoreBody, ResolvedRegion, StoreStatus},
+    store::DiskSpace,
 };
 use rpc::convert::{
     self,
@@ -81,6 +82,7 @@ pub(super) fn weight(message: &StoreMessage) -> usize {
             | StoreBody::Ping
             | StoreBody::CheckMerge(_)
             | StoreBody::CheckMergeResponse(_) => 0,
+            StoreBody::Status(status) => status.corrupt_regions.len() * REGION_ID,
             StoreBody::Hibernate { regions } => regions.len() * HIBERNATED,
             StoreBody::ReadAt { message, .. } => raft_bytes(&message.body),
             StoreBody::CheckLeader { regions, .. } => regions.len() * RESOLVED,
@@ -170,7 +172,10 @@ pub(super) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
             regions: regions.into_iter().map(hibernated_to_wire).collect(),
         }),
         StoreBody::Wake => store_message::Body::Wake(wire::Nothing {}),
-        StoreBody::Ping => store_message::Body::Ping(wire::Nothing {}),
+        StoreBody::Ping => store_message::Body::Ping(wire::Ping { status: None }),
+        StoreBody::Status(status) => {
+            store_message::Body::Ping(wire::Ping { status: Some(status_to_wire(&status)) })
+        }
         StoreBody::PeerRemoved { region } => store_message::Body::Gone(wire::Gone {
             region: Some(convert::region_to_proto(&region)),
         }),
@@ -211,6 +216,29 @@ pub(super) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
 fn hibernated_to_wire(hibernated: HibernateNotice) -> wire::Asleep {
     let HibernateNotice { region_id, from, to, term, index } = hibernated;
     wire::Asleep { region_id: region_id.0, from_peer: from.0, to_peer: to.0, term, index }
+}
+
+fn status_to_wire(status: &StoreStatus) -> wire::PingStatus {
+    wire::PingStatus {
+        is_low_on_space: status.disk_space <= DiskSpace::Low,
+        is_out_of_space: status.disk_space == DiskSpace::None,
+        is_backlogged: status.is_backlogged,
+        avoids_leaders: status.avoids_leaders,
+        corrupt_region_ids: status.corrupt_regions.iter().map(|id| id.0).collect(),
+    }
+}
+
+fn status_from_wire(sent: wire::PingStatus) -> StoreStatus {
+    let mut status = StoreStatus::default();
+    if sent.is_out_of_space {
+        status.disk_space = DiskSpace::None;
+    } else if sent.is_low_on_space {
+        status.disk_space = DiskSpace::Low;
+    }
+    status.is_backlogged = sent.is_backlogged;
+    status.avoids_leaders = sent.avoids_leaders;
+    status.corrupt_regions = sent.corrupt_region_ids.into_iter().map(RegionId).collect();
+    status
 }
 
 fn hibernated_from_wire(hibernated: wire::Asleep) -> HibernateNotice {
@@ -258,7 +286,9 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
             regions: regions.into_iter().map(hibernated_from_wire).collect(),
         },
         store_message::Body::Wake(_) => StoreBody::Wake,
-        store_message::Body::Ping(_) => StoreBody::Ping,
+        store_message::Body::Ping(wire::Ping { status }) => {
+            status.map(status_from_wire).map_or(StoreBody::Ping, StoreBody::Status)
+        }
         store_message::Body::Gone(wire::Gone { region }) => {
             let region = region.ok_or(WireError::Invalid("region"))?;
             StoreBody::PeerRemoved { region: region_from_wire(region)? }

@@ -138,6 +138,18 @@ fn merge_point() -> impl Strategy<Value = MergePoint> {
     })
 }
 
+fn status() -> impl Strategy<Value = StoreStatus> {
+    let fields = (0..3usize, any::<bool>(), any::<bool>(), vec(any::<u64>(), 0..5));
+    fields.prop_map(|(level, is_backlogged, avoids_leaders, corrupt)| {
+        let mut status = StoreStatus::default();
+        status.disk_space = [DiskSpace::None, DiskSpace::Low, DiskSpace::Sufficient][level];
+        status.is_backlogged = is_backlogged;
+        status.avoids_leaders = avoids_leaders;
+        status.corrupt_regions = corrupt.into_iter().map(RegionId).collect();
+        status
+    })
+}
+
 fn any_message() -> impl Strategy<Value = StoreMessage> {
     let raft = (any::<u64>(), any::<u64>(), any::<u64>(), raft_body())
         .prop_map(|(from, to, term, body)| Message { from, to, term, body })
@@ -146,6 +158,7 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
         1 => Just(StoreBody::CheckStalePeer),
         1 => Just(StoreBody::Wake),
         1 => Just(StoreBody::Ping),
+        1 => status().prop_map(StoreBody::Status),
         1 => vec(hibernated(), 0..5).prop_map(|regions| StoreBody::Hibernate { regions }),
         1 => region().prop_map(|region| StoreBody::PeerRemoved { region }),
         1 => (raft.clone(), any::<u64>())
