@@ -55,6 +55,7 @@ async fn destroy(address: &str, start: &'static str, end: &'static str) {
 #[tokio::test]
 async fn names_a_replica_that_differs_or_is_unreachable() {
     let cluster = three_stores().start().await.unwrap();
+    cluster.wait_for_replication().await.unwrap();
     let stores = cluster.stores();
     let raw = cluster.client().await.unwrap().raw();
     for key in ["a", "m", "z"] {
