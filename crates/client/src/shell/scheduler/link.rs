@@ -157,7 +157,10 @@ impl Scheduler {
     async fn ping(&self, address: &str, relay: Option<&Relay>) -> Option<()> {
         let mut pd = PdClient::new(member_channel(self.channel(address).ok()?, relay));
         let request = pdpb::IsBootstrappedRequest { header: self.header() };
-        let timeout = if self.is_single_member() { self.timeout } else { PROBE_TIMEOUT };
+
+        // Only a probe ends the unreachable state, so it must then succeed on a slow leader too.
+        let waits_longer = self.is_single_member() || *self.is_unreachable.borrow();
+        let timeout = if waits_longer { self.timeout } else { PROBE_TIMEOUT };
         with_timeout(timeout, pd.is_bootstrapped(request)).await.ok().map(drop)
     }
 }
