@@ -400,11 +400,12 @@ pub const SNAPSHOT_SENDS_MAX: usize = 4;
 /// combined.
 pub const SNAPSHOT_RECEIVES_MAX: usize = 4;
 
-/// The maximum number of snapshots queued for sending. Further snapshots fail immediately and are
-/// regenerated when Raft retries.
+/// A former limit on the snapshots that wait to be sent.
+#[deprecated(note = "a snapshot is generated only when it can be sent")]
 pub const SNAPSHOT_SENDS_WAITING_MAX: usize = 256;
 
-/// How long a snapshot may wait to be sent. Raft requests a new snapshot after twice this time.
+/// A former limit on how long a snapshot waits to be sent.
+#[deprecated(note = "a snapshot is generated only when it can be sent")]
 pub const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// How long a snapshot transfer may stall before it is aborted.
