@@ -110,8 +110,8 @@ impl Packer {
         Ok(handle)
     }
 
-    /// Tries to append the compressed `block` to `out`. Returns true if that saves at least an
-    /// eighth, which is worth the cost of decompression.
+    /// Tries to append the compressed `block` to `out`. Returns true if that saves enough to be
+    /// worth the cost of decompression: an eighth with LZ4, and 30% with the slower zstd.
     fn compress(&mut self, block: &[u8], codec: Codec, out: &mut Vec<u8>) -> io::Result<bool> {
         if codec == Codec::None {
             return Ok(false);
@@ -132,7 +132,8 @@ impl Packer {
         };
         out.truncate(start + len);
 
-        let is_worthwhile = len <= block.len() / 8 * 7;
+        let len_max = if codec == Codec::Lz4 { block.len() / 8 * 7 } else { block.len() / 10 * 7 };
+        let is_worthwhile = len <= len_max;
         if is_worthwhile {
             self.incompressible = 0;
         }
