@@ -36,6 +36,8 @@ pub struct Profile {
     pub(crate) probe_interval: Duration,
     /// The interval between direct reads to each store.
     pub(crate) read_interval: Duration,
+    /// The interval between direct requests to each scheduler member.
+    pub(crate) poll_interval: Duration,
     /// The delay between the writes of large values, in a run with lasting faults.
     pub(crate) bulk_interval: Duration,
     /// Picks the key of an operation.
@@ -51,6 +53,7 @@ impl Profile {
         scheduler_interval: Duration::from_millis(20),
         probe_interval: Duration::from_millis(10),
         read_interval: Duration::from_millis(25),
+        poll_interval: Duration::from_millis(50),
         bulk_interval: Duration::from_millis(25),
         pick_key,
     };
@@ -78,6 +81,7 @@ impl Profile {
             scheduler_interval: scale(self.scheduler_interval),
             probe_interval: scale(self.probe_interval),
             read_interval: scale(self.read_interval),
+            poll_interval: scale(self.poll_interval),
             bulk_interval: scale(self.bulk_interval),
             ..self
         }

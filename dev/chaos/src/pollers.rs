@@ -25,10 +25,7 @@ use crate::{
     monitor::Monitor,
 };
 
-/// The interval between requests to each member.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The maximum number of in-flight requests per member. At one request per `POLL_INTERVAL`, the
+/// The maximum number of in-flight requests per member. At the default poll interval, the
 /// limit is reached after a pause of five seconds.
 const IN_FLIGHT_MAX: usize = 100;
 
@@ -47,7 +44,12 @@ impl Pollers {
     ///
     /// # Errors
     /// Returns an error if a member's address is invalid.
-    pub fn start(cluster: &Cluster, cluster_id: u64, monitor: &Monitor) -> anyhow::Result<Pollers> {
+    pub fn start(
+        cluster: &Cluster,
+        cluster_id: u64,
+        monitor: &Monitor,
+        interval: Duration,
+    ) -> anyhow::Result<Pollers> {
         let mut tasks = JoinSet::new();
         for node_id in cluster.schedulers() {
             let addr = &cluster.node(node_id).addr;
@@ -55,7 +57,7 @@ impl Pollers {
                 .timeout(REQUEST_TIMEOUT)
                 .connect_lazy();
             let member = Member { client: PdClient::new(channel), cluster_id };
-            tasks.spawn(member.poll(monitor.clone()));
+            tasks.spawn(member.poll(monitor.clone(), interval));
         }
         Ok(Pollers { _tasks: tasks })
     }
@@ -68,10 +70,10 @@ struct Member {
 }
 
 impl Member {
-    async fn poll(self, monitor: Monitor) {
+    async fn poll(self, monitor: Monitor, interval: Duration) {
         let permits = Arc::new(tokio::sync::Semaphore::new(IN_FLIGHT_MAX));
         let mut in_flight = JoinSet::new();
-        let mut interval = tokio::time::interval(POLL_INTERVAL);
+        let mut interval = tokio::time::interval(interval);
         loop {
             interval.tick().await;
             while in_flight.try_join_next().is_some() {}

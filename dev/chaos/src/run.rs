@@ -367,6 +367,7 @@ impl Run {
         progress: &impl Fn(&Event, usize),
     ) -> anyhow::Result<()> {
         let client = stage.client.clone();
+        let profile = self.options.profile;
         let other_seed = self.options.seed.wrapping_add(1);
         let mut clients =
             dial_all(&stage.cluster.endpoints(), other_seed, CLIENTS - 1, self.dialer()).await?;
@@ -383,7 +384,12 @@ impl Run {
         let dialer = if self.options.has_sick_stores() { workload_dialer } else { probe_dialer };
         stage
             .start_probes(&dial_all(&stage.cluster.endpoints(), other_seed, PROBES, dialer).await?);
-        let _pollers = Pollers::start(&stage.cluster, client.cluster_id(), &self.monitor)?;
+        let _pollers = Pollers::start(
+            &stage.cluster,
+            client.cluster_id(),
+            &self.monitor,
+            profile.poll_interval,
+        )?;
         if !stage.probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
             bail!("the new cluster did not acknowledge a write within {AVAILABILITY_TIMEOUT:?}");
         }
@@ -391,7 +397,6 @@ impl Run {
             .await
             .context("cannot initialise the transactional keys")?;
 
-        let profile = self.options.profile;
         let mut bulk_tasks = JoinSet::new();
         if self.options.has_sick_stores() {
             bulk_tasks = stage.prepare_sick_stores(profile).await?;
