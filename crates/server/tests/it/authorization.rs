@@ -104,8 +104,10 @@ async fn request(security: &Security, port: &str, request_line: &str, body: &str
         403 => Outcome::RoleMissing,
         400 if response.body.contains("requires TLS") => Outcome::Plaintext,
         status => {
-            let route_exists =
-                status != 405 && (status != 404 || request_line.contains(UNKNOWN_ID));
+            // Like PD, the list of evicted stores responds with 404 while it is empty.
+            let is_missing_item =
+                request_line.contains(UNKNOWN_ID) || response.body.contains("no store is evicted");
+            let route_exists = status != 405 && (status != 404 || is_missing_item);
             assert!(route_exists, "route {request_line} does not exist: {}", response.body);
             let unsupported = format!("{request_line} is not supported");
             assert!(!response.body.contains(&unsupported), "{}", response.body);
@@ -133,7 +135,7 @@ fn documented_roles() -> Vec<Row> {
 }
 
 /// The services on a store's port. All others are on the scheduler's port.
-const STORE_SERVICES: [&str; 10] = [
+const STORE_SERVICES: [&str; 11] = [
     "tikvpb.Tikv",
     "tinykvpb.TinyKv",
     "deadlock.Deadlock",
@@ -144,6 +146,7 @@ const STORE_SERVICES: [&str; 10] = [
     "tinykv.internal.StoreRecovery",
     "tinykv.internal.StoreTransport",
     "tinykv.internal.TxnExport",
+    "tinykv.internal.Verify",
 ];
 
 /// A value that matches no existing ID or name.
@@ -178,7 +181,7 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
     for file in std::fs::read_dir(crates.join("scheduler-server/src/http_api")).unwrap() {
         scheduler.extend(read(&file.unwrap().path()).into_iter().map(|(method, path)| {
             let prefix = match path.split('/').nth(1) {
-                Some("api") => "",
+                Some("api" | "pd") => "",
                 Some("keyspaces") => "/pd/api/v2",
                 _ => "/pd/api/v1",
             };
@@ -303,8 +306,14 @@ async fn every_endpoint_requires_its_documented_role() {
             for (method, path) in routes {
                 let request_line = format!("{method} {path}");
                 let expected = expected(needed_over_http(method));
+
+                // Both bodies are invalid, so no request has an effect.
+                let body = match &request_line[..] {
+                    "POST /pd/api/v1/schedulers" => r#"{"name": "evict-leader-scheduler"}"#,
+                    _ => "?",
+                };
                 assert_eq!(
-                    request(&security, port, &request_line, "?").await,
+                    request(&security, port, &request_line, body).await,
                     expected,
                     "{caller}: {request_line}"
                 );

@@ -33,6 +33,8 @@ const PROCEDURES: [&[(&str, Procedure)]; 6] = [
         ("Move and split regions manually", machines::run_operators),
         ("Compact a store", machines::compaction),
         ("Disk latency", machines::benchmark_disk),
+        ("Check data integrity", machines::verify_replicas),
+        ("Leader eviction", machines::evict_leaders),
         ("Decommission a store", machines::remove_a_store),
         ("Replace a lost disk", machines::replace_lost_disk),
         ("Stale or copied data directories", machines::restored_and_copied_data),

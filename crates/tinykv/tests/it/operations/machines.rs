@@ -115,6 +115,24 @@ pub(super) fn benchmark_disk(section: &Section, site: &mut Site) {
     assert!(site.ok(&bench).contains("sync"));
 }
 
+pub(super) fn verify_replicas(section: &Section, site: &mut Site) {
+    let report = site.ok(section.command("tinykv verify"));
+    assert!(report.contains("all replicas match"), "{report}");
+}
+
+pub(super) fn evict_leaders(section: &Section, site: &mut Site) {
+    let store = site.store_id(4);
+    let is_listed = || {
+        let schedulers = site.ok("curl -s http://10.0.0.1:2379/pd/api/v1/schedulers");
+        schedulers.contains("evict-leader-scheduler")
+    };
+
+    site.ok(&section.command("tinykv stores evict-leaders").replace('N', &store));
+    assert!(is_listed());
+    site.ok(&section.command("tinykv stores allow-leaders").replace('N', &store));
+    assert!(!is_listed());
+}
+
 /// Decommissions the fourth store. Then checks that decommissioning another store is rejected,
 /// because the cluster would have fewer stores than replicas.
 pub(super) fn remove_a_store(section: &Section, site: &mut Site) {
