@@ -133,10 +133,11 @@ impl DiskLog {
         }
     }
 
-    /// Makes all appended data durable. Returns false if the disk has failed. After a failure, all
-    /// later calls also return false.
+    /// Makes all appended data durable. Returns false if the disk has failed or is full. After a
+    /// failure, all later calls also return false.
     pub(crate) fn sync(&mut self) -> bool {
-        self.writer.sync().and_then(|_| self.writer.maintain(MAINTENANCE_BYTES)).is_ok()
+        let synced = self.writer.sync().and_then(|_| self.writer.maintain(MAINTENANCE_BYTES));
+        synced.is_ok() && !self.log.statistics().is_waiting_for_space
     }
 
     /// Replaces the log and the checkpoint with a snapshot, and stores `hard_state` if it is given.
