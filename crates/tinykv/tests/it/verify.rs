@@ -114,19 +114,35 @@ async fn has_no_false_alarm_while_data_and_regions_change() {
     let cluster = builder.start().await.unwrap();
     let client = cluster.client().await.unwrap();
     let is_reshaping = Cell::new(true);
+    let raw_puts = Cell::new(0u64);
+    let commits = Cell::new(0u64);
+    let expect_new_writes = async || {
+        for (what, count) in [("a raw put succeeds", &raw_puts), ("a commit succeeds", &commits)] {
+            let before = count.get();
+            eventually(what, async || count.get(), |count| *count > before).await;
+        }
+    };
 
     // Any of these changes may fail, because they also race with each other.
     let write = async {
         for number in 0u64.. {
+            // Requests that fail without waiting must not starve the other futures.
+            tokio::task::yield_now().await;
             let key = format!("{}", number % 97);
-            let _ = client.raw().put_with_ttl(key.clone(), "v", Some(Duration::from_secs(1))).await;
+            let ttl = Some(Duration::from_secs(1));
+            if client.raw().put_with_ttl(key.clone(), "v", ttl).await.is_ok() {
+                raw_puts.set(raw_puts.get() + 1);
+            }
+
             let Ok(mut txn) = client.txn().begin().await else { continue };
-            let _ = txn.put(key, number.to_string()).await;
-            let _ = txn.commit().await;
+            if txn.put(key, number.to_string()).await.is_ok() && txn.commit().await.is_ok() {
+                commits.set(commits.get() + 1);
+            }
         }
     };
     let reshape = async {
         for number in 0..5 {
+            expect_new_writes().await;
             let layout = client.layout();
             let key = number.to_string();
             let boundary = layout.region_key(&layout.request_key(key.clone().into()));
@@ -140,6 +156,7 @@ async fn has_no_false_alarm_while_data_and_regions_change() {
     };
     let verify = async {
         while is_reshaping.get() {
+            expect_new_writes().await;
             expect_match(&cluster, "").await;
         }
     };
