@@ -9,6 +9,8 @@ mod fsync;
 mod health;
 mod leader_transfer;
 mod leadership;
+#[cfg(test)]
+mod log_capture;
 mod metrics;
 pub(crate) mod offline;
 mod region_log;

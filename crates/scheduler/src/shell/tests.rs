@@ -520,3 +520,17 @@ fn panic_stops_all_writes_and_requests() {
     assert!(matches!(handle.shutdown(), Err(Error::Panicked)));
     assert_eq!(env.fs.syncs(), syncs);
 }
+
+#[test]
+fn hung_fsync_is_reported_as_a_disk_delay() {
+    let env = TestEnv::new();
+    let handle = env.bootstrapped();
+    let _sync_guard = env.hold_syncs();
+    assert!(poll(pin!(put_store(&handle, 5))).is_pending());
+    env.fs.wait_for_held_sync();
+    assert_eq!(handle.disk_delay(), None);
+
+    let delay = Duration::from_secs(50);
+    env.clock.advance(delay);
+    assert_eq!(handle.disk_delay(), Some(delay));
+}

@@ -341,3 +341,21 @@ async fn identity_for_new_dir(
     }
     Ok(ident)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn engines_share_half_of_the_open_file_limit() {
+        // The limit applies to the whole test process, so vary the store count instead.
+        let limit = runtime::real::open_file_limit();
+        for share in [32, 128] {
+            let mut config = Config::default();
+            config.node.stores = (limit / 2 / share).try_into().unwrap();
+
+            let open_files = u64::from(engine_options(&config, 1 << 40).open_files);
+            assert!((share..2 * share).contains(&open_files), "{open_files} of {limit}");
+        }
+    }
+}

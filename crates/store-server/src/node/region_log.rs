@@ -124,6 +124,7 @@ mod tests {
     use runtime::sim::SimClock;
 
     use super::*;
+    use crate::node::log_capture::warnings;
 
     #[test]
     fn frequent_message_does_not_suppress_another() {
@@ -139,5 +140,16 @@ mod tests {
 
         assert_eq!(format_children(&children[..2]), "1,2");
         assert!(format_children(&children).ends_with(",32 and 8 more"));
+    }
+
+    #[test]
+    fn failed_snapshot_is_logged_with_its_region_and_cause() {
+        let log = RegionLog::new(StoreId(1), Arc::new(SimClock::new(Duration::ZERO)));
+        let error = raftstore::Error::from(engine::Error::DiskFull { path: "data".into() });
+
+        let text = warnings(|| log.on_snapshot_failed(RegionId(7), &error));
+        for expected in ["snapshot", "region=7", &error.to_string()] {
+            assert!(text.contains(expected), "{text}");
+        }
     }
 }

@@ -94,3 +94,20 @@ impl HealthLog {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::log_capture::warnings;
+
+    #[test]
+    fn hung_fsync_is_logged_with_its_age() {
+        let mut log = HealthLog::new(StoreId(1));
+        let mut report = HealthReport::default();
+        report.fsync_age = Duration::from_secs(9);
+
+        let change = Change::Started(Condition::DiskHung);
+        let text = warnings(|| log.record(Duration::ZERO, change, &report));
+        assert!(text.contains("disk fsync is stalled") && text.contains("age=9s"), "{text}");
+    }
+}
