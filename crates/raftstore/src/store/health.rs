@@ -88,6 +88,10 @@ impl<A> Store<A> {
         let Some(leader) = leader.filter(|_| required > DiskSpace::None) else { return Ok(()) };
 
         if self.disk_space < required {
+            // Clients give up on `DiskFull`, but the next leader will accept this write.
+            if self.has_successor_with_space(leader, required) {
+                return Err(leader.busy("the store is low on disk space, and moves its leaders"));
+            }
             return Err(RegionError::DiskFull {
                 store: self.cx.config.store_id,
                 region: region_id,

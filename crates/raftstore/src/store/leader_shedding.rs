@@ -86,6 +86,15 @@ impl<A> Store<A> {
         true
     }
 
+    /// Returns whether the followers that can take over from `leader` form a quorum with the space
+    /// level `required`.
+    pub(super) fn has_successor_with_space(&self, leader: &Peer, required: DiskSpace) -> bool {
+        leader.node.is_quorum(|id| {
+            let impairment = leader.find(id).and_then(|member| self.impairment(leader, &member));
+            impairment.is_some_and(|it| !it.is_corrupt && it.disk_space.0 >= required)
+        })
+    }
+
     /// Returns the impairment of a follower, or `None` if it cannot take over from `leader`.
     fn impairment(&self, leader: &Peer, member: &Member) -> Option<Impairment> {
         let config = &self.cx.config;

@@ -87,6 +87,17 @@ fn deletes_reach_a_follower_that_is_low_on_space() {
 }
 
 #[test]
+fn full_leader_asks_for_a_retry_while_its_followers_have_room() {
+    let mut cluster = cluster(1);
+    cluster.input(LEADER, Input::DiskSpace(DiskSpace::Low));
+    let outcome = try_put(&mut cluster, "a");
+    assert!(matches!(outcome, Some(Outcome::Error(RegionError::ServerIsBusy { .. }))));
+
+    ticks(&mut cluster, 30);
+    assert!(matches!(try_put(&mut cluster, "a"), Some(Outcome::Written(_))));
+}
+
+#[test]
 fn region_without_a_quorum_with_room_accepts_only_deletes() {
     let mut cluster = cluster(1);
     set_space(&mut cluster, &[THIRD], DiskSpace::Low);
