@@ -98,38 +98,40 @@ impl Header {
     }
 }
 
-/// Builds a chunk record from pairs of one column family.
+/// Builds chunk records. It reuses its buffer, which therefore stays in the CPU's cache.
+#[derive(Default)]
 pub(super) struct ChunkBuilder {
-    payload: Writer,
+    payload: Vec<u8>,
     count: u32,
-    bytes: usize,
 }
 
 impl ChunkBuilder {
     /// The position of the pair count in the payload.
     const COUNT: std::ops::Range<usize> = 2..6;
 
-    pub(super) fn new(cf: Cf) -> ChunkBuilder {
-        // Leave room for the last pair, to avoid a reallocation.
-        let mut payload = Writer::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
-        payload.u8(CHUNK).u8(cf.to_byte()).u32(0);
-        ChunkBuilder { payload, count: 0, bytes: 0 }
+    /// Starts a chunk with pairs of one column family.
+    pub(super) fn start(&mut self, cf: Cf) {
+        self.payload.clear();
+        self.payload.extend([CHUNK, cf.to_byte()]);
+        self.payload.resize(Self::COUNT.end, 0);
+        self.count = 0;
     }
 
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
-        self.payload.bytes(key).bytes(value);
+        for bytes in [key, value] {
+            self.payload.extend((bytes.len() as u32).to_be_bytes());
+            self.payload.extend_from_slice(bytes);
+        }
         self.count += 1;
-        self.bytes += key.len() + value.len() + 2 * size_of::<u32>();
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes >= CHUNK_BYTES
+        self.payload.len() >= Self::COUNT.end + CHUNK_BYTES
     }
 
-    pub(super) fn finish(mut self) -> Bytes {
-        let mut payload = self.payload.finish();
-        payload[Self::COUNT].copy_from_slice(&self.count.to_be_bytes());
-        encode_record(&payload)
+    pub(super) fn finish(&mut self) -> Bytes {
+        self.payload[Self::COUNT].copy_from_slice(&self.count.to_be_bytes());
+        encode_record(&self.payload)
     }
 }
 

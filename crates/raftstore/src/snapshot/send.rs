@@ -146,6 +146,7 @@ struct Encoder {
     next: Next,
     /// The column families that have not been opened yet.
     cfs: std::slice::Iter<'static, Cf>,
+    chunk: ChunkBuilder,
     pairs: u64,
 }
 
@@ -159,7 +160,8 @@ enum Next {
 
 impl Encoder {
     fn new(pinned: Pinned) -> Encoder {
-        Encoder { pinned, next: Next::Header, cfs: Cf::ALL.iter(), pairs: 0 }
+        let chunk = ChunkBuilder::default();
+        Encoder { pinned, next: Next::Header, cfs: Cf::ALL.iter(), chunk, pairs: 0 }
     }
 
     /// Returns the next record. No record follows an error, so the snapshot lacks its trailer.
@@ -187,7 +189,8 @@ impl Encoder {
     }
 
     fn encode_chunk(&mut self, cf: Cf, mut iter: Box<dyn Iter>) -> Result<Bytes> {
-        let mut chunk = ChunkBuilder::new(cf);
+        let chunk = &mut self.chunk;
+        chunk.start(cf);
         let mut preemption = Preemption::default();
         let mut is_valid = true;
         while is_valid && !chunk.is_full() {

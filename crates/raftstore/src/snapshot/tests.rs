@@ -176,7 +176,8 @@ fn invalid_records_with_valid_checksums_are_rejected_on_arrival() {
     let (descriptor, _) = encode(&sender);
     let header = sender.send(&descriptor).unwrap().read(usize::MAX).unwrap();
     let chunk = |key: &str| {
-        let mut chunk = format::ChunkBuilder::new(Cf::Default);
+        let mut chunk = format::ChunkBuilder::default();
+        chunk.start(Cf::Default);
         chunk.push(key.as_bytes(), b"v");
         chunk.finish()
     };

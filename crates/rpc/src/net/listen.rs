@@ -39,6 +39,10 @@ use crate::admission::memory_quota::{Connection, ProgressStream};
 /// after a failed TLS handshake, and such a node retries TLS only when it reconnects.
 const REJECTED_PLAINTEXT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The largest HTTP/2 frame that a client may send. Each frame costs both sides a system call, so
+/// the default of 16 KiB slows down snapshots and large writes.
+const FRAME_BYTES_MAX: u32 = limits::GRPC_REQUEST_WINDOW_BYTES / 2;
+
 /// The HTTP versions that a port accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -233,6 +237,7 @@ fn connection_builder(protocol: Protocol, handlers: Handlers) -> auto::Builder<H
         .timer(TokioTimer::new())
         .initial_stream_window_size(limits::GRPC_REQUEST_WINDOW_BYTES)
         .initial_connection_window_size(limits::GRPC_REQUESTS_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
         .max_header_list_size(limits::GRPC_HEADER_BYTES_MAX)
         .max_concurrent_streams(None)
         .max_pending_accept_reset_streams(limits::GRPC_RESETS_WAITING_MAX)

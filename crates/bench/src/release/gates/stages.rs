@@ -38,12 +38,14 @@ use crate::{
 /// The default number of stores in a cluster.
 pub(super) const STORES: usize = 3;
 
-/// Settings that raise the split thresholds, so that the whole dataset stays in one region.
-const LARGE_REGIONS: [&str; 4] = [
+/// Settings that prevent splits by size and by load, so that the whole dataset stays in one region.
+const LARGE_REGIONS: [&str; 6] = [
     "coprocessor.region-max-size=64GiB",
     "coprocessor.region-split-size=32GiB",
     "coprocessor.region-max-keys=1000000000",
     "coprocessor.region-split-keys=500000000",
+    "split.qps-threshold=0",
+    "split.byte-threshold=0",
 ];
 
 pub(super) type Measured = Result<Vec<Gate>, Error>;
