@@ -303,6 +303,29 @@ mod tests {
         assert_eq!(first("c", "d"), (KeyRange::new("c", "d"), None));
     }
 
+    /// A lookup that copied all regions would make this test run for hours.
+    #[test]
+    fn garbage_scan_can_step_through_many_regions() {
+        const COUNT: u64 = 100_000;
+        let regions = regions();
+        let mut view = regions.views.find(RegionId(9)).unwrap();
+        regions.views.remove(RegionId(9));
+        let ticks = TickTimes::new(Duration::ZERO);
+        let key = |id: u64| id.to_be_bytes().to_vec();
+        let ids = 10..10 + COUNT;
+        for id in ids.clone() {
+            let region = Arc::make_mut(&mut view.region);
+            region.id = RegionId(id);
+            region.range = KeyRange::new(key(id), key(id + 1));
+            regions.views.put(view.clone(), &ticks);
+        }
+
+        for id in ids {
+            let (_, region) = regions.first_part(&KeyRange::new(key(id), ""));
+            assert_eq!(region.unwrap().id, RegionId(id));
+        }
+    }
+
     #[test]
     fn context_fields_are_checked_in_order() {
         let empty = RequestContext::default();
