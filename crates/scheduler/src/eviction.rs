@@ -19,7 +19,7 @@ use types::{RegionId, StoreId, marks::mutant};
 use crate::{
     Change, Response, Result, Scheduler, StoreState,
     cluster::{ClusterView, Health, StoreRole},
-    operator::{Cause, Class, Plan, Priority},
+    operator::{Cause, Class, Plan, Priority, Step},
 };
 
 /// The setting that lists the manually evicted stores, as in `1,4`.
@@ -86,7 +86,7 @@ pub(crate) struct EvictionProgress {
     well_since: Option<Duration>,
     /// The end and the probation of the last automatic eviction.
     last_eviction: Option<(Duration, Duration)>,
-    /// Whether the store had leaders when it was last fit to lead.
+    /// Whether the store had leaders when it was last fit to lead, and was meant to keep some.
     had_leaders: bool,
     /// The period in which the store gets its leaders back.
     returning: Range<Duration>,
@@ -195,6 +195,7 @@ impl Scheduler {
         let was_absent = self.health().is_heartbeat_overdue(id);
         let was_full = self.health().is_full(id);
         let has_leaders = self.cluster.regions.store_counts(id).leaders > 0;
+        let keeps_leaders = self.view().load(id).leaders > 0;
         let Some(known) = self.cluster.stores.get_mut(&id) else { return };
         let has_restarted = known.stats.as_ref().is_none_or(|old| old.start_time != start_time);
 
@@ -203,9 +204,23 @@ impl Scheduler {
             progress.well_since = None;
         }
         if has_restarted || !(was_absent || was_full) {
-            progress.had_leaders = has_leaders;
+            progress.had_leaders = has_leaders && keeps_leaders;
         } else if progress.had_leaders && !has_leaders {
             progress.returning = probation_end..probation_end + RETURN_TIME;
+        }
+    }
+
+    /// Reviews the steps of a new operator. If they take the last leader from a store that is fit to
+    /// lead, that store has no leaders to get back after it misses a few heartbeats.
+    pub(crate) fn review_transfers(&mut self, steps: &[Step]) {
+        for step in steps {
+            if let Step::TransferLeader { from, .. } = *step
+                && !self.health().is_unfit_to_lead(from)
+                && self.view().load(from).leaders == 1
+                && let Some(known) = self.cluster.stores.get_mut(&from)
+            {
+                known.eviction.had_leaders = false;
+            }
         }
     }
 

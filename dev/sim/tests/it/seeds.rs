@@ -131,10 +131,11 @@ fn scheduler_converges_under_faults() {
 }
 
 /// In seed 4939, a store is decommissioned while a peer is being added to it. In seed 8147, the
-/// target of a queued leader transfer disconnects.
+/// target of a queued leader transfer disconnects. In seed 3665, an operator takes the last leader
+/// from a store whose heartbeats are lost.
 #[test]
 fn scheduler_passes_the_seeds_of_rare_races() {
-    for seed in [4939, 8147] {
+    for seed in [3665, 4939, 8147] {
         let violation = Clusters::run(seed, Clusters::DEFAULT_SETTINGS).violation;
         assert!(violation.is_none(), "seed {seed}: {violation:?}");
     }
