@@ -86,6 +86,8 @@ pub(super) struct StoreProcess {
     /// The applier is stalled until this time.
     pub(super) applier_stalled_until: Time,
     is_syncing_log: bool,
+    /// Whether a tick has skipped log maintenance because of the fsync in flight.
+    has_missed_maintenance: bool,
     /// Whether another log fsync is needed after the in-flight fsync completes.
     needs_log_sync: bool,
     /// The payload bytes that had been appended to the log at the last fsync.
@@ -175,6 +177,7 @@ impl StoreProcess {
             range_jobs: VecDeque::new(),
             applier_stalled_until: 0,
             is_syncing_log: false,
+            has_missed_maintenance: false,
             needs_log_sync: false,
             synced_bytes: 0,
             views,

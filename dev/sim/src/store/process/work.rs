@@ -56,8 +56,8 @@ impl StoreProcess {
             None => self.write_log(context)?,
         };
 
-        // As in production, the log thread recycles segments between two fsyncs.
-        if self.needs_log_sync {
+        // As in production, the log thread recycles segments if it has no time for maintenance.
+        if std::mem::take(&mut self.has_missed_maintenance) || self.needs_log_sync {
             let recycled =
                 context.disk.with_space_limit(|_| self.log_writer.recycle(MAINTENANCE_BYTES));
             ticket = recycled.or_violates("log maintenance succeeds")?.durable;
@@ -90,6 +90,7 @@ impl StoreProcess {
     /// maintenance and fsyncs share one thread in production.
     pub(super) fn maintain(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
         if self.is_syncing_log {
+            self.has_missed_maintenance = true;
             return Ok(());
         }
         let mut durable = self.log.durable();
