@@ -4,6 +4,7 @@
 pub mod acceptor;
 pub mod gate;
 mod handlers;
+pub mod links;
 pub mod listen;
 pub mod mux;
 pub mod unsupported;

@@ -116,8 +116,10 @@ impl StoreNode {
         // registration.
         let start_nonce = Rng::from_entropy().u64();
         let gate = StoreGate::new(PresenceService { cluster_id, store_id, start_nonce });
+        let links = rpc::net::links::Links::default();
         if let Some(listener) = listener {
-            tasks.spawn(listen::serve(listener, Protocol::Http2, gate.clone(), process.acceptor()));
+            let acceptor = process.acceptor().with_links(links.clone());
+            tasks.spawn(listen::serve(listener, Protocol::Http2, gate.clone(), acceptor));
         }
         let registration =
             Registrar::register(&scheduler, &meta, &data.engine, &data.log, &cluster, start_nonce);
@@ -142,6 +144,7 @@ impl StoreNode {
             addresses,
             options,
         );
+        transport.accept_links(&links);
 
         // Start the raftstore, and connect it to the scheduler.
         let engine = Arc::clone(&data.engine);

@@ -5,10 +5,12 @@
 //! uses a separate connection, so that large transfers do not delay messages.
 //!
 //! ```text
-//!  raftstore ── send ──► Outbox ──► connect: batches ─── gRPC ──► receive: checks ── deliver ──► raftstore
+//!  raftstore ── send ──► Outbox ──► connect: batches ─── link ──► receive: checks ── deliver ──► raftstore
 //!      │  (non-blocking) (one per store)                                                           ▲
 //!      └── send_snapshot ──────────────► snapshots: data parts ──► fsynced SSTs ─────── deliver ───┘
 //! ```
+//!
+//! A stream is a [link], or a gRPC call if the other store does not accept a link.
 //!
 //! The transport is lossy. A message is dropped and counted if a queue is full on either side or
 //! the destination is unreachable, and Raft retransmits what it needs. However, a message must
@@ -18,6 +20,7 @@
 mod connect;
 mod counters;
 mod handshake;
+mod link;
 mod outbox;
 mod receive;
 mod snapshot_log;
@@ -38,6 +41,7 @@ use raftstore::{
     shell::{Inbox, Transport},
     snapshot::{Sending, Snapshots},
 };
+use rpc::net::links::Links;
 use runtime::Rng;
 use snapshot_log::SnapshotLog;
 use snapshots::Throttle;
@@ -49,6 +53,10 @@ use crate::scheduler_client::SchedulerError;
 
 pub(crate) use counters::{COUNTERS, Counter, Counters};
 pub(crate) use receive::Receiver;
+
+/// The maximum number of stores to which one `send` writes itself. The connection tasks write to
+/// the other stores, so that a large cluster does not keep the Raft thread in system calls.
+const INLINE_STORES_MAX: usize = 4;
 
 /// Resolves store IDs to addresses.
 pub(crate) trait Addresses: fmt::Debug + Send + Sync + 'static {
@@ -93,6 +101,7 @@ impl Default for Options {
 #[derive(Debug)]
 pub(crate) struct StoreTransport {
     shared: Arc<Shared>,
+    receiver: Receiver,
     runtime: Handle,
     addresses: Arc<dyn Addresses>,
 }
@@ -165,10 +174,15 @@ impl StoreTransport {
         });
 
         let receiver = Receiver::new(shared.clone());
-        let service = StoreTransportServer::new(receiver)
+        let service = StoreTransportServer::new(receiver.clone())
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
         let runtime = Handle::current();
-        (Arc::new(StoreTransport { shared, runtime, addresses }), service)
+        (Arc::new(StoreTransport { shared, receiver, runtime, addresses }), service)
+    }
+
+    /// Serves the links that arrive at a port.
+    pub(crate) fn accept_links(&self, links: &Links) {
+        links.set(Box::new(self.receiver.clone())).expect("a port should have one transport");
     }
 
     /// Starts delivering messages to `inbox` and storing received snapshots in `snapshots`.
@@ -227,14 +241,20 @@ impl StoreTransport {
 
 impl Transport for StoreTransport {
     fn send(&self, mut messages: Vec<StoreMessage>) {
+        let mut stores = 0;
         while let Some(first) = messages.first() {
             let store = first.to.store_id;
+            let Some(outbox) = self.outbox(store) else { return };
             let for_store = messages.extract_if(.., |message| message.to.store_id == store);
-            match self.outbox(store) {
-                Some(outbox) => outbox.push(for_store, &self.shared.counters),
-                // The transport has stopped. Consume the iterator to discard the messages.
-                None => drop(for_store.count()),
+            outbox.push(for_store, &self.shared.counters);
+
+            stores += 1;
+            if stores <= INLINE_STORES_MAX
+                && let Some(link) = outbox.link()
+            {
+                link.send_inline();
             }
+            outbox.wake();
         }
     }
 

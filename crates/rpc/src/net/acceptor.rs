@@ -36,6 +36,7 @@ use tonic::{Status, body::Body};
 use tower::Service;
 use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT, sync::Mutex};
 
+use super::links::Links;
 use super::{listen::Phase, mux::is_grpc};
 use crate::{
     admission::large_requests::LargeRequestPool,
@@ -102,6 +103,8 @@ pub struct Acceptor {
     pub phase: watch::Receiver<Phase>,
     /// The thread pool for connections that carry large requests.
     pub large_request_pool: LargeRequestPool,
+    /// The service for [links](super::links), if the port accepts them.
+    pub(super) links: Option<Links>,
     rejections: Arc<RejectionLog>,
 }
 
@@ -112,7 +115,12 @@ impl Acceptor {
         phase: watch::Receiver<Phase>,
         large_request_pool: LargeRequestPool,
     ) -> Acceptor {
-        Acceptor { access, phase, large_request_pool, rejections: Arc::default() }
+        Acceptor { access, phase, large_request_pool, links: None, rejections: Arc::default() }
+    }
+
+    /// Returns an acceptor that also accepts links.
+    pub fn with_links(self, links: Links) -> Acceptor {
+        Acceptor { links: Some(links), ..self }
     }
 
     /// Detects TLS or plaintext and authenticates the client. Returns `None` if the client was

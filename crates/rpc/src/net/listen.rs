@@ -16,7 +16,9 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use runtime::LogLimiter;
+use tls::Stream as Socket;
 use tokio::{
+    io::{AsyncBufReadExt, BufReader},
     net::{TcpListener, TcpStream},
     sync::watch,
     task::JoinSet,
@@ -29,6 +31,7 @@ use types::limits;
 use super::{
     acceptor::{Acceptor, AuthorizingService, ConnectionKind},
     handlers::{Handlers, WithHandlers},
+    links,
 };
 use crate::admission::memory_quota::{Connection, ProgressStream};
 
@@ -165,6 +168,32 @@ where
     }
 }
 
+/// An authenticated connection whose protocol is known.
+enum Opened<'a> {
+    Http(BufReader<Socket>, ConnectionKind),
+    Link(BufReader<Socket>, &'a dyn links::LinkService),
+}
+
+/// Authenticates a connection and detects its protocol. Returns `None` if it must be closed.
+async fn open(acceptor: &Acceptor, stream: TcpStream, from: SocketAddr) -> Option<Opened<'_>> {
+    let (stream, kind) = acceptor.admit(stream, from).await?;
+
+    // The buffer holds only the first byte. All later reads bypass it.
+    let mut stream = BufReader::with_capacity(1, stream);
+    let Some(links) = &acceptor.links else { return Some(Opened::Http(stream, kind)) };
+
+    // An HTTP/2 client may wait for the server to speak first. HTTP also handles read errors.
+    let first = timeout(limits::TRANSPORT_DIAL_TIMEOUT, stream.fill_buf()).await;
+    if !matches!(first, Ok(Ok([links::FIRST_BYTE]))) {
+        return Some(Opened::Http(stream, kind));
+    }
+
+    if !links::is_allowed(&kind) {
+        return None;
+    }
+    Some(Opened::Link(stream, &**links.wait().await))
+}
+
 async fn connection<S>(
     stream: TcpStream,
     from: SocketAddr,
@@ -179,11 +208,15 @@ async fn connection<S>(
     S::Future: Send + 'static,
 {
     let mut phase = acceptor.phase.clone();
-    let admitted = tokio::select! {
-        admitted = acceptor.admit(stream, from) => admitted,
+    let opened = tokio::select! {
+        opened = open(&acceptor, stream, from) => opened,
         () = wait_for_phase(&mut phase, Phase::Draining) => None,
     };
-    let Some((stream, kind)) = admitted else { return };
+    let (stream, kind) = match opened {
+        Some(Opened::Http(stream, kind)) => (stream, kind),
+        Some(Opened::Link(stream, service)) => return service.serve(stream).await,
+        None => return,
+    };
     let is_rejected = matches!(kind, ConnectionKind::RejectedPlaintext);
     let service = AuthorizingService { service, kind, from };
 

@@ -7,6 +7,7 @@ mod cluster_state;
 mod data_api;
 mod etcd;
 mod extended_locks;
+mod links;
 mod rig;
 mod transactions;
 

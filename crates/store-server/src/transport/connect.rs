@@ -10,7 +10,7 @@
 //! outage as long as the address is unchanged.
 //!
 //! A batch is built only when the connection is ready to send, and contains as many queued messages
-//! as fit. HTTP/2 flow control therefore holds back at most one batch.
+//! as fit. Flow control therefore holds back at most one batch.
 
 use std::{
     pin::{Pin, pin},
@@ -19,12 +19,8 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use client::dial::{Dialer, innermost};
-use futures_util::{
-    Stream,
-    future::{Either, select},
-};
+use futures_util::{Stream, future::select};
 use proto::internal::{MessageBatch, StreamHello, store_transport_client::StoreTransportClient};
 use raftstore::StoreMessage;
 use runtime::Rng;
@@ -36,7 +32,8 @@ use types::{Code, StoreId, limits};
 use super::{
     Addresses, Shared,
     counters::{Counter, Counters},
-    outbox::{Outbox, RETAINED_CAPACITY},
+    link,
+    outbox::Outbox,
     wire,
 };
 
@@ -136,28 +133,43 @@ impl Connection {
     }
 
     async fn connect_and_send(&mut self) -> Disconnect {
-        let channel = match self.connect().await {
-            Ok(channel) => channel,
-            Err(problem) => return Disconnect::NotConnected(problem),
-        };
+        if let Err(problem) = self.resolve().await {
+            return Disconnect::NotConnected(problem);
+        }
 
-        let start = Instant::now();
-        let mut client = StoreTransportClient::new(channel);
-        let hello = self.shared.hello(self.outbox.store());
-        let batches = Batches::new(self.outbox.clone(), self.shared.counters.clone(), hello);
-
-        // The call returns only when the stream ends. Until then, periodically report peers as
-        // unreachable if a full queue has dropped their messages.
-        let call = pin!(client.messages(batches));
-        let status = match select(call, pin!(self.report_unreachable_loop())).await {
-            Either::Left((Ok(_), _)) => Status::unavailable("remote store stopped"),
-            Either::Left((Err(status), _)) => status,
-            Either::Right((never, _)) => match never {},
-        };
-        Disconnect::Broken(status, start.elapsed())
+        // While the stream lasts, report peers as unreachable if a full queue drops their messages.
+        tokio::select! {
+            biased;
+            sent = self.send() => sent.unwrap_or_else(Disconnect::NotConnected),
+            never = self.report_unreachable_loop() => match never {},
+        }
     }
 
-    async fn connect(&mut self) -> Result<Channel, String> {
+    /// Sends messages until the stream ends. Returns an error if it cannot connect.
+    async fn send(&self) -> Result<Disconnect, String> {
+        let address = self.address.as_deref().unwrap_or_default();
+        let security = self.addresses.security();
+        let hello = self.shared.hello(self.outbox.store());
+        let outbox = self.outbox.clone();
+        let counters = self.shared.counters.clone();
+
+        if let Some(stream) = link::open(address, &security, &hello).await? {
+            let start = Instant::now();
+            let Err(error) = link::Sender::run(stream, outbox, counters).await;
+            return Ok(Disconnect::Broken(Status::unavailable(error.to_string()), start.elapsed()));
+        }
+
+        // The store runs an earlier release, is behind an HTTP proxy, or has rejected the link. In
+        // the last case, the gRPC status gives the reason.
+        let mut client = StoreTransportClient::new(dial(address, &security).await?);
+        let start = Instant::now();
+        let status = client.messages(Batches::new(outbox, counters, hello)).await.err();
+        let status = status.unwrap_or_else(|| Status::unavailable("remote store stopped"));
+        Ok(Disconnect::Broken(status, start.elapsed()))
+    }
+
+    /// Looks up the store's address, unless the known one is still good.
+    async fn resolve(&mut self) -> Result<(), String> {
         if self.address.is_none() || self.is_stale {
             match self.addresses.address(self.outbox.store()).await {
                 Ok(address) => self.address = Some(address),
@@ -167,8 +179,7 @@ impl Connection {
             }
             self.is_stale = false;
         }
-        let address = self.address.as_deref().unwrap_or_default();
-        dial(address, &self.addresses.security()).await
+        Ok(())
     }
 
     async fn report_unreachable_loop(&self) -> std::convert::Infallible {
@@ -236,19 +247,6 @@ impl Batches {
         let stream = outbox.stream();
         Batches { outbox, counters, stream, hello: Some(hello), messages: Vec::new() }
     }
-
-    fn encode(&mut self) -> Bytes {
-        self.counters.add(Counter::Sent, self.messages.len() as u64);
-        let capacity = self.messages.iter().map(wire::weight).sum();
-        let mut payload = Vec::with_capacity(capacity);
-        for message in self.messages.drain(..) {
-            wire::put(message, &mut payload);
-        }
-        self.messages.shrink_to(RETAINED_CAPACITY);
-        self.counters.add(Counter::SentBatches, 1);
-        self.counters.add(Counter::SentBytes, payload.len() as u64);
-        payload.into()
-    }
 }
 
 impl Stream for Batches {
@@ -259,9 +257,14 @@ impl Stream for Batches {
         if !ready!(this.outbox.poll_batch(this.stream, &mut this.messages, cx)) {
             return Poll::Ready(None);
         }
-        let payload = this.encode();
+        let mut payload = Vec::new();
+        wire::put_batch(&mut this.messages, &mut payload, &this.counters);
         let crc32c = crc32c::crc32c(&payload);
-        Poll::Ready(Some(MessageBatch { hello: this.hello.take(), payload, crc32c }))
+        Poll::Ready(Some(MessageBatch {
+            hello: this.hello.take(),
+            payload: payload.into(),
+            crc32c,
+        }))
     }
 }
 

@@ -1,12 +1,13 @@
 //! The queue of outgoing messages for one store.
 //!
-//! The queue has two lanes. Appends use one lane. All other messages are small, and use a control
-//! lane that is sent first. Heartbeats, votes and responses therefore do not queue behind megabytes
-//! of entries, and leader leases do not expire under load.
+//! The queue has three lanes: control messages, small appends and bulk appends. The bulk lane is
+//! sent last. Heartbeats, votes and small writes therefore do not queue behind megabytes of entries,
+//! and leader leases do not expire under load.
 //!
-//! A region's appends stay in order, including appends without entries. If an empty append overtook
-//! earlier entries, the follower would reject it and replication would slow down. Raft tolerates
-//! reordering of all other messages.
+//! A region's appends stay in order, including appends without entries. If an append overtook
+//! earlier entries, the follower would reject it and replication would slow down. All appends of a
+//! region therefore use the bulk lane while that lane has one of them. Raft tolerates reordering of
+//! all other messages.
 //!
 //! The raftstore thread fills the outbox and must never block. A message is dropped immediately if
 //! its lane is full or the store is disconnected. The outbox records the affected peers, and the
@@ -14,7 +15,8 @@
 //! reports while sending, because it is also the thread that handles them.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Arc, Weak},
     task::{Context, Poll, Waker},
 };
 
@@ -25,8 +27,11 @@ use types::{PeerId, RegionId, StoreId, limits, sync::Mutex};
 
 use super::{
     counters::{Counter, Counters},
-    wire,
+    link, wire,
 };
+
+/// The maximum size of a small append.
+const SMALL_APPEND_BYTES_MAX: usize = 64 << 10;
 
 /// The remote peers whose messages were dropped.
 pub(super) type UnreachablePeers = BTreeSet<(RegionId, PeerId)>;
@@ -48,7 +53,14 @@ pub(super) struct Outbox {
 struct State {
     /// All messages other than appends.
     control: Lane,
-    appends: Lane,
+    /// Small appends. They always fit in one batch, so a later bulk append never overtakes them.
+    small: Lane,
+    bulk: Lane,
+    /// The number of each region's appends that are in `bulk` or in `sending_bulk`.
+    bulk_counts: BTreeMap<RegionId, usize>,
+    /// The region of each message in the bulk batch that is being sent.
+    sending_bulk: Vec<RegionId>,
+    link: Weak<link::Sender>,
     /// Whether new messages are accepted. False while the store is known to be disconnected.
     is_open: bool,
     /// The ID of the current stream. An older stream must not dequeue messages, because it can no
@@ -85,15 +97,16 @@ impl Lane {
         self.messages.push_back(queued);
     }
 
-    /// Moves messages to `batch` until the batch is full. `bytes` tracks the size of the batch.
-    fn fill(&mut self, batch: &mut Vec<StoreMessage>, bytes: &mut usize) {
+    /// Moves one batch of messages to the end of `batch`.
+    fn fill(&mut self, batch: &mut Vec<StoreMessage>) {
+        let mut bytes = 0;
         while let Some(next) = self.messages.front() {
-            if !batch.is_empty() && *bytes + next.weight > limits::TRANSPORT_BATCH_BYTES {
+            if bytes > 0 && bytes + next.weight > limits::TRANSPORT_BATCH_BYTES {
                 return;
             }
             let Some(QueuedMessage { message, weight }) = self.messages.pop_front() else { return };
             self.bytes -= weight;
-            *bytes += weight;
+            bytes += weight;
             batch.push(message);
         }
         self.messages.shrink_to(RETAINED_CAPACITY);
@@ -102,7 +115,51 @@ impl Lane {
 
 impl State {
     fn is_empty(&self) -> bool {
-        self.control.messages.is_empty() && self.appends.messages.is_empty()
+        [&self.control, &self.small, &self.bulk].iter().all(|lane| lane.messages.is_empty())
+    }
+
+    /// Queues a message in its lane. Returns false if the lane is full.
+    fn push(&mut self, message: StoreMessage, weight: usize, bytes_max: usize) -> bool {
+        let (lane, is_bulk) = if !is_append(&message) {
+            (&mut self.control, false)
+        } else if weight > SMALL_APPEND_BYTES_MAX
+            || self.small.bytes + weight > limits::TRANSPORT_BATCH_BYTES
+            || self.bulk_counts.contains_key(&message.region_id)
+        {
+            (&mut self.bulk, true)
+        } else {
+            (&mut self.small, false)
+        };
+        if !lane.fits(weight, bytes_max) {
+            record_unreachable(&mut self.unreachable, &message);
+            return false;
+        }
+
+        if is_bulk {
+            *self.bulk_counts.entry(message.region_id).or_default() += 1;
+        }
+        lane.push(QueuedMessage { message, weight });
+        true
+    }
+
+    fn take_urgent(&mut self, batch: &mut Vec<StoreMessage>) {
+        self.control.fill(batch);
+        self.small.fill(batch);
+    }
+
+    fn take_bulk(&mut self, batch: &mut Vec<StoreMessage>) {
+        let start = batch.len();
+        self.bulk.fill(batch);
+        self.sending_bulk.extend(batch[start..].iter().map(|message| message.region_id));
+    }
+
+    fn finish_bulk(&mut self) {
+        for region_id in self.sending_bulk.drain(..) {
+            match self.bulk_counts.get_mut(&region_id) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => drop(self.bulk_counts.remove(&region_id)),
+            }
+        }
     }
 }
 
@@ -119,45 +176,29 @@ impl Outbox {
     }
 
     /// Queues `messages`. Drops a message if it is invalid, its lane is full or the outbox is
-    /// closed. Never blocks.
+    /// closed. Never blocks. The caller must then call [`Outbox::wake`].
     pub(super) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
         let mut disconnected = 0;
         let mut full = 0;
         let mut invalid = 0;
 
         let mut state = self.state.lock();
-        let was_empty = state.is_empty();
         let had_no_unreachable = state.unreachable.is_empty();
 
         for message in messages {
             let weight = wire::weight(&message);
             if !can_be_sent(&message, weight) {
                 invalid += 1;
-                continue;
-            }
-
-            let State { control, appends, is_open, unreachable, .. } = &mut *state;
-            let lane = if is_append(&message) { appends } else { control };
-            if *is_open && lane.fits(weight, self.bytes_max) {
-                lane.push(QueuedMessage { message, weight });
-                continue;
-            }
-
-            if *is_open {
-                full += 1;
-            } else {
+            } else if !state.is_open {
                 disconnected += 1;
+                record_unreachable(&mut state.unreachable, &message);
+            } else if !state.push(message, weight, self.bytes_max) {
+                full += 1;
             }
-            record_unreachable(unreachable, &message);
         }
 
-        // Wake the connection task only if it has new work, and after releasing the lock.
-        let waker = if was_empty && !state.is_empty() { state.waker.take() } else { None };
         let should_notify = had_no_unreachable && !state.unreachable.is_empty();
         drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
         if should_notify {
             self.unreachable.notify_one();
         }
@@ -170,6 +211,40 @@ impl Outbox {
         }
     }
 
+    /// Wakes the connection task if any message is queued.
+    pub(super) fn wake(&self) {
+        let mut state = self.state.lock();
+        let waker = if state.is_empty() { None } else { state.waker.take() };
+        drop(state);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Returns the link that sends this outbox's messages, if there is one.
+    pub(super) fn link(&self) -> Option<Arc<link::Sender>> {
+        self.state.lock().link.upgrade()
+    }
+
+    pub(super) fn set_link(&self, link: &Arc<link::Sender>) {
+        self.state.lock().link = Arc::downgrade(link);
+    }
+
+    /// Moves a batch of control messages and all small appends to `batch`.
+    pub(super) fn take_urgent(&self, batch: &mut Vec<StoreMessage>) {
+        self.state.lock().take_urgent(batch);
+    }
+
+    /// Moves a batch of bulk appends to `batch`. The caller must then take and send the urgent
+    /// messages first, and call [`Outbox::finish_bulk`] once nothing can overtake the batch.
+    pub(super) fn take_bulk(&self, batch: &mut Vec<StoreMessage>) {
+        self.state.lock().take_bulk(batch);
+    }
+
+    pub(super) fn finish_bulk(&self) {
+        self.state.lock().finish_bulk();
+    }
+
     /// Starts accepting messages.
     pub(super) fn open(&self) {
         self.state.lock().is_open = true;
@@ -179,15 +254,17 @@ impl Outbox {
     /// outbox is reopened.
     pub(super) fn close(&self, counters: &Counters) {
         let mut state = self.state.lock();
-        let State { control, appends, unreachable, .. } = &mut *state;
+        let State { control, small, bulk, unreachable, .. } = &mut *state;
         let mut dropped = 0;
-        for lane in [control, appends] {
+        for lane in [control, small, bulk] {
             for queued in std::mem::take(lane).messages {
                 record_unreachable(unreachable, &queued.message);
                 dropped += 1;
             }
         }
 
+        state.bulk_counts.clear();
+        state.sending_bulk.clear();
         state.is_open = false;
         state.stream += 1;
         let waker = state.waker.take();
@@ -231,9 +308,9 @@ impl Outbox {
             return Poll::Ready(false);
         }
 
-        let mut bytes = 0;
-        state.control.fill(batch, &mut bytes);
-        state.appends.fill(batch, &mut bytes);
+        state.take_urgent(batch);
+        state.take_bulk(batch);
+        state.finish_bulk();
         if batch.is_empty() {
             state.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -272,7 +349,7 @@ fn can_be_sent(message: &StoreMessage, weight: usize) -> bool {
     !is_snapshot && weight <= limits::MESSAGE_BYTES_MAX - wire::BATCH_OVERHEAD
 }
 
-/// Returns true if the message is a Raft append. Appends must stay in order, so they share a lane.
+/// Returns true if the message is a Raft append.
 fn is_append(message: &StoreMessage) -> bool {
     matches!(
         &message.body,
@@ -328,6 +405,29 @@ mod tests {
         let [appended, committed, beat, voted] = sent;
         assert_eq!(batch(&outbox), [beat, voted, appended, committed]);
         assert!(batch(&outbox).is_empty());
+    }
+
+    #[test]
+    fn small_appends_overtake_only_the_bulk_appends_of_other_regions() {
+        let (outbox, counters) = outbox();
+        let push = |message| outbox.push([message].into_iter(), &counters);
+        let take = |take: fn(&Outbox, &mut Vec<StoreMessage>)| {
+            let mut batch = Vec::new();
+            take(&outbox, &mut batch);
+            batch
+        };
+
+        push(append(1, OTHER, large()));
+        assert_eq!(take(Outbox::take_bulk).len(), 1);
+        push(commit(1, OTHER));
+        push(commit(2, OTHER));
+        assert_eq!(take(Outbox::take_urgent), [commit(2, OTHER)]);
+
+        outbox.finish_bulk();
+        assert_eq!(take(Outbox::take_bulk), [commit(1, OTHER)]);
+        outbox.finish_bulk();
+        push(commit(1, OTHER));
+        assert_eq!(take(Outbox::take_urgent), [commit(1, OTHER)]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The receiving side of the transport, as a gRPC service.
+//! The receiving side of the transport, as a link service and a gRPC service.
 //!
 //! The service runs on the connection's task and never blocks. It verifies, decodes and delivers
 //! each batch, and drops the messages that the raftstore cannot accept. A stream that sends invalid
@@ -6,6 +6,8 @@
 
 use std::{pin::pin, sync::Arc};
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::future::{Either, select};
 use proto::internal::{
     MessageBatch, MessagesDone, SnapshotDone, SnapshotPart,
@@ -13,6 +15,8 @@ use proto::internal::{
 };
 use raft::MessageBody;
 use raftstore::{StoreMessage, message::MessageBody as StoreBody};
+use rpc::net::links::LinkService;
+use tokio::io::BufReader;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 use types::{StoreId, limits};
@@ -20,8 +24,8 @@ use types::{StoreId, limits};
 use super::{
     Shared,
     counters::Counter,
-    handshake::RejectionLog,
-    snapshots,
+    handshake::{RejectionLog, RemoteStore},
+    link, snapshots,
     wire::{self, WireError},
 };
 
@@ -44,14 +48,15 @@ impl Receiver {
         let Some(mut batch) = batches.message().await? else { return Ok(()) };
         let sender = batch.hello.as_ref().map_or(0, |hello| hello.from_store);
         let remote = self.record_handshake(sender, self.shared.check_hello(batch.hello.take()))?;
-        let from = remote.store;
-        self.shared.notify_alive(from);
+        self.shared.notify_alive(remote.store);
 
         loop {
-            remote.check().inspect_err(|status| log_rejection(sender, status))?;
             // Always log this error. Only handshake rejections are deduplicated, and this stream
             // has passed its handshake.
-            self.deliver(from, batch).inspect_err(|status| log_rejection(sender, status))?;
+            wire::check(&batch.payload, batch.crc32c)
+                .map_err(|error| reject(&self.shared, &error))
+                .and_then(|()| self.deliver(&remote, batch.payload))
+                .inspect_err(|status| log_rejection(sender, status))?;
             match batches.message().await? {
                 Some(next) => batch = next,
                 None => return Ok(()),
@@ -59,11 +64,39 @@ impl Receiver {
         }
     }
 
-    /// Delivers a batch, dropping the messages that the raftstore cannot accept.
-    fn deliver(&self, from: StoreId, batch: MessageBatch) -> Result<(), Status> {
+    async fn receive_link(&self, stream: BufReader<tls::Stream>) -> Result<(), link::Error> {
+        let mut link = link::Receiver::new(stream);
+
+        // A rejected sender retries with gRPC, which logs and reports the reason.
+        let Ok(remote) = self.shared.check_hello(Some(link.hello().await?)) else { return Ok(()) };
+        if self.shared.wait_until_running().await.is_none() {
+            return Ok(());
+        }
+        link.accept().await?;
+        self.rejections.clear(remote.store.0);
+        self.shared.notify_alive(remote.store);
+
+        loop {
+            let delivered = match link.batch().await {
+                Ok(payload) => self.deliver(&remote, payload),
+                Err(link::Error::Wire(error)) => Err(reject(&self.shared, &error)),
+                Err(error) => return Err(error),
+            };
+            if let Err(status) = delivered {
+                log_rejection(remote.store.0, &status);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Delivers a verified batch, dropping the messages that the raftstore cannot accept.
+    fn deliver(&self, remote: &RemoteStore, payload: Bytes) -> Result<(), Status> {
+        remote.check()?;
         let counters = &self.shared.counters;
-        let bytes = batch.payload.len() as u64;
-        let messages = self.decode(from, batch).map_err(|error| reject(&self.shared, &error))?;
+        let bytes = payload.len() as u64;
+        let messages =
+            self.decode(remote.store, payload).map_err(|error| reject(&self.shared, &error))?;
+
         let count = messages.len();
         counters.add(Counter::Received, count as u64);
         counters.add(Counter::ReceivedBatches, 1);
@@ -73,9 +106,8 @@ impl Receiver {
         Ok(())
     }
 
-    fn decode(&self, from: StoreId, batch: MessageBatch) -> Result<Vec<StoreMessage>, WireError> {
-        wire::check(&batch.payload, batch.crc32c)?;
-        let messages = wire::messages(batch.payload)?;
+    fn decode(&self, from: StoreId, payload: Bytes) -> Result<Vec<StoreMessage>, WireError> {
+        let messages = wire::messages(payload)?;
         for message in &messages {
             check_stores(&self.shared, from, message)?;
             if let StoreBody::Raft { message, .. } = &message.body
@@ -134,6 +166,19 @@ pub(super) fn reject(shared: &Shared, error: &WireError) -> Status {
             shared.counters.add(Counter::Rejected, 1);
             Status::invalid_argument(error.to_string())
         }
+    }
+}
+
+impl LinkService for Receiver {
+    fn serve(&self, stream: BufReader<tls::Stream>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let stopped = pin!(self.shared.stopped());
+            let receiving = pin!(self.receive_link(stream));
+            if let Either::Right((Err(error), _)) = select(stopped, receiving).await {
+                // The sender logs a warning.
+                tracing::debug!(%error, "link from another store closed");
+            }
+        })
     }
 }
 

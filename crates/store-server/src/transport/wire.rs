@@ -34,6 +34,8 @@ use types::{
     TimeStamp,
 };
 
+use super::{Counter, Counters, outbox::RETAINED_CAPACITY};
+
 pub(super) use rpc::convert::raft_message::WireError;
 
 /// The supported protocol versions. Streams with any other version are rejected.
@@ -47,8 +49,8 @@ pub(super) fn version(level: FeatureLevel) -> u32 {
     }
 }
 
-/// An upper bound on the size of a batch, excluding its payload.
-pub(super) const BATCH_OVERHEAD: usize = 256;
+/// An upper bound on the size of a batch, excluding its largest message.
+pub(super) const BATCH_OVERHEAD: usize = 3 * types::limits::TRANSPORT_BATCH_BYTES;
 
 /// Entries are always copied out of a payload that is smaller than this size. A connection's read
 /// buffer is at least 8 KiB, so a slice of a smaller payload would keep unrelated bytes alive.
@@ -114,6 +116,24 @@ fn range_bytes(range: &KeyRange) -> usize {
 /// Encodes a message and appends it to `payload`.
 pub(super) fn put(message: StoreMessage, payload: &mut Vec<u8>) {
     to_wire(message).encode_length_delimited(payload).expect("encoding into a Vec cannot fail");
+}
+
+/// Moves `messages` to the end of `payload`, and counts them as a sent batch.
+pub(super) fn put_batch(
+    messages: &mut Vec<StoreMessage>,
+    payload: &mut Vec<u8>,
+    counters: &Counters,
+) {
+    counters.add(Counter::Sent, messages.len() as u64);
+    let start = payload.len();
+    payload.reserve(messages.iter().map(weight).sum());
+    for message in messages.drain(..) {
+        put(message, payload);
+    }
+    messages.shrink_to(RETAINED_CAPACITY);
+
+    counters.add(Counter::SentBatches, 1);
+    counters.add(Counter::SentBytes, (payload.len() - start) as u64);
 }
 
 /// Decodes all messages in a payload, in order.

@@ -238,7 +238,7 @@ impl Rig {
         self.admin.timestamp().await.unwrap().0
     }
 
-    fn security(&self, caller: &str) -> Security {
+    pub(super) fn security(&self, caller: &str) -> Security {
         let open = || Security::open(self.test_ca.issue(caller, Purpose::Client, today())).unwrap();
         self.securities.lock().entry(caller.to_owned()).or_insert_with(open).clone()
     }

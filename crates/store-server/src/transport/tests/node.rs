@@ -26,6 +26,7 @@ use rpc::{
     admission::large_requests::LargeRequestPool,
     net::{
         acceptor::{Acceptor, Access},
+        links::Links,
         listen::{self, Phase, Protocol},
     },
 };
@@ -49,6 +50,8 @@ use crate::{
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
+/// The store that accepts no links, like an earlier release.
+pub(super) const GRPC_ONLY: StoreId = StoreId(9);
 /// The snapshot directory on each store's simulated file system.
 const DIR: &str = "/store/snapshots";
 /// The timeout after which a test is considered hung.
@@ -155,6 +158,9 @@ impl Node {
         let phase = watch::Sender::new(Phase::Running);
         let acceptor =
             Acceptor::new(Access::default(), phase.subscribe(), LargeRequestPool::default());
+        let links = Links::default();
+        transport.accept_links(&links);
+        let acceptor = if store == GRPC_ONLY { acceptor } else { acceptor.with_links(links) };
         let server = tokio::spawn(listen::serve(listener, Protocol::Http2, service, acceptor));
 
         let fs = SimFs::new();
