@@ -103,6 +103,11 @@ impl Payload {
         writer.finish().into()
     }
 
+    /// Returns whether an entry holds a state machine command.
+    pub(crate) fn is_write(entry: &raft::Entry) -> bool {
+        entry.kind == raft::EntryKind::Normal && Payload::command_of(&entry.data).is_some()
+    }
+
     /// Returns the state machine command in a normal entry's data, if it has one.
     pub(crate) fn command_of(data: &[u8]) -> Option<&[u8]> {
         data.strip_prefix(&[WRITE])?.get(size_of::<u64>()..)

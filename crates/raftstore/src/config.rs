@@ -29,6 +29,9 @@ pub struct StoreConfig {
     /// The limit on the entries that wait in memory for the applier, in bytes. Twice this amount
     /// may wait for a log fsync.
     pub apply_bytes_max: usize,
+    /// The size from which a write counts as large, in bytes. Large writes take turns while other
+    /// regions receive small writes.
+    pub large_write_bytes: usize,
     /// The number of ticks with few writes after which the store counts as idle. An idle store
     /// frees all of its Raft log except the open segment.
     pub log_idle_ticks: u64,
@@ -105,6 +108,7 @@ impl StoreConfig {
             log_gc_retain_entries: 73_000,
             log_bytes_max: 4 << 30,
             apply_bytes_max: 64 << 20,
+            large_write_bytes: 128 << 10,
             log_idle_ticks: 200,
             log_idle_bytes: 512 << 10,
             report_ticks: 600,

@@ -148,6 +148,11 @@ pub enum DiskSpace {
 }
 
 impl RequestKind {
+    /// Returns whether the request is a read. Only a read may overtake earlier writes.
+    pub(crate) fn is_read(&self) -> bool {
+        matches!(self, RequestKind::Read { .. } | RequestKind::ReadAt { .. })
+    }
+
     /// Returns the free space level that the leader needs to accept the request.
     pub(crate) fn required_space(&self) -> DiskSpace {
         match self {

@@ -18,6 +18,7 @@ mod full_followers;
 mod health;
 mod hibernate;
 mod installs;
+mod large_writes;
 mod leader_shedding;
 mod lifecycle;
 mod log_gc;
@@ -108,6 +109,7 @@ pub struct Store<A> {
     disk_space: DiskSpace,
     apply_queue: apply_queue::ApplyQueue,
     backlog: backlog::Backlog,
+    large_writes: large_writes::LargeWrites,
     statuses: statuses::Statuses,
     full_followers: full_followers::FullFollowers,
     repairs: repair::Repairs,
@@ -160,7 +162,7 @@ impl<A> Store<A> {
                 self.arrived_snapshots.extend(Descriptor::of(&message));
                 self.on_message(*message)?;
             }
-            Input::Request(request) => self.on_request(request)?,
+            Input::Request(request) => self.schedule_request(request)?,
             Input::LogSynced(ticket) => {
                 self.on_log_synced(ticket);
                 self.apply_log_tails(ticket)?;
@@ -222,6 +224,7 @@ impl<A> Store<A> {
     pub fn handle_ready(&mut self) -> Result<Vec<Output<A>>> {
         // Run the components first, so that the Readies below include their proposals.
         self.follower_reads.poll(&mut self.cx);
+        self.advance_large_writes()?;
         self.advance_atomic_writes()?;
         self.merger.advance(&mut self.cx, &self.hibernator, &mut self.after_sync);
 

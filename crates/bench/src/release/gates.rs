@@ -7,6 +7,7 @@
 
 pub(crate) mod args;
 mod costs;
+mod fairness;
 mod first_read;
 mod gate;
 mod stages;
@@ -50,6 +51,7 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
             Stage::Txns => stages::txns(&args).await,
             Stage::Sql => stages::sql(&args).await,
             Stage::Neighbors => stages::neighbors(&args).await,
+            Stage::Fairness => fairness::run(&args).await,
             Stage::SlowDisk => stages::slow_disk(&args).await,
             Stage::Tls => costs::tls(&args).await,
             Stage::Backup => costs::backup(&args).await,

@@ -89,7 +89,7 @@ impl Backlog {
             return true;
         }
 
-        let bytes: usize = entries.iter().filter(|it| is_write(it)).map(Entry::cost).sum();
+        let bytes: usize = entries.iter().filter(|it| Payload::is_write(it)).map(Entry::cost).sum();
         let allowance = u64::from(cx.log.options().segment_bytes) / ALLOWANCE_DIVISOR;
         if bytes > 0 && self.accepted_bytes > allowance {
             return false;
@@ -97,8 +97,4 @@ impl Backlog {
         self.accepted_bytes += bytes as u64;
         true
     }
-}
-
-fn is_write(entry: &Entry) -> bool {
-    entry.kind == raft::EntryKind::Normal && Payload::command_of(&entry.data).is_some()
 }

@@ -132,6 +132,7 @@ impl<A> Store<A> {
             log_gc: Default::default(),
             disk_space: Default::default(),
             apply_queue: Default::default(),
+            large_writes: Default::default(),
             backlog: Default::default(),
             statuses: Default::default(),
             full_followers: Default::default(),

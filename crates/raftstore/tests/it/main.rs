@@ -9,6 +9,7 @@ mod drain;
 mod force_leader;
 mod hibernate;
 mod ids;
+mod large_writes;
 mod log_gc;
 mod merge;
 mod project2b;

@@ -261,6 +261,11 @@ impl Options {
             self.store.apply_bytes_max = *pick(rng, &[1 << 10, 16 << 10]);
         }
 
+        let rng = &mut seed.stream("large writes");
+        if rng.chance(0.3) {
+            self.store.large_write_bytes = rng.range(16..=128) as usize;
+        }
+
         let rng = &mut seed.stream("losses");
         self.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
         self.ends_with_quorum_loss = swarm.machines > 1 && rng.chance(0.25);

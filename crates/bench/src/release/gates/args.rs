@@ -61,6 +61,8 @@ pub(crate) enum Stage {
     /// One client's latency while 64 others send maximum-size requests to a store with 1 GiB of
     /// memory.
     Neighbors,
+    /// Put latency while eight clients write maximum-size values to other regions.
+    Fairness,
     /// Put performance with 2 ms added to every fsync, relative to the normal disk.
     SlowDisk,
     /// Throughput with TLS relative to plaintext.

@@ -1,0 +1,180 @@
+//! Keeps the large writes of some regions from delaying the small writes of others.
+//!
+//! All regions share one log and one applier, so a write waits for all bytes that were proposed
+//! before it. While the store sees small writes, it therefore limits the large writes in flight.
+//! Further large writes wait here, and their regions take turns. Without small writes, a bulk load
+//! runs at full speed.
+//!
+//! A region's requests stay in order, except for reads.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use raft::MessageBody;
+use types::{
+    RegionId,
+    marks::{mutant, sometimes},
+};
+
+use super::{Context, Output, Request, RequestKind, Store};
+use crate::{command::Payload, config::StoreConfig, error::Result};
+
+/// The limit on the large writes in flight, as a multiple of their minimum size. One write of any
+/// size may exceed it.
+const WINDOW_WRITES: usize = 16;
+
+/// The number of ticks for which a small write keeps the limit in force.
+const SMALL_WRITE_TICKS: u64 = 2;
+
+/// A write stops counting as in flight after this many ticks, so that a region without a quorum
+/// does not block the other regions.
+const IN_FLIGHT_TICKS_MAX: u64 = 4;
+
+/// The memory that a waiting request takes in addition to its command.
+const REQUEST_OVERHEAD: usize = 256;
+
+/// The large writes in flight, and the requests that wait for them.
+#[derive(Debug, Default)]
+pub(super) struct LargeWrites {
+    in_flight: Vec<InFlight>,
+    /// The waiting requests of each region. Each queue starts with a large write.
+    waiting: BTreeMap<RegionId, VecDeque<Request>>,
+    waiting_bytes: usize,
+    /// The regions in `waiting`, in the order of their turns.
+    turns: VecDeque<RegionId>,
+    /// The tick until which large writes are limited.
+    limited_until: u64,
+}
+
+#[derive(Debug)]
+struct InFlight {
+    region_id: RegionId,
+    index: u64,
+    bytes: usize,
+    proposed_at: u64,
+}
+
+impl LargeWrites {
+    /// Notes the small writes that another store leads. They need this store's log too.
+    pub(super) fn on_message<A>(&mut self, cx: &Context<A>, message: &MessageBody) {
+        if let MessageBody::Append { entries, .. } = message
+            && let Some(entry) = entries.first()
+            && entry.data.len() < cx.config.large_write_bytes
+            && Payload::is_write(entry)
+        {
+            self.limited_until = cx.ticks + SMALL_WRITE_TICKS;
+        }
+    }
+
+    fn has_room<A>(&self, cx: &Context<A>) -> bool {
+        if cx.ticks >= self.limited_until || mutant!("large_writes_are_unlimited") {
+            return true;
+        }
+        let bytes: usize = self.in_flight.iter().map(|write| write.bytes).sum();
+        bytes < WINDOW_WRITES * cx.config.large_write_bytes
+    }
+
+    fn push(&mut self, request: Request) {
+        sometimes!("store: request waits for large writes");
+        self.waiting_bytes += REQUEST_OVERHEAD + write_bytes(&request);
+        let queue = self.waiting.entry(request.region_id).or_default();
+        if queue.is_empty() {
+            self.turns.push_back(request.region_id);
+        }
+        queue.push_back(request);
+    }
+
+    /// Takes the next region's large write, and the requests up to its following large write.
+    fn pop_turn(&mut self, config: &StoreConfig) -> Option<Vec<Request>> {
+        let region_id = self.turns.pop_front()?;
+        let mut queue = self.waiting.remove(&region_id)?;
+        let small = queue.iter().skip(1).take_while(|request| !is_large(config, request)).count();
+        let requests: Vec<Request> = queue.drain(..=small).collect();
+        for request in &requests {
+            self.waiting_bytes -= REQUEST_OVERHEAD + write_bytes(request);
+        }
+
+        if !queue.is_empty() {
+            self.waiting.insert(region_id, queue);
+            self.turns.push_back(region_id);
+        }
+        Some(requests)
+    }
+}
+
+impl<A> Store<A> {
+    /// Starts a request, or queues it if it must wait for large writes.
+    pub(super) fn schedule_request(&mut self, request: Request) -> Result<()> {
+        if matches!(request.kind, RequestKind::AtomicWrite { .. } | RequestKind::Barrier) {
+            // These requests must follow the earlier writes of all regions.
+            while self.start_turn()? {}
+            return self.on_request(request);
+        }
+
+        let writes = &mut self.large_writes;
+        let must_wait = if is_large(&self.cx.config, &request) {
+            !writes.turns.is_empty() || !writes.has_room(&self.cx)
+        } else {
+            writes.waiting.contains_key(&request.region_id) && !request.kind.is_read()
+        };
+        if !must_wait {
+            return self.start_request(request);
+        }
+
+        let Some(peer) = self.cx.peers.get(&request.region_id) else {
+            return self.on_request(request);
+        };
+        if writes.waiting_bytes > self.cx.config.inbox_request_bytes_max {
+            let result = Err(peer.busy("too many large writes are waiting"));
+            self.cx.out.push(Output::Reply { token: request.token, result });
+        } else {
+            writes.push(request);
+        }
+        Ok(())
+    }
+
+    /// Forgets the large writes that have finished, and starts the waiting ones that now fit.
+    pub(super) fn advance_large_writes(&mut self) -> Result<()> {
+        self.large_writes.in_flight.retain(|write| {
+            let peer = self.cx.peers.get(&write.region_id);
+            self.cx.ticks < write.proposed_at + IN_FLIGHT_TICKS_MAX
+                && peer.is_some_and(|peer| peer.applied.index < write.index)
+        });
+        while self.large_writes.has_room(&self.cx) && self.start_turn()? {}
+        Ok(())
+    }
+
+    /// Starts the requests of the region whose turn it is. Returns false if no region waits.
+    fn start_turn(&mut self) -> Result<bool> {
+        let Some(requests) = self.large_writes.pop_turn(&self.cx.config) else { return Ok(false) };
+        for request in requests {
+            self.start_request(request)?;
+        }
+        Ok(true)
+    }
+
+    fn start_request(&mut self, request: Request) -> Result<()> {
+        let region_id = request.region_id;
+        let bytes = write_bytes(&request);
+        self.on_request(request)?;
+
+        let writes = &mut self.large_writes;
+        if bytes >= self.cx.config.large_write_bytes {
+            let index = self.cx.peers.get(&region_id).map_or(0, |peer| peer.node.last_index());
+            writes.in_flight.push(InFlight { region_id, index, bytes, proposed_at: self.cx.ticks });
+        } else if bytes > 0 && writes.in_flight.iter().all(|write| write.region_id != region_id) {
+            writes.limited_until = self.cx.ticks + SMALL_WRITE_TICKS;
+        }
+        Ok(())
+    }
+}
+
+fn is_large(config: &StoreConfig, request: &Request) -> bool {
+    write_bytes(request) >= config.large_write_bytes
+}
+
+fn write_bytes(request: &Request) -> usize {
+    match &request.kind {
+        RequestKind::Write { command, .. } => command.len(),
+        _ => 0,
+    }
+}
