@@ -1,5 +1,5 @@
-// Command go-bench compares the write throughput of tinykv and etcd, using the official Go client
-// of each system.
+// Command go-bench compares the write throughput and server CPU time of tinykv and etcd, using the
+// official Go client of each system.
 //
 // For each workload, it starts a tinykv cluster and an etcd cluster on loopback, with three
 // replicas and default settings. Each round measures one cluster and then the other, so that a
@@ -107,52 +107,78 @@ func compare(ctx context.Context, opts options, w workload) error {
 	if err != nil {
 		return err
 	}
+	tinykvProcesses := len(servers.pids)
 	members, err := servers.startEtcd(opts.etcd)
 	if err != nil {
 		return err
 	}
-	systems := [2]struct {
-		name      string
-		connect   connectFunc
-		endpoints []string
-	}{{"tinykv", w.tinykv, []string{scheduler}}, {"etcd", w.etcd, members}}
+	systems := [2]system{
+		{"tinykv", w.tinykv, []string{scheduler}, servers.pids[:tinykvProcesses]},
+		{"etcd", w.etcd, members, servers.pids[tinykvProcesses:]},
+	}
 
-	var ratios []float64
+	var throughputRatios, cpuRatios []float64
 	for round := range opts.rounds {
-		var throughput [2]float64
+		var results [2]result
 		// Alternate which system runs first.
 		for _, i := range []int{round % 2, 1 - round%2} {
-			system := systems[i]
-			if throughput[i], err = measure(servers.ctx, opts, system.connect, system.endpoints); err != nil {
-				return fmt.Errorf("round %d, %s: %w", round+1, system.name, err)
+			if results[i], err = measure(servers.ctx, opts, systems[i]); err != nil {
+				return fmt.Errorf("round %d, %s: %w", round+1, systems[i].name, err)
 			}
 		}
-		ratio := throughput[0] / throughput[1]
-		ratios = append(ratios, ratio)
-		fmt.Printf("%-9s round %d: tinykv %6.0f/s, etcd %6.0f/s, ratio %.2f\n", w.name, round+1, throughput[0], throughput[1], ratio)
+		ours, theirs := results[0], results[1]
+		throughputRatios = append(throughputRatios, ours.throughput/theirs.throughput)
+		cpuRatios = append(cpuRatios, ours.cpuMicros/theirs.cpuMicros)
+		fmt.Printf("%-9s round %d: tinykv %6.0f/s at %3.0f µs, etcd %6.0f/s at %3.0f µs\n",
+			w.name, round+1, ours.throughput, ours.cpuMicros, theirs.throughput, theirs.cpuMicros)
 	}
-	slices.Sort(ratios)
-	median := (ratios[(len(ratios)-1)/2] + ratios[len(ratios)/2]) / 2
-	fmt.Printf("%-9s median ratio %.2f (min %.2f, max %.2f)\n", w.name, median, ratios[0], ratios[len(ratios)-1])
+	fmt.Printf("%-9s throughput: %s\n", w.name, summarize(throughputRatios))
+	fmt.Printf("%-9s server CPU: %s\n", w.name, summarize(cpuRatios))
 	return nil
 }
 
-// measure runs a closed loop of writes and returns the number of writes per second after the
-// warm-up. It returns an error if any write fails.
-func measure(ctx context.Context, opts options, connect connectFunc, endpoints []string) (float64, error) {
+// summarize describes the median and the range of the ratios.
+func summarize(ratios []float64) string {
+	slices.Sort(ratios)
+	median := (ratios[(len(ratios)-1)/2] + ratios[len(ratios)/2]) / 2
+	return fmt.Sprintf("median ratio %.2f (min %.2f, max %.2f)", median, ratios[0], ratios[len(ratios)-1])
+}
+
+// A system is a running cluster and its client.
+type system struct {
+	name      string
+	connect   connectFunc
+	endpoints []string
+	pids      []int
+}
+
+// A result is the outcome of one measurement.
+type result struct {
+	// throughput is the number of writes per second after the warm-up.
+	throughput float64
+	// cpuMicros is the CPU time of all servers per write, including the warm-up.
+	cpuMicros float64
+}
+
+// measure runs a closed loop of writes. It returns an error if any write fails.
+func measure(ctx context.Context, opts options, s system) (result, error) {
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout+opts.warmup+opts.duration+drainTimeout)
 	defer cancel()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	write, client, err := connect(ctx, endpoints)
+	write, client, err := s.connect(ctx, s.endpoints)
 	if err != nil {
-		return 0, fmt.Errorf("cannot connect: %w", err)
+		return result{}, fmt.Errorf("cannot connect: %w", err)
 	}
 	defer client.Close()
+	cpuBefore, err := cpuTime(s.pids)
+	if err != nil {
+		return result{}, err
+	}
 
 	start := time.Now().Add(opts.warmup)
 	end := start.Add(opts.duration)
-	var writes atomic.Int64
+	var writes, allWrites atomic.Int64
 	var group sync.WaitGroup
 	for id := range clients {
 		group.Go(func() {
@@ -168,6 +194,7 @@ func measure(ctx context.Context, opts options, connect connectFunc, endpoints [
 					fail(fmt.Errorf("cannot write %s: %w", key, err))
 					return
 				}
+				allWrites.Add(1)
 				if now := time.Now(); now.After(end) {
 					return
 				} else if now.After(start) {
@@ -178,10 +205,14 @@ func measure(ctx context.Context, opts options, connect connectFunc, endpoints [
 	}
 	group.Wait()
 	if err := context.Cause(ctx); err != nil {
-		return 0, err
+		return result{}, err
 	}
 	if writes.Load() == 0 {
-		return 0, errors.New("no write finished during the measurement")
+		return result{}, errors.New("no write finished during the measurement")
 	}
-	return float64(writes.Load()) / opts.duration.Seconds(), nil
+	cpuAfter, err := cpuTime(s.pids)
+	return result{
+		throughput: float64(writes.Load()) / opts.duration.Seconds(),
+		cpuMicros:  float64((cpuAfter - cpuBefore).Microseconds()) / float64(allWrites.Load()),
+	}, err
 }

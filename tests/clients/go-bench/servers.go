@@ -31,6 +31,8 @@ type servers struct {
 	cancel    context.CancelCauseFunc
 	dir       string
 	processes sync.WaitGroup
+	// pids lists the processes in the order of their start.
+	pids []int
 }
 
 // newServers creates the temporary directory under parent. The caller must call close.
@@ -71,6 +73,7 @@ func (s *servers) start(name, binary string, args ...string) error {
 	if err := command.Start(); err != nil {
 		return fmt.Errorf("cannot start %s: %w", name, err)
 	}
+	s.pids = append(s.pids, command.Process.Pid)
 	s.processes.Go(func() {
 		_ = command.Wait() // ProcessState holds the exit status.
 		output, _ := os.ReadFile(log.Name())
