@@ -11,14 +11,14 @@
 use std::{cmp::Ordering, fmt, mem};
 
 use engine::{ColumnFamily, Iter, Snapshot};
-use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError};
+use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
 
 use crate::{
     LastChange,
     error::{Error, Result},
     layout::{self, Key},
     lock::Lock,
-    read::{KvPair, LockVerdict, Read},
+    read::{KvPair, LockVerdict, Read, changes_value},
     reader::{current_record, decode_lock, load_value, user_key, value_missing},
     write::{Write, WriteKind},
 };
@@ -57,6 +57,7 @@ pub struct Cursor<'a> {
     /// True if the `records` iterator is still on the newest write record of the most recently
     /// visited key.
     is_at_newest: bool,
+    has_met_newer_data: bool,
     /// The user key of the current pair.
     key: Vec<u8>,
     value: Value,
@@ -125,6 +126,7 @@ impl<'a> Read<'a> {
             value_key: Vec::new(),
             encoded: Vec::new(),
             is_at_newest: false,
+            has_met_newer_data: false,
             key: Vec::new(),
             value: Value::InRecord(0),
             copied: Vec::new(),
@@ -142,6 +144,13 @@ impl Cursor<'_> {
     #[allow(clippy::should_implement_trait, reason = "Iterator cannot yield borrowed items")]
     pub fn next(&mut self) -> Result<Option<(&[u8], &[u8])>> {
         if self.advance()? { Ok(Some((&self.key, self.value()))) } else { Ok(None) }
+    }
+
+    /// Returns true if a key visited so far has a write record above the read timestamp, or is
+    /// locked for a put or a delete. Otherwise, a later read of the same snapshot yields the same
+    /// pairs at any isolation level, unless one of the two reads ignores later ingests.
+    pub fn has_met_newer_data(&self) -> bool {
+        self.has_met_newer_data
     }
 
     /// Advances to the next pair, and returns false at the end of the range. Fails like
@@ -264,6 +273,8 @@ impl Cursor<'_> {
                     WriteKind::Delete => put = None,
                     WriteKind::Lock | WriteKind::Rollback => {}
                 }
+            } else if !mutant!("txn_reverse_scan_misses_newer_version") {
+                self.has_met_newer_data = true;
             }
             self.records.prev()?;
             if self.is_at_version() {
@@ -325,6 +336,10 @@ impl Cursor<'_> {
         lock: Option<Lock>,
         has_records: bool,
     ) -> Result<Option<Bytes>> {
+        if lock.as_ref().is_some_and(changes_value) && !mutant!("txn_scan_misses_bypassed_lock") {
+            self.has_met_newer_data = true;
+        }
+
         let (short, start_ts) = if let Some(lock) = lock
             && matches!(self.read.check_lock(key, &lock)?, LockVerdict::ReadThrough)
         {
@@ -356,6 +371,7 @@ impl Cursor<'_> {
             while let Some((commit_ts, write)) = self.record_of(key, found)?
                 && commit_ts > self.read.version
             {
+                self.has_met_newer_data = true;
                 if write.kind != WriteKind::Rollback {
                     return Err(self.read.conflict(key, write.start_ts, commit_ts).into());
                 }
@@ -379,6 +395,17 @@ impl Cursor<'_> {
 
     /// Moves the `records` iterator to the newest version of `key` at or below the read timestamp.
     fn find_version(&mut self, key: &Key) -> Result<bool> {
+        // Try the newest record first, where a forward scan already is.
+        if !self.has_met_newer_data {
+            if self.options.reverse && !self.records.seek(&key.at(TimeStamp::MAX))? {
+                return Ok(false);
+            }
+            if split_write_key(self.records.key())?.1 <= self.read.version {
+                return Ok(true);
+            }
+            self.has_met_newer_data = true;
+        }
+
         let target = key.at(self.read.version);
         if !self.options.reverse {
             for _ in 0..STEPS_BEFORE_SEEK {

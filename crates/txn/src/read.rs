@@ -88,11 +88,9 @@ impl<'a> Read<'a> {
     /// Decides how this read treats `lock` on `key`. Returns [`KeyError::Locked`] or a write
     /// conflict if the lock blocks the read.
     pub(crate) fn check_lock(&self, key: &Key, lock: &Lock) -> Result<LockVerdict, KeyError> {
-        let changes_nothing = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic)
-            || Fence::from_lock(lock).is_some();
         if self.isolation == Isolation::ReadCommitted
             || mutant!("txn_read_ignores_locks")
-            || changes_nothing
+            || !changes_value(lock)
             || self.resolved.contains(&lock.start_ts.0)
         {
             return Ok(LockVerdict::Ignore);
@@ -162,6 +160,22 @@ impl<'a> Read<'a> {
         self.find_with(&mut Reader::new(snapshot), &Key::new(key.clone()))
     }
 
+    /// Like [`get`](Read::get), but also returns whether the key has newer data, as
+    /// [`Cursor::has_met_newer_data`](crate::Cursor::has_met_newer_data) defines it.
+    pub fn get_and_detect_newer(
+        &self,
+        snapshot: &dyn Snapshot,
+        key: &Bytes,
+    ) -> Result<(Option<Bytes>, bool)> {
+        let key = Key::new(key.clone());
+        let mut reader = Reader::new(snapshot);
+        let lock = reader.load_lock(&key)?;
+        let is_changing = lock.as_ref().is_some_and(changes_value);
+
+        let value = self.find_under_lock(&mut reader, &key, lock)?.map(|(_, value)| value);
+        Ok((value, is_changing || reader.newest_ts() > self.version))
+    }
+
     /// Calls [`find`](Read::find) for each of the user keys `keys`, in order, and omits keys that
     /// do not exist. A lock or a conflict is reported for the affected key only, and the other keys
     /// are still read.
@@ -182,8 +196,18 @@ impl<'a> Read<'a> {
     }
 
     fn find_with(&self, reader: &mut Reader<'_>, key: &Key) -> Result<Option<(TimeStamp, Bytes)>> {
-        if self.isolation != Isolation::ReadCommitted
-            && let Some(lock) = reader.load_lock(key)?
+        let ignores_locks = self.isolation == Isolation::ReadCommitted;
+        let lock = if ignores_locks { None } else { reader.load_lock(key)? };
+        self.find_under_lock(reader, key, lock)
+    }
+
+    fn find_under_lock(
+        &self,
+        reader: &mut Reader<'_>,
+        key: &Key,
+        lock: Option<Lock>,
+    ) -> Result<Option<(TimeStamp, Bytes)>> {
+        if let Some(lock) = lock
             && matches!(self.check_lock(key, &lock)?, LockVerdict::ReadThrough)
         {
             let value = reader.value_of_lock(key, lock)?;
@@ -198,4 +222,9 @@ impl<'a> Read<'a> {
 
         reader.find_for(key, self)
     }
+}
+
+/// Returns true if committing `lock` changes the key's value. All reads ignore the other locks.
+pub(crate) fn changes_value(lock: &Lock) -> bool {
+    !matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic) && Fence::from_lock(lock).is_none()
 }

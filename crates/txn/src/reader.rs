@@ -70,6 +70,8 @@ pub struct Reader<'a> {
 struct Records<'a> {
     snapshot: &'a dyn Snapshot,
     key: Key,
+    /// The commit timestamp of the newest record. It is zero until a seek has found a record.
+    newest_ts: TimeStamp,
     cursor: Option<Box<dyn Iter>>,
 }
 
@@ -81,6 +83,7 @@ impl Records<'_> {
                 return Ok(None);
             };
             let newest = layout::version_ts(version);
+            self.newest_ts = newest;
             if newest <= ts {
                 let corrupt =
                     |source| Error::Corrupt { cf: Cf::Write, key: self.key.at(newest), source };
@@ -259,10 +262,21 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns the commit timestamp of the newest write record of the most recently read key, or
+    /// zero if there is none.
+    pub(crate) fn newest_ts(&self) -> TimeStamp {
+        self.records.as_ref().map_or(TimeStamp::ZERO, |records| records.newest_ts)
+    }
+
     fn records(&mut self, key: &Key) -> &mut Records<'a> {
         let records = match self.records.take() {
             Some(records) if records.key == *key => records,
-            _ => Records { snapshot: self.snapshot, key: key.clone(), cursor: None },
+            _ => Records {
+                snapshot: self.snapshot,
+                key: key.clone(),
+                newest_ts: TimeStamp::ZERO,
+                cursor: None,
+            },
         };
         self.records.insert(records)
     }

@@ -11,6 +11,7 @@ mod lock_records;
 mod model;
 mod mutants;
 mod mvcc;
+mod newer_data;
 mod pessimistic;
 mod pitfalls;
 mod project4a;
