@@ -59,13 +59,13 @@ pub use local::RawChange;
 pub use range_set::RangeSet;
 pub use read::{Checksum, KvPair, PageLimits, RawBatchScan, RawPage, RawScan};
 pub use seen::{PERSIST_INTERVAL, seen_on_disk};
+pub use shell::{
+    DataVersion, DataVersionReader, GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget,
+    Replication, Storage, StorageOptions, Sweep, TimestampFuture, TimestampOracle, TxnView, View,
+    WaitFuture, run_to_completion, user_range,
+};
 #[cfg(feature = "manual-driver")]
 pub use shell::{Driven, Driver, EntryApplier};
-pub use shell::{
-    GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget, Replication, Storage, StorageOptions,
-    Sweep, TimestampFuture, TimestampOracle, TxnView, View, WaitFuture, run_to_completion,
-    user_range,
-};
 pub use statistics::Statistics;
 pub use traffic::pick;
 pub use txn_write::{Purpose, TxnWrite};

@@ -1,6 +1,7 @@
 //! The I/O shell of this crate. Only these modules start threads, wait or read clocks.
 
 mod consistency;
+mod data_version;
 #[cfg(feature = "manual-driver")]
 mod driven;
 mod executor;
@@ -25,6 +26,7 @@ mod txn_read;
 mod view;
 mod wait_list;
 
+pub use data_version::{DataVersion, DataVersionReader};
 #[cfg(feature = "manual-driver")]
 pub use driven::{Driven, Driver, EntryApplier};
 pub use executor::{TimestampFuture, TimestampOracle, user_range};

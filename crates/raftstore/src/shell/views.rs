@@ -64,6 +64,8 @@ struct Slots {
 #[derive(Debug)]
 struct ViewEntry {
     view: PeerView,
+    /// The stamp of the first view since the peer was last created.
+    first_stamp: u64,
     /// The stamp at which the view was published or its lease began. The view is valid only for
     /// snapshots taken later.
     stamp: AtomicU64,
@@ -77,9 +79,11 @@ struct ViewEntry {
 /// Identifies one incarnation of a region's data on this store. A stale read fetches this value
 /// before and after taking its engine snapshot. If the two values are equal, the engine snapshot
 /// contains no partially replaced data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Replica {
     peer_id: PeerId,
+    /// A failed installation recreates the peer with the same ID, and resets `installs`.
+    first_stamp: u64,
     installs: u32,
     /// The epoch version. A resolved timestamp from before a merge does not cover the new keys.
     version: u64,
@@ -200,7 +204,12 @@ impl Views {
     pub fn replica(&self, region: RegionId) -> Option<(Replica, TimeStamp)> {
         let extract = |entry: &ViewEntry| {
             let PeerView { peer_id, installs, ref region, .. } = entry.view;
-            let replica = Replica { peer_id, installs: installs?, version: region.epoch.version };
+            let replica = Replica {
+                peer_id,
+                first_stamp: entry.first_stamp,
+                installs: installs?,
+                version: region.epoch.version,
+            };
             Some((replica, TimeStamp(entry.resolved_ts.load(Ordering::Acquire))))
         };
         self.with(region, extract).flatten()
@@ -242,9 +251,11 @@ impl Views {
     pub fn put(&self, view: PeerView, ticks: &TickTimes) -> bool {
         let expires_at = AtomicU64::new(self.expires_at(view.lease, ticks));
         let region = Arc::clone(&view.region);
-        let stamp = AtomicU64::new(self.next_stamp());
+        let stamp = self.next_stamp();
+        let first_stamp = self.with(region.id, |entry| entry.first_stamp).unwrap_or(stamp);
+        let stamp = AtomicU64::new(stamp);
         let resolved_ts = AtomicU64::new(view.resolved_ts.0);
-        let entry = Arc::new(ViewEntry { view, stamp, expires_at, resolved_ts });
+        let entry = Arc::new(ViewEntry { view, first_stamp, stamp, expires_at, resolved_ts });
 
         // Replacing the view of a known region needs only the read lock.
         let mut old_start = None;

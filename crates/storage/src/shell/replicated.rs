@@ -33,6 +33,7 @@ use types::{
 };
 
 use super::{
+    data_version::Destroys,
     proposal::{Slot, Ticket, undetermined},
     storage::LeaderSnapshot,
 };
@@ -165,6 +166,7 @@ pub(super) struct Replicated {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) key_mode: Arc<KeyModeCell>,
     pub(super) consistency: ConsistencyChecks,
+    pub(super) destroys: Arc<Destroys>,
     log: RaftLog,
     /// Whether the store has a scheduler, which keeps the authoritative copy of the key mode.
     has_pinner: bool,
@@ -241,6 +243,7 @@ impl Replicated {
             clock,
             key_mode,
             consistency,
+            destroys: Arc::default(),
             log,
             has_pinner,
             commands,
@@ -268,6 +271,7 @@ impl Replicated {
             clock,
             key_mode,
             consistency,
+            destroys: Arc::default(),
             log,
             has_pinner,
             commands,
@@ -399,8 +403,10 @@ impl Replicated {
         let (slot, ticket) = Slot::new();
 
         self.consistency.before_destroy(&range);
+        let running = self.destroys.start();
         runtime::task::spawn("destroy-range", move || {
             let done = destroy_range(&*engine, &range);
+            drop(running);
             handle.0.range_destroyed(range);
 
             // Part of the range may already be deleted, so the outcome is undetermined.

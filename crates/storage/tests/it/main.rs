@@ -7,6 +7,7 @@ runtime::intercept_disk_io!();
 mod consistency;
 mod corruption;
 mod crash;
+mod data_version;
 mod expiry;
 mod failing_disk;
 mod faults;
