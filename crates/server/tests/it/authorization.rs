@@ -4,6 +4,7 @@
 //! change.
 
 mod cluster_state;
+mod coprocessor;
 mod data_api;
 mod etcd;
 mod extended_locks;

@@ -1,6 +1,8 @@
 //! End-to-end tests of coprocessor requests: which rows a plan sees, and which errors it returns.
 //! Plan evaluation is tested in the `coprocessor` crate.
 
+mod cache;
+
 use eventually::{WithDeadline, eventually};
 use prost::Message as _;
 use proto::{
@@ -56,7 +58,7 @@ fn statistics() -> Bytes {
 }
 
 /// Returns an encoded table scan plan that outputs the row handles.
-fn plan() -> Bytes {
+pub(crate) fn plan() -> Bytes {
     let scan = TableScan {
         table_id: Some(TABLE),
         columns: vec![handle()],
@@ -185,20 +187,6 @@ async fn both_services_and_batches_read_a_snapshot() {
 
     let points = (0..25_000).map(|handle| rows(handle, handle + 1)).collect();
     assert_eq!(handles(&table.send(table.request(20, points)).await), [0, 1, 2, 3, 4]);
-}
-
-/// Stores do not track the data version of a region, so a cached response could become stale.
-#[tokio::test]
-async fn responses_are_not_marked_cacheable() {
-    let mut table = Table::with(0..3, |_| {}).await;
-    let mut request = Request { is_cache_enabled: true, ..table.request(20, vec![rows(0, 9)]) };
-
-    for _ in 0..2 {
-        let response = table.send(request.clone()).await;
-        assert_eq!(handles(&response), [0, 1, 2]);
-        assert!(!response.can_be_cached && !response.is_cache_hit);
-        request.cache_if_match_version = response.cache_last_version;
-    }
 }
 
 #[tokio::test]

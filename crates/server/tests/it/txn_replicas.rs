@@ -23,14 +23,14 @@ use crate::{
 };
 
 /// A peer of the cluster's only region, and a client for its store.
-struct Replica {
-    client: TikvClient<Channel>,
-    peer: metapb::Peer,
+pub(crate) struct Replica {
+    pub(crate) client: TikvClient<Channel>,
+    pub(crate) peer: metapb::Peer,
 }
 
 /// Starts three in-memory stores, each with a replica of the only region. `interval` is how often
 /// the resolved timestamp advances. An interval of zero disables it.
-async fn start_three_replicas(interval: Duration) -> (Server, Vec<Replica>) {
+pub(crate) async fn start_three_replicas(interval: Duration) -> (Server, Vec<Replica>) {
     let server = cluster_with(ApiMode::V1, |config| {
         config.node.stores = 3;
         config.resolved_ts.advance_ts_interval = interval;
@@ -62,7 +62,7 @@ async fn start_three_replicas(interval: Duration) -> (Server, Vec<Replica>) {
 }
 
 /// Fetches a new timestamp from the TSO.
-async fn now(server: &Server) -> u64 {
+pub(crate) async fn now(server: &Server) -> u64 {
     let request = pdpb::TsoRequest { header: header(server), count: 1, ..Default::default() };
     let stream = pd(server).await.tso(tokio_stream::iter([request])).await;
     let response = stream.unwrap().into_inner().message().with_deadline().await.unwrap().unwrap();
@@ -72,7 +72,7 @@ async fn now(server: &Server) -> u64 {
 
 impl Replica {
     /// Returns the context for a stale read or a replica read on this replica.
-    fn read_context(
+    pub(crate) fn read_context(
         &self,
         leader: &kvrpcpb::Context,
         stale_read: bool,
@@ -287,7 +287,7 @@ async fn raw_stale_read_returns_current_value() {
 
 /// Transfers the region's leadership to store `to`, and waits until the scheduler reports the new
 /// leader.
-async fn transfer(server: &Server, region_id: u64, to: u64) {
+pub(crate) async fn transfer(server: &Server, region_id: u64, to: u64) {
     let operator =
         format!(r#"{{"name":"transfer-leader","region_id":{region_id},"to_store_id":{to}}}"#);
     let path = "/pd/api/v1/operators";

@@ -8,10 +8,12 @@
 //! `SelectResponse`, so that the SQL statement fails with that code.
 //!
 //! These fields of a request are ignored, because they cannot change the rows of a response:
-//! the cache fields, `schema_ver`, tracing, the connection's ID and alias, the optional budgets
-//! `max_keys_read` and `paging_size_bytes`, and the hints for batched tasks.
+//! `schema_ver`, tracing, the connection's ID and alias, the optional budgets `max_keys_read` and
+//! `paging_size_bytes`, and the hints for batched tasks.
 
-use std::{num::NonZeroU64, pin::pin, sync::Arc, time::Duration};
+pub(super) mod cache;
+
+use std::{cell::Cell, num::NonZeroU64, pin::pin, sync::Arc, time::Duration};
 
 use coprocessor::{Budget, Direction, Page, Source};
 use engine::Snapshot;
@@ -33,7 +35,10 @@ use super::{
     details::{details, wants_details},
     errors::ErrorResponse,
     reads::ReadBudget,
-    txn::{convert_txn::lock_to_proto, region_of},
+    txn::{
+        convert_txn::{self, lock_to_proto},
+        region_of,
+    },
 };
 
 /// The `Request.tp` values of DAG, analyze and checksum requests.
@@ -53,6 +58,9 @@ struct Job {
     kind: Kind,
     data: Bytes,
     start_ts: u64,
+    /// The version of the client's cached response, or zero if it has none. `None` if the job does
+    /// not use the cache.
+    cached_version: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,12 +89,46 @@ impl Job {
         if !request.table_shard_infos.is_empty() {
             return Err("field table_shard_infos".into());
         }
-        Ok(Job { kind, data: request.data.clone(), start_ts: request.start_ts })
+
+        let uses_cache = request.is_cache_enabled && request.tp == SELECT;
+        let cached_version = uses_cache.then_some(request.cache_if_match_version);
+        Ok(Job { kind, data: request.data.clone(), start_ts: request.start_ts, cached_version })
     }
 
     fn lookup_range(&self, ranges: &[KeyRange]) -> Option<KeyRange> {
         matches!(self.kind, Kind::Select(_))
             .then(|| coprocessor::lookup_range(&self.data, ranges))?
+    }
+
+    /// Runs the job, unless the client has cached its response. `version` is the cache version of
+    /// `rows`, if they have one.
+    fn respond(
+        &self,
+        ranges: &[KeyRange],
+        rows: &mut Rows<'_>,
+        version: Option<u64>,
+        mut budget: RequestBudget<'_>,
+    ) -> coprocessor::Result<Response> {
+        if let Some(version) = version
+            && self.cached_version == Some(version)
+        {
+            return Ok(Response {
+                is_cache_hit: true,
+                cache_last_version: version,
+                ..Response::default()
+            });
+        }
+
+        let page = self.run(ranges, rows, &mut budget)?;
+        let mut response = page_response(page, rows, budget.budget);
+        if let Some(version) = version
+            && budget.is_deterministic.get()
+            && !rows.has_met_newer_data()
+        {
+            response.can_be_cached = true;
+            response.cache_last_version = version;
+        }
+        Ok(response)
     }
 
     fn run(
@@ -111,18 +153,29 @@ impl KvService {
     /// Executes a coprocessor request on the rows of a region, and then its batched tasks on other
     /// regions of this store.
     pub(crate) async fn coprocessor(&self, request: Request) -> Response {
-        let job = match Job::of(&request) {
+        let mut job = match Job::of(&request) {
             Ok(job) => job,
             Err(feature) => {
                 let message = format!("unsupported coprocessor request {feature}");
                 return failed(with_remedy(&message, Code::Unsupported));
             }
         };
+        if !self.may_use_cache(&request) {
+            job.cached_version = None;
+        }
+
         let Request { context, ranges, tasks, .. } = request;
         if tasks.is_empty() {
             return self.run_job(context, job, ranges).await;
         }
         Box::pin(self.run_batch(context.unwrap_or_default(), job, ranges, tasks)).await
+    }
+
+    /// Returns false for a backup, whose reads skip some ingested rows. Also returns false for a
+    /// caller with a key prefix, to which a version would reveal writes outside that prefix.
+    fn may_use_cache(&self, request: &Request) -> bool {
+        let read = convert_txn::read(request.context.as_ref(), request.start_ts);
+        !read.ignores_later_ingests && self.limits().is_none_or(|limits| limits.scope().is_none())
     }
 
     /// Runs a job on the request's own ranges and on those of its tasks. The client resends each
@@ -139,7 +192,8 @@ impl KvService {
             return response;
         }
 
-        // The response to a task cannot name the range of a page.
+        // The response to a task cannot report a cache hit or name the range of a page.
+        job.cached_version = None;
         if let Kind::Select(page_rows) = &mut job.kind {
             *page_rows = None;
         }
@@ -195,6 +249,10 @@ impl KvService {
         let with_lookup = lookup.clone().map(|lookup| [&ranges[..], &[lookup]].concat());
         let target = ReadTarget::Ranges(with_lookup.as_deref().unwrap_or(&ranges));
 
+        let region_id = region_of(context.as_ref());
+        let validator = job.cached_version.map(|_| self.reads().cache_validator());
+        let cache_check = validator.map(|cache| cache.start(self.storage(), region_id, &keyspace));
+
         let start_ts = job.start_ts;
         let wants_details = wants_details(context.as_ref());
         let clock = Arc::clone(self.reads().clock());
@@ -203,23 +261,22 @@ impl KvService {
                          snapshot: &dyn Snapshot,
                          region: &Region| {
             let start = wants_details.then(|| clock.monotonic());
-            let keys = storage::user_range(region);
-            let keyspace = keyspace.clone();
-            let served = Served { query: Query::Coprocessor, keys: 0, bytes: 0 };
-            let lookup = lookup.as_ref().map(|lookup| keys.intersect(lookup));
-            let mut rows =
-                Rows { read, snapshot, region_range: keys, lookup, keyspace, cursor: None, served };
-
-            let mut request_budget = RequestBudget { budget, clock: &*clock };
-            let page = match job.run(&ranges_to_read, &mut rows, &mut request_budget) {
-                Ok(page) => page,
-                // Pass engine and lock errors to the storage layer. It handles them in the same way
-                // for all reads.
-                Err(coprocessor::Error::Read(error)) => return Err(error),
-                Err(error) => return Ok((error_response(error), None)),
+            let version = match &cache_check {
+                Some(check) => check.version(snapshot, region)?,
+                None => None,
             };
 
-            let mut response = page_response(page, &rows, budget);
+            let mut rows = Rows::new(read, snapshot, region, keyspace.clone(), lookup.as_ref());
+            let request_budget = RequestBudget::new(budget, &*clock);
+            let mut response =
+                match job.respond(&ranges_to_read, &mut rows, version, request_budget) {
+                    Ok(response) => response,
+                    // Pass engine and lock errors to the storage layer. It handles them in the same way
+                    // for all reads.
+                    Err(coprocessor::Error::Read(error)) => return Err(error),
+                    Err(error) => return Ok((error_response(error), None)),
+                };
+
             if let Some(start) = start {
                 let elapsed = clock.monotonic() - start;
                 let details = details(&rows.served, budget.meter.versions(), elapsed);
@@ -228,20 +285,20 @@ impl KvService {
             Ok((response, Some(rows.served)))
         };
 
-        let region_id = region_of(context.as_ref());
         // Discard the returned reservation. It is empty, because the closure has already attached
         // the reserved memory to the response data.
         let (computed, _) = self.read_as_of(context, start_ts, target, read).await?;
 
         Ok(match computed {
-            Ok((response, served)) => {
-                if let Some(served) = served {
-                    let sample =
-                        |random| pick(&ranges, random).map(|range| (&range.start, &range.end));
-                    self.storage().count_txn_read(region_id, served, sample);
+            Ok((response, Some(served))) => {
+                let sample = |random| pick(&ranges, random).map(|range| (&range.start, &range.end));
+                self.storage().count_txn_read(region_id, served, sample);
+                if let Some(validator) = validator {
+                    validator.count(&response);
                 }
                 response
             }
+            Ok((failure, None)) => failure,
             Err(KeyError::Locked(lock)) => {
                 Response { locked: Some(lock_to_proto(*lock).into()), ..Response::default() }
             }
@@ -348,11 +405,40 @@ struct Rows<'a> {
     /// The keyspace prefix. Keys in the plan do not include this prefix.
     keyspace: Bytes,
     cursor: Option<Cursor<'a>>,
+    /// Whether a point get or an earlier cursor has met newer data.
+    met_newer_data: bool,
     /// The rows read so far. An aggregation reads far more than it returns.
     served: Served,
 }
 
-impl Rows<'_> {
+impl<'a> Rows<'a> {
+    fn new(
+        read: &'a Read<'a>,
+        snapshot: &'a dyn Snapshot,
+        region: &Region,
+        keyspace: Bytes,
+        lookup: Option<&KeyRange>,
+    ) -> Rows<'a> {
+        let region_range = storage::user_range(region);
+        let lookup = lookup.map(|lookup| region_range.intersect(lookup));
+        let served = Served { query: Query::Coprocessor, keys: 0, bytes: 0 };
+        Rows {
+            read,
+            snapshot,
+            region_range,
+            lookup,
+            keyspace,
+            cursor: None,
+            met_newer_data: false,
+            served,
+        }
+    }
+
+    /// Returns true if a later read of the same snapshot could see other rows than this one has.
+    fn has_met_newer_data(&self) -> bool {
+        self.met_newer_data || self.cursor.as_ref().is_some_and(Cursor::has_met_newer_data)
+    }
+
     /// Prepends the keyspace prefix to one of the plan's keys.
     fn with_keyspace(&self, key: &[u8]) -> Bytes {
         [&self.keyspace[..], key].concat().into()
@@ -384,6 +470,7 @@ impl Source for Rows<'_> {
         } else {
             self.region_range.intersect(&prefixed(&self.keyspace, range))
         };
+        self.met_newer_data = self.has_met_newer_data();
         self.cursor = Some(self.read.cursor(self.snapshot, &range, options)?);
         Ok(())
     }
@@ -405,7 +492,10 @@ impl Source for Rows<'_> {
     fn get(&mut self, key: &[u8]) -> coprocessor::Result<Option<Bytes>> {
         let key = self.with_keyspace(key);
         if self.region_range.contains(&key) {
-            let value = self.read.get(self.snapshot, &key)?;
+            let found = self.read.get_and_detect_newer(self.snapshot, &key);
+            // A plan can succeed although a lock has blocked one of its gets.
+            self.met_newer_data |= !matches!(found, Ok((_, false)));
+            let (value, _) = found?;
             self.served.keys += 1;
             self.served.bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
             Ok(value)
@@ -424,6 +514,14 @@ impl Source for Rows<'_> {
 struct RequestBudget<'a> {
     budget: &'a ReadBudget<'a>,
     clock: &'a dyn Clock,
+    /// False once the plan has used the current time or a random number.
+    is_deterministic: Cell<bool>,
+}
+
+impl<'a> RequestBudget<'a> {
+    fn new(budget: &'a ReadBudget<'a>, clock: &'a dyn Clock) -> RequestBudget<'a> {
+        RequestBudget { budget, clock, is_deterministic: Cell::new(true) }
+    }
 }
 
 impl Budget for RequestBudget<'_> {
@@ -436,10 +534,12 @@ impl Budget for RequestBudget<'_> {
     }
 
     fn wall_clock(&self) -> Duration {
+        self.is_deterministic.set(false);
         self.clock.wall()
     }
 
     fn random_seed(&mut self) -> u64 {
+        self.is_deterministic.set(false);
         runtime::Rng::from_entropy().u64()
     }
 }

@@ -27,6 +27,8 @@ use storage::Error;
 use tokio::sync::oneshot;
 use types::{RegionError, limits};
 
+use super::coprocessor::cache::CacheValidator;
+
 /// The number of cursor steps between checks for cancellation and timeout. This many steps take
 /// about 250 µs.
 const STEPS_PER_CHECK: u64 = 1024;
@@ -42,6 +44,7 @@ pub(crate) struct Reads {
     clock: Arc<dyn Clock>,
     timeout: Duration,
     memory: MemoryQuota,
+    cache_validator: Arc<CacheValidator>,
 }
 
 /// The time and memory budget of one read attempt.
@@ -113,7 +116,8 @@ impl Reads {
         timeout: Duration,
         memory: MemoryQuota,
     ) -> Reads {
-        Reads { pool, clock, timeout, memory }
+        let cache_validator = Arc::new(CacheValidator::new(runtime::Rng::from_entropy().u64()));
+        Reads { pool, clock, timeout, memory, cache_validator }
     }
 
     /// Returns the maximum duration of a read.
@@ -129,6 +133,11 @@ impl Reads {
     /// Returns the memory quota that all responses share.
     pub(crate) fn memory(&self) -> &MemoryQuota {
         &self.memory
+    }
+
+    /// Returns the validator for the coprocessor responses that clients have cached.
+    pub(crate) fn cache_validator(&self) -> &CacheValidator {
+        &self.cache_validator
     }
 
     pub(crate) fn statistics(&self) -> Statistics {

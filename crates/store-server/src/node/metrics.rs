@@ -2,7 +2,11 @@
 //! the transport. The metrics that operators alert on use TiKV's names, so that TiKV dashboards
 //! work.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{
+    fmt,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+};
 
 use engine::{ColumnFamily, Engine, TableStatistics};
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
@@ -342,6 +346,26 @@ impl Collector for ReadMetrics {
             "tinykv_read_pool_refused",
             "Reads rejected because the read pool's queue was full",
             pool.rejected,
+        )?;
+
+        let cache = self.0.cache_validator();
+        counter(
+            e,
+            "tinykv_coprocessor_cache_hits",
+            "Coprocessor requests that skipped their scan because TiDB's cached response was valid",
+            cache.hits.load(Ordering::Relaxed),
+        )?;
+        counter(
+            e,
+            "tinykv_coprocessor_cache_misses",
+            "Coprocessor requests that enabled TiDB's cache but had to scan",
+            cache.misses.load(Ordering::Relaxed),
+        )?;
+        counter(
+            e,
+            "tinykv_coprocessor_cache_uncacheable",
+            "Coprocessor cache misses whose response TiDB must not cache",
+            cache.uncacheable.load(Ordering::Relaxed),
         )?;
 
         let reserved = self.0.memory().reserved_bytes() as f64;

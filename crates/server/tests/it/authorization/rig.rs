@@ -102,6 +102,7 @@ commands! {
     Get: kv_get,
     Scan: kv_scan,
     BatchGet: kv_batch_get,
+    Coprocessor: coprocessor,
     ScanLock: kv_scan_lock,
     Prewrite: kv_prewrite,
     Flush: kv_flush,
