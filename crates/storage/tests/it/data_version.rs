@@ -8,6 +8,7 @@ use storage::{DataVersion, TxnWrite};
 use txn::{
     commands::{Commit, DeleteKeys, Gc, Ingest, Mutation, Prewrite},
     flashback::Flashback,
+    write::INGEST_MARGIN,
 };
 use types::{
     ApiMode, Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, key, marks::set_mutant,
@@ -49,7 +50,8 @@ fn every_kind_of_write_changes_the_version() {
     store.release_and_wait(finish).unwrap();
     assert!(is_new());
 
-    write(&store, Gc { keys: keys(), safe_point: TimeStamp(40), limit: 100 });
+    let safe_point = TimeStamp(40 + INGEST_MARGIN);
+    write(&store, Gc { keys: keys(), safe_point, limit: 100 });
     assert!(is_new());
     write(&store, DeleteKeys { keys: keys(), limit: 100 });
     assert!(is_new());
