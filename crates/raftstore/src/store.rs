@@ -320,6 +320,7 @@ impl<A> Store<A> {
     fn tick(&mut self) -> Result<()> {
         self.cx.ticks += 1;
         self.tick_health();
+        self.large_writes.tick(&self.cx);
         self.merger.tick(&mut self.cx, &mut self.hibernator);
         let due = self.tick_peers();
 

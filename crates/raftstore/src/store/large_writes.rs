@@ -1,9 +1,10 @@
 //! Keeps the large writes of some regions from delaying the small writes of others.
 //!
 //! All regions share one log and one applier, so a write waits for all bytes that were proposed
-//! before it. While the store sees small writes, it therefore limits the large writes in flight.
-//! Further large writes wait here, and their regions take turns. Without small writes, a bulk load
-//! runs at full speed.
+//! before it. While other regions receive small writes, the store therefore limits the large writes
+//! in flight to a window. It also pauses them for twice as long as the window was full. Further
+//! large writes wait here, and their regions take turns. Without small writes, a bulk load runs at
+//! full speed.
 //!
 //! A region's requests stay in order, except for reads.
 
@@ -22,8 +23,16 @@ use crate::{command::Payload, config::StoreConfig, error::Result};
 /// size may exceed it.
 const WINDOW_WRITES: usize = 16;
 
-/// The number of ticks for which a small write keeps the limit in force.
-const SMALL_WRITE_TICKS: u64 = 2;
+/// The number of recent small writes from which large writes are limited. The count decays by a
+/// tenth per tick, so this is about five per second.
+const SMALL_WRITES_MIN: f64 = 5.0;
+
+/// For this many ticks after a large write, its region's small writes do not count. They may be the
+/// commits of the same bulk load.
+const LARGE_REGION_TICKS: u64 = 50;
+
+/// The number of ticks for which large writes pause after each tick with a full window.
+const PAUSE_TICKS: u64 = 2;
 
 /// A write stops counting as in flight after this many ticks, so that a region without a quorum
 /// does not block the other regions.
@@ -41,8 +50,12 @@ pub(super) struct LargeWrites {
     waiting_bytes: usize,
     /// The regions in `waiting`, in the order of their turns.
     turns: VecDeque<RegionId>,
-    /// The tick until which large writes are limited.
-    limited_until: u64,
+    /// The decaying number of small writes to regions that are not in `large_regions`.
+    small_writes: f64,
+    /// The tick of each region's last large write, if it is recent.
+    large_regions: BTreeMap<RegionId, u64>,
+    /// The remaining length of the pause, in ticks.
+    pause_ticks: u64,
 }
 
 #[derive(Debug)]
@@ -54,23 +67,52 @@ struct InFlight {
 }
 
 impl LargeWrites {
-    /// Notes the small writes that another store leads. They need this store's log too.
-    pub(super) fn on_message<A>(&mut self, cx: &Context<A>, message: &MessageBody) {
-        if let MessageBody::Append { entries, .. } = message
-            && let Some(entry) = entries.first()
-            && entry.data.len() < cx.config.large_write_bytes
-            && Payload::is_write(entry)
-        {
-            self.limited_until = cx.ticks + SMALL_WRITE_TICKS;
+    /// Counts the writes that another store leads. They need this store's log too.
+    pub(super) fn on_message<A>(
+        &mut self,
+        cx: &Context<A>,
+        region_id: RegionId,
+        message: &MessageBody,
+    ) {
+        let MessageBody::Append { entries, .. } = message else { return };
+        let sizes = entries.iter().filter(|it| Payload::is_write(it)).map(|it| it.data.len());
+        self.count_write(cx, region_id, sizes.max().unwrap_or(0));
+    }
+
+    pub(super) fn tick<A>(&mut self, cx: &Context<A>) {
+        self.small_writes *= 0.9;
+        self.large_regions.retain(|_, written_at| cx.ticks < *written_at + LARGE_REGION_TICKS);
+
+        if !self.is_limited() {
+            self.pause_ticks = 0;
+        } else if self.is_window_full(&cx.config) {
+            self.pause_ticks =
+                (self.pause_ticks + PAUSE_TICKS).min(PAUSE_TICKS * IN_FLIGHT_TICKS_MAX);
+        } else {
+            self.pause_ticks = self.pause_ticks.saturating_sub(1);
         }
     }
 
-    fn has_room<A>(&self, cx: &Context<A>) -> bool {
-        if cx.ticks >= self.limited_until || mutant!("large_writes_are_unlimited") {
-            return true;
+    fn count_write<A>(&mut self, cx: &Context<A>, region_id: RegionId, bytes: usize) {
+        if bytes >= cx.config.large_write_bytes {
+            self.large_regions.insert(region_id, cx.ticks);
+        } else if bytes > 0 && !self.large_regions.contains_key(&region_id) {
+            // With this cap, the limit ends about a second after the last small write.
+            self.small_writes = (self.small_writes + 1.0).min(3.0 * SMALL_WRITES_MIN);
         }
+    }
+
+    fn is_limited(&self) -> bool {
+        self.small_writes >= SMALL_WRITES_MIN && !mutant!("large_writes_are_unlimited")
+    }
+
+    fn is_window_full(&self, config: &StoreConfig) -> bool {
         let bytes: usize = self.in_flight.iter().map(|write| write.bytes).sum();
-        bytes < WINDOW_WRITES * cx.config.large_write_bytes
+        bytes >= WINDOW_WRITES * config.large_write_bytes
+    }
+
+    fn has_room(&self, config: &StoreConfig) -> bool {
+        !self.is_limited() || (self.pause_ticks == 0 && !self.is_window_full(config))
     }
 
     fn push(&mut self, request: Request) {
@@ -112,7 +154,7 @@ impl<A> Store<A> {
 
         let writes = &mut self.large_writes;
         let must_wait = if is_large(&self.cx.config, &request) {
-            !writes.turns.is_empty() || !writes.has_room(&self.cx)
+            !writes.turns.is_empty() || !writes.has_room(&self.cx.config)
         } else {
             writes.waiting.contains_key(&request.region_id) && !request.kind.is_read()
         };
@@ -139,7 +181,7 @@ impl<A> Store<A> {
             self.cx.ticks < write.proposed_at + IN_FLIGHT_TICKS_MAX
                 && peer.is_some_and(|peer| peer.applied.index < write.index)
         });
-        while self.large_writes.has_room(&self.cx) && self.start_turn()? {}
+        while self.large_writes.has_room(&self.cx.config) && self.start_turn()? {}
         Ok(())
     }
 
@@ -158,11 +200,10 @@ impl<A> Store<A> {
         self.on_request(request)?;
 
         let writes = &mut self.large_writes;
+        writes.count_write(&self.cx, region_id, bytes);
         if bytes >= self.cx.config.large_write_bytes {
             let index = self.cx.peers.get(&region_id).map_or(0, |peer| peer.node.last_index());
             writes.in_flight.push(InFlight { region_id, index, bytes, proposed_at: self.cx.ticks });
-        } else if bytes > 0 && writes.in_flight.iter().all(|write| write.region_id != region_id) {
-            writes.limited_until = self.cx.ticks + SMALL_WRITE_TICKS;
         }
         Ok(())
     }

@@ -184,7 +184,7 @@ impl<A> Store<A> {
         if !self.has_room_for(region_id, &raft.body) {
             return Ok(());
         }
-        self.large_writes.on_message(&self.cx, &raft.body);
+        self.large_writes.on_message(&self.cx, region_id, &raft.body);
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
 
         // Classify the message before Raft consumes it.

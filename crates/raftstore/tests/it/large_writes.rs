@@ -15,7 +15,7 @@ const KEYS: [&str; 3] = ["a", "h", "p"];
 /// One value of this size fills the window for large writes.
 const LARGE: usize = 2000;
 
-/// Returns an idle store with one region for each of `KEYS`.
+/// Returns a store with one region for each of `KEYS`, which has just served many small writes.
 fn cluster(seed: u64) -> Cluster {
     let mut config = StoreConfig::new(StoreId(0));
     config.large_write_bytes = 100;
@@ -28,7 +28,10 @@ fn cluster(seed: u64) -> Cluster {
     for key in KEYS {
         must_put(&mut cluster, key, "old");
     }
-    ticks(&mut cluster, 5);
+    for _ in 0..15 {
+        put(&mut cluster, "a", 1);
+    }
+    while cluster.work(STORE) {}
     cluster
 }
 
@@ -63,12 +66,29 @@ fn small_write_waits_for_one_large_write_and_regions_take_turns() {
 }
 
 #[test]
-fn large_writes_alone_are_not_limited() {
+fn bulk_load_is_not_limited_by_its_own_small_writes() {
     let mut cluster = cluster(1);
-    for key in ["h", "h", "p"] {
-        put(&mut cluster, key, LARGE);
+    ticks(&mut cluster, 20);
+    for _ in 0..10 {
+        put(&mut cluster, "h", LARGE);
+        put(&mut cluster, "h", 1);
     }
-    assert_eq!(in_flight(&cluster), [0, 2, 1]);
+    assert_eq!(in_flight(&cluster), [0, 20, 0]);
+}
+
+#[test]
+fn large_writes_pause_for_twice_as_long_as_they_filled_the_window() {
+    let mut cluster = cluster(1);
+    put(&mut cluster, "h", LARGE);
+    let waiting = put(&mut cluster, "p", LARGE);
+    for _ in 0..2 {
+        cluster.tick(STORE);
+        while cluster.work(STORE) {}
+        assert!(!cluster.outcomes.contains_key(&waiting));
+    }
+
+    cluster.tick(STORE);
+    assert_eq!(in_flight(&cluster), [0, 0, 1]);
 }
 
 #[test]
@@ -92,11 +112,11 @@ fn stuck_write_does_not_block_other_regions() {
     for (key, bytes) in [("a", 1), ("h", LARGE), ("p", LARGE)] {
         put(&mut cluster, key, bytes);
     }
-    for _ in 0..4 {
+    for _ in 0..12 {
         put(&mut cluster, "a", 1);
         cluster.tick(STORE);
     }
-    assert_eq!(in_flight(&cluster), [5, 1, 1]);
+    assert_eq!(in_flight(&cluster), [13, 1, 1]);
 }
 
 #[test]
@@ -105,7 +125,7 @@ fn full_queue_rejects_only_the_writes_that_would_wait() {
     put(&mut cluster, "a", 1);
     let large = [(); 12].map(|()| put(&mut cluster, "h", LARGE));
     let small = put(&mut cluster, "a", 1);
-    ticks(&mut cluster, 5);
+    ticks(&mut cluster, 20);
 
     let outcome = |token| &cluster.outcomes[&token];
     assert!(matches!(outcome(large[11]), Outcome::Error(RegionError::ServerIsBusy { .. })));
