@@ -389,6 +389,10 @@ settings! {
         /// truncated even if a lagging replica then needs a snapshot. The limit is lowered to a
         /// tenth of the disk, but is at least 16MiB.
         raft_log_purge_threshold "raftstore.raft-log-purge-threshold": ByteSize = ByteSize::gib(10);
+        /// The longest time for which a write waits to share its fsync and its Raft messages with
+        /// concurrent writes. The actual wait adapts to the load, and is zero with fewer than eight
+        /// concurrent requests. 0s disables the wait.
+        group_commit_max_delay "raftstore.group-commit-max-delay": Duration = Duration::from_millis(4);
         /// How often a store checks whether its regions are large enough to split. 0s disables
         /// automatic splits, so that regions split only on request.
         split_region_check_tick_interval "raftstore.split-region-check-tick-interval": Duration = Duration::from_secs(10);

@@ -1,5 +1,7 @@
 //! Raftstore configuration.
 
+use std::time::Duration;
+
 use raft::Config;
 use types::{StoreId, limits};
 
@@ -32,6 +34,8 @@ pub struct StoreConfig {
     /// The size from which a write counts as large, in bytes. Large writes take turns while other
     /// regions receive small writes.
     pub large_write_bytes: usize,
+    /// The maximum time for which a write waits to share its fsync with concurrent writes.
+    pub group_commit_delay_max: Duration,
     /// The number of ticks with few writes after which the store counts as idle. An idle store
     /// frees all of its Raft log except the open segment.
     pub log_idle_ticks: u64,
@@ -109,6 +113,7 @@ impl StoreConfig {
             log_bytes_max: 4 << 30,
             apply_bytes_max: 64 << 20,
             large_write_bytes: 128 << 10,
+            group_commit_delay_max: Duration::from_millis(4),
             log_idle_ticks: 200,
             log_idle_bytes: 512 << 10,
             report_ticks: 600,

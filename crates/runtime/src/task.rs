@@ -28,6 +28,24 @@ pub fn lower_priority() {
     let _ = linux::lower_priority();
 }
 
+/// The total times for which a thread has used a CPU, and has waited for one.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct CpuTimes {
+    /// The time on a CPU.
+    pub running: Duration,
+    /// The time in the kernel's run queue.
+    pub waiting: Duration,
+}
+
+/// Returns the calling thread's CPU times, or `None` if the system does not report them.
+pub fn cpu_times() -> Option<CpuTimes> {
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    let mut fields =
+        text.split(' ').map_while(|field| field.parse().ok()).map(Duration::from_nanos);
+    Some(CpuTimes { running: fields.next()?, waiting: fields.next()? })
+}
+
 /// Lets the kernel switch to a waiting thread if the calling thread has used up its time slice.
 ///
 /// Linux otherwise notices the end of a slice at its next timer tick, which can be 10 ms away.

@@ -27,7 +27,7 @@ use crate::{
 
 /// The maximum number of entries and bytes that the poll thread applies inline. Applying a small
 /// entry takes a few microseconds.
-const INLINE_ENTRIES: usize = 64;
+const INLINE_ENTRIES: usize = 128;
 const INLINE_BYTES: usize = 64 << 10;
 
 /// An upper bound on the write buffer space that one byte of an entry takes. The engine charges a
@@ -67,6 +67,24 @@ impl Work {
             | Work::Install { .. } => None,
         }
     }
+}
+
+/// Returns whether `work` consists of so few writes that it may wait for more. Applying them together
+/// saves cache misses and engine writes.
+pub(super) fn can_defer(work: &[Work]) -> bool {
+    let mut count = 0;
+    let mut bytes = 0;
+    for item in work {
+        let Work::Task(Task::Entries { entries, .. }) = item else { return false };
+        for entry in entries {
+            count += 1;
+            bytes += entry.data.len();
+            if !Payload::is_write(entry) || count > INLINE_ENTRIES / 2 || bytes > INLINE_BYTES / 2 {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 /// Returns whether `work` is small enough for the poll thread, and would not wait for the engine.

@@ -30,6 +30,9 @@ const MESSAGE_COST: usize = 256;
 /// The queue capacity, in items, that stays allocated between loop iterations.
 const RETAINED_CAPACITY: usize = 512;
 
+/// The maximum size of the requests that wait for a fuller batch. A larger batch saves nothing.
+const BATCH_BYTES_MAX: usize = 64 << 10;
+
 /// An item in the poll thread's inbox.
 #[derive(Debug)]
 pub(super) enum InboxItem<A, W> {
@@ -52,12 +55,28 @@ pub(super) enum InboxItem<A, W> {
 #[derive(Debug)]
 struct Queue<A, W> {
     items: VecDeque<InboxItem<A, W>>,
+    /// The writes that wait for a fuller batch. Messages and reads overtake them.
+    batch: Vec<InboxItem<A, W>>,
+    batch_bytes: usize,
+    /// The number of writes that fill `batch`.
+    batch_size: usize,
     requests: usize,
     request_bytes: usize,
     message_bytes: usize,
     /// Whether the poll thread is blocked on the condvar, in which case a producer must notify it.
     is_waiting: bool,
     is_closed: bool,
+}
+
+impl<A, W> Queue<A, W> {
+    fn is_batch_full(&self) -> bool {
+        self.batch.len() >= self.batch_size || self.batch_bytes > BATCH_BYTES_MAX
+    }
+
+    fn release_batch(&mut self) {
+        self.items.extend(self.batch.drain(..));
+        self.batch_bytes = 0;
+    }
 }
 
 /// The byte limits of the inbox. A request of any size is accepted if no other request is queued,
@@ -97,6 +116,9 @@ impl<A, W> Inbox<A, W> {
     pub(super) fn new(capacity: Capacity) -> Inbox<A, W> {
         let queue = Queue {
             items: VecDeque::new(),
+            batch: Vec::new(),
+            batch_bytes: 0,
+            batch_size: 1,
             requests: 0,
             request_bytes: 0,
             message_bytes: 0,
@@ -128,7 +150,21 @@ impl<A, W> Inbox<A, W> {
 
         queue.requests += 1;
         queue.request_bytes += bytes;
-        queue.items.push_back(InboxItem::Request(request));
+        if request.kind.is_read() {
+            queue.items.push_back(InboxItem::Request(request));
+        } else {
+            // Any other request releases the batch, because it must not overtake earlier writes.
+            let is_write = matches!(request.kind, RequestKind::Write { .. });
+            queue.batch.push(InboxItem::Request(request));
+            queue.batch_bytes += bytes;
+            if is_write && !queue.is_batch_full() {
+                return Ok(());
+            }
+            queue.release_batch();
+
+            // Writes that arrive before the poll thread wakes join the same round.
+            queue.batch_size = 1;
+        }
         self.notify(queue);
         Ok(())
     }
@@ -175,24 +211,45 @@ impl<A, W> Inbox<A, W> {
         self.notify(queue);
     }
 
-    /// Moves all queued items to `into`, which must be empty. If the inbox is empty, first waits up
-    /// to `timeout` for an item.
-    pub(super) fn take(&self, into: &mut VecDeque<InboxItem<A, W>>, timeout: Duration) {
+    /// Enqueues an item that can wait until the poll thread wakes for another reason.
+    pub(super) fn push_quietly(&self, item: InboxItem<A, W>) {
+        self.queue.lock().items.push_back(item);
+    }
+
+    /// Moves the queued items to `into`, which must be empty. If there are none, first waits up to
+    /// `timeout` for an item. Writes stay queued until there are `batch_size` of them, or until the
+    /// wait times out.
+    pub(super) fn take(
+        &self,
+        into: &mut VecDeque<InboxItem<A, W>>,
+        timeout: Duration,
+        batch_size: usize,
+    ) {
         let mut queue = self.queue.lock();
+        queue.batch_size = batch_size;
+        if queue.is_batch_full() {
+            queue.release_batch();
+        }
+
         if queue.items.is_empty() && !queue.is_closed && !timeout.is_zero() {
             queue.is_waiting = true;
             queue = self.condvar.wait(queue, timeout);
             queue.is_waiting = false;
         }
+        if queue.items.is_empty() || queue.is_closed {
+            queue.release_batch();
+        }
 
+        // Hold further writes until the next call, which sets the next batch size.
+        queue.batch_size = usize::MAX;
         std::mem::swap(&mut queue.items, into);
         queue.items.shrink_to(RETAINED_CAPACITY);
-        queue.requests = 0;
-        queue.request_bytes = 0;
+        queue.requests = queue.batch.len();
+        queue.request_bytes = queue.batch_bytes;
         queue.message_bytes = 0;
     }
 
-    /// Returns whether the inbox is empty.
+    /// Returns whether the inbox is empty, apart from the writes of the next batch.
     pub(super) fn is_empty(&self) -> bool {
         self.queue.lock().items.is_empty()
     }
@@ -264,26 +321,64 @@ mod tests {
 
     use super::*;
 
+    type TestInbox = Inbox<(), ()>;
+
+    fn write(bytes: usize) -> RequestKind {
+        let (first, last) = Default::default();
+        let command = vec![0; bytes].into();
+        RequestKind::Write {
+            first,
+            last,
+            command,
+            term: None,
+            is_urgent: false,
+        }
+    }
+
+    fn request(inbox: &TestInbox, region: u64, kind: RequestKind) -> bool {
+        let region_id = RegionId(region);
+        inbox
+            .request(PendingRequest { region_id, epoch: RegionEpoch::FIRST, kind, waiter: None })
+            .is_ok()
+    }
+
+    /// Takes the requests with a batch size of 3, and returns their regions.
+    fn take(inbox: &TestInbox) -> Vec<u64> {
+        let mut items = VecDeque::new();
+        inbox.take(&mut items, Duration::ZERO, 3);
+        let region = |item| match item {
+            InboxItem::Request(request) => request.region_id.0,
+            other => panic!("unexpected {other:?}"),
+        };
+        items.into_iter().map(region).collect()
+    }
+
     #[test]
-    fn inbox_limits_bytes_but_admits_one_oversized_request() {
-        let capacity = Capacity { request_bytes: 100, message_bytes: 0 };
-        let inbox = Inbox::<(), ()>::new(capacity);
-        let put = |bytes: usize| {
-            let (first, last) = Default::default();
-            let kind = RequestKind::Write {
-                first,
-                last,
-                command: vec![0; bytes].into(),
-                term: None,
-                is_urgent: false,
-            };
-            let region_id = RegionId(1);
-            let epoch = RegionEpoch::FIRST;
-            inbox.request(PendingRequest { region_id, epoch, kind, waiter: None }).is_ok()
+    fn only_reads_overtake_the_writes_of_an_incomplete_batch() {
+        let inbox = TestInbox::new(Capacity::default());
+        let read = || RequestKind::Read { replica_read: false };
+        let run = |kinds: Vec<RequestKind>| {
+            for (region, kind) in (1..).zip(kinds) {
+                assert!(request(&inbox, region, kind));
+            }
+            take(&inbox)
         };
 
+        take(&inbox);
+        assert_eq!(run(vec![write(1), write(1), read()]), [3]);
+        assert_eq!(take(&inbox), [1, 2], "a timeout should release the batch");
+        assert_eq!(run(vec![write(1), write(1), write(1), read()]), [4, 1, 2, 3]);
+        assert_eq!(run(vec![write(1), RequestKind::Barrier, read()]), [1, 2, 3]);
+        assert_eq!(run(vec![write(BATCH_BYTES_MAX + 1), read()]), [1, 2]);
+    }
+
+    #[test]
+    fn inbox_limits_bytes_but_admits_one_oversized_request() {
+        let inbox = TestInbox::new(Capacity { request_bytes: 100, message_bytes: 0 });
+        let put = |bytes: usize| request(&inbox, 1, write(bytes));
+
         assert_eq!([put(60), put(40), put(1)], [true, true, false]);
-        inbox.take(&mut VecDeque::new(), Duration::ZERO);
+        inbox.take(&mut VecDeque::new(), Duration::ZERO, 1);
         assert_eq!([put(101), put(1)], [true, false]);
     }
 }

@@ -181,7 +181,7 @@ impl LogWriter {
                 drop(pending);
                 self.request_maintenance();
             } else if !pending.sync {
-                inbox.push_unbounded(InboxItem::LogIdle);
+                inbox.push_quietly(InboxItem::LogIdle);
             }
         }
     }

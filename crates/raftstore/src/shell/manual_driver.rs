@@ -38,7 +38,7 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
             return Vec::new();
         }
         let mut incoming = VecDeque::new();
-        self.inbox.take(&mut incoming, Duration::ZERO);
+        self.inbox.take(&mut incoming, Duration::ZERO, 1);
         let admit = |incoming| match incoming {
             InboxItem::Request(request) => Some(Input::Request(self.waiters.admit(request))),
             InboxItem::Input(Input::LocksScanned { since, ts, locked: locked_ranges }) => {

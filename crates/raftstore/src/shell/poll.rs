@@ -15,6 +15,7 @@ use types::{Region, RegionError, limits};
 use super::{
     Commits, DiskSpaceFn, Events, Transport, Views, Waiter,
     apply::{self, ApplyWorker, Work},
+    group_commit::GroupCommit,
     inbox::{self, Inbox, InboxItem},
     jobs::{Job, JobQueues},
     log::LogWriter,
@@ -28,7 +29,7 @@ use crate::{
     error::{Error, Result},
     message::StoreMessage,
     snapshot::{Descriptor, Snapshots},
-    store::{DiskSpace, Input, Output, Response, Store, Token},
+    store::{DiskSpace, Input, Output, RequestKind, Response, Store, Token},
 };
 
 /// The maximum number of inbox items per loop iteration. Larger batches only add latency.
@@ -42,6 +43,9 @@ const INLINE_WAITERS: usize = 4;
 /// The maximum number of bytes that the poll thread fsyncs inline. A larger fsync would delay ticks
 /// and let leases expire.
 const INLINE_BYTES: usize = 256 << 10;
+
+/// The maximum time for which committed writes stay unapplied while no request is pending.
+const APPLY_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// The store and the resources that the poll thread uses to drive it.
 pub(super) struct Poll<M: StateMachine, W> {
@@ -78,6 +82,11 @@ pub(super) struct PollState<W> {
     outbox: Vec<StoreMessage>,
     wakers: Vec<Waker>,
     work: Vec<Work>,
+    /// The time until which `work` is deferred.
+    apply_at: Option<Duration>,
+    group_commit: GroupCommit,
+    /// The last write of this loop iteration.
+    last_write: Option<Token>,
     must_sync: bool,
     /// The size of the requests and Raft entries received since the last fsync, in bytes.
     log_bytes: usize,
@@ -87,7 +96,11 @@ pub(super) struct PollState<W> {
 }
 
 impl<W> PollState<W> {
-    pub(super) fn new(now: Duration, tick: Duration) -> PollState<W> {
+    pub(super) fn new(
+        now: Duration,
+        tick: Duration,
+        group_commit_delay_max: Duration,
+    ) -> PollState<W> {
         PollState {
             waiters: Waiters::default(),
             ticks: TickTimes::new(now),
@@ -99,6 +112,9 @@ impl<W> PollState<W> {
             outbox: Vec::new(),
             wakers: Vec::new(),
             work: Vec::new(),
+            apply_at: None,
+            group_commit: GroupCommit::new(group_commit_delay_max),
+            last_write: None,
             must_sync: false,
             log_bytes: 0,
             cleared_reads: Vec::new(),
@@ -128,8 +144,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     fn poll(&mut self) -> Result<()> {
         let mut incoming = VecDeque::new();
         loop {
-            let timeout = self.state.ticker.time_to_next_tick(self.clock.monotonic());
-            self.inbox.take(&mut incoming, timeout);
+            self.wait_for_input(&mut incoming);
             if self.inbox.failure().is_some() || (incoming.is_empty() && self.inbox.is_closed()) {
                 self.reject(incoming);
                 return Ok(());
@@ -137,17 +152,38 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
 
             // Deliver ticks before messages, so that the store never overestimates a lease.
             self.tick_if_due()?;
-            while !incoming.is_empty() {
-                let batch = incoming.len().min(ITEMS_PER_ITERATION);
-                for item in incoming.drain(..batch) {
-                    self.step(item)?;
-                }
-                self.process_outputs()?;
-            }
 
             // A tick has outputs even if the inbox was empty.
-            self.process_outputs()?;
+            self.process_items(&mut incoming)?;
+            while !incoming.is_empty() {
+                self.process_items(&mut incoming)?;
+            }
         }
+    }
+
+    /// Takes the inbox's items, waiting at most until a tick, a batch or deferred work is due.
+    fn wait_for_input(&self, incoming: &mut VecDeque<InboxItem<M::Response, W>>) {
+        let now = self.clock.monotonic();
+        let (batch_size, batch_delay) =
+            self.state.group_commit.wait(now).unwrap_or((1, Duration::MAX));
+        let apply_delay = self.state.apply_at.map_or(Duration::MAX, |at| at.saturating_sub(now));
+
+        let timeout = self.state.ticker.time_to_next_tick(now).min(batch_delay).min(apply_delay);
+        self.inbox.take(incoming, timeout, batch_size);
+    }
+
+    /// Steps the store with the first items of `incoming`, and performs its outputs.
+    fn process_items(&mut self, incoming: &mut VecDeque<InboxItem<M::Response, W>>) -> Result<()> {
+        let count = incoming.len().min(ITEMS_PER_ITERATION);
+        for item in incoming.drain(..count) {
+            self.step(item)?;
+        }
+
+        if let Some(last) = self.state.last_write.take() {
+            let pending = self.state.waiters.len();
+            self.state.group_commit.on_round(self.clock.monotonic(), last, pending);
+        }
+        self.process_outputs()
     }
 
     /// Delivers the ticks that are due. If any were skipped, the store drops its leases.
@@ -174,6 +210,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             self.store.step(Input::TicksMissed)?;
         }
 
+        self.state.group_commit.tick(runtime::task::cpu_times);
         *self.views.health.write() = self.store.health();
 
         let disk_space = (self.disk_space)();
@@ -195,6 +232,9 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             InboxItem::Request(pending) => {
                 self.state.log_bytes += inbox::cost(&pending.kind);
                 let request = self.state.waiters.admit(pending);
+                if matches!(request.kind, RequestKind::Write { .. }) {
+                    self.state.last_write = Some(request.token);
+                }
                 self.store.step(Input::Request(request))
             }
             InboxItem::Message(message) => {
@@ -253,7 +293,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
 
             // Apply a small batch inline if the store is idle, to save a thread handoff.
             let is_inbox_empty = self.inbox.is_empty();
-            if !self.state.work.is_empty() {
+            if self.is_apply_due() {
+                self.state.apply_at = None;
                 let work = std::mem::take(&mut self.state.work);
                 let is_idle = is_inbox_empty && self.state.applying == 0;
                 if is_idle && apply::can_apply_inline::<M>(&work, &*self.store.cx.engine) {
@@ -281,6 +322,20 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             let ticket = self.log.sync()?;
             self.store.step(Input::LogSynced(ticket))?;
         }
+    }
+
+    /// Returns whether there is work to apply now. Writes that no request waits for are deferred,
+    /// so that a follower acknowledges its new entries first, and applies in larger batches.
+    fn is_apply_due(&mut self) -> bool {
+        if self.state.work.is_empty() {
+            return false;
+        }
+        if self.state.waiters.len() > 0 || !apply::can_defer(&self.state.work) {
+            return true;
+        }
+
+        let now = self.clock.monotonic();
+        now >= *self.state.apply_at.get_or_insert(now + APPLY_DELAY_MAX)
     }
 
     fn perform(&mut self, output: Output<M::Response>) {
@@ -346,6 +401,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     }
 
     fn respond(&mut self, token: Token, result: Result<Response<M::Response>, RegionError>) {
+        self.state.group_commit.on_response(token, || self.clock.monotonic());
         let waiter = self.state.waiters.take(token);
         self.wake(waiter.and_then(|waiter| waiter.respond(result)));
     }
@@ -408,7 +464,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         }
 
         let mut incoming = VecDeque::new();
-        self.inbox.take(&mut incoming, Duration::ZERO);
+        self.inbox.take(&mut incoming, Duration::ZERO, 1);
         self.reject(incoming);
         for waiter in self.state.waiters.take_all() {
             let reason = "the store stopped while the request was in flight".to_owned();

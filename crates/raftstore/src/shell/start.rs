@@ -119,6 +119,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let limits = config.split;
         let load_limits =
             if config.split_check_ticks == 0 { LoadLimits::default() } else { config.load_split };
+        let group_commit_delay_max = config.group_commit_delay_max;
         let capacity = Capacity::from_config(&config);
         let store = Store::open(config, Arc::clone(&engine), log.clone(), &snapshots, rng)?;
         let applier = Applier::new(Arc::clone(&engine), machine);
@@ -161,7 +162,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             snapshots: snapshots.clone(),
             clock,
             disk_space,
-            state: PollState::new(now, tick),
+            state: PollState::new(now, tick, group_commit_delay_max),
         };
 
         // Perform the initial outputs before spawning any thread, so that a failed startup leaves

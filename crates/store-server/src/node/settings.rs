@@ -36,6 +36,7 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
         u32::try_from(raftstore.raft_election_timeout_ticks).unwrap_or(8);
     settings.core.heartbeat_ticks = u32::try_from(raftstore.raft_heartbeat_ticks).unwrap_or(2);
 
+    settings.group_commit_delay_max = raftstore.group_commit_max_delay;
     settings.log_bytes_max = log_bytes_max;
     settings.log_gc_ticks = ticks(raftstore.raft_log_gc_tick_interval);
     settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
