@@ -69,6 +69,8 @@ pub(crate) struct Cluster {
     pub(crate) is_v1_reserved: bool,
     /// The cluster's feature level, which determines the formats that nodes may write.
     pub(crate) level: FeatureLevel,
+    /// The feature level at which the cluster was created, if it was recorded.
+    pub(crate) initial_level: Option<FeatureLevel>,
     pub(crate) config: ClusterConfig,
     /// The key mode (raw or transactional) pinned by the first write.
     pub(crate) key_mode: Option<KeyMode>,

@@ -160,7 +160,7 @@ impl Scheduler {
             // The response below waits for the records of both calls.
             let _ = self.bootstrap(store, first_regions, self.api_mode())?;
             let _ = self.put_cluster_config(config)?;
-            self.advance_level(supported_level);
+            self.set_initial_level(supported_level);
         }
 
         self.update_registration(id, supported_level, registration);

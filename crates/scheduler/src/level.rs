@@ -9,6 +9,9 @@ use types::{FeatureLevel, StoreId};
 
 use crate::{Error, Record, Response, Result, Scheduler, StoreState};
 
+/// The level that adds [`Record::InitialLevel`].
+const INITIAL_LEVEL_SINCE: FeatureLevel = FeatureLevel(6);
+
 /// The cluster's feature level and the level that each store supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Levels {
@@ -22,6 +25,20 @@ impl Scheduler {
     /// Returns the cluster's feature level.
     pub fn level(&self) -> FeatureLevel {
         self.cluster.level
+    }
+
+    /// Returns the feature level at which the cluster was created, or `None` if that level is below
+    /// 6. Stores use it to choose defaults that an upgrade must not change.
+    pub fn initial_level(&self) -> Option<FeatureLevel> {
+        self.cluster.initial_level
+    }
+
+    /// Sets the feature level of a new cluster.
+    pub(crate) fn set_initial_level(&mut self, level: FeatureLevel) {
+        self.advance_level(level);
+        if self.level() >= INITIAL_LEVEL_SINCE {
+            self.commit(Record::InitialLevel(self.level()));
+        }
     }
 
     /// Returns the cluster's feature level and the level that each store supports.

@@ -86,6 +86,8 @@ pub enum Record {
     },
     /// Raises the cluster's feature level.
     LevelRaised(FeatureLevel),
+    /// Sets the feature level at which the cluster was created.
+    InitialLevel(FeatureLevel),
     /// Sets the latest incarnation of a store's data directory. Directories with an older
     /// incarnation are stale copies.
     StoreIncarnation {
@@ -168,6 +170,9 @@ impl Record {
             }
             Record::SettingPut { name, value } => {
                 out.u8(13).bytes(name.as_bytes()).bytes(value.as_bytes());
+            }
+            Record::InitialLevel(level) => {
+                out.u8(26).u32(level.0);
             }
             Record::LevelRaised(level) => {
                 out.u8(14).u32(level.0);
@@ -264,6 +269,7 @@ impl Record {
                     gc: TimeStamp(bytes.u64()?),
                 },
             },
+            26 => Record::InitialLevel(FeatureLevel(bytes.u32()?)),
             _ => return Err(DecodeError::NewerKind("a record")),
         })
     }
@@ -422,6 +428,7 @@ mod tests {
                 "0d 00000005 'limit' 00000001 '8'",
             ),
             (Record::LevelRaised(FeatureLevel(2)), "0e 00000002"),
+            (Record::InitialLevel(FeatureLevel(6)), "1a 00000006"),
             (
                 Record::StoreIncarnation { store: StoreId(4), counter: 5, number: 0x0607 },
                 "0f 0000000000000004 0000000000000005 0000000000000607",

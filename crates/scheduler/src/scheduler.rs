@@ -164,6 +164,7 @@ impl Scheduler {
         if *level > FeatureLevel::FIRST {
             records.push(Record::LevelRaised(*level));
         }
+        records.extend(self.cluster.initial_level.map(Record::InitialLevel));
         if *config != ClusterConfig::default() {
             records.push(Record::ConfigPut(*config));
         }
@@ -761,6 +762,7 @@ impl Scheduler {
             | Record::ConfigPut(_)
             | Record::SettingPut { .. }
             | Record::LevelRaised(_)
+            | Record::InitialLevel(_)
             | Record::StoreIncarnation { .. }
             | Record::KeyspacePut(_)
             | Record::MemberPut(_)
@@ -815,6 +817,7 @@ impl Scheduler {
                 return Err("feature level did not increase".into());
             }
             Record::LevelRaised(level) => self.cluster.level = *level,
+            Record::InitialLevel(level) => self.cluster.initial_level = Some(*level),
             Record::StoreIncarnation { store, counter, number } => {
                 let known = self.cluster.stores.get_mut(store);
                 let known = known

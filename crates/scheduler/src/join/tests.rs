@@ -78,6 +78,19 @@ fn state(scheduler: &Scheduler, id: u64) -> StoreState {
 }
 
 #[test]
+fn only_a_new_cluster_has_an_initial_level() {
+    assert_eq!(restarted(&cluster()).initial_level(), Some(FeatureLevel::NEWEST));
+
+    let mut upgraded = Scheduler::new(ClusterId(7), ApiMode::V1);
+    let old_store = JoinRequest { supported_level: FeatureLevel(5), ..join_request(1, "a", None) };
+    join(&mut upgraded, old_store).unwrap();
+    join(&mut upgraded, join_request(1, "a", None)).unwrap();
+    let _ = upgraded.raise_level(FeatureLevel::NEWEST).unwrap();
+    join(&mut upgraded, join_request(2, "b", None)).unwrap();
+    assert_eq!(restarted(&upgraded).initial_level(), None);
+}
+
+#[test]
 fn new_cluster_uses_first_stores_feature_level() {
     let scheduler = cluster();
     assert_eq!(scheduler.level(), FeatureLevel::NEWEST);

@@ -776,6 +776,7 @@ fn format_record(record: &Record) -> String {
         }
         Record::StorePurged { store } => format!("store {store} purged"),
         Record::SettingPut { name, value } => format!("setting {name}={value}"),
+        Record::InitialLevel(level) => format!("initial feature level {level}"),
         Record::LevelRaised(level) => format!("feature level {level}"),
         Record::StoreIncarnation { store, counter, .. } => {
             format!("store {store} incarnation {counter}")

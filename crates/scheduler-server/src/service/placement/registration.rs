@@ -63,14 +63,15 @@ impl PlacementService {
         let joined = self.scheduler.run(move |scheduler, _| {
             let joined = scheduler.join(joining, config)?;
             Ok(scheduler::Response {
-                value: (joined.value, scheduler.level()),
+                value: (joined.value, scheduler.level(), scheduler.initial_level()),
                 after: joined.after,
             })
         });
 
-        let (joined, level) = joined.await.map_err(status)?;
+        let (joined, level, initial_level) = joined.await.map_err(status)?;
         let must_forget_regions = joined == JoinOutcome::MustDiscardRegions;
-        Ok(internal::JoinResponse { must_forget_regions, feature_level: level.0 })
+        let initial_level = initial_level.map_or(0, |level| level.0);
+        Ok(internal::JoinResponse { must_forget_regions, feature_level: level.0, initial_level })
     }
 
     pub(super) async fn on_stay(
