@@ -124,6 +124,12 @@ pub trait Command {
         false
     }
 
+    /// Returns true if the command only writes exclusive pessimistic locks. A store may lose such
+    /// locks, because the prewrite detects the loss.
+    fn grants_exclusive_locks(&self) -> bool {
+        false
+    }
+
     /// Estimates the size of the command's changes in bytes, assuming that it succeeds on every
     /// key. The estimate uses only the request, so an oversized command can be rejected before it
     /// does any work. Returns zero for commands whose changes cannot be large.
@@ -157,8 +163,9 @@ pub trait Command {
 
 /// Deduplicates `keys`, preserving the order of first occurrence.
 fn distinct(keys: &[Bytes]) -> impl Iterator<Item = Key> {
+    let is_distinct = keys.is_sorted_by(|a, b| a < b);
     let mut seen = BTreeSet::new();
-    keys.iter().filter(move |&key| seen.insert(key.clone())).map(|key| Key::new(key.clone()))
+    keys.iter().filter(move |&key| is_distinct || seen.insert(key)).map(|key| Key::new(key.clone()))
 }
 
 /// Returns the total size in bytes of one commit or rollback record for each of `keys`.

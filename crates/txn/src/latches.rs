@@ -8,7 +8,7 @@
 //! commands therefore appear in the same order in every queue they share, which rules out
 //! deadlocks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 
 use types::{Bytes, KeyRange};
 
@@ -16,8 +16,8 @@ use types::{Bytes, KeyRange};
 /// latches are released.
 #[derive(Debug, Default)]
 pub struct Latches {
-    /// The queue of each key. The first command holds the latch, and the others are waiting.
-    queues: BTreeMap<Bytes, VecDeque<u64>>,
+    /// For each key, the command that holds the latch and the commands that are waiting.
+    queues: BTreeMap<Bytes, (u64, VecDeque<u64>)>,
     /// For each command, its keys and the number of latches that it is still waiting for.
     commands: BTreeMap<u64, (Vec<Bytes>, usize)>,
 }
@@ -43,9 +43,11 @@ impl Latches {
 
         let mut missing = 0;
         for key in &keys {
-            let queue = self.queues.entry(key.clone()).or_default();
-            missing += usize::from(!queue.is_empty());
-            queue.push_back(id);
+            let (holder, waiting) = self.queues.entry(key.clone()).or_insert((id, VecDeque::new()));
+            if *holder != id {
+                waiting.push_back(id);
+                missing += 1;
+            }
         }
         self.commands.insert(id, (keys, missing));
         missing == 0
@@ -58,16 +60,20 @@ impl Latches {
 
         let mut ready = Vec::new();
         for key in keys {
-            let Some(queue) = self.queues.get_mut(&key) else { continue };
-            let was_front = queue.front() == Some(&id);
-            queue.retain(|&other| other != id);
-            let Some(&next) = queue.front() else {
-                self.queues.remove(&key);
+            let Entry::Occupied(mut queue) = self.queues.entry(key) else { continue };
+            let (holder, waiting) = queue.get_mut();
+            if *holder != id {
+                waiting.retain(|&other| other != id);
+                continue;
+            }
+
+            // Pass the latch to the next command in the queue.
+            let Some(next) = waiting.pop_front() else {
+                queue.remove();
                 continue;
             };
-
-            // If the command held this latch, pass it to the next command in the queue.
-            if was_front && let Some((_, missing)) = self.commands.get_mut(&next) {
+            *holder = next;
+            if let Some((_, missing)) = self.commands.get_mut(&next) {
                 *missing -= 1;
                 if *missing == 0 {
                     ready.push(next);

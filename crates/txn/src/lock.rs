@@ -158,6 +158,15 @@ impl Lock {
         }
     }
 
+    /// Returns the length of [`encode_holder`](Lock::encode_holder)'s output.
+    pub(crate) fn holder_len(&self) -> usize {
+        let header = if self.is_pipelined() { 63 } else { 55 };
+        let secondaries: usize = self.secondaries.iter().map(|key| 4 + key.len()).sum();
+        let lists = secondaries + 8 * self.rollback_ts.len();
+        let short = self.short_value.as_ref().map_or(0, |value| 1 + value.len());
+        header + self.primary.len() + lists + self.last_change.encoded_len() + short
+    }
+
     /// Encodes all fields except `sharing`.
     pub(crate) fn encode_holder(&self) -> Bytes {
         let mut flags = 0;
@@ -178,15 +187,8 @@ impl Lock {
             LockKind::Pessimistic => 4,
         };
 
-        // Compute the exact size, to allocate only once.
-        let short = self.short_value.as_ref().map_or(0, |value| 1 + value.len());
-        let lists = self.secondaries.iter().map(|key| 4 + key.len()).sum::<usize>()
-            + 8 * self.rollback_ts.len();
-        let (version, header) =
-            if self.is_pipelined() { (EXTENDED_VERSION, 63) } else { (VERSION, 55) };
-        let fixed = header + self.primary.len() + self.last_change.encoded_len();
-        let mut out = Writer::with_capacity(fixed + lists + short);
-
+        let version = if self.is_pipelined() { EXTENDED_VERSION } else { VERSION };
+        let mut out = Writer::with_capacity(self.holder_len());
         out.u8(version).u8(kind).u8(flags).u64(self.start_ts.0).u64(self.ttl);
         out.u64(self.for_update_ts.0).u64(self.txn_size).u64(self.min_commit_ts.0);
         if self.is_pipelined() {

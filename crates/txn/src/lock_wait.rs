@@ -51,6 +51,11 @@ impl LockWaits {
         Some(id)
     }
 
+    /// Returns the requests that wait for `key`, oldest transaction first.
+    pub fn queue(&self, key: &Bytes) -> impl Iterator<Item = u64> {
+        self.queues.get(key).into_iter().flatten().map(|(_, id)| *id)
+    }
+
     /// Returns the number of waiting requests.
     pub fn len(&self) -> usize {
         self.waiters.len()

@@ -18,6 +18,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "txn_lock_leaves_no_record",
         "a committed lock-only mutation fails to conflict with a concurrent write",
     ),
+    ("txn_lock_needs_no_lease", "a deposed leader grants an in-memory lock with a stale value"),
     ("txn_max_ts_is_not_synced", "a new leader's max_ts misses reads served by the old leader"),
     (
         "txn_missing_secondary_is_not_rolled_back",

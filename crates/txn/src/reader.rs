@@ -72,6 +72,8 @@ struct Records<'a> {
     key: Key,
     /// The commit timestamp of the newest record. It is zero until a seek has found a record.
     newest_ts: TimeStamp,
+    /// The result of [`Snapshot::newest`], which a command may need several times.
+    newest: Option<Option<(u64, Bytes)>>,
     cursor: Option<Box<dyn Iter>>,
 }
 
@@ -79,15 +81,16 @@ impl Records<'_> {
     /// Returns the newest record whose commit timestamp is at most `ts`.
     fn seek(&mut self, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         if self.cursor.is_none() {
-            let Some((version, record)) = self.snapshot.newest(self.key.encoded())? else {
-                return Ok(None);
-            };
-            let newest = layout::version_ts(version);
+            if self.newest.is_none() {
+                self.newest = Some(self.snapshot.newest(self.key.encoded())?);
+            }
+            let Some(Some((version, record))) = &self.newest else { return Ok(None) };
+            let newest = layout::version_ts(*version);
             self.newest_ts = newest;
             if newest <= ts {
                 let corrupt =
                     |source| Error::Corrupt { cf: Cf::Write, key: self.key.at(newest), source };
-                return Ok(Some((newest, Write::decode(&record).map_err(corrupt)?)));
+                return Ok(Some((newest, Write::decode(record).map_err(corrupt)?)));
             }
         }
 
@@ -275,6 +278,7 @@ impl<'a> Reader<'a> {
                 snapshot: self.snapshot,
                 key: key.clone(),
                 newest_ts: TimeStamp::ZERO,
+                newest: None,
                 cursor: None,
             },
         };

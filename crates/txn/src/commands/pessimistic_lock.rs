@@ -135,7 +135,7 @@ impl Command for PessimisticLock {
 
     fn bytes(&self) -> usize {
         let lock = Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl);
-        let lock = lock.encode().len();
+        let lock = lock.holder_len();
         self.keys.iter().map(|requested| key::encoded_len(requested.key.len()) + lock).sum()
     }
 
@@ -150,6 +150,10 @@ impl Command for PessimisticLock {
     /// conflict, and the transaction would continue with a stale value.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::highest_ts(&[self.for_update_ts])
+    }
+
+    fn grants_exclusive_locks(&self) -> bool {
+        self.mode == LockMode::Exclusive
     }
 
     fn start_ts_to_check(&self) -> Option<TimeStamp> {

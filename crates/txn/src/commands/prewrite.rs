@@ -194,7 +194,7 @@ impl Command for Prewrite {
     /// long.
     fn bytes(&self) -> usize {
         let lock = Lock::new(LockKind::Put, self.primary.clone(), self.start_ts, self.lock_ttl);
-        let lock = Lock { generation: self.generation, ..lock }.encode().len();
+        let lock = Lock { generation: self.generation, ..lock }.holder_len();
         let locks =
             self.mutations.iter().filter(|mutation| mutation.op != MutationOp::CheckNotExists);
         locks
@@ -358,12 +358,15 @@ impl<'a> Attempt<'a> {
 
     fn run(&mut self) -> Result<AttemptOutcome> {
         let mutations = &self.request.mutations;
-        let last_index: BTreeMap<&Bytes, usize> =
-            mutations.iter().enumerate().map(|(index, mutation)| (&mutation.key, index)).collect();
+        // Clients usually send sorted keys, which cannot repeat.
+        let mut last_index = BTreeMap::new();
+        if !mutations.is_sorted_by(|a, b| a.key < b.key) {
+            last_index.extend(mutations.iter().map(|mutation| &mutation.key).zip(0..));
+        }
 
         for (index, mutation) in mutations.iter().enumerate() {
             // If a key appears more than once, its last mutation wins.
-            if last_index.get(&mutation.key) != Some(&index) {
+            if last_index.get(&mutation.key).is_some_and(|last: &usize| *last != index) {
                 continue;
             }
 
@@ -599,6 +602,7 @@ impl<'a> Attempt<'a> {
                 if was_written && !mutant!("txn_prewrite_ignores_lost_lock") {
                     return Err(request.lock_not_found(key).into());
                 }
+                types::marks::sometimes!("locks: prewrite amends a lost lock");
                 Ok(LockState::Unlocked)
             }
             None => Ok(LockState::Unlocked),
@@ -643,7 +647,12 @@ impl<'a> Attempt<'a> {
             .for_update_ts_constraints
             .iter()
             .find(|(mutation_index, _)| *mutation_index == index);
-        if constraint.is_some_and(|(_, ts)| lock.for_update_ts != *ts) {
+        let is_stale = match constraint {
+            Some((_, ts)) => lock.for_update_ts != *ts,
+            // The client gave up on this forced request, and then chose another primary.
+            None => lock.is_locked_with_conflict && lock.primary != request.primary,
+        };
+        if is_stale && !mutant!("txn_prewrite_accepts_replayed_lock") {
             // The original lock was lost, and a stale request locked the key again. Other
             // transactions may have written the key in between.
             return Err(request.lock_not_found(key).into());
