@@ -182,6 +182,9 @@ impl TxnRpc<'_> {
         let response = self.store.send(request).await?;
         check_region_error(response.region_error, self.request_context)?;
         let errors = key_errors(response.errors)?;
+        if let ([key], [result], []) = (&keys[..], &response.results[..], &errors[..]) {
+            return Ok(fair_lock_response(key, result)?);
+        }
         if !errors.is_empty() || !wants_values {
             return Ok(all_or_nothing(errors, Reply::Pairs(Vec::new())));
         }
@@ -290,6 +293,25 @@ impl TxnRpc<'_> {
     }
 }
 
+/// Converts the result of a fair lock request that returned no key error.
+fn fair_lock_response(
+    key: &Bytes,
+    result: &pb::PessimisticLockKeyResult,
+) -> Result<TxnResponse, StoreError> {
+    let errors = match result.r#type() {
+        pb::PessimisticLockKeyResultType::LockResultNormal => Vec::new(),
+        pb::PessimisticLockKeyResultType::LockResultLockedWithConflict => {
+            let commit_ts = TimeStamp(result.locked_with_conflict_ts);
+            vec![KeyError::Conflict { key: key.clone(), commit_ts }]
+        }
+        pb::PessimisticLockKeyResultType::LockResultFailed => {
+            return Err(StoreError::Nonsense("lock failed without a key error".to_owned()));
+        }
+    };
+    let pair = result.existence.then(|| Pair::new(key.clone(), result.value.clone()));
+    Ok(TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(pair.into_iter().collect())) })
+}
+
 fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::PrewriteRequest {
     use pb::prewrite_request::PessimisticAction;
     context.is_retry_request = prewrite.is_retry;
@@ -308,6 +330,11 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
         Vec::new()
     };
 
+    let constraint =
+        prewrite.constrained_index().map(|index| pb::prewrite_request::ForUpdateTsConstraint {
+            index: index as u32,
+            expected_for_update_ts: prewrite.for_update_ts.0,
+        });
     let mutations = prewrite.mutations.into_iter().map(|mutation| pb::Mutation {
         op: match mutation.op {
             Op::Put => pb::Op::Put,
@@ -335,12 +362,18 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
         use_async_commit: prewrite.mode != CommitMode::TwoPhase,
         secondaries: prewrite.secondaries,
         try_one_pc: prewrite.mode == CommitMode::OnePhase,
+        for_update_ts_constraints: constraint.into_iter().collect(),
         ..pb::PrewriteRequest::default()
     }
 }
 
 fn lock_to_proto(lock: LockKeys, context: pb::Context) -> pb::PessimisticLockRequest {
     let assertion = if lock.must_not_exist { pb::Assertion::NotExist } else { pb::Assertion::None };
+    let wake_up_mode = if lock.is_fair() {
+        pb::PessimisticLockWakeUpMode::WakeUpModeForceLock
+    } else {
+        pb::PessimisticLockWakeUpMode::WakeUpModeNormal
+    };
     let mutations = lock.keys.into_iter().map(|key| pb::Mutation {
         op: pb::Op::PessimisticLock.into(),
         key,
@@ -359,6 +392,7 @@ fn lock_to_proto(lock: LockKeys, context: pb::Context) -> pb::PessimisticLockReq
         wait_timeout: i64::try_from(lock.wait_ms).unwrap_or(i64::MAX),
         return_values: lock.wants_values,
         min_commit_ts: lock.for_update_ts.0 + 1,
+        wake_up_mode: wake_up_mode.into(),
         ..pb::PessimisticLockRequest::default()
     }
 }

@@ -75,8 +75,7 @@ pub struct Prewrite {
     pub primary: Bytes,
     /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// The timestamp at which the pessimistic locks were acquired, or zero for an optimistic
-    /// transaction.
+    /// The timestamp at which the primary key was locked, or zero for an optimistic transaction.
     pub for_update_ts: TimeStamp,
     /// The lock TTL in milliseconds from `start_ts`. After the TTL expires, other clients may
     /// resolve the locks.
@@ -91,6 +90,17 @@ pub struct Prewrite {
     pub secondaries: Vec<Bytes>,
     /// Whether a store may have received part of this prewrite before.
     pub is_retry: bool,
+}
+
+impl Prewrite {
+    /// Returns the index of the mutation whose lock must have exactly `for_update_ts`. If the
+    /// primary's lock is lost, a duplicate of its [fair](LockKeys::is_fair) request can lock the key
+    /// again, above a version that the transaction has not seen.
+    pub(crate) fn constrained_index(&self) -> Option<usize> {
+        self.mutations
+            .iter()
+            .position(|mutation| mutation.is_locked && mutation.key == self.primary)
+    }
 }
 
 /// A request for pessimistic locks.
@@ -117,6 +127,14 @@ pub struct LockKeys {
     pub is_first: bool,
     /// How long the store may wait for another transaction's lock, in milliseconds.
     pub wait_ms: u64,
+}
+
+impl LockKeys {
+    /// Returns whether the request uses TiKV's fair locking (`WakeUpModeForceLock`). A waiter then
+    /// gets the lock and the latest value as soon as the holder commits, without a retry.
+    pub(crate) fn is_fair(&self) -> bool {
+        self.is_first && matches!(&self.keys[..], [key] if *key == self.primary)
+    }
 }
 
 /// A request to check a transaction's status at its primary key (TiKV's `CheckTxnStatus`).
@@ -196,6 +214,9 @@ pub enum Command {
     },
     /// Acquires pessimistic locks. Returns [`Reply::Pairs`]. If values were requested, the reply
     /// contains the locked keys that exist, with their values.
+    ///
+    /// A transaction's first key may be locked despite a newer version. The reply then comes with a
+    /// [`KeyError::Conflict`], whose commit timestamp is the lock's actual `for_update_ts`.
     Lock(LockKeys),
     /// Releases pessimistic locks (TiKV's `PessimisticRollback`). Returns [`Reply::Done`].
     Unlock {

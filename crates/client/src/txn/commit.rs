@@ -42,8 +42,7 @@ pub struct Plan {
     pub primary: Option<Bytes>,
     /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// The timestamp at which the pessimistic locks were acquired, or zero for an optimistic
-    /// transaction.
+    /// The timestamp at which the primary key was locked, or zero for an optimistic transaction.
     pub for_update_ts: TimeStamp,
     /// The time at which the transaction began, on the clock passed to [`Machine::step`].
     pub began: Duration,

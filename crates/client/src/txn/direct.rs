@@ -10,7 +10,7 @@ use txn::{
     commands::{
         CheckTxnStatus, LockedKey, MutationOp, PessimisticAction, PessimisticKey, PessimisticLock,
         PessimisticLockResponse, PrewriteResponse, SecondaryLocks, TxnAction, TxnStatus,
-        WaitTimeout,
+        WaitTimeout, WakeUpMode,
     },
 };
 use types::{Bytes, KeyRange, TimeStamp};
@@ -98,6 +98,7 @@ pub fn scan(
 /// Converts a prewrite request.
 pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
     let is_pessimistic = prewrite.for_update_ts != TimeStamp::ZERO;
+    let constraint = prewrite.constrained_index().map(|index| (index, prewrite.for_update_ts));
     let mutations = prewrite.mutations.into_iter().map(|mutation| txn::commands::Mutation {
         op: match mutation.op {
             Op::Put => MutationOp::Put,
@@ -128,6 +129,7 @@ pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
         try_one_pc: prewrite.mode == CommitMode::OnePhase,
         secondaries: prewrite.secondaries,
         is_retry: prewrite.is_retry,
+        for_update_ts_constraints: constraint.into_iter().collect(),
         ..txn::commands::Prewrite::default()
     }
 }
@@ -149,6 +151,7 @@ pub fn lock(lock: LockKeys) -> PessimisticLock {
     let should_not_exist = lock.must_not_exist;
     let to_pessimistic_key = |key: Bytes| PessimisticKey { key, should_not_exist };
     PessimisticLock {
+        wake_up_mode: if lock.is_fair() { WakeUpMode::ForceLock } else { WakeUpMode::Normal },
         keys: lock.keys.into_iter().map(to_pessimistic_key).collect(),
         primary: lock.primary,
         start_ts: lock.start_ts,
@@ -164,8 +167,16 @@ pub fn lock(lock: LockKeys) -> PessimisticLock {
 
 /// Converts the result of a pessimistic lock request for `keys`.
 pub fn locked(keys: Vec<Bytes>, result: PessimisticLockResponse) -> TxnResponse {
-    let pair = |(key, found): (Bytes, LockedKey)| Some(Pair { key, value: found.value? });
-    TxnResponse::ok(Reply::Pairs(keys.into_iter().zip(result.results).filter_map(pair).collect()))
+    let mut pairs = Vec::new();
+    let mut errors = Vec::new();
+    for (key, found) in keys.into_iter().zip(result.results) {
+        let LockedKey { value, locked_with_conflict_ts: commit_ts, .. } = found;
+        if commit_ts != TimeStamp::ZERO {
+            errors.push(KeyError::Conflict { key: key.clone(), commit_ts });
+        }
+        pairs.extend(value.map(|value| Pair { key, value }));
+    }
+    TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(pairs)) }
 }
 
 /// Converts a transaction status check.

@@ -3,16 +3,20 @@
 //! On a write conflict, the request is retried with a newer `for_update_ts`. The returned values
 //! are therefore always the latest, and cannot change while the locks are held.
 //!
+//! A key that the transaction already holds is only read. A store may have lost its lock, and locking
+//! the key again would hide that loss from the prewrite.
+//!
 //! On failure, the locks acquired by this request are released ([`Finished::then`]). Locks that the
 //! transaction held before are kept.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use types::{Bytes, TimeStamp, marks::mutant};
 
 use super::{
     command::{Command, KeyError, LockKeys, Reply, TxnResponse},
     machine::{Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply},
+    read,
     resolve::{Resolver, ResolverInput, Step},
 };
 use crate::{Error, Result, backoff::BackoffReason, request::Pair};
@@ -81,6 +85,8 @@ pub struct Finished {
 enum State {
     /// Fetching the `for_update_ts`.
     FetchingForUpdateTs,
+    /// Reading the keys that the transaction already holds.
+    ReadingHeld,
     /// Locking the keys.
     Locking,
     /// Resolving locks that blocked the request.
@@ -126,8 +132,10 @@ impl Lock {
                     self.remaining_keys = self.plan.keys.clone();
                     self.pairs.clear();
                 }
-                self.lock(now)
+                self.read_held(now)
             }
+            (State::ReadingHeld, Input::Ran(response)) => self.on_held_read(now, response?),
+            (State::ReadingHeld, _) => self.read_held(now),
             (State::FetchingForUpdateTs, _) => Ok(Output::Timestamp),
             (State::Locking, Input::Ran(response)) => self.on_response(now, response?),
             (State::Locking, _) => self.lock(now),
@@ -139,6 +147,47 @@ impl Lock {
             }
             (State::Resolving(_), Input::Timer) => self.lock(now),
         }
+    }
+
+    fn read_held(&mut self, now: Duration) -> Result<Output<Finished>> {
+        if self.plan.held.is_empty() {
+            return self.lock(now);
+        }
+
+        self.state = State::ReadingHeld;
+        let at = read::at(self.for_update_ts);
+        self.budget.run(now, Command::BatchGet { keys: self.plan.held.clone(), at })
+    }
+
+    fn on_held_read(&mut self, now: Duration, response: TxnResponse) -> Result<Output<Finished>> {
+        let start_ts = self.plan.start_ts;
+        match response.errors.first() {
+            None => {}
+            Some(KeyError::Locked(_)) => {
+                let reason = "a pessimistic lock was lost to another transaction".to_owned();
+                return Err(Error::Aborted { start_ts, reason });
+            }
+            Some(error) => return Err(to_client_error(error, start_ts)),
+        }
+        let Reply::Pairs(pairs) = response.reply else { return Err(unexpected_reply(&response)) };
+        if let (LockIntent::Absence, Some(pair)) = (self.plan.wish, pairs.first()) {
+            return Err(Error::KeyExists { key: pair.key.clone() });
+        }
+
+        self.pairs.extend(pairs);
+        let held: BTreeSet<_> = self.plan.held.iter().collect();
+        self.remaining_keys.retain(|key| !held.contains(key));
+        if self.remaining_keys.is_empty() { Ok(self.finish()) } else { self.lock(now) }
+    }
+
+    fn finish(&mut self) -> Output<Finished> {
+        let mut pairs = std::mem::take(&mut self.pairs);
+        if self.plan.wish != LockIntent::Values {
+            pairs.clear();
+        }
+        pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        let locked = Locked { pairs, for_update_ts: self.for_update_ts };
+        Output::Done(Finished { result: Ok(locked), then: None })
     }
 
     fn lock(&mut self, now: Duration) -> Result<Output<Finished>> {
@@ -169,6 +218,14 @@ impl Lock {
             _ => return Err(unexpected_reply(&response)),
         }
 
+        // A fair request has locked its key at the timestamp of a newer version.
+        if let (Reply::Pairs(_), [KeyError::Conflict { commit_ts, .. }], None) =
+            (&response.reply, &response.errors[..], &response.left)
+        {
+            self.for_update_ts = *commit_ts;
+            return Ok(self.finish());
+        }
+
         let mut locks = Vec::new();
         let mut conflict = None;
         for error in response.errors {
@@ -187,12 +244,7 @@ impl Lock {
             return Ok(if wait.is_zero() { Output::Timestamp } else { Output::Wait(wait) });
         }
 
-        let Some(unfinished) = response.left else {
-            self.pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-            let pairs = std::mem::take(&mut self.pairs);
-            let locked = Locked { pairs, for_update_ts: self.for_update_ts };
-            return Ok(Output::Done(Finished { result: Ok(locked), then: None }));
-        };
+        let Some(unfinished) = response.left else { return Ok(self.finish()) };
 
         // Resolve the blocking locks, and then lock the remaining keys.
         if let Command::Lock(unfinished) = *unfinished {

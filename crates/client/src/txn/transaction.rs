@@ -67,6 +67,7 @@ pub struct Transaction {
     locked: BTreeMap<Bytes, Option<Option<Bytes>>>,
     /// The primary key, which is the first key that was pessimistically locked.
     primary: Option<Bytes>,
+    /// The timestamp at which the primary key was locked.
     for_update_ts: TimeStamp,
 }
 
@@ -301,8 +302,11 @@ impl Transaction {
 
     /// Records that the keys of `plan` have been locked.
     pub fn on_locked(&mut self, plan: lock::Plan, locked: Locked) {
-        self.primary.get_or_insert(plan.primary);
-        self.for_update_ts = self.for_update_ts.max(locked.for_update_ts);
+        if self.primary.is_none() {
+            self.primary = Some(plan.primary);
+            self.for_update_ts = locked.for_update_ts;
+        }
+
         let mut values: BTreeMap<Bytes, Bytes> =
             locked.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
         for key in plan.keys {
