@@ -452,6 +452,23 @@ settings! {
         /// GC and the deletion of expired keys each get this rate. 0 means no limit.
         max_write_bytes_per_sec "gc.max-write-bytes-per-sec": ByteSize = ByteSize::mib(64);
     }
+    /// Where a store keeps pessimistic locks. A lock that is not replicated is lost if its region's
+    /// leader fails. Its transaction may then fail to commit, but isolation is preserved.
+    pessimistic_txn: PessimisticTxnSettings {
+        /// Whether to keep pessimistic locks in the memory of the region's leader, without a Raft
+        /// write. "auto" means true if the cluster was created at feature level 6 or above, and
+        /// false in older clusters. As in TiKV, `pessimistic-txn.pipelined` must not be false.
+        in_memory "pessimistic-txn.in-memory": Option<bool> = None;
+        /// Whether to grant a pessimistic lock before it is replicated. If false, every lock is
+        /// durable when it is granted. "auto" means the value of `pessimistic-txn.in-memory`.
+        pipelined "pessimistic-txn.pipelined": Option<bool> = None;
+        /// The memory for the pessimistic locks of one region. Further locks are written to the
+        /// Raft log. Values above 4MiB count as 4MiB.
+        in_memory_peer_size_limit "pessimistic-txn.in-memory-peer-size-limit": ByteSize = ByteSize(512 << 10);
+        /// The memory for the pessimistic locks of one store. Further locks are written to the Raft
+        /// log. A store also uses at most 1/64 of `memory.limit` for these locks.
+        in_memory_instance_size_limit "pessimistic-txn.in-memory-instance-size-limit": ByteSize = ByteSize::mib(100);
+    }
     /// The resolved timestamp. A replica has all committed writes up to this timestamp, and can
     /// therefore serve stale reads up to it.
     resolved_ts: ResolvedTsSettings {

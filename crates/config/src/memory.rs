@@ -119,6 +119,11 @@ impl MemorySettings {
         self.sixteenths(1).clamp(ByteSize(limits::ENTRY_BYTES_MAX as u64), APPLY_BACKLOG_MAX)
     }
 
+    /// Returns the most memory that pessimistic locks may use.
+    pub fn pessimistic_locks(&self) -> ByteSize {
+        self.limit.share(1, 64)
+    }
+
     /// Returns the largest target size for new SSTs. Existing files keep their size.
     pub fn table(&self) -> ByteSize {
         self.limit.share(1, 16).min(SST_SIZE_MAX)

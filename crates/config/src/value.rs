@@ -180,6 +180,31 @@ impl SettingValue for bool {
     }
 }
 
+/// A switch whose default, `None`, is chosen at startup.
+impl SettingValue for Option<bool> {
+    const TAKES: &'static str = "true, false or \"auto\"";
+
+    fn read(input: &Input) -> Result<Option<bool>, String> {
+        match input {
+            Input::Boolean(value) => Ok(Some(*value)),
+            Input::Text(text) if text.trim() == "auto" => Ok(None),
+            Input::Text(text) => match text.trim().parse() {
+                Ok(value) => Ok(Some(value)),
+                Err(_) => Err(format!("must be {}, got \"{text}\"", Self::TAKES)),
+            },
+            other => Err(other.mismatch(Self::TAKES)),
+        }
+    }
+
+    fn to_text(&self) -> String {
+        self.map_or("auto".to_owned(), |value| value.to_string())
+    }
+
+    fn to_json(&self) -> serde_json::Value {
+        self.map_or("auto".into(), Into::into)
+    }
+}
+
 impl SettingValue for ByteSize {
     const TAKES: &'static str = "a size such as \"256MiB\"";
 

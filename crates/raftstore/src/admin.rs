@@ -23,6 +23,8 @@ pub(crate) struct ProposedAdmin {
     pub(crate) split_index: u64,
     /// The log index of the last proposed seal of a merge.
     seal_index: u64,
+    /// The index of the last conf change that removes or demotes this peer.
+    pub(crate) step_down_index: u64,
     /// The index up to which the log is, or will be, compacted.
     compact_index: u64,
 }

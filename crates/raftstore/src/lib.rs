@@ -45,6 +45,7 @@ mod config;
 mod error;
 mod events;
 mod known_ids;
+pub mod lock_table;
 mod log_storage;
 mod merge_state;
 pub mod message;

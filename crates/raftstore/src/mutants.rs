@@ -10,6 +10,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
     ("apply_backlog_is_unbounded", "a store with a slow engine runs out of memory"),
     ("corrupt_replica_is_not_rebuilt", "a corrupt replica stays corrupt"),
+    ("flush_includes_replaced_locks", "a pessimistic lock overwrites its own prewrite"),
     ("follower_read_skips_max_ts", "a transaction commits below the timestamp of a follower read"),
     ("full_follower_accepts_data", "a follower fills its disk to the last byte"),
     ("leader_ignores_disk_stall", "a leader with a stalled disk does not step down"),

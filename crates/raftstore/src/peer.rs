@@ -6,6 +6,7 @@
 mod heartbeat;
 mod hibernation;
 mod lifecycle;
+mod locks;
 mod propose;
 mod read_queue;
 pub(crate) mod ready;
@@ -70,6 +71,8 @@ pub(crate) struct Peer {
     /// whenever the whole log is applied.
     pub(crate) unapplied_bytes: usize,
     reads: ReadQueue,
+    /// The in-memory pessimistic locks, while the peer is the leader.
+    locks: Option<Box<locks::LeaderLocks>>,
     unpersisted: VecDeque<UnpersistedReady>,
     pub(crate) lifecycle: Lifecycle,
     /// Whether the region is the sealed source of a merge. It then serves no reads or writes.
@@ -136,6 +139,7 @@ impl Peer {
             proposed_admin: ProposedAdmin::default(),
             unapplied_bytes: 0,
             reads: ReadQueue::default(),
+            locks: None,
             unpersisted: VecDeque::new(),
             lifecycle,
             is_sealed: false,

@@ -43,6 +43,9 @@ pub enum RequestKind {
         /// that the command depends on, if any. In any other term the peer returns `NotLeader`,
         /// because another leader may have changed that data.
         term: Option<u64>,
+        /// The keys of the [unlogged locks](crate::lock_table) that the command replaces. If the peer
+        /// has flushed one of these locks in the meantime, it returns `NotLeader`.
+        unlogged_locks: Vec<Bytes>,
         /// Whether the leader accepts the command at [`DiskSpace::Low`]. Deletions and commands
         /// that finish a transaction are urgent.
         is_urgent: bool,

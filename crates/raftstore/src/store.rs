@@ -237,6 +237,7 @@ impl<A> Store<A> {
             for region_id in dirty {
                 self.snapshots.generate_if_requested(&mut self.cx, region_id);
                 let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
+                peer.update_locks(|| self.merger.holds_locks_closed(region_id));
                 peer.publish(self.cx.ticks, &mut self.cx.out);
                 if peer.lifecycle.is_removed() && !peer.is_leader() {
                     self.destroy(region_id);

@@ -390,7 +390,14 @@ impl Cluster {
         self.request(
             to,
             region,
-            RequestKind::Write { first, last, command, term: None, is_urgent: false },
+            RequestKind::Write {
+                first,
+                last,
+                command,
+                term: None,
+                unlogged_locks: Vec::new(),
+                is_urgent: false,
+            },
         )
     }
 

@@ -240,6 +240,7 @@ mod tests {
                 leader: Some(local_peer),
                 lease: Lease::SoleVoter,
                 leader_term: Some(1),
+                locks: None,
                 installs: Some(0),
                 resolved_ts: TimeStamp::ZERO,
             };

@@ -553,7 +553,9 @@ impl KvService {
     ) -> Result<T, Error> {
         let storage = self.storage.clone();
         let leader_context = context.for_leader();
-        let read = move |view: &View| storage.txn_inspect_view(view, &leader_context, &read_fn);
+        let locks = storage.lock_snapshot(context);
+        let read =
+            move |view: &View| storage.txn_inspect_view(&locks, view, &leader_context, &read_fn);
         let (found, _) =
             self.read(&context.for_leader(), self.reads.timeout(), steps, read).await?;
         Ok(found)

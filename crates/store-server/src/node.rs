@@ -128,6 +128,7 @@ impl StoreNode {
             never = make_space_to_register(config, &data) => match never {},
         };
 
+        let config = &Arc::new(settings::with_lock_defaults(config, registrar.initial_level()));
         let level = registrar.level();
         data.snapshots = data.snapshots.with_level(level.clone());
         let options = transport::Options {
@@ -332,6 +333,7 @@ impl Context<'_> {
         let options = StorageOptions {
             key_mode_pinner: Some(Arc::new(self.scheduler.clone())),
             timestamps: Some(Arc::new(self.scheduler.clone())),
+            locks: settings::lock_policy(self.config),
         };
 
         let clock = self.process.clock.clone();

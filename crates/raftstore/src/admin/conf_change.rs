@@ -84,10 +84,19 @@ impl Peer {
             singles.push(ConfChangeSingle { kind, id: member.id.0 });
         }
 
+        let steps_down =
+            singles.iter().any(|it| it.id == self.id.0 && it.kind != ConfChangeKind::AddVoter);
+        if steps_down {
+            self.flush_locks().map_err(|error| self.rejection(error))?;
+        }
+
         let peers = changes.iter().map(|(_, member)| *member).collect();
         let context = ConfChangeContext { epoch, peers }.encode();
         let change = ConfChange { transition: Transition::Auto, changes: singles, context };
         let result = self.node.propose_conf_change(change);
+        if steps_down && let Ok((index, _)) = result {
+            self.proposed_admin.step_down_index = index;
+        }
         self.track_proposal(result, token)
     }
 

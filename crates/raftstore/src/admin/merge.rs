@@ -117,6 +117,10 @@ impl Peer {
         &mut self,
         step: MergeCommand,
     ) -> Result<(u64, u64), raft::ProposeError> {
+        if matches!(step, MergeCommand::Commit(_)) {
+            self.flush_locks()?;
+        }
+
         let is_seal = matches!(step, MergeCommand::Seal(_));
         let epoch = self.region.epoch;
         let command = AdminCommand::Merge(step);

@@ -46,6 +46,7 @@ impl Peer {
             return Err(self.invalid(reason).into());
         }
 
+        self.flush_locks().map_err(|error| self.rejection(error))?;
         let command = AdminCommand::Split { children };
         let result = self.node.propose(Payload::Admin { epoch, command }.encode());
         if let Ok((index, _)) = result {

@@ -23,6 +23,7 @@ impl Peer {
         term: Option<u64>,
         (first, last): (&Bytes, &Bytes),
         command: Bytes,
+        unlogged_locks: &[Bytes],
         token: Token,
     ) -> Admission {
         self.check_leader()?;
@@ -40,7 +41,9 @@ impl Peer {
             }
         }
 
-        self.propose_write(version, command, token)
+        self.replace_unlogged_locks(unlogged_locks, |peer| {
+            peer.propose_write(version, command, token)
+        })
     }
 
     /// Proposes a write that the caller has checked against the region at `version`.
@@ -62,6 +65,7 @@ impl Peer {
     /// Starts a leader transfer to the peer `to`.
     pub(crate) fn transfer_leader(&mut self, to: PeerId) -> Admission {
         self.check_leader()?;
+        self.flush_locks().map_err(|error| self.rejection(error))?;
         self.node.transfer_leader(to.0).map_err(|error| match error {
             TransferError::NoLeader => self.not_leader().into(),
             TransferError::NotVoter { .. } => {
@@ -72,6 +76,10 @@ impl Peer {
 
     /// Starts a leader transfer to any suitable voter that is not on one of the `stopping` stores.
     pub(crate) fn transfer_leader_away(&mut self, stopping: &[StoreId]) {
+        // A sick or stopping store gives up its leadership even if the flush fails. The table then
+        // counts its locks as lost.
+        let _ = self.flush_locks();
+
         let is_stopping = |member: &&Member| stopping.contains(&member.store_id);
         let except =
             self.region.peers.iter().filter(is_stopping).map(|member| member.id.0).collect();
@@ -101,16 +109,15 @@ impl Peer {
         result: Result<(u64, u64), ProposeError>,
         token: Token,
     ) -> Admission {
-        let error = match result {
-            Ok((index, term)) => {
-                self.proposals.insert((index, term), token);
-                return Ok(());
-            }
-            Err(error) => error,
-        };
+        let position = result.map_err(|error| self.rejection(error))?;
+        self.proposals.insert(position, token);
+        Ok(())
+    }
 
+    /// Converts Raft's reason for rejecting a proposal to a region error.
+    pub(crate) fn rejection(&self, error: ProposeError) -> Rejection {
         let region = self.region_id();
-        Err(match error {
+        match error {
             ProposeError::NotLeader { .. } => self.not_leader().into(),
             ProposeError::TooLarge { bytes, .. } => {
                 RegionError::RaftEntryTooLarge { region, size: bytes as u64 }.into()
@@ -123,7 +130,7 @@ impl Peer {
                 self.busy("another conf change is in progress").into()
             }
             ProposeError::ConfChangeInvalid(reason) => self.invalid(reason).into(),
-        })
+        }
     }
 
     /// Returns an `EpochNotMatch` error with the peer's current region.

@@ -28,7 +28,7 @@ use types::{
 };
 
 use super::{Peer, resolved::Progress};
-use crate::events::Output;
+use crate::{events::Output, lock_table::LockTable};
 
 /// The published state of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +45,8 @@ pub struct PeerView {
     /// term, and thus all entries of earlier terms. A caller that derives a write from the applied
     /// state must propose it for this term.
     pub leader_term: Option<u64>,
+    /// The in-memory pessimistic locks. The table is set together with `leader_term`.
+    pub locks: Option<Arc<LockTable>>,
     /// The number of snapshots installed since the store started. It is `None` during an
     /// installation, when the engine holds partial data.
     pub installs: Option<u32>,
@@ -133,6 +135,7 @@ impl Peer {
                 leader: summary.leader,
                 lease,
                 leader_term: summary.leader_term(),
+                locks: self.locks.as_ref().map(|locks| Arc::clone(&locks.table)),
                 installs: summary.installs,
                 resolved_ts: self.resolved.ts(),
             };

@@ -331,6 +331,7 @@ mod tests {
             last,
             command,
             term: None,
+            unlogged_locks: Vec::new(),
             is_urgent: false,
         }
     }

@@ -290,6 +290,7 @@ mod tests {
                 leader: None,
                 lease: Lease::None,
                 leader_term,
+                locks: None,
                 installs: Some(0),
                 resolved_ts: TimeStamp::ZERO,
             };

@@ -178,6 +178,11 @@ impl Merger {
         pause.is_some_and(|pause| pause.decision.is_none_or(|decision| decision.is_seal))
     }
 
+    /// Returns whether a merge would drop new in-memory locks of the region.
+    pub(super) fn holds_locks_closed(&self, region_id: RegionId) -> bool {
+        self.involves(region_id) || self.is_paused(region_id)
+    }
+
     /// Returns the error for a request that a merge does not allow right now.
     pub(super) fn admit(&self, peer: &Peer, kind: &RequestKind) -> Result<(), RegionError> {
         let region_id = peer.region_id();
@@ -263,7 +268,7 @@ impl Merger {
     // The source's leader.
 
     /// Drops the pauses that have ended, and pauses the sources that a local target waits for.
-    fn start_pauses<A>(&mut self, cx: &Context<A>) {
+    fn start_pauses<A>(&mut self, cx: &mut Context<A>) {
         self.pauses.retain(|source, pause| {
             let Some(peer) = cx.peers.get(source) else { return false };
             let is_decided =
@@ -276,9 +281,15 @@ impl Merger {
         for (id, source) in
             self.merges().filter(|(_, source)| !self.pauses.contains_key(&source.id))
         {
-            let Some(peer) = cx.peers.get(&source.id) else { continue };
+            let Some(peer) = cx.peers.get_mut(&source.id) else { continue };
             let is_open = !peer.is_sealed || mutant!("sealed_source_declines");
             if peer.is_up_to_date() && peer.region.epoch == source.epoch && is_open {
+                // If Raft rejects the flush, the next call tries again.
+                if peer.flush_locks().is_err() {
+                    continue;
+                }
+                cx.dirty.push(source.id);
+
                 let pause = Pause {
                     point: MergePoint { id, last: peer.node.last_index() },
                     term: peer.node.term(),

@@ -97,8 +97,8 @@ impl<A> Store<A> {
         }
 
         Ok(match kind {
-            RequestKind::Write { first, last, command, term, .. } => {
-                peer.write(epoch.version, term, (&first, &last), command, token)
+            RequestKind::Write { first, last, command, term, unlogged_locks, .. } => {
+                peer.write(epoch.version, term, (&first, &last), command, &unlogged_locks, token)
             }
             RequestKind::Read { replica_read } => peer.read(epoch.version, token, replica_read),
             RequestKind::ReadAt { ts } => peer.read_at(epoch.version, token, ts),

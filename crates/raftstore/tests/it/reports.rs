@@ -187,7 +187,14 @@ fn changed_size_is_reported_at_once() {
     let first = range.start.clone();
     let last = range.start.clone();
     let command = command(&[Modify::DeleteRange { cf: Cf::Default, range }]);
-    let write = RequestKind::Write { first, last, command, term: None, is_urgent: true };
+    let write = RequestKind::Write {
+        first,
+        last,
+        command,
+        term: None,
+        unlogged_locks: Vec::new(),
+        is_urgent: true,
+    };
     cluster.request(leader, &region, write);
     expect(&mut cluster, (40, 4));
 

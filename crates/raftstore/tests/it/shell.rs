@@ -247,6 +247,7 @@ impl Cluster {
             last: bytes.clone(),
             command: command(&[put(key, value)]),
             term: None,
+            unlogged_locks: Vec::new(),
             is_urgent: false,
         });
     }

@@ -699,6 +699,7 @@ fn low_disk_space_rejects_non_urgent_writes() {
         last: key,
         command: delete,
         term: None,
+        unlogged_locks: Vec::new(),
         is_urgent: true,
     };
     let token = cluster.request(leader, &region, urgent_delete);
@@ -715,6 +716,7 @@ fn low_disk_space_rejects_non_urgent_writes() {
         let command = command(&[]);
         let kind = RequestKind::Write {
             term: Some(term),
+            unlogged_locks: Vec::new(),
             is_urgent,
             first: key.clone(),
             last: key,
@@ -828,6 +830,7 @@ fn term_bound_write_is_rejected_in_later_term() {
         let command = command(&[put]);
         let kind = RequestKind::Write {
             term: Some(term),
+            unlogged_locks: Vec::new(),
             is_urgent: false,
             first: key.clone(),
             last: key,

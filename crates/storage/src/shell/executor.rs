@@ -7,10 +7,13 @@
 //! even if the caller is cancelled, so no other command is evaluated against state that is about to
 //! change. As a result, each command sees the effects of every earlier log entry that touches its
 //! keys.
+//!
+//! Pessimistic locks may stay in the leader's memory instead (`lock_policy.rs`). Such a command
+//! completes on the caller's thread, and needs the same proof of leadership as a read.
 
 use std::{collections::BTreeMap, fmt, future::Future, pin::Pin, sync::Arc, time::Duration};
 
-use raftstore::traffic::Served;
+use raftstore::{lock_table::LockTable, traffic::Served};
 use runtime::LogLimiter;
 use txn::{
     Concurrency, KeyError, WaitFor,
@@ -34,8 +37,15 @@ use super::{
     ts_limit::TsLimit,
 };
 use crate::{
-    Error, Purpose, Result, TxnWrite, command::Command, fences::FenceIndex, pick, raw::Routed,
-    regions, safe_point::SafePoint, value,
+    Error, Purpose, Result, TxnWrite,
+    command::Command,
+    fences::FenceIndex,
+    lock_policy::{LockPolicy, TableUse},
+    pick,
+    raw::Routed,
+    regions,
+    safe_point::SafePoint,
+    value,
 };
 
 /// A pending TSO request. Resolves to a timestamp or an error message.
@@ -54,8 +64,8 @@ pub trait TimestampOracle: Send + Sync {
 }
 
 /// The maximum number of attempts to evaluate a command. An attempt is repeated if the region's
-/// leadership changes during the evaluation.
-const ATTEMPTS_MAX: u32 = 3;
+/// leadership changes during the evaluation, or if `max_ts` must first be synced.
+const ATTEMPTS_MAX: u32 = 4;
 
 /// Commands of at least this many bytes run one at a time per region. This bounds memory use: until
 /// it is applied, a command with many keys occupies many times its own size.
@@ -67,7 +77,8 @@ pub(super) struct Executor {
     /// Per-region permits for commands that run one at a time. A command acquires its permit before
     /// any key latches.
     permits: LatchTable,
-    waits: WaitTable,
+    pub(super) waits: WaitTable,
+    pub(super) lock_policy: LockPolicy,
     concurrency: Arc<Concurrency>,
     pub(super) commit_bounds: CommitBounds,
     /// For each region, the leader term and the epoch version at which `max_ts` was last synced
@@ -89,55 +100,16 @@ pub(super) struct Executor {
 pub(super) struct CommandGuards {
     _memory_locks: MemoryLockGuard,
     _latched: Latched,
-    _unlocks: Unlocks,
     _permit: Option<Latched>,
+    /// The in-memory pessimistic locks that the command replaces.
+    replaced: Option<(Arc<LockTable>, Vec<Bytes>)>,
 }
 
-/// The keys whose locks a command will release or change. Dropping this value wakes their waiters.
-/// It is dropped after the command's latches, so that the waiters can retry immediately.
-#[derive(Debug)]
-struct Unlocks {
-    waits: WaitTable,
-    /// The keys that another request can lock afterwards. One waiter per key is woken.
-    available: Vec<Bytes>,
-    /// The shared locks that a running transaction will leave. All their waiters are woken, because
-    /// their edges to that transaction could otherwise form a false deadlock.
-    left: Vec<Bytes>,
-}
-
-impl Unlocks {
-    /// Collects the keys from the `changes` of `command`. Collects nothing if no request is waiting
-    /// for a lock.
-    fn of(command: &impl TxnWrite, changes: &[Modify], waits: &WaitTable) -> Unlocks {
-        let mut unlocks = Unlocks { waits: waits.clone(), available: Vec::new(), left: Vec::new() };
-        if waits.is_empty() {
-            return unlocks;
-        }
-
-        for change in changes {
-            let (keys, key) = match change {
-                Modify::Delete { cf: Cf::Lock, key } => (&mut unlocks.available, key),
-                Modify::Put { cf: Cf::Lock, key, .. } if command.releases_early() => {
-                    (&mut unlocks.left, key)
-                }
-                Modify::Put { cf: Cf::Lock, key, value } if record_admits_holder(value) => {
-                    (&mut unlocks.available, key)
-                }
-                _ => continue,
-            };
-            keys.extend(key::decode_exact(key).map(Bytes::from));
-        }
-        unlocks
-    }
-}
-
-impl Drop for Unlocks {
-    fn drop(&mut self) {
-        for key in &self.available {
-            self.waits.wake_next(key);
-        }
-        for key in &self.left {
-            self.waits.wake_all(key);
+impl CommandGuards {
+    /// Removes the replaced locks. If the proposal fails instead, they remain valid.
+    pub(super) fn on_applied(&self) {
+        if let Some((table, keys)) = &self.replaced {
+            table.remove(keys);
         }
     }
 }
@@ -175,6 +147,7 @@ struct Evaluated<R> {
     /// The leader term of the snapshot. The changes are valid only in this term.
     term: u64,
     outcome: Outcome<R>,
+    table_use: TableUse,
 }
 
 /// The outcome of one attempt to acquire pessimistic locks.
@@ -191,6 +164,7 @@ impl Executor {
     pub(super) fn new(
         concurrency: Arc<Concurrency>,
         timestamps: Option<Arc<dyn TimestampOracle>>,
+        lock_policy: LockPolicy,
         safe_point: SafePoint,
         fences: FenceIndex,
         seen_before: TimeStamp,
@@ -202,6 +176,7 @@ impl Executor {
             safe_point,
             seen_before,
             ts_limit,
+            lock_policy,
             fences,
             latches: LatchTable::default(),
             permits: LatchTable::default(),
@@ -245,6 +220,32 @@ impl Executor {
 
         let key = Bytes::copy_from_slice(&region.0.to_be_bytes());
         Some(self.permits.acquire(vec![key]).await)
+    }
+
+    /// Wakes the requests that wait for the locks that `changes` will release. The command still
+    /// holds its latches, so the woken requests queue for them ahead of later arrivals.
+    fn wake_waiters(&self, command: &impl TxnWrite, changes: &[Modify]) {
+        if self.waits.is_empty() {
+            return;
+        }
+
+        for change in changes {
+            let (key, wake): (_, fn(&WaitTable, &Bytes)) = match change {
+                Modify::Delete { cf: Cf::Lock, key } => (key, WaitTable::wake_next),
+                // A running transaction leaves a shared lock. The edges of the waiters to that
+                // transaction could form a false deadlock.
+                Modify::Put { cf: Cf::Lock, key, .. } if command.releases_early() => {
+                    (key, WaitTable::wake_all)
+                }
+                Modify::Put { cf: Cf::Lock, key, value } if record_admits_holder(value) => {
+                    (key, WaitTable::wake_next)
+                }
+                _ => continue,
+            };
+            if let Some(key) = key::decode_exact(key) {
+                wake(&self.waits, &key.into());
+            }
+        }
     }
 
     /// Returns whether `max_ts` was synced in `term`, after the region got its current keys.
@@ -300,12 +301,6 @@ impl Storage {
             Ok(response) => Ok(LockAttempt::Done(Ok(response))),
             Err(attempt) => Ok(attempt),
         }
-    }
-
-    /// Wakes the next request that is waiting for the lock on a user key. Called when the
-    /// previously woken request did not take the lock.
-    pub(super) fn wake_next(&self, key: &Bytes) {
-        self.inner().executor().waits.wake_next(key);
     }
 
     /// Returns the number of requests that are waiting for a lock.
@@ -365,32 +360,43 @@ impl Storage {
         let latched_keys = if mutant!("txn_latches_are_not_held") { Vec::new() } else { keys };
         let latched = executor.latches.acquire(latched_keys).await;
 
-        let Evaluated { term, outcome } =
+        let Evaluated { term, outcome, table_use } =
             match self.evaluate(ctx, &region, command, span, size).await? {
                 Ok(evaluated) => evaluated,
                 Err(error) => return Ok(Err(on_key_error(error))),
             };
         let Outcome { changes, response } = outcome;
 
-        // The proposal owns the guards, so that they outlive a cancelled caller.
-        let memory_lock_keys = C::memory_lock_keys(&response);
-        let guards = CommandGuards {
-            _memory_locks: MemoryLockGuard::new(&executor.concurrency, memory_lock_keys),
-            _latched: latched,
-            _unlocks: Unlocks::of(command, &changes, &executor.waits),
-            _permit: permit,
-        };
-        if !changes.is_empty() {
-            let is_urgent = ctx.allowed_on_almost_full || !command.adds_data();
-            let command = match command.gc_safe_points() {
-                None => Command::Changes(changes),
-                // Every replica raises its safe point when it applies this command.
-                Some(safe_points) => Command::Gc { safe_points, changes },
-            };
-            pause!("before a command is proposed");
-            inner.propose_evaluated(Routed::new(region, command, is_urgent), term, guards).await?;
-        }
+        let memory_locks =
+            MemoryLockGuard::new(&executor.concurrency, C::memory_lock_keys(&response));
 
+        pause!("before a command changes the lock table");
+        executor.wake_waiters(command, &changes);
+        let Some(write) = executor.lock_policy.apply(table_use, changes) else {
+            return Ok(Ok(response));
+        };
+
+        // The proposal owns the guards, so that they outlive a cancelled caller.
+        let guards = CommandGuards {
+            _memory_locks: memory_locks,
+            _latched: latched,
+            _permit: permit,
+            replaced: write.replaced,
+        };
+        let is_urgent = ctx.allowed_on_almost_full || !command.adds_data();
+        let command = match command.gc_safe_points() {
+            None => Command::Changes(write.changes),
+            // Every replica raises its safe point when it applies this command.
+            Some(safe_points) => Command::Gc { safe_points, changes: write.changes },
+        };
+        pause!("before a command is proposed");
+        let routed = Routed::new(region, command, is_urgent);
+        let proposal = inner.propose_evaluated(routed, term, write.unlogged_locks, guards);
+
+        // If the proposal of a pipelined lock is rejected, the lock remains in the table.
+        if !write.is_pipelined {
+            proposal.await?;
+        }
         Ok(Ok(response))
     }
 
@@ -416,7 +422,9 @@ impl Storage {
         }
 
         let region = checks.regions.check(ctx)?;
-        for key in &keys {
+        // The encoding preserves the key order, so only the outermost keys need a check.
+        let last = keys.iter().max().filter(|_| keys.len() > 1);
+        for key in keys.iter().min().into_iter().chain(last) {
             regions::check_key(&region, &key::encode(key))?;
         }
         Ok((region, keys))
@@ -439,9 +447,6 @@ impl Storage {
         }
 
         for _ in 0..ATTEMPTS_MAX {
-            if command.needs_max_ts() {
-                self.sync_max_ts(region).await?;
-            }
             if size >= LARGE_COMMAND_BYTES {
                 // The task may have migrated back to the main runtime while it was waiting.
                 runtime::offload::enter_heavy().await;
@@ -449,15 +454,22 @@ impl Storage {
 
             // Take a snapshot. It must be from the term in which `max_ts` was synced.
             let fence_search = executor.fences.search();
-            let Some(LeaderSnapshot { snapshot, term, has_lease }) =
+            let Some(LeaderSnapshot { snapshot, term, has_lease, version, locks }) =
                 inner.leader_snapshot(region)?
             else {
                 // The leader has not yet applied an entry from its own term. A read index request
                 // waits until it has.
-                self.view_by_index(ctx).await?;
+                self.confirm_leadership(ctx).await?;
                 continue;
             };
+            if version != region.epoch.version {
+                // A split or merge was applied while the command waited for its latches.
+                inner.checks().regions.check(ctx)?;
+                continue;
+            }
             if command.needs_max_ts() && !executor.is_synced(region, term) {
+                drop(snapshot);
+                Box::pin(self.sync_max_ts(region)).await?;
                 continue;
             }
 
@@ -470,34 +482,41 @@ impl Storage {
             let fences = self.find_fences(&fence_search, &*snapshot, region)?;
             if !fences.is_empty() && !has_lease {
                 // Clients do not retry after a fence's error, so a deposed leader must not send it.
-                self.view_by_index(ctx).await?;
+                self.confirm_leadership(ctx).await?;
             }
             flashback::check_command(region.id, &fences, command)?;
 
-            let result = command.run(&*snapshot, &executor.concurrency);
+            let (result, table_use) =
+                executor.lock_policy.run(command, &*snapshot, locks, &executor.concurrency);
             if let (Purpose::EndTxn, Ok(outcome)) = (C::PURPOSE, &result) {
                 flashback::check_fences_remain(region.id, &fences, &outcome.changes)?;
             }
 
-            let has_changes = matches!(&result, Ok(outcome) if !outcome.changes.is_empty());
-            if !has_changes && !has_lease {
+            let uses_log =
+                matches!(&result, Ok(outcome) if !table_use.may_skip_log(&outcome.changes));
+            if !uses_log && !has_lease {
                 // Writes need no lease, because a proposal from a stale term is rejected. This
-                // command proposes nothing, so use a read index to confirm that this peer is still
-                // the leader.
-                self.view_by_index(ctx).await?;
+                // command may propose nothing, so use a read index to confirm that this peer is
+                // still the leader.
+                self.confirm_leadership(ctx).await?;
                 if inner.leader_term(region.id) != Some(term) {
                     continue;
                 }
             }
 
             return match result {
-                Ok(outcome) => Ok(Ok(Evaluated { term, outcome })),
+                Ok(outcome) => Ok(Ok(Evaluated { term, outcome, table_use })),
                 Err(txn::Error::Key(error)) => Ok(Err(error)),
                 Err(error) => Err(self.txn_error(error)),
             };
         }
 
         Err(RegionError::NotLeader { region: region.id, leader: None }.into())
+    }
+
+    /// Waits for a read index. Few commands need one, so its future is boxed.
+    async fn confirm_leadership(&self, ctx: &RequestContext) -> Result<()> {
+        Box::pin(async { self.view_by_index(&ctx.for_leader()).await.map(drop) }).await
     }
 
     /// Raises `max_ts` to `version`. Afterwards, a transaction can commit at or below `version`

@@ -1,13 +1,20 @@
 //! Direct access to MVCC records, for callers that list or repair them. These reads have no
-//! timestamp and do not raise `max_ts`, so they do not affect commits.
+//! timestamp and do not raise `max_ts`, so they do not affect commits. They include in-memory
+//! pessimistic locks.
 
 use std::sync::Arc;
 
 use engine::Snapshot;
-use types::{ApiMode, KeyRange, Region, RequestContext, key};
+use raftstore::lock_table::LockSnapshot;
+use types::{ApiMode, KeyRange, Region, RequestContext, key, marks::mutant};
 
 use super::{Storage, View};
-use crate::{Error, Result, regions, txn_only::TxnOnly};
+use crate::{
+    Error, Result,
+    lock_overlay::{LockOverlay, LockSource},
+    regions,
+    txn_only::TxnOnly,
+};
 
 impl Storage {
     /// Calls `inspect` with a linearizable snapshot of the request's region, which this store must
@@ -22,19 +29,21 @@ impl Storage {
         ctx: &RequestContext,
         inspect: impl FnOnce(&dyn Snapshot, &Region) -> Result<T, txn::Error>,
     ) -> Result<T> {
+        let locks = self.lock_snapshot(ctx);
         let (snapshot, region) = self.txn_snapshot(ctx).await?;
-        self.with_txn_records(&*snapshot, |records| inspect(records, &region))
-            .map_err(|error| self.txn_error(error))
+        self.inspect(&*snapshot, &locks, |records| inspect(records, &region))
     }
 
     /// Like [`txn_inspect`](Storage::txn_inspect), but uses an existing `view`. This method is
-    /// synchronous, so callers can run a long scan on a blocking thread.
+    /// synchronous, so callers can run a long scan on a blocking thread. The caller must take
+    /// `locks` before `view`.
     ///
     /// # Errors
     ///
     /// Returns the same errors as a raw read.
     pub fn txn_inspect_view<T>(
         &self,
+        locks: &LockSnapshot,
         view: &View,
         ctx: &RequestContext,
         inspect: impl FnOnce(&dyn Snapshot, &Region) -> Result<T, txn::Error>,
@@ -42,8 +51,7 @@ impl Storage {
         let ctx = &ctx.for_leader();
         self.inner().check_txn_read(ctx, &[])?;
         let (snapshot, region) = view.clone().region(ctx)?;
-        self.with_txn_records(&*snapshot, |records| inspect(records, &region))
-            .map_err(|error| self.txn_error(error))
+        self.inspect(&*snapshot, locks, |records| inspect(records, &region))
     }
 
     /// Calls `inspect` with a snapshot of all data applied on this store, regardless of regions and
@@ -58,8 +66,26 @@ impl Storage {
         inspect: impl FnOnce(&dyn Snapshot) -> Result<T, txn::Error>,
     ) -> Result<T> {
         self.inner().check_txn_read(ctx, &[])?;
+        let views = self.raft().views().all();
+        let locks = LockSnapshot::new(views.iter().filter_map(|view| view.locks.as_deref()));
         let snapshot = self.view()?.into_snapshot();
-        self.with_txn_records(&*snapshot, inspect).map_err(|error| self.txn_error(error))
+        self.inspect(&*snapshot, &locks, inspect)
+    }
+
+    /// Returns a snapshot of the in-memory pessimistic locks in the request's region.
+    pub fn lock_snapshot(&self, ctx: &RequestContext) -> LockSnapshot {
+        let table = self.raft().views().find(ctx.region_id).and_then(|view| view.locks);
+        LockSnapshot::new(table.as_deref().filter(|_| !mutant!("txn_scan_ignores_lock_table")))
+    }
+
+    fn inspect<T>(
+        &self,
+        snapshot: &dyn Snapshot,
+        locks: &LockSnapshot,
+        inspect: impl FnOnce(&dyn Snapshot) -> Result<T, txn::Error>,
+    ) -> Result<T> {
+        let overlay = LockOverlay::new(snapshot, LockSource::Copied(locks));
+        self.with_txn_records(&overlay, inspect).map_err(|error| self.txn_error(error))
     }
 
     /// Checks that the user key range `range` is within the request's region. An empty bound means

@@ -21,14 +21,9 @@ struct Table {
     wait_list: WaitList,
 }
 
-/// A guard for a command's latches. Dropping the last clone releases the latches, or cancels the
-/// wait if they have not been acquired yet.
-#[derive(Clone)]
-pub(super) struct Latched(
-    #[expect(dead_code, reason = "only held for its Drop impl")] Arc<LatchGuard>,
-);
-
-struct LatchGuard {
+/// A guard for a command's latches. Dropping it releases the latches, or cancels the wait if they
+/// have not been acquired yet.
+pub(super) struct Latched {
     id: u64,
     table: LatchTable,
 }
@@ -44,7 +39,7 @@ impl LatchTable {
         };
 
         // Create the guard before waiting, so that a cancelled caller leaves the queues.
-        let latched = Latched(Arc::new(LatchGuard { id, table: self.clone() }));
+        let latched = Latched { id, table: self.clone() };
         if !has_all {
             poll_fn(|cx| self.0.lock().wait_list.poll(id, cx)).await;
         }
@@ -58,7 +53,7 @@ impl LatchTable {
     }
 }
 
-impl Drop for LatchGuard {
+impl Drop for Latched {
     fn drop(&mut self) {
         let wakers: Vec<Waker> = {
             let mut table = self.table.0.lock();
@@ -94,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn waiter_proceeds_after_last_guard_is_dropped() {
+    fn waiter_proceeds_after_guard_is_dropped() {
         let table = LatchTable::default();
         let mut cx = Context::from_waker(Waker::noop());
         let Poll::Ready(first) = pin!(table.acquire(keys(&["a", "b"]))).poll(&mut cx) else {
@@ -102,11 +97,7 @@ mod tests {
         };
         let mut second = pin!(table.acquire(keys(&["b", "c"])));
         assert!(second.as_mut().poll(&mut cx).is_pending());
-        // An in-flight proposal holds a clone of its caller's guard.
-        let proposed = first.clone();
         drop(first);
-        assert!(second.as_mut().poll(&mut cx).is_pending());
-        drop(proposed);
         assert!(second.as_mut().poll(&mut cx).is_ready());
     }
 

@@ -31,6 +31,8 @@ struct Waiter {
     tag: Bytes,
     /// The monotonic time at which the request was queued.
     since: Duration,
+    /// Whether the wait-for graph has the edges to `holders`, and no refresh is scheduled.
+    has_edges: bool,
 }
 
 impl Waiter {
@@ -59,14 +61,18 @@ impl LockWait {
         &self.blocked.blocking_locks()[0]
     }
 
-    /// Returns the request's edges in the wait-for graph, one per holder of the lock.
+    /// Returns the request's edges in the wait-for graph, one per holder of the lock. From now on,
+    /// [`WaitTable::take_outdated`] reports the request if the lock gets another holder.
     pub(super) fn edges(&self) -> Vec<WaitFor> {
-        self.table.0.lock().waiters[&self.id].edges().collect()
+        let mut table = self.table.0.lock();
+        let waiter = table.waiters.get_mut(&self.id).expect("a wait should have a waiter");
+        waiter.has_edges = true;
+        waiter.edges().collect()
     }
 
     /// Waits until this request is woken, which means that the lock may have been released. The
     /// caller should then retry the request. If the retry does not take the lock, the caller must
-    /// wake the next waiter with [`Storage::wake_next`](super::Storage::wake_next).
+    /// wake the next waiter with [`WaitTable::wake_next`].
     pub(super) async fn notified(&mut self) {
         poll_fn(|cx| self.table.0.lock().wait_list.poll(self.id, cx)).await;
     }
@@ -91,7 +97,9 @@ impl WaitTable {
         table.last_id += 1;
         let id = table.last_id;
         table.waits.wait(id, key.clone(), start_ts);
-        table.waiters.insert(id, Waiter { start_ts, key, holders, tag, since: now });
+        table
+            .waiters
+            .insert(id, Waiter { start_ts, key, holders, tag, since: now, has_edges: false });
         LockWait { blocked, id, table: self.clone() }
     }
 
@@ -117,6 +125,39 @@ impl WaitTable {
             table.waits.next(key).and_then(|id| table.wait_list.notify(id))
         };
         if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Returns the waiters for `keys` that have edges in the wait-for graph, but none to the new
+    /// `holder`. Each waiter is returned only once.
+    pub(super) fn take_outdated<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a Bytes>,
+        holder: TimeStamp,
+    ) -> Vec<u64> {
+        let table = &mut *self.0.lock();
+        let mut outdated = Vec::new();
+        for id in keys.flat_map(|key| table.waits.queue(key)) {
+            if let Some(waiter) = table.waiters.get_mut(&id)
+                && waiter.has_edges
+                && !waiter.holders.contains(&holder)
+            {
+                waiter.has_edges = false;
+                outdated.push(id);
+            }
+        }
+        outdated
+    }
+
+    /// Wakes those of the requests `ids` that are still waiting.
+    pub(super) fn wake(&self, ids: &[u64]) {
+        let wakers: Vec<_> = {
+            let table = &mut *self.0.lock();
+            let waiting = ids.iter().filter(|id| table.waits.leave(**id));
+            waiting.filter_map(|id| table.wait_list.notify(*id)).collect()
+        };
+        for waker in wakers {
             waker.wake();
         }
     }

@@ -27,7 +27,11 @@ use txn::{
 };
 use types::{Bytes, RequestContext, TimeStamp};
 
-use super::{Storage, executor::LockAttempt, lock_waits::LockWait};
+use super::{
+    Storage,
+    executor::LockAttempt,
+    lock_waits::{LockWait, WaitTable},
+};
 use crate::Result;
 
 /// The default and maximum lock wait timeout (TiKV: `pessimistic-txn.wait-for-lock-timeout`).
@@ -78,6 +82,28 @@ enum WaitOutcome {
     TimedOut,
 }
 
+/// The wakeup that a request has consumed. Unless the request takes the lock or waits for it again,
+/// dropping this value wakes the next waiter after a short delay.
+struct Wakeup<'a> {
+    key: Option<Bytes>,
+    waits: &'a WaitTable,
+    env: &'a dyn LockWaitEnv,
+}
+
+impl Wakeup<'_> {
+    fn pass_on(&mut self) {
+        let Some(key) = self.key.take() else { return };
+        let waits = self.waits.clone();
+        self.env.run_after(WAKE_NEXT_AFTER, Box::new(move || waits.wake_next(&key)));
+    }
+}
+
+impl Drop for Wakeup<'_> {
+    fn drop(&mut self) {
+        self.pass_on();
+    }
+}
+
 impl Storage {
     /// Acquires pessimistic locks, waiting for conflicting locks up to the request's wait timeout.
     /// The inner error is a key error, in which case no locks were acquired.
@@ -96,32 +122,34 @@ impl Storage {
             WaitTimeout::Default => WAIT_MAX,
             WaitTimeout::Millis(millis) => Duration::from_millis(millis).min(WAIT_MAX),
         };
-        let mut timeout = env.sleep(timeout);
+        let mut timer = None;
 
-        // The key whose release last woke this request.
-        let mut woken_key: Option<Bytes> = None;
+        let mut wakeup = Wakeup { key: None, waits: &self.inner().executor().waits, env };
         // Whether the request has closed a shared lock since its last wait.
         let mut has_closed = false;
         loop {
-            let mut wait = match self.try_lock(context, &command, env.tag()).await {
-                Ok(LockAttempt::Waits(wait)) => wait,
-                Ok(LockAttempt::Done(Ok(response))) => return Ok(Ok(response)),
-                Ok(LockAttempt::Done(Err(error))) => {
-                    self.wake_next_after_delay(woken_key, env);
-                    return Ok(Err(error));
-                }
-                Err(error) => {
-                    self.wake_next_after_delay(woken_key, env);
-                    return Err(error);
+            let mut wait = match self.try_lock(context, &command, env.tag()).await? {
+                LockAttempt::Waits(wait) => wait,
+                LockAttempt::Done(Err(error)) => return Ok(Err(error)),
+                LockAttempt::Done(Ok(response)) => {
+                    if !command.lock_only_if_exists || response.results.iter().all(|key| key.exists)
+                    {
+                        wakeup.key = None;
+                    }
+                    self.refresh_wait_edges(&command, env);
+                    return Ok(Ok(response));
                 }
             };
+            wakeup.key.take_if(|key| *key == wait.first_lock().key);
+            wakeup.pass_on();
 
             // Close a shared lock to new holders, at most once per wait. Then try again, because
             // the holders may have changed before the lock was closed.
             let key = wait.first_lock().key.clone();
             if !has_closed && must_close(&command, &wait.blocked) {
                 drop(wait);
-                if let Err(error) = self.txn_write(context, CloseSharedLock { key }).await? {
+                let close = Box::pin(self.txn_write(context, CloseSharedLock { key }));
+                if let Err(error) = close.await? {
                     return Ok(Err(error));
                 }
                 has_closed = true;
@@ -131,8 +159,9 @@ impl Storage {
 
             let clock = &self.inner().replicated().clock;
             let wait_start = clock.monotonic();
-            match self.wait_for_lock(&mut wait, &command, &mut timeout, env).await {
-                WaitOutcome::Woken => woken_key = Some(key),
+            let timer = timer.get_or_insert_with(|| env.sleep(timeout));
+            match self.wait_for_lock(&mut wait, &command, timer, env).await {
+                WaitOutcome::Woken => wakeup.key = Some(key),
                 WaitOutcome::Deadlock(error) => return Ok(Err(error)),
                 WaitOutcome::Expired => {
                     return Ok(Err(end_expired_wait(wait, &command, env).await));
@@ -178,12 +207,15 @@ impl Storage {
         .await
     }
 
-    /// Wakes the next waiter for `key` after a short delay. Called when a woken request did not
-    /// take the lock.
-    fn wake_next_after_delay(&self, key: Option<Bytes>, env: &dyn LockWaitEnv) {
-        let Some(key) = key else { return };
-        let storage = self.clone();
-        env.run_after(WAKE_NEXT_AFTER, Box::new(move || storage.wake_next(&key)));
+    /// Makes the remaining waiters retry after `command` has taken its locks, so that the deadlock
+    /// detector learns of the new holder. The delay limits the retries on a hot key.
+    fn refresh_wait_edges(&self, command: &PessimisticLock, env: &dyn LockWaitEnv) {
+        let waits = &self.inner().executor().waits;
+        let outdated = waits.take_outdated(command.keys.iter().map(|it| &it.key), command.start_ts);
+        if !outdated.is_empty() {
+            let waits = waits.clone();
+            env.run_after(WAKE_NEXT_AFTER, Box::new(move || waits.wake(&outdated)));
+        }
     }
 }
 

@@ -169,7 +169,6 @@ impl Slot {
 #[derive(Debug)]
 pub(super) struct Ticket {
     slot: Option<Arc<Slot>>,
-    #[expect(dead_code, reason = "only held for its Drop impl")]
     guards: Option<Box<CommandGuards>>,
 }
 
@@ -177,6 +176,11 @@ impl Ticket {
     /// Stores the result and returns the caller's waker without waking it. The store can then
     /// complete a whole batch of tickets before it wakes any caller.
     pub(super) fn complete(mut self, result: Result<CommandResult>) -> Option<Waker> {
+        if let Some(guards) = self.guards.take()
+            && result.is_ok()
+        {
+            guards.on_applied();
+        }
         self.slot.take().and_then(|slot| slot.put(result))
     }
 }

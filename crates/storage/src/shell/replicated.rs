@@ -28,8 +28,8 @@ use raftstore::{
 };
 use runtime::{Clock, Rng};
 use types::{
-    ApiMode, Cf, ErrorClass, KeyMode, KeyRange, PeerId, Region, RegionEpoch, RegionError, RegionId,
-    StoreId, TimeStamp, sync::Mutex,
+    ApiMode, Bytes, Cf, ErrorClass, KeyMode, KeyRange, PeerId, Region, RegionEpoch, RegionError,
+    RegionId, StoreId, TimeStamp, sync::Mutex,
 };
 
 use super::{
@@ -280,7 +280,13 @@ impl Replicated {
 
     /// Proposes a command to its region. For a transactional command, `term` is the leader term in
     /// which the command was evaluated. The proposal is rejected if the term has changed since.
-    pub(super) fn propose(&self, routed: &Routed, term: Option<u64>, ticket: Ticket) {
+    pub(super) fn propose(
+        &self,
+        routed: &Routed,
+        term: Option<u64>,
+        unlogged_locks: Vec<Bytes>,
+        ticket: Ticket,
+    ) {
         let Routed { region, command, is_urgent } = routed;
         let (first, last) = command.key_bounds().unwrap_or_else(|| {
             // An empty batch has no keys, but must still go through the leader.
@@ -289,7 +295,14 @@ impl Replicated {
         let entry = entry::encode(command);
         self.count_command();
 
-        let kind = RequestKind::Write { first, last, command: entry, term, is_urgent: *is_urgent };
+        let kind = RequestKind::Write {
+            first,
+            last,
+            command: entry,
+            term,
+            unlogged_locks,
+            is_urgent: *is_urgent,
+        };
         self.handle.0.request(region.id, region.epoch, kind, ticket);
     }
 
@@ -348,10 +361,17 @@ impl Replicated {
         let views = self.handle.views();
         let read_stamp = views.read_stamp();
         let snapshot = self.engine.snapshot()?;
-        let has_lease =
-            views.check(region, read_stamp, |_, lease_valid| lease_valid).unwrap_or(false);
-        let term = views.leader_term(region, read_stamp);
-        Ok(term.map(|term| LeaderSnapshot { snapshot, term, has_lease }))
+        let leader = views.check(region, read_stamp, |view, has_lease| {
+            let term = view.leader_term?;
+            let locks = view.locks.clone()?;
+            let version = view.region.epoch.version;
+            Some(LeaderSnapshot { snapshot, term, has_lease, version, locks })
+        });
+
+        // The view must be older than the snapshot. A valid lease already proves that.
+        Ok(leader.flatten().filter(|leader| {
+            leader.has_lease || views.leader_term(region, read_stamp) == Some(leader.term)
+        }))
     }
 
     pub(super) fn engine(&self) -> &dyn Engine {

@@ -11,7 +11,10 @@ use std::{
 };
 
 use engine::{Engine, Snapshot};
-use raftstore::state::PeerState;
+use raftstore::{
+    lock_table::{LockStatistics, LockTable},
+    state::PeerState,
+};
 use runtime::{Clock, LogLimiter};
 use txn::Concurrency;
 use types::{
@@ -26,7 +29,7 @@ use super::{
     resolved::Transactions,
 };
 use crate::{
-    Error, KeyModePinner, KvPair, Result, Statistics, StoreIdent, Swapped,
+    Error, KeyModePinner, KvPair, LockPolicy, Result, Statistics, StoreIdent, Swapped,
     command::{Command, CompareAndSwap},
     fences::FenceIndex,
     garbage::Marks,
@@ -40,7 +43,7 @@ use crate::{
     seen, value,
 };
 
-/// The scheduler services that a [`Storage`] depends on.
+/// The scheduler services that a [`Storage`] depends on, and its settings.
 #[derive(Default)]
 pub struct StorageOptions {
     /// Pins the key mode before the first write in API mode v1. If `None`, there is no scheduler
@@ -50,6 +53,8 @@ pub struct StorageOptions {
     /// first async commit in each leader term. May be `None` only if no other store has ever led
     /// one of this store's regions.
     pub timestamps: Option<Arc<dyn TimestampOracle>>,
+    /// How the store keeps pessimistic locks.
+    pub locks: LockPolicy,
 }
 
 impl fmt::Debug for StorageOptions {
@@ -94,6 +99,10 @@ pub(super) struct LeaderSnapshot {
     pub(super) term: u64,
     /// Whether the leader held a valid lease when the snapshot was taken.
     pub(super) has_lease: bool,
+    /// The region's epoch version.
+    pub(super) version: u64,
+    /// The in-memory pessimistic locks of this term and version.
+    pub(super) locks: Arc<LockTable>,
 }
 
 impl Storage {
@@ -122,8 +131,14 @@ impl Storage {
         let commits = Arc::new(Transactions(Arc::clone(&concurrency)));
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::start(machine, engine, clock, key_mode, commits, replication)?;
-        let executor =
-            Executor::new(concurrency, options.timestamps, safe_point, fences, seen_before);
+        let executor = Executor::new(
+            concurrency,
+            options.timestamps,
+            options.locks,
+            safe_point,
+            fences,
+            seen_before,
+        );
         Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor, marks))
     }
 
@@ -150,8 +165,14 @@ impl Storage {
 
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::driven(engine, clock, key_mode, driven);
-        let executor =
-            Executor::new(concurrency, options.timestamps, safe_point, fences, seen_before);
+        let executor = Executor::new(
+            concurrency,
+            options.timestamps,
+            options.locks,
+            safe_point,
+            fences,
+            seen_before,
+        );
         Ok(Storage::new(ident, replicated, options.key_mode_pinner, executor, marks))
     }
 
@@ -314,6 +335,11 @@ impl Storage {
         self.inner.replicated.statistics()
     }
 
+    /// Returns the statistics of in-memory pessimistic locks.
+    pub fn lock_statistics(&self) -> LockStatistics {
+        self.inner.executor.lock_policy.statistics()
+    }
+
     /// Rejects new requests, completes the pending requests and joins the store's threads. Blocks
     /// until the threads have exited. The call is idempotent.
     pub fn shutdown(&self) {
@@ -409,6 +435,13 @@ impl Storage {
             Err(error) => return Proposal::rejected(error),
         };
 
+        for view in self.raft().views().all() {
+            if let Some(locks) = view.locks
+                && !view.region.range.intersect(&range).is_empty()
+            {
+                locks.remove_range(&range);
+            }
+        }
         match self.inner.replicated.destroy(range) {
             Ok(slot) => Proposal::proposed(slot),
             Err(error) => {
@@ -517,7 +550,7 @@ impl Inner {
 
     pub(super) fn propose<T>(&self, command: Routed) -> Proposal<T> {
         let (slot, ticket) = Slot::new();
-        self.replicated.propose(&command, None, ticket);
+        self.replicated.propose(&command, None, Vec::new(), ticket);
         Proposal::proposed(slot)
     }
 
@@ -526,10 +559,11 @@ impl Inner {
         &self,
         command: Routed,
         term: u64,
+        unlogged_locks: Vec<Bytes>,
         guards: CommandGuards,
     ) -> Proposal<()> {
         let (slot, ticket) = Slot::with_guards(guards);
-        self.replicated.propose(&command, Some(term), ticket);
+        self.replicated.propose(&command, Some(term), unlogged_locks, ticket);
         Proposal::proposed(slot)
     }
 

@@ -164,7 +164,7 @@ impl Storage {
         let clock = &*self.inner().replicated().clock;
         match timestamps.timestamp().await {
             Ok(now) => {
-                let limit = self.observe_tso(now).await?;
+                let limit = Box::pin(self.observe_tso(now)).await?;
                 let is_accepted = executor.ts_limit.accepts(ts);
                 Ok(if is_accepted { Ok(()) } else { Err(KeyError::InTheFuture { ts, limit }) })
             }

@@ -16,6 +16,7 @@ mod golden;
 mod memory_locks;
 mod merge;
 mod model;
+mod pessimistic_locks;
 mod project1;
 mod scans;
 mod support;

@@ -42,6 +42,7 @@ impl Collector for StoreHealth {
         )?;
 
         self.encode_engine_and_disk(&mut encoder)?;
+        self.encode_locks(&mut encoder)?;
         self.encode_durations(&mut encoder)
     }
 }
@@ -110,6 +111,41 @@ impl StoreHealth {
                 (type_label("available"), available as f64),
                 (type_label("used"), used),
             ],
+        )
+    }
+
+    fn encode_locks(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let locks = self.storage.lock_statistics();
+        gauge(
+            encoder,
+            "tikv_pessimistic_lock_memory_size",
+            "Memory used by in-memory pessimistic locks, in bytes",
+            None,
+            locks.bytes as f64,
+        )?;
+        counter(
+            encoder,
+            "tinykv_pessimistic_locks_in_memory",
+            "Number of pessimistic locks that were granted without waiting for the Raft log",
+            locks.inserted,
+        )?;
+        counter(
+            encoder,
+            "tinykv_pessimistic_locks_overflowed",
+            "Number of pessimistic locks that used the Raft log because of a memory limit",
+            locks.overflowed,
+        )?;
+        counter(
+            encoder,
+            "tinykv_pessimistic_locks_flushed",
+            "Number of in-memory locks that were replicated for a leader transfer, split or merge",
+            locks.flushed,
+        )?;
+        counter(
+            encoder,
+            "tinykv_pessimistic_locks_lost",
+            "Number of in-memory locks that were dropped when a leader stepped down",
+            locks.lost,
         )
     }
 

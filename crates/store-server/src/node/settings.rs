@@ -6,9 +6,13 @@ use config::{Config, Machine, StartError, bytes};
 use raftstore::{StoreConfig, split_check::SplitLimits, traffic::LoadLimits};
 use rpc::process::Process;
 use runtime::Pool;
-use types::{Code, StoreId};
+use storage::{LockDurability, LockPolicy};
+use types::{Code, FeatureLevel, StoreId};
 
 use crate::kv::reads::Reads;
+
+/// A cluster that is created at this level or above keeps pessimistic locks in memory by default.
+const IN_MEMORY_LOCKS_SINCE: FeatureLevel = FeatureLevel(6);
 
 /// Starts the read pool, which runs long reads.
 pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, StartError> {
@@ -67,4 +71,58 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
         bytes_per_s: config.split.byte_threshold.0,
     };
     settings
+}
+
+/// Resolves the `auto` values of the lock settings, for a cluster created at `initial_level`.
+pub(super) fn with_lock_defaults(config: &Config, initial_level: FeatureLevel) -> Config {
+    let mut config = config.clone();
+    let locks = &mut config.pessimistic_txn;
+    let in_memory = *locks.in_memory.get_or_insert(initial_level >= IN_MEMORY_LOCKS_SINCE);
+    locks.pipelined.get_or_insert(in_memory);
+    config
+}
+
+/// Builds the policy for pessimistic locks from the result of [`with_lock_defaults`].
+pub(super) fn lock_policy(config: &Config) -> LockPolicy {
+    let locks = &config.pessimistic_txn;
+    let store_limit = locks.in_memory_instance_size_limit.min(config.memory.pessimistic_locks());
+    LockPolicy::new(
+        lock_durability(config),
+        bytes(locks.in_memory_peer_size_limit),
+        bytes(store_limit),
+    )
+}
+
+fn lock_durability(config: &Config) -> LockDurability {
+    match (config.pessimistic_txn.pipelined, config.pessimistic_txn.in_memory) {
+        (Some(true), Some(true)) => LockDurability::InMemory,
+        (Some(true), _) => LockDurability::Pipelined,
+        _ => LockDurability::Durable,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_settings_override_the_default_of_the_cluster() {
+        use LockDurability::{Durable, InMemory, Pipelined};
+
+        for (in_memory, pipelined, in_old_cluster, in_new_cluster) in [
+            (None, None, Durable, InMemory),
+            (Some(true), None, InMemory, InMemory),
+            (Some(false), None, Durable, Durable),
+            (None, Some(true), Pipelined, InMemory),
+            (Some(false), Some(true), Pipelined, Pipelined),
+            (Some(true), Some(false), Durable, Durable),
+        ] {
+            let mut config = Config::default();
+            config.pessimistic_txn.in_memory = in_memory;
+            config.pessimistic_txn.pipelined = pipelined;
+            let at = |level| lock_durability(&with_lock_defaults(&config, level));
+            assert_eq!(at(FeatureLevel::FIRST), in_old_cluster);
+            assert_eq!(at(FeatureLevel::NEWEST), in_new_cluster);
+        }
+    }
 }

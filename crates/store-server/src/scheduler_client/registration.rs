@@ -47,6 +47,7 @@ pub(crate) struct Registrar {
     /// scheduler calls back.
     start_nonce: u64,
     state: Registration,
+    initial_level: FeatureLevel,
     rng: Rng,
 }
 
@@ -72,6 +73,7 @@ impl Registrar {
             api: cluster.api,
             start_nonce,
             state: Registration::load(&**engine, cluster.level)?,
+            initial_level: FeatureLevel::FIRST,
             rng: Rng::from_entropy(),
         };
 
@@ -101,6 +103,12 @@ impl Registrar {
     /// Returns a handle to the cluster's feature level. Each renewal updates the level.
     pub(crate) fn level(&self) -> ClusterLevel {
         self.state.level().clone()
+    }
+
+    /// Returns the feature level at which the cluster was created, or the first level if the
+    /// scheduler has no record of it.
+    pub(crate) fn initial_level(&self) -> FeatureLevel {
+        self.initial_level
     }
 
     /// Returns the incarnation of the store's data, or 0 if the cluster's feature level does not
@@ -166,6 +174,7 @@ impl Registrar {
                 }
                 Ok(response) => {
                     let level = FeatureLevel::from_wire(response.feature_level);
+                    self.initial_level = FeatureLevel::from_wire(response.initial_level);
                     log_level(self.state.on_registered(level), level);
                     return Ok(());
                 }

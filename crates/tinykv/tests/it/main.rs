@@ -22,6 +22,7 @@ mod gc;
 mod logs;
 mod merges;
 mod operations;
+mod pessimistic_locks;
 mod processes;
 mod readme;
 mod reference;

@@ -275,8 +275,14 @@ impl Clients {
         let is_urgent = command == Command::Delete;
         let padding = if is_urgent { 0 } else { self.options.command_padding };
         let command = command.encode(&name, padding);
-        let kind =
-            RequestKind::Write { first: name.clone(), last: name, command, term: None, is_urgent };
+        let kind = RequestKind::Write {
+            first: name.clone(),
+            last: name,
+            command,
+            term: None,
+            unlogged_locks: Vec::new(),
+            is_urgent,
+        };
         let region = route.region.clone();
         let pending = Pending { client_index, region, op: PendingOp::Write { key, operation } };
         self.send(world, route, kind, None, pending);

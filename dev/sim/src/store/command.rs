@@ -10,10 +10,11 @@ use types::{
 
 use super::txn::SharedHistory;
 
-const PUT: u8 = 0;
-const DELETE: u8 = 1;
-const SWAP: u8 = 2;
-const TXN: u8 = 3;
+/// The first byte of each command. An entry from the `storage` crate starts with its format version,
+/// which is lower.
+const PUT: u8 = 0x80;
+const DELETE: u8 = 0x81;
+const SWAP: u8 = 0x82;
 
 /// A single-key write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,12 +42,6 @@ impl Command {
         bytes.resize(bytes.len() + padding, 0);
         bytes.into()
     }
-}
-
-/// Prefixes a transactional entry from the `storage` crate with a tag, so that the state machine
-/// can distinguish the entry from a non-transactional command.
-pub(super) fn tag_txn_entry(entry: &Bytes) -> Bytes {
-    [&[TXN], &entry[..]].concat().into()
 }
 
 /// The state machine that every replica runs.
@@ -89,8 +84,8 @@ impl StateMachine for Kv {
     }
 
     fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> Result<u64, engine::Error> {
-        if command.first() == Some(&TXN) {
-            self.entries.machine().apply(&command.slice(1..), changes)?;
+        if command[0] < PUT {
+            self.entries.machine().apply(command, changes)?;
             self.history.record(changes.pushed());
             return Ok(0);
         }

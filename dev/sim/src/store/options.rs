@@ -7,6 +7,7 @@ use raft::ReadMode;
 use raftstore::{StoreConfig, split_check::SplitLimits};
 use runtime::Rng;
 use scheduler::{ChangeStyle, ScheduleConfig};
+use storage::{LockDurability, LockPolicy};
 use types::StoreId;
 
 use super::{
@@ -119,6 +120,10 @@ pub(super) struct Options {
     /// Whether the run ends by permanently losing at least half of the stores and recovering the
     /// cluster from the surviving stores.
     pub(super) ends_with_quorum_loss: bool,
+    /// How the stores with even and with odd IDs keep pessimistic locks.
+    lock_durability: [LockDurability; 2],
+    /// The memory for the pessimistic locks of a region. A store has twice as much.
+    lock_bytes_max: usize,
     /// The lasting fault of a run in liveness mode.
     pub(super) sickness: Option<Sickness>,
 }
@@ -202,6 +207,8 @@ impl Options {
             executes_operators: false,
             persist_timestamp_interval: SECOND,
             ends_with_quorum_loss: false,
+            lock_durability: [LockDurability::InMemory; 2],
+            lock_bytes_max: 0,
             sickness: None,
         };
         options.sample_from_other_streams(seed, swarm);
@@ -286,6 +293,14 @@ impl Options {
             self.replace_interval = log_uniform(rng, 1e6, 20e6) as u64;
         }
 
+        let rng = &mut seed.stream("locks");
+        self.lock_bytes_max = *pick(rng, &[600, 512 << 10, 512 << 10]);
+        if rng.chance(0.3) {
+            let all =
+                [LockDurability::Durable, LockDurability::Pipelined, LockDurability::InMemory];
+            self.lock_durability = [*pick(rng, &all), *pick(rng, &all)];
+        }
+
         let rng = &mut seed.stream("watchers");
         self.store.resolve_ticks = 0;
         if self.txn_clients > 0 {
@@ -348,6 +363,12 @@ impl Options {
             self.store.log_gc_entries = 10_000;
             self.store.log_gc_retain_entries = 10_000;
         }
+    }
+
+    /// Returns a store's policy for pessimistic locks.
+    pub(super) fn lock_policy(&self, store: StoreId) -> LockPolicy {
+        let durability = self.lock_durability[store.0 as usize % 2];
+        LockPolicy::new(durability, self.lock_bytes_max, 2 * self.lock_bytes_max)
     }
 
     /// Returns the maximum election timeout.

@@ -157,6 +157,7 @@ impl StoreProcess {
         let storage_options = StorageOptions {
             key_mode_pinner: Some(Arc::new(PinTxnMode)),
             timestamps: Some(Arc::new(StoreTimestamps(harness.port.clone(), store_id))),
+            locks: options.lock_policy(store_id),
         };
         let dyn_clock = Arc::clone(&clock) as Arc<dyn Clock>;
         let storage = open_storage(store_id, &engine, dyn_clock, driven, storage_options);

@@ -42,6 +42,9 @@ const COMMON_PROBES: &[&str] = &[
     "group: a learner is promoted to voter",
     "group: a member installs a snapshot",
     "group: a checkpoint replaces the log",
+    "locks: leader flushes its locks",
+    "locks: lock exceeds a memory limit",
+    "locks: prewrite amends a lost lock",
     "store: message to a tombstoned peer is rejected",
     "store: leaderless peer checks whether it is stale",
     "store: peer learns of its removal from another peer",
@@ -66,6 +69,7 @@ const COMMON_PROBES: &[&str] = &[
 
 /// Coverage probes that a batch of 100 seeds may miss.
 const RARE_PROBES: &[&str] = &[
+    "locks: flush overtakes a write",
     "storage: split divides a flashback fence",
     "store: entry is rejected because its region is sealed",
     "store: peer destruction resumes after a crash",

@@ -72,8 +72,14 @@ impl Engine for StallingEngine {
 fn start_put(handle: &Handle, region_id: RegionId) -> Receiver<Outcome> {
     let key = Bytes::from("a");
     let command = command(&[put("a", "1")]);
-    let kind =
-        RequestKind::Write { first: key.clone(), last: key, command, term: None, is_urgent: false };
+    let kind = RequestKind::Write {
+        first: key.clone(),
+        last: key,
+        command,
+        term: None,
+        unlogged_locks: Vec::new(),
+        is_urgent: false,
+    };
     let (sender, outcome) = channel();
     handle.request(region_id, RegionEpoch::FIRST, kind, ChannelWaiter(sender));
     outcome

@@ -21,8 +21,14 @@ fn must_delete(cluster: &mut Cluster, key: &'static str) {
     let (leader, region) = cluster.leader_of(key.as_bytes()).unwrap();
     let key = Bytes::from(key);
     let command = command(&[Modify::Delete { cf: Cf::Default, key: key.clone() }]);
-    let write =
-        RequestKind::Write { first: key.clone(), last: key, command, term: None, is_urgent: true };
+    let write = RequestKind::Write {
+        first: key.clone(),
+        last: key,
+        command,
+        term: None,
+        unlogged_locks: Vec::new(),
+        is_urgent: true,
+    };
     let token = cluster.request(leader, &region, write);
     assert!(matches!(outcome(cluster, token), Some(Outcome::Written(_))));
 }

@@ -67,7 +67,9 @@ impl LockWaitEnv for LockWaiter<'_> {
     }
 
     fn run_after(&self, after: Duration, then: Box<dyn FnOnce() + Send>) {
-        tokio::spawn(async move {
+        // A request that is dropped at shutdown has no runtime, and no waiters to wake.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        runtime.spawn(async move {
             tokio::time::sleep(after).await;
             then();
         });

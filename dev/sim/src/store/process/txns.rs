@@ -4,10 +4,9 @@
 //! published region views and engine snapshots, and their requests reach the store core after a
 //! short delay.
 
-use raftstore::store::{Input, RequestKind, Token};
+use raftstore::store::Token;
 
 use super::{Event, ProcessContext, StoreProcess, read_delay, stop_on_error};
-use crate::store::command;
 
 /// The first token used for requests from `storage`. Client requests use lower tokens.
 pub(in crate::store) const FIRST_TOKEN: Token = Token(1 << 48);
@@ -21,12 +20,7 @@ impl StoreProcess {
     /// Polls the woken futures and forwards the resulting `storage` requests to the store.
     pub(in crate::store) fn poll(&mut self, context: &mut ProcessContext<'_>) {
         self.futures.run();
-        for mut input in self.driver.inputs() {
-            if let Input::Request(request) = &mut input
-                && let RequestKind::Write { command, .. } = &mut request.kind
-            {
-                *command = command::tag_txn_entry(command);
-            }
+        for input in self.driver.inputs() {
             let delay = read_delay(context);
             context.after(delay, Event::Store(Box::new(input)).into());
         }

@@ -234,7 +234,11 @@ impl Store<'_> {
 
     async fn lock(&self, lock: LockKeys, mode: commands::LockMode) -> storage::Result<TxnResponse> {
         let keys = lock.keys.clone();
-        let command = commands::PessimisticLock { mode, ..direct::lock(lock) };
+        let mut command = commands::PessimisticLock { mode, ..direct::lock(lock) };
+        if mode == commands::LockMode::Shared {
+            // TiDB does not use fair locking for shared locks.
+            command.wake_up_mode = commands::WakeUpMode::Normal;
+        }
         let locked = self.storage.txn_lock(self.context, command, self).await?;
         Ok(to_response(locked, |result| direct::locked(keys, result)))
     }
