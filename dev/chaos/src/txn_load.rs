@@ -4,6 +4,8 @@
 //! balance is constant, so partially applied transactions can be detected. Transactions are
 //! optimistic or pessimistic, and use 1PC, async commit or 2PC. Some transactions roll back. Some
 //! clients crash and leave locks for other clients to resolve. MVCC GC runs throughout.
+//!
+//! A new cluster keeps pessimistic locks in memory, so faults also make transactions lose locks.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -10,7 +10,7 @@ use std::{
 };
 
 use engine::{ColumnFamily, Engine, MemoryEngine, Snapshot};
-use raftstore::SplitChild;
+use raftstore::{Lease, PeerView, SplitChild, shell::TickTimes};
 use runtime::Rng;
 use storage::{
     LockDurability, LockPolicy, LockWaitEnv, StorageOptions, TxnWrite, WaitFuture,
@@ -63,6 +63,21 @@ fn one_phase_commit_of_an_in_memory_lock_writes_no_tombstone() {
     assert!(commits(&store, commit(&key, 10)));
     assert!(store.storage.statistics().bytes - before < 2 * 2000);
     assert!(locked_keys(&store).is_empty());
+}
+
+#[test]
+fn leader_that_cannot_confirm_its_leadership_grants_no_lock() {
+    assert_detects("txn_lock_needs_no_lease", || {
+        let store = in_memory();
+        let ctx = store.context(b"k");
+        let views = store.storage.raft().views();
+        let view = views.find(ctx.region_id).unwrap();
+
+        // The view still names this store as the leader, but no read index can succeed.
+        store.storage.shutdown();
+        views.put(PeerView { lease: Lease::None, ..view }, &TickTimes::new(Duration::ZERO));
+        run_to_completion(store.storage.txn_write(&ctx, lock("k", 10))).is_err()
+    });
 }
 
 #[test]
