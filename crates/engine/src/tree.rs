@@ -63,6 +63,7 @@ impl<V: Value> Entry<V> {
 type Leaf<V> = Sorted<Arc<Entry<V>>>;
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all nodes are leaves")]
 pub(crate) enum Node<V> {
     Leaf(Leaf<V>),
     Inner(Inner<V>),

@@ -9,7 +9,13 @@ use std::{cmp::Ordering, sync::Arc};
 
 use types::Bytes;
 
-use super::Entry;
+use super::{Entry, FANOUT};
+
+/// The maximum number of items. A node has one item too many just before it splits.
+const CAPACITY: usize = FANOUT + 1;
+
+/// A list holds a copy of a common prefix of up to this length.
+const INLINE_PREFIX_BYTES: usize = 48;
 
 /// An item that can be stored in a [`Sorted`] list.
 pub(crate) trait Keyed: Clone {
@@ -31,20 +37,36 @@ impl<V> Keyed for Arc<Entry<V>> {
 }
 
 /// A list of items sorted by key.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Sorted<T> {
     /// The length of a prefix that all keys share. This need not be the longest common prefix.
     common: usize,
+    /// The common prefix, if it fits. Reading it from a key would cause two cache misses.
+    prefix: [u8; INLINE_PREFIX_BYTES],
     /// One search hint per item: the eight bytes of its key that follow the common prefix, as a
-    /// big-endian integer. The hints are in non-decreasing order, so a search can bisect them
+    /// big-endian integer. The hints are in non-decreasing order, so a search can compare them
     /// without loading the keys.
-    hints: Vec<u64>,
+    hints: [u64; CAPACITY],
     items: Vec<T>,
 }
 
 impl<T> Default for Sorted<T> {
     fn default() -> Sorted<T> {
-        Sorted { common: 0, hints: Vec::new(), items: Vec::new() }
+        Sorted {
+            common: 0,
+            prefix: [0; INLINE_PREFIX_BYTES],
+            hints: [0; CAPACITY],
+            items: Vec::new(),
+        }
+    }
+}
+
+impl<T: Keyed> Clone for Sorted<T> {
+    fn clone(&self) -> Sorted<T> {
+        // A list is only copied in order to change it, so leave room for an insertion.
+        let mut items = Vec::with_capacity(CAPACITY);
+        items.extend_from_slice(&self.items);
+        Sorted { items, ..*self }
     }
 }
 
@@ -61,40 +83,43 @@ impl<T: Keyed> Sorted<T> {
     /// Searches for `key`. Like `binary_search`, returns `Ok` with the key's index or `Err` with
     /// the insertion point.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        let hint = hint(key, self.common);
-        let from = self.hints.partition_point(|other| *other < hint);
-        let Some(first) = self.items.first() else { return Err(0) };
-        // Fast path: the first item whose hint matches usually has the requested key.
-        if self.hints.get(from) == Some(&hint) && self.items[from].key() == key {
-            return Ok(from);
+        if self.items.is_empty() {
+            return Err(0);
         }
+
         let head = &key[..key.len().min(self.common)];
-        match head.cmp(&first.key()[..self.common]) {
+        match head.cmp(self.common_prefix()) {
             Ordering::Less => return Err(0),
             Ordering::Greater => return Err(self.items.len()),
             Ordering::Equal => {}
         }
-        let ties = self.hints[from..].partition_point(|other| *other == hint);
+
+        // Counting loads all cache lines of the hints at once, which is faster than bisecting.
+        let hint = hint(key, self.common);
+        let hints = &self.hints[..self.items.len()];
+        let from = hints.iter().filter(|other| **other < hint).count();
+        let ties = hints[from..].iter().take_while(|other| **other == hint).count();
         let found = self.items[from..from + ties].binary_search_by(|item| item.key().cmp(key));
         found.map(|at| from + at).map_err(|at| from + at)
     }
 
     /// Inserts an item at the insertion point returned by [`find`](Sorted::find).
     pub(super) fn insert(&mut self, at: usize, item: T) {
-        let first = self.items.first().map(|first| &first.key()[..self.common]);
-        let hint = first
-            .is_some_and(|common| item.key().starts_with(common))
-            .then(|| hint(item.key(), self.common));
+        let len = self.items.len();
+        let has_prefix = len > 0 && item.key().starts_with(self.common_prefix());
+        self.hints.copy_within(at..len, at + 1);
+        self.hints[at] = hint(item.key(), self.common);
+
+        self.items.reserve_exact(CAPACITY - len);
         self.items.insert(at, item);
-        match hint {
-            Some(hint) => self.hints.insert(at, hint),
-            None => self.rebuild_hints(),
+        if !has_prefix {
+            self.rebuild_hints();
         }
     }
 
     /// Removes and returns the item at index `at`.
     pub(super) fn remove(&mut self, at: usize) -> T {
-        self.hints.remove(at);
+        self.hints.copy_within(at + 1..self.items.len(), at);
         self.items.remove(at)
     }
 
@@ -114,15 +139,21 @@ impl<T: Keyed> Sorted<T> {
 
     /// Recomputes the length of the keys' common prefix and each key's search hint.
     fn rebuild_hints(&mut self) {
-        let [first, .., last] = &self.items[..] else {
-            self.common = self.items.first().map_or(0, |only| only.key().len());
-            self.hints = vec![0; self.items.len()];
-            return;
-        };
+        let (Some(first), Some(last)) = (self.items.first(), self.items.last()) else { return };
         let common = first.key().iter().zip(last.key()).take_while(|(a, b)| a == b).count();
         self.common = common;
-        self.hints.clear();
-        self.hints.extend(self.items.iter().map(|item| hint(item.key(), common)));
+        if let Some(prefix) = self.prefix.get_mut(..common) {
+            prefix.copy_from_slice(&first.key()[..common]);
+        }
+
+        for (slot, item) in self.hints.iter_mut().zip(&self.items) {
+            *slot = hint(item.key(), common);
+        }
+    }
+
+    /// Returns the prefix that all keys share. The list must not be empty.
+    fn common_prefix(&self) -> &[u8] {
+        self.prefix.get(..self.common).unwrap_or_else(|| &self.items[0].key()[..self.common])
     }
 }
 
@@ -160,7 +191,8 @@ mod tests {
             let mut list = Sorted::<Bytes>::default();
             let mut model = Vec::<Bytes>::new();
             for _ in 0..100 {
-                let key = key(&mut rng);
+                // Some seeds make the common prefix too long to be inline.
+                let key: Bytes = [&vec![7; seed as usize % 60][..], &key(&mut rng)].concat().into();
                 let expected = model.binary_search(&key);
                 assert_eq!(list.find(&key), expected, "seed {seed}, {key:?} in {model:?}");
 
