@@ -34,7 +34,7 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
     /// [`Store::step`](crate::Store::step). Other items, such as messages from other stores, are
     /// discarded.
     pub fn inputs<B>(&mut self) -> Vec<Input<B>> {
-        if self.inbox.is_empty() {
+        if self.inbox.is_empty() && self.inbox.requests() == 0 {
             return Vec::new();
         }
         let mut incoming = VecDeque::new();

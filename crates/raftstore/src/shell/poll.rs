@@ -16,7 +16,7 @@ use super::{
     Commits, DiskSpaceFn, Events, Transport, Views, Waiter,
     apply::{self, ApplyWorker, Work},
     group_commit::GroupCommit,
-    inbox::{self, Inbox, InboxItem},
+    inbox::{Inbox, InboxItem},
     jobs::{Job, JobQueues},
     log::LogWriter,
     ticker::{Due, Ticker},
@@ -42,7 +42,7 @@ const INLINE_WAITERS: usize = 4;
 
 /// The maximum number of bytes that the poll thread fsyncs inline. A larger fsync would delay ticks
 /// and let leases expire.
-const INLINE_BYTES: usize = 256 << 10;
+const INLINE_BYTES: u64 = 256 << 10;
 
 /// The maximum time for which committed writes stay unapplied while no request is pending.
 const APPLY_DELAY_MAX: Duration = Duration::from_millis(10);
@@ -88,8 +88,6 @@ pub(super) struct PollState<W> {
     /// The last write of this loop iteration.
     last_write: Option<Token>,
     must_sync: bool,
-    /// The size of the requests and Raft entries received since the last fsync, in bytes.
-    log_bytes: usize,
     /// The numbers of the follower reads that passed the timestamp check and have not been reported
     /// to the store yet.
     cleared_reads: Vec<u64>,
@@ -116,7 +114,6 @@ impl<W> PollState<W> {
             group_commit: GroupCommit::new(group_commit_delay_max),
             last_write: None,
             must_sync: false,
-            log_bytes: 0,
             cleared_reads: Vec::new(),
         }
     }
@@ -230,17 +227,13 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     fn step(&mut self, item: InboxItem<M::Response, W>) -> Result<()> {
         match item {
             InboxItem::Request(pending) => {
-                self.state.log_bytes += inbox::cost(&pending.kind);
                 let request = self.state.waiters.admit(pending);
                 if matches!(request.kind, RequestKind::Write { .. }) {
                     self.state.last_write = Some(request.token);
                 }
                 self.store.step(Input::Request(request))
             }
-            InboxItem::Message(message) => {
-                self.state.log_bytes += inbox::message_data(&message);
-                self.store.step(Input::Message(message))
-            }
+            InboxItem::Message(message) => self.store.step(Input::Message(message)),
             InboxItem::Input(input) => self.store.step(input),
             InboxItem::Applied { applied, count } => {
                 self.state.applying -= count;
@@ -312,7 +305,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             }
             self.state.must_sync = false;
             self.state.log_changed = true;
-            let is_heavy = std::mem::take(&mut self.state.log_bytes) > INLINE_BYTES
+            let is_heavy = self.store.cx.log.statistics().unsynced_bytes > INLINE_BYTES
                 || self.state.waiters.len() > INLINE_WAITERS;
             if self.state.log_busy || !is_inbox_empty || is_heavy || self.log.is_slow() {
                 self.state.log_busy = true;

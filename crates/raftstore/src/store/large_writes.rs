@@ -6,7 +6,8 @@
 //! large writes wait here, and their regions take turns. Without small writes, a bulk load runs at
 //! full speed.
 //!
-//! A region's requests stay in order, except for reads.
+//! Only large writes wait. Any other request except a read first releases the waiting writes of its
+//! region, so that the region's requests stay in order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,15 +39,15 @@ const PAUSE_TICKS: u64 = 2;
 /// does not block the other regions.
 const IN_FLIGHT_TICKS_MAX: u64 = 4;
 
-/// The memory that a waiting request takes in addition to its command.
-const REQUEST_OVERHEAD: usize = 256;
+/// A write that has waited for this many ticks ends the pause, before its client times out.
+const WAIT_TICKS_MAX: u64 = 50;
 
 /// The large writes in flight, and the requests that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct LargeWrites {
     in_flight: Vec<InFlight>,
-    /// The waiting requests of each region. Each queue starts with a large write.
-    waiting: BTreeMap<RegionId, VecDeque<Request>>,
+    /// The waiting writes of each region, each with the tick of its arrival.
+    waiting: BTreeMap<RegionId, VecDeque<(u64, Request)>>,
     waiting_bytes: usize,
     /// The regions in `waiting`, in the order of their turns.
     turns: VecDeque<RegionId>,
@@ -83,7 +84,9 @@ impl LargeWrites {
         self.small_writes *= 0.9;
         self.large_regions.retain(|_, written_at| cx.ticks < *written_at + LARGE_REGION_TICKS);
 
-        if !self.is_limited() {
+        let mut oldest = self.waiting.values().filter_map(VecDeque::front);
+        let is_overdue = oldest.any(|(arrived_at, _)| cx.ticks >= arrived_at + WAIT_TICKS_MAX);
+        if is_overdue || !self.is_limited() {
             self.pause_ticks = 0;
         } else if self.is_window_full(&cx.config) {
             self.pause_ticks =
@@ -115,63 +118,59 @@ impl LargeWrites {
         !self.is_limited() || (self.pause_ticks == 0 && !self.is_window_full(config))
     }
 
-    fn push(&mut self, request: Request) {
-        sometimes!("store: request waits for large writes");
-        self.waiting_bytes += REQUEST_OVERHEAD + write_bytes(&request);
+    fn push(&mut self, request: Request, now: u64) {
+        sometimes!("store: large write waits for its turn");
+        self.waiting_bytes += write_bytes(&request);
         let queue = self.waiting.entry(request.region_id).or_default();
         if queue.is_empty() {
             self.turns.push_back(request.region_id);
         }
-        queue.push_back(request);
+        queue.push_back((now, request));
     }
 
-    /// Takes the next region's large write, and the requests up to its following large write.
-    fn pop_turn(&mut self, config: &StoreConfig) -> Option<Vec<Request>> {
-        let region_id = self.turns.pop_front()?;
-        let mut queue = self.waiting.remove(&region_id)?;
-        let small = queue.iter().skip(1).take_while(|request| !is_large(config, request)).count();
-        let requests: Vec<Request> = queue.drain(..=small).collect();
-        for request in &requests {
-            self.waiting_bytes -= REQUEST_OVERHEAD + write_bytes(request);
-        }
+    /// Takes a region's first waiting write. The region's next turn comes after all other regions.
+    fn pop(&mut self, region_id: RegionId) -> Option<Request> {
+        let queue = self.waiting.get_mut(&region_id)?;
+        let (_, request) = queue.pop_front()?;
+        self.waiting_bytes -= write_bytes(&request);
 
-        if !queue.is_empty() {
-            self.waiting.insert(region_id, queue);
+        self.turns.retain(|other| *other != region_id);
+        if queue.is_empty() {
+            self.waiting.remove(&region_id);
+        } else {
             self.turns.push_back(region_id);
         }
-        Some(requests)
+        Some(request)
+    }
+
+    /// Takes the write whose turn it is.
+    fn pop_next(&mut self) -> Option<Request> {
+        self.pop(*self.turns.front()?)
     }
 }
 
 impl<A> Store<A> {
-    /// Starts a request, or queues it if it must wait for large writes.
+    /// Starts a request, unless it is a large write that must wait.
     pub(super) fn schedule_request(&mut self, request: Request) -> Result<()> {
-        if matches!(request.kind, RequestKind::AtomicWrite { .. } | RequestKind::Barrier) {
-            // These requests must follow the earlier writes of all regions.
-            while self.start_turn()? {}
-            return self.on_request(request);
-        }
-
+        let config = &self.cx.config;
         let writes = &mut self.large_writes;
-        let must_wait = if is_large(&self.cx.config, &request) {
-            !writes.turns.is_empty() || !writes.has_room(&self.cx.config)
-        } else {
-            writes.waiting.contains_key(&request.region_id) && !request.kind.is_read()
-        };
-        if !must_wait {
-            return self.start_request(request);
+        if write_bytes(&request) >= config.large_write_bytes
+            && (!writes.turns.is_empty() || !writes.has_room(config))
+            && let Some(leader) = self.cx.peers.get(&request.region_id).filter(|it| it.is_leader())
+        {
+            if writes.waiting_bytes > config.inbox_request_bytes_max {
+                let result = Err(leader.busy("too many large writes are waiting"));
+                self.cx.out.push(Output::Reply { token: request.token, result });
+            } else {
+                writes.push(request, self.cx.ticks);
+            }
+            return Ok(());
         }
 
-        let Some(peer) = self.cx.peers.get(&request.region_id) else {
-            return self.on_request(request);
-        };
-        if writes.waiting_bytes > self.cx.config.inbox_request_bytes_max {
-            let result = Err(peer.busy("too many large writes are waiting"));
-            self.cx.out.push(Output::Reply { token: request.token, result });
-        } else {
-            writes.push(request);
+        while let Some(earlier) = self.take_write_before(&request) {
+            self.start_request(earlier)?;
         }
-        Ok(())
+        self.start_request(request)
     }
 
     /// Forgets the large writes that have finished, and starts the waiting ones that now fit.
@@ -181,36 +180,44 @@ impl<A> Store<A> {
             self.cx.ticks < write.proposed_at + IN_FLIGHT_TICKS_MAX
                 && peer.is_some_and(|peer| peer.applied.index < write.index)
         });
-        while self.large_writes.has_room(&self.cx.config) && self.start_turn()? {}
+
+        while self.large_writes.has_room(&self.cx.config)
+            && let Some(request) = self.large_writes.pop_next()
+        {
+            self.start_request(request)?;
+        }
         Ok(())
     }
 
-    /// Starts the requests of the region whose turn it is. Returns false if no region waits.
-    fn start_turn(&mut self) -> Result<bool> {
-        let Some(requests) = self.large_writes.pop_turn(&self.cx.config) else { return Ok(false) };
-        for request in requests {
-            self.start_request(request)?;
+    /// Takes a waiting write that `request` must not overtake.
+    fn take_write_before(&mut self, request: &Request) -> Option<Request> {
+        match &request.kind {
+            RequestKind::AtomicWrite { .. } | RequestKind::Barrier => self.large_writes.pop_next(),
+            kind if kind.is_read() => None,
+            _ => self.large_writes.pop(request.region_id),
         }
-        Ok(true)
     }
 
     fn start_request(&mut self, request: Request) -> Result<()> {
         let region_id = request.region_id;
         let bytes = write_bytes(&request);
-        self.on_request(request)?;
+        self.large_writes.count_write(&self.cx, region_id, bytes);
+        if bytes < self.cx.config.large_write_bytes {
+            return self.on_request(request);
+        }
 
-        let writes = &mut self.large_writes;
-        writes.count_write(&self.cx, region_id, bytes);
-        if bytes >= self.cx.config.large_write_bytes {
-            let index = self.cx.peers.get(&region_id).map_or(0, |peer| peer.node.last_index());
-            writes.in_flight.push(InFlight { region_id, index, bytes, proposed_at: self.cx.ticks });
+        // A rejected write leaves the log unchanged, and takes no room in the window.
+        let last_index =
+            |cx: &Context<A>| cx.peers.get(&region_id).map_or(0, |it| it.node.last_index());
+        let before = last_index(&self.cx);
+        self.on_request(request)?;
+        let index = last_index(&self.cx);
+        if index > before {
+            let proposed_at = self.cx.ticks;
+            self.large_writes.in_flight.push(InFlight { region_id, index, bytes, proposed_at });
         }
         Ok(())
     }
-}
-
-fn is_large(config: &StoreConfig, request: &Request) -> bool {
-    write_bytes(request) >= config.large_write_bytes
 }
 
 fn write_bytes(request: &Request) -> usize {

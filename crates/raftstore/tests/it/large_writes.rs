@@ -94,14 +94,14 @@ fn large_writes_pause_for_twice_as_long_as_they_filled_the_window() {
 #[test]
 fn later_writes_and_barriers_do_not_overtake_a_waiting_write() {
     let mut cluster = cluster(1);
-    for (key, bytes) in [("a", 1), ("h", LARGE), ("p", LARGE), ("p", 1)] {
+    for (key, bytes) in [("a", 1), ("h", LARGE), ("h", LARGE), ("p", LARGE), ("p", 1)] {
         put(&mut cluster, key, bytes);
     }
-    assert_eq!(in_flight(&cluster), [1, 1, 0]);
+    assert_eq!(in_flight(&cluster), [1, 1, 2]);
 
     let (_, region) = cluster.leader_of(b"a").unwrap();
     cluster.request(STORE, &region, RequestKind::Barrier);
-    assert_eq!(in_flight(&cluster), [1, 1, 2]);
+    assert_eq!(in_flight(&cluster), [1, 2, 2]);
     ticks(&mut cluster, 2);
     assert_eq!(must_get(&mut cluster, "p").as_deref(), Some("v"));
 }
@@ -109,12 +109,14 @@ fn later_writes_and_barriers_do_not_overtake_a_waiting_write() {
 #[test]
 fn stuck_write_does_not_block_other_regions() {
     let mut cluster = cluster(1);
+    cluster.stalled.insert(STORE);
     for (key, bytes) in [("a", 1), ("h", LARGE), ("p", LARGE)] {
         put(&mut cluster, key, bytes);
     }
     for _ in 0..12 {
         put(&mut cluster, "a", 1);
         cluster.tick(STORE);
+        while cluster.work(STORE) {}
     }
     assert_eq!(in_flight(&cluster), [13, 1, 1]);
 }
