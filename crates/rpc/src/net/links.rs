@@ -3,7 +3,7 @@
 //! A link is authenticated like any other connection, and needs the role `peer`. Its first byte
 //! distinguishes it from HTTP.
 
-use std::{fmt::Debug, sync::Arc};
+use std::{fmt::Debug, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tls::Stream;
@@ -14,6 +14,9 @@ use crate::auth::Role;
 
 /// The first byte of a link. Neither HTTP nor TLS starts with this byte.
 pub const FIRST_BYTE: u8 = 0xf7;
+
+/// How long a link waits for a node that is starting. By then, the other node has dialled again.
+pub const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 /// The receiving side of a link protocol.
 pub trait LinkService: Debug + Send + Sync {

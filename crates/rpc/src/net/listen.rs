@@ -191,7 +191,8 @@ async fn open(acceptor: &Acceptor, stream: TcpStream, from: SocketAddr) -> Optio
     if !links::is_allowed(&kind) {
         return None;
     }
-    Some(Opened::Link(stream, &**links.wait().await))
+    let service = timeout(links::STARTUP_WAIT, links.wait()).await.ok()?;
+    Some(Opened::Link(stream, &**service))
 }
 
 async fn connection<S>(

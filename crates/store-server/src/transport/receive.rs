@@ -15,7 +15,7 @@ use proto::internal::{
 };
 use raft::MessageBody;
 use raftstore::{StoreMessage, message::MessageBody as StoreBody};
-use rpc::net::links::LinkService;
+use rpc::net::links::{LinkService, STARTUP_WAIT};
 use tokio::io::BufReader;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
@@ -69,9 +69,11 @@ impl Receiver {
 
         // A rejected sender retries with gRPC, which logs and reports the reason.
         let Ok(remote) = self.shared.check_hello(Some(link.hello().await?)) else { return Ok(()) };
-        if self.shared.wait_until_running().await.is_none() {
+        let started = tokio::time::timeout(STARTUP_WAIT, self.shared.wait_until_running());
+        if !matches!(started.await, Ok(Some(_))) {
             return Ok(());
         }
+
         link.accept().await?;
         self.rejections.clear(remote.store.0);
         self.shared.notify_alive(remote.store);
