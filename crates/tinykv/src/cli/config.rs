@@ -279,12 +279,12 @@ mod tests {
             .filter(|line| line.contains("addr") || line.starts_with("memory"))
             .collect();
         insta::assert_snapshot!(selected_lines.join("\n"), @r#"
-        server.addr                                   127.0.0.1:7      flag --addr
-        server.advertise-addr                         ""               default
-        server.status-addr                            127.0.0.1:20180  default
-        scheduler.addr                                127.0.0.1:2379   default
-        scheduler.advertise-addr                      ""               default
-        memory.limit                                  1GiB             file tinykv.toml:2
+        server.addr                                    127.0.0.1:7      flag --addr
+        server.advertise-addr                          ""               default
+        server.status-addr                             127.0.0.1:20180  default
+        scheduler.addr                                 127.0.0.1:2379   default
+        scheduler.advertise-addr                       ""               default
+        memory.limit                                   1GiB             file tinykv.toml:2
         "#);
 
         let plain = show(&loaded, false, Format::Plain);
