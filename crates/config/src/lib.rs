@@ -75,6 +75,14 @@ pub struct Setting {
     pub(crate) to_json: fn(&Config) -> serde_json::Value,
 }
 
+/// The `pessimistic-txn` section of the file. Its settings are fields of [`StorageSettings`],
+/// because a new field of [`Config`] would break the struct literals of embedding programs.
+const PESSIMISTIC_TXN_SECTION: (&str, &str) = (
+    "pessimistic_txn",
+    " Where a store keeps pessimistic locks. A lock that is not replicated is lost if its region's\n \
+     leader fails. Its transaction may then fail to commit, but isolation is preserved.\n",
+);
+
 /// Generates [`Config`], its section structs and the setting metadata. Each setting is declared
 /// with its documentation, field name, full name, type and default.
 macro_rules! settings {
@@ -111,8 +119,10 @@ macro_rules! settings {
         }
 
         /// The field name and documentation of each section, in sample file order.
-        pub(crate) const SECTIONS: &[(&str, &str)] =
-            &[$((stringify!($section), concat!($($section_doc, "\n",)*)),)*];
+        pub(crate) const SECTIONS: &[(&str, &str)] = &[
+            $((stringify!($section), concat!($($section_doc, "\n",)*)),)*
+            PESSIMISTIC_TXN_SECTION,
+        ];
 
         /// All settings, in sample file order.
         pub(crate) const SETTINGS: &[Setting] = &[$($(Setting {
@@ -349,6 +359,19 @@ settings! {
         scrub_interval "storage.scrub-interval": Duration = Duration::from_secs(7 * 24 * 3600);
         /// The maximum rate, in bytes per second, at which the scrub reads. 0 means no limit.
         scrub_max_bytes_per_sec "storage.scrub-max-bytes-per-sec": ByteSize = ByteSize::mib(16);
+        /// Whether to keep pessimistic locks in the memory of the region's leader, without a Raft
+        /// write. "auto" means true if the cluster was created at feature level 6 or above, and
+        /// false in older clusters. As in TiKV, `pessimistic-txn.pipelined` must not be false.
+        locks_in_memory "pessimistic-txn.in-memory": Option<bool> = None;
+        /// Whether to grant a pessimistic lock before it is replicated. If false, every lock is
+        /// durable when it is granted. "auto" means the value of `pessimistic-txn.in-memory`.
+        locks_pipelined "pessimistic-txn.pipelined": Option<bool> = None;
+        /// The memory for the pessimistic locks of one region. Further locks are written to the
+        /// Raft log. Values above 4MiB count as 4MiB.
+        lock_memory_per_region "pessimistic-txn.in-memory-peer-size-limit": ByteSize = ByteSize(512 << 10);
+        /// The memory for the pessimistic locks of one store. Further locks are written to the Raft
+        /// log. A store also uses at most 1/64 of `memory.limit` for these locks.
+        lock_memory_per_store "pessimistic-txn.in-memory-instance-size-limit": ByteSize = ByteSize::mib(100);
     }
     /// The RocksDB engine. Applies only if `storage.engine` is `rocksdb`.
     rocksdb: RocksDbSettings {
@@ -451,23 +474,6 @@ settings! {
         /// The maximum rate, in bytes per second, at which a store writes deletions of garbage. MVCC
         /// GC and the deletion of expired keys each get this rate. 0 means no limit.
         max_write_bytes_per_sec "gc.max-write-bytes-per-sec": ByteSize = ByteSize::mib(64);
-    }
-    /// Where a store keeps pessimistic locks. A lock that is not replicated is lost if its region's
-    /// leader fails. Its transaction may then fail to commit, but isolation is preserved.
-    pessimistic_txn: PessimisticTxnSettings {
-        /// Whether to keep pessimistic locks in the memory of the region's leader, without a Raft
-        /// write. "auto" means true if the cluster was created at feature level 6 or above, and
-        /// false in older clusters. As in TiKV, `pessimistic-txn.pipelined` must not be false.
-        in_memory "pessimistic-txn.in-memory": Option<bool> = None;
-        /// Whether to grant a pessimistic lock before it is replicated. If false, every lock is
-        /// durable when it is granted. "auto" means the value of `pessimistic-txn.in-memory`.
-        pipelined "pessimistic-txn.pipelined": Option<bool> = None;
-        /// The memory for the pessimistic locks of one region. Further locks are written to the
-        /// Raft log. Values above 4MiB count as 4MiB.
-        in_memory_peer_size_limit "pessimistic-txn.in-memory-peer-size-limit": ByteSize = ByteSize(512 << 10);
-        /// The memory for the pessimistic locks of one store. Further locks are written to the Raft
-        /// log. A store also uses at most 1/64 of `memory.limit` for these locks.
-        in_memory_instance_size_limit "pessimistic-txn.in-memory-instance-size-limit": ByteSize = ByteSize::mib(100);
     }
     /// The resolved timestamp. A replica has all committed writes up to this timestamp, and can
     /// therefore serve stale reads up to it.

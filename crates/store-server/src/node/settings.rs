@@ -76,25 +76,25 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
 /// Resolves the `auto` values of the lock settings, for a cluster created at `initial_level`.
 pub(super) fn with_lock_defaults(config: &Config, initial_level: FeatureLevel) -> Config {
     let mut config = config.clone();
-    let locks = &mut config.pessimistic_txn;
-    let in_memory = *locks.in_memory.get_or_insert(initial_level >= IN_MEMORY_LOCKS_SINCE);
-    locks.pipelined.get_or_insert(in_memory);
+    let storage = &mut config.storage;
+    let in_memory = *storage.locks_in_memory.get_or_insert(initial_level >= IN_MEMORY_LOCKS_SINCE);
+    storage.locks_pipelined.get_or_insert(in_memory);
     config
 }
 
 /// Builds the policy for pessimistic locks from the result of [`with_lock_defaults`].
 pub(super) fn lock_policy(config: &Config) -> LockPolicy {
-    let locks = &config.pessimistic_txn;
-    let store_limit = locks.in_memory_instance_size_limit.min(config.memory.pessimistic_locks());
+    let storage = &config.storage;
+    let store_limit = storage.lock_memory_per_store.min(config.memory.pessimistic_locks());
     LockPolicy::new(
         lock_durability(config),
-        bytes(locks.in_memory_peer_size_limit),
+        bytes(storage.lock_memory_per_region),
         bytes(store_limit),
     )
 }
 
 fn lock_durability(config: &Config) -> LockDurability {
-    match (config.pessimistic_txn.pipelined, config.pessimistic_txn.in_memory) {
+    match (config.storage.locks_pipelined, config.storage.locks_in_memory) {
         (Some(true), Some(true)) => LockDurability::InMemory,
         (Some(true), _) => LockDurability::Pipelined,
         _ => LockDurability::Durable,
@@ -118,8 +118,8 @@ mod tests {
             (Some(true), Some(false), Durable, Durable),
         ] {
             let mut config = Config::default();
-            config.pessimistic_txn.in_memory = in_memory;
-            config.pessimistic_txn.pipelined = pipelined;
+            config.storage.locks_in_memory = in_memory;
+            config.storage.locks_pipelined = pipelined;
             let at = |level| lock_durability(&with_lock_defaults(&config, level));
             assert_eq!(at(FeatureLevel::FIRST), in_old_cluster);
             assert_eq!(at(FeatureLevel::NEWEST), in_new_cluster);

@@ -43,7 +43,7 @@ async fn lost_lock_aborts_only_a_transaction_that_conflicts() {
 #[tokio::test]
 async fn durable_lock_survives_a_crash() {
     let builder = Cluster::builder().stores(1);
-    let builder = builder.configure(|config| config.pessimistic_txn.in_memory = Some(false));
+    let builder = builder.configure(|config| config.storage.locks_in_memory = Some(false));
     let cluster = builder.start().await.unwrap();
     let txns = cluster.client().await.unwrap().txn();
 
