@@ -94,7 +94,7 @@ impl<T: Keyed> Sorted<T> {
             Ordering::Equal => {}
         }
 
-        // Counting loads all cache lines of the hints at once, which is faster than bisecting.
+        // Unlike bisecting, counting lets the CPU load all cache lines of the hints at once.
         let hint = hint(key, self.common);
         let hints = &self.hints[..self.items.len()];
         let from = hints.iter().filter(|other| **other < hint).count();
