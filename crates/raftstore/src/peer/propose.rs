@@ -78,7 +78,9 @@ impl Peer {
     pub(crate) fn transfer_leader_away(&mut self, stopping: &[StoreId]) {
         // A sick or stopping store gives up its leadership even if the flush fails. The table then
         // counts its locks as lost.
-        let _ = self.flush_locks();
+        if let Err(error) = self.flush_locks() {
+            tracing::debug!(region = %self.region.id, ?error, "cannot flush pessimistic locks");
+        }
 
         let is_stopping = |member: &&Member| stopping.contains(&member.store_id);
         let except =

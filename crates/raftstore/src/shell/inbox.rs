@@ -295,7 +295,7 @@ impl<A, W> Inbox<A, W> {
 }
 
 /// Returns the number of bytes that a request adds to the Raft log.
-pub(super) fn cost(kind: &RequestKind) -> usize {
+fn cost(kind: &RequestKind) -> usize {
     match kind {
         RequestKind::Write { command, .. } => command.len(),
         RequestKind::AtomicWrite { parts, .. } => parts.iter().map(|part| part.bytes()).sum(),
@@ -304,7 +304,7 @@ pub(super) fn cost(kind: &RequestKind) -> usize {
 }
 
 /// Returns the size of the entry or snapshot data in a message, in bytes.
-pub(super) fn message_data(message: &StoreMessage) -> usize {
+fn message_data(message: &StoreMessage) -> usize {
     match &message.body {
         MessageBody::Raft { message, .. } => match &message.body {
             RaftBody::Append { entries, .. } => entries.iter().map(|entry| entry.data.len()).sum(),
