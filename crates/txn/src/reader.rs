@@ -70,8 +70,6 @@ pub struct Reader<'a> {
 struct Records<'a> {
     snapshot: &'a dyn Snapshot,
     key: Key,
-    /// The commit timestamp of the newest record. It is zero until a seek has found a record.
-    newest_ts: TimeStamp,
     /// The result of [`Snapshot::newest`], which a command may need several times.
     newest: Option<Option<(u64, Bytes)>>,
     cursor: Option<Box<dyn Iter>>,
@@ -86,7 +84,6 @@ impl Records<'_> {
             }
             let Some(Some((version, record))) = &self.newest else { return Ok(None) };
             let newest = layout::version_ts(*version);
-            self.newest_ts = newest;
             if newest <= ts {
                 let corrupt =
                     |source| Error::Corrupt { cf: Cf::Write, key: self.key.at(newest), source };
@@ -268,19 +265,16 @@ impl<'a> Reader<'a> {
     /// Returns the commit timestamp of the newest write record of the most recently read key, or
     /// zero if there is none.
     pub(crate) fn newest_ts(&self) -> TimeStamp {
-        self.records.as_ref().map_or(TimeStamp::ZERO, |records| records.newest_ts)
+        match &self.records {
+            Some(Records { newest: Some(Some((version, _))), .. }) => layout::version_ts(*version),
+            _ => TimeStamp::ZERO,
+        }
     }
 
     fn records(&mut self, key: &Key) -> &mut Records<'a> {
         let records = match self.records.take() {
             Some(records) if records.key == *key => records,
-            _ => Records {
-                snapshot: self.snapshot,
-                key: key.clone(),
-                newest_ts: TimeStamp::ZERO,
-                newest: None,
-                cursor: None,
-            },
+            _ => Records { snapshot: self.snapshot, key: key.clone(), newest: None, cursor: None },
         };
         self.records.insert(records)
     }
