@@ -7,8 +7,9 @@
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     num::NonZero,
-    path::{Path, PathBuf},
 };
+
+use runtime::platform;
 
 use super::ByteSize;
 
@@ -32,16 +33,14 @@ pub struct Machine {
 impl Machine {
     /// Inspects the machine. This takes well under a millisecond and sends no packets.
     pub fn detect() -> Machine {
-        // Which files exist depends on the platform and the cgroup version, so errors are expected.
-        let read = |path: &Path| std::fs::read_to_string(path).ok();
-        let (memory, is_memory_limited) = usable_memory(read);
+        let (memory, is_memory_limited) =
+            usable_memory(platform::physical_memory(), platform::cgroup_memory_limit());
         Machine {
             memory,
             is_memory_limited,
             address: likely_address(),
             ipv6_address: likely_ipv6_address(),
-            hostname: read(Path::new("/proc/sys/kernel/hostname"))
-                .map(|name| name.trim().to_owned()),
+            hostname: platform::hostname(),
             processors: Machine::processors(),
         }
     }
@@ -99,93 +98,14 @@ pub(super) fn address_toward(remote: SocketAddr) -> Option<IpAddr> {
 
 /// Returns the usable memory, which is the smaller of the machine's memory and the cgroup limit.
 /// The boolean is true if the cgroup limit is the smaller value.
-fn usable_memory(read: impl Fn(&Path) -> Option<String>) -> (Option<ByteSize>, bool) {
-    let total = read(Path::new("/proc/meminfo")).as_deref().and_then(mem_total);
-    let limit = cgroup_limit(&read).filter(|limit| total.is_none_or(|total| *limit < total));
-    (limit.or(total), limit.is_some())
-}
-
-fn mem_total(meminfo: &str) -> Option<ByteSize> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse().ok().map(ByteSize::kib)
-}
-
-/// Returns the smallest memory limit of this process's cgroup and its ancestors. Supports cgroup v1
-/// and v2.
-fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<ByteSize> {
-    let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    let mut smallest: Option<ByteSize> = None;
-    for line in groups.lines() {
-        // The format is "0::/path" in cgroup v2 and "5:memory:/path" in cgroup v1.
-        let mut fields = line.splitn(3, ':');
-        let (Some(_), Some(controllers), Some(path)) =
-            (fields.next(), fields.next(), fields.next())
-        else {
-            continue;
-        };
-
-        let (root, file) = if controllers.is_empty() {
-            ("/sys/fs/cgroup", "memory.max")
-        } else if controllers.split(',').any(|controller| controller == "memory") {
-            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-        } else {
-            continue;
-        };
-
-        let group = PathBuf::from(root).join(path.trim_start_matches('/'));
-        // In a container, the path may point outside the mounted hierarchy. The mount root is then
-        // the container's own cgroup.
-        for dir in group.ancestors().take_while(|dir| dir.starts_with(root)) {
-            let limit =
-                read(&dir.join(file)).and_then(|text| text.trim().parse().ok()).map(ByteSize);
-            smallest = [smallest, limit].into_iter().flatten().min();
-        }
-    }
-    smallest
+fn usable_memory(total: Option<u64>, limit: Option<u64>) -> (Option<ByteSize>, bool) {
+    let limit = limit.filter(|limit| total.is_none_or(|total| *limit < total));
+    (limit.or(total).map(ByteSize), limit.is_some())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
-
-    fn memory(files: &[(&str, &str)]) -> (Option<ByteSize>, bool) {
-        let files: BTreeMap<PathBuf, String> =
-            files.iter().map(|(path, text)| (PathBuf::from(path), (*text).to_owned())).collect();
-        usable_memory(|path| files.get(path).cloned())
-    }
-
-    const MEMINFO: (&str, &str) =
-        ("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree:         1 kB\n");
-
-    #[test]
-    fn memory_is_smallest_ancestor_cgroup_limit() {
-        assert_eq!(memory(&[]), (None, false));
-        assert_eq!(memory(&[MEMINFO]), (Some(ByteSize::gib(8)), false));
-
-        let nested = [
-            MEMINFO,
-            ("/proc/self/cgroup", "0::/system.slice/tinykv.service\n"),
-            ("/sys/fs/cgroup/system.slice/tinykv.service/memory.max", "max\n"),
-            ("/sys/fs/cgroup/system.slice/memory.max", "1073741824\n"),
-        ];
-        assert_eq!(memory(&nested), (Some(ByteSize::gib(1)), true));
-
-        let container = [
-            MEMINFO,
-            ("/proc/self/cgroup", "0::/../other\n"),
-            ("/sys/fs/cgroup/memory.max", "536870912\n"),
-        ];
-        assert_eq!(memory(&container), (Some(ByteSize::mib(512)), true));
-
-        let version_1 = [
-            MEMINFO,
-            ("/proc/self/cgroup", "7:cpu,cpuacct:/a\n5:memory:/a\n"),
-            ("/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "268435456\n"),
-        ];
-        assert_eq!(memory(&version_1), (Some(ByteSize::mib(256)), true));
-    }
 
     #[test]
     fn finds_networks_without_default_route() {
@@ -199,12 +119,10 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_limit_above_total_memory_is_ignored() {
-        let files = [
-            MEMINFO,
-            ("/proc/self/cgroup", "5:memory:/\n"),
-            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
-        ];
-        assert_eq!(memory(&files), (Some(ByteSize::gib(8)), false));
+    fn cgroup_limit_applies_only_below_total_memory() {
+        assert_eq!(usable_memory(None, None), (None, false));
+        assert_eq!(usable_memory(Some(8), None), (Some(ByteSize(8)), false));
+        assert_eq!(usable_memory(Some(8), Some(1)), (Some(ByteSize(1)), true));
+        assert_eq!(usable_memory(Some(8), Some(u64::MAX)), (Some(ByteSize(8)), false));
     }
 }

@@ -3,7 +3,7 @@
 //! failure. Every write that the engine reported as durable must survive.
 //!
 //! This is a separate test binary because it overrides libc functions.
-#![cfg(any(feature = "fjall", feature = "rocksdb"))]
+#![cfg(all(target_os = "linux", any(feature = "fjall", feature = "rocksdb")))]
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{

@@ -11,13 +11,14 @@ pub mod fs;
 mod log_limiter;
 pub mod notify;
 pub mod offload;
+pub mod platform;
 pub mod pool;
 mod rate;
 pub mod real;
 pub mod rng;
 pub mod sim;
 pub mod task;
-#[cfg(feature = "testing")]
+#[cfg(all(feature = "testing", target_os = "linux"))]
 pub mod testing;
 
 pub use clock::Clock;

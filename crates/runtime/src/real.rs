@@ -7,4 +7,4 @@ mod clock;
 mod fs;
 
 pub use clock::RealClock;
-pub use fs::{RealFs, disk_space, open_file_limit, start_writeback};
+pub use fs::{RealFs, disk_space};

@@ -14,8 +14,7 @@ pub(crate) fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
 /// Prints a warning if `directory` is on tmpfs, where fsync is a no-op and results would be too
 /// optimistic.
 pub(crate) fn warn_if_in_memory(directory: &Path) {
-    const TMPFS: i64 = 0x0102_1994;
-    if rustix::fs::statfs(directory).is_ok_and(|stat| stat.f_type == TMPFS) {
+    if runtime::platform::is_in_memory(directory) {
         eprintln!(
             "warning: {} is on tmpfs, where fsync is free; use --data-dir to choose a directory \
              on disk",

@@ -8,6 +8,10 @@
 use std::{fmt, future::Future, time::Duration};
 
 use serde::Serialize;
+use tokio::{
+    runtime::{Builder, LocalOptions},
+    sync::oneshot,
+};
 
 use crate::{
     error::Error,
@@ -189,4 +193,28 @@ impl fmt::Display for Disturbance {
             self.p99_ratio, self.worst_second
         )
     }
+}
+
+/// Runs a disturbing load on its own thread, so that encoding its requests delays no measured
+/// request.
+pub(super) async fn on_own_thread<T: Send + 'static>(
+    load: impl AsyncFnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let os_error = |source| Error::Os { what: "start the thread of the disturbing load", source };
+    let (sender, receiver) = oneshot::channel();
+
+    let body = move || {
+        let runtime =
+            Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
+        let result = runtime.map_err(os_error).and_then(|runtime| {
+            let result = runtime.block_on(load());
+            runtime.shutdown_background();
+            result
+        });
+        // The receiver is gone only if the benchmark was interrupted.
+        let _ = sender.send(result);
+    };
+
+    runtime::task::spawn("disturbance", body).map_err(os_error)?;
+    receiver.await.map_err(|_| Error::Load("the disturbing load panicked".to_owned()))?
 }

@@ -14,20 +14,16 @@ mod kinds;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    fmt, thread,
+    fmt,
     time::Duration,
 };
 
 use clap::{Args, ValueEnum};
 use serde::Serialize;
-use tokio::{
-    runtime::{Builder, LocalOptions},
-    sync::oneshot,
-    task::JoinSet,
-};
+use tokio::task::JoinSet;
 use types::ApiMode;
 
-use super::disturbance::{Baseline, Disturbance, open_loaded};
+use super::disturbance::{Baseline, Disturbance, on_own_thread, open_loaded};
 use crate::{
     error::{Error, OpError},
     generator::{
@@ -221,28 +217,16 @@ async fn run_neighbors(
     kinds: &[Kind],
     length: Duration,
 ) -> Result<Tallies, Error> {
-    let os_error = |source| Error::Os { what: "start the neighbors thread", source };
     let endpoints = endpoints.to_vec();
     let kinds = kinds.to_vec();
-    let (sender, receiver) = oneshot::channel();
-
-    let body = move || {
-        // If the priority cannot be lowered, run at normal priority.
+    let neighbors = async move || {
+        // If the priority cannot be lowered, run at normal priority. Outside Linux, the call would
+        // apply to the whole process.
+        #[cfg(target_os = "linux")]
         let _ = rustix::process::setpriority_process(None, 19);
-        let runtime =
-            Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
-        let result = runtime.map_err(os_error).and_then(|runtime| {
-            let result = runtime.block_on(send_requests(&endpoints, count, &kinds, length));
-            runtime.shutdown_timeout(Duration::ZERO);
-            result
-        });
-        let _ = sender.send(result);
+        send_requests(&endpoints, count, &kinds, length).await
     };
-
-    thread::Builder::new().name("neighbors".to_owned()).spawn(body).map_err(os_error)?;
-    receiver.await.unwrap_or_else(|_| {
-        Err(Error::Load("the neighbors thread exited without a result".to_owned()))
-    })
+    on_own_thread(neighbors).await
 }
 
 async fn send_requests(

@@ -20,7 +20,7 @@ use lsm_tree::{
     Cache, Checksum, DescriptorTable, SeqNo, UserKey,
     table::{Writer, filter::standard_bloom::Builder as Bloom},
 };
-use runtime::real::start_writeback;
+use runtime::platform::start_writeback;
 use rustc_hash::FxHashMap;
 use types::{Bytes, KeyRange, sync::RwLock};
 

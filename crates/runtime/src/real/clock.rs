@@ -1,24 +1,23 @@
 //! The system clock.
 //!
-//! On Linux, monotonic time comes from `CLOCK_BOOTTIME`, which keeps advancing during suspend. When
-//! a suspended VM resumes, a leader on that VM must see that its lease has expired.
-//! `CLOCK_MONOTONIC` pauses during suspend, so it would let the old leader serve stale reads after
-//! a new leader has been elected.
+//! Monotonic time keeps advancing during suspend. When a VM or a laptop resumes, a leader on it
+//! must see that its lease has expired. A clock that pauses would let the old leader serve stale
+//! reads after a new leader has been elected.
 
 use std::time::{Duration, SystemTime};
 
-use crate::Clock;
+use crate::{Clock, platform};
 
 /// The system clock. Its monotonic time is measured from the clock's creation.
 #[derive(Debug)]
 pub struct RealClock {
-    start: boot::BootInstant,
+    start: Duration,
 }
 
 impl RealClock {
     /// Creates a clock whose monotonic time starts at zero.
     pub fn new() -> RealClock {
-        RealClock { start: boot::now() }
+        RealClock { start: platform::since_boot() }
     }
 }
 
@@ -30,7 +29,7 @@ impl Default for RealClock {
 
 impl Clock for RealClock {
     fn monotonic(&self) -> Duration {
-        boot::since(&self.start)
+        platform::since_boot().saturating_sub(self.start)
     }
 
     fn wall(&self) -> Duration {
@@ -41,46 +40,6 @@ impl Clock for RealClock {
         let now = SystemTime::now();
         // A time before 1970 means that the system clock is not set, so report zero.
         now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
-    }
-}
-
-#[cfg(any(target_os = "linux", target_os = "android"))]
-mod boot {
-    use std::time::Duration;
-
-    use rustix::time::{ClockId, clock_gettime};
-
-    /// The time since boot.
-    pub(super) type BootInstant = Duration;
-
-    pub(super) fn now() -> BootInstant {
-        let time = clock_gettime(ClockId::Boottime);
-        let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
-        let nanos = u32::try_from(time.tv_nsec).unwrap_or_default();
-        Duration::new(seconds, nanos)
-    }
-
-    pub(super) fn since(start: &BootInstant) -> Duration {
-        now().saturating_sub(*start)
-    }
-}
-
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
-mod boot {
-    use std::time::{Duration, Instant};
-
-    pub(super) type BootInstant = Instant;
-
-    pub(super) fn now() -> BootInstant {
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "this is the only permitted source of monotonic time"
-        )]
-        Instant::now()
-    }
-
-    pub(super) fn since(start: &BootInstant) -> Duration {
-        start.elapsed()
     }
 }
 

@@ -7,10 +7,7 @@ use std::{
     collections::BTreeSet,
     fmt, fs,
     io::{self, Write},
-    os::{
-        fd::AsRawFd,
-        unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
-    },
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     process,
     sync::Arc,
@@ -20,7 +17,7 @@ use rustix::fs::{FlockOperation, flock};
 use types::{sync::Mutex, timestamp::utc};
 
 use super::RealClock;
-use crate::{Clock, File, Fs, fs::FileLock};
+use crate::{Clock, File, Fs, fs::FileLock, platform};
 
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -71,7 +68,7 @@ impl Fs for RealFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::File::open(or_current_dir(dir))?.sync_all()
+        platform::sync_dir(&fs::File::open(or_current_dir(dir))?)
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
@@ -156,17 +153,15 @@ impl File for RealFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
+        platform::sync_data(&self.0)
     }
 
     fn start_writeback(&self) -> io::Result<()> {
-        start_writeback(&self.0)
+        platform::start_writeback(&self.0)
     }
 
-    #[cfg(target_os = "linux")]
     fn evict_from(&self, offset: u64) {
-        // The advice only affects performance, so ignore a failure.
-        let _ = rustix::fs::fadvise(&self.0, offset, None, rustix::fs::Advice::DontNeed);
+        platform::evict_from(&self.0, offset);
     }
 }
 
@@ -174,29 +169,8 @@ impl File for RealFile {
 /// Returns zeros if the sizes are unknown. If `path` does not exist yet, its nearest existing
 /// ancestor is used.
 pub fn disk_space(path: &Path) -> (u64, u64) {
-    let disk = path.ancestors().find_map(|path| rustix::fs::statvfs(or_current_dir(path)).ok());
-    disk.map_or((0, 0), |disk| (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
-}
-
-/// Returns the number of files and sockets that the process may have open.
-pub fn open_file_limit() -> u64 {
-    rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX)
-}
-
-/// Starts writeback of a file's dirty pages, after waiting for any writeback already in progress.
-/// This shortens later fsyncs of this and other files on the disk. It does not provide durability,
-/// because it flushes neither the file's metadata nor the disk's write cache.
-pub fn start_writeback(file: &fs::File) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    {
-        let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
-        // SAFETY: the descriptor stays open while `file` is borrowed, and the call takes no
-        // pointers.
-        if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
-    }
-    Ok(())
+    let disk = path.ancestors().find_map(|path| platform::disk_space(or_current_dir(path)).ok());
+    disk.unwrap_or_default()
 }
 
 fn open_or_create(path: &Path) -> io::Result<fs::File> {

@@ -2,6 +2,7 @@
 //! `cargo test -p storage --test it project1::`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+#[cfg(target_os = "linux")]
 runtime::intercept_disk_io!();
 
 mod consistency;
@@ -9,6 +10,7 @@ mod corruption;
 mod crash;
 mod data_version;
 mod expiry;
+#[cfg(target_os = "linux")]
 mod failing_disk;
 mod faults;
 mod flashback;

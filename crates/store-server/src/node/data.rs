@@ -297,7 +297,8 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
     };
 
     // The stores of a process share half of its descriptors. Connections and logs need the rest.
-    let open_files = runtime::real::open_file_limit() / 2 / (config.node.stores as u64).max(1);
+    let process_limit = runtime::platform::open_file_limit().unwrap_or(u64::MAX);
+    let open_files = process_limit / 2 / (config.node.stores as u64).max(1);
 
     engine::Options {
         cache_bytes: config.memory.block_cache(config.node.stores).0,
@@ -349,7 +350,7 @@ mod tests {
     #[test]
     fn engines_share_half_of_the_open_file_limit() {
         // The limit applies to the whole test process, so vary the store count instead.
-        let limit = runtime::real::open_file_limit();
+        let limit = runtime::platform::open_file_limit().unwrap_or(u64::MAX);
         for share in [32, 128] {
             let mut config = Config::default();
             config.node.stores = (limit / 2 / share).try_into().unwrap();

@@ -20,7 +20,6 @@ use runtime::{
     Clock,
     real::{RealClock, disk_space},
 };
-use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
 use server::{
     Config, Roles,
@@ -92,7 +91,7 @@ impl Finding {
 
 /// Runs `tinykv doctor`.
 pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
-    let mut findings = vec![check_open_files(getrlimit(Resource::Nofile).maximum)];
+    let mut findings = vec![check_open_files(runtime::platform::max_open_files())];
     findings.extend(probe_node(global, args.data));
 
     // Check the local certificates even if the cluster is unreachable, because a bad certificate

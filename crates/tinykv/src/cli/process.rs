@@ -25,7 +25,6 @@ use std::{
 };
 
 use runtime::{Clock, real::RealClock};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use server::{
     Config, Ready, Roles, Server, StartError, StopCause,
     config::{Loaded, LogFormat, Origin, Problem, advertised, as_configured},
@@ -455,12 +454,9 @@ fn ready_file_error(path: &Path, error: &std::io::Error) -> CliError {
 /// # Errors
 /// Returns an error if the limit is too low to run a store.
 fn raise_file_limit() -> Result<Option<Problem>, CliError> {
-    let before = getrlimit(Resource::Nofile);
-    // Ignore failures. The resulting limit is checked below.
-    let _ =
-        setrlimit(Resource::Nofile, Rlimit { current: before.maximum, maximum: before.maximum });
-    let after = getrlimit(Resource::Nofile).current;
-    check_file_limit(before.current, after)
+    let before = runtime::platform::open_file_limit();
+    let after = runtime::platform::raise_open_file_limit();
+    check_file_limit(before, after)
 }
 
 /// Checks the open-file limit. `before` and `after` are the soft limits before and after the

@@ -1,10 +1,9 @@
 //! Measures how much large writes to some regions delay small writes to another region.
 
-use std::{thread, time::Duration};
+use std::time::Duration;
 
 use client::Client;
 use futures_util::future::try_join_all;
-use tokio::sync::oneshot;
 use types::{Bytes, limits};
 
 use super::{
@@ -17,7 +16,7 @@ use crate::{
     generator::{
         args::LoadArgs, clock, interrupt::unless_signalled, open::open_cluster, workload::Workload,
     },
-    release::disturbance::while_disturbed,
+    release::disturbance::{on_own_thread, while_disturbed},
 };
 
 /// The number of clients that write maximum-size values, each to its own region.
@@ -35,7 +34,8 @@ pub(super) async fn run(args: &GatesArgs) -> Result<Vec<Gate>, Error> {
 
     let load = LoadArgs { seconds: 3 * args.seconds, ..args.load("--rate 200") };
     let target = open_cluster(&load, &endpoints).await?;
-    let writers = run_writers(endpoints, keys, load.warmup + load.seconds);
+    let length = load.warmup + load.seconds;
+    let writers = on_own_thread(async move || write(&endpoints, &keys, length).await);
     let (puts, mb_per_s) = while_disturbed(&target, Workload::RawPut, &load, writers).await?;
 
     let latency = |percentile: &str, threshold, disturbed_us: u64, quiet_us: u64| {
@@ -50,27 +50,6 @@ pub(super) async fn run(args: &GatesArgs) -> Result<Vec<Gate>, Error> {
         latency("p99", Threshold::AtMost(5.0), puts.disturbed.p99_us, puts.quiet.p99_us),
         Gate::new("", "maximum-size puts: MB/s", Threshold::None, mb_per_s),
     ])
-}
-
-/// Runs the writers on their own thread, so that encoding their requests delays no measured put.
-async fn run_writers(
-    endpoints: Vec<String>,
-    keys: Vec<Bytes>,
-    length: Duration,
-) -> Result<f64, Error> {
-    let os_error = |source| Error::Os { what: "start the writers' thread", source };
-    let (sender, receiver) = oneshot::channel();
-    let body = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let written = runtime
-            .map_err(os_error)
-            .and_then(|runtime| runtime.block_on(write(&endpoints, &keys, length)));
-        // The receiver is gone only if the benchmark was interrupted.
-        let _ = sender.send(written);
-    };
-
-    thread::Builder::new().name("writers".to_owned()).spawn(body).map_err(os_error)?;
-    receiver.await.map_err(|_| Error::Load("the writers' thread panicked".to_owned()))?
 }
 
 /// Keeps overwriting each key for `length`. Returns the throughput in MB/s.

@@ -8,6 +8,7 @@
 use std::{sync::OnceLock, time::Duration};
 
 use config::ByteSize;
+pub use runtime::platform::resident_bytes;
 
 /// The memory needed for the largest request plus a compaction of large values.
 const HEADROOM: ByteSize = ByteSize::mib(96);
@@ -34,13 +35,6 @@ static LIMIT: OnceLock<ByteSize> = OnceLock::new();
 /// it.
 pub fn limit_resident(limit: ByteSize) {
     LIMIT.get_or_init(|| limit);
-}
-
-/// Returns the RSS of this process in bytes, or `None` if the OS does not report it.
-pub fn resident_bytes() -> Option<u64> {
-    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let pages: u64 = statm.split_ascii_whitespace().nth(1)?.parse().ok()?;
-    pages.checked_mul(u64::try_from(rustix::param::page_size()).ok()?)
 }
 
 /// Returns whether the process has enough memory for `count` more regions. Unlike requests, regions

@@ -7,8 +7,8 @@
 
 use std::{convert::Infallible, sync::OnceLock, time::Duration};
 
-use rustix::thread::disable_transparent_huge_pages;
-use server::{config::ByteSize, resident_bytes};
+use runtime::platform::{disable_huge_pages, resident_bytes};
+use server::config::ByteSize;
 
 /// If `memory.limit` is below this size, the process is always treated as being under memory
 /// pressure.
@@ -30,10 +30,12 @@ pub fn set_memory_pressure_hook(hook: fn(bool)) {
 pub(super) async fn watch(limit: ByteSize) -> Infallible {
     server::limit_resident(limit);
     let Some(hook) = ALLOCATOR.get() else { return std::future::pending().await };
-    if limit < SMALL_LIMIT {
-        // Disable transparent huge pages, because a huge page cannot be returned to the OS while
-        // any part of it is in use. Ignore the error on systems that do not support this call.
-        let _ = disable_transparent_huge_pages(true);
+
+    // A huge page cannot be returned to the OS while any part of it is in use.
+    if limit < SMALL_LIMIT
+        && let Err(error) = disable_huge_pages()
+    {
+        tracing::debug!(%error, "cannot disable transparent huge pages");
     }
 
     let mut ticks = tokio::time::interval(INTERVAL);
