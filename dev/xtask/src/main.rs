@@ -23,6 +23,7 @@ mod faults;
 mod go_clients;
 mod licences;
 mod lint;
+mod macos;
 mod package;
 mod programs;
 mod run;

@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use crate::{
     bank, browser, checks, clients,
     faults::{self, Scenario},
-    go_clients, lint,
+    go_clients, lint, macos,
     package::smoke_test,
     programs::{Engine, Harness},
     run::Executed,
@@ -84,6 +84,8 @@ const STORES: Sources = Sources {
 
 const PROCESSES: Sources = Sources { crates: &["tinykv", "chaos"], files: &[] };
 
+const ALL_TESTS: Sources = Sources { crates: &["tinykv"], files: &["crates/", "dev/"] };
+
 const ON_ENGINE: Sources =
     Sources { crates: &["storage"], files: &["crates/engine/tests/", "crates/storage/tests/"] };
 
@@ -127,6 +129,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
     Step::always("lint", "linters and type checkers for Python, JavaScript and Go", 1, lint::run),
     Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy),
+    Step::always("macos", "type-check tinykv for macOS", 1, macos::check_product),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
     Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc),
     Step::always("sim", "simulate a Raft group with all fault types enabled", 1, |root| {
@@ -149,6 +152,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("juicefs", "JuiceFS while stores are killed", 2, clients::juicefs),
     Step::always("bank", "bank test with Go and Java clients while nodes are killed", 2, bank::run),
     Step::always("go-clients", "etcd's client, and pipelined transactions", 1, go_clients::run),
+    Step::long("macos-tests", "type-check all tests for macOS", 3, ALL_TESTS, macos::check_tests),
     Step::long("mutants", "Raft mutants that the simulator must catch", 5, GROUPS, |root| {
         simulator::mutants(root, World::Group, None)
     }),
