@@ -102,10 +102,7 @@ mod tests {
     use std::future::{pending, ready};
 
     use eventually::eventually;
-    use tokio::{
-        net::{TcpListener, TcpStream},
-        sync::oneshot,
-    };
+    use tokio::sync::oneshot;
 
     use super::*;
 
@@ -120,6 +117,8 @@ mod tests {
     #[tokio::test]
     #[cfg(target_os = "linux")]
     async fn keepalive_and_user_timeout_are_set() {
+        use tokio::net::{TcpListener, TcpStream};
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stream = Stream::Plain(stream);

@@ -87,6 +87,7 @@ impl Store {
     }
 
     /// Opens a store in a directory on the real file system, and bootstraps it if needed.
+    #[cfg(target_os = "linux")]
     pub(crate) fn open_on_disk(kind: engine::Kind, dir: &Path) -> Result<Store> {
         let options = engine::Options { memtable_bytes: 64 << 10, ..engine::Options::default() };
         let engine = engine::open(kind, &dir.join("engine"), &options)?;

@@ -350,7 +350,7 @@ async fn directory_of_a_scheduler_group_is_rejected() -> Result<()> {
     Ok(())
 }
 
-#[cfg(feature = "cli")]
+#[cfg(all(feature = "cli", target_os = "linux"))]
 mod kill {
     use std::{
         io::{BufRead, BufReader},
