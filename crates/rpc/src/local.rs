@@ -74,6 +74,7 @@ dyn_service! {
     get_all_stores(GetAllStoresRequest) -> GetAllStoresResponse,
     get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse,
     get_region(GetRegionRequest) -> GetRegionResponse,
+    scan_regions(ScanRegionsRequest) -> ScanRegionsResponse,
     ask_batch_split(AskBatchSplitRequest) -> AskBatchSplitResponse,
     report_batch_split(ReportBatchSplitRequest) -> ReportBatchSplitResponse,
     store_heartbeat(StoreHeartbeatRequest) -> StoreHeartbeatResponse,
@@ -91,4 +92,6 @@ dyn_service! {
     join(JoinRequest) -> JoinResponse,
     stay(StayRequest) -> StayResponse,
     sync_safe_points(SyncSafePointsRequest) -> SyncSafePointsResponse,
+    sync_settings(SyncSettingsRequest) -> SyncSettingsResponse,
+    change_settings(ChangeSettingsRequest) -> ChangeSettingsResponse,
 }

@@ -20,6 +20,7 @@ pub(crate) mod copies;
 mod forward;
 pub(crate) mod join;
 pub(crate) mod locate;
+mod readiness;
 mod receive;
 mod send;
 
@@ -38,6 +39,7 @@ use tokio::sync::mpsc;
 use types::sync::Mutex;
 
 pub(crate) use forward::Forwarder;
+pub(crate) use readiness::Readiness;
 pub(crate) use receive::MembersService;
 pub(crate) use send::run_sender;
 

@@ -53,6 +53,7 @@ use crate::{
         regions_recovery::RegionsRecoveryService,
         resource_groups::ResourceGroupService,
     },
+    settings::Settings,
 };
 
 pub use view::{MemberView, RegionsView};
@@ -130,9 +131,17 @@ impl SchedulerNode {
         tasks.spawn(push_operator_steps(pd.clone(), process.clone()));
         tasks.spawn(member_disk::run(scheduler.clone(), process.clone()));
         tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
-        let placement = PlacementService::new(scheduler.clone(), pd.clone(), local_member.clone());
+        let settings = Settings::new(scheduler.clone(), Arc::clone(config));
+        tasks.spawn(settings.clone().follow(process.clone()));
+        let placement = PlacementService::new(
+            scheduler.clone(),
+            pd.clone(),
+            local_member.clone(),
+            settings.clone(),
+            config.storage.key_mode,
+        );
 
-        let collector = Collector::new(config.gc.life_time);
+        let collector = Collector::new(settings);
         // A process without sockets serves no transactions.
         if let Some(addr) = addr {
             let scheduler = scheduler.clone();
@@ -230,7 +239,8 @@ fn build_services(
     tasks.spawn(recovery.clone().run(process.clone()));
 
     let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
-    let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]));
+    let readiness = Arc::new(members::Readiness::new(local_member.clone()));
+    let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]), readiness);
     let etcd = EtcdService::new(pd.clone(), process);
     let groups = ResourceGroupService::new(pd.clone(), etcd.clone(), process);
 
@@ -249,7 +259,9 @@ fn build_services(
         members: MembersServer::new(MembersService::new(local_member.clone(), process.phase()))
             .max_decoding_message_size(members::MESSAGE_BYTES_MAX),
         health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
-        http: http_api::router(probes, pd.clone(), recovery).layer(axum::Extension(collector)),
+        http: http_api::router(probes, pd.clone(), recovery)
+            .layer(axum::Extension(collector))
+            .layer(axum::Extension(placement.settings.clone())),
         forward: Forwarder::new(pd.clone()),
         guard,
     }

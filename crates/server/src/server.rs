@@ -172,27 +172,11 @@ impl Server {
         let mut tasks = JoinSet::new();
 
         // Start the schedulers first, because the stores register with them.
-        let mut schedulers = Vec::new();
-        if roles.scheduler {
-            let first = SchedulerNode::start(config, 0, &process, &mut tasks).await?;
-            let address = first.address().to_owned();
-            schedulers.push(first);
-            for nth in 1..config.node.schedulers {
-                let config = Arc::new(config.of_scheduler(nth, &address));
-                schedulers.push(SchedulerNode::start(&config, nth, &process, &mut tasks).await?);
-            }
-        }
-
-        for scheduler in &schedulers {
-            for other in &schedulers {
-                scheduler.add_route(other.member_id(), other.address());
-            }
-        }
-        if roles.store
-            && let Some(scheduler) = schedulers.first()
-        {
-            scheduler.wait_for_leader().await;
-        }
+        let schedulers = match (roles.scheduler, roles.store) {
+            (false, _) => Vec::new(),
+            (true, false) => start_schedulers(config, &process, &mut tasks).await?,
+            (true, true) => start_schedulers_for_stores(config, &process, &mut tasks).await?,
+        };
 
         let placement = match schedulers.first() {
             Some(scheduler) => SchedulerClient::Local(scheduler.local()),
@@ -203,7 +187,12 @@ impl Server {
         for nth in 0..store_count {
             let config = Arc::new(config.of_store(nth));
             let placement = placement.clone();
-            stores.push(StoreNode::start(&config, nth, &process, placement, &mut tasks).await?);
+            let started = StoreNode::start(&config, nth, &process, placement, &mut tasks).await;
+            if started.is_err() {
+                // Release the ports, because the caller may bind them again.
+                tasks.shutdown().await;
+            }
+            stores.push(started?);
         }
 
         Ok(Server::assemble(process, tasks, schedulers, stores))
@@ -320,6 +309,48 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.process.phase.send_replace(Phase::Stopped);
     }
+}
+
+/// Starts the scheduler members of this process.
+async fn start_schedulers(
+    config: &Arc<Config>,
+    process: &Process,
+    tasks: &mut JoinSet<()>,
+) -> Result<Vec<SchedulerNode>, StartError> {
+    let first = SchedulerNode::start(config, 0, process, tasks).await?;
+    let address = first.address().to_owned();
+    let mut schedulers = vec![first];
+    for nth in 1..config.node.schedulers {
+        let config = Arc::new(config.of_scheduler(nth, &address));
+        schedulers.push(SchedulerNode::start(&config, nth, process, tasks).await?);
+    }
+
+    for scheduler in &schedulers {
+        for other in &schedulers {
+            scheduler.add_route(other.member_id(), other.address());
+        }
+    }
+    Ok(schedulers)
+}
+
+/// Starts the scheduler members of a process that also has stores, and waits for a leader. That can
+/// take indefinitely, so the stores' status ports respond to probes meanwhile.
+async fn start_schedulers_for_stores(
+    config: &Arc<Config>,
+    process: &Process,
+    tasks: &mut JoinSet<()>,
+) -> Result<Vec<SchedulerNode>, StartError> {
+    let reason = watch::Sender::new("waiting for a quorum of schedulers".to_owned());
+    let mut probes = waiting::serve_probes(config, &process.access, &reason).await;
+
+    let started = start_schedulers(config, process, tasks).await;
+    if let Ok([first, ..]) = started.as_deref() {
+        first.wait_for_leader().await;
+    }
+
+    // Release the status ports, because the stores bind them again.
+    probes.shutdown().await;
+    started
 }
 
 /// Waits for the first fatal error that a component reports on `stopped`.

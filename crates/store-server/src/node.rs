@@ -13,6 +13,7 @@ mod leadership;
 mod log_capture;
 mod metrics;
 pub(crate) mod offline;
+mod readiness;
 mod region_log;
 mod replicas;
 mod services;
@@ -24,13 +25,18 @@ use config::{Config, StartError, as_configured, bytes, reachable_address};
 use engine::{Engine, data_dir::DataDir};
 use raftstore::{Lease, shell::Events, store::DiskSpace};
 use rpc::{
-    net::listen::{self, Protocol, bind_when_available, local_addr},
+    live_config::LiveConfig,
+    net::{
+        gate::StartupGate,
+        listen::{self, Protocol, bind_when_available, local_addr},
+        mux::HttpMux,
+    },
     process::{Process, blocking},
 };
 use runtime::Rng;
 use storage::{RaftHandle, Replication, Storage, StorageOptions};
-use tokio::task::JoinSet;
-use types::{ApiMode, ClusterLevel, StoreId};
+use tokio::{net::TcpListener, sync::Notify, task::JoinSet};
+use types::{ApiMode, ClusterLevel, Code, StoreId};
 
 use crate::{
     kv::{latency::RpcLatency, reads::Reads},
@@ -102,6 +108,7 @@ impl StoreNode {
         let status_listener = bind_when_available(&config.server.status_addr).await?;
         let addr = local_addr(listener.as_ref())?;
         let status_addr = local_addr(status_listener.as_ref())?;
+        let status_gate = serve_status(status_listener, process, tasks);
 
         // Open the data, whose identity must match the cluster.
         let cluster = agree_on_api_mode(config, nth, process, &scheduler).await?;
@@ -128,7 +135,9 @@ impl StoreNode {
             never = make_space_to_register(config, &data) => match never {},
         };
 
-        let config = &Arc::new(settings::with_lock_defaults(config, registrar.initial_level()));
+        let base = settings::with_lock_defaults(config, registrar.initial_level());
+        let live = scheduler.live_config(store_id, base).await?;
+        let config = &live.current();
         let level = registrar.level();
         data.snapshots = data.snapshots.with_level(level.clone());
         let options = transport::Options {
@@ -154,8 +163,19 @@ impl StoreNode {
         let disk = data.disk.clone();
         let health =
             Health::new(process.clock.monotonic(), config.raftstore.raft_base_tick_interval);
-        let context =
-            Context { config, process, scheduler, meta, engine, dir, disk, health, unreported };
+        let context = Context {
+            config,
+            live,
+            process,
+            scheduler,
+            meta,
+            engine,
+            dir,
+            disk,
+            health,
+            unreported,
+            wake_gc: Arc::default(),
+        };
         let events = Arc::new(StoreEvents::new(&context));
         if let Some(dir) = &data.dir {
             engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
@@ -163,6 +183,7 @@ impl StoreNode {
         }
         let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
         let mut unfinished = UnfinishedStart(Some(storage.clone()));
+        context.pin_configured_key_mode(&storage).await?;
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
         tasks.spawn(context.watch_health(&storage, &leader_transfer.heartbeats, &transport).run());
         let elected = wait_for_leaders(storage.raft(), &context.scheduler, store_id);
@@ -171,21 +192,24 @@ impl StoreNode {
         }
 
         // Start serving requests.
-        let latency = RpcLatency::new(process.clock.clone());
+        let latency = RpcLatency::new(process.clock.clone(), store_id);
+        latency.set_slow_threshold(config.log.slow_threshold);
         let reads = settings::read_pool(config, process)?;
-        if addr.is_some() {
-            gate.open(services::grpc(
-                &context,
-                &storage,
-                &reads,
-                &latency,
-                &level,
-                transport_service,
-            ));
-        }
-        if let Some(listener) = status_listener {
-            let routes = services::status(&context, &storage, &reads, latency, &transport);
-            tasks.spawn(listen::serve(listener, Protocol::Any, routes, process.acceptor()));
+        if addr.is_some() || status_addr.is_some() {
+            let status =
+                services::status(&context, &storage, &reads, latency.clone(), &transport, tasks);
+            if addr.is_some() {
+                gate.open(services::grpc(
+                    &context,
+                    &storage,
+                    &reads,
+                    &latency,
+                    &level,
+                    transport_service,
+                    status.clone(),
+                ));
+            }
+            status_gate.open(status);
         }
 
         context.spawn_workers(&storage, level, tasks);
@@ -257,6 +281,19 @@ impl Drop for UnfinishedStart {
     }
 }
 
+/// Serves the status port, if there is one. Only probes get a response until the gate is opened.
+fn serve_status(
+    listener: Option<TcpListener>,
+    process: &Process,
+    tasks: &mut JoinSet<()>,
+) -> StartupGate<HttpMux> {
+    let gate = StartupGate::<HttpMux>::new(());
+    if let Some(listener) = listener {
+        tasks.spawn(listen::serve(listener, Protocol::Any, gate.clone(), process.acceptor()));
+    }
+    gate
+}
+
 /// Releases reserved space while the registration's write waits for space. Once the reserve is empty,
 /// a server keeps waiting, and an embedded store fails to start.
 async fn make_space_to_register(config: &Config, data: &StoreData) -> Infallible {
@@ -290,7 +327,9 @@ async fn wait_for_leaders(raft: &RaftHandle, scheduler: &SchedulerClient, store_
 
 /// State shared by the steps of store startup.
 struct Context<'a> {
+    /// The configuration at startup.
     config: &'a Arc<Config>,
+    live: LiveConfig,
     process: &'a Process,
     scheduler: SchedulerClient,
     meta: StoreMeta,
@@ -300,6 +339,8 @@ struct Context<'a> {
     disk: Option<Arc<Disk>>,
     health: Health,
     unreported: Unreported,
+    /// Makes the MVCC GC worker poll the safe point now.
+    wake_gc: Arc<Notify>,
 }
 
 impl Context<'_> {
@@ -342,6 +383,26 @@ impl Context<'_> {
         Ok((storage, dir))
     }
 
+    /// Pins the key mode to `storage.key-mode`, if that is set.
+    async fn pin_configured_key_mode(&self, storage: &Storage) -> Result<(), StartError> {
+        let (ApiMode::V1, Some(wanted)) = (storage.ident().api, self.config.storage.key_mode)
+        else {
+            return Ok(());
+        };
+        let pinned = match storage.key_mode() {
+            Some(pinned) => pinned,
+            None => self.scheduler.request_key_mode_pin(wanted).await?,
+        };
+        if pinned != wanted {
+            let message = format!(
+                "storage.key-mode requires {wanted} data, but the cluster holds {pinned} data; \
+                 start without the setting"
+            );
+            return Err(StartError::new(Code::KeyModeConflict, message));
+        }
+        Ok(())
+    }
+
     fn watch_health(
         &self,
         storage: &Storage,
@@ -361,25 +422,25 @@ impl Context<'_> {
     }
 
     fn spawn_workers(&self, storage: &Storage, level: ClusterLevel, tasks: &mut JoinSet<()>) {
-        let &Context { config, process, ref scheduler, .. } = self;
-        let throttle = || Throttle::new(config, process.clock.clone());
-        let interval = config.gc.poll_safe_point_interval;
+        let &Context { config, process, ref live, ref scheduler, .. } = self;
+        let throttle = || Throttle::new(live.clone(), process.clock.clone());
+        let ticks = live.ticks(|config| config.gc.poll_safe_point_interval);
         tasks.spawn(mvcc_gc::run(
             storage.clone(),
             scheduler.clone(),
-            interval,
+            Arc::clone(&self.wake_gc),
+            ticks,
             throttle(),
             process.clone(),
         ));
         tasks.spawn(seen_ts::run(storage.clone(), level, process.clone()));
-        if self.dir.is_some()
-            && let Some(pace) = scrub::Pace::new(config)
-        {
-            tasks.spawn(scrub::run(self.meta.id, Arc::clone(&self.engine), pace, process.clone()));
+        if self.dir.is_some() {
+            let engine = Arc::clone(&self.engine);
+            tasks.spawn(scrub::run(self.meta.id, engine, live.clone(), process.clone()));
         }
         if config.storage.api.has_ttl() {
-            let interval = config.storage.ttl_check_poll_interval;
-            tasks.spawn(expiry::run(storage.clone(), interval, throttle(), process.clone()));
+            let ticks = live.ticks(|config| config.storage.ttl_check_poll_interval);
+            tasks.spawn(expiry::run(storage.clone(), ticks, throttle(), process.clone()));
         }
     }
 }

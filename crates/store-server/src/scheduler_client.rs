@@ -23,6 +23,7 @@
 pub(crate) mod heartbeats;
 pub(crate) mod operators;
 pub(crate) mod registration;
+pub(crate) mod settings;
 #[cfg(test)]
 mod tests;
 pub(crate) mod unreported;
@@ -94,6 +95,8 @@ pub(crate) struct ClusterState {
     /// True until the first store chooses an API mode. `api` is a placeholder in the meantime.
     pub(crate) is_api_undecided: bool,
     pub(crate) key_mode: Option<KeyMode>,
+    /// True while the store must not cache `key_mode`.
+    pub(crate) is_key_mode_releasing: bool,
     pub(crate) level: FeatureLevel,
 }
 
@@ -223,6 +226,7 @@ impl SchedulerClient {
             api: api_mode(state.api_mode)?,
             is_api_undecided: state.api_mode_undecided,
             key_mode: convert::key_mode(state.key_mode),
+            is_key_mode_releasing: state.key_mode_releasing,
             level: FeatureLevel::from_wire(state.feature_level),
         })
     }
@@ -369,6 +373,17 @@ impl SchedulerClient {
     ) -> Result<pdpb::GetRegionResponse> {
         let request = pdpb::GetRegionRequest { region_key: stored_key, ..Default::default() };
         Ok(call_pd!(self.get_region(request)))
+    }
+
+    /// Fetches up to `limit` regions in key order, from the one that contains `start_key`.
+    pub(crate) async fn scan_regions(
+        &self,
+        start_key: types::Bytes,
+        limit: i32,
+    ) -> Result<Vec<Region>> {
+        let request = pdpb::ScanRegionsRequest { start_key, limit, ..Default::default() };
+        let regions = call_pd!(self.scan_regions(request)).region_metas;
+        Ok(regions.into_iter().map(convert::region).collect())
     }
 
     /// Returns the ID and address of every store that is not a tombstone.
@@ -522,7 +537,7 @@ impl SchedulerClient {
         Ok(SafePoints { cluster: TimeStamp(response.cluster), keyspaces: keyspaces.collect() })
     }
 
-    async fn request_key_mode_pin(&self, wanted: KeyMode) -> Result<KeyMode> {
+    pub(crate) async fn request_key_mode_pin(&self, wanted: KeyMode) -> Result<KeyMode> {
         let response = match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 let wanted = convert::key_mode_to_proto(Some(wanted)).into();

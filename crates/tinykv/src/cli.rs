@@ -12,16 +12,21 @@ mod config;
 mod confirm;
 pub mod course;
 mod data;
+mod debug;
 mod doctor;
 mod error;
 mod exchange;
 mod explain;
 mod gc;
+mod key_hints;
+mod key_mode;
+mod keyspaces;
 mod level;
 mod operators;
 mod output;
 mod pd;
 mod port_owner;
+mod probe;
 mod process;
 mod recover;
 mod regions;
@@ -134,13 +139,17 @@ enum Command {
     /// Print the value of a key.
     Get(data::GetArgs),
     /// Set the value of a key.
+    #[command(visible_alias = "set")]
     Put(data::PutArgs),
     /// Delete a key, or all keys with a prefix.
+    #[command(visible_alias = "del")]
     Delete(data::DeleteArgs),
     /// Delete all keys in a range.
     DeleteRange(data::DeleteRangeArgs),
     /// List the keys and values in a range, in key order.
     Scan(data::ScanArgs),
+    /// Count the keys in a range.
+    Count(data::CountArgs),
     /// Set a key only if it has the expected value (compare-and-swap).
     Cas(data::CasArgs),
     /// Export keys and values as JSON Lines or CSV.
@@ -151,12 +160,17 @@ enum Command {
     Shell(shell::ShellArgs),
     /// Show the health of the cluster.
     Status(status::StatusArgs),
+    /// Check whether one node is ready or live.
+    Probe(probe::ProbeArgs),
     /// List stores, decommission a store, or cancel a decommission.
     Stores(stores::StoresArgs),
     /// List regions with their key ranges, leaders and replicas.
     Regions(regions::RegionsArgs),
     /// List, create or cancel region operators, such as leader transfers and splits.
     Operators(operators::OperatorsArgs),
+    /// List, create, disable or archive keyspaces.
+    #[command(alias = "keyspace")]
+    Keyspaces(keyspaces::KeyspacesArgs),
     /// Run one round of MVCC garbage collection, or show its status.
     Gc(gc::GcArgs),
     /// List or remove GC barriers (service safe points).
@@ -165,8 +179,12 @@ enum Command {
     Verify(verify::VerifyArgs),
     /// Diagnose problems with this machine and the cluster, and suggest fixes.
     Doctor(doctor::DoctorArgs),
+    /// Collect diagnostic data for a bug report.
+    Debug(debug::DebugArgs),
     /// Show the cluster's feature level, or raise it to finalize an upgrade.
     Level(level::LevelArgs),
+    /// Show whether the cluster holds raw or transactional keys, or release that choice.
+    KeyMode(key_mode::KeyModeArgs),
     /// List or remove scheduler members, or transfer the scheduler's leadership.
     Scheduler(scheduler::SchedulerArgs),
     /// Back up the cluster to a directory or S3, or list, verify and prune backups.
@@ -179,7 +197,7 @@ enum Command {
     Cert(cert::CertArgs),
     /// Run a benchmark and report throughput and latency.
     Bench(bench::BenchArgs),
-    /// Show or validate the configuration, or print a sample file.
+    /// Read or change the cluster's settings, or validate a configuration file.
     Config(config::ConfigArgs),
     /// Show the cause and remedy of an error code.
     Explain(explain::ExplainArgs),
@@ -208,18 +226,23 @@ pub fn main() -> ExitCode {
         Command::Delete(args) => data::delete(global, args),
         Command::DeleteRange(args) => data::delete_range(global, args),
         Command::Scan(args) => data::scan(global, args),
+        Command::Count(args) => data::count(global, args),
         Command::Cas(args) => data::cas(global, args),
         Command::Export(args) => exchange::export(global, args),
         Command::Import(args) => exchange::import(global, args),
         Command::Shell(args) => shell::run(global, args),
         Command::Status(args) => status::run(global, args),
+        Command::Probe(args) => probe::run(global, &args),
         Command::Stores(args) => stores::run(global, args),
         Command::Regions(args) => regions::run(global, args),
         Command::Operators(args) => operators::run(global, args),
+        Command::Keyspaces(args) => keyspaces::run(global, args),
         Command::Gc(args) => gc::run(global, args),
         Command::Barriers(args) => barriers::run(global, args),
         Command::Verify(args) => verify::run(global, &args),
         Command::Doctor(args) => doctor::run(global, args),
+        Command::KeyMode(args) => key_mode::run(global, args),
+        Command::Debug(args) => debug::run(global, args),
         Command::Level(args) => level::run(global, args),
         Command::Scheduler(args) => scheduler::run(global, args),
         Command::Backup(args) => backup::run(global, args),

@@ -1,10 +1,12 @@
 //! The `/livez`, `/readyz`, `/healthz` and `/metrics` endpoints, which stores and schedulers both
 //! serve.
 //!
-//! A process is live if it responds at all, and ready if it accepts requests. `?verbose` adds one
-//! line per readiness check.
+//! A node is live if it responds at all. It is ready if it accepts requests and passes its role's
+//! [`ReplicationCheck`]. `?verbose` adds one line per readiness check.
+//!
+//! Nodes never consult each other's readiness, so a node that is not ready cannot block a start.
 
-use std::sync::Arc;
+use std::{fmt::Debug, sync::Arc};
 
 use axum::{
     Router,
@@ -14,11 +16,36 @@ use axum::{
     routing::get,
 };
 use config::StopCause;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Either},
+};
+use http::Request;
+use hyper::body::Incoming;
 use serde::Deserialize;
 use tokio::sync::watch;
 
 use super::{certificates::CertificateMetrics, metrics::Metrics};
-use crate::{net::listen::Phase, process::Process};
+use crate::{
+    net::{
+        gate::{Gated, StartupGate},
+        listen::Phase,
+        mux::{HttpMux, ResponseFuture, serve_http},
+    },
+    process::Process,
+};
+
+/// The paths of the liveness and readiness probes.
+pub(crate) const PATHS: [&str; 3] = ["/livez", "/readyz", "/healthz"];
+
+/// The result of a readiness check. Both variants describe the node's state in one line.
+pub type CheckResult = Result<&'static str, String>;
+
+/// The readiness check that differs between stores and schedulers.
+pub trait ReplicationCheck: Debug + Send + Sync {
+    /// Checks that the node is part of a quorum, and has caught up since it started.
+    fn check(&self) -> BoxFuture<'_, CheckResult>;
+}
 
 /// The process state that the probe endpoints report on.
 #[derive(Clone, Debug)]
@@ -26,13 +53,23 @@ pub struct Probes {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) stopped: watch::Receiver<Option<StopCause>>,
+    replication: Arc<dyn ReplicationCheck>,
 }
 
 impl Probes {
     /// Creates the probes for `process`, and adds the certificate metrics to `metrics`.
-    pub fn new(process: &Process, metrics: Metrics) -> Probes {
+    pub fn new(
+        process: &Process,
+        metrics: Metrics,
+        replication: Arc<dyn ReplicationCheck>,
+    ) -> Probes {
         let metrics = Arc::new(metrics.with(CertificateMetrics(process.access.security.clone())));
-        Probes { metrics, phase: process.phase(), stopped: process.stopped.subscribe() }
+        Probes {
+            metrics,
+            phase: process.phase(),
+            stopped: process.stopped.subscribe(),
+            replication,
+        }
     }
 }
 
@@ -61,22 +98,44 @@ pub fn starting(reason: impl Fn() -> String + Clone + Send + Sync + 'static) -> 
     Router::new().route("/livez", get(async || "ok\n")).fallback(not_ready)
 }
 
+/// A store's status port responds to probes while the store opens its data, which can take longer
+/// than a liveness probe allows. Other requests wait until the store has started.
+impl Gated for HttpMux {
+    type Early = ();
+
+    fn on_request(gate: &StartupGate<HttpMux>, request: Request<Incoming>) -> ResponseFuture {
+        if gate.services().is_none() && PATHS.contains(&request.uri().path()) {
+            let reason = || "opening the store and registering it with the scheduler".to_owned();
+            return Either::Left(serve_http(starting(reason), request));
+        }
+
+        let gate = gate.clone();
+        let response = async move {
+            let HttpMux(router) = gate.opened().await;
+            serve_http(router.clone(), request).await
+        };
+        Either::Left(response.boxed())
+    }
+}
+
 async fn ready(State(probes): State<Probes>, Query(verbosity): Query<Verbosity>) -> Response {
-    let running = *probes.phase.borrow() == Phase::Running;
-    let stopped = probes.stopped.borrow().clone();
+    let replication = probes.replication.check().await;
+    let phase = match *probes.phase.borrow() {
+        Phase::Running => Ok("server is accepting requests"),
+        Phase::Draining | Phase::Stopped => Err("server is stopping".to_owned()),
+    };
+    let storage = match &*probes.stopped.borrow() {
+        None => Ok("storage is writable"),
+        Some(cause) => Err(format!("storage has stopped: {} [{}]", cause.message, cause.code)),
+    };
 
-    let mut lines = Vec::new();
-    lines.push(if running {
-        "+ server is accepting requests".to_owned()
-    } else {
-        "- server is stopping".to_owned()
-    });
-    lines.push(match &stopped {
-        None => "+ storage is writable".to_owned(),
-        Some(cause) => format!("- storage has stopped: {} [{}]", cause.message, cause.code),
+    let checks = [phase, storage, replication];
+    let lines = checks.each_ref().map(|check| match check {
+        Ok(state) => format!("+ {state}"),
+        Err(reason) => format!("- {reason}"),
     });
 
-    let (status, summary) = if running && stopped.is_none() {
+    let (status, summary) = if checks.iter().all(Result::is_ok) {
         (StatusCode::OK, "ok\n")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")

@@ -7,13 +7,16 @@
 //! explanation is more helpful than a closed connection. If a roles file is configured, each
 //! request also requires a role (`auth/`).
 //!
+//! The liveness and readiness probes are the only exception, because a kubelet or a load balancer
+//! has no client certificate. A plaintext probe gets the verdict without the reasons.
+//!
 //! A node that forwards a request names the original sender in a header. The receiving node
 //! authorizes the request with the original sender's role, not with the forwarding node's role.
 
 use std::{
     convert::Infallible,
     fmt,
-    future::{Ready, ready},
+    future::ready,
     io,
     net::SocketAddr,
     sync::Arc,
@@ -22,8 +25,11 @@ use std::{
 };
 
 use config::{SecuritySettings, StartError};
-use futures_util::future::Either;
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
+use futures_util::{
+    FutureExt as _, TryFutureExt as _,
+    future::{BoxFuture, Either},
+};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use runtime::LogLimiter;
 use tls::{PeerCheck, Security, Stream};
@@ -41,6 +47,7 @@ use super::{listen::Phase, mux::is_grpc};
 use crate::{
     admission::large_requests::LargeRequestPool,
     auth::{Authorizer, InScope, KeyScope, Role, role_for_request},
+    monitoring::probes,
 };
 
 /// The header that identifies the original sender of a forwarded request.
@@ -323,10 +330,11 @@ pub struct RemoteAddr(pub SocketAddr);
 impl<S> Service<Request<Incoming>> for AuthorizingService<S>
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Either<S::Future, Ready<Result<Response<Body>, Infallible>>>;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.service.poll_ready(cx)
@@ -344,12 +352,17 @@ where
                 Err(status) if is_grpc(&request) => Some(status.into_http()),
                 Err(status) => Some(text_response(StatusCode::FORBIDDEN, status.message())),
             },
+            ConnectionKind::RejectedPlaintext if is_probe(&request) => {
+                // Headers can select a gRPC service, or have the request forwarded.
+                request.headers_mut().clear();
+                return Either::Right(self.service.call(request).map_ok(verdict_only).boxed());
+            }
             ConnectionKind::RejectedPlaintext => Some(reject_plaintext(&request)),
         };
 
         match rejection {
             None => Either::Left(self.service.call(request)),
-            Some(rejection) => Either::Right(ready(Ok(rejection))),
+            Some(rejection) => Either::Right(ready(Ok(rejection)).boxed()),
         }
     }
 }
@@ -387,6 +400,20 @@ fn check_role<B>(caller: &Caller, request: &Request<B>) -> Result<(), Status> {
 fn plaintext_status() -> Status {
     let code = Code::TlsMismatch;
     Status::unauthenticated(format!("requires TLS, but the request was sent in plaintext [{code}]"))
+}
+
+/// Returns whether `request` is a liveness or readiness probe. The HTTP version excludes a store's
+/// gRPC port, which has no probes.
+fn is_probe<B>(request: &Request<B>) -> bool {
+    request.version() < Version::HTTP_2
+        && matches!(*request.method(), Method::GET | Method::HEAD)
+        && probes::PATHS.contains(&request.uri().path())
+}
+
+/// Removes the reasons from a probe's response, because they name addresses, IDs and files.
+fn verdict_only(response: Response<Body>) -> Response<Body> {
+    let status = response.status();
+    text_response(status, if status.is_success() { "ok" } else { "not ready" })
 }
 
 fn reject_plaintext<B>(request: &Request<B>) -> Response<Body> {

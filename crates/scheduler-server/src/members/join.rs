@@ -12,7 +12,10 @@
 
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
-use client::scheduler::Scheduler;
+use client::{
+    dial::{Dialer, innermost},
+    scheduler::Scheduler,
+};
 use config::{ApiModeSource, Config, StartError};
 use futures_util::future::join_all;
 use proto::internal::{
@@ -22,7 +25,8 @@ use proto::internal::{
 use rpc::{convert, process::blocking};
 use runtime::Fs;
 use tls::Security;
-use tonic::{Request, Response, Status};
+use tokio::time::{Instant, timeout};
+use tonic::{Request, Response, Status, transport::Channel};
 use types::{ApiMode, ClusterId, Code};
 
 use super::{DIAL_TIMEOUT, locate::with_resolved};
@@ -37,6 +41,13 @@ const MEMBER_KNOWN_RETRIES_MAX: usize = 25;
 
 /// Timeout for each RPC to another scheduler member.
 const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The delay before the first warning of a waiting scheduler. Members that start together usually
+/// find each other sooner.
+const REMINDER_DELAY: Duration = Duration::from_secs(2);
+
+/// The maximum interval between the warnings of a waiting scheduler.
+const REMINDER_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// A stand-in for the `Members` gRPC service, served while this process has not joined a cluster
 /// yet.
@@ -125,6 +136,28 @@ enum Discovery {
     Bootstrap,
 }
 
+/// Spaces the warnings of a waiting scheduler at doubling intervals.
+struct Reminders {
+    started_at: Instant,
+    next: Duration,
+}
+
+impl Reminders {
+    fn start() -> Reminders {
+        Reminders { started_at: Instant::now(), next: REMINDER_DELAY }
+    }
+
+    /// Returns the seconds since the start if a warning is due.
+    fn due(&mut self) -> Option<u64> {
+        let waited = self.started_at.elapsed();
+        if waited < self.next {
+            return None;
+        }
+        self.next = waited + waited.min(REMINDER_INTERVAL_MAX);
+        Some(waited.as_secs())
+    }
+}
+
 async fn find_cluster(
     initial: &BTreeSet<String>,
     own_address: &str,
@@ -138,24 +171,27 @@ async fn find_cluster(
         )));
     }
 
+    let mut reminders = Reminders::start();
     loop {
         let others: Vec<&String> = initial.iter().filter(|other| *other != own_address).collect();
-        let probes =
-            others.iter().map(|other| async move { (*other, introduce(other, security).await) });
+        let probes = others
+            .iter()
+            .map(|other| async move { (*other, try_introduce(other, security).await) });
         let mut members = Vec::new();
+        let mut unreachable = Vec::new();
         let mut uninitialized = 1;
         for (other, response) in join_all(probes).await {
             match response {
-                Some(response) if response.cluster_id != 0 => members.push(other.clone()),
-                Some(response) if response.first_members.iter().ne(initial) => {
+                Ok(response) if response.cluster_id != 0 => members.push(other.clone()),
+                Ok(response) if response.first_members.iter().ne(initial) => {
                     let remote_members = response.first_members.join(",");
                     return Err(invalid(format!(
                         "scheduler.initial-cluster mismatch: the scheduler at {other} is \
                          configured with {remote_members}"
                     )));
                 }
-                Some(_) => uninitialized += 1,
-                None => {}
+                Ok(_) => uninitialized += 1,
+                Err(reason) => unreachable.push(format!("{other} ({reason})")),
             }
         }
 
@@ -169,6 +205,16 @@ async fn find_cluster(
         if is_first && 2 * uninitialized > initial.len() {
             return Ok(Discovery::Bootstrap);
         }
+
+        if let Some(waited_s) = reminders.due() {
+            tracing::warn!(
+                waited_s,
+                unreachable = unreachable.join(", "),
+                first_member = initial.first().map(String::as_str),
+                "waiting for other schedulers: a new cluster starts once the first member of \
+                 scheduler.initial-cluster reaches a majority"
+            );
+        }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
@@ -176,13 +222,23 @@ async fn find_cluster(
 /// Asks the process at `address` for its cluster and member IDs. Returns `None` if the process does
 /// not respond.
 pub(crate) async fn introduce(address: &str, security: &Security) -> Option<IntroduceResponse> {
+    try_introduce(address, security).await.ok()
+}
+
+/// Like [`introduce`], but returns the reason for a failure.
+async fn try_introduce(address: &str, security: &Security) -> Result<IntroduceResponse, String> {
     let probe = async {
-        let endpoint = client::dial::Dialer::to(address, DIAL_TIMEOUT, security).ok()?;
-        let channel = endpoint.connect().await.ok()?;
+        let channel = connect(address, security).await?;
         let response = MembersClient::new(channel).introduce(IntroduceRequest {}).await;
-        response.ok().map(Response::into_inner)
+        response.map(Response::into_inner).map_err(|status| innermost(&status))
     };
-    tokio::time::timeout(TIMEOUT, probe).await.ok()?
+    timeout(TIMEOUT, probe).await.unwrap_or_else(|_| Err("timed out".to_owned()))
+}
+
+/// Connects to the scheduler at `address`, or returns the root cause of the failure.
+pub(super) async fn connect(address: &str, security: &Security) -> Result<Channel, String> {
+    let dialer = Dialer::to(address, DIAL_TIMEOUT, security).map_err(|error| error.to_string())?;
+    dialer.connect().await.map_err(|error| innermost(&error))
 }
 
 /// Asks the scheduler group at the `known` addresses to add this process as a member. Retries until
@@ -203,6 +259,7 @@ async fn join(
         config.node.name.clone()
     };
 
+    let mut reminders = Reminders::start();
     let mut last_logged = None;
     let mut member_known_retries = 0;
     let mut api_mode = config.storage.api;
@@ -222,7 +279,9 @@ async fn join(
             Ok(added) => return Ok((members.cluster_id(), added.member_id, api_mode)),
             Err(error) if is_retryable(error.code()) => {
                 let reason = error.to_string();
-                if last_logged.as_ref() != Some(&reason) {
+                if let Some(waited_s) = reminders.due() {
+                    tracing::warn!(waited_s, reason, "waiting to join the scheduler group");
+                } else if last_logged.as_ref() != Some(&reason) {
                     tracing::info!(reason, "waiting to join the scheduler group");
                     last_logged = Some(reason);
                 }

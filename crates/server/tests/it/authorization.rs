@@ -307,7 +307,12 @@ async fn every_endpoint_requires_its_documented_role() {
         for (port, routes) in [(&scheduler, &scheduler_routes), (&status, &store_routes)] {
             for (method, path) in routes {
                 let request_line = format!("{method} {path}");
-                let expected = expected(needed_over_http(method));
+                let is_probe = ["/livez", "/readyz", "/healthz"].contains(&&path[..]);
+                let expected = match expected(needed_over_http(method)) {
+                    // `encrypted.rs` checks that a plaintext probe gets only the verdict.
+                    Outcome::Plaintext if is_probe => Outcome::Served,
+                    outcome => outcome,
+                };
 
                 // Both bodies are invalid, so no request has an effect.
                 let body = match &request_line[..] {
@@ -531,5 +536,28 @@ async fn scheduler_forwarding_uses_tls_and_callers_role() {
             let changed = request_as_role("POST /pd/api/v1/config/replicate", change).await;
             assert_eq!(changed.status, status, "{role}: {}", changed.body);
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_admin_changes_live_settings() {
+    let test_ca = TestCa::new();
+    let server = with_roles(&test_ca, "", |_| {}).await;
+    let store = server.ready().status().unwrap().to_string();
+    let scheduler = server.ready().scheduler.unwrap().to_string();
+
+    for (role, status) in [("read", 403), ("write", 403), ("admin", 200)] {
+        let security = Security::open(test_ca.issue(role, Purpose::Client, today())).unwrap();
+        for (address, request, body) in [
+            (&store, "POST /config", r#"{"log.level": "error"}"#),
+            (&scheduler, "POST /pd/api/v1/config", r#"{"log.level": "error"}"#),
+            (&scheduler, "POST /pd/api/v1/admin/log", r#""error""#),
+        ] {
+            let response = send(&security, address, request, body, TIMEOUT).await.unwrap();
+            assert_eq!(response.status, status, "{role}, {request}: {}", response.body);
+        }
+
+        let config = send(&security, &store, "GET /config", "", TIMEOUT).await.unwrap().body;
+        assert_eq!(config.contains(r#""level":"error""#), role == "admin");
     }
 }

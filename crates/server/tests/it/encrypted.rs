@@ -179,6 +179,11 @@ async fn rejects_clients_without_valid_certificate() {
         let (status, body) = http(port, "GET", "/metrics", "").await;
         assert_eq!(status, 400);
         assert!(body.contains("requires TLS") && body.contains("https://"), "{body}");
+
+        // Only the probes work without a certificate.
+        assert_eq!(http(port, "GET", "/readyz?verbose", "").await, (200, "ok\n".to_owned()));
+        assert_eq!(http(port, "POST", "/readyz", "").await.0, 400);
+        assert_eq!(http(port, "GET", "/readyz/../metrics", "").await.0, 400);
     }
 
     // The server closes the plaintext connection, so that a client that supports both plaintext and
@@ -352,7 +357,11 @@ async fn waiting_store_reports_its_latest_error() {
     };
 
     tokio::spawn(Server::start(config.clone(), Roles { scheduler: false, store: true }));
-    eventually("the store waits", &readiness, |why| why.contains("is starting")).await;
+    eventually("the store waits", &readiness, |why| why.contains("is starting: scheduler")).await;
+
+    // A probe without a certificate gets the verdict, but not the reason.
+    assert_eq!(http(Some(status), "GET", "/readyz", "").await, (503, "not ready\n".to_owned()));
+    assert_eq!(http(Some(status), "GET", "/livez", "").await, (200, "ok\n".to_owned()));
 
     let expired = authority.issue("pd", Purpose::Node, today().start - DAY..today().start);
     config.security.cert_path = expired.cert;

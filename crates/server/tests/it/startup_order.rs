@@ -38,9 +38,14 @@ async fn store_waits_for_scheduler_and_reports_not_ready() {
     config.server.status_addr = status.to_string();
     let starting = tokio::spawn(Server::start(config.clone(), STORE));
 
-    // Each startup attempt briefly binds the status port and then closes it without responding.
+    // The status port closes briefly after the first startup attempt.
     let readiness = async || send_http(status, "GET", "/readyz", "Host: test\r\n", b"").await;
-    let response = eventually("the status port responds", readiness, Result::is_ok).await.unwrap();
+    let response = eventually("the first attempt has failed", readiness, |response| {
+        response
+            .as_ref()
+            .is_ok_and(|response| String::from_utf8_lossy(&response.body).contains("unavailable"))
+    });
+    let response = response.await.unwrap();
     let text = String::from_utf8(response.body).unwrap();
     assert_eq!(response.status, 503, "{text}");
     assert!(text.contains(&format!("is starting: scheduler unavailable: {endpoint} ")), "{text}");

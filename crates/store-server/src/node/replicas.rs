@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use raftstore::store::RequestKind;
+use storage::Storage;
 use types::{PeerId, Region, RequestContext, StoreId};
 
 use super::StoreNode;
@@ -39,17 +40,25 @@ impl StoreNode {
     /// Resolves when this store's replica of `region` has applied all entries that were committed
     /// before the call. Fails if the store has no such replica or the region has no leader.
     pub fn catch_up(&self, region: &Region) -> impl Future<Output = storage::Result<()>> + use<> {
-        let storage = self.storage.clone();
-        let ident = self.storage.ident();
-        let context = RequestContext {
-            cluster_id: ident.cluster_id,
-            store_id: ident.store_id,
-            region_id: region.id,
-            peer_id: region.peer_on(ident.store_id).map(|peer| peer.id).unwrap_or_default(),
-            epoch: Some(region.epoch),
-            replica_read: true,
-            ..RequestContext::default()
-        };
-        async move { storage.view_by_index(&context).await.map(drop) }
+        catch_up(&self.storage, region)
     }
+}
+
+/// Implements [`StoreNode::catch_up`] with a follower read.
+pub(super) fn catch_up(
+    storage: &Storage,
+    region: &Region,
+) -> impl Future<Output = storage::Result<()>> + use<> {
+    let storage = storage.clone();
+    let ident = storage.ident();
+    let context = RequestContext {
+        cluster_id: ident.cluster_id,
+        store_id: ident.store_id,
+        region_id: region.id,
+        peer_id: region.peer_on(ident.store_id).map(|peer| peer.id).unwrap_or_default(),
+        epoch: Some(region.epoch),
+        replica_read: true,
+        ..RequestContext::default()
+    };
+    async move { storage.view_by_index(&context).await.map(drop) }
 }

@@ -23,12 +23,14 @@ use rpc::{
     process::Process,
 };
 use storage::Storage;
+use tokio::task::JoinSet;
 use types::{ClusterLevel, limits};
 
 use super::Context;
 use crate::{
     kv::{KvService, feedback::Feedback, latency::RpcLatency, reads::Reads, txn::OnMissing},
     node::metrics::{ReadMetrics, StoreHealth, StoreMetrics, TransportMetrics},
+    node::readiness::Readiness,
     scheduler_client::store_to_proto,
     service::{
         deadlock::DeadlockService, forward::Forwarding, import::ImportService,
@@ -48,6 +50,7 @@ pub(super) fn grpc(
     latency: &RpcLatency,
     level: &ClusterLevel,
     transport: StoreTransportServer<Receiver>,
+    status: HttpMux,
 ) -> StoreMux {
     let Context { config, process, scheduler, meta, unreported, .. } = context;
     let detector = DeadlockDetector::new(storage.clone(), scheduler.clone(), process.clock.clone());
@@ -78,7 +81,12 @@ pub(super) fn grpc(
     let process_limit = config.memory.limit.0.saturating_mul(config.node.stores as u64);
 
     StoreMux {
-        monitor: StoreMonitorServer::new(MonitorService::new(kv.clone(), security, process_limit)),
+        monitor: StoreMonitorServer::new(MonitorService::new(
+            kv.clone(),
+            security,
+            process_limit,
+            status.0,
+        )),
         forwarding: Forwarding::new(scheduler.clone(), meta.address.clone()),
         tikv: TikvServer::new(TikvService::new(kv.clone(), process.phase()))
             .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
@@ -103,6 +111,7 @@ pub(super) fn grpc(
         recovery: StoreRecoveryServer::new(RecoveryService::new(
             storage.clone(),
             store_to_proto(meta),
+            Arc::clone(&context.wake_gc),
         )),
         verify: VerifyServer::new(VerifyService {
             storage: storage.clone(),
@@ -113,15 +122,19 @@ pub(super) fn grpc(
     }
 }
 
-/// Builds the HTTP routes for the status port.
+/// Builds the HTTP routes for the status port, and spawns the tasks behind `/readyz` and `/config`.
 pub(super) fn status(
     context: &Context<'_>,
     storage: &Storage,
     reads: &Reads,
     latency: RpcLatency,
-    transport: &StoreTransport,
+    transport: &Arc<StoreTransport>,
+    tasks: &mut JoinSet<()>,
 ) -> HttpMux {
     let Context { config, process, engine, dir, .. } = context;
+    let settings = super::settings::sync(context, storage, transport, &latency);
+    tasks.spawn(Arc::clone(&settings).run(Process::clone(process)));
+
     let metrics = Metrics::new(vec![
         Box::new(StoreMetrics { storage: storage.clone(), engine: Arc::clone(engine) }),
         Box::new(StoreHealth {
@@ -135,7 +148,9 @@ pub(super) fn status(
         Box::new(TransportMetrics(transport.counters())),
     ]);
 
-    let probes = Probes::new(process, metrics);
-    let routes = status::router(probes, Arc::clone(config), storage.clone(), Arc::clone(engine));
+    let readiness = Readiness::new(storage.clone(), context.scheduler.clone());
+    tasks.spawn(Arc::clone(&readiness).run(Process::clone(process)));
+    let probes = Probes::new(process, metrics, readiness);
+    let routes = status::router(probes, settings, storage.clone(), Arc::clone(engine));
     HttpMux(web_guard::protect_from_browsers(routes, config, ""))
 }

@@ -7,7 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use config::{Config, StartError};
+use config::{Config, PersistedNodes, StartError};
 use rpc::{
     monitoring::probes,
     net::{
@@ -94,7 +94,8 @@ impl Waiting {
             if self.reminders.is_due(waited) {
                 let waited = waited.as_secs();
                 let code = error.code();
-                tracing::warn!(waited_s = waited, %code, "waiting for the scheduler: {error}");
+                let remedy = remedy(config, code);
+                tracing::warn!(waited_s = waited, %code, remedy, "waiting for the scheduler: {error}");
             }
 
             tokio::time::sleep(self.backoff).await;
@@ -115,8 +116,26 @@ impl Waiting {
     }
 }
 
+/// Returns what to do if the scheduler stays unreachable. Standalone mode is suggested only for a
+/// store that shows no sign of belonging to a cluster.
+fn remedy(config: &Config, code: Code) -> Option<&'static str> {
+    if code != Code::SchedulerUnreachable {
+        return None;
+    }
+    let nodes = PersistedNodes::of(config);
+    let has_cluster = config.scheduler.endpoints != Config::default().scheduler.endpoints
+        || (nodes.stores > 0 && nodes.schedulers == 0);
+
+    Some(if has_cluster {
+        "start this cluster's scheduler, or check its address and the network"
+    } else {
+        "start `tinyscheduler-server` in another terminal; to serve from a single process, run \
+         `tinykv-server -standalone` or `tinykv dev` instead"
+    })
+}
+
 /// Serves health probes on the stores' status ports until the returned tasks are dropped.
-async fn serve_probes(
+pub async fn serve_probes(
     config: &Config,
     access: &Access,
     reason: &watch::Sender<String>,
@@ -165,6 +184,17 @@ mod tests {
         let logged_at: Vec<u64> =
             (0..3000).filter(|&seconds| reminders.is_due(Duration::from_secs(seconds))).collect();
         assert_eq!(logged_at, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 1624, 2224, 2824]);
+    }
+
+    #[test]
+    fn only_a_store_without_a_cluster_is_told_to_run_standalone() {
+        let mut config = Config::default();
+        config.storage.engine = config::EngineKind::Memory;
+        assert!(remedy(&config, Code::SchedulerUnreachable).unwrap().contains("-standalone"));
+        assert_eq!(remedy(&config, Code::TlsMismatch), None);
+
+        config.scheduler.endpoints = vec!["scheduler:2379".to_owned()];
+        assert!(!remedy(&config, Code::SchedulerUnreachable).unwrap().contains("-standalone"));
     }
 
     #[test]

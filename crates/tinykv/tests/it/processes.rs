@@ -53,7 +53,7 @@ pub(crate) fn output(program: &str, dir: &Path, args: &[&str]) -> (i32, String, 
 }
 
 /// A running process. The process is killed on drop, so that it cannot outlive a failed test.
-pub(crate) struct Running(Child);
+pub(crate) struct Running(pub(crate) Child);
 
 impl Running {
     /// Starts a process and waits until it is ready. Returns the process and the contents of its
@@ -81,7 +81,7 @@ impl Running {
     }
 
     /// Reads stderr up to the first line that contains `text`.
-    fn wait_for(&mut self, text: &str) {
+    pub(crate) fn wait_for(&mut self, text: &str) {
         let stderr = self.0.stderr.as_mut().unwrap();
         let mut lines = BufReader::new(stderr).lines().map_while(Result::ok);
         assert!(
@@ -434,11 +434,26 @@ fn sample_config_is_valid() {
 }
 
 #[test]
+fn service_survives_sighup() {
+    let dir = tempfile::tempdir().unwrap();
+    let args = ["start", "--memory", "--roles", "scheduler", "--scheduler-addr", "127.0.0.1:0"];
+    let (mut process, ready) = Running::start(TINYKV, dir.path(), &args);
+
+    process.signal(Signal::HUP);
+    process.wait_for("tinykv config set");
+
+    let get = ["config", "get", "-e", ready["scheduler"].as_str().unwrap()];
+    assert_eq!(output(TINYKV, dir.path(), &get).0, 0);
+    process.stop();
+}
+
+#[test]
 fn config_show_prints_origins() {
     let dir = tempfile::tempdir().unwrap();
     let run = command(TINYKV, dir.path())
         .env("TINYKV_LOG__FORMAT", "json")
-        .args(["config", "show", "--origin", "-o", "plain", "--config", "storage.api=v2"])
+        .args(["config", "show", "--origin", "--local", "-o", "plain"])
+        .args(["--config", "storage.api=v2"])
         .output()
         .unwrap();
     let stdout = String::from_utf8(run.stdout).unwrap();

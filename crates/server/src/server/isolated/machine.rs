@@ -155,7 +155,12 @@ impl Machine {
                 };
                 let store =
                     StoreNode::start_on(memory, &config, self.nth, &process, scheduler, &mut tasks);
-                stores.push(store.await?);
+                let started = store.await;
+                if started.is_err() {
+                    // Release the ports, because the next attempt binds them again.
+                    tasks.shutdown().await;
+                }
+                stores.push(started?);
             }
         }
 
