@@ -1,17 +1,37 @@
-# An image of the Debian package. The build context must contain the package:
+# Builds the Debian package from source, and installs it in a slim image. From the source tree:
 #
-#   cargo xtask package --out packages && docker build -f packaging/Dockerfile -t tinykv packages
-#   docker run -p 2379:2379 -p 20160:20160 -v tinykv:/var/lib/tinykv tinykv
+#   docker build -f packaging/Dockerfile -t tinykv .
+#
+# See docs/operating/containers.md for how to run the image.
+
+# Both stages use the same Debian release, so that the binary finds its C library.
+FROM rust:1.95.0-bookworm AS build
+RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
+WORKDIR /src
+COPY . .
+# The commit that `tinykv version` prints. The build context has no git history.
+ARG TINYKV_BUILD_COMMIT=unknown
+RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
+    --mount=type=cache,target=/src/target,sharing=locked \
+    cargo fetch --locked \
+    && cargo build --locked --release -p tinykv --bin tinykv \
+    && cargo xtask package --binaries target/release --out /packages
+
 FROM debian:bookworm-slim
-COPY tinykv_*.deb /tmp/
 # The slim image omits /usr/share/doc, which holds the licence notices.
 RUN echo "path-include /usr/share/doc/tinykv/*" > /etc/dpkg/dpkg.cfg.d/tinykv
-RUN apt-get update \
-    && apt-get install -y --no-install-recommends /tmp/tinykv_*.deb \
-    && rm -rf /tmp/tinykv_*.deb /var/lib/apt/lists/*
-USER tinykv
-ENV TINYKV_CONFIG_FILE=/etc/tinykv/tinykv.toml
-ENV TINYKV_SCHEDULER__ADDR=0.0.0.0:2379 TINYKV_SERVER__ADDR=0.0.0.0:20160
+# Volumes outlive images, so the user has a fixed ID.
+RUN groupadd --system --gid 999 tinykv \
+    && useradd --system --uid 999 --gid 999 --home-dir /var/lib/tinykv tinykv
+RUN --mount=from=build,source=/packages,target=/packages \
+    apt-get update \
+    && apt-get install -y --no-install-recommends /packages/tinykv_*.deb \
+    && rm -rf /var/lib/apt/lists/*
+USER 999:999
+ENV TINYKV_CONFIG_FILE=/etc/tinykv/tinykv.toml \
+    TINYKV_SCHEDULER__ADDR=0.0.0.0:2379 \
+    TINYKV_SERVER__ADDR=0.0.0.0:20160 \
+    TINYKV_SERVER__STATUS_ADDR=0.0.0.0:20180
 VOLUME /var/lib/tinykv
 EXPOSE 2379 20160 20180
 ENTRYPOINT ["tinykv"]

@@ -4,6 +4,7 @@
 //! layout of `packaging/root/` matches the installed layout. The packages are reproducible: the
 //! same binary and commit always produce the same packages.
 
+pub(crate) mod containers;
 mod deps;
 mod optimised;
 pub(crate) mod smoke_test;
@@ -193,6 +194,7 @@ impl Release<'_> {
         fs::copy(self.root.join("LICENSE"), documents.join("copyright"))?;
         fs::write(files.join(NOTICES), &self.notices)?;
         fs::copy(self.root.join("docs/alerts.yml"), documents.join("alerts.yml"))?;
+        fs::copy(self.root.join("docs/grafana.json"), documents.join("grafana.json"))?;
         Ok(())
     }
 

@@ -111,7 +111,7 @@ fn run_workloads(binary: &Path, dir: &Path, security: &[String]) -> anyhow::Resu
         let mut command = with_timeout(TIMEOUT, binary);
         command.args(["-e", &cluster.scheduler, "bench"]).args(workload.split(' '));
         command.args(security.iter().flat_map(|setting| ["--config", setting]));
-        stream(command.args(["--api", "v2", "--seconds", "3", "--keys", "30000"]))?;
+        stream(command.args(["--keep", "--api", "v2", "--seconds", "3", "--keys", "30000"]))?;
     }
     // Shut down gracefully, because an instrumented process writes its branch counts only when it
     // exits normally.

@@ -1,11 +1,11 @@
 //! The `package` CI step. It packages the release build, then installs and uses the packages as a
-//! user would. The step downloads only pytest and a TiKV client, to test the wheel's fixture.
+//! user would. The step downloads only PyYAML, pytest and a TiKV client.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::Context;
 
-use super::{NOTICES, Packages, pack};
+use super::{NOTICES, Packages, containers, pack};
 use crate::{
     clients::{PYTEST, TIKV_PYTHON, checks_passed, interpreter, venv},
     programs::{self, Engine},
@@ -40,7 +40,12 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
             fs::remove_dir_all(installed)?;
             let (readme_checks, skip_reason) = readme(root, &dir, &deb)?;
             checks += readme_checks;
-            skipped.extend(skip_reason);
+            match skip_reason {
+                None => checks += containers::run_line(root, &binary)?,
+                Some(reason) => {
+                    skipped.push(format!("{reason} (also skips the `docker run` line)"))
+                }
+            }
         }
         Err(_) => skipped.push("installing the Debian package needs root".to_owned()),
     }
@@ -109,7 +114,7 @@ fn install(python: &Path, wheel: &Path) -> anyhow::Result<()> {
 }
 
 /// Runs a test script and returns the number of passed checks.
-fn passed(root: &Path, command: &mut Command) -> anyhow::Result<u64> {
+pub(super) fn passed(root: &Path, command: &mut Command) -> anyhow::Result<u64> {
     count(&run_script(root, command)?)
 }
 

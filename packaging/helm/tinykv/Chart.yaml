@@ -1,0 +1,7 @@
+apiVersion: v2
+name: tinykv
+description: A TiKV-compatible transactional key-value store
+type: application
+version: 0.1.1
+appVersion: 0.1.1
+kubeVersion: ">=1.27.0-0"

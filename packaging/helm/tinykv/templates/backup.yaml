@@ -1,0 +1,66 @@
+{{- define "tinykv.backupContainer" -}}
+{{ include "tinykv.container" . }}
+env:
+  {{- include "tinykv.clientEnv" . | nindent 2 }}
+{{- with .Values.backup.envSecretName }}
+envFrom:
+  - secretRef: {name: {{ quote . }}}
+{{- end }}
+resources: {{ toJson .Values.backup.resources }}
+volumeMounts:
+  - {name: tmp, mountPath: /tmp}
+  {{- if .Values.backup.claimName }}
+  - {name: backups, mountPath: /backups}
+  {{- end }}
+  {{- if .Values.tls.secretName }}
+  - {name: tls, mountPath: /etc/tinykv/tls, readOnly: true}
+  {{- end }}
+{{- end }}
+
+{{- $backup := .Values.backup }}
+{{- if $backup.enabled }}
+{{- if eq (empty $backup.claimName) (empty $backup.url) }}
+{{- fail "set either backup.claimName or backup.url" }}
+{{- end }}
+{{- $target := $backup.url | default (print "/backups/" (include "tinykv.name" .)) }}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  {{- include "tinykv.metadata" (list . "backup") | nindent 2 }}
+spec:
+  schedule: {{ quote $backup.schedule }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      # 23 hours. A hung backup would otherwise block all later ones.
+      activeDeadlineSeconds: 82800
+      backoffLimit: 3
+      template:
+        metadata:
+          labels:
+            {{- include "tinykv.labels" (list . "backup") | nindent 12 }}
+        spec:
+          {{- include "tinykv.pod" . | nindent 10 }}
+          restartPolicy: Never
+          # Old backups are pruned only after the new one has succeeded.
+          initContainers:
+            - name: backup
+              args: [backup, {{ quote $target }}, --rate, {{ quote $backup.rate }}]
+              {{- include "tinykv.backupContainer" . | nindent 14 }}
+          containers:
+            - name: prune
+              args: [backup, prune, {{ quote $target }}, --keep, {{ quote $backup.keep }}]
+              {{- include "tinykv.backupContainer" . | nindent 14 }}
+          volumes:
+            - {name: tmp, emptyDir: {}}
+            {{- with $backup.claimName }}
+            - name: backups
+              persistentVolumeClaim: {claimName: {{ quote . }}}
+            {{- end }}
+            {{- if .Values.tls.secretName }}
+            - name: tls
+              secret:
+                secretName: {{ required "with TLS, set backup.tlsSecretName" $backup.tlsSecretName | quote }}
+                defaultMode: 0440
+            {{- end }}
+{{- end }}
