@@ -40,6 +40,7 @@ mod failover;
 pub mod gc;
 mod gc_barrier;
 pub mod http;
+mod key_mode;
 mod keyspace;
 mod liveness;
 pub mod policy;

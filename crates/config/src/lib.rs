@@ -16,7 +16,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use types::ApiMode;
+use types::{ApiMode, KeyMode};
 use value::{Input, SettingValue};
 
 mod address;
@@ -27,6 +27,7 @@ mod engine;
 mod error;
 mod file;
 mod foreign;
+mod live;
 mod load;
 mod machine;
 mod memory;
@@ -47,11 +48,13 @@ pub use client::ClientSettings;
 pub use describe::{Origins, SettingInfo};
 pub use engine::EngineResources;
 pub use error::{StartError, StopCause};
+pub use live::{ChangeError, Changes, MAX_REPLICAS, Overrides, is_live, setting_name};
 pub use load::{ApiModeSource, Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
+pub use persisted::PersistedNodes;
 pub use problem::{LoadError, Location, Problem};
 pub use sample::sample;
-pub use schedule::{Section, change_placement, placement_to_json, restore_placement};
+pub use schedule::{Section, placement_to_json, restore_placement};
 pub use types::parse::{Address, ByteSize};
 pub use value::{
     Compression, EngineKind, LogFormat, LogLevel, Mebibytes, SyncMode, preferred_spelling,
@@ -302,8 +305,7 @@ settings! {
     /// The number of replicas and their placement.
     replication: ReplicationSettings {
         /// The number of replicas of each region. This setting is read only once, when the cluster
-        /// is created. To change the number later, use `/pd/api/v1/config/replicate` in the
-        /// scheduler's HTTP API.
+        /// is created. To change the number later, use `tinykv config set`.
         max_replicas "replication.max-replicas": usize = 3;
         /// The store labels (`node.labels`) that identify failure domains, from the largest domain
         /// to the smallest, such as `["zone", "host"]`. The scheduler spreads the replicas of each
@@ -324,6 +326,10 @@ settings! {
         /// node that omits this setting adopts the cluster's mode. If all scheduler members omit
         /// it, the first store to join decides the mode.
         api "storage.api": ApiMode = ApiMode::V1;
+        /// The kind of data in API mode v1: `raw`, `txn` (transactional, as TiDB needs), or `auto`
+        /// to let the first write decide. A store fails to start if the cluster is pinned to the
+        /// other kind. The other API modes ignore this setting.
+        key_mode "storage.key-mode": Option<KeyMode> = None;
         /// The storage engine: `lsm`, `rocksdb` (if compiled in) or `memory`. With `memory`, all
         /// data is lost when the process exits, including the state of a scheduler in the same
         /// process. `fjall` is another name for `lsm`.
@@ -506,6 +512,9 @@ settings! {
         max_size "log.max-size": ByteSize = ByteSize::mib(300);
         /// The number of rotated log files to keep. 0 keeps all of them.
         max_backups "log.max-backups": usize = 10;
+        /// A store logs each request that takes at least this long, with the time of each phase.
+        /// The records have the level `info`. 0 disables the slow-request log.
+        slow_threshold "log.slow-threshold": Duration = Duration::from_secs(1);
     }
 }
 

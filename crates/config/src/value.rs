@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, fmt, net::Ipv6Addr, path::PathBuf, str::FromStr, time::Duration};
 
-use types::{ApiMode, parse};
+use types::{ApiMode, KeyMode, parse};
 
 use super::ByteSize;
 
@@ -392,6 +392,29 @@ impl SettingValue for ApiMode {
 
     fn to_text(&self) -> String {
         self.name().to_owned()
+    }
+}
+
+impl SettingValue for Option<KeyMode> {
+    const TAKES: &'static str = "one of auto, raw, txn";
+
+    fn read(input: &Input) -> Result<Option<KeyMode>, String> {
+        let Input::Text(text) = input else { return Err(input.mismatch(Self::TAKES)) };
+        match text.trim().to_ascii_lowercase().as_str() {
+            "auto" => Ok(None),
+            "raw" => Ok(Some(KeyMode::Raw)),
+            "txn" | "transactional" => Ok(Some(KeyMode::Txn)),
+            _ => Err(format!("must be {}, got \"{text}\"", Self::TAKES)),
+        }
+    }
+
+    fn to_text(&self) -> String {
+        let name = match self {
+            None => "auto",
+            Some(KeyMode::Raw) => "raw",
+            Some(KeyMode::Txn) => "txn",
+        };
+        name.to_owned()
     }
 }
 

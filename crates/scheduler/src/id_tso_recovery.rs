@@ -32,8 +32,8 @@
 //! region heartbeats are used instead, even after recovery has finished. A late report from a store
 //! that was unreachable is also applied after recovery has finished.
 //!
-//! The GC safe point and the key mode are also recovered from the stores, because neither garbage
-//! collection nor the choice of key mode can be undone. The safe points of keyspaces are recovered
+//! The GC safe point and the key mode are also recovered from the stores, because the stores' data
+//! depends on them. The safe points of keyspaces are recovered
 //! whenever a store polls them (see `gc_state/keyspace.rs`).
 
 use std::{collections::BTreeSet, time::Duration};
@@ -54,6 +54,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct IdTsoRecovery {
     phase: Phase,
+    /// Whether a store's key mode has replaced that of a stale log.
+    is_key_mode_replaced: bool,
     /// The stores that have reported their high-water marks.
     reported: BTreeSet<StoreId>,
     /// The highest values reported by any store so far.
@@ -125,16 +127,10 @@ impl Scheduler {
             )));
         }
 
+        self.recover_key_mode(store, seen);
         self.id_tso_recovery.reported.insert(store);
         self.id_tso_recovery.seen = self.id_tso_recovery.seen.and(seen);
         self.recover_safe_point(seen.safe_point);
-        if let Some(key_mode) = seen.key_mode
-            && self.api_mode() == ApiMode::V1
-            && self.cluster.bootstrapped
-            && self.cluster.key_mode.is_none()
-        {
-            self.commit(Record::KeyModePinned(key_mode));
-        }
 
         match self.id_tso_recovery.phase {
             Phase::Waiting(_) => self.maybe_finish_recovery(now),
@@ -237,6 +233,29 @@ impl Scheduler {
         let last_timestamp = self.oracle.last_timestamp();
         self.id_tso_recovery.outcome =
             Some(RecoveryOutcome { was_behind, unreported, next_id, last_timestamp });
+    }
+
+    /// Adopts a store's key mode if the log has none, or if the log predates a release.
+    fn recover_key_mode(&mut self, store: StoreId, seen: Seen) {
+        let Some(mode) = seen.key_mode else { return };
+        // A removed store takes no part in a release, so its copy may be stale.
+        let is_removed = self.health().state(store) == Some(StoreState::Tombstone);
+        if self.api_mode() != ApiMode::V1 || !self.cluster.bootstrapped || is_removed {
+            return;
+        }
+
+        let is_log_stale = self.is_recovering() && seen.timestamp > self.oracle.last_timestamp();
+        if is_log_stale
+            && self.cluster.key_mode.is_some_and(|pinned| pinned != mode)
+            && self.level() >= crate::key_mode::RELEASE_SINCE
+            && !self.id_tso_recovery.is_key_mode_replaced
+        {
+            self.id_tso_recovery.is_key_mode_replaced = true;
+            self.commit(Record::KeyModeReleased);
+        }
+        if self.cluster.key_mode.is_none() {
+            self.commit(Record::KeyModePinned(mode));
+        }
     }
 
     /// Raises the GC safe point to the value that a store reported. That store may already have

@@ -45,6 +45,8 @@ pub enum Record {
     ConfigPut(ClusterConfig),
     /// Pins the key mode (raw or transactional), as determined by the first write.
     KeyModePinned(KeyMode),
+    /// Releases the key mode of an empty cluster.
+    KeyModeReleased,
     /// Extends the ID window. IDs below `end` may have been allocated.
     IdWindow {
         /// The exclusive end of the window.
@@ -149,6 +151,9 @@ impl Record {
             }
             Record::KeyModePinned(mode) => {
                 out.u8(6).u8(key_mode_to_byte(*mode));
+            }
+            Record::KeyModeReleased => {
+                out.u8(27);
             }
             Record::IdWindow { end } => {
                 out.u8(7).u64(*end);
@@ -270,6 +275,7 @@ impl Record {
                 },
             },
             26 => Record::InitialLevel(FeatureLevel(bytes.u32()?)),
+            27 => Record::KeyModeReleased,
             _ => return Err(DecodeError::NewerKind("a record")),
         })
     }
@@ -410,6 +416,7 @@ mod tests {
             (Record::ConfigPut(ClusterConfig { max_peer_count: 3 }), "05 00000003"),
             (Record::KeyModePinned(KeyMode::Raw), "06 00"),
             (Record::KeyModePinned(KeyMode::Txn), "06 01"),
+            (Record::KeyModeReleased, "1b"),
             (Record::IdWindow { end: 1001 }, "07 00000000000003e9"),
             (Record::TsoWindow { end_ms: 3000 }, "08 0000000000000bb8"),
             (Record::GcSafePoint(TimeStamp(7)), "09 0000000000000007"),

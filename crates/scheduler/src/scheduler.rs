@@ -21,6 +21,7 @@ use crate::{
     etcd::Etcd,
     id_alloc::{self, IdAllocator},
     id_tso_recovery::IdTsoRecovery,
+    key_mode::ReleaseAttempt,
     keyspace::Keyspaces,
     metadata::Metadata,
     placement::Placement,
@@ -41,6 +42,8 @@ pub struct Scheduler {
     /// The state of ID and TSO recovery. It is not persisted, since the stores report again after
     /// every restart.
     pub(crate) id_tso_recovery: IdTsoRecovery,
+    /// The running attempt to release the key mode. It is not persisted.
+    pub(crate) key_mode_release: Option<ReleaseAttempt>,
     pub(crate) safe_points: SafePoints,
     pub(crate) keyspaces: Keyspaces,
     pub(crate) etcd: Etcd,
@@ -111,6 +114,7 @@ impl Scheduler {
             ids: IdAllocator::default(),
             oracle: Oracle::default(),
             id_tso_recovery: IdTsoRecovery::default(),
+            key_mode_release: None,
             safe_points: SafePoints::default(),
             keyspaces: Keyspaces::default(),
             etcd: Etcd::default(),
@@ -601,6 +605,11 @@ impl Scheduler {
             )));
         }
 
+        // The caller is about to write, so the cluster may not stay empty.
+        if !mutant!("key_mode_release_ignores_writers") {
+            self.key_mode_release = None;
+        }
+
         let pinned = match self.cluster.key_mode {
             Some(pinned) => pinned,
             None => {
@@ -723,6 +732,7 @@ impl Scheduler {
     /// since the previous leader may have allocated from them.
     pub(crate) fn become_leader(&mut self) {
         self.etcd.become_leader();
+        self.key_mode_release = None;
         if mutant!("new_leader_reuses_id_window") {
             return;
         }
@@ -767,6 +777,7 @@ impl Scheduler {
             | Record::KeyspacePut(_)
             | Record::MemberPut(_)
             | Record::MemberRemoved { .. }
+            | Record::KeyModeReleased
             | Record::KeyModePinned(_) => depends_on.cluster = position,
             Record::RegionPut { .. } => depends_on.regions = position,
         }
@@ -828,6 +839,7 @@ impl Scheduler {
                 return Err("key mode was pinned twice".into());
             }
             Record::KeyModePinned(mode) => self.cluster.key_mode = Some(*mode),
+            Record::KeyModeReleased => self.cluster.key_mode = None,
 
             // IDs and timestamps.
             Record::IdWindow { end } if *end <= self.ids.window_end() => {

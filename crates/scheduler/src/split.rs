@@ -6,6 +6,7 @@ use types::{ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionId, k
 use crate::{
     Error, Record, RegionInfo, Response, Result, Scheduler,
     cluster::{RegionUpdate, is_stale_epoch},
+    key_mode::is_raw_bound,
 };
 
 /// The IDs allocated for one new region.
@@ -121,7 +122,7 @@ impl Scheduler {
     /// Returns whether any region starts at a key that is not a valid encoded transactional key.
     pub fn has_raw_bounds(&self) -> bool {
         let mut starts = self.cluster.regions.iter().map(|info| &info.region.range.start);
-        starts.any(|start| !start.is_empty() && key::decode_exact(start).is_none())
+        starts.any(|start| is_raw_bound(start))
     }
 
     /// Records that a region was split in two.

@@ -147,6 +147,14 @@ pub(crate) fn put_key_mode(batch: &mut WriteBatch, mode: KeyMode) {
     batch.put(ColumnFamily::Meta, meta_key(STORE, KEY_MODE), encode_key_mode(mode));
 }
 
+/// Durably deletes the persisted key mode.
+pub(crate) fn delete_key_mode(engine: &dyn Engine) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    batch.delete(ColumnFamily::Meta, meta_key(STORE, KEY_MODE));
+    engine.write(batch)?;
+    Ok(engine.sync()?)
+}
+
 fn encode_ident(ident: &StoreIdent) -> Vec<u8> {
     record(
         &Writer::new()

@@ -3,9 +3,12 @@
 //!
 //! The scheduler is the source of truth, and pins the mode with a compare-and-set
 //! ([`KeyModePinner`]). A store asks the scheduler to pin the mode before the store's first write.
-//! The store caches the result in an atomic, so that later writes only pay for one load. Before it
+//! The store caches the result in an atomic, so that later writes need no RPC. Before it
 //! proposes the first write, the store also persists the mode in [`engine::ColumnFamily::Meta`], so
 //! that it can restart without the scheduler.
+//!
+//! To release the mode, the scheduler makes every store forget its copy (`scheduler/key_mode.rs`).
+//! A [`KeyModeGuard`] prevents that while a write or a response of the scheduler is in flight.
 //!
 //! Reads never pin the mode. API modes v1ttl and v2 need no pinning: v1ttl only holds raw data, and
 //! v2 distinguishes raw from transactional data by key prefix.
@@ -13,7 +16,10 @@
 use std::{
     future::Future,
     pin::Pin,
-    sync::atomic::{AtomicU8, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use types::KeyMode;
@@ -30,24 +36,37 @@ pub trait KeyModePinner: Send + Sync {
 }
 
 /// This store's cached copy of the key mode. The mode starts out unknown, then becomes known, and
-/// is finally persisted. It never returns to an earlier state.
+/// is finally persisted. It becomes unknown again only while no guard exists.
 #[derive(Debug, Default)]
-pub(crate) struct KeyModeCell(AtomicU8);
+pub(crate) struct KeyModeCell(AtomicU64);
 
-const RAW: u8 = 1;
-const TXN: u8 = 2;
+const RAW: u64 = 1;
+const TXN: u64 = 2;
 /// A flag that is set once the mode has been written to this store's engine.
-const PERSISTED: u8 = 4;
+const PERSISTED: u64 = 4;
+/// The unit of the guard count, which occupies the remaining bits.
+const GUARD: u64 = 8;
+
+/// Keeps the store from forgetting the key mode. Take the guard before reading the mode or asking
+/// the scheduler for it, and hold the guard until the write completes.
+#[derive(Debug)]
+pub struct KeyModeGuard(Arc<KeyModeCell>);
+
+impl Drop for KeyModeGuard {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(GUARD, Ordering::AcqRel);
+    }
+}
 
 impl KeyModeCell {
     /// Creates a cell from the mode that was found on disk at startup.
     pub(crate) fn from_persisted(mode: Option<KeyMode>) -> KeyModeCell {
-        KeyModeCell(AtomicU8::new(mode.map_or(0, |mode| to_bits(mode) | PERSISTED)))
+        KeyModeCell(AtomicU64::new(mode.map_or(0, |mode| to_bits(mode) | PERSISTED)))
     }
 
     /// Returns the key mode, if it is known.
     pub(crate) fn get(&self) -> Option<KeyMode> {
-        match self.0.load(Ordering::Acquire) & !PERSISTED {
+        match self.0.load(Ordering::Acquire) & (RAW | TXN) {
             RAW => Some(KeyMode::Raw),
             TXN => Some(KeyMode::Txn),
             _ => None,
@@ -61,9 +80,28 @@ impl KeyModeCell {
 
     /// Sets the mode unless it is already known. Returns the mode that is now in effect.
     pub(crate) fn get_or_set(&self, mode: KeyMode) -> KeyMode {
-        // The exchange fails if a mode is already set, and that mode then stays.
-        let _ = self.0.compare_exchange(0, to_bits(mode), Ordering::AcqRel, Ordering::Acquire);
-        self.get().expect("key mode should be set")
+        let set = |bits| (bits & (RAW | TXN) == 0).then_some(bits | to_bits(mode));
+        match self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, set) {
+            Ok(_) => mode,
+            Err(bits) if bits & RAW != 0 => KeyMode::Raw,
+            Err(_) => KeyMode::Txn,
+        }
+    }
+
+    pub(crate) fn guard(self: &Arc<Self>) -> KeyModeGuard {
+        self.0.fetch_add(GUARD, Ordering::AcqRel);
+        KeyModeGuard(Arc::clone(self))
+    }
+
+    /// Makes the mode unknown. Returns false, and changes nothing, if a guard exists.
+    pub(crate) fn try_forget(&self) -> bool {
+        let clear = |bits| (bits < GUARD).then_some(0);
+        self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, clear).is_ok()
+    }
+
+    /// Marks the mode as deleted from this store's engine.
+    pub(crate) fn mark_unpersisted(&self) {
+        self.0.fetch_and(!PERSISTED, Ordering::AcqRel);
     }
 
     /// Marks the mode as written to this store's engine.
@@ -72,7 +110,7 @@ impl KeyModeCell {
     }
 }
 
-fn to_bits(mode: KeyMode) -> u8 {
+fn to_bits(mode: KeyMode) -> u64 {
     match mode {
         KeyMode::Raw => RAW,
         KeyMode::Txn => TXN,
@@ -93,6 +131,19 @@ mod tests {
         cell.mark_persisted();
         assert_eq!((cell.get(), cell.is_persisted()), (Some(KeyMode::Txn), true));
         assert_eq!(cell.get_or_set(KeyMode::Raw), KeyMode::Txn);
+    }
+
+    #[test]
+    fn guarded_mode_is_not_forgotten() {
+        let cell = Arc::new(KeyModeCell::default());
+        let guard = cell.guard();
+        assert_eq!(cell.get_or_set(KeyMode::Raw), KeyMode::Raw);
+        assert!(!cell.try_forget());
+        assert_eq!(cell.get(), Some(KeyMode::Raw));
+
+        drop(guard);
+        assert!(cell.try_forget());
+        assert_eq!(cell.get_or_set(KeyMode::Txn), KeyMode::Txn);
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub use error::{Error, Result};
 pub use garbage::ScanCost;
 pub use identity::{Identity, StoreIdent};
 pub use inventory::inventory_on_disk;
-pub use key_mode::{KeyModePinner, PinKeyModeFuture};
+pub use key_mode::{KeyModeGuard, KeyModePinner, PinKeyModeFuture};
 pub use layout::txn_keyspace;
 pub use local::RawChange;
 pub use lock_policy::{LockDurability, LockPolicy};

@@ -10,6 +10,7 @@ mod flashback;
 mod gc;
 mod inspect;
 mod inventory;
+mod key_mode;
 mod latched;
 mod local;
 mod lock_waits;

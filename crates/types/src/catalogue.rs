@@ -322,8 +322,9 @@ catalogue! {
         title: "cannot mix raw and transactional data",
         cause: "In API mode v1, the first write decides whether a cluster holds raw or \
                 transactional data. Mixing the two kinds of data would make both unreadable.",
-        remedy: "use the API that matches the existing data; to store both kinds of data, restore \
-                 a backup into a new cluster with storage.api = \"v2\"",
+        remedy: "use the API that matches the existing data, or delete all keys and run `tinykv \
+                 key-mode release`; to store both kinds of data, restore a backup into a new \
+                 cluster with storage.api = \"v2\"",
         retryable: false, alias: ""
     }
     ApiVersionMismatch = "TK4102" {

@@ -57,6 +57,16 @@ impl fmt::Display for PolicyKind {
 }
 
 impl Client {
+    /// Returns whether `key` exists in the scheduler's etcd API. The command line uses it for a hint.
+    #[doc(hidden)]
+    pub async fn has_etcd_key(&self, key: &Bytes) -> Result<bool> {
+        let rpc = self.inner.scheduler.call_with_failover(|channel| {
+            let request = RangeRequest { key: key.clone(), count_only: true, ..Default::default() };
+            async move { KvClient::new(channel).range(request).await }
+        });
+        Ok(rpc.await?.count > 0)
+    }
+
     /// Returns the cluster's policies. Labels with a TTL are omitted, because they belong to a
     /// running job.
     ///

@@ -290,7 +290,10 @@ own_calls! {
     join(JoinRequest) -> JoinResponse: "Registers a store with the cluster.";
     stay(StayRequest) -> StayResponse: "Renews the registration of a store that has already joined.";
     sync_safe_points(SyncSafePointsRequest) -> SyncSafePointsResponse: "Exchanges GC safe points between a store and the scheduler.";
+    sync_settings(SyncSettingsRequest) -> SyncSettingsResponse: "Exchanges live settings between a store and the scheduler.";
+    change_settings(ChangeSettingsRequest) -> ChangeSettingsResponse: "Changes live settings on all nodes.";
     get_feature_levels(GetFeatureLevelsRequest) -> FeatureLevels: "Returns the cluster's feature level and the levels that stores support.";
+    release_key_mode(ReleaseKeyModeRequest) -> ReleaseKeyModeResponse: "Starts or polls the release of the key mode.";
     raise_feature_level(RaiseFeatureLevelRequest) -> FeatureLevels: "Raises the cluster's feature level.";
 }
 

@@ -8,7 +8,7 @@
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     pin::pin,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,7 +22,7 @@ use tokio::{
     sync::{OnceCell, Semaphore},
     time::{Instant, sleep, timeout, timeout_at},
 };
-use types::{ApiMode, Bytes, Code, KeyMode, limits, parse::Address};
+use types::{ApiMode, Bytes, Code, KeyMode, limits, parse::Address, sync::Mutex};
 
 use super::{
     error::{self, Failure, Result},
@@ -53,8 +53,8 @@ pub(super) struct Cluster {
     listen_addr: String,
     security: Security,
     client: OnceCell<Client>,
-    /// The cluster's modes, once they can no longer change.
-    state: OnceLock<ClusterState>,
+    /// The cluster's modes, once they are decided.
+    state: Mutex<Option<ClusterState>>,
     queues: Arc<Queues>,
 }
 
@@ -72,6 +72,8 @@ pub(super) struct Target {
     client: Client,
     pub(super) api_mode: ApiMode,
     pub(super) key_mode: KeyMode,
+    /// Whether a write would pin the key mode.
+    is_unpinned: bool,
     queues: Arc<Queues>,
     deadline: Instant,
     /// The shortest timeout of an operation.
@@ -85,7 +87,7 @@ impl Cluster {
             listen_addr: config.scheduler.addr.clone(),
             security: process.access.security.clone(),
             client: OnceCell::new(),
-            state: OnceLock::new(),
+            state: Mutex::default(),
             queues: Arc::new(Queues {
                 latches: Latches::default(),
                 values: Semaphore::new(limits::HTTP_VALUES_IN_FLIGHT_MAX),
@@ -104,7 +106,6 @@ impl Cluster {
         let mut conflict_pause = CONFLICT_PAUSE_MIN;
         let mut first_error = None;
         loop {
-            let may_guess_mode = context.mode.is_none() && self.state.get().is_none();
             let result = match until(deadline, self.target(context, deadline)).await {
                 Ok(target) => attempt(target).await,
                 Err(failure) => Err(failure),
@@ -122,8 +123,11 @@ impl Cluster {
                     conflict_pause.mul_f64(Rng::from_entropy().f64())
                 }
                 Kind::Unavailable => RETRY_PAUSE,
-                // Another client has just pinned a new cluster to raw keys.
-                Kind::Refused if may_guess_mode && error.code() == Code::KeyModeConflict => {
+                // Another client has just pinned the other key mode.
+                Kind::Refused
+                    if context.mode.is_none() && error.code() == Code::KeyModeConflict =>
+                {
+                    *self.state.lock() = None;
                     RETRY_PAUSE
                 }
                 _ => return Err(context.problem(&error)),
@@ -158,18 +162,30 @@ impl Cluster {
         };
         let queues = Arc::clone(&self.queues);
         let timeout_min = context.timeout.min(WRITE_TIMEOUT_MIN);
-        Ok(Target { client, api_mode, key_mode, queues, deadline, timeout_min })
+        let is_unpinned = api_mode == ApiMode::V1 && pinned.is_none();
+        Ok(Target { client, api_mode, key_mode, is_unpinned, queues, deadline, timeout_min })
     }
 
     async fn state(&self, client: &Client) -> client::Result<ClusterState> {
-        if let Some(state) = self.state.get() {
-            return Ok(*state);
+        // The cached key mode is stale once this member has applied a release.
+        let cached = *self.state.lock();
+        if let Some(state) = cached
+            && (state.api_mode != ApiMode::V1 || state.key_mode == self.local_key_mode())
+        {
+            return Ok(state);
         }
+
         let state = client.cluster_state().await?;
         if state.api_mode != ApiMode::V1 || state.key_mode.is_some() {
-            self.state.get_or_init(|| state);
+            *self.state.lock() = Some(state);
         }
         Ok(state)
+    }
+
+    /// Returns this member's copy of the key mode, if it has one.
+    fn local_key_mode(&self) -> Option<KeyMode> {
+        let mode = self.pd.scheduler().inspect(|member| member.state().key_mode().ok()?.value);
+        mode.ok()?
     }
 
     async fn connect(&self) -> client::Result<Client> {
@@ -197,6 +213,18 @@ impl Cluster {
 }
 
 impl Target {
+    /// Returns the key mode if it has been pinned since this attempt began.
+    pub(super) async fn newly_pinned(&self) -> Option<KeyMode> {
+        if !self.is_unpinned {
+            return None;
+        }
+        let state = self.client.cluster_state().await;
+        state
+            .inspect_err(|error| tracing::debug!(%error, "cannot fetch the key mode"))
+            .ok()?
+            .key_mode
+    }
+
     /// Returns a raw client whose operations end at the request's deadline.
     pub(super) fn raw(&self) -> RawClient {
         self.client.raw().with_timeout(self.remaining())

@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{
+    body::HttpBody as _,
     extract::{Request, State},
     response::{IntoResponse, Response},
 };
@@ -30,6 +31,9 @@ use super::{
 
 /// The response header with the remaining TTL of a key, in seconds.
 const TTL: HeaderName = HeaderName::from_static("tinykv-ttl");
+
+/// The response header of the write that pins the key mode.
+const PINNED: HeaderName = HeaderName::from_static("tinykv-key-mode-pinned");
 
 /// The size from which JSON is parsed or serialized on the large-request pool, so that it does not
 /// delay timestamp requests. It takes about a millisecond at this size.
@@ -78,6 +82,23 @@ pub(super) async fn scan(
 ) -> Result<Response> {
     let (ticket, scan) = read_json(&api, &context, request, body::scan).await?;
     context.authorize_scan(&scan.range)?;
+    execute(api, context, ticket, Operation::Scan(scan)).await
+}
+
+pub(super) async fn scan_by_query(
+    State(api): State<Arc<Api>>,
+    request: Request,
+) -> Result<Response> {
+    // Ignoring a body would scan more keys than the caller has asked for.
+    if request.body().size_hint().lower() > 0 {
+        return Err(error::invalid("a scan with GET takes no body")
+            .with_remedy("use POST, or pass the fields in the URL"));
+    }
+
+    let (context, fields) = Context::with_fields(&request.into_parts().0)?;
+    let scan = body::scan_in_query(&fields)?;
+    context.authorize_scan(&scan.range)?;
+    let ticket = api.admission.admit()?;
     execute(api, context, ticket, Operation::Scan(scan)).await
 }
 
@@ -167,12 +188,27 @@ async fn attempt(
     operation: &Operation,
     context: &Context,
     target: Target,
+    memory: Reservation,
+) -> Result<Response, Failure> {
+    let mut response = perform(operation, context, &target, memory).await?;
+    if !matches!(operation, Operation::Get(_) | Operation::Scan(_))
+        && let Some(mode) = target.newly_pinned().await
+    {
+        response.headers_mut().insert(PINNED, header::HeaderValue::from_static(mode.name()));
+    }
+    Ok(response)
+}
+
+async fn perform(
+    operation: &Operation,
+    context: &Context,
+    target: &Target,
     mut memory: Reservation,
 ) -> Result<Response, Failure> {
-    check_mode(operation, context, &target)?;
+    check_mode(operation, context, target)?;
 
     let object = match (operation, target.key_mode) {
-        (Operation::Get(key), _) => return read_value(key, &target, memory).await,
+        (Operation::Get(key), _) => return read_value(key, target, memory).await,
         (Operation::Put(key, value), KeyMode::Raw) => {
             target.raw().put_with_ttl(key.clone(), value.clone(), context.ttl).await?;
             None
@@ -183,17 +219,17 @@ async fn attempt(
         }
         (Operation::Put(key, value), KeyMode::Txn) => {
             let success = vec![Op::Put(key.clone(), value.clone())];
-            Txn { success, ..Txn::default() }.run(&target, &mut memory).await?;
+            Txn { success, ..Txn::default() }.run(target, &mut memory).await?;
             None
         }
         (Operation::Delete(key), KeyMode::Txn) => {
             let success = vec![Op::Delete(key.clone())];
-            Txn { success, ..Txn::default() }.run(&target, &mut memory).await?;
+            Txn { success, ..Txn::default() }.run(target, &mut memory).await?;
             None
         }
-        (Operation::Scan(scan), _) => Some(scan.run(&target, &mut memory).await?),
-        (Operation::Cas(cas), _) => Some(compare_and_swap(cas, &target, &mut memory).await?),
-        (Operation::Txn(txn), _) => Some(txn.response(txn.run(&target, &mut memory).await?)),
+        (Operation::Scan(scan), _) => Some(scan.run(target, &mut memory).await?),
+        (Operation::Cas(cas), _) => Some(compare_and_swap(cas, target, &mut memory).await?),
+        (Operation::Txn(txn), _) => Some(txn.response(txn.run(target, &mut memory).await?)),
     };
 
     let Some(object) = object else { return Ok(StatusCode::NO_CONTENT.into_response()) };
@@ -252,10 +288,7 @@ fn txn_on_raw_keys(api_mode: ApiMode, requested: Option<KeyMode>) -> Problem {
                 "The first write to this cluster was raw, for example by `tinykv put`. In API \
                  mode v1, the cluster then holds only raw keys.",
             )
-            .with_remedy(
-                "use /api/v1/cas, or start a new cluster and write to it first with this API or \
-                 with `tinykv put --txn`",
-            ),
+            .with_remedy("use /api/v1/cas, or delete all keys and run `tinykv key-mode release`"),
     }
 }
 

@@ -1,10 +1,14 @@
 //! The `tinykv.internal.Placement` service. It provides the RPCs that tinykv's own stores and
-//! clients need but that PD's API lacks. The longer handlers are in `registration.rs` and
-//! `levels.rs`.
+//! clients need but that PD's API lacks. The longer handlers are in `registration.rs`,
+//! `key_mode.rs` and `levels.rs`.
 
+mod key_mode;
 mod levels;
 mod registration;
 
+use std::sync::Arc;
+
+use config::Changes;
 use proto::internal::{
     self, GetClusterStateRequest, GetClusterStateResponse, LatchKeyModeRequest,
     LatchKeyModeResponse, ReportSeenRequest, ReportSeenResponse, placement_server::Placement,
@@ -12,10 +16,10 @@ use proto::internal::{
 use rpc::convert;
 use scheduler::{Error, SchedulerHandle};
 use tonic::{Request, Response, Status};
-use types::{ApiMode, FeatureLevel, StoreId, TimeStamp};
+use types::{ApiMode, FeatureLevel, KeyMode, StoreId, TimeStamp, sync::Mutex};
 
 use super::pd::{PdService, status};
-use crate::members::LocalMember;
+use crate::{members::LocalMember, settings::Settings};
 
 /// Implements `tinykv.internal.Placement`.
 #[derive(Clone, Debug)]
@@ -23,6 +27,10 @@ pub(crate) struct PlacementService {
     pub(super) scheduler: SchedulerHandle,
     pub(super) pd: PdService,
     pub(super) local_member: LocalMember,
+    pub(crate) settings: Settings,
+    /// The setting `storage.key-mode`.
+    configured_key_mode: Option<KeyMode>,
+    release: Arc<Mutex<key_mode::ReleaseTask>>,
 }
 
 impl PlacementService {
@@ -30,8 +38,17 @@ impl PlacementService {
         scheduler: SchedulerHandle,
         pd: PdService,
         local_member: LocalMember,
+        settings: Settings,
+        configured_key_mode: Option<KeyMode>,
     ) -> PlacementService {
-        PlacementService { scheduler, pd, local_member }
+        PlacementService {
+            scheduler,
+            pd,
+            local_member,
+            settings,
+            configured_key_mode,
+            release: Arc::default(),
+        }
     }
 }
 
@@ -51,7 +68,7 @@ impl Placement for PlacementService {
             self.pd.check_cluster(requested)?;
         }
 
-        let state = self.scheduler.run(|scheduler, _| {
+        let state = self.scheduler.run(|scheduler, now| {
             let (key_mode, level) = match scheduler.key_mode() {
                 Ok(key_mode) => (key_mode.value, scheduler.level()),
                 // No store has registered yet, so no write can have pinned the key mode (raw or
@@ -64,18 +81,17 @@ impl Placement for PlacementService {
             // Waiting for that position therefore also ensures that the key mode and the feature
             // level are durable.
             let scheduler::Response { value: api_mode, after } = scheduler.api_mode_response();
-            let value = (api_mode, scheduler.can_choose_api_mode(), key_mode, level);
+            let value = GetClusterStateResponse {
+                cluster_id: scheduler.cluster_id().0,
+                api_mode: convert::api_mode_to_proto(api_mode).into(),
+                key_mode: convert::key_mode_to_proto(key_mode).into(),
+                feature_level: level.0,
+                api_mode_undecided: scheduler.can_choose_api_mode(),
+                key_mode_releasing: scheduler.is_releasing_key_mode(now),
+            };
             Ok(scheduler::Response { value, after })
         });
-
-        let (api_mode, is_open, key_mode, level) = state.await.map_err(status)?;
-        Ok(Response::new(GetClusterStateResponse {
-            cluster_id: self.pd.cluster_id().0,
-            api_mode: convert::api_mode_to_proto(api_mode).into(),
-            key_mode: convert::key_mode_to_proto(key_mode).into(),
-            feature_level: level.0,
-            api_mode_undecided: is_open,
-        }))
+        state.await.map(Response::new).map_err(status)
     }
 
     async fn choose_api_mode(
@@ -98,13 +114,17 @@ impl Placement for PlacementService {
         let Some(requested) = convert::key_mode(request.wanted) else {
             return Err(Status::invalid_argument("invalid request: the key mode is missing"));
         };
-        let decided = self
-            .scheduler
-            .run(|scheduler, _| scheduler.pin_key_mode(requested))
-            .await
-            .map_err(status)?;
+        let decided = self.pin_key_mode(requested).await?;
         let decided: internal::KeyMode = convert::key_mode_to_proto(Some(decided));
         Ok(Response::new(LatchKeyModeResponse { decided: decided.into() }))
+    }
+
+    async fn release_key_mode(
+        &self,
+        request: Request<internal::ReleaseKeyModeRequest>,
+    ) -> Result<Response<internal::ReleaseKeyModeResponse>, Status> {
+        self.pd.check_cluster(request.get_ref().cluster_id)?;
+        self.on_release_key_mode().await.map(Response::new)
     }
 
     async fn report_seen(
@@ -155,6 +175,32 @@ impl Placement for PlacementService {
             cluster: safe_points.cluster.0,
             keyspaces: safe_points.keyspaces.iter().map(|(id, ts)| (id, ts.0)).collect(),
         }))
+    }
+
+    async fn sync_settings(
+        &self,
+        request: Request<internal::SyncSettingsRequest>,
+    ) -> Result<Response<internal::SyncSettingsResponse>, Status> {
+        let request = request.into_inner();
+        self.pd.check_cluster(request.cluster_id)?;
+        let synced = self.settings.sync(StoreId(request.store_id), request.report).await;
+        synced.map(Response::new).map_err(status)
+    }
+
+    async fn change_settings(
+        &self,
+        request: Request<internal::ChangeSettingsRequest>,
+    ) -> Result<Response<internal::ChangeSettingsResponse>, Status> {
+        let request = request.into_inner();
+        self.pd.check_cluster(request.cluster_id)?;
+
+        let set = request.set.into_iter().map(|(name, value)| (name, Some(value)));
+        let reset = request.reset.into_iter().map(|name| (name, None));
+        let changes = Changes(set.chain(reset).collect());
+
+        let outcome = self.settings.change(&changes).await.map_err(status)?;
+        let rejection = outcome.err().map(|error| error.to_string()).unwrap_or_default();
+        Ok(Response::new(internal::ChangeSettingsResponse { rejection }))
     }
 
     async fn get_feature_levels(

@@ -759,6 +759,7 @@ fn format_record(record: &Record) -> String {
         Record::StorePut(store) => format_store(store),
         Record::RegionPut { region, leader } => format_region(region, *leader),
         Record::ConfigPut(config) => format!("config max_peer_count={}", config.max_peer_count),
+        Record::KeyModeReleased => "key mode released".to_owned(),
         Record::KeyModePinned(mode) => format!("key mode {mode}"),
         Record::IdWindow { end } => format!("id window up to {end}"),
         Record::TsoWindow { end_ms } => format!("timestamp window up to {end_ms}"),

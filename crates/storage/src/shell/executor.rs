@@ -14,7 +14,7 @@
 use std::{collections::BTreeMap, fmt, future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use raftstore::{lock_table::LockTable, traffic::Served};
-use runtime::LogLimiter;
+use runtime::{LogLimiter, wait::Wait};
 use txn::{
     Concurrency, KeyError, WaitFor,
     commands::{Outcome, PessimisticLock, PessimisticLockResponse},
@@ -37,7 +37,7 @@ use super::{
     ts_limit::TsLimit,
 };
 use crate::{
-    Error, Purpose, Result, TxnWrite,
+    Error, KeyModeGuard, Purpose, Result, TxnWrite,
     command::Command,
     fences::FenceIndex,
     lock_policy::{LockPolicy, TableUse},
@@ -101,6 +101,7 @@ pub(super) struct CommandGuards {
     _memory_locks: MemoryLockGuard,
     _latched: Latched,
     _permit: Option<Latched>,
+    _key_mode: Option<KeyModeGuard>,
     /// The in-memory pessimistic locks that the command replaces.
     replaced: Option<(Arc<LockTable>, Vec<Bytes>)>,
 }
@@ -346,7 +347,7 @@ impl Storage {
         {
             return Ok(Err(on_key_error(error)));
         }
-        inner.pin_key_mode(KeyMode::Txn).await?;
+        let key_mode = inner.pin_key_mode(KeyMode::Txn).await?;
 
         if let Some(query) = C::QUERY {
             let served = Served { query, keys: keys.len(), bytes: size };
@@ -381,6 +382,7 @@ impl Storage {
             _memory_locks: memory_locks,
             _latched: latched,
             _permit: permit,
+            _key_mode: key_mode,
             replaced: write.replaced,
         };
         let is_urgent = ctx.allowed_on_almost_full || !command.adds_data();
@@ -562,7 +564,7 @@ impl Storage {
             return Ok(());
         };
 
-        let now = timestamps.timestamp().await.map_err(|reason| {
+        let now = Wait::Scheduler.on(timestamps.timestamp()).await.map_err(|reason| {
             let reason = format!("failed to get a timestamp from the scheduler: {reason}");
             RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }
         })?;

@@ -123,6 +123,10 @@ impl GcPass {
     /// not returned: if this store no longer leads a region, the step skips it and leaves its GC to
     /// the new leader. The step also skips the rest of a region that has corrupt data.
     pub async fn step(&mut self, storage: &Storage) -> Result<usize> {
+        // The key mode may have been released since the pass began.
+        if !storage.has_transactions() {
+            self.remaining.clear();
+        }
         let Some((api_version, range)) = self.remaining.last().cloned() else { return Ok(0) };
 
         // Collect one page of keys that share a region and a safe point.

@@ -97,7 +97,7 @@ impl Storage {
         &self,
         route: impl Fn() -> Option<Vec<Routed>>,
     ) -> Result<T> {
-        self.inner().pin_key_mode(KeyMode::Raw).await?;
+        let _key_mode = self.inner().pin_key_mode(KeyMode::Raw).await?;
 
         loop {
             let Some(commands) = route() else {
@@ -136,7 +136,7 @@ impl Storage {
         RequestKind::AtomicWrite { parts, is_urgent }
     }
 
-    fn has_data(&self) -> Result<bool> {
+    pub(super) fn has_data(&self) -> Result<bool> {
         let snapshot = self.view()?.into_snapshot();
         for cf in Cf::ALL {
             let iter = snapshot.iter(cf.into(), &KeyRange::all());

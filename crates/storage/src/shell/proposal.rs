@@ -15,10 +15,13 @@ use std::{
     thread::{self, Thread},
 };
 
+use runtime::wait::Wait;
 use types::{RegionError, sync::Mutex};
 
 use super::{executor::CommandGuards, storage::Inner};
-use crate::{Error, PinKeyModeFuture, Result, Swapped, command::CommandResult, raw::Routed};
+use crate::{
+    Error, KeyModeGuard, PinKeyModeFuture, Result, Swapped, command::CommandResult, raw::Routed,
+};
 
 /// A proposed write. Await it on any runtime, or block on it with [`wait`](Proposal::wait).
 ///
@@ -49,6 +52,7 @@ enum State {
 }
 
 struct PendingPin {
+    guard: KeyModeGuard,
     key_mode: PinKeyModeFuture,
     storage: Arc<Inner>,
     command: Routed,
@@ -130,13 +134,13 @@ impl Slot {
     /// Creates an empty slot and the ticket that completes it.
     pub(super) fn new() -> (Arc<Slot>, Ticket) {
         let slot = Arc::new(Slot::default());
-        (slot.clone(), Ticket { slot: Some(slot), guards: None })
+        (slot.clone(), Ticket { slot: Some(slot), guards: None, key_mode: None })
     }
 
     /// Like [`new`](Slot::new), but the ticket holds `guards` until it completes the slot.
     pub(super) fn with_guards(guards: CommandGuards) -> (Arc<Slot>, Ticket) {
         let slot = Arc::new(Slot::default());
-        (slot.clone(), Ticket { slot: Some(slot), guards: Some(Box::new(guards)) })
+        (slot.clone(), Ticket { slot: Some(slot), guards: Some(Box::new(guards)), key_mode: None })
     }
 
     fn put(&self, result: Result<CommandResult>) -> Option<Waker> {
@@ -170,6 +174,8 @@ impl Slot {
 pub(super) struct Ticket {
     slot: Option<Arc<Slot>>,
     guards: Option<Box<CommandGuards>>,
+    /// The guard of a raw write in API mode v1.
+    pub(super) key_mode: Option<KeyModeGuard>,
 }
 
 impl Ticket {
@@ -181,6 +187,7 @@ impl Ticket {
         {
             guards.on_applied();
         }
+        self.key_mode = None;
         self.slot.take().and_then(|slot| slot.put(result))
     }
 }
@@ -214,11 +221,12 @@ impl<T> Proposal<T> {
 
     /// Creates a proposal that waits for the key mode to be pinned before it proposes `command`.
     pub(super) fn pinning_key_mode(
+        guard: KeyModeGuard,
         key_mode: PinKeyModeFuture,
         storage: Arc<Inner>,
         command: Routed,
     ) -> Proposal<T> {
-        let pending = PendingPin { key_mode, storage, command };
+        let pending = PendingPin { guard, key_mode, storage, command };
         Proposal { state: State::PinningKeyMode(Box::new(pending)), result: PhantomData }
     }
 }
@@ -262,14 +270,17 @@ impl<T: FromCommandResult> Future for Proposal<T> {
                 State::PinningKeyMode(mut pending) => {
                     let Poll::Ready(pinned) = pending.key_mode.as_mut().poll(cx) else {
                         self.state = State::PinningKeyMode(pending);
+                        Wait::Scheduler.note();
                         return Poll::Pending;
                     };
 
-                    self.state = pending.storage.propose_pinned::<T>(pinned, pending.command).state;
+                    let PendingPin { guard, storage, command, .. } = *pending;
+                    self.state = storage.propose_pinned::<T>(guard, pinned, command).state;
                 }
                 State::Proposed(slot) => {
                     let Poll::Ready(result) = slot.poll(cx) else {
                         self.state = State::Proposed(slot);
+                        Wait::Raft.note();
                         return Poll::Pending;
                     };
 

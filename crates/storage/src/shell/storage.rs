@@ -15,7 +15,7 @@ use raftstore::{
     lock_table::{LockStatistics, LockTable},
     state::PeerState,
 };
-use runtime::{Clock, LogLimiter};
+use runtime::{Clock, LogLimiter, wait::Wait};
 use txn::Concurrency;
 use types::{
     ApiMode, Bytes, Cf, KeyMode, KeyRange, Region, RegionId, RequestContext, TimeStamp, sync::Mutex,
@@ -29,7 +29,8 @@ use super::{
     resolved::Transactions,
 };
 use crate::{
-    Error, KeyModePinner, KvPair, LockPolicy, Result, Statistics, StoreIdent, Swapped,
+    Error, KeyModeGuard, KeyModePinner, KvPair, LockPolicy, Result, Statistics, StoreIdent,
+    Swapped,
     command::{Command, CompareAndSwap},
     fences::FenceIndex,
     garbage::Marks,
@@ -234,7 +235,7 @@ impl Storage {
     }
 
     /// Caches the key mode that the scheduler reported. This is how a store that has not served a
-    /// write learns the mode.
+    /// write learns the mode. The caller must hold a [`KeyModeGuard`] from before its request.
     pub fn set_key_mode(&self, pinned: KeyMode) {
         self.inner.replicated.key_mode.get_or_set(pinned);
     }
@@ -294,7 +295,7 @@ impl Storage {
             Some(ts) => replicated.read_index_at(&region, ts),
             None => replicated.read_index(&region, ctx.allows_follower_read()),
         };
-        let ReadTerm(term) = Proposal::proposed(slot).await?;
+        let ReadTerm(term) = Wait::ReadIndex.on(Proposal::proposed(slot)).await?;
 
         let (snapshot, region) = replicated.granted_snapshot(&region, term)?;
         let now_ms = self.inner.now_ms();
@@ -472,10 +473,12 @@ impl Storage {
 
     /// Proposes a raw write in a v1 cluster, after making sure that the key mode is pinned to raw.
     fn pin_and_write<T: FromCommandResult>(&self, command: Routed) -> Proposal<T> {
+        let guard = self.guard_key_mode();
         match (self.inner.replicated.key_mode.get(), &self.inner.key_mode_pinner) {
-            (Some(pinned), _) => self.inner.propose_pinned(Ok(pinned), command),
-            (None, None) => self.inner.propose_pinned(Ok(KeyMode::Raw), command),
+            (Some(pinned), _) => self.inner.propose_pinned(guard, Ok(pinned), command),
+            (None, None) => self.inner.propose_pinned(guard, Ok(KeyMode::Raw), command),
             (None, Some(key_mode_pinner)) => Proposal::pinning_key_mode(
+                guard,
                 key_mode_pinner.pin_key_mode(KeyMode::Raw),
                 self.inner.clone(),
                 command,
@@ -531,6 +534,7 @@ impl Inner {
     /// Proposes a raw write in a v1 cluster, given the result of pinning the key mode.
     pub(super) fn propose_pinned<T>(
         &self,
+        guard: KeyModeGuard,
         pinned: Result<KeyMode, String>,
         command: Routed,
     ) -> Proposal<T> {
@@ -543,13 +547,18 @@ impl Inner {
         }
 
         match self.replicated.persist_key_mode(KeyMode::Raw) {
-            Ok(()) => self.propose(command),
+            Ok(()) => self.propose_guarded(command, Some(guard)),
             Err(error) => Proposal::rejected(error.into()),
         }
     }
 
     pub(super) fn propose<T>(&self, command: Routed) -> Proposal<T> {
-        let (slot, ticket) = Slot::new();
+        self.propose_guarded(command, None)
+    }
+
+    fn propose_guarded<T>(&self, command: Routed, guard: Option<KeyModeGuard>) -> Proposal<T> {
+        let (slot, mut ticket) = Slot::new();
+        ticket.key_mode = guard;
         self.replicated.propose(&command, None, Vec::new(), ticket);
         Proposal::proposed(slot)
     }
@@ -582,13 +591,14 @@ impl Inner {
     }
 
     /// Pins a v1 cluster's key mode to `requested`, and fails if the other mode is already pinned.
-    /// Does nothing in other API modes.
-    pub(super) async fn pin_key_mode(&self, requested: KeyMode) -> Result<()> {
+    /// A write must hold the returned guard. Does nothing in other API modes.
+    pub(super) async fn pin_key_mode(&self, requested: KeyMode) -> Result<Option<KeyModeGuard>> {
         if self.ident.api != ApiMode::V1 {
-            return Ok(());
+            return Ok(None);
         }
 
         let key_mode = &self.replicated.key_mode;
+        let guard = key_mode.guard();
         let pinned = match (key_mode.get(), &self.key_mode_pinner) {
             (Some(pinned), _) => pinned,
             (None, None) => key_mode.get_or_set(requested),
@@ -599,7 +609,8 @@ impl Inner {
         };
 
         if pinned == requested {
-            Ok(self.replicated.persist_key_mode(requested)?)
+            self.replicated.persist_key_mode(requested)?;
+            Ok(Some(guard))
         } else {
             Err(Error::KeyModeConflict { pinned, requested })
         }

@@ -1,20 +1,26 @@
 //! The `tinykv.internal.StoreRecovery` service, used to recover from quorum loss or a lost
 //! scheduler. The service lists a store's regions. It can also force a peer to become its region's
-//! leader, or recreate a region without its data.
+//! leader, or recreate a region without its data. The scheduler also uses the service to release
+//! the key mode.
+
+use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use proto::{
     internal::{
-        InventoryPart, OrderTaken, RegionOrder, TakeInventoryRequest,
-        store_recovery_server::StoreRecovery,
+        InventoryPart, OrderTaken, RegionOrder, ReleaseStepRequest, ReleaseStepResponse,
+        TakeInventoryRequest, store_recovery_server::StoreRecovery,
     },
     metapb,
 };
 use raftstore::store::RequestKind;
 use rpc::convert::{self, inventory};
 use storage::Storage;
+use tokio::sync::Notify;
 use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::Region;
+
+use crate::workers::throttle::{allow_blocking, scanning};
 
 /// A store's recovery service.
 #[derive(Clone, Debug)]
@@ -22,11 +28,16 @@ pub(crate) struct RecoveryService {
     storage: Storage,
     /// The store's registration metadata.
     store: metapb::Store,
+    wake_gc: Arc<Notify>,
 }
 
 impl RecoveryService {
-    pub(crate) fn new(storage: Storage, store: metapb::Store) -> RecoveryService {
-        RecoveryService { storage, store }
+    pub(crate) fn new(
+        storage: Storage,
+        store: metapb::Store,
+        wake_gc: Arc<Notify>,
+    ) -> RecoveryService {
+        RecoveryService { storage, store, wake_gc }
     }
 
     /// Rejects a request that is addressed to another cluster. A cluster ID of 0 matches any
@@ -42,6 +53,16 @@ impl RecoveryService {
             );
             Err(Status::failed_precondition(message))
         }
+    }
+
+    /// Rejects a step that is meant for an earlier store at this address.
+    fn check_store(&self, request: &ReleaseStepRequest) -> Result<(), Status> {
+        self.check_cluster(request.cluster_id)?;
+        if request.store_id != self.store.id {
+            let message = format!("the address belongs to store {}", self.store.id);
+            return Err(Status::failed_precondition(message));
+        }
+        Ok(())
     }
 
     /// Submits a recovery request for a region. Returns once the recovery has started.
@@ -69,6 +90,32 @@ impl RecoveryService {
 }
 
 impl StoreRecovery for RecoveryService {
+    async fn forget_key_mode(
+        &self,
+        request: Request<ReleaseStepRequest>,
+    ) -> Result<Response<ReleaseStepResponse>, Status> {
+        self.check_store(request.get_ref())?;
+        let forgotten = allow_blocking(|| self.storage.forget_key_mode());
+        forgotten.map_err(|error| Status::aborted(error.to_string()))?;
+        Ok(Response::new(ReleaseStepResponse::default()))
+    }
+
+    async fn check_empty(
+        &self,
+        request: Request<ReleaseStepRequest>,
+    ) -> Result<Response<ReleaseStepResponse>, Status> {
+        self.check_store(request.get_ref())?;
+        let regions = scanning(self.storage.empty_regions()).await;
+        let Some(regions) = regions.map_err(|error| Status::aborted(error.to_string()))? else {
+            // The data may be MVCC garbage below a safe point that the caller has just advanced.
+            self.wake_gc.notify_one();
+            return Ok(Response::new(ReleaseStepResponse { has_data: true, ..Default::default() }));
+        };
+
+        let empty_regions = regions.iter().map(|region| convert::region_to_proto(region)).collect();
+        Ok(Response::new(ReleaseStepResponse { has_data: false, empty_regions }))
+    }
+
     async fn go_on_alone(
         &self,
         request: Request<RegionOrder>,

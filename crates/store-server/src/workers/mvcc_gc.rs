@@ -1,12 +1,13 @@
 //! The MVCC GC worker. It polls the scheduler's GC safe points, and runs a pass over the store's
 //! regions whenever one of them advances. Only one pass runs at a time.
 
-use std::time::Duration;
+use std::sync::Arc;
 
-use rpc::{net::listen, process::Process, timer};
+use rpc::{live_config::Ticks, net::listen, process::Process};
 use storage::{GcPass, ScanCost, Storage};
+use tokio::sync::Notify;
 use types::{
-    ApiMode, TimeStamp,
+    ApiMode, Code, TimeStamp,
     safe_points::{KeySpan, SafePoints},
 };
 
@@ -16,25 +17,26 @@ use crate::scheduler_client::{SchedulerClient, SchedulerError};
 /// The number of unchanged regions to skip without yielding. Each takes a few microseconds.
 const IDLE_STEPS_MAX: usize = 256;
 
-/// Polls the safe point every `interval` and deletes the obsolete versions below the safe point.
-/// Runs until the process drains.
+/// Polls the safe point on each tick and deletes the obsolete versions below the safe point.
+/// `wake` triggers an additional poll. Runs until the process drains.
 ///
 /// A failed pass resumes at the next poll. Each poll also runs GC on any region whose leader has
 /// moved to this store since the pass began.
 pub(crate) async fn run(
     storage: Storage,
     scheduler: SchedulerClient,
-    interval: Duration,
+    wake: Arc<Notify>,
+    mut ticks: Ticks,
     mut throttle: Throttle,
     process: Process,
 ) {
-    let mut tick = timer::ticks(interval);
     let mut pass: Option<GcPass> = None;
     let mut safe_points = SafePoints::default();
 
     loop {
         tokio::select! {
-            _ = tick.tick() => {}
+            () = ticks.tick() => {}
+            () = wake.notified() => {}
             () = listen::until_draining(process.phase()) => return,
         }
 
@@ -137,10 +139,16 @@ pub(crate) async fn learn_key_mode(
     storage: &Storage,
     scheduler: &SchedulerClient,
 ) -> Result<(), SchedulerError> {
-    if storage.ident().api == ApiMode::V1
-        && storage.key_mode().is_none()
-        && let Some(key_mode) = scheduler.cluster_state().await?.key_mode
-    {
+    if storage.ident().api != ApiMode::V1 || storage.key_mode().is_some() {
+        return Ok(());
+    }
+
+    let _guard = storage.guard_key_mode();
+    let state = scheduler.cluster_state().await?;
+    if state.is_key_mode_releasing {
+        return Err(SchedulerError::new(Code::ServerIsBusy, "the key mode is being released"));
+    }
+    if let Some(key_mode) = state.key_mode {
         storage.set_key_mode(key_mode);
     }
     Ok(())

@@ -4,6 +4,7 @@
 use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use config::Config;
+use rpc::live_config::LiveConfig;
 use runtime::{Clock, RateLimiter};
 use storage::{Result, ScanCost, Storage};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -17,19 +18,19 @@ const BURST: Duration = Duration::from_millis(100);
 /// The rate limits of one job.
 pub(crate) struct Throttle {
     clock: Arc<dyn Clock>,
+    config: LiveConfig,
+    /// The rates of `scans` and `writes`.
+    rates: [u64; 2],
     scans: RateLimiter,
     writes: RateLimiter,
     last_checkpoint: Duration,
 }
 
 impl Throttle {
-    pub(crate) fn new(config: &Config, clock: Arc<dyn Clock>) -> Throttle {
-        Throttle {
-            scans: RateLimiter::new(config.gc.max_scan_bytes_per_sec.0).with_burst(BURST),
-            writes: RateLimiter::new(config.gc.max_write_bytes_per_sec.0).with_burst(BURST),
-            last_checkpoint: clock.monotonic(),
-            clock,
-        }
+    pub(crate) fn new(config: LiveConfig, clock: Arc<dyn Clock>) -> Throttle {
+        let rates = rates(&config.current());
+        let [scans, writes] = rates.map(limiter);
+        Throttle { config, rates, scans, writes, last_checkpoint: clock.monotonic(), clock }
     }
 
     /// Persists the progress of scans. Call this method before and after a round.
@@ -44,14 +45,28 @@ impl Throttle {
             self.checkpoint(storage)?;
         }
 
-        match self.delay(cost) {
-            Duration::ZERO => tokio::task::yield_now().await,
-            delay => tokio::time::sleep(delay).await,
-        }
+        self.wait(cost).await;
         Ok(())
     }
 
+    async fn wait(&mut self, cost: ScanCost) {
+        let delay = self.delay(cost);
+        if delay.is_zero() {
+            return tokio::task::yield_now().await;
+        }
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = self.config.wait_for(|config| rates(config) != self.rates) => {}
+        }
+    }
+
     fn delay(&mut self, cost: ScanCost) -> Duration {
+        let rates = rates(&self.config.current());
+        if rates != self.rates {
+            self.rates = rates;
+            [self.scans, self.writes] = rates.map(limiter);
+        }
+
         let now = self.clock.monotonic();
         self.scans
             .consume(now, cost.scanned_bytes)
@@ -59,8 +74,16 @@ impl Throttle {
     }
 }
 
+fn rates(config: &Config) -> [u64; 2] {
+    [config.gc.max_scan_bytes_per_sec.0, config.gc.max_write_bytes_per_sec.0]
+}
+
+fn limiter(bytes_per_second: u64) -> RateLimiter {
+    RateLimiter::new(bytes_per_second).with_burst(BURST)
+}
+
 /// Runs a future that reads the disk when it is polled.
-pub(super) async fn scanning<T>(future: impl Future<Output = T>) -> T {
+pub(crate) async fn scanning<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     poll_fn(|cx| allow_blocking(|| future.as_mut().poll(cx))).await
 }
@@ -91,7 +114,8 @@ mod tests {
             let mut config = Config::default();
             config.gc.max_scan_bytes_per_sec.0 = scan_limit;
             config.gc.max_write_bytes_per_sec.0 = write_limit;
-            let mut throttle = Throttle::new(&config, clock.clone());
+            let config = LiveConfig::new("store", Arc::new(config));
+            let mut throttle = Throttle::new(config, clock.clone());
             let expected = Duration::from_secs(seconds);
 
             clock.advance(Duration::from_secs(3600));
@@ -100,6 +124,25 @@ mod tests {
             clock.advance(delay);
             assert_eq!(throttle.delay(cost), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_limit_ends_the_wait_and_applies_to_the_next_step() {
+        let config = LiveConfig::new("store", Arc::default());
+        let mut throttle = Throttle::new(config.clone(), Arc::new(SimClock::new(Duration::ZERO)));
+        let mut cost = ScanCost::default();
+        cost.scanned_bytes = 100 << 30;
+
+        let start = tokio::time::Instant::now();
+        let raise = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let limit = ("gc.max-scan-bytes-per-sec".to_owned(), "1GiB".to_owned());
+            config.apply(config::Overrides([limit].into()));
+        };
+        tokio::join!(throttle.wait(cost), raise);
+
+        assert_eq!(start.elapsed().as_secs(), 1);
+        assert_eq!(throttle.delay(cost).as_secs_f64().round(), 100.0);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -69,6 +69,7 @@ impl PlacementService {
         });
 
         let (joined, level, initial_level) = joined.await.map_err(status)?;
+        self.pin_configured_key_mode().await?;
         let must_forget_regions = joined == JoinOutcome::MustDiscardRegions;
         let initial_level = initial_level.map_or(0, |level| level.0);
         Ok(internal::JoinResponse { must_forget_regions, feature_level: level.0, initial_level })

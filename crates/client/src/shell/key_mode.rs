@@ -1,0 +1,82 @@
+//! Releases the key mode. The scheduler decides whether that is safe (`scheduler/key_mode.rs`). The
+//! client retries, and runs GC to remove the versions of deleted keys.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use types::{Cf, Code, KeyMode, KeyRange, limits::CLIENT_SCAN_PAGE};
+
+use super::{Client, gc::LIFE_TIME_MIN};
+use crate::{Direction, Error, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Client {
+    /// Releases the key mode of an API v1 cluster that holds no keys, so that the next write pins
+    /// it again. Requires feature level 6, and the `admin` role if authorization is enabled.
+    ///
+    /// The call merges regions with raw boundaries. In a transactional cluster, it advances the GC
+    /// safe point to the present, so deleted keys can no longer be read at older timestamps. It
+    /// never deletes a key, and may be cancelled at any time.
+    ///
+    /// # Errors
+    /// Returns [`Code::KeyModeConflict`] if the cluster holds a key. Returns [`Code::Timeout`] with
+    /// the reason if a writer, a GC barrier or an unreachable store persists for `timeout`.
+    pub async fn release_key_mode(&self, timeout: Duration) -> Result<()> {
+        let started = Instant::now();
+        let mut reason = "the stores have not responded yet".to_owned();
+        loop {
+            match self.poll_release(&mut reason).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(error) if error.is_retryable() => reason = error.to_string(),
+                Err(error) => return Err(error),
+            }
+            if started.elapsed() >= timeout {
+                let message = format!("the key mode was not released in {timeout:?}: {reason}");
+                return Err(Error::refused(Code::Timeout, message));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether the key mode is released. Updates `reason` if an attempt has failed.
+    async fn poll_release(&self, reason: &mut String) -> Result<bool> {
+        let response = self.inner.scheduler.release_key_mode(Default::default()).await?;
+        if !response.failure.is_empty() {
+            *reason = response.failure;
+        }
+
+        if response.has_data {
+            self.check_no_keys().await?;
+            let round = self.collect_garbage(LIFE_TIME_MIN).await?;
+            if round.is_some_and(|round| round.safe_point < round.target) {
+                reason
+                    .push_str(", and a backup, a transaction or another GC barrier holds GC back");
+            }
+        }
+        Ok(response.released)
+    }
+
+    async fn check_no_keys(&self) -> Result<()> {
+        let reject = |keys: &str| {
+            let message = format!("cannot release the key mode: the cluster holds {keys}");
+            Err(Error::refused(Code::KeyModeConflict, message))
+        };
+
+        if self.cluster_state().await?.key_mode == Some(KeyMode::Txn) {
+            let txn = self.txn().begin().await?;
+            // A full page resolves abandoned locks in batches instead of one by one.
+            let keys =
+                txn.scan_with(KeyRange::all(), CLIENT_SCAN_PAGE, Direction::Forward, true).await?;
+            return if keys.is_empty() { Ok(()) } else { reject("transactional keys") };
+        }
+        for cf in Cf::ALL {
+            let raw = self.raw().with_cf(cf);
+            if !raw.scan_with(KeyRange::all(), 1, Direction::Forward, true).await?.is_empty() {
+                return reject(&format!("raw keys in column family {}", cf.name()));
+            }
+        }
+        Ok(())
+    }
+}
