@@ -36,8 +36,9 @@ function findChromium() {
   return path;
 }
 
-async function open(path) {
+async function open(path, viewport) {
   const page = await context.newPage();
+  if (viewport) await page.setViewportSize(viewport);
   page.on("console", (message) => complaints.push(`${page.url()}: ${message.text()}`));
   page.on("pageerror", (error) => complaints.push(`${page.url()}: ${error.stack}`));
   page.on("dialog", (dialog) => complaints.push(`${page.url()}: dialog ${dialog.message()}`));
@@ -132,13 +133,43 @@ test("locks and waits appear", async () => {
 
 test("traffic appears in the charts and the heatmap", async () => {
   const load = "--rate 200 --seconds 600 --keys 2000 --distribution zipfian --across-regions 24";
-  cluster.background(["bench", "txn-mixed", ...load.split(" ")]);
+  cluster.background(["bench", "txn-mixed", "--keep", ...load.split(" ")]);
   await shows(tabs[""], "#throughput .u-value", /^[1-9]\d+(\.\d+)?$/);
   await shows(tabs[""], "#latency .u-value", /\d [mµ]s/);
   await shows(tabs.heatmap, "#busiest td", "KiB/s");
   await shows(tabs.heatmap, "#heatmap .scale", "KiB/s");
   await shows(tabs.nodes, "#stores td", /\d [mµ]s/);
   await screenshots("busy");
+});
+
+test("every node has an uptime and its own lines, in the selected time range", async () => {
+  const page = await open("nodes");
+  await page.getByRole("link", { name: "24h" }).click();
+  await shows(page, "#range [aria-current]", "24h");
+  await shows(page, "#stores .uptime", /\d/);
+  await shows(page, "#schedulers .uptime", /\d/);
+  // The legend lists the time, three stores and three schedulers.
+  await shows(page, "#cpu_cores .u-series:nth-child(7)", /Scheduler.*\d %/);
+  await shows(page, "#sent_bytes .u-series", /Store.*\d [KM]iB/);
+  await shows(page, "#received_bytes .u-series", /Store.*\d [KM]iB/);
+  await page.close();
+});
+
+test("the pages fit a laptop and a phone", async () => {
+  const overflows = (boxes) => boxes.some((box) => box.scrollWidth > box.clientWidth);
+  // On a phone, tables scroll within the page.
+  for (const [width, selector] of [[1300, "html, .scroll"], [420, "html"]]) {
+    for (const name of ["", "nodes", "regions", "heatmap"]) {
+      const page = await open(name, { width, height: 900 });
+      assert.ok(!(await page.locator(selector).evaluateAll(overflows)), `/${name} at ${width} px`);
+
+      const tiles = page.locator("#totals > div");
+      const tops = await tiles.evaluateAll((tiles) => tiles.map((tile) => tile.offsetTop));
+      const inRow = (top) => tops.filter((other) => other === top).length;
+      assert.equal(inRow(tops.at(-1)), inRow(tops[0]), "the last row of tiles should be full");
+      await page.close();
+    }
+  }
 });
 
 test("the keyboard reaches the search, the map, the heatmap and the theme", async () => {

@@ -12,8 +12,7 @@ use crate::{
         args::{CompareArgs, EchoServerArgs, RunArgs, parse_seconds},
         disk::{self, DiskArgs},
         echo_server,
-        report::print,
-        run::{run_comparison, run_single},
+        run::{run_compare, run_single},
         workload::Workload,
     },
     release::{
@@ -225,7 +224,7 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
             }
             BenchCommand::SqlAggregates(args) => aggregates::run(args, endpoints, json).await,
             BenchCommand::Contention(args) => contention::run(args, endpoints, json).await,
-            BenchCommand::Compare(args) => print(&run_comparison(&args, endpoints).await?, json),
+            BenchCommand::Compare(args) => run_compare(&args, endpoints, json).await,
             BenchCommand::Regions(args) => regions::run(args, endpoints, json).await,
             BenchCommand::Idle(args) => idle::run(args, endpoints, json).await,
             BenchCommand::Compaction(args) => compaction::run(args, endpoints, json).await,

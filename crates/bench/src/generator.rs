@@ -7,6 +7,7 @@ pub(crate) mod args;
 pub(crate) mod bank;
 pub(crate) mod checksum;
 pub(crate) mod children;
+pub(crate) mod cleanup;
 pub(crate) mod clock;
 pub(crate) mod closed_loop;
 pub(crate) mod compare;

@@ -34,8 +34,8 @@ const FSYNC_DELAY: Duration = Duration::from_millis(250);
 const REFILL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The benchmarks before and after the fault.
-const HEALTHY_BENCHMARK: &str = "bench raw-put --warmup 10 --seconds 20";
-const SICK_BENCHMARK: &str = "bench raw-put --warmup 60 --seconds 20";
+const HEALTHY_BENCHMARK: &str = "bench raw-put --keep --warmup 10 --seconds 20";
+const SICK_BENCHMARK: &str = "bench raw-put --keep --warmup 60 --seconds 20";
 
 const SICK_STORE: NodeId = NodeId::Store(1);
 

@@ -137,6 +137,10 @@ pub(crate) struct LoadArgs {
     /// Do not load the dataset before a read workload.
     #[arg(long)]
     pub(crate) no_load: bool,
+    /// Leave the benchmark's keys in the cluster, for later or concurrent runs. By default, a
+    /// workload deletes its keys, and releases the key mode if it has pinned it.
+    #[arg(long)]
+    pub(crate) keep: bool,
     /// The cluster's storage.api setting: v1, v1ttl or v2.
     #[arg(long, default_value = "v1", value_name = "MODE")]
     pub(crate) api: ApiMode,

@@ -47,6 +47,9 @@ impl Transfer {
     }
 }
 
+/// The prefix of all banks' keys.
+pub(crate) const KEY_PREFIX: &str = "tinykv-bank:";
+
 /// The bank's tables, in key order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Table {
@@ -84,7 +87,7 @@ pub(crate) struct Bank {
 impl Bank {
     /// Returns the key prefix of `table`.
     pub(crate) fn prefix(&self, table: Table) -> String {
-        format!("tinykv-bank:{}:{}:{}:", self.accounts, self.branches, table.name())
+        format!("{KEY_PREFIX}{}:{}:{}:", self.accounts, self.branches, table.name())
     }
 
     /// Returns the key of row `index` in `table`.
@@ -94,7 +97,7 @@ impl Bank {
 
     /// Returns the marker key that is written once all initial rows are loaded.
     pub(crate) fn loaded_marker_key(&self) -> Bytes {
-        format!("tinykv-bank:{}:{}:opened", self.accounts, self.branches).into()
+        format!("{KEY_PREFIX}{}:{}:opened", self.accounts, self.branches).into()
     }
 
     /// Returns the number of initial rows.

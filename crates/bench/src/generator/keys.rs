@@ -28,7 +28,7 @@ use crate::error::OpError;
 pub(crate) const KEY_BYTES: usize = 40;
 
 /// The string that follows the keyspace prefix in every key.
-const NAME: &[u8] = b"tinykv-bench:";
+pub(crate) const NAME: &[u8] = b"tinykv-bench:";
 
 /// The length of an index entry's value.
 const ENTRY_BYTES: usize = 8;

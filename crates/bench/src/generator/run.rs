@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{
     args::{BaselineName, CompareArgs, LoadArgs, RunArgs, TargetName},
+    cleanup::Footprint,
     compare::{self, BaselineInfo, Comparison},
     interrupt::unless_signalled,
     measure::measure,
@@ -29,6 +30,19 @@ pub(crate) async fn run_single(
         return Err(Error::Usage("etcd does not support BatchCommands; omit --batch".to_owned()));
     }
 
+    let run = Box::pin(measure_and_report(workload, args, endpoints, json));
+    if args.target != TargetName::Tinykv {
+        return run.await;
+    }
+    Footprint::new(workload, &args.load, endpoints).await?.clean_up_after(run).await
+}
+
+async fn measure_and_report(
+    workload: Workload,
+    args: &RunArgs,
+    endpoints: &[String],
+    json: bool,
+) -> Result<(), Error> {
     let open = open(args.target, workload, &args.load, endpoints);
     let target = unless_signalled(open).await?;
     let generator = generator(workload, &args.load, &*target);
@@ -50,17 +64,29 @@ pub(crate) async fn run_single(
     }
 }
 
+/// Runs `bench compare`, prints the report and cleans up.
+pub(crate) async fn run_compare(
+    args: &CompareArgs,
+    endpoints: &[String],
+    json: bool,
+) -> Result<(), Error> {
+    check_comparison(args)?;
+    let run = Box::pin(async { print(&run_comparison(args, endpoints).await?, json) });
+    let ours = Footprint::new(args.workload, &args.load, endpoints).await?;
+    if args.with != BaselineName::RawPut {
+        return ours.clean_up_after(run).await;
+    }
+
+    let baseline = Footprint::new(Workload::RawPut, &args.load, endpoints).await?;
+    ours.clean_up_after(baseline.keys_only().clean_up_after(run)).await
+}
+
 /// Runs the comparison for `bench compare` and returns the report.
 pub(crate) async fn run_comparison(
     args: &CompareArgs,
     endpoints: &[String],
 ) -> Result<Comparison, Error> {
-    args.load.check_for(args.workload)?;
-    check_supported(
-        args.with.target(),
-        args.workload,
-        args.workload.api().or(args.load.txns.over),
-    )?;
+    check_comparison(args)?;
 
     let ours = open(TargetName::Tinykv, args.workload, &args.load, endpoints);
     let ours = unless_signalled(ours).await?;
@@ -96,6 +122,11 @@ pub(crate) async fn run_comparison(
         with_members: (args.with == BaselineName::Etcd).then_some(args.load.members),
     };
     Ok(Comparison::new(params, baseline, rounds))
+}
+
+fn check_comparison(args: &CompareArgs) -> Result<(), Error> {
+    args.load.check_for(args.workload)?;
+    check_supported(args.with.target(), args.workload, args.workload.api().or(args.load.txns.over))
 }
 
 /// Rejects workloads that `target` does not support. `api` is the API that the workload uses, if

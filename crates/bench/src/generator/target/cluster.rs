@@ -58,7 +58,7 @@ impl ClusterHandle {
     }
 
     /// Returns the connected client.
-    pub(super) fn client(&self) -> &Client {
+    pub(crate) fn client(&self) -> &Client {
         &self.client
     }
 
