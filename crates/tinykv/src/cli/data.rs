@@ -1,4 +1,4 @@
-//! The data commands (get, put, delete, scan and cas), shared by the command line and the
+//! The data commands (get, put, delete, scan, count and cas), shared by the command line and the
 //! interactive shell.
 //!
 //! A single value is printed verbatim, followed by a newline, so piping `tinykv get` yields the
@@ -25,6 +25,8 @@ use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, limits, parse};
 use super::{
     CliError, Format, Global, config,
     confirm::confirm,
+    key_hints::{self, Hint},
+    key_mode::{PinNotice, note},
     output::{self, Align, escape, json_bytes},
     txn_data,
 };
@@ -67,6 +69,9 @@ pub(super) struct GetArgs {
     /// Print the value without a trailing newline.
     #[arg(long)]
     bare: bool,
+    /// List all keys that start with KEY, like `tinykv scan --prefix KEY`.
+    #[arg(long, conflicts_with = "bare")]
+    prefix: bool,
     #[command(flatten)]
     scope: ScopeArgs,
 }
@@ -123,15 +128,48 @@ pub(super) struct DeleteRangeArgs {
     scope: ScopeArgs,
 }
 
-/// Arguments for `tinykv scan`.
+/// The key range of a scan or a count.
 #[derive(Debug, Args)]
-pub(super) struct ScanArgs {
+struct RangeArgs {
     /// Start of the range (inclusive). Defaults to the first key.
     #[arg(value_parser = parse_key)]
     start: Option<Key>,
     /// End of the range (exclusive). Defaults to no upper bound.
     #[arg(value_parser = parse_key)]
     end: Option<Key>,
+    /// Select only keys with this prefix.
+    #[arg(long, value_name = "KEY", value_parser = parse_key, conflicts_with_all = ["start", "end"])]
+    prefix: Option<Key>,
+}
+
+impl RangeArgs {
+    fn into_range(self) -> KeyRange {
+        let bound = |key: Option<Key>| key.map_or_else(Bytes::new, |key| key.0);
+        match self.prefix {
+            Some(Key(prefix)) => prefix_range(prefix),
+            None => KeyRange { start: bound(self.start), end: bound(self.end) },
+        }
+    }
+}
+
+/// Arguments for `tinykv count`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "The command scans the keys one page at a time. Transactional keys are \
+        counted in one snapshot. A count of raw keys may include concurrent writes."
+)]
+pub(super) struct CountArgs {
+    #[command(flatten)]
+    range: RangeArgs,
+    #[command(flatten)]
+    scope: ScopeArgs,
+}
+
+/// Arguments for `tinykv scan`.
+#[derive(Debug, Args)]
+pub(super) struct ScanArgs {
+    #[command(flatten)]
+    range: RangeArgs,
     /// Maximum number of keys to print [default: no limit].
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
@@ -141,9 +179,9 @@ pub(super) struct ScanArgs {
     /// Print only the keys, without their values.
     #[arg(long)]
     keys_only: bool,
-    /// Scan only keys with this prefix.
-    #[arg(long, value_name = "KEY", value_parser = parse_key, conflicts_with_all = ["start", "end"])]
-    prefix: Option<Key>,
+    /// Print only the number of keys.
+    #[arg(long)]
+    count: bool,
     #[command(flatten)]
     scope: ScopeArgs,
 }
@@ -231,8 +269,19 @@ pub(super) enum Op {
     },
 }
 
+impl Op {
+    pub(super) fn is_write(&self) -> bool {
+        !matches!(self, Op::Get { .. } | Op::Scan { .. } | Op::Ttl { .. })
+    }
+}
+
 /// Runs `tinykv get KEY`.
 pub(super) fn get(global: &Global, args: GetArgs) -> Result<(), CliError> {
+    if args.prefix {
+        let range = prefix_range(args.key.0);
+        let scan = Op::Scan { range, limit: None, direction: Direction::Forward, keys_only: false };
+        return run(global, &args.scope, scan);
+    }
     run(global, &args.scope, Op::Get { key: args.key.0, bare: args.bare })
 }
 
@@ -272,42 +321,50 @@ fn delete_keys(
     yes: bool,
 ) -> Result<(), CliError> {
     if !yes {
-        let key_count = block_on(count_first_page(global, scope, range.clone()))?;
+        let key_count = count_keys(global, scope, range.clone(), Some(limits::CLIENT_SCAN_PAGE))?;
         let qualifier = if key_count < limits::CLIENT_SCAN_PAGE { "" } else { "more than " };
         confirm(yes, &format!("Delete {qualifier}{}?", output::count(key_count, "key")))?;
     }
     run(global, scope, Op::DeleteRange { range })
 }
 
-/// Counts the keys in `range`, up to one scan page.
-async fn count_first_page(
+/// Runs `tinykv count [START] [END]`.
+pub(super) fn count(global: &Global, args: CountArgs) -> Result<(), CliError> {
+    print_count(global, &args.scope, args.range.into_range(), None)
+}
+
+fn print_count(
     global: &Global,
     scope: &ScopeArgs,
     range: KeyRange,
-) -> Result<usize, CliError> {
-    let client = scope.connect(global).await?;
-    let page = limits::CLIENT_SCAN_PAGE;
-
-    let keys = match scope.mode(&client).await? {
-        KeyMode::Raw => {
-            let raw = client.raw().with_cf(scope.cf);
-            raw.scan_with(range, page, Direction::Forward, true).await?
-        }
-        KeyMode::Txn => {
-            let txn = client.txn().begin().await?;
-            txn.scan_with(range, page, Direction::Forward, true).await?
-        }
+    limit: Option<usize>,
+) -> Result<(), CliError> {
+    let count = count_keys(global, scope, range, limit)?;
+    let text = match global.output {
+        Format::Json => json!({ "count": count }).to_string(),
+        Format::Table | Format::Plain => count.to_string(),
     };
-    Ok(keys.len())
+    Ok(writeln!(io::stdout().lock(), "{text}")?)
+}
+
+/// Counts the keys in `range`, up to `limit`.
+fn count_keys(
+    global: &Global,
+    scope: &ScopeArgs,
+    range: KeyRange,
+    limit: Option<usize>,
+) -> Result<usize, CliError> {
+    let scan = Op::Scan { range, limit, direction: Direction::Forward, keys_only: true };
+    block_on(execute(global, scope, &scan, Format::Plain, &mut io::sink()))
 }
 
 /// Runs `tinykv scan [START] [END]`.
 pub(super) fn scan(global: &Global, args: ScanArgs) -> Result<(), CliError> {
-    let bound = |key: Option<Key>| key.map_or_else(Bytes::new, |key| key.0);
-    let range = match args.prefix {
-        Some(Key(prefix)) => prefix_range(prefix),
-        None => KeyRange { start: bound(args.start), end: bound(args.end) },
-    };
+    let range = args.range.into_range();
+    if args.count {
+        return print_count(global, &args.scope, range, args.limit);
+    }
+
     let direction = if args.reverse { Direction::Reverse } else { Direction::Forward };
     run(
         global,
@@ -357,23 +414,56 @@ fn read_value_arg(text: String) -> Result<Bytes, CliError> {
 }
 
 fn run(global: &Global, scope: &ScopeArgs, op: Op) -> Result<(), CliError> {
-    block_on(async {
-        let client = scope.connect(global).await?;
-        let mut out = io::BufWriter::new(io::stdout().lock());
-        match scope.mode(&client).await? {
-            KeyMode::Raw => {
-                let raw = client.raw().with_cf(scope.cf);
-                perform(&op, &raw, global.output, &mut out).await?
+    let mut out = io::BufWriter::new(io::stdout().lock());
+    block_on(execute(global, scope, &op, global.output, &mut out))?;
+    Ok(out.flush()?)
+}
+
+/// Connects and executes `op`. Returns the same number as [`perform`].
+async fn execute(
+    global: &Global,
+    scope: &ScopeArgs,
+    op: &Op,
+    format: Format,
+    mut out: &mut dyn Write,
+) -> Result<usize, CliError> {
+    let client = scope.connect(global).await?;
+    let mode = scope.mode(&client).await?;
+    let mut notice =
+        if op.is_write() { PinNotice::new(&client).await? } else { PinNotice::default() };
+
+    let result = match mode {
+        KeyMode::Raw => perform(op, &client.raw().with_cf(scope.cf), format, &mut out).await,
+        KeyMode::Txn => txn_data::perform_autocommit(op, &client.txn(), format, &mut out).await,
+    };
+    notice.check(global, &client).await;
+
+    // A read that finds nothing may have used the wrong API.
+    match (op, &result) {
+        (Op::Get { key, .. }, Err(error)) if error.code() == Some(Code::KeyNotFound) => {
+            if let Some(Hint { kind, remedy }) = key_hints::for_key(&client, mode, key).await {
+                let cause = format!("The key exists among the {kind}, which are separate.");
+                return Err(not_found(key).with_cause(cause).with_remedy(remedy));
             }
-            KeyMode::Txn => {
-                txn_data::perform_autocommit(&op, &client.txn(), global.output, &mut out).await?
+        }
+        (Op::Scan { range, limit, .. }, Ok(0)) if *limit != Some(0) && !scope.has_mode() => {
+            if let Some(Hint { kind, remedy }) =
+                key_hints::for_range(&client, mode, range.clone()).await
+            {
+                note(global, &format!("the range has no {mode} keys, but it has {kind}; {remedy}"));
             }
-        };
-        Ok(out.flush()?)
-    })
+        }
+        _ => {}
+    }
+    result
 }
 
 impl ScopeArgs {
+    /// Returns whether the user has chosen a key mode.
+    pub(super) fn has_mode(&self) -> bool {
+        self.raw || self.txn
+    }
+
     /// Connects to the cluster and selects the keyspace.
     pub(super) async fn connect(&self, global: &Global) -> Result<Client, CliError> {
         let client = connect(global).await?;
@@ -385,8 +475,7 @@ impl ScopeArgs {
             Code::InvalidRequest => CliError::from(error)
                 .with_cause("Commands work only on an enabled keyspace. Names are case-sensitive.")
                 .with_remedy(
-                    "list keyspaces with GET /pd/api/v2/keyspaces on a scheduler, or create one \
-                     with POST",
+                    "run `tinykv keyspaces` to list keyspaces, or `tinykv keyspaces create NAME`",
                 ),
             _ => error.into(),
         })
@@ -631,6 +720,14 @@ fn write_swap(out: &mut impl Write, swapped: bool, previous: Option<&[u8]>) -> i
     writeln!(out, "{}", Value::Object(object))
 }
 
+/// Like [`escape`], but keeps a leading `0x`, which means hexadecimal only in a key argument.
+fn escape_value(value: &[u8]) -> String {
+    match value {
+        [b'0', b'x', ..] => format!("0{}", escape(&value[1..])),
+        _ => escape(value),
+    }
+}
+
 fn write_pairs(
     out: &mut impl Write,
     format: Format,
@@ -655,7 +752,7 @@ fn write_pairs(
                 if keys_only {
                     writeln!(out, "{}", escape(&pair.key))?
                 } else {
-                    writeln!(out, "{}\t{}", escape(&pair.key), escape(&pair.value))?
+                    writeln!(out, "{}\t{}", escape(&pair.key), escape_value(&pair.value))?
                 }
             }
             Ok(())
@@ -669,7 +766,7 @@ fn write_pairs(
                 if keys_only {
                     vec![escape(&pair.key)]
                 } else {
-                    vec![escape(&pair.key), escape(&pair.value)]
+                    vec![escape(&pair.key), escape_value(&pair.value)]
                 }
             };
             out.write_all(output::table(columns, pairs.iter().map(row)).as_bytes())
@@ -803,7 +900,7 @@ mod tests {
             panic!()
         };
         assert_eq!(args.scope.cf, Cf::Write);
-        assert_eq!(prefix_range(args.prefix.unwrap().0), KeyRange::new("a", "b"));
+        assert_eq!(prefix_range(args.range.prefix.unwrap().0), KeyRange::new("a", "b"));
         assert_eq!(prefix_range(Bytes::from_static(b"\xff")), KeyRange::new(&b"\xff"[..], ""));
 
         for invalid_args in [

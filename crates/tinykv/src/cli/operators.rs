@@ -80,7 +80,7 @@ enum Action {
     Split {
         /// ID of the region to split.
         region: u64,
-        /// Keys to split at. Each key becomes the start key of a new region.
+        /// Keys to split at, in any order. Each key becomes the start key of a new region.
         #[arg(value_parser = parse_key)]
         keys: Vec<Key>,
         #[command(flatten)]
@@ -145,7 +145,8 @@ async fn request_body(global: &Global, action: Action) -> Result<Value, CliError
                 let message = "cannot encode the split keys: the cluster has no key mode yet, because \
                      nothing has been written";
                 return Err(CliError::usage(message).with_remedy(
-                    "pass --raw or --txn; the split permanently fixes the cluster to that key mode",
+                    "pass --raw or --txn; a raw split rules out transactions until `tinykv \
+                     key-mode release`",
                 ));
             }
 

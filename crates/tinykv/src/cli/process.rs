@@ -4,13 +4,13 @@
 //! `tinykv dev`, `tinykv start` and the two course binaries all run through this module. They
 //! differ only in their flags and output.
 //!
-//! The first signal (INT, TERM, HUP or QUIT) starts a graceful shutdown. The node transfers its
+//! The first signal (INT, TERM or QUIT) starts a graceful shutdown. The node transfers its
 //! region leaders to other stores and stops accepting requests. It then gives in-flight requests up
 //! to [`DRAIN_TIMEOUT`] to finish, and flushes all data. A second signal makes the process exit
 //! immediately. Acknowledged writes are durable in either case.
 //!
-//! To support log rotation, a service that logs to a file reopens the log file on HUP instead of
-//! shutting down.
+//! A service survives HUP, and reopens its log file to support log rotation. HUP stops only an
+//! interactive process, or one that logs to a terminal that has been closed.
 //!
 //! `tinykv dev` is interactive. It prints human-readable messages to stderr, unless stderr carries
 //! structured logs. The other commands run as services and write only log records.
@@ -19,6 +19,7 @@ mod fault_commands;
 mod memory;
 
 use std::{
+    io::IsTerminal,
     net::{SocketAddr, ToSocketAddrs},
     path::{Path, PathBuf},
     time::Duration,
@@ -127,9 +128,15 @@ where
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let runtime = crate::runtime(config.server.threads(cpus))
         .map_err(|error| CliError::new(error.code(), error.to_string()))?;
-    let reopen = log.reopen().filter(|_| !launch.interactive);
+    let on_hang_up = match log.reopen() {
+        _ if launch.interactive => OnHangUp::Stop,
+        Some(reopen) => OnHangUp::ReopenLog(reopen),
+        None if std::io::stderr().is_terminal() => OnHangUp::StopWithoutTerminal,
+        None => OnHangUp::Continue,
+    };
     let elapsed = || clock.monotonic().saturating_sub(start_time);
-    let result = runtime.block_on(async { serve(launch, Signals::new(reopen)?, &elapsed).await });
+    let result =
+        runtime.block_on(async { serve(launch, Signals::new(on_hang_up)?, &elapsed).await });
     // Do not wait for the remaining tasks. After a graceful shutdown they are idle, and after a
     // forced exit they may be blocked.
     runtime.shutdown_background();
@@ -312,6 +319,8 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
             scheme: if config.security.ca_path.as_os_str().is_empty() { "http" } else { "https" },
             memory_limit: config.memory.limit.bytes(),
             memory_used: server::resident_bytes(),
+            has_auto_key_mode: config.storage.api == types::ApiMode::V1
+                && config.storage.key_mode.is_none(),
             elapsed,
         };
         launch.print_message(&banner.to_string());
@@ -481,18 +490,44 @@ struct Signals {
     interrupt: Signal,
     hang_up: Signal,
     quit: Signal,
-    /// If set, SIGHUP reopens the log file instead of stopping the process.
-    reopen: Option<logging::Reopen>,
+    on_hang_up: OnHangUp,
+}
+
+/// The reaction to SIGHUP, which comes from a closed terminal, from logrotate, or from an operator
+/// who expects a reload.
+enum OnHangUp {
+    Stop,
+    /// Stop if stderr is no longer a terminal.
+    StopWithoutTerminal,
+    ReopenLog(logging::Reopen),
+    Continue,
+}
+
+impl OnHangUp {
+    /// Handles the signal, and returns whether the process should stop.
+    fn handle(&self) -> bool {
+        const HINT: &str = "SIGHUP does not reload settings; use `tinykv config set` or restart";
+        match self {
+            OnHangUp::Stop => return true,
+            OnHangUp::StopWithoutTerminal if !std::io::stderr().is_terminal() => return true,
+            OnHangUp::StopWithoutTerminal | OnHangUp::Continue => tracing::warn!("{HINT}"),
+            OnHangUp::ReopenLog(reopen) => {
+                reopen.request();
+                tracing::info!(hint = HINT, "reopening the log file");
+            }
+        }
+        false
+    }
 }
 
 impl Signals {
-    fn new(reopen: Option<logging::Reopen>) -> Result<Signals, CliError> {
+    fn new(on_hang_up: OnHangUp) -> Result<Signals, CliError> {
         Ok(Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hang_up: signal(SignalKind::hangup())?,
             quit: signal(SignalKind::quit())?,
-            reopen,
+            on_hang_up,
         })
     }
 
@@ -503,13 +538,11 @@ impl Signals {
                 _ = self.terminate.recv() => return StopSignal::Terminated,
                 _ = self.interrupt.recv() => return StopSignal::Interrupted,
                 _ = self.quit.recv() => return StopSignal::Interrupted,
-                _ = self.hang_up.recv() => match &self.reopen {
-                    None => return StopSignal::Interrupted,
-                    Some(reopen) => {
-                        reopen.request();
-                        tracing::info!("reopening the log file");
+                _ = self.hang_up.recv() => {
+                    if self.on_hang_up.handle() {
+                        return StopSignal::Interrupted;
                     }
-                },
+                }
             }
         }
     }
@@ -525,6 +558,8 @@ struct Banner<'a> {
     scheme: &'a str,
     memory_limit: u64,
     memory_used: Option<u64>,
+    /// Whether the first write decides the key mode.
+    has_auto_key_mode: bool,
     elapsed: Duration,
 }
 
@@ -565,6 +600,12 @@ impl std::fmt::Display for Banner<'_> {
              hello{endpoint}",
             self.elapsed.as_secs_f64()
         )?;
+        if self.has_auto_key_mode {
+            writeln!(
+                f,
+                "The first write pins the key mode. For transactions or TiDB, use put --txn."
+            )?;
+        }
         writeln!(f, "Press Ctrl-C to shut down gracefully, or twice to exit immediately.")
     }
 }

@@ -37,6 +37,7 @@ use self::parse::Command;
 use super::{
     CliError, Exit, Format, Global,
     data::{self, Op, ScopeArgs},
+    key_mode::PinNotice,
     output::{self, count, escape},
     regions::{region_json, region_text},
     status, txn_data,
@@ -57,10 +58,11 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     // Use a worker thread, so that connections stay alive while the main thread waits for input.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let (client, mode) = runtime.block_on(data::until_interrupted(async {
+    let (client, mode, pin_notice) = runtime.block_on(data::until_interrupted(async {
         let client = args.scope.connect(global).await?;
         let mode = args.scope.mode(&client).await?;
-        Ok((client, mode))
+        let pin_notice = PinNotice::new(&client).await?;
+        Ok((client, mode, pin_notice))
     }))?;
 
     let is_interactive = io::stdin().is_terminal();
@@ -71,6 +73,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
         client,
         runtime,
         global: global.clone(),
+        pin_notice,
         mode,
         is_interactive,
         timing_enabled: is_interactive,
@@ -103,6 +106,7 @@ struct Repl {
     txn: Option<Transaction>,
     runtime: tokio::runtime::Runtime,
     global: Global,
+    pin_notice: PinNotice,
     mode: KeyMode,
     is_interactive: bool,
     timing_enabled: bool,
@@ -243,7 +247,10 @@ impl Repl {
     /// Commits the open transaction. The transaction is closed even if the commit fails.
     fn commit(&mut self) -> Result<(), CliError> {
         let txn = self.take_txn("commit")?;
-        let commit_ts = self.wait(async { Ok(txn_data::commit(txn, &self.txns).await?) })?;
+        let commit_ts = self.wait(async { Ok(txn_data::commit(txn, &self.txns).await?) });
+        self.follow_pin()?;
+        let commit_ts = commit_ts?;
+
         if self.is_interactive {
             self.note(&match commit_ts {
                 Some(ts) => format!("committed at {ts}"),
@@ -286,6 +293,9 @@ impl Repl {
             }
         });
         self.txn = txn;
+        if op.is_write() {
+            self.follow_pin()?;
+        }
 
         let pairs = result?;
         out.flush()?;
@@ -295,6 +305,15 @@ impl Repl {
             self.note(&summary_line(op, pairs, self.clock.monotonic() - started));
         } else if self.is_interactive && reached_limit(op, pairs) {
             self.note("there may be more keys; use scan … limit N");
+        }
+        Ok(())
+    }
+
+    /// Switches to the key mode that a write has just pinned, because the other mode now fails.
+    fn follow_pin(&mut self) -> Result<(), CliError> {
+        let check = async { Ok(self.pin_notice.check(&self.global, &self.client).await) };
+        if let Some(mode) = self.runtime.block_on(data::until_interrupted(check))? {
+            self.mode = mode;
         }
         Ok(())
     }

@@ -44,7 +44,7 @@ impl Fixture {
         CommandOutput {
             code: output.status.code(),
             stdout: output.stdout,
-            stderr: String::from_utf8(output.stderr).unwrap(),
+            stderr: crate::key_mode::without_notice(&String::from_utf8(output.stderr).unwrap()),
         }
     }
 

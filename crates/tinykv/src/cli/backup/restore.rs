@@ -18,6 +18,7 @@ use crate::cli::{
     Exit,
     confirm::{confirm, prompt},
     data::{Key, parse_key},
+    key_mode::PinNotice,
     output,
 };
 
@@ -89,9 +90,12 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
 
     let summary = block_on(async {
         let client = connect(global).await?;
+        let mut notice = PinNotice::new(&client).await?;
         let progress = Progress::default();
         let work = backup::restore(&client, &repository, &manifest, &options, &progress);
-        Ok(with_progress_bar(global, "restore", &progress, work).await?)
+        let summary = with_progress_bar(global, "restore", &progress, work).await;
+        notice.check(global, &client).await;
+        Ok(summary?)
     })?;
 
     if !summary.skipped_keyspaces.is_empty() {

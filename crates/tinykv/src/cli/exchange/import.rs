@@ -22,6 +22,7 @@ use super::{TextArgs, TextFormat, csv, json, key_set, open_error};
 use crate::cli::{
     CliError, Global,
     data::block_on,
+    key_mode::PinNotice,
     output::{self, count, escape},
 };
 
@@ -137,11 +138,15 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
 
         // Write the records that precede a bad record before reporting that record.
         let limits = Limits { api, key_set, now_ms: RealClock::new().wall_ms() };
+        let mut notice = PinNotice::new(&client).await?;
         loop {
             let mut batch = BTreeMap::new();
             let filled = fill(&mut batch, &mut *records, limits, &mut warnings);
             let pairs = batch.len();
-            backup::write(&client, key_set, batch.into_values().collect(), Vec::new()).await?;
+            let result =
+                backup::write(&client, key_set, batch.into_values().collect(), Vec::new()).await;
+            notice.check(global, &client).await;
+            result?;
             written += pairs;
             if filled.is_err() || pairs == 0 {
                 return Ok(filled);
@@ -203,13 +208,27 @@ pub(super) fn open<'a>(
     let is_json = matches!(head.trim_ascii_start(), [] | [b'{' | b'[', ..]);
     Ok(match format.unwrap_or(if is_json { TextFormat::Jsonl } else { TextFormat::Csv }) {
         TextFormat::Csv if !head.trim_ascii().is_empty() => {
-            let header = csv::Header::find(&head, warnings)?;
-            let rest = head.split_off(header.end);
-            Box::new(csv::Rows::new(header, buffered(rest, input), options))
+            match csv::Header::find(&head, warnings) {
+                Ok(header) => {
+                    let rest = head.split_off(header.end);
+                    Box::new(csv::Rows::new(header, buffered(rest, input), options))
+                }
+                // The JSON reader names the text that precedes the first object.
+                Err(_) if format.is_none() && has_json_line(&head) => {
+                    Box::new(json::Objects::new(buffered(head, input)))
+                }
+                Err(bad_record) => return Err(bad_record),
+            }
         }
         // A blank file has no header and no records.
         TextFormat::Jsonl | TextFormat::Csv => Box::new(json::Objects::new(buffered(head, input))),
     })
+}
+
+/// Returns whether any line starts like a JSON object or array.
+fn has_json_line(text: &[u8]) -> bool {
+    let mut lines = text.split(|&byte| byte == b'\n');
+    lines.any(|line| matches!(line.trim_ascii_start(), [b'{' | b'[', ..]))
 }
 
 fn buffered(head: Vec<u8>, rest: impl Read) -> impl BufRead {
@@ -376,6 +395,17 @@ pub(super) mod tests {
             open(&legacy[..], None, encoding, csv::Options::default(), warnings).unwrap();
         records.next(warnings).unwrap();
         assert_eq!(records.next(warnings), Ok(Some((3, pair("Zoë", "1")))));
+    }
+
+    #[test]
+    fn text_before_json_is_not_mistaken_for_csv() {
+        assert_rejected(&[
+            (b"# users\n{\"key\":\"a\",\"value\":\"1\"}", 1, "remove the comment"),
+            (b"\n// users\n[{\"key\":\"a\",\"value\":\"1\"}]", 2, "remove the comment"),
+            (b"```json\n{\"key\":\"a\",\"value\":\"1\"}\n```", 1, "remove the code fence"),
+            (b"Users:\n{\"key\":\"a\",\"value\":\"1\"}", 1, "expected an object"),
+            (b"# users\na,1\n", 1, "no header row"),
+        ]);
     }
 
     #[test]

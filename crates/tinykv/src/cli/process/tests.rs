@@ -104,6 +104,7 @@ fn banner_shows_addresses_and_example_command() {
     let addresses = Addresses::new(&config, &ready(true, true));
     let banner = |data, addresses, memory_used| {
         Banner {
+            has_auto_key_mode: true,
             version: "0.1.0",
             cluster_id: 7_312_099,
             data,
@@ -125,6 +126,7 @@ fn banner_shows_addresses_and_example_command() {
       memory     256 MiB limit · 38.0 MiB used
 
     ready in 0.14 s — try:  tinykv put hello world && tinykv get hello
+    The first write pins the key mode. For transactions or TiDB, use put --txn.
     Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
     let elsewhere = Addresses {
@@ -142,6 +144,7 @@ fn banner_shows_addresses_and_example_command() {
       memory     256 MiB limit
 
     ready in 0.14 s — try:  tinykv put hello world -e 127.0.0.1:41001 && tinykv get hello -e 127.0.0.1:41001
+    The first write pins the key mode. For transactions or TiDB, use put --txn.
     Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
 }

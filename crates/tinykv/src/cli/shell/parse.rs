@@ -102,7 +102,7 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         "get" => Command::Data(Op::Get { key: words.key("get KEY")?, bare: false }),
         "delete" | "del" => Command::Data(Op::Delete { key: words.key("delete KEY")? }),
         "ttl" => Command::Data(Op::Ttl { key: words.key("ttl KEY")? }),
-        "put" => {
+        "put" | "set" => {
             let usage = "put KEY VALUE [ttl 10s]";
             let key = words.key(usage)?;
             let value = words.value(usage)?;
