@@ -129,9 +129,10 @@ pub(crate) fn store_liveness(
 ) -> Liveness {
     let received = info.last_heartbeat.map_or(started_at, |received| received.monotonic);
     let heartbeat_age = now.saturating_sub(received);
-    if heartbeat_age > config.max_store_down_time {
+    let is_disconnected = heartbeat_age > config.store_disconnect_time || info.is_stream_closed;
+    if is_disconnected && heartbeat_age > config.max_store_down_time {
         Liveness::Down
-    } else if config.store_disconnect_time < heartbeat_age || info.is_stream_closed {
+    } else if is_disconnected {
         Liveness::Disconnected
     } else {
         Liveness::Connected

@@ -80,9 +80,11 @@ impl<'a> Health<'a> {
         let is_stream_closed = store.is_some_and(|known| known.is_stream_closed)
             && !mutant!("leader_transferred_to_failed_store");
 
-        if elapsed > self.config.max_store_down_time {
+        // `max_store_down_time` may be shorter than the interval between a store's heartbeats.
+        let is_disconnected = elapsed > self.config.store_disconnect_time || is_stream_closed;
+        if is_disconnected && elapsed > self.config.max_store_down_time {
             Liveness::Down
-        } else if elapsed > self.config.store_disconnect_time || is_stream_closed || !has_stats {
+        } else if is_disconnected || !has_stats {
             if mutant!("disconnected_store_is_drained") {
                 Liveness::Down
             } else {
