@@ -100,7 +100,25 @@ pub struct StoreConfig {
     pub inbox_message_bytes_max: usize,
 }
 
+/// The fields of [`StoreConfig`] that control automatic splits. They can change at run time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SplitConfig {
+    /// See [`StoreConfig::split_check_ticks`].
+    pub check_ticks: u32,
+    /// See [`StoreConfig::split`].
+    pub size: SplitLimits,
+    /// See [`StoreConfig::load_split`].
+    pub load: LoadLimits,
+}
+
 impl StoreConfig {
+    /// Replaces the settings of automatic splits.
+    pub fn set_splits(&mut self, splits: SplitConfig) {
+        self.split_check_ticks = splits.check_ticks;
+        self.split = splits.size;
+        self.load_split = splits.load;
+    }
+
     /// Returns the default configuration, which assumes a tick interval of 100 ms.
     pub fn new(store_id: StoreId) -> StoreConfig {
         StoreConfig {

@@ -8,6 +8,7 @@ use types::{
 
 use crate::{
     apply::{Applied, Task},
+    config::SplitConfig,
     message::StoreMessage,
     peer::view::{Lease, PeerView},
     report::RegionReport,
@@ -70,6 +71,8 @@ pub enum Input<A> {
     /// Sets whether the store leaves leadership to other stores, for example because it is slow.
     /// No leader moves if the other stores avoid leaders too.
     AvoidLeaders(bool),
+    /// Replaces the settings of automatic splits.
+    ConfigureSplits(SplitConfig),
     /// Requests a heartbeat from every leader on this store, because the scheduler may have lost
     /// its region state.
     ReportAll,

@@ -68,7 +68,7 @@ pub mod traffic;
 pub use admin::merge::MergeCommand;
 pub use apply::{Applier, StateMachine};
 pub use command::{AdminCommand, SplitChild};
-pub use config::StoreConfig;
+pub use config::{SplitConfig, StoreConfig};
 pub use error::{Error, Result};
 pub use known_ids::highest_id;
 pub use merge_state::{MergeId, MergePoint, MergeState};

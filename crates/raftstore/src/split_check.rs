@@ -40,7 +40,7 @@ pub struct SplitLimits {
 
 impl SplitLimits {
     /// Limits that no region reaches.
-    const NONE: SplitLimits = SplitLimits {
+    pub(crate) const NONE: SplitLimits = SplitLimits {
         max_bytes: u64::MAX,
         split_bytes: u64::MAX,
         max_keys: u64::MAX,
@@ -107,8 +107,8 @@ pub struct SplitJob {
     pub range: KeyRange,
     /// The kind of check.
     pub kind: SplitCheckKind,
-    /// Whether the split limits apply. They do not if automatic splits are disabled.
-    pub has_limits: bool,
+    /// The limits when the check was scheduled. No region reaches them if splits are disabled.
+    pub limits: SplitLimits,
 }
 
 impl SplitJob {
@@ -116,13 +116,8 @@ impl SplitJob {
     ///
     /// # Errors
     /// Returns an error if the engine fails.
-    pub fn run(
-        &self,
-        engine: &dyn Engine,
-        limits: &SplitLimits,
-        encoding: KeyEncoding,
-    ) -> Result<SplitCheck> {
-        let limits = if self.has_limits { limits } else { &SplitLimits::NONE };
+    pub fn run(&self, engine: &dyn Engine, encoding: KeyEncoding) -> Result<SplitCheck> {
+        let limits = &self.limits;
         match self.kind {
             SplitCheckKind::Scan => scan(engine, &self.range, limits, encoding),
             SplitCheckKind::Limits => check(engine, &self.range, limits, encoding),

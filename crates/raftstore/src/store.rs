@@ -58,6 +58,7 @@ use crate::{
     region_event::RegionEvent,
     snapshot::Descriptor,
     state::ApplyState,
+    traffic::LoadLimits,
 };
 
 pub use crate::{
@@ -178,6 +179,7 @@ impl<A> Store<A> {
                 self.publish_status();
             }
             Input::AvoidLeaders(is_requested) => self.shedding.is_requested = is_requested,
+            Input::ConfigureSplits(splits) => self.split_checker.configure(cx, splits),
             Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
             Input::Report(regions) => self.reporter.report(cx, &mut self.split_checker, regions),
             Input::DrainLeaders { stopping } => {
@@ -214,6 +216,12 @@ impl<A> Store<A> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the load above which the driver should split a region.
+    pub(crate) fn load_limits(&self) -> LoadLimits {
+        let config = &self.cx.config;
+        if config.split_check_ticks == 0 { LoadLimits::default() } else { config.load_split }
     }
 
     /// Handles the Readies of all peers that the preceding inputs affected, and returns the outputs

@@ -658,7 +658,7 @@ impl Cluster {
             }
             Job::CheckSplit => {
                 let job = node.checks.pop_front().unwrap();
-                let found = job.run(&*node.engine, &self.config.split, KeyEncoding::Raw);
+                let found = job.run(&*node.engine, KeyEncoding::Raw);
                 let found = found.unwrap_or_else(|_| job.estimate(&*node.engine));
                 let SplitJob { region_id, epoch, .. } = job;
                 Input::SplitChecked { region_id, epoch, found }

@@ -98,6 +98,16 @@ impl ApproximateSize {
         self.changes.deletes = u32::MAX;
     }
 
+    /// Makes a check due if the last measurement does not show the region within the new limits.
+    pub(crate) fn on_limits_changed(&mut self, limits: &SplitLimits) {
+        // A measurement in progress still uses the old limits.
+        let is_measuring = self.checking.is_some_and(|kind| kind != SplitCheckKind::Half);
+        self.is_check_stale |= is_measuring;
+        if is_measuring || self.bytes >= limits.max_bytes || self.keys >= limits.max_keys {
+            self.is_within_limits = false;
+        }
+    }
+
     pub(crate) fn is_known(&self) -> bool {
         self.bytes != 0
     }

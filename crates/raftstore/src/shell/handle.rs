@@ -13,6 +13,7 @@ use super::{
     waiters::PendingRequest,
 };
 use crate::{
+    SplitConfig,
     message::StoreMessage,
     snapshot::Descriptor,
     store::{Input, RequestKind},
@@ -87,6 +88,11 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
     /// Sets whether the store leaves leadership to other stores. See [`Input::AvoidLeaders`].
     pub fn avoid_leaders(&self, avoid: bool) {
         self.inbox.push_unbounded(InboxItem::Input(Input::AvoidLeaders(avoid)));
+    }
+
+    /// Replaces the settings of automatic splits. Existing regions are split to fit lower limits.
+    pub fn configure_splits(&self, splits: SplitConfig) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::ConfigureSplits(splits)));
     }
 
     /// Returns the store's health as of its last tick.

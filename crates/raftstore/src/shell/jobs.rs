@@ -21,7 +21,7 @@ use crate::{
     apply::RangeJob,
     error::{Error, Result},
     snapshot::Snapshots,
-    split_check::{KeyEncoding, SplitJob, SplitLimits},
+    split_check::{KeyEncoding, SplitJob},
     state::ApplyState,
     store::Input,
 };
@@ -88,7 +88,6 @@ pub type KeyEncodingFn = Arc<dyn Fn() -> KeyEncoding + Send + Sync>;
 pub(super) struct JobContext {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) snapshots: Snapshots,
-    pub(super) limits: SplitLimits,
     pub(super) key_encoding: KeyEncodingFn,
     pub(super) events: Arc<dyn Events>,
     pub(super) clock: Arc<dyn Clock>,
@@ -137,7 +136,7 @@ impl JobContext {
             }
             Job::CheckSplit(job) => {
                 let SplitJob { region_id, epoch, .. } = job;
-                let found = job.run(&*self.engine, &self.limits, (self.key_encoding)());
+                let found = job.run(&*self.engine, (self.key_encoding)());
                 let found = found.unwrap_or_else(|error| {
                     self.log("split check failed", Some(region_id), &error);
                     job.estimate(&*self.engine)

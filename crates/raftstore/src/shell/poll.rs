@@ -192,6 +192,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         }
 
         // Read the traffic first, so that the heartbeats of these ticks include it.
+        self.traffic.set_limits(self.store.load_limits());
         if let Some(Actions { reports, splits }) = self.traffic.read_if_due(now.as_secs()) {
             self.store.step(Input::Report(reports))?;
             for (region, key) in splits {

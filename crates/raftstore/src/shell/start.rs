@@ -22,7 +22,6 @@ use crate::{
     error::{Error, Result},
     snapshot::Snapshots,
     store::{DiskSpace, Store},
-    traffic::LoadLimits,
 };
 
 /// The maximum clock rate difference between two stores, in percent.
@@ -116,9 +115,6 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         config.core.read_mode = ReadMode::Lease { ticks, drift_percent: DRIFT_PERCENT };
         let lease = tick * ticks * (100 - DRIFT_PERCENT) / 100;
 
-        let limits = config.split;
-        let load_limits =
-            if config.split_check_ticks == 0 { LoadLimits::default() } else { config.load_split };
         let group_commit_delay_max = config.group_commit_delay_max;
         let capacity = Capacity::from_config(&config);
         let store = Store::open(config, Arc::clone(&engine), log.clone(), &snapshots, rng)?;
@@ -146,7 +142,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             Arc::clone(&views),
             Arc::clone(&clock),
             Arc::clone(&key_encoding),
-            load_limits,
+            store.load_limits(),
         );
         let mut poll = Poll {
             store,
@@ -172,8 +168,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let events = Arc::clone(&poll.events);
         let clock = Arc::clone(&poll.clock);
         let log_limiter = LogLimiter::default();
-        let context =
-            JobContext { engine, snapshots, limits, key_encoding, events, clock, log_limiter };
+        let context = JobContext { engine, snapshots, key_encoding, events, clock, log_limiter };
         let threads = Self::spawn_threads(&handle, poll, queues, &context)?;
         Ok(StoreShell { handle, threads })
     }

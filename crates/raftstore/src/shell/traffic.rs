@@ -201,6 +201,10 @@ impl Monitor {
         }
     }
 
+    pub(super) fn set_limits(&mut self, limits: LoadLimits) {
+        self.splitter.limits = limits;
+    }
+
     /// Drains the counters if a new second has begun.
     pub(super) fn read_if_due(&mut self, now_s: u64) -> Option<Actions> {
         if now_s <= self.read_at_s {

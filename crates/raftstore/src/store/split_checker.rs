@@ -11,9 +11,9 @@ use types::{Bytes, KeyRange, Region, RegionEpoch, RegionId};
 
 use super::{Context, Output, scan_queue::ScanQueue};
 use crate::{
-    config::StoreConfig,
+    config::{SplitConfig, StoreConfig},
     peer::Peer,
-    split_check::{SplitCheck, SplitCheckKind, SplitJob},
+    split_check::{SplitCheck, SplitCheckKind, SplitJob, SplitLimits},
 };
 
 /// A region of unknown size is checked after at most `1 / UNKNOWN_DIVISOR` of the usual interval.
@@ -44,6 +44,15 @@ impl SplitChecker {
             self.unknown.insert(peer.region_id());
         } else if peer.size.is_due(&config.split) || peer.size.scan_urgency().is_some() {
             self.changed.insert(peer.region_id());
+        }
+    }
+
+    /// Applies new settings, and marks the regions that may exceed the new limits.
+    pub(super) fn configure<A>(&mut self, cx: &mut Context<A>, splits: SplitConfig) {
+        cx.config.set_splits(splits);
+        for peer in cx.peers.values_mut() {
+            peer.size.on_limits_changed(&splits.size);
+            self.mark_if_due(&cx.config, peer);
         }
     }
 
@@ -109,7 +118,8 @@ impl SplitChecker {
             let epoch = region.epoch;
             let range = region.range.clone();
             let has_limits = cx.config.split_check_ticks != 0;
-            cx.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, kind, has_limits }));
+            let limits = if has_limits { cx.config.split } else { SplitLimits::NONE };
+            cx.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, kind, limits }));
         }
     }
 

@@ -45,7 +45,7 @@ pub struct LoadLimits {
 /// The load-based split decisions of a store.
 #[derive(Debug)]
 pub(crate) struct LoadSplitter {
-    limits: LoadLimits,
+    pub(crate) limits: LoadLimits,
     hot: BTreeMap<RegionId, Hot>,
 }
 

@@ -124,8 +124,7 @@ impl StoreProcess {
     ) -> StepResult {
         // `KeyEncoding::Encoded` strips the timestamp suffix from transactional keys. It also works
         // for the non-transactional clients' keys, which have no suffix and are left unchanged.
-        let limits = &context.harness.options.store.split;
-        let found = job.run(&*context.disk.engine(), limits, KeyEncoding::Encoded);
+        let found = job.run(&*context.disk.engine(), KeyEncoding::Encoded);
         let found = match found {
             Err(error) if is_corrupt_data(&error) => job.estimate(&*context.disk.engine()),
             found => found.or_violates("split check succeeds")?,
