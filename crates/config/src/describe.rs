@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use super::{Config, Loaded, Origin, SETTINGS};
+use super::{Config, Loaded, Origin, SETTINGS, Setting, load::find};
 
 /// The origin that is reported for a value that a program assigned to a field of [`Config`].
 const SET_BY_PROGRAM: &str = "set by the program";
@@ -46,22 +46,43 @@ impl fmt::Debug for Origins {
 impl Config {
     /// Returns every setting with its value and origin, in sample file order.
     pub fn describe(&self) -> Vec<SettingInfo> {
-        let defaults = Config::default();
-        let describe = |setting: &super::Setting| {
-            let value = (setting.to_text)(self);
-            let origin = match self.origins.0.get(setting.name) {
-                Some((recorded, origin)) => (*recorded == value).then_some(origin),
-                None => ((setting.to_text)(&defaults) == value).then_some(&Origin::Default),
-            };
+        let describe = |setting: &Setting| {
+            let origin = self.origin(setting);
             SettingInfo {
                 name: setting.name.to_owned(),
-                value,
-                origin: origin.map_or(SET_BY_PROGRAM.to_owned(), Origin::to_string),
+                value: (setting.to_text)(self),
+                origin: origin.as_ref().map_or(SET_BY_PROGRAM.to_owned(), Origin::to_string),
                 description: setting.doc.split_whitespace().collect::<Vec<_>>().join(" "),
-                is_default: origin == Some(&Origin::Default),
+                is_default: origin == Some(Origin::Default),
             }
         };
         SETTINGS.iter().map(describe).collect()
+    }
+
+    /// Returns the origin of a setting's value, or `None` if a program has set the value.
+    pub(super) fn origin(&self, setting: &Setting) -> Option<Origin> {
+        let value = (setting.to_text)(self);
+        match self.origins.0.get(setting.name) {
+            Some((recorded, origin)) => (*recorded == value).then(|| origin.clone()),
+            None => ((setting.to_text)(&Config::default()) == value).then_some(Origin::Default),
+        }
+    }
+
+    /// Returns the origins of the values that are neither defaults nor derived. A value that a
+    /// program has set counts as a flag.
+    pub(super) fn explicit_origins(&self) -> BTreeMap<&'static str, Origin> {
+        let explicit = |setting: &Setting| match self.origin(setting) {
+            Some(Origin::Default | Origin::Detected(_)) => None,
+            Some(origin) => Some((setting.name, origin)),
+            None => Some((setting.name, Origin::Flag(SET_BY_PROGRAM.to_owned()))),
+        };
+        SETTINGS.iter().filter_map(explicit).collect()
+    }
+
+    /// Records the origin of a setting's current value.
+    pub(super) fn record_origin(&mut self, name: &'static str, origin: Origin) {
+        let value = (find(name).expect("setting should exist").to_text)(self);
+        Arc::make_mut(&mut self.origins.0).insert(name, (value, origin));
     }
 
     /// Records that the settings that differ from `base` were derived from it for `server`.

@@ -10,8 +10,8 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 use types::{ApiMode, Code};
 
 use super::{
-    Address, ByteSize, Config, EngineKind, Input, LoadError, Location, LogLevel, Machine, Problem,
-    SETTINGS, Setting, file, foreign, validate,
+    Address, ByteSize, Config, CoprocessorSettings, EngineKind, Input, LoadError, Location,
+    LogLevel, Machine, Problem, SETTINGS, Setting, file, foreign, validate,
 };
 use crate::Roles;
 
@@ -29,6 +29,8 @@ pub enum Origin {
     Environment(String),
     /// A command-line flag, as the user typed it.
     Flag(String),
+    /// A live setting that was changed in the running cluster.
+    Cluster,
 }
 
 impl fmt::Display for Origin {
@@ -41,6 +43,7 @@ impl fmt::Display for Origin {
             }
             Origin::Environment(name) => write!(f, "env {name}"),
             Origin::Flag(flag) => write!(f, "flag {flag}"),
+            Origin::Cluster => f.write_str("cluster: changed over the HTTP API or by config set"),
         }
     }
 }
@@ -198,6 +201,15 @@ impl Loaded {
         }
     }
 
+    /// Applies the live settings that were changed in the cluster.
+    pub fn apply_overrides(&mut self, overrides: &crate::Overrides) {
+        let config = self.config.with_overrides(overrides);
+        for setting in SETTINGS.iter().filter(|setting| crate::is_live(setting.name)) {
+            self.origins.extend(config.origin(setting).map(|origin| (setting.name, origin)));
+        }
+        self.config = config;
+    }
+
     /// Returns the full name, display value and origin of every setting, in sample file order.
     pub fn rows(&self) -> impl Iterator<Item = (&'static str, String, Origin)> + '_ {
         SETTINGS.iter().map(|setting| {
@@ -287,7 +299,7 @@ fn source_order(problem: &Problem) -> (u8, usize, usize) {
         Some(Origin::File(location)) => (0, location.line, location.column),
         Some(Origin::Environment(_)) => (1, 0, 0),
         Some(Origin::Flag(_)) => (2, 0, 0),
-        Some(Origin::Default | Origin::Detected(_)) | None => (3, 0, 0),
+        Some(Origin::Default | Origin::Detected(_) | Origin::Cluster) | None => (3, 0, 0),
     }
 }
 
@@ -466,41 +478,11 @@ impl Layers {
             self.origins.insert("raftstore.pd-store-heartbeat-tick-interval", origin);
         }
 
-        // An unset limit follows a related setting that is set.
-        let origins = &mut self.origins;
-        let mut derive_from = |setting, from, explanation: &str| {
-            let is_derived = !origins.contains_key(setting) && origins.contains_key(from);
-            if is_derived {
-                origins.insert(setting, Origin::Detected(format!("{explanation} {from}")));
-            }
-            is_derived
-        };
-        const LARGER: &str = "1.5 times";
-        const SMALLER: &str = "two thirds of";
-        if derive_from("coprocessor.region-max-size", "coprocessor.region-split-size", LARGER) {
-            regions.region_max_size = regions.region_split_size.share(3, 2);
-        } else if derive_from(
-            "coprocessor.region-split-size",
-            "coprocessor.region-max-size",
-            SMALLER,
-        ) {
-            regions.region_split_size = regions.region_max_size.share(2, 3);
-        }
-
-        let keys = "coprocessor.region-split-keys";
-        if derive_from(keys, "coprocessor.region-max-keys", SMALLER) {
-            regions.region_split_keys = regions.region_max_keys / 3 * 2;
-        } else if derive_from(keys, "coprocessor.region-split-size", "10,000 per MiB of") {
-            let mebibytes = regions.region_split_size.0.div_ceil(1 << 20).max(1);
-            regions.region_split_keys = usize::try_from(mebibytes * 10_000).unwrap_or(usize::MAX);
-        }
-        if derive_from("coprocessor.region-max-keys", keys, LARGER) {
-            regions.region_max_keys = regions.region_split_keys.saturating_mul(3) / 2;
-        }
+        derive_region_limits(regions, &mut self.origins);
 
         let election = "raftstore.raft-election-timeout-ticks";
         let heartbeat = "raftstore.raft-heartbeat-ticks";
-        if derive_from(election, heartbeat, "four times") {
+        if mark_derived(&mut self.origins, election, heartbeat, "four times") {
             raftstore.raft_election_timeout_ticks =
                 raftstore.raft_heartbeat_ticks.saturating_mul(4);
         }
@@ -541,6 +523,51 @@ impl Layers {
         scheduler.advertise_addr = Address { host, port: listen.port }.to_string();
         self.origins.insert("scheduler.advertise-addr", Origin::Detected(explanation.to_owned()));
     }
+}
+
+/// Makes each region limit that has no origin follow a related limit that has one.
+pub(crate) fn derive_region_limits(
+    regions: &mut CoprocessorSettings,
+    origins: &mut BTreeMap<&'static str, Origin>,
+) {
+    const LARGER: &str = "1.5 times";
+    const SMALLER: &str = "two thirds of";
+    if mark_derived(origins, "coprocessor.region-max-size", "coprocessor.region-split-size", LARGER)
+    {
+        regions.region_max_size = regions.region_split_size.share(3, 2);
+    } else if mark_derived(
+        origins,
+        "coprocessor.region-split-size",
+        "coprocessor.region-max-size",
+        SMALLER,
+    ) {
+        regions.region_split_size = regions.region_max_size.share(2, 3);
+    }
+
+    let keys = "coprocessor.region-split-keys";
+    if mark_derived(origins, keys, "coprocessor.region-max-keys", SMALLER) {
+        regions.region_split_keys = regions.region_max_keys / 3 * 2;
+    } else if mark_derived(origins, keys, "coprocessor.region-split-size", "10,000 per MiB of") {
+        let mebibytes = regions.region_split_size.0.div_ceil(1 << 20).max(1);
+        regions.region_split_keys = usize::try_from(mebibytes * 10_000).unwrap_or(usize::MAX);
+    }
+    if mark_derived(origins, "coprocessor.region-max-keys", keys, LARGER) {
+        regions.region_max_keys = regions.region_split_keys.saturating_mul(3) / 2;
+    }
+}
+
+/// If `from` is set and `setting` is not, records that `setting` is derived and returns true.
+fn mark_derived(
+    origins: &mut BTreeMap<&'static str, Origin>,
+    setting: &'static str,
+    from: &str,
+    explanation: &str,
+) -> bool {
+    let is_derived = !origins.contains_key(setting) && origins.contains_key(from);
+    if is_derived {
+        origins.insert(setting, Origin::Detected(format!("{explanation} {from}")));
+    }
+    is_derived
 }
 
 /// Returns a quarter of `memory`, clamped to between 128 MiB and 8 GiB. The remaining memory is

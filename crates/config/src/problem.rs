@@ -63,7 +63,7 @@ impl fmt::Display for Problem {
             Some(Origin::File(location)) => write!(f, "{location} ")?,
             Some(Origin::Environment(name)) => write!(f, "{name}: ")?,
             Some(Origin::Flag(flag)) => write!(f, "{flag}: ")?,
-            Some(Origin::Default | Origin::Detected(_)) | None => {}
+            Some(Origin::Default | Origin::Detected(_) | Origin::Cluster) | None => {}
         }
         f.write_str(&self.message)
     }

@@ -7,7 +7,7 @@ use scheduler::{ChangeStyle, ScheduleConfig, SplitThresholds};
 use serde_json::Value;
 
 use super::{
-    Config, Input, Mebibytes, ReplicationSettings, SETTINGS, ScheduleSettings, Setting, foreign,
+    Config, Mebibytes, Overrides, ReplicationSettings, SETTINGS, ScheduleSettings, Setting,
 };
 
 /// A section of placement settings.
@@ -21,13 +21,6 @@ pub enum Section {
 }
 
 impl Section {
-    const ALL: [Section; 2] = [Section::Schedule, Section::Replication];
-
-    /// Looks up a setting by its key within this section.
-    fn find(self, key: &str) -> Option<&'static Setting> {
-        self.settings().find(|(name, _)| *name == key).map(|(_, setting)| setting)
-    }
-
     /// Returns the settings of this section, keyed by their names without the section prefix.
     fn settings(self) -> impl Iterator<Item = (&'static str, &'static Setting)> {
         let prefix = match self {
@@ -57,8 +50,8 @@ impl Config {
         }
     }
 
-    /// Copies the settings that can be changed at runtime into `schedule`.
-    fn apply_sections(&self, schedule: &mut ScheduleConfig) {
+    /// Copies the `schedule` and `replication` sections into `schedule`.
+    pub fn apply_sections(&self, schedule: &mut ScheduleConfig) {
         self.schedule.apply_to(schedule);
         let ReplicationSettings { location_labels, isolation_level, .. } = &self.replication;
         schedule.location_labels.clone_from(location_labels);
@@ -153,60 +146,10 @@ pub fn placement_to_json(
     section.settings().map(|(name, setting)| (name, to_json(setting))).collect()
 }
 
-/// Applies `values` atomically to a running scheduler's settings. Returns the new values as strings
-/// for the caller to persist.
-///
-/// # Errors
-/// Returns a message that names the unknown setting or explains the invalid value.
-pub fn change_placement(
-    schedule: &mut ScheduleConfig,
-    section: Section,
-    values: &serde_json::Map<String, Value>,
-) -> Result<BTreeMap<String, String>, String> {
-    let mut config = Config::with_placement(schedule);
-    for (key, value) in values {
-        let setting = section.find(key).ok_or_else(|| format!("config item {key} not found"))?;
-        let mut input = input(value);
-        if foreign::means_default(setting.name, &input) {
-            input = Input::Text((setting.to_text)(&Config::default()));
-        }
-        (setting.set)(&mut config, &input).map_err(|why| format!("{key} {why}"))?;
-    }
-    config.schedule.check().map_err(|(name, why)| format!("{name} {why}"))?;
-    config.replication.check().map_err(|(name, why)| format!("{name} {why}"))?;
-    config.apply_sections(schedule);
-    let text = |key: &String| Some((key.clone(), (section.find(key)?.to_text)(&config)));
-    Ok(values.keys().filter_map(text).collect())
-}
-
-/// Reapplies the persisted runtime changes when the scheduler starts. Skips unknown settings and
-/// invalid values.
+/// Applies the persisted overrides to the configured `schedule` of a new scheduler leader.
 pub fn restore_placement(schedule: &mut ScheduleConfig, persisted: &BTreeMap<String, String>) {
-    for section in Section::ALL {
-        let known = persisted.iter().filter(|(name, _)| section.find(name).is_some());
-        let values = known.map(|(name, text)| (name.clone(), Value::String(text.clone())));
-        let values: serde_json::Map<String, Value> = values.collect();
-
-        // Apply the values together, because some depend on others. If the combined change fails,
-        // apply the values one by one.
-        let mut attempts = vec![values.clone()];
-        if change_placement(&mut schedule.clone(), section, &values).is_err() {
-            attempts = values.into_iter().map(|pair| [pair].into_iter().collect()).collect();
-        }
-        for values in attempts {
-            if let Err(error) = change_placement(schedule, section, &values) {
-                tracing::warn!(error, "cannot restore persisted placement setting");
-            }
-        }
-    }
-
-    for (name, value) in persisted {
-        if Section::ALL.iter().any(|section| section.find(name).is_some()) {
-            tracing::info!(name, value, "found persisted placement setting")
-        } else {
-            tracing::warn!(name, value, "ignoring unknown persisted placement setting")
-        }
-    }
+    let overrides = Overrides::from_persisted(persisted);
+    Config::with_placement(schedule).with_overrides(&overrides).apply_sections(schedule);
 }
 
 impl ReplicationSettings {
@@ -241,19 +184,6 @@ impl ScheduleSettings {
     }
 }
 
-/// Converts a JSON value to an [`Input`]. Numbers become strings, which every setting type can
-/// parse.
-fn input(value: &Value) -> Input {
-    match value {
-        Value::String(text) => Input::Text(text.clone()),
-        Value::Number(number) => Input::Text(number.to_string()),
-        Value::Bool(value) => Input::Boolean(*value),
-        Value::Null | Value::Array(_) | Value::Object(_) => {
-            Input::Other("null, an array or an object")
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -264,8 +194,13 @@ mod tests {
         schedule: &mut ScheduleConfig,
         values: Value,
     ) -> Result<BTreeMap<String, String>, String> {
-        let values = values.as_object().expect("values should be a JSON object");
-        change_placement(schedule, Section::Schedule, values)
+        let base = Config::with_placement(schedule);
+        let none = Overrides::default();
+        let overrides = crate::Changes::from_json(serde_json::from_value(values).unwrap())
+            .and_then(|changes| none.changed(&base, &changes))
+            .map_err(|error| error.message)?;
+        base.with_overrides(&overrides).apply_sections(schedule);
+        Ok(overrides.to_persisted(&none))
     }
 
     #[test]
@@ -360,16 +295,13 @@ mod tests {
     #[test]
     fn location_settings_use_pd_format() {
         let mut schedule = ScheduleConfig::default();
-        let mut change = |values: Value| {
-            let values = values.as_object().expect("values should be a JSON object");
-            change_placement(&mut schedule, Section::Replication, values)
-        };
+        let mut change = |values| change(&mut schedule, values);
 
         let error =
             change(json!({ "isolation-level": "zone" })).expect_err("zone is not a location label");
         assert!(error.contains("one of"), "{error}");
         assert!(
-            change(json!({ "max-replicas": 3 })).is_err(),
+            change(json!({ "max-replicas": 3 })).unwrap().is_empty(),
             "max-replicas is not a placement setting"
         );
 

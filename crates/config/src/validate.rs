@@ -129,6 +129,7 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         }
     }
     replication(config, &mut findings);
+    findings.extend(region_limits(config));
     findings
 }
 
@@ -214,23 +215,29 @@ fn replication(config: &Config, findings: &mut Vec<Finding>) {
         );
         findings.push(Finding::invalid("raftstore.raft-election-timeout-ticks", message));
     }
+}
 
+/// Checks that a split produces regions that are neither empty nor due for another split.
+pub(crate) fn region_limits(config: &Config) -> Vec<Finding> {
     let regions = &config.coprocessor;
-    for (setting, split, max) in [
-        ("coprocessor.region-split-size", regions.region_split_size.0, regions.region_max_size.0),
-        (
-            "coprocessor.region-split-keys",
-            regions.region_split_keys as u64,
-            regions.region_max_keys as u64,
-        ),
-    ] {
-        if split == 0 || split > max {
-            findings.push(Finding::invalid(
-                setting,
-                "must be greater than 0 and must not exceed the corresponding region-max setting",
-            ));
-        }
+    let mut findings = Vec::new();
+
+    let split = regions.region_split_size;
+    let max = regions.region_max_size;
+    if split.0 == 0 || split > max {
+        let reason =
+            format!("must be greater than 0 and at most region-max-size ({max}), got {split}");
+        findings.push(Finding::invalid("coprocessor.region-split-size", reason));
     }
+
+    let split = regions.region_split_keys;
+    let max = regions.region_max_keys;
+    if split == 0 || split > max {
+        let reason =
+            format!("must be greater than 0 and at most region-max-keys ({max}), got {split}");
+        findings.push(Finding::invalid("coprocessor.region-split-keys", reason));
+    }
+    findings
 }
 
 /// Checks that either all three TLS files are set or none is. A server needs all three, because it

@@ -8,6 +8,7 @@
 pub mod admission;
 pub mod auth;
 pub mod convert;
+pub mod live_config;
 pub mod local;
 pub mod methods;
 pub mod monitoring;

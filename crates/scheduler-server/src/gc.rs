@@ -12,6 +12,7 @@ use std::{
 };
 
 use client::{Client, GcRound, shell::gc::LIFE_TIME_MIN};
+use config::Config;
 use rpc::{net::listen, process::Process};
 use scheduler::{Response, SchedulerHandle};
 use tokio::{
@@ -20,7 +21,7 @@ use tokio::{
 };
 use types::Code;
 
-use crate::members::LocalMember;
+use crate::{members::LocalMember, settings::Settings};
 
 /// The longest interval between rounds, as in TiDB. Each round makes the stores scan all versions.
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
@@ -34,7 +35,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(3);
 /// The settings and the state of automatic GC. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Collector {
-    life_time: Option<Duration>,
+    settings: Settings,
     last_round: Arc<watch::Sender<Option<LastRound>>>,
 }
 
@@ -64,17 +65,18 @@ struct Connector {
 
 impl Collector {
     /// Creates a collector for the setting `gc.life-time`. A life time of zero disables it.
-    pub(crate) fn new(life_time: Duration) -> Collector {
-        let enabled = (!life_time.is_zero()).then_some(life_time.max(LIFE_TIME_MIN));
-        if let Some(used) = enabled.filter(|used| *used != life_time) {
+    pub(crate) fn new(settings: Settings) -> Collector {
+        let config = settings.config().base();
+        let life_time = config.gc.life_time;
+        if let Some(used) = life_time_of(config).filter(|used| *used != life_time) {
             tracing::warn!(?life_time, ?used, "gc.life-time is below the minimum");
         }
-        Collector { life_time: enabled, last_round: Arc::default() }
+        Collector { settings, last_round: Arc::default() }
     }
 
     /// Returns the life time, or `None` if automatic GC is disabled.
     pub(crate) fn life_time(&self) -> Option<Duration> {
-        self.life_time
+        life_time_of(&self.settings.config().current())
     }
 
     pub(crate) fn last_round(&self) -> Option<LastRound> {
@@ -89,17 +91,21 @@ impl Collector {
         listen_addr: SocketAddr,
         process: Process,
     ) {
-        let Some(life_time) = self.life_time else { return };
         let draining = listen::until_draining(process.phase());
         let connector = Connector { member, listen_addr, process };
 
         let terms = async {
             let mut leadership = scheduler.leadership();
             while leadership.wait_for(|leadership| leadership.is_serving).await.is_ok() {
+                // A new life time cancels the round, which may be about to delete too much.
+                let life_time = self.life_time();
+                let has_changed = |config: &Config| life_time_of(config) != life_time;
                 tokio::select! {
                     never = self.run_rounds(&scheduler, &connector, life_time) => match never {},
-                    _ = scheduler.deposed() => self.last_round.send_replace(None),
-                };
+                    () = self.settings.config().wait_for(has_changed) => {}
+                    _ = scheduler.deposed() => {}
+                }
+                self.last_round.send_replace(None);
             }
         };
         tokio::select! {
@@ -112,8 +118,10 @@ impl Collector {
         &self,
         scheduler: &SchedulerHandle,
         connector: &Connector,
-        life_time: Duration,
+        life_time: Option<Duration>,
     ) -> Infallible {
+        let Some(life_time) = life_time else { return std::future::pending().await };
+
         // The barriers of open transactions expire while the scheduler is unavailable. Give the
         // clients time to set them again after an election or a pause.
         let grace_period = life_time.min(DELAY_MAX);
@@ -128,7 +136,13 @@ impl Collector {
             }
 
             let started_at = Instant::now();
-            let outcome = run_round(scheduler, connector, life_time).await;
+            let outcome = match self.settings.committed().await.map(|config| life_time_of(&config))
+            {
+                // GC cannot be undone, so it must not use a stale or uncommitted life time.
+                Ok(committed) if committed != Some(life_time) => continue,
+                Ok(_) => run_round(scheduler, connector, life_time).await,
+                Err(error) => Outcome::Failed(error.code(), error.to_string()),
+            };
             delay = match outcome {
                 Outcome::Failed(..) => interval(life_time).min(DELAY_MAX),
                 Outcome::Finished(_) | Outcome::Skipped(_) => interval(life_time),
@@ -160,6 +174,11 @@ impl Collector {
             outcome => tracing::debug!(?outcome, "GC round ended"),
         }
     }
+}
+
+fn life_time_of(config: &Config) -> Option<Duration> {
+    let life_time = config.gc.life_time;
+    (!life_time.is_zero()).then_some(life_time.max(LIFE_TIME_MIN))
 }
 
 /// Returns the time between rounds. Versions outlive their life time by at most a quarter.
@@ -231,7 +250,9 @@ mod tests {
         let seconds = Duration::from_secs;
         assert_eq!(interval(seconds(5)), Duration::from_millis(1250));
         assert_eq!(interval(seconds(24 * 3600)), seconds(600));
-        assert_eq!(Collector::new(Duration::ZERO).life_time(), None);
-        assert_eq!(Collector::new(Duration::from_nanos(1)).life_time(), Some(LIFE_TIME_MIN));
+        let mut config = Config::default();
+        assert_eq!(life_time_of(&config), None);
+        config.gc.life_time = Duration::from_nanos(1);
+        assert_eq!(life_time_of(&config), Some(LIFE_TIME_MIN));
     }
 }

@@ -14,9 +14,11 @@ mod levels;
 mod members;
 mod operators;
 mod placement_rules;
+mod region_queries;
 mod regions;
 mod resolved;
 mod settings;
+mod store_labels;
 mod stores;
 mod traffic;
 mod unsafe_recovery;
@@ -26,7 +28,7 @@ use axum::{
     Json, Router,
     extract::{Path, State},
     http::StatusCode,
-    response::{IntoResponse, Response},
+    response::{IntoResponse, Redirect, Response},
     routing::{delete, get, post},
 };
 use proto::pdpb::{self, pd_server::Pd as _};
@@ -52,6 +54,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/cluster", get(cluster))
         .route("/cluster/status", get(cluster_status))
         .route("/stores", get(stores::list))
+        .route("/stores/check", get(stores::by_state_name))
         .route("/stores/remove-tombstone", delete(stores::remove_tombstones))
         .route("/store/{id}", get(stores::by_id).delete(stores::remove))
         .route("/store/{id}/state", post(stores::set_state))
@@ -73,6 +76,8 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/config", get(settings::all).post(settings::change_any))
         .route("/config/schedule", get(settings::schedule).post(settings::change_schedule))
         .route("/config/replicate", get(settings::replication).post(settings::change_replication))
+        .route("/settings", get(settings::overview))
+        .route("/admin/log", post(settings::change_log_level))
         .route("/feature-level", get(levels::show).post(levels::raise))
         .route("/gc/safepoint", get(gc::safe_points))
         .route("/gc/safepoint/{id}", delete(gc::delete_service_safe_point))
@@ -82,9 +87,12 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .merge(labels::router())
         .merge(members::router())
         .merge(placement_rules::router())
+        .merge(region_queries::router())
+        .merge(store_labels::router())
         .with_state(pd.clone());
 
     let router = Router::new()
+        .route("/", get(async || Redirect::temporary("/dashboard")))
         .nest("/pd/api/v1", api.merge(unsafe_recovery::router(recovery)))
         .merge(eviction::router().with_state(pd.clone()))
         .nest("/pd/api/v2", keyspaces::router().with_state(pd))

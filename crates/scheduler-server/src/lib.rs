@@ -6,6 +6,7 @@
 //! | `service` | gRPC services: PD, keyspaces, etcd, resource groups and the internal APIs |
 //! | `http_api` | PD's HTTP API |
 //! | `gc` | automatic MVCC garbage collection |
+//! | `settings` | live settings |
 //! | `members` | Raft transport between scheduler members, and joining a group |
 //! | `monitoring` | cluster metrics and logging of store state changes |
 //! | [`recovery`] | recovery from quorum loss or a lost scheduler |
@@ -20,5 +21,6 @@ mod monitoring;
 mod node;
 pub mod recovery;
 mod service;
+mod settings;
 
 pub use node::{MemberView, RegionsView, SchedulerNode};

@@ -203,6 +203,11 @@ impl StoreTransport {
         self.shared.lifecycle.send_replace(Lifecycle::Stopped);
     }
 
+    /// Changes the rate limit of outgoing snapshots, including those in flight.
+    pub(crate) fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        self.shared.snapshot_throttle.set_rate(bytes_per_second);
+    }
+
     /// Returns the transport's counters.
     pub(crate) fn counters(&self) -> Arc<Counters> {
         self.shared.counters.clone()

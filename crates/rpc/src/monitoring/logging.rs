@@ -12,6 +12,7 @@ use std::{
     fmt::{self, Write as _},
     io::{self, IsTerminal, Write},
     path::PathBuf,
+    sync::OnceLock,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -24,11 +25,12 @@ use tracing::{
 };
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::{
-    Layer,
+    Layer, Registry,
     filter::Targets,
     fmt::{FmtContext, FormatEvent, FormatFields, format::Writer},
     layer::SubscriberExt,
     registry::LookupSpan,
+    reload,
 };
 use types::limits::LOG_RECORDS_WAITING_MAX;
 
@@ -56,6 +58,11 @@ const WORKSPACE_CRATES: [&str; 16] = [
     "tls",
     "types",
 ];
+
+/// The filter of the global subscriber, if [`install`] has installed that subscriber.
+static FILTER: OnceLock<FilterHandle> = OnceLock::new();
+
+type FilterHandle = reload::Handle<Targets, Registry>;
 
 /// An error that occurred while setting up logging.
 #[derive(Debug, thiserror::Error)]
@@ -107,9 +114,19 @@ pub fn install(settings: &LogSettings, color: bool) -> Result<LogGuard, LogError
         (output, worker, Some(reopen))
     };
     let color = color && reopen.is_none() && io::stderr().is_terminal();
-    let subscriber = subscriber(settings, color, output);
+    let (subscriber, filter) = subscriber(settings, color, output);
     tracing::subscriber::set_global_default(subscriber).map_err(|_| LogError::Installed)?;
+    FILTER.get_or_init(|| filter);
     Ok(LogGuard { _worker: worker, reopen })
+}
+
+/// Changes the log level of the process. Does nothing if the application has its own subscriber.
+pub(crate) fn set_level(level: LogLevel) {
+    if let Some(filter) = FILTER.get()
+        && let Err(error) = filter.reload(targets(level))
+    {
+        tracing::error!(%error, "cannot change the log level");
+    }
 }
 
 fn queue(output: impl Write + Send + 'static) -> (NonBlocking, WorkerGuard) {
@@ -127,21 +144,29 @@ fn open(settings: &LogSettings) -> Result<LogFile, LogError> {
 }
 
 /// Builds a subscriber that writes to `output` according to `settings`.
-fn subscriber<W>(settings: &LogSettings, color: bool, output: W) -> impl Subscriber + Send + Sync
+fn subscriber<W>(
+    settings: &LogSettings,
+    color: bool,
+    output: W,
+) -> (impl Subscriber + Send + Sync, FilterHandle)
 where
     W: for<'a> tracing_subscriber::fmt::MakeWriter<'a> + Send + Sync + 'static,
 {
-    let level = filter(settings.level);
-    let targets = Targets::new()
-        .with_default(level.min(LevelFilter::WARN))
-        .with_targets(WORKSPACE_CRATES.iter().map(|target| (*target, level)));
+    let (targets, handle) = reload::Layer::new(targets(settings.level));
     let layer = tracing_subscriber::fmt::layer().with_writer(output).with_ansi(color);
     let layer = match settings.format {
         LogFormat::Text => layer.boxed(),
         LogFormat::Json => layer.json().flatten_event(true).with_span_list(false).boxed(),
         LogFormat::Tikv => layer.event_format(TikvFormat).boxed(),
     };
-    tracing_subscriber::registry().with(layer.with_filter(targets))
+    (tracing_subscriber::registry().with(layer.with_filter(targets)), handle)
+}
+
+fn targets(level: LogLevel) -> Targets {
+    let level = filter(level);
+    Targets::new()
+        .with_default(level.min(LevelFilter::WARN))
+        .with_targets(WORKSPACE_CRATES.iter().map(|target| (*target, level)))
 }
 
 fn filter(level: LogLevel) -> LevelFilter {
@@ -251,7 +276,7 @@ mod tests {
             let sink = sink.clone();
             move || sink.clone()
         };
-        tracing::subscriber::with_default(subscriber(&settings, false, maker), emit);
+        tracing::subscriber::with_default(subscriber(&settings, false, maker).0, emit);
         let bytes = sink.0.lock().clone();
         String::from_utf8(bytes).unwrap()
     }

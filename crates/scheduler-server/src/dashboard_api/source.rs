@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use client::KeyLayout;
-use config::Config;
+use config::{Config, Overrides};
 use dashboard::model::{self, Metric, Problem, Severity, Source, Topic};
 use proto::internal::{ConsoleEvent, TrafficSample, console_event};
 use runtime::Clock;
@@ -13,6 +13,7 @@ use types::{ApiMode, Bytes, KeyMode, StoreId, parse};
 
 use super::{
     cache::Cache,
+    history::History,
     recorder::Recorder,
     view::{View, problem},
 };
@@ -62,20 +63,18 @@ impl Source for ClusterSource {
         }
     }
 
-    async fn history(&self) -> Vec<model::Sample> {
-        self.recorder.records().history.samples().map(sample).collect()
+    async fn history(&self, span_ms: u64) -> Vec<model::Sample> {
+        let records = self.recorder.records();
+        records.history.last(span_ms, self.clock.wall_ms()).into_iter().map(sample).collect()
+    }
+
+    async fn node_history(&self, span_ms: u64) -> model::NodeHistory {
+        node_history(&self.recorder.records().history.last(span_ms, self.clock.wall_ms()))
     }
 
     async fn nodes(&self) -> model::Result<model::Nodes> {
         let mut nodes = self.view().await?.nodes.clone();
-        let records = self.recorder.records();
-        for store in &mut nodes.stores {
-            let is_responding = store.severity != Severity::Critical;
-            if let Some(load) = records.history.load(StoreId(store.id)).filter(|_| is_responding) {
-                store.requests = Some(load.requests);
-                store.fsync_p99_ms = load.fsync_p99_ms;
-            }
-        }
+        add_load(&mut nodes, &self.recorder.records().history);
         Ok(nodes)
     }
 
@@ -115,7 +114,13 @@ impl Source for ClusterSource {
     }
 
     async fn settings(&self) -> Vec<model::Setting> {
-        let described = self.config.describe().into_iter().map(|setting| model::Setting {
+        // If the scheduler has stopped, show only the configured values.
+        let scheduler = self.pd.scheduler();
+        let overrides =
+            scheduler.inspect(|member| Overrides::from_persisted(member.state().settings()));
+        let config = self.config.with_overrides(&overrides.unwrap_or_default());
+
+        let described = config.describe().into_iter().map(|setting| model::Setting {
             name: setting.name,
             value: setting.value,
             origin: setting.origin,
@@ -124,9 +129,7 @@ impl Source for ClusterSource {
         });
         let mut settings: Vec<model::Setting> = described.collect();
 
-        // If the scheduler has stopped, show only the configured values.
-        let _ =
-            self.pd.scheduler().inspect(|member| override_settings(member.state(), &mut settings));
+        let _ = scheduler.inspect(|member| override_settings(member.state(), &mut settings));
         settings
     }
 }
@@ -174,9 +177,6 @@ fn override_settings(scheduler: &Scheduler, settings: &mut [model::Setting]) {
                     .and_then(|config| differing(config.value.max_peer_count.to_string())),
                 "stored in the cluster, at its creation or over the HTTP API",
             ),
-            Some(("schedule" | "replication", key)) => {
-                (scheduler.settings().get(key).cloned(), "changed over the HTTP API")
-            }
             _ => continue,
         };
 
@@ -188,7 +188,59 @@ fn override_settings(scheduler: &Scheduler, settings: &mut [model::Setting]) {
     }
 }
 
-fn sample(sample: &TrafficSample) -> model::Sample {
+/// Adds the latest measurements to the nodes that responded in the last round.
+fn add_load(nodes: &mut model::Nodes, history: &History) {
+    let latest = |is_scheduler: bool, id: u64| {
+        let mut nodes = history.latest_nodes().iter();
+        nodes.find(|node| node.is_scheduler == is_scheduler && node.id == id)
+    };
+
+    for store in &mut nodes.stores {
+        let Some(load) = history.load(StoreId(store.id)) else { continue };
+        store.uptime_ms = Some(load.uptime_ms);
+        store.cpu_cores = latest(false, store.id).and_then(|node| node.cpu_cores).map(f64::from);
+        if store.severity != Severity::Critical {
+            store.requests = Some(load.requests);
+            store.fsync_p99_ms = load.fsync_p99_ms;
+        }
+    }
+
+    for member in &mut nodes.schedulers {
+        member.uptime_ms = history.member_uptime_ms(member.id);
+        let Some(node) = latest(true, member.id) else { continue };
+        member.cpu_cores = node.cpu_cores.map(f64::from);
+        member.memory_used_bytes = node.resident_bytes.map(|bytes| bytes as u64);
+    }
+}
+
+/// Rearranges the samples into one series for each metric and node.
+pub(super) fn node_history(samples: &[&TrafficSample]) -> model::NodeHistory {
+    let mut history = model::NodeHistory::default();
+    for (index, sample) in samples.iter().enumerate() {
+        history.times_ms.push(sample.at_ms);
+        for node in &sample.nodes {
+            let nodes =
+                if node.is_scheduler { &mut history.schedulers } else { &mut history.stores };
+            let series = nodes.entry(node.id).or_default();
+            let values = [
+                ("requests", node.requests),
+                ("errors", node.errors),
+                ("p99_ms", node.p99_ms),
+                ("fsync_p99_ms", node.fsync_p99_ms),
+                ("cpu_cores", node.cpu_cores),
+                ("resident_bytes", node.resident_bytes),
+                ("received_bytes", node.received_bytes),
+                ("sent_bytes", node.sent_bytes),
+            ];
+            for (metric, value) in values.into_iter().filter(|(_, value)| value.is_some()) {
+                series.entry(metric).or_insert_with(|| vec![None; samples.len()])[index] = value;
+            }
+        }
+    }
+    history
+}
+
+pub(super) fn sample(sample: &TrafficSample) -> model::Sample {
     model::Sample {
         at_ms: sample.at_ms,
         reads: sample.reads,

@@ -1,65 +1,43 @@
-//! HTTP handlers for the scheduling configuration. The `schedule` section holds the scheduling
-//! limits, and the `replication` section holds the replica count and placement constraints.
-//!
-//! Changes made here are persisted, and override the configuration that the scheduler is started
-//! with.
+//! HTTP handlers for live settings: PD's configuration routes, and `/settings` for `tinykv config`.
 
 use axum::{
-    Json,
+    Extension, Json,
     extract::{RawQuery, State},
 };
-use config::{Section, change_placement, placement_to_json};
-use scheduler::{ClusterConfig, LogPosition, Response as CoreResponse, Scheduler};
+use config::{ChangeError, Changes, Section, SettingInfo, is_live, placement_to_json};
+use scheduler::{LogPosition, Response as CoreResponse};
 use serde_json::{Map, Value, json};
 
-use super::{ApiError, ApiResult, call_core, parse_object, success};
-use crate::service::pd::PdService;
+use super::{ApiError, ApiResult, call_core, parse_body, parse_object, success};
+use crate::{
+    service::pd::PdService,
+    settings::{Overview, Settings},
+};
 
-const MAX_REPLICAS: &str = "max-replicas";
+/// The name prefixes of the settings that have no effect on a store.
+const SCHEDULER_ONLY: [&str; 6] =
+    ["gc.life-time", "http.", "node.name", "replication.", "schedule.", "scheduler."];
 
-/// The names of the settings in the `replication` section. A request may omit the `replication.`
-/// prefix from these names.
-const REPLICATION: [&str; 3] = [MAX_REPLICAS, "location-labels", "isolation-level"];
-
-/// Returns all settings, grouped by section.
-pub(super) async fn all(State(pd): State<PdService>) -> ApiResult {
-    let Json(schedule) = schedule(State(pd.clone())).await?;
-    let Json(replication) = replication(State(pd)).await?;
-    Ok(Json(json!({ "schedule": schedule, "replication": replication })))
+impl From<ChangeError> for ApiError {
+    fn from(error: ChangeError) -> ApiError {
+        ApiError::bad_request(error.to_string())
+    }
 }
 
-/// Updates settings in any section. Keys have the form `NAME` or `SECTION.NAME`.
-pub(super) async fn change_any(
+/// Returns the scheduler's live settings, grouped by section.
+pub(super) async fn all(
     State(pd): State<PdService>,
-    RawQuery(query): RawQuery,
-    body: String,
+    Extension(settings): Extension<Settings>,
 ) -> ApiResult {
-    if query.is_some_and(|query| query.contains("ttlSecond=")) {
-        let reason = "temporary settings (ttlSecond) are not supported: change the setting and revert it \
-             later";
-        return Err(ApiError::bad_request(reason));
-    }
-
-    let mut schedule = Map::new();
-    let mut replication = Map::new();
-    for (name, value) in parse_object(&body)? {
-        let (section, key) = name.split_once('.').unwrap_or(("", &name));
-        let to = match section {
-            "replication" => &mut replication,
-            "" if REPLICATION.contains(&key) => &mut replication,
-            "" | "schedule" => &mut schedule,
-            _ => return Err(ApiError::bad_request(format!("config item {name} not found"))),
-        };
-        to.insert(key.to_owned(), value);
-    }
-
-    if !schedule.is_empty() {
-        put_schedule(&pd, schedule).await?;
-    }
-    if !replication.is_empty() {
-        put_replication(&pd, replication).await?;
-    }
-    success("The config is updated.")
+    let Json(schedule) = schedule(State(pd.clone())).await?;
+    let Json(replication) = replication(State(pd)).await?;
+    let config = settings.committed().await?.to_json();
+    Ok(Json(json!({
+        "schedule": schedule,
+        "replication": replication,
+        "log": { "level": config["log"]["level"] },
+        "gc": { "life-time": config["gc"]["life-time"] },
+    })))
 }
 
 /// Returns the `schedule` section.
@@ -71,81 +49,91 @@ pub(super) async fn schedule(State(pd): State<PdService>) -> ApiResult {
     Ok(Json(json!(settings.await?)))
 }
 
-/// Updates the `schedule` section.
-pub(super) async fn change_schedule(State(pd): State<PdService>, body: String) -> ApiResult {
-    put_schedule(&pd, parse_object(&body)?).await?;
-    success("The config is updated.")
-}
-
 /// Returns the `replication` section.
 pub(super) async fn replication(State(pd): State<PdService>) -> ApiResult {
     let settings = call_core(&pd, |scheduler, _| {
         let CoreResponse { value, after } = scheduler.cluster_config()?;
         let mut settings = placement_to_json(scheduler.schedule_config(), Section::Replication);
-        settings.insert(MAX_REPLICAS, json!(value.max_peer_count));
+        settings.insert("max-replicas", json!(value.max_peer_count));
         Ok(CoreResponse { value: settings, after })
     });
     Ok(Json(json!(settings.await?)))
 }
 
+/// Returns every setting with its origin, and with the values of the stores that differ.
+pub(super) async fn overview(Extension(settings): Extension<Settings>) -> ApiResult {
+    let Overview { overrides, config, stores } = settings.overview().await?;
+
+    let describe = |SettingInfo { name, value, origin, .. }| {
+        let affects_stores = !SCHEDULER_ONLY.iter().any(|prefix| name.starts_with(prefix));
+        let differing = stores.iter().filter_map(|(id, values)| {
+            let own = values.as_ref()?.get(&name)?;
+            (affects_stores && *own != value).then(|| (id.to_string(), json!(own)))
+        });
+        json!({
+            "name": name,
+            "value": value,
+            "origin": origin,
+            "live": is_live(&name),
+            "stores": differing.collect::<Map<_, _>>(),
+        })
+    };
+    let pending = stores.iter().filter(|(_, values)| values.is_none()).map(|(id, _)| id.0);
+
+    Ok(Json(json!({
+        "settings": config.describe().into_iter().map(describe).collect::<Vec<_>>(),
+        "overrides": overrides.0,
+        "pending_stores": pending.collect::<Vec<_>>(),
+    })))
+}
+
+/// Updates settings in any section.
+pub(super) async fn change_any(
+    Extension(settings): Extension<Settings>,
+    RawQuery(query): RawQuery,
+    body: String,
+) -> ApiResult {
+    if query.is_some_and(|query| query.contains("ttlSecond=")) {
+        let reason = "temporary settings (ttlSecond) are not supported: change the setting and \
+                      revert it later";
+        return Err(ApiError::bad_request(reason));
+    }
+    change(&settings, parse_object(&body)?).await
+}
+
+/// Updates the `schedule` section.
+pub(super) async fn change_schedule(
+    Extension(settings): Extension<Settings>,
+    body: String,
+) -> ApiResult {
+    change(&settings, parse_section("schedule", &body)?).await
+}
+
 /// Updates the `replication` section.
-pub(super) async fn change_replication(State(pd): State<PdService>, body: String) -> ApiResult {
-    put_replication(&pd, parse_object(&body)?).await?;
+pub(super) async fn change_replication(
+    Extension(settings): Extension<Settings>,
+    body: String,
+) -> ApiResult {
+    change(&settings, parse_section("replication", &body)?).await
+}
+
+/// Updates `log.level`. The body is a JSON string.
+pub(super) async fn change_log_level(
+    Extension(settings): Extension<Settings>,
+    body: String,
+) -> ApiResult {
+    let changes = Changes([("log.level".to_owned(), Some(parse_body(&body)?))].into());
+    settings.change(&changes).await??;
+    success("The log level is updated.")
+}
+
+async fn change(settings: &Settings, values: Map<String, Value>) -> ApiResult {
+    settings.change(&Changes::from_json(values)?).await??;
     success("The config is updated.")
 }
 
-async fn put_schedule(pd: &PdService, values: Map<String, Value>) -> Result<(), ApiError> {
-    let changed =
-        call_core(pd, move |scheduler, _| Ok(apply_section(scheduler, Section::Schedule, &values)));
-    changed.await?.map_err(ApiError::bad_request)
-}
-
-async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Result<(), ApiError> {
-    let max_peer_count = values.remove(MAX_REPLICAS).map(parse_max_replicas).transpose()?;
-
-    let changed = call_core(pd, move |scheduler, _| {
-        // Validate everything before persisting anything, so that the update is atomic.
-        let mut candidate = scheduler.schedule_config().clone();
-        if let Err(reason) = change_placement(&mut candidate, Section::Replication, &values) {
-            return Ok(CoreResponse { value: Err(reason), after: LogPosition::default() });
-        }
-
-        let configured = match max_peer_count {
-            Some(max_peer_count) => {
-                scheduler.put_cluster_config(ClusterConfig { max_peer_count })?.after
-            }
-            None => LogPosition::default(),
-        };
-        let CoreResponse { value, after } = apply_section(scheduler, Section::Replication, &values);
-        Ok(CoreResponse { value, after: after.max(configured) })
-    });
-    changed.await?.map_err(ApiError::bad_request)
-}
-
-/// Accepts the replica count as a string too, because pd-ctl sends every value as a string.
-fn parse_max_replicas(value: Value) -> Result<u32, ApiError> {
-    let count = match value {
-        Value::String(text) => text.parse().ok(),
-        other => other.as_u64().and_then(|number| u32::try_from(number).ok()),
-    };
-    count.ok_or_else(|| {
-        ApiError::bad_request(format!("invalid {MAX_REPLICAS}: expected a non-negative integer"))
-    })
-}
-
-/// Applies and persists the settings of one section. Changes nothing if any value is invalid.
-fn apply_section(
-    scheduler: &mut Scheduler,
-    section: Section,
-    values: &Map<String, Value>,
-) -> CoreResponse<Result<(), String>> {
-    let mut schedule = scheduler.schedule_config().clone();
-    match change_placement(&mut schedule, section, values) {
-        Ok(settings) => {
-            scheduler.set_schedule_config(schedule);
-            let CoreResponse { value, after } = scheduler.put_settings(settings);
-            CoreResponse { value: Ok(value), after }
-        }
-        Err(reason) => CoreResponse { value: Err(reason), after: LogPosition::default() },
-    }
+/// Parses the values of one section, and gives them their full names.
+fn parse_section(section: &str, body: &str) -> Result<Map<String, Value>, ApiError> {
+    let values = parse_object(body)?.into_iter();
+    Ok(values.map(|(key, value)| (format!("{section}.{key}"), value)).collect())
 }

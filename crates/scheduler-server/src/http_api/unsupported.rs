@@ -69,21 +69,14 @@ fn alternative(route: &[&str]) -> Option<&'static str> {
         }
         ["operators", "records"] => "use `tinykv operators show` or the dashboard's events",
 
-        ["store", _, "label"] => "set node.labels in the store's configuration, and restart it",
         ["store", _, "weight"] => "all stores have weight 1; move regions with `tinykv operators`",
         ["store", _, "limit"] | ["stores", "limit", ..] => {
             "set schedule.region-schedule-limit or schedule.replica-schedule-limit"
         }
-        ["stores", "check" | "progress"] => "use `tinykv stores`",
-        ["labels", ..] => "GET /pd/api/v1/stores shows each store's labels",
+        ["stores", "progress"] => "use `tinykv stores`",
 
-        ["hotspot", "regions", "history"]
-        | ["hotspot", "buckets"]
-        | ["regions", "readflow" | "writeflow" | "readquery" | "writequery" | "cpu"] => {
+        ["hotspot", "regions", "history"] | ["hotspot", "buckets"] | ["regions", "cpu"] => {
             "use `tinykv regions --hot` or the dashboard's heatmap"
-        }
-        ["regions", "size" | "keys" | "confver" | "version" | "sibling" | "range-holes", ..] => {
-            "list the regions with `tinykv regions`"
         }
 
         ["members", "name", _] => "choose the leader with `tinykv scheduler transfer`",
@@ -91,7 +84,6 @@ fn alternative(route: &[&str]) -> Option<&'static str> {
         ["config", "cluster-version"] => {
             "use `tinykv level` for the cluster's version, and `tinykv backup` instead of BR"
         }
-        ["admin", "log"] => "set log.level in the scheduler's configuration, and restart it",
         ["admin", "reset-ts" | "base-alloc-id" | "cluster", ..] => {
             "use `tinykv restore` or `tinykv recover`"
         }

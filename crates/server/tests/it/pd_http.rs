@@ -190,7 +190,7 @@ async fn settings_are_shown_and_changed() {
         ("/pd/api/v1/config/replicate", json!({ "max-replicas": 0 })),
         ("/pd/api/v1/config/replicate", json!({ "isolation-level": "rack" })),
         ("/pd/api/v1/config/replicate", json!({ "max-replicas": 0, "location-labels": "rack" })),
-        ("/pd/api/v1/config", json!({ "log.level": "debug" })),
+        ("/pd/api/v1/config", json!({ "log.format": "json" })),
         ("/pd/api/v1/config?ttlSecond=10", json!({ "max-replicas": 1 })),
     ] {
         assert_eq!(call(&server, "POST", path, body).await.0, 400);

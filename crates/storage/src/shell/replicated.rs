@@ -17,7 +17,7 @@ use std::{
 use engine::{Engine, Snapshot, WriteBatch};
 use raft_log::RaftLog;
 use raftstore::{
-    StoreConfig, StoreHealth, StoreMessage,
+    SplitConfig, StoreConfig, StoreHealth, StoreMessage,
     shell::{
         self, Commits, DiskSpaceFn, Events, Inbox, Parts, StoreHandle, StoreShell, Transport,
         Views, Waiter,
@@ -98,6 +98,11 @@ impl RaftHandle {
     /// Sets whether other stores should lead this store's regions.
     pub fn avoid_leaders(&self, avoids: bool) {
         self.0.avoid_leaders(avoids);
+    }
+
+    /// Replaces the settings of automatic splits.
+    pub fn configure_splits(&self, splits: SplitConfig) {
+        self.0.configure_splits(splits);
     }
 
     /// Returns the raftstore's last published health.

@@ -170,8 +170,8 @@ impl StoreEvents {
         let interval = reporting.store_interval;
         let reregister = Arc::clone(&reporting.reregister);
         let heartbeats = Heartbeats::start(scheduler.clone(), reporting, process, tasks);
-        let thresholds = config.split_thresholds();
-        tasks.spawn(registrar.keep_renewing(interval, thresholds, reregister, process.clone()));
+        let live = context.live.clone();
+        tasks.spawn(registrar.keep_renewing(interval, live, reregister, process.clone()));
 
         let transfer = LeaderTransfer {
             heartbeats: heartbeats.clone(),

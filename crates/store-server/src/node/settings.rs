@@ -1,15 +1,20 @@
 //! Builds the store's components from the configuration.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use config::{Config, Machine, StartError, bytes};
-use raftstore::{StoreConfig, split_check::SplitLimits, traffic::LoadLimits};
+use raftstore::{SplitConfig, StoreConfig, split_check::SplitLimits, traffic::LoadLimits};
 use rpc::process::Process;
 use runtime::Pool;
-use storage::{LockDurability, LockPolicy};
+use storage::{LockDurability, LockPolicy, Storage};
 use types::{Code, FeatureLevel, StoreId};
 
-use crate::kv::reads::Reads;
+use super::Context;
+use crate::{
+    kv::{latency::RpcLatency, reads::Reads},
+    scheduler_client::settings::SettingsSync,
+    transport::StoreTransport,
+};
 
 /// A cluster that is created at this level or above keeps pessimistic locks in memory by default.
 const IN_MEMORY_LOCKS_SINCE: FeatureLevel = FeatureLevel(6);
@@ -29,11 +34,8 @@ pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, Sta
 /// Builds the raftstore configuration.
 pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u64) -> StoreConfig {
     let raftstore = &config.raftstore;
-    let regions = &config.coprocessor;
     let tick = raftstore.raft_base_tick_interval;
-    let ticks = |interval: Duration| {
-        u32::try_from(interval.as_millis().div_ceil(tick.as_millis().max(1))).unwrap_or(u32::MAX)
-    };
+    let ticks = |interval| to_ticks(config, interval);
 
     let mut settings = StoreConfig::new(store_id);
     settings.core.election_ticks =
@@ -46,7 +48,6 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
     settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.log_gc_retain_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.report_ticks = ticks(raftstore.pd_heartbeat_tick_interval);
-    settings.split_check_ticks = ticks(raftstore.split_region_check_tick_interval);
 
     // The defaults of these two settings assume a tick of 100 ms.
     let default_tick = Duration::from_millis(100);
@@ -60,17 +61,50 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
     settings.inbox_request_bytes_max = bytes(config.memory.writes());
     settings.inbox_message_bytes_max = bytes(config.memory.messages());
 
-    settings.split = SplitLimits {
-        max_bytes: regions.region_max_size.0,
-        split_bytes: regions.region_split_size.0,
-        max_keys: regions.region_max_keys as u64,
-        split_keys: regions.region_split_keys as u64,
-    };
-    settings.load_split = LoadLimits {
-        requests_per_s: config.split.qps_threshold as u64,
-        bytes_per_s: config.split.byte_threshold.0,
-    };
+    settings.set_splits(split_config(config));
     settings
+}
+
+/// Connects the running components to the cluster's live settings.
+pub(super) fn sync(
+    context: &Context<'_>,
+    storage: &Storage,
+    transport: &Arc<StoreTransport>,
+    latency: &RpcLatency,
+) -> Arc<SettingsSync> {
+    let raft = storage.raft().clone();
+    let transport = Arc::clone(transport);
+    let latency = latency.clone();
+    let reconfigure = Box::new(move |config: &Config| {
+        raft.configure_splits(split_config(config));
+        transport.set_snapshot_rate(config.server.snap_io_max_bytes_per_sec.0);
+        latency.set_slow_threshold(config.log.slow_threshold);
+    });
+
+    let Context { meta, scheduler, live, .. } = context;
+    Arc::new(SettingsSync::new(meta.id, scheduler.clone(), live.clone(), reconfigure))
+}
+
+fn split_config(config: &Config) -> SplitConfig {
+    let regions = &config.coprocessor;
+    SplitConfig {
+        check_ticks: to_ticks(config, config.raftstore.split_region_check_tick_interval),
+        size: SplitLimits {
+            max_bytes: regions.region_max_size.0,
+            split_bytes: regions.region_split_size.0,
+            max_keys: regions.region_max_keys as u64,
+            split_keys: regions.region_split_keys as u64,
+        },
+        load: LoadLimits {
+            requests_per_s: config.split.qps_threshold as u64,
+            bytes_per_s: config.split.byte_threshold.0,
+        },
+    }
+}
+
+fn to_ticks(config: &Config, interval: Duration) -> u32 {
+    let tick_ms = config.raftstore.raft_base_tick_interval.as_millis().max(1);
+    u32::try_from(interval.as_millis().div_ceil(tick_ms)).unwrap_or(u32::MAX)
 }
 
 /// Resolves the `auto` values of the lock settings, for a cluster created at `initial_level`.

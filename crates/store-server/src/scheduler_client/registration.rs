@@ -17,6 +17,7 @@ use proto::internal;
 use raft_log::RaftLog;
 use rpc::{
     convert,
+    live_config::LiveConfig,
     net::listen,
     process::{Process, blocking},
     timer,
@@ -122,14 +123,17 @@ impl Registrar {
     pub(crate) async fn keep_renewing(
         mut self,
         interval: Duration,
-        thresholds: SplitThresholds,
+        config: LiveConfig,
         reregister: Arc<Notify>,
         process: Process,
     ) {
         let mut ticks = timer::ticks(interval);
         loop {
             let result = tokio::select! {
-                _ = ticks.tick() => self.renew(thresholds, process.clock.monotonic()).await,
+                _ = ticks.tick() => {
+                    let thresholds = config.current().split_thresholds();
+                    self.renew(thresholds, process.clock.monotonic()).await
+                }
                 () = reregister.notified() => self.join(Vec::new()).await,
                 () = listen::until_draining(process.phase()) => return,
             };

@@ -5,29 +5,32 @@ use std::sync::Arc;
 
 use axum::{
     Json, Router,
+    extract::{RawQuery, State},
     http::{Method, StatusCode, Uri},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use config::Config;
+use config::Changes;
 use engine::Engine;
 use rpc::{
     TIKV_VERSION,
     monitoring::probes::{self, Probes},
     net::unsupported,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use storage::Storage;
 use tokio::sync::Mutex;
+use types::{ApiMode, Code};
+
+use crate::scheduler_client::settings::SettingsSync;
 
 /// Builds the routes of the status server.
 pub(crate) fn router(
     probes: Probes,
-    config: Arc<Config>,
+    settings: Arc<SettingsSync>,
     storage: Storage,
     engine: Arc<dyn Engine>,
 ) -> Router {
-    let config_json = config.to_json();
     let status = move || {
         let ident = *storage.ident();
         let regions = storage.regions().len();
@@ -42,39 +45,59 @@ pub(crate) fn router(
         }
     };
 
-    // Clients read TiKV's numeric `storage.api-version` setting from this endpoint.
-    let config = move || {
-        let mut config_json = config_json.clone();
-        let version = match config.storage.api {
-            types::ApiMode::V1 | types::ApiMode::V1Ttl => 1,
-            types::ApiMode::V2 => 2,
-        };
-        if let Some(storage) =
-            config_json.get_mut("storage").and_then(|storage| storage.as_object_mut())
-        {
-            storage.insert("api-version".to_owned(), version.into());
-            storage.insert("enable-ttl".to_owned(), config.storage.api.has_ttl().into());
-        }
-        async move { Json(config_json) }
-    };
-
     let compaction_lock = Arc::new(Mutex::new(()));
     let compact = move || compact(Arc::clone(&engine), Arc::clone(&compaction_lock));
 
     probes::router(probes)
         .route("/status", get(status))
-        .route("/config", get(config))
+        .route("/config", get(show_config).post(change_config).with_state(settings))
         .route("/compact", post(compact))
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown_route)
 }
 
-async fn wrong_method(method: Method, uri: Uri) -> Response {
-    let alternative = if uri.path() == "/config" {
-        "change the setting in the store's configuration file or with --config, and restart the store"
-    } else {
-        unsupported::SEE_METHODS
+async fn show_config(State(settings): State<Arc<SettingsSync>>) -> Json<Value> {
+    let config = settings.config();
+    let mut json = config.to_json();
+
+    // Clients read TiKV's numeric `storage.api-version` setting from this endpoint.
+    json["storage"]["api-version"] = match config.storage.api {
+        ApiMode::V1 | ApiMode::V1Ttl => 1.into(),
+        ApiMode::V2 => 2.into(),
     };
+    json["storage"]["enable-ttl"] = config.storage.api.has_ttl().into();
+    Json(json)
+}
+
+/// Changes live settings on all nodes. TiDB's `SET CONFIG` shows the body of an error to its user.
+async fn change_config(
+    State(settings): State<Arc<SettingsSync>>,
+    RawQuery(query): RawQuery,
+    body: String,
+) -> Result<&'static str, (StatusCode, String)> {
+    let reject = |reason: String| (StatusCode::BAD_REQUEST, reason);
+    if query.is_some_and(|query| query.contains("persist=false")) {
+        return Err(reject("temporary settings (persist=false) are not supported".to_owned()));
+    }
+    let object = serde_json::from_str(&body)
+        .map_err(|error| reject(format!("invalid request body: {error}")))?;
+    let changes = Changes::from_json(object).map_err(|error| reject(error.to_string()))?;
+
+    match settings.change(changes).await {
+        Ok(Ok(())) => Ok("The config is updated for the whole cluster.\n"),
+        Ok(Err(reason)) => Err(reject(reason)),
+        Err(error) if error.code == Code::Unsupported => {
+            Err(reject(format!("upgrade the schedulers to use live settings [{}]", error.code)))
+        }
+        Err(error) => {
+            let message = format!("the change is not confirmed: {error} [{}]", error.code);
+            Err((StatusCode::SERVICE_UNAVAILABLE, message))
+        }
+    }
+}
+
+async fn wrong_method(method: Method, uri: Uri) -> Response {
+    let alternative = unsupported::SEE_METHODS;
     unsupported::response(StatusCode::METHOD_NOT_ALLOWED, &method, uri.path(), alternative)
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rpc::{net::listen, process::Process, timer};
+use rpc::{live_config::Ticks, net::listen, process::Process, timer};
 use runtime::Clock;
 use storage::Storage;
 
@@ -18,21 +18,20 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// then use at most 2% of a core, however much data the store has.
 const REST_FACTOR: u32 = 50;
 
-/// Scans for expired keys and deletes them in batches. A sweep starts every `interval`, or earlier
+/// Scans for expired keys and deletes them in batches. A sweep starts on each tick, or earlier
 /// once a key is known to have expired. Runs until the process drains.
 pub(crate) async fn run(
     storage: Storage,
-    interval: Duration,
+    mut ticks: Ticks,
     mut throttle: Throttle,
     process: Process,
 ) {
-    let mut tick = timer::ticks(interval);
     let mut check = timer::ticks(CHECK_INTERVAL);
     let mut rest_until = Duration::ZERO;
 
     loop {
         tokio::select! {
-            _ = tick.tick() => {}
+            () = ticks.tick() => {}
             _ = check.tick() => {
                 if process.clock.monotonic() < rest_until || !storage.has_expired_keys() {
                     continue;

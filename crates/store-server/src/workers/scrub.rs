@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use config::Config;
 use engine::Engine;
-use rpc::{net::listen, process::Process};
+use rpc::{live_config::LiveConfig, net::listen, process::Process};
 use types::StoreId;
 
 use super::throttle::allow_blocking;
@@ -24,15 +24,15 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// The speed of the scrub.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Pace {
     interval: Duration,
     bytes_per_second_max: u64,
 }
 
 impl Pace {
     /// Returns the configured pace, or `None` if the scrub is disabled.
-    pub(crate) fn new(config: &Config) -> Option<Pace> {
+    fn new(config: &Config) -> Option<Pace> {
         let interval = config.storage.scrub_interval;
         let bytes_per_second_max = config.storage.scrub_max_bytes_per_sec.0;
         (!interval.is_zero()).then_some(Pace { interval, bytes_per_second_max })
@@ -50,14 +50,25 @@ impl Pace {
 }
 
 /// Scrubs `engine` until the process drains.
-pub(crate) async fn run(store: StoreId, engine: Arc<dyn Engine>, pace: Pace, process: Process) {
-    tokio::select! {
-        () = keep_scrubbing(store, &*engine, pace) => {}
-        () = listen::until_draining(process.phase()) => {}
+pub(crate) async fn run(
+    store: StoreId,
+    engine: Arc<dyn Engine>,
+    config: LiveConfig,
+    process: Process,
+) {
+    loop {
+        let pace = Pace::new(&config.current());
+        tokio::select! {
+            () = keep_scrubbing(store, &*engine, pace) => {}
+            () = config.wait_for(|config| Pace::new(config) != pace) => {}
+            () = listen::until_draining(process.phase()) => return,
+        }
     }
 }
 
-async fn keep_scrubbing(store: StoreId, engine: &dyn Engine, pace: Pace) {
+async fn keep_scrubbing(store: StoreId, engine: &dyn Engine, pace: Option<Pace>) {
+    let Some(pace) = pace else { return std::future::pending().await };
+
     let mut step_bytes = STEP_BYTES_MIN;
     let mut pass_bytes = 0;
 

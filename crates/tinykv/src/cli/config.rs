@@ -1,7 +1,9 @@
-//! `tinykv config show|check|sample`, and configuration loading for all subcommands.
+//! `tinykv config`, and configuration loading for all subcommands.
 //!
 //! Only this module reads the configuration file and the environment. `server::config` merges and
 //! validates the sources.
+
+mod live;
 
 use std::{
     collections::BTreeMap,
@@ -34,11 +36,35 @@ pub(super) struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Print the effective value of every setting, as `tinykv start` would use it on this machine.
+    /// Print the settings of the running cluster, with the source of each value.
+    Get {
+        /// Setting or section to print [default: all settings that can change without a restart].
+        name: Option<String>,
+    },
+    /// Change settings on all nodes of the running cluster. The change survives restarts.
+    #[command(after_long_help = "Examples:\n  \
+        tinykv config set log.level debug\n  \
+        tinykv config set gc.life-time=24h coprocessor.region-split-size=256MiB")]
+    Set {
+        /// Settings to change together, each as NAME=VALUE or NAME VALUE.
+        #[arg(required = true, value_name = "NAME=VALUE", allow_negative_numbers = true)]
+        assignments: Vec<String>,
+    },
+    /// Undo `tinykv config set`, so that each node uses its own configuration again.
+    Reset {
+        /// Settings to reset.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+    /// Print the value of every setting, as `tinykv start` would load it on this machine.
     Show {
-        /// Also print the source of each value, such as a flag, a file or the default.
+        /// Also print the source of each value, and include the changes made in the running
+        /// cluster.
         #[arg(long)]
         origin: bool,
+        /// With --origin, do not contact the cluster.
+        #[arg(long)]
+        local: bool,
         /// Print the configuration of `tinykv dev` instead of `tinykv start`.
         #[arg(long)]
         dev: bool,
@@ -56,10 +82,16 @@ enum ConfigCommand {
 pub(super) fn run(global: &Global, args: ConfigArgs) -> Result<(), CliError> {
     let mut out = io::stdout().lock();
     match args.command {
-        ConfigCommand::Show { origin, dev } => {
+        ConfigCommand::Get { name } => write!(out, "{}", live::get(global, name.as_deref())?)?,
+        ConfigCommand::Set { assignments } => write!(out, "{}", live::set(global, &assignments)?)?,
+        ConfigCommand::Reset { names } => write!(out, "{}", live::reset(global, names)?)?,
+        ConfigCommand::Show { origin, local, dev } => {
             let base = if dev { Base::Dev } else { Base::Server };
             let endpoints = endpoints_flag(global).filter(|_| !dev);
-            let loaded = load(global, base, Roles::ALL, endpoints.into_iter().collect())?;
+            let mut loaded = load(global, base, Roles::ALL, endpoints.into_iter().collect())?;
+            if origin && !local {
+                live::apply_overrides(global, &mut loaded);
+            }
             out.write_all(show(&loaded, origin, global.output).as_bytes())?;
         }
         ConfigCommand::Check { file } => {

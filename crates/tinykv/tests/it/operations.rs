@@ -31,6 +31,7 @@ const PROCEDURES: [&[(&str, Procedure)]; 6] = [
         ("MVCC garbage collection", status::remove_gc_barrier),
         ("Manage keyspaces", machines::keyspaces),
         ("Move and split regions manually", machines::run_operators),
+        ("Change a setting", machines::change_settings),
         ("Compact a store", machines::compaction),
         ("Disk latency", machines::benchmark_disk),
         ("Check data integrity", machines::verify_replicas),

@@ -159,7 +159,8 @@ fn configuration_page_is_current() {
              1. The default.\n\
              2. The TOML file given with `--config-file`.\n\
              3. The environment, as in `TINYKV_SERVER__STATUS_ADDR` for `server.status-addr`.\n\
-             4. A flag, such as `--config server.status-addr=127.0.0.1:20180`.\n\n\
+             4. A flag, such as `--config server.status-addr=127.0.0.1:20180`.\n\
+             5. `tinykv config set`, for [live settings](../operating/settings.md).\n\n\
              `tinykv config show --origin` prints each value with its source. \
              `tinykv config sample` prints this page as a configuration file. \
              Sizes are powers of 1024, so 96MB equals 96MiB.\n";

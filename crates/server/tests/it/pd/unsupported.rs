@@ -38,15 +38,12 @@ async fn scheduler_routes_name_the_alternative() {
         // pd-ctl sends these requests.
         ("GET /pd/api/v1/scheduler-config/balance-leader-scheduler/list", 400, "schedule limit"),
         ("POST /pd/api/v1/schedulers/balance-leader-scheduler", 400, "schedule limit"),
-        ("POST /pd/api/v1/store/1/label", 400, "node.labels"),
         ("POST /pd/api/v1/store/1/weight", 400, "tinykv operators"),
         ("GET /pd/api/v1/stores/limit", 404, "region-schedule-limit"),
-        ("GET /pd/api/v1/regions/writeflow", 404, "tinykv regions --hot"),
-        ("GET /pd/api/v1/regions/sibling/2", 404, "tinykv regions"),
+        ("GET /pd/api/v1/regions/cpu", 404, "tinykv regions --hot"),
         ("GET /pd/api/v1/operators/records", 404, "tinykv operators show"),
         ("POST /pd/api/v1/members/name/a", 405, "tinykv scheduler transfer"),
         ("GET /pd/api/v1/config/cluster-version", 404, "tinykv level"),
-        ("POST /pd/api/v1/admin/log", 400, "log.level"),
         // Any other request gets a general alternative.
         ("GET /pd/api/v1/unknown", 404, "http-api.md"),
         ("PUT /pd/api/v2/unknown", 400, "http-api.md"),
@@ -63,7 +60,7 @@ async fn store_routes_name_the_alternative() {
     let server = cluster(ApiMode::V1).await;
 
     for (request, status, alternative) in [
-        ("POST /config", 405, "restart the store"),
+        ("DELETE /config", 405, "Allow header"),
         ("GET /compact", 405, "Allow header"),
         ("GET /debug/pprof/profile", 404, "perf"),
         ("GET /pd/api/v1/stores", 404, "to a scheduler"),

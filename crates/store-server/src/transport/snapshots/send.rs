@@ -13,7 +13,7 @@ use proto::internal::{
 use raftstore::{StoreMessage, shell::Inbox, snapshot::Sending};
 use runtime::RateLimiter;
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::{Instant, sleep, timeout},
 };
 use tonic::Status;
@@ -38,25 +38,52 @@ const PARTS_PER_SECOND_MIN: u64 = 16;
 pub(in crate::transport) struct Throttle {
     limiter: Mutex<RateLimiter>,
     started_at: Instant,
-    part_bytes: usize,
+    bytes_per_second: watch::Sender<u64>,
 }
 
 impl Throttle {
     /// Creates a rate limit. 0 means no limit.
     pub(in crate::transport) fn new(bytes_per_second: u64) -> Throttle {
-        let part_bytes_max = limits::SNAPSHOT_PART_BYTES as u64;
-        let part_bytes = match bytes_per_second {
-            0 => part_bytes_max,
-            rate => rate.div_ceil(PARTS_PER_SECOND_MIN).min(part_bytes_max),
-        };
-        let limiter = Mutex::new(RateLimiter::new(bytes_per_second).with_burst(BURST));
-        Throttle { limiter, started_at: Instant::now(), part_bytes: part_bytes as usize }
+        Throttle {
+            limiter: Mutex::new(RateLimiter::new(bytes_per_second).with_burst(BURST)),
+            started_at: Instant::now(),
+            bytes_per_second: watch::Sender::new(bytes_per_second),
+        }
+    }
+
+    /// Changes the limit, and ends the waits that the old limit has caused.
+    pub(in crate::transport) fn set_rate(&self, bytes_per_second: u64) {
+        let mut limiter = self.limiter.lock();
+        if *self.bytes_per_second.borrow() != bytes_per_second {
+            *limiter = RateLimiter::new(bytes_per_second).with_burst(BURST);
+            self.bytes_per_second.send_replace(bytes_per_second);
+        }
+    }
+
+    fn part_bytes(&self) -> usize {
+        part_bytes(*self.bytes_per_second.borrow())
     }
 
     async fn wait(&self, bytes: u64) {
+        let mut rate = self.bytes_per_second.subscribe();
+        // A part that was read under a higher limit must not look like a stall to the receiver.
+        let bytes = bytes.min(2 * self.part_bytes() as u64);
         let delay = self.limiter.lock().consume(self.started_at.elapsed(), bytes);
         if !delay.is_zero() {
-            sleep(delay).await;
+            tokio::select! {
+                () = sleep(delay) => {}
+                _ = rate.changed() => {}
+            }
+        }
+    }
+}
+
+/// Returns the size of a part under a rate limit.
+fn part_bytes(bytes_per_second: u64) -> usize {
+    match bytes_per_second {
+        0 => limits::SNAPSHOT_PART_BYTES,
+        rate => {
+            rate.div_ceil(PARTS_PER_SECOND_MIN).min(limits::SNAPSHOT_PART_BYTES as u64) as usize
         }
     }
 }
@@ -119,7 +146,7 @@ async fn transfer(
     let mut client = StoreTransportClient::new(channel);
 
     let begin = begin(shared, message);
-    let is_large = data.descriptor().bytes > shared.snapshot_throttle.part_bytes as u64;
+    let is_large = data.descriptor().bytes > shared.snapshot_throttle.part_bytes() as u64;
     if is_large && shared.level.get() >= FeatureLevel::STREAMED_SNAPSHOTS {
         let part = Some(Part::Begin(SnapshotBegin { is_offer: true, ..begin.clone() }));
         let response = client.snapshot(stream::iter([SnapshotPart { part }]));
@@ -152,10 +179,9 @@ async fn stream_parts(
     connection: mpsc::Sender<SnapshotPart>,
 ) -> Result<(), String> {
     let throttle = &shared.snapshot_throttle;
-    let part_bytes = throttle.part_bytes;
+    let rate = throttle.bytes_per_second.subscribe();
     let (sender, parts) = mpsc::channel(PARTS_QUEUED_MAX);
-    let reader =
-        spawn_worker("snapshot-send", move || read_parts(begin, data, part_bytes, &sender));
+    let reader = spawn_worker("snapshot-send", move || read_parts(begin, data, &rate, &sender));
 
     let count = |bytes| shared.counters.add(Counter::SnapshotBytesSent, bytes);
     forward(parts, &connection, throttle, count).await?;
@@ -168,12 +194,13 @@ async fn stream_parts(
 fn read_parts(
     begin: SnapshotBegin,
     mut snapshot: Sending,
-    part_bytes: usize,
+    rate: &watch::Receiver<u64>,
     parts: &mpsc::Sender<Part>,
 ) -> raftstore::Result<()> {
     let mut end = SnapshotEnd::default();
     let mut part = Part::Begin(begin);
     while parts.blocking_send(part).is_ok() {
+        let part_bytes = part_bytes(*rate.borrow());
         let data = snapshot.read(part_bytes)?;
         if data.is_empty() {
             // If the transfer has been aborted, its task reports the reason.
@@ -229,7 +256,8 @@ mod tests {
 
     /// Forwards 1,000 parts to a receiver that takes `delay` for each.
     async fn forward_to_receiver(throttle: &Throttle, delay: Duration) -> Result<(), &'static str> {
-        let data = SnapshotData { data: vec![0; throttle.part_bytes].into(), ..Default::default() };
+        let data =
+            SnapshotData { data: vec![0; throttle.part_bytes()].into(), ..Default::default() };
         let (sender, parts) = mpsc::channel(1000);
         while sender.try_send(Part::Data(data.clone())).is_ok() {}
         drop(sender);
@@ -251,6 +279,19 @@ mod tests {
 
         assert_eq!(tokio::join!(transfer(), transfer()), (Ok(()), Ok(())));
         assert_eq!(start.elapsed().as_secs_f64().round(), 125.0, "200 kB at 1,600 bytes/s");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_limit_applies_to_a_transfer_in_flight() {
+        let throttle = Throttle::new(1600);
+        let start = Instant::now();
+        let raise = async {
+            sleep(Duration::from_secs(25)).await;
+            throttle.set_rate(6000);
+        };
+
+        assert_eq!(tokio::join!(forward_to_receiver(&throttle, Duration::ZERO), raise).0, Ok(()));
+        assert_eq!(start.elapsed().as_secs_f64().round(), 35.0, "40 kB in 25 s, 60 kB in 10 s");
     }
 
     #[tokio::test(start_paused = true)]

@@ -46,13 +46,24 @@ pub(super) fn alerts(section: &Section, site: &mut Site) {
     assert_eq!(site.ok(&format!("{} -o plain", section.command("tinykv regions"))), "");
 }
 
-pub(super) fn keyspaces(section: &Section, site: &mut Site) {
-    let created: Value = serde_json::from_str(&site.ok(section.command("curl"))).unwrap();
-    assert_eq!(
-        (&created["name"], &created["state"]),
-        (&json!("orders"), &json!("ENABLED")),
-        "{created}"
-    );
+pub(super) fn keyspaces(section: &Section, _: &mut Site) {
+    let site = Site::for_keyspaces();
+    let command =
+        |verb: &str| section.command(&format!("tinykv keyspaces {verb}")).replace("NAME", "orders");
+    let disable = command("disable");
+
+    for (command, state) in [
+        (command("create"), "ENABLED"),
+        (command("update"), "ENABLED"),
+        (disable.clone(), "DISABLED"),
+        (command("enable"), "ENABLED"),
+        (disable, "DISABLED"),
+        (command("archive") + " --yes", "ARCHIVED"),
+        (command("show"), "ARCHIVED"),
+    ] {
+        let shown: Value = serde_json::from_str(&site.ok(&format!("{command} -o json"))).unwrap();
+        assert_eq!((&shown["name"], &shown["state"]), (&json!("orders"), &json!(state)));
+    }
 }
 
 pub(super) fn run_operators(section: &Section, site: &mut Site) {
@@ -103,6 +114,13 @@ pub(super) fn run_operators(section: &Section, site: &mut Site) {
         "replica-schedule-limit": 64, "region-schedule-limit": 2048, "leader-schedule-limit": 4
     }));
     site.wait_until_replicated(3);
+}
+
+pub(super) fn change_settings(section: &Section, site: &mut Site) {
+    assert!(site.ok(section.command("tinykv config set")).contains("384MiB"));
+    assert!(site.ok(section.command("tinykv config get")).contains("256MiB"));
+    assert!(site.ok(section.command("tinykv config show")).contains("cluster: changed"));
+    assert!(site.ok(section.command("tinykv config reset")).contains("144MiB"));
 }
 
 pub(super) fn compaction(section: &Section, site: &mut Site) {
@@ -215,6 +233,9 @@ pub(super) fn store_address_and_labels(section: &Section, site: &mut Site) {
     let labels = site.api("stores")["stores"][0]["store"]["labels"].to_string();
     assert!(labels.contains("\"zone\"") && labels.contains("\"host\""), "{labels}");
     assert_eq!(site.api("config/replicate")["location-labels"], "zone,host");
+
+    site.ok(&section.command("tinykv stores label").replace("ID", &site.store_id(2)));
+    assert_eq!(site.api("labels")[1], json!({ "key": "zone", "value": "b" }));
 }
 
 /// Runs the upgrade steps with a single version. The mixed-version soak run tests compatibility

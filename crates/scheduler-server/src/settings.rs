@@ -1,0 +1,193 @@
+//! The cluster's live settings. Every route that changes a setting ends in [`Settings::change`].
+//!
+//! The overrides are part of the replicated state, from which each member applies them. Stores poll
+//! the leader for the overrides, and report the values with which they run.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use config::{ChangeError, Changes, Config, MAX_REPLICAS, Overrides};
+use proto::internal::{SettingsReport, SyncSettingsResponse};
+use rpc::{
+    live_config::{LiveConfig, POLL_INTERVAL},
+    net::listen,
+    process::Process,
+    timer,
+};
+use scheduler::{ClusterConfig, Error, Response, Result, Scheduler, SchedulerHandle, StoreFilter};
+use tokio::time::Instant;
+use types::{StoreId, sync::Mutex};
+
+/// A report expires if its store has not polled for this long. The store may have restarted with
+/// another configuration, and reported that to another leader.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A member's handle to the live settings. Clones share the state.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    scheduler: SchedulerHandle,
+    config: LiveConfig,
+    reports: Arc<Mutex<BTreeMap<StoreId, Report>>>,
+}
+
+#[derive(Debug)]
+struct Report {
+    polled_at: Instant,
+    settings: SettingsReport,
+}
+
+/// The settings of the whole cluster.
+#[derive(Debug)]
+pub(crate) struct Overview {
+    pub(crate) overrides: Overrides,
+    /// The configuration of the scheduler leader.
+    pub(crate) config: Config,
+    /// The values of each store, or `None` if the store has not confirmed the current overrides.
+    pub(crate) stores: BTreeMap<StoreId, Option<BTreeMap<String, String>>>,
+}
+
+impl Settings {
+    /// Creates the settings of a member that was started with `base`.
+    pub(crate) fn new(scheduler: SchedulerHandle, base: Arc<Config>) -> Settings {
+        let config = LiveConfig::new(&format!("scheduler {}", scheduler.member_id()), base);
+        let settings = Settings { scheduler, config, reports: Arc::default() };
+        settings.refresh();
+        settings
+    }
+
+    /// Returns this member's configuration. It may lag behind the committed overrides, or include
+    /// a change that is not committed yet.
+    pub(crate) fn config(&self) -> &LiveConfig {
+        &self.config
+    }
+
+    /// Applies replicated changes to this member, until the process starts shutting down.
+    pub(crate) async fn follow(self, process: Process) {
+        let mut ticks = timer::ticks(POLL_INTERVAL);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => self.refresh(),
+                () = listen::until_draining(process.phase()) => return,
+            }
+        }
+    }
+
+    /// Returns the leader's configuration with the committed overrides.
+    pub(crate) async fn committed(&self) -> Result<Config> {
+        Ok(self.config.base().with_overrides(&self.overrides().await?))
+    }
+
+    /// Validates, persists and applies `changes`. Changes nothing if one of them is rejected.
+    pub(crate) async fn change(
+        &self,
+        changes: &Changes,
+    ) -> Result<std::result::Result<(), ChangeError>> {
+        let changed = self.scheduler.run(|scheduler, _| {
+            let old = self.read(scheduler);
+            let new = old.changed(self.config.base(), changes);
+            if let Ok(new) = &new {
+                self.write(scheduler, &old, new)?;
+            }
+            Ok(committed(scheduler, (old, new)))
+        });
+
+        let (old, new) = changed.await?;
+        Ok(new.map(|new| {
+            log_changes(&old, &new);
+            self.refresh();
+        }))
+    }
+
+    /// Records a store's poll and its report, and returns the overrides.
+    pub(crate) async fn sync(
+        &self,
+        store: StoreId,
+        report: Option<SettingsReport>,
+    ) -> Result<SyncSettingsResponse> {
+        let Overrides(overrides) = self.overrides().await?;
+
+        let polled_at = Instant::now();
+        let mut reports = self.reports.lock();
+        reports.retain(|_, report| polled_at < report.polled_at + REPORT_TIMEOUT);
+        let previous = reports.remove(&store).map(|report| report.settings);
+        let current = report.or(previous).filter(|settings| settings.overrides == overrides);
+        let needs_report = current.is_none();
+        reports.extend(current.map(|settings| (store, Report { polled_at, settings })));
+
+        Ok(SyncSettingsResponse { overrides, needs_report })
+    }
+
+    /// Returns the settings of the leader and of all stores.
+    pub(crate) async fn overview(&self) -> Result<Overview> {
+        let overrides = self.overrides().await?;
+        let stores =
+            self.scheduler.run(|scheduler, _| scheduler.all_stores(StoreFilter::ExceptTombstone));
+        let stores = match stores.await {
+            Err(Error::NotBootstrapped) => Vec::new(),
+            stores => stores?,
+        };
+
+        let reports = self.reports.lock();
+        let values = |id| {
+            let Report { polled_at, settings } = reports.get(&id)?;
+            let is_recent = polled_at.elapsed() < REPORT_TIMEOUT;
+            (is_recent && settings.overrides == overrides.0).then(|| settings.values.clone())
+        };
+        let stores = stores.iter().map(|info| (info.store.id, values(info.store.id))).collect();
+        Ok(Overview { config: self.config.base().with_overrides(&overrides), overrides, stores })
+    }
+
+    async fn overrides(&self) -> Result<Overrides> {
+        self.scheduler.run(|scheduler, _| Ok(committed(scheduler, self.read(scheduler)))).await
+    }
+
+    fn refresh(&self) {
+        // Apply under the scheduler's lock, so that older overrides never replace newer ones.
+        let applied = self.scheduler.inspect(|member| self.config.apply(self.read(member.state())));
+        if let Err(error) = applied {
+            tracing::debug!(%error, "cannot read live settings");
+        }
+    }
+
+    fn read(&self, scheduler: &Scheduler) -> Overrides {
+        let mut overrides = Overrides::from_persisted(scheduler.settings());
+        if let Ok(Response { value: ClusterConfig { max_peer_count }, .. }) =
+            scheduler.cluster_config()
+            && max_peer_count as usize != self.config.base().replication.max_replicas
+        {
+            overrides.0.insert(MAX_REPLICAS.to_owned(), max_peer_count.to_string());
+        }
+        overrides
+    }
+
+    /// Replaces the overrides. The caller must wait until the change is committed.
+    fn write(&self, scheduler: &mut Scheduler, old: &Overrides, new: &Overrides) -> Result<()> {
+        let config = self.config.base().with_overrides(new);
+
+        // Only this step can fail, so it comes first.
+        if new.0.contains_key(MAX_REPLICAS) {
+            let max_peer_count = u32::try_from(config.replication.max_replicas).unwrap_or(u32::MAX);
+            let _ = scheduler.put_cluster_config(ClusterConfig { max_peer_count })?;
+        }
+        let _ = scheduler.put_settings(new.to_persisted(old));
+
+        let mut schedule = scheduler.schedule_config().clone();
+        config.apply_sections(&mut schedule);
+        scheduler.set_schedule_config(schedule);
+        Ok(())
+    }
+}
+
+/// Returns a response that waits until all cluster-wide state is committed.
+fn committed<T>(scheduler: &Scheduler, value: T) -> Response<T> {
+    Response { value, after: scheduler.api_mode_response().after }
+}
+
+/// Logs changes as warnings, so that a cluster with quiet logs also has a record of them.
+fn log_changes(old: &Overrides, new: &Overrides) {
+    for (name, value) in new.0.iter().filter(|(name, value)| old.0.get(*name) != Some(value)) {
+        tracing::warn!(name, value, previous = old.0.get(name), "cluster setting changed");
+    }
+    for (name, previous) in old.0.iter().filter(|(name, _)| !new.0.contains_key(*name)) {
+        tracing::warn!(name, previous, "cluster setting reset");
+    }
+}
