@@ -86,6 +86,7 @@ const ALIASES: &[Alias] = &[
     ("log.file.max-size", "log.max-size", mebibytes),
     ("log.file.max-backups", "log.max-backups", same),
     ("log-rotation-size", "log.max-size", same),
+    ("slow-log-threshold", "log.slow-threshold", same),
     // PD
     ("data-dir", "node.data-dir", same),
     ("name", "node.name", same),

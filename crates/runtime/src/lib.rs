@@ -20,6 +20,7 @@ pub mod sim;
 pub mod task;
 #[cfg(all(feature = "testing", target_os = "linux"))]
 pub mod testing;
+pub mod wait;
 
 pub use clock::Clock;
 pub use fs::{File, Fs};

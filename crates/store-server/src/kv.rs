@@ -12,6 +12,7 @@ pub(crate) mod feedback;
 pub(crate) mod latency;
 mod ranges;
 pub(crate) mod reads;
+mod slow_log;
 pub(crate) mod txn;
 
 use std::{

@@ -3,6 +3,7 @@
 
 use std::{fmt, future::poll_fn, sync::Arc, task::Waker};
 
+use runtime::wait::Wait;
 use txn::Latches;
 use types::{Bytes, KeyRange, sync::Mutex};
 
@@ -41,7 +42,7 @@ impl LatchTable {
         // Create the guard before waiting, so that a cancelled caller leaves the queues.
         let latched = Latched { id, table: self.clone() };
         if !has_all {
-            poll_fn(|cx| self.0.lock().wait_list.poll(id, cx)).await;
+            Wait::Latch.on(poll_fn(|cx| self.0.lock().wait_list.poll(id, cx))).await;
         }
         latched
     }

@@ -21,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+use runtime::wait::Wait;
 use txn::{
     KeyError, LockInfo, WaitFor,
     commands::{CloseSharedLock, LockMode, PessimisticLock, PessimisticLockResponse, WaitTimeout},
@@ -189,7 +190,7 @@ impl Storage {
         let mut woken = pin!(wait.notified());
         let mut expiry = env.expiry(&locked, self.client_time(command.for_update_ts));
 
-        poll_fn(|cx| {
+        let outcome = poll_fn(|cx| {
             // Check the timeout first, because a busy shared lock can wake a waiter often.
             if timeout.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(WaitOutcome::TimedOut);
@@ -203,8 +204,8 @@ impl Storage {
                 return Poll::Ready(WaitOutcome::Deadlock(error));
             }
             expiry.as_mut().poll(cx).map(|()| WaitOutcome::Expired)
-        })
-        .await
+        });
+        Wait::Lock.on(outcome).await
     }
 
     /// Makes the remaining waiters retry after `command` has taken its locks, so that the deadlock

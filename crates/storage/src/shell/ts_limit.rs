@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use runtime::Clock;
+use runtime::{Clock, wait::Wait};
 use txn::KeyError;
 use types::{RegionError, TimeStamp, limits, timestamp::LOGICAL_BITS};
 
@@ -162,7 +162,7 @@ impl Storage {
 
         // The limit may be out of date, so fetch a timestamp and check again.
         let clock = &*self.inner().replicated().clock;
-        match timestamps.timestamp().await {
+        match Wait::Scheduler.on(timestamps.timestamp()).await {
             Ok(now) => {
                 let limit = Box::pin(self.observe_tso(now)).await?;
                 let is_accepted = executor.ts_limit.accepts(ts);

@@ -1,5 +1,8 @@
 //! Per-method request latency histograms, and counts of failed requests. Updates are lock-free, and
 //! the values are read at scrape time.
+//!
+//! The same measurement feeds the slow-request log. It costs two more clock readings per wait, and
+//! none for a request that completes in its first poll.
 
 use std::{
     fmt,
@@ -8,17 +11,23 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    task::{self, Poll},
     time::Duration,
 };
 
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
+use proto::kvrpcpb::Context;
 use rpc::{
     methods::KvMethod,
     monitoring::metrics::{self, Scale},
 };
-use runtime::Clock;
-use types::Histogram;
+use runtime::{
+    Clock,
+    wait::{self, Wait},
+};
+use types::{Histogram, StoreId};
 
+use super::slow_log::{SlowLog, Trace, micros};
 use crate::service::outcome::Outcome;
 
 /// The number of histogram buckets. The bucket bounds are powers of two in microseconds, up to
@@ -57,28 +66,55 @@ pub(crate) struct RpcLatency {
     /// One histogram per method, indexed by `KvMethod`.
     methods: Arc<[Counts]>,
     errors: Arc<ErrorCounts>,
+    slow_log: Arc<SlowLog>,
+}
+
+/// A request whose time is being measured.
+pub(crate) struct Timed<'a, F> {
+    latency: &'a RpcLatency,
+    request: Pin<&'a mut F>,
+    trace: Trace,
+    /// The cause and the start of the current wait.
+    waiting: Option<(Wait, Duration)>,
+}
+
+/// The method and the region of a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Call {
+    method: KvMethod,
+    region: u64,
+}
+
+impl Call {
+    pub(crate) fn new(method: KvMethod, context: Option<&Context>) -> Call {
+        Call { method, region: context.map_or(0, |context| context.region_id) }
+    }
 }
 
 impl RpcLatency {
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> RpcLatency {
+    pub(crate) fn new(clock: Arc<dyn Clock>, store: StoreId) -> RpcLatency {
         let methods = KvMethod::ALL.iter().map(|_| Counts::default()).collect();
-        RpcLatency { clock, methods, errors: Arc::default() }
+        let slow_log = Arc::new(SlowLog::new(store, Arc::clone(&clock)));
+        RpcLatency { clock, methods, errors: Arc::default(), slow_log }
     }
 
-    /// Awaits `request`, records its latency under `method`, and counts its error.
+    /// Sets the time from which a request is logged as slow. Zero turns the log off.
+    pub(crate) fn set_slow_threshold(&self, threshold: Duration) {
+        self.slow_log.set_threshold(threshold);
+    }
+
+    /// Returns the latest records of the slow-request log, oldest first.
+    pub(crate) fn slow_requests(&self) -> Vec<serde_json::Value> {
+        self.slow_log.recent()
+    }
+
+    /// Awaits `request`, records its latency, counts its error, and logs the request if it is slow.
     ///
     /// The caller pins the future. If the future were passed by value, the caller's async state
     /// machine would contain two copies of it.
-    pub(crate) async fn timed<F: Future<Output: Outcome>>(
-        &self,
-        method: KvMethod,
-        request: Pin<&mut F>,
-    ) -> F::Output {
-        let start = self.now();
-        let response = request.await;
-        self.record(method, start, 1);
-        self.count_errors(&response);
-        response
+    pub(crate) fn timed<'a, F>(&'a self, call: Call, request: Pin<&'a mut F>) -> Timed<'a, F> {
+        let trace = Trace::new(call.method, call.region, self.now());
+        Timed { latency: self, request, trace, waiting: None }
     }
 
     /// Counts `response` if it reports a failure.
@@ -152,8 +188,27 @@ impl RpcLatency {
     /// Records the same latency for a group of requests that started at `start` and have just
     /// completed together. `requests` is the number of requests.
     pub(crate) fn record(&self, method: KvMethod, start: Duration, requests: u64) {
-        let elapsed = self.now().saturating_sub(start);
-        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        let total_us = self.micros_since(start);
+        self.count_latency(method, total_us, requests);
+        if self.slow_log.is_slow(total_us) {
+            self.slow_log.add(Trace::new(method, 0, start), total_us, "batch", requests);
+        }
+    }
+
+    fn complete(&self, trace: &Trace, response: &impl Outcome) {
+        let total_us = self.micros_since(trace.start);
+        self.count_latency(trace.method, total_us, 1);
+        self.count_errors(response);
+        if self.slow_log.is_slow(total_us) {
+            self.slow_log.add(*trace, total_us, outcome_name(response), 1);
+        }
+    }
+
+    fn micros_since(&self, start: Duration) -> u64 {
+        micros(self.now().saturating_sub(start))
+    }
+
+    fn count_latency(&self, method: KvMethod, micros: u64, requests: u64) {
         let counts = &self.methods[method as usize];
         counts.buckets[LatencyHistogram::bucket(micros)].fetch_add(requests, Relaxed);
         counts.micros.fetch_add(micros.saturating_mul(requests), Relaxed);
@@ -170,8 +225,80 @@ impl RpcLatency {
     }
 }
 
+impl<F> Timed<'_, F> {
+    /// Ends the current wait, and returns its cause and its duration.
+    fn end_wait(&mut self) -> Option<(Wait, Duration)> {
+        let (wait, start) = self.waiting.take()?;
+        Some((wait, self.latency.now().saturating_sub(start)))
+    }
+}
+
+impl<F: Future<Output: Outcome>> Future for Timed<'_, F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<F::Output> {
+        let this = self.get_mut();
+        let waited = this.end_wait();
+        let (poll, notes) = wait::observe(|| this.request.as_mut().poll(cx));
+
+        if let Some((wait, time)) = waited {
+            this.trace.add_wait(wait, time);
+            this.trace.count_as_work(wait, notes.work);
+        }
+        match &poll {
+            Poll::Ready(response) => this.latency.complete(&this.trace, response),
+            Poll::Pending => this.waiting = Some((notes.wait, this.latency.now())),
+        }
+        poll
+    }
+}
+
+/// The slowest requests never complete, because their clients time out.
+impl<F> Drop for Timed<'_, F> {
+    fn drop(&mut self) {
+        let Some((wait, time)) = self.end_wait() else { return };
+        self.trace.add_wait(wait, time);
+
+        let total_us = self.latency.micros_since(self.trace.start);
+        if self.latency.slow_log.is_slow(total_us) {
+            self.latency.slow_log.add(self.trace, total_us, "cancelled", 1);
+        }
+    }
+}
+
+fn outcome_name(response: &impl Outcome) -> &'static str {
+    if response.region_error().is_some() {
+        "region_error"
+    } else if response.has_other_error() {
+        "error"
+    } else {
+        "ok"
+    }
+}
+
 impl Collector for RpcLatency {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        let counters = [
+            (
+                "tinykv_rpc_slow",
+                "Key-value RPCs that took at least log.slow-threshold",
+                self.slow_log.count(),
+            ),
+            (
+                "tinykv_rpc_region_errors",
+                "Key-value RPCs that failed with a region error, which clients retry",
+                self.errors.region.load(Relaxed),
+            ),
+            (
+                "tinykv_rpc_other_errors",
+                "Key-value RPCs that failed with another error, such as a write conflict",
+                self.errors.other.load(Relaxed),
+            ),
+        ];
+        for (name, help, count) in counters {
+            metrics::counter(&mut encoder, name, help, count)?;
+        }
+
         let histograms: Vec<_> = KvMethod::ALL
             .iter()
             .copied()
@@ -220,15 +347,88 @@ impl fmt::Debug for RpcLatency {
 
 #[cfg(test)]
 mod tests {
+    use std::{future::poll_fn, pin::pin};
+
+    use futures_util::FutureExt;
+    use proto::kvrpcpb::{KeyError, PrewriteResponse, RawGetResponse};
     use runtime::sim::SimClock;
 
     use super::*;
     use rpc::monitoring::metrics::Metrics;
 
+    const SECOND: Duration = Duration::from_secs(1);
+    const CALL: Call = Call { method: KvMethod::RawGet, region: 7 };
+
+    fn with_slow_log() -> (Arc<SimClock>, RpcLatency) {
+        let clock = Arc::new(SimClock::new(Duration::ZERO));
+        let latency = RpcLatency::new(clock.clone(), StoreId(1));
+        latency.set_slow_threshold(SECOND);
+        (clock, latency)
+    }
+
+    /// Returns a future that completes after it has been pending `times` times.
+    fn pending(times: usize) -> impl Future<Output = ()> + Unpin {
+        let mut polls = 0..times;
+        poll_fn(move |_| polls.next().map_or(Poll::Ready(()), |_| Poll::Pending))
+    }
+
+    #[test]
+    fn phases_of_a_slow_request_add_up() {
+        let (clock, latency) = with_slow_log();
+        let request = pin!(async {
+            clock.advance(SECOND / 2);
+            Wait::Latch.on(pending(2)).await;
+            pending(1).await;
+            Wait::ReadPool.on(pending(5)).await;
+            wait::note_work(2 * SECOND);
+            RawGetResponse::default()
+        });
+        let mut timed = latency.timed(CALL, request);
+        while (&mut timed).now_or_never().is_none() {
+            clock.advance(SECOND);
+        }
+        drop(timed);
+
+        let records = latency.slow_requests();
+        let fields = ["total_ms", "process_ms", "latch_ms", "other_ms", "read_pool_ms"];
+        let times = fields.map(|field| records[0][field].as_f64().unwrap());
+        assert_eq!(times, [8500.0, 2500.0, 2000.0, 1000.0, 3000.0]);
+        assert_eq!(records[0]["region"], 7);
+        assert_eq!(records.len(), 1);
+    }
+
+    #[test]
+    fn cancelled_request_is_logged() {
+        let (clock, latency) = with_slow_log();
+        let request = pin!(Wait::Raft.on(std::future::pending::<RawGetResponse>()));
+        let mut timed = latency.timed(CALL, request);
+        assert!((&mut timed).now_or_never().is_none());
+        clock.advance(SECOND);
+        drop(timed);
+
+        let record = &latency.slow_requests()[0];
+        assert!(record["outcome"] == "cancelled" && record["raft_ms"] == 1000.0, "{record}");
+    }
+
+    #[test]
+    fn slow_log_obeys_its_threshold_and_rate_limit() {
+        let (clock, latency) = with_slow_log();
+        let start = latency.now();
+        latency.record(KvMethod::RawPut, start, 1);
+        clock.advance(SECOND);
+        for _ in 0..100 {
+            latency.record(KvMethod::RawGet, start, 1);
+        }
+        latency.record(KvMethod::RawScan, start, 1);
+        latency.set_slow_threshold(Duration::ZERO);
+        latency.record(KvMethod::RawPut, start, 1);
+
+        assert_eq!((latency.slow_log.count(), latency.slow_requests().len()), (101, 11));
+    }
+
     #[test]
     fn totals_separate_reads_writes_and_errors() {
-        use proto::kvrpcpb::{KeyError, PrewriteResponse, RawGetResponse};
-        let latency = RpcLatency::new(Arc::new(SimClock::new(Duration::ZERO)));
+        let latency = RpcLatency::new(Arc::new(SimClock::new(Duration::ZERO)), StoreId(1));
         latency.record(KvMethod::RawGet, latency.now(), 3);
         latency.record(KvMethod::KvScan, latency.now(), 1);
         latency.record(KvMethod::KvCommit, latency.now(), 2);
@@ -245,7 +445,7 @@ mod tests {
     #[test]
     fn records_latency_by_method() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
-        let latency = RpcLatency::new(clock.clone());
+        let latency = RpcLatency::new(clock.clone(), StoreId(1));
         let start = latency.now();
         clock.advance(Duration::from_micros(3));
         latency.record(KvMethod::RawGet, start, 16);

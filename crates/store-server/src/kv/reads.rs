@@ -13,6 +13,7 @@
 //! A read in the pool is aborted when the client cancels the request or the deadline passes.
 
 use std::{
+    pin::pin,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -22,6 +23,7 @@ use rpc::admission::memory_quota::{self, MemoryQuota, Reservation, SharedReserva
 use runtime::{
     Clock, Pool,
     pool::{Outcome, Permit, Statistics},
+    wait::{self, Wait},
 };
 use storage::Error;
 use tokio::sync::oneshot;
@@ -214,8 +216,8 @@ impl Reads {
         deadline: Duration,
     ) -> Result<Reservation, Error> {
         let remaining = deadline.saturating_sub(self.clock.monotonic());
-        let waited = tokio::time::timeout(remaining, self.memory.wait(bytes)).await;
-        waited.unwrap_or_else(|_| Err(memory_quota::busy()))
+        let reservation = pin!(tokio::time::timeout(remaining, self.memory.wait(bytes)));
+        Wait::Memory.on(reservation).await.unwrap_or_else(|_| Err(memory_quota::busy()))
     }
 
     async fn run_in_pool<T, R>(
@@ -238,6 +240,7 @@ impl Reads {
 
         let clock = Arc::clone(&self.clock);
         let reservation = reservation.clone();
+        let mut work_time = Duration::ZERO;
         let work = move |permit: &Arc<Permit>| {
             let Some((mut read, result_tx)) = pending.take() else { return Outcome::Done };
             let permit = Arc::clone(permit);
@@ -252,11 +255,13 @@ impl Reads {
             let refill = move || if meter_control.may_continue() { STEPS_PER_CHECK } else { 0 };
             let meter = Meter::refillable(refill, reservation.grow_fn());
             let may_continue = || control.may_continue();
+            let start = clock.monotonic();
             let result = read(&ReadBudget {
                 meter: &meter,
                 may_continue: &may_continue,
                 reservation: &reservation,
             });
+            work_time += clock.monotonic().saturating_sub(start);
 
             let outcome = if !matches!(result, Err(Error::Engine(engine::Error::Interrupted))) {
                 PoolOutcome::Done(result)
@@ -273,16 +278,19 @@ impl Reads {
             };
 
             // Sending fails if the request has been cancelled, and the outcome is then discarded.
-            let _ = result_tx.send(outcome);
+            let _ = result_tx.send((outcome, work_time));
             Outcome::Done
         };
 
         self.pool.run(work).map_err(|full| self.busy(&full.to_string()))?;
-        let outcome = result_rx.await;
+        let outcome = Wait::ReadPool.on(result_rx).await;
         drop(client_alive);
 
         match outcome {
-            Ok(outcome) => Ok(outcome),
+            Ok((outcome, work_time)) => {
+                wait::note_work(work_time);
+                Ok(outcome)
+            }
             Err(_) if self.pool.is_stopped() => Err(self.busy("the store is stopping")),
             Err(_) => {
                 let message = "internal error: the read panicked, see the store's log for details";

@@ -51,7 +51,7 @@ use storage::{Error, View};
 use tonic::Status;
 use types::{RegionError, limits};
 
-use crate::kv::{KvService, errors::ErrorResponse, feedback};
+use crate::kv::{KvService, errors::ErrorResponse, feedback, latency::Call};
 
 type Requests = BoxStream<'static, Result<Batch, Status>>;
 type Pending = Pin<Box<dyn Future<Output = (u64, Reply)> + Send>>;
@@ -348,8 +348,9 @@ impl BatchCommands {
                         let kv = Arc::clone(&self.kv);
                         let permit = permit.clone();
                         Started::Pending(Box::pin(async move {
+                            let call = Call::new(KvMethod::$method, request.context.as_ref());
                             let response = pin!(kv.$handler(request));
-                            let response = kv.latency().timed(KvMethod::$method, response).await;
+                            let response = kv.latency().timed(call, response).await;
                             let reply = Reply::$command(kv.redacted(response));
                             drop(permit);
                             (id, reply)

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
 use super::batch_commands::BatchCommands;
-use crate::kv::{KvService, errors::ErrorResponse};
+use crate::kv::{KvService, errors::ErrorResponse, latency::Call};
 
 /// A store's implementation of the TiKV client API.
 #[derive(Clone, Debug)]
@@ -56,8 +56,9 @@ macro_rules! service {
                 ) -> Result<Response<messages::$response>, Status> {
                     check_scope(&request)?;
                     let kv = self.kv.for_caller(&request);
+                    let call = Call::new(KvMethod::$method, request.get_ref().context.as_ref());
                     let response = kv.$handler(request.into_inner());
-                    kv.redacted(kv.latency().timed(KvMethod::$method, pin!(response)).await).into_unary()
+                    kv.redacted(kv.latency().timed(call, pin!(response)).await).into_unary()
                 }
             )*
 

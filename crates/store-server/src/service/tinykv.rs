@@ -17,7 +17,7 @@ use rpc::methods::KvMethod;
 use tonic::{Request, Response, Status};
 use txn::commands::TtlRule;
 
-use crate::kv::{KvService, errors::ErrorResponse, txn::OnMissing};
+use crate::kv::{KvService, errors::ErrorResponse, latency::Call, txn::OnMissing};
 
 /// A store's implementation of the TinyKV course API.
 #[derive(Clone, Debug)]
@@ -38,30 +38,34 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::RawGetRequest>,
     ) -> Result<Response<kvrpcpb::RawGetResponse>, Status> {
+        let call = Call::new(KvMethod::RawGet, request.get_ref().context.as_ref());
         let response = self.kv.raw_get(request.into_inner());
-        self.kv.latency().timed(KvMethod::RawGet, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn raw_put(
         &self,
         request: Request<kvrpcpb::RawPutRequest>,
     ) -> Result<Response<kvrpcpb::RawPutResponse>, Status> {
+        let call = Call::new(KvMethod::RawPut, request.get_ref().context.as_ref());
         let response = self.kv.raw_put(request.into_inner());
-        self.kv.latency().timed(KvMethod::RawPut, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn raw_delete(
         &self,
         request: Request<kvrpcpb::RawDeleteRequest>,
     ) -> Result<Response<kvrpcpb::RawDeleteResponse>, Status> {
+        let call = Call::new(KvMethod::RawDelete, request.get_ref().context.as_ref());
         let response = self.kv.raw_delete(request.into_inner());
-        self.kv.latency().timed(KvMethod::RawDelete, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn raw_scan(
         &self,
         request: Request<kvrpc::RawScanRequest>,
     ) -> Result<Response<kvrpc::RawScanResponse>, Status> {
+        let call = Call::new(KvMethod::RawScan, request.get_ref().context.as_ref());
         let request = request.into_inner();
         let response = self.kv.raw_scan(kvrpcpb::RawScanRequest {
             context: request.context,
@@ -70,7 +74,7 @@ impl TinyKv for TinyKvService {
             cf: request.cf,
             ..kvrpcpb::RawScanRequest::default()
         });
-        let scanned = self.kv.latency().timed(KvMethod::RawScan, pin!(response)).await;
+        let scanned = self.kv.latency().timed(call, pin!(response)).await;
 
         // TiKV's RawScan response reports an error as a key-value pair with an abort error. Move
         // the error to the `error` field of the course's response.
@@ -88,44 +92,49 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::GetRequest>,
     ) -> Result<Response<kvrpcpb::GetResponse>, Status> {
+        let call = Call::new(KvMethod::KvGet, request.get_ref().context.as_ref());
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_get(request.into_inner());
-        self.kv.latency().timed(KvMethod::KvGet, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn kv_scan(
         &self,
         request: Request<kvrpcpb::ScanRequest>,
     ) -> Result<Response<kvrpcpb::ScanResponse>, Status> {
+        let call = Call::new(KvMethod::KvScan, request.get_ref().context.as_ref());
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_scan(request.into_inner());
-        self.kv.latency().timed(KvMethod::KvScan, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn kv_prewrite(
         &self,
         request: Request<kvrpcpb::PrewriteRequest>,
     ) -> Result<Response<kvrpcpb::PrewriteResponse>, Status> {
+        let call = Call::new(KvMethod::KvPrewrite, request.get_ref().context.as_ref());
         let mut request = request.into_inner();
         for mutation in &mut request.mutations {
             mutation.op = op_from_course(mutation.op);
         }
         let response = self.kv.kv_prewrite(request);
-        self.kv.latency().timed(KvMethod::KvPrewrite, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn kv_commit(
         &self,
         request: Request<kvrpcpb::CommitRequest>,
     ) -> Result<Response<kvrpcpb::CommitResponse>, Status> {
+        let call = Call::new(KvMethod::KvCommit, request.get_ref().context.as_ref());
         let response = self.kv.commit(request.into_inner(), self.on_missing);
-        self.kv.latency().timed(KvMethod::KvCommit, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn kv_check_txn_status(
         &self,
         request: Request<kvrpc::CheckTxnStatusRequest>,
     ) -> Result<Response<kvrpc::CheckTxnStatusResponse>, Status> {
+        let call = Call::new(KvMethod::KvCheckTxnStatus, request.get_ref().context.as_ref());
         let kv = self.kv.for_caller(&request);
         let request = request.into_inner();
         let response = kv.check_txn_status(
@@ -141,7 +150,7 @@ impl TinyKv for TinyKvService {
             },
             TtlRule::TinyKv,
         );
-        let status = self.kv.latency().timed(KvMethod::KvCheckTxnStatus, pin!(response)).await;
+        let status = self.kv.latency().timed(call, pin!(response)).await;
         if let Some(error) = &status.error {
             // Return a gRPC error, because the course's response has no error field.
             return Err(Status::failed_precondition(format!("{error:?}")));
@@ -160,26 +169,29 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::BatchRollbackRequest>,
     ) -> Result<Response<kvrpcpb::BatchRollbackResponse>, Status> {
+        let call = Call::new(KvMethod::KvBatchRollback, request.get_ref().context.as_ref());
         let response = self.kv.kv_batch_rollback(request.into_inner());
-        self.kv.latency().timed(KvMethod::KvBatchRollback, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn kv_resolve_lock(
         &self,
         request: Request<kvrpcpb::ResolveLockRequest>,
     ) -> Result<Response<kvrpcpb::ResolveLockResponse>, Status> {
+        let call = Call::new(KvMethod::KvResolveLock, request.get_ref().context.as_ref());
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_resolve_lock(request.into_inner());
-        self.kv.latency().timed(KvMethod::KvResolveLock, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn coprocessor(
         &self,
         request: Request<coprocessor::Request>,
     ) -> Result<Response<coprocessor::Response>, Status> {
+        let call = Call::new(KvMethod::Coprocessor, request.get_ref().context.as_ref());
         let kv = self.kv.for_caller(&request);
         let response = kv.coprocessor(request.into_inner());
-        self.kv.latency().timed(KvMethod::Coprocessor, pin!(response)).await.into_unary()
+        self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 }
 

@@ -32,6 +32,7 @@ use rpc::{
     auth::{KeyScope, Limits, Primary},
     convert::context,
 };
+use runtime::wait::Wait;
 use storage::TimestampOracle;
 use txn::{
     Key, KeyError, Lock, Reader, TxnRecord,
@@ -138,7 +139,7 @@ impl KvService {
         if ts.physical_ms() <= fetched.physical_ms() + ahead.as_millis() as u64 {
             return Ok(());
         }
-        match Box::pin(self.scheduler_time()).await {
+        match Wait::Scheduler.on(Box::pin(self.scheduler_time())).await {
             Ok(limit) if ts > limit => Err(KeyError::InTheFuture { ts, limit }),
             // Allow the read if the scheduler is unavailable. The storage layer still applies its
             // looser timestamp limit to all callers.
