@@ -1,25 +1,34 @@
-// Draws the overview's charts with uPlot.
+// Draws the charts of the overview and of the nodes with uPlot.
 
-import { clock, compact, latency } from "./format.js";
+import { bytes, clock, compact, latency, percent } from "./format.js";
 import { color, element, onThemeChange, poll } from "./live.js";
 
 /**
  * @typedef {Record<string, number | null> & { at_ms: number }} Sample
  * @typedef {{ field: string, label: string, color: string, isDashed?: boolean }} Series
  * @typedef {{ id: string, format: (value: number) => string, series: Series[] }} Chart
+ * @typedef {Record<string, Record<string, (number | null)[]>>} SeriesByNode
+ * @typedef {{ times_ms: number[], stores: SeriesByNode, schedulers: SeriesByNode }} NodeHistory
  */
 
 const HEIGHT = 184;
 const REFRESH_MS = 2500;
+const COLORS = 8;
+const HOUR_MS = 3600000;
+const RANGE_MS = Number(element("#range").dataset.spanMs);
+const IS_BY_NODE = document.querySelector("#node-charts") !== null;
 
-/** The shortest time axis, in seconds. The axis grows with the history, up to an hour. */
-const SPAN_MIN = 120;
+/** The shortest time axis, in seconds. Unless the user chose a range, it grows with the history. */
+const SPAN_MIN = new URLSearchParams(location.search).has("range") ? RANGE_MS / 1000 : 120;
 
 /** A line is interrupted where samples are missing for longer than this. */
-const GAP_MS = 30000;
+const GAP_MS = RANGE_MS > HOUR_MS ? 230000 : 30000;
+
+/** The steps of an axis of bytes. */
+const POWERS_OF_TWO = Array.from({ length: 50 }, (_, exponent) => 2 ** exponent);
 
 /** @type {Chart[]} */
-const CHARTS = [
+const CLUSTER_CHARTS = [
   {
     id: "throughput",
     format: compact,
@@ -53,8 +62,47 @@ const CHARTS = [
   },
 ];
 
+/** The format of each metric that has a chart by node. */
+const NODE_METRICS = {
+  requests: compact,
+  p99_ms: latency,
+  cpu_cores: percent,
+  resident_bytes: bytes,
+  received_bytes: bytes,
+  sent_bytes: bytes,
+  fsync_p99_ms: latency,
+  errors: compact,
+};
+
 /** @type {Sample[]} */
 let samples = [];
+let charts = IS_BY_NODE ? [] : CLUSTER_CHARTS;
+
+/**
+ * Builds one chart per metric, with a line for each node. A node has one colour in all charts.
+ *
+ * @param {NodeHistory} history
+ * @returns {[Chart[], Sample[]]}
+ */
+function chartsByNode({ times_ms, stores, schedulers }) {
+  const named = (/** @type {string} */ role, /** @type {SeriesByNode} */ nodes) =>
+    Object.entries(nodes).map(([id, values]) => ({ role, label: `${role} ${id}`, values }));
+  const nodes = [...named("Store", stores), ...named("Scheduler", schedulers)];
+
+  /** @type {Sample[]} */
+  const rows = times_ms.map((at_ms) => ({ at_ms }));
+  const byMetric = Object.entries(NODE_METRICS).map(([id, format]) => {
+    const series = nodes.flatMap(({ role, label, values }, index) => {
+      if (!values[id]) return [];
+      const field = `${label} ${id}`;
+      for (const [row, value] of values[id].entries()) rows[row][field] = value;
+      const color = `series-${(index % COLORS) + 1}`;
+      return [{ field, label, color, isDashed: role === "Scheduler" }];
+    });
+    return { id, format, series };
+  });
+  return [byMetric, rows];
+}
 
 /**
  * @param {Chart} chart
@@ -88,7 +136,7 @@ function seriesOptions(chart, series) {
     stroke,
     width: 1.5,
     dash: series.isDashed ? [4, 4] : undefined,
-    fill: chart.format === latency ? undefined : stroke.replace(")", ", 0.1)"),
+    fill: IS_BY_NODE || chart.format === latency ? undefined : stroke.replace(")", ", 0.1)"),
     points: { show: false },
     // Without a cursor, the legend shows the latest sample.
     value: (_plot, value, _series, index) => {
@@ -134,7 +182,12 @@ function draw(chart) {
         values: (_plot, times, _axis, _space, step) =>
           times.map((time) => clock(time * 1000).slice(0, step < 60 ? 8 : 5)),
       },
-      { ...axis, size: 60, values: (_plot, values) => values.map(chart.format) },
+      {
+        ...axis,
+        ...(chart.format === bytes && { incrs: POWERS_OF_TWO }),
+        size: IS_BY_NODE ? 72 : 60,
+        values: (_plot, values) => values.map(chart.format),
+      },
     ],
     series: [
       {
@@ -148,12 +201,15 @@ function draw(chart) {
   return new uPlot(options, dataOf(chart), container);
 }
 
-let plots = CHARTS.map(draw);
+let plots = charts.map(draw);
 
-onThemeChange(() => {
+/** @returns {void} */
+function redraw() {
   for (const plot of plots) plot.destroy();
-  plots = CHARTS.map(draw);
-});
+  plots = charts.map(draw);
+}
+
+onThemeChange(redraw);
 
 new ResizeObserver(() => {
   for (const plot of plots) {
@@ -161,10 +217,19 @@ new ResizeObserver(() => {
   }
 }).observe(element("main"));
 
-poll("/dashboard/data/history", REFRESH_MS, (body) => {
+const url = `/dashboard/data/${IS_BY_NODE ? "nodes" : "history"}${location.search}`;
+poll(url, REFRESH_MS, (body) => {
   if (body === null) return;
-  samples = markGaps(JSON.parse(body));
-  CHARTS.forEach((chart, index) => {
+  const history = JSON.parse(body);
+  const [wanted, rows] = IS_BY_NODE ? chartsByNode(history) : [CLUSTER_CHARTS, history];
+  samples = markGaps(rows);
+
+  // A redraw shows the lines that the user has hidden, so it happens only if the nodes change.
+  if (JSON.stringify(wanted) !== JSON.stringify(charts)) {
+    charts = wanted;
+    redraw();
+  }
+  charts.forEach((chart, index) => {
     plots[index].setData(dataOf(chart));
     plots[index].setLegend({});
   });

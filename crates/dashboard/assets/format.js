@@ -29,6 +29,14 @@ export function bytes(count) {
 }
 
 /**
+ * @param {number} fraction
+ * @returns {string}
+ */
+export function percent(fraction) {
+  return `${compact(fraction * 100)} %`;
+}
+
+/**
  * @param {number} ms The time since the Unix epoch.
  * @returns {string} The local time of day, such as "14:05:09".
  */

@@ -47,6 +47,7 @@ pub fn router(source: Arc<dyn Source>) -> Router {
         .route("/dashboard/events", get(pages::events::show))
         .route("/dashboard/settings", get(pages::settings::show))
         .route("/dashboard/data/history", get(pages::overview::history))
+        .route("/dashboard/data/nodes", get(pages::nodes::history))
         .route("/dashboard/data/heatmap", get(pages::heatmap::cells))
         .route("/dashboard/assets/{name}", get(assets::serve))
         .route("/dashboard/{*unknown}", get(pages::not_found))

@@ -4,7 +4,7 @@
 //! command line prints them. Times are milliseconds since the Unix epoch. `None` means that a value
 //! is unknown.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -21,8 +21,10 @@ pub type Result<T> = std::result::Result<T, Problem>;
 pub trait Source: Send + Sync {
     /// Returns the cluster's health. A failure to evaluate the health is one of the problems.
     async fn summary(&self) -> Summary;
-    /// Returns the samples of the last hour, oldest first.
-    async fn history(&self) -> Vec<Sample>;
+    /// Returns the samples of the last `span_ms`, oldest first.
+    async fn history(&self, span_ms: u64) -> Vec<Sample>;
+    /// Returns the load of each node in the last `span_ms`.
+    async fn node_history(&self, span_ms: u64) -> NodeHistory;
     /// Returns the stores and the scheduler members.
     async fn nodes(&self) -> Result<Nodes>;
     /// Returns all regions.
@@ -43,7 +45,7 @@ pub trait Source: Send + Sync {
 }
 
 /// Something that is wrong, with its fix.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Problem {
     /// What is wrong. Commands are in backticks.
     pub message: String,
@@ -118,6 +120,21 @@ pub struct Sample {
     pub regions: Option<u64>,
 }
 
+/// The load of each node over time.
+#[derive(Clone, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct NodeHistory {
+    /// The times of the samples, oldest first.
+    pub times_ms: Vec<u64>,
+    /// The series of each store, by store ID.
+    pub stores: BTreeMap<u64, NodeSeries>,
+    /// The series of each scheduler member, by member ID.
+    pub schedulers: BTreeMap<u64, NodeSeries>,
+}
+
+/// A node's value at each time of a [`NodeHistory`], by the name of the metric.
+pub type NodeSeries = BTreeMap<&'static str, Vec<Option<f32>>>;
+
 /// How much attention something needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
@@ -176,6 +193,10 @@ pub struct Store {
     pub fsync_p99_ms: Option<f64>,
     /// The time of the last heartbeat.
     pub heartbeat_ms: Option<u64>,
+    /// The time since the node started.
+    pub uptime_ms: Option<u64>,
+    /// The number of CPU cores that the process keeps busy.
+    pub cpu_cores: Option<f64>,
     /// The expiry of the store's certificate.
     pub certificate: Option<Certificate>,
 }
@@ -193,6 +214,12 @@ pub struct Scheduler {
     pub state: String,
     /// The severity of the state.
     pub severity: Severity,
+    /// The time since the node started.
+    pub uptime_ms: Option<u64>,
+    /// The number of CPU cores that the process keeps busy.
+    pub cpu_cores: Option<f64>,
+    /// The memory that the process uses.
+    pub memory_used_bytes: Option<u64>,
     /// The expiry of the member's certificate.
     pub certificate: Option<Certificate>,
 }

@@ -42,6 +42,33 @@ const SECTIONS: [(&str, &str, &str); 7] = [
     ("Settings", "/dashboard/settings", "M4 7h16M4 17h16M9 4v6M15 14v6"),
 ];
 
+/// The time that the charts of a page cover.
+#[derive(Clone, Copy)]
+struct TimeRange {
+    name: &'static str,
+    span_ms: u64,
+}
+
+impl TimeRange {
+    const HOUR: TimeRange = TimeRange::new("1h", 60);
+    const ALL: [TimeRange; 5] = [
+        TimeRange::new("5m", 5),
+        TimeRange::new("15m", 15),
+        TimeRange::HOUR,
+        TimeRange::new("6h", 6 * 60),
+        TimeRange::new("24h", 24 * 60),
+    ];
+
+    const fn new(name: &'static str, minutes: u64) -> TimeRange {
+        TimeRange { name, span_ms: minutes * 60_000 }
+    }
+
+    fn selected(params: &Params) -> TimeRange {
+        let found = TimeRange::ALL.into_iter().find(|range| range.name == param(params, "range"));
+        found.unwrap_or(TimeRange::HOUR)
+    }
+}
+
 /// The navigation and the header around a page's content.
 struct Frame {
     /// The title of the current navigation entry.

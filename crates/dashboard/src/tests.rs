@@ -60,8 +60,12 @@ impl Source for Fixed {
         }
     }
 
-    async fn history(&self) -> Vec<Sample> {
-        vec![Sample::default()]
+    async fn history(&self, span_ms: u64) -> Vec<Sample> {
+        vec![Sample { at_ms: span_ms, ..Sample::default() }]
+    }
+
+    async fn node_history(&self, span_ms: u64) -> NodeHistory {
+        NodeHistory { times_ms: vec![span_ms], ..NodeHistory::default() }
     }
 
     async fn nodes(&self) -> Result<Nodes> {
@@ -202,5 +206,16 @@ async fn unknown_paths_are_not_found() {
         let (status, headers, _) = get(Fixed { regions: 3, has_quorum: true }, path).await;
         assert_eq!(status, StatusCode::NOT_FOUND, "{path}");
         assert!(headers.contains_key(header::CONTENT_SECURITY_POLICY), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn time_range_selects_the_history() {
+    for (range, span_ms) in [("5m", "300000"), ("24h", "86400000"), ("%ff", "3600000")] {
+        for page in ["", "/nodes", "/data/history", "/data/nodes"] {
+            let path = format!("{page}?range={range}");
+            let (_, _, body) = get(Fixed { regions: 3, has_quorum: true }, &path).await;
+            assert!(body.contains(span_ms), "{path}: {body}");
+        }
     }
 }

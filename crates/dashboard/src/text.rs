@@ -42,6 +42,11 @@ pub(crate) trait Integer {
         format!("{} {noun}{}", self.grouped(), if self.value() == 1 { "" } else { "s" })
     }
 
+    /// Formats a duration that is given in milliseconds, such as "3h 20m".
+    fn duration(&self) -> String {
+        format::age(self.value() / 1000)
+    }
+
     /// Formats a time in RFC 3339.
     fn rfc3339(&self) -> String {
         let time = UNIX_EPOCH + Duration::from_millis(self.value().min(TIME_MS_MAX));
@@ -78,6 +83,8 @@ pub(crate) trait Measurement {
     fn rate(&self) -> String;
     /// Formats a latency that is given in milliseconds.
     fn latency(&self) -> String;
+    /// Formats a fraction as a percentage.
+    fn percent(&self) -> String;
 }
 
 impl Measurement for Option<f64> {
@@ -96,6 +103,10 @@ impl Measurement for Option<f64> {
             Some(ms) if ms < 1000.0 => format!("{ms:.1} ms"),
             Some(ms) => format!("{:.1} s", ms / 1000.0),
         }
+    }
+
+    fn percent(&self) -> String {
+        self.map_or(UNKNOWN.to_owned(), |fraction| format!("{:.0} %", fraction * 100.0))
     }
 }
 

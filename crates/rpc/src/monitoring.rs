@@ -6,3 +6,4 @@ mod log_file;
 pub mod logging;
 pub mod metrics;
 pub mod probes;
+pub mod usage;

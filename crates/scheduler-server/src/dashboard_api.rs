@@ -3,22 +3,25 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `source` | the interface to the pages |
-//! | `recorder` | continuous recording into `history`, `heatmap` and `timeline` |
+//! | `recorder` | continuous recording into `history`, `rollups`, `heatmap` and `timeline` |
 //! | `describe` | the wording of events |
 //! | `cache` | on-demand computation that all open pages share |
 //! | `facts`, `view` | the nodes, the regions and the health, on demand |
 //! | `transactions` | locks, lock waits and safe points, on demand |
+//! | `diagnostics` | the routes for `tinykv debug bundle` |
 //! | `nodes`, `service` | calls to other nodes, and calls from other members |
 //!
 //! Invariant: a page never waits for a node directly. Nothing here changes the cluster's state.
 
 mod cache;
 mod describe;
+mod diagnostics;
 mod facts;
 mod heatmap;
 mod history;
 mod nodes;
 mod recorder;
+mod rollups;
 mod service;
 mod source;
 #[cfg(test)]
@@ -35,6 +38,7 @@ use dashboard::model::{self, Metric};
 use futures_util::future::join_all;
 use proto::internal::console_server::ConsoleServer;
 use rpc::{
+    monitoring::usage::UsageMeter,
     net::{listen, web_guard},
     process::Process,
 };
@@ -75,9 +79,12 @@ pub(crate) fn start(
     };
 
     // The other members need this service even if this member's dashboard is off.
-    let service = ConsoleServer::new(ConsoleService { pd: pd.clone(), recorder });
+    let usage = UsageMeter::new(Arc::clone(&process.clock));
+    let local = ConsoleService { pd: pd.clone(), recorder, usage };
+    let diagnostics = diagnostics::router(config, local.clone(), process);
+    let service = ConsoleServer::new(local);
     let service = Router::new().route_service(&format!("/{SERVICE}/{{method}}"), service);
-    service.merge(web_guard::protect(pages, config, &pd.member().client_address))
+    service.merge(diagnostics).merge(web_guard::protect(pages, config, &pd.member().client_address))
 }
 
 /// Spawns the task that records and that fills the caches, until the process starts shutting down.
@@ -114,7 +121,8 @@ fn collect(
 
     // One task runs the recorder and all workers.
     let nodes = Nodes::new(pd.clone(), config);
-    let local = ConsoleService { pd: pd.clone(), recorder: Some(recorder.clone()) };
+    let usage = UsageMeter::new(Arc::clone(&clock));
+    let local = ConsoleService { pd: pd.clone(), recorder: Some(recorder.clone()), usage };
     let draining = listen::until_draining(process.phase());
     tasks.spawn(async move {
         let nodes = &nodes;
@@ -162,7 +170,7 @@ async fn compute_heatmap(
 
     let render = move || {
         let model::Regions { regions, format_key, .. } = &*regions;
-        let grid = heatmap::render(&columns, metric, regions.iter().map(|region| &region.start));
+        let grid = heatmap::render(&columns, metric, regions);
         let region_at = |key| {
             let region = regions[..regions.partition_point(|region| region.start <= key)].last()?;
             (region.end.is_empty() || key < region.end).then_some(region.id)

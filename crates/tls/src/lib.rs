@@ -38,5 +38,5 @@ pub use node::PeerCheck;
 #[allow(deprecated, reason = "released name")]
 pub use security::Speaks;
 pub use security::{Protocol, Security};
-pub use stream::{Encrypted, Stream};
+pub use stream::{Encrypted, Stream, received_bytes, sent_bytes};
 pub use watched::Watched;

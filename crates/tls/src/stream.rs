@@ -3,8 +3,11 @@
 use std::{
     io::{self, IoSlice},
     pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -29,6 +32,19 @@ const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The size of the socket read buffer. Without a buffer, rustls reads 4 KiB at a time, which is
 /// only a quarter of the maximum TLS record size.
 const READ_AHEAD: usize = 16 << 10;
+
+static RECEIVED_BYTES: AtomicU64 = AtomicU64::new(0);
+static SENT_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the bytes that this process has read from all its streams, after decryption.
+pub fn received_bytes() -> u64 {
+    RECEIVED_BYTES.load(Relaxed)
+}
+
+/// Returns the bytes that this process has written to all its streams, before encryption.
+pub fn sent_bytes() -> u64 {
+    SENT_BYTES.load(Relaxed)
+}
 
 /// Wraps a socket in the read buffer that rustls reads from.
 pub(crate) fn read_ahead(stream: TcpStream) -> BufReader<TcpStream> {
@@ -122,12 +138,21 @@ impl Stream {
             Stream::Tls(tls) => tls.check_role(),
         }
     }
+
+    /// Adds `bytes` to `total`, and returns `bytes`.
+    fn count(&self, total: &AtomicU64, bytes: usize) -> usize {
+        // The stream inside a filtered stream has already counted the bytes.
+        if !matches!(self, Stream::Filtered(_)) {
+            total.fetch_add(bytes as u64, Relaxed);
+        }
+        bytes
+    }
 }
 
 /// Forwards a poll method to the inner stream, and rewrites TLS errors as operator-facing messages.
 macro_rules! forward_poll {
     ($direction:ident, $self:ident.$method:ident($cx:ident $(, $argument:expr)*)) => {
-        match $self.get_mut() {
+        match &mut *$self {
             Stream::Plain(stream) => Pin::new(stream).$method($cx $(, $argument)*),
             Stream::Tls(tls) => Pin::new(&mut tls.stream)
                 .$method($cx $(, $argument)*)
@@ -141,11 +166,14 @@ macro_rules! forward_poll {
 
 impl AsyncRead for Stream {
     fn poll_read(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        forward_poll!(Read, self.poll_read(cx, buffer))
+        let filled = buffer.filled().len();
+        ready!(forward_poll!(Read, self.poll_read(cx, buffer)))?;
+        self.count(&RECEIVED_BYTES, buffer.filled().len() - filled);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -157,6 +185,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         self.check_role()?;
         forward_poll!(Write, self.poll_write(cx, bytes))
+            .map_ok(|sent| self.count(&SENT_BYTES, sent))
     }
 
     fn poll_write_vectored(
@@ -166,6 +195,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         self.check_role()?;
         forward_poll!(Write, self.poll_write_vectored(cx, slices))
+            .map_ok(|sent| self.count(&SENT_BYTES, sent))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -176,11 +206,11 @@ impl AsyncWrite for Stream {
         }
     }
 
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         forward_poll!(Write, self.poll_flush(cx))
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         forward_poll!(Write, self.poll_shutdown(cx))
     }
 }

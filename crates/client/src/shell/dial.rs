@@ -115,9 +115,7 @@ impl Dialer {
     pub fn to(address: &str, connect_timeout: Duration, security: &Security) -> Result<Dialer> {
         let host_port = host_port_for(address, security)?.to_owned();
         let mut endpoint = base_endpoint(address, &host_port)?;
-        if !security.wraps_connections() {
-            endpoint = endpoint.connect_timeout(connect_timeout);
-        } else if security.has_tls()
+        if security.has_tls()
             && let Ok(origin) = Uri::try_from(format!("https://{host_port}"))
         {
             endpoint = endpoint.origin(origin);
@@ -155,11 +153,7 @@ impl Dialer {
 
     /// Returns a channel that connects on first use and reconnects after a failure.
     pub fn connect_lazy(&self) -> Channel {
-        if self.has_connector() {
-            self.endpoint.connect_with_connector_lazy(self.connector())
-        } else {
-            self.endpoint.connect_lazy()
-        }
+        self.endpoint.connect_with_connector_lazy(self.connector())
     }
 
     /// Connects immediately and returns the channel.
@@ -167,15 +161,7 @@ impl Dialer {
     /// # Errors
     /// Returns an error if the connection cannot be established.
     pub async fn connect(&self) -> Result<Channel, transport::Error> {
-        if self.has_connector() {
-            self.endpoint.connect_with_connector(self.connector()).await
-        } else {
-            self.endpoint.connect().await
-        }
-    }
-
-    fn has_connector(&self) -> bool {
-        self.security.wraps_connections() || self.liveness.is_some()
+        self.endpoint.connect_with_connector(self.connector()).await
     }
 
     /// Returns a connector that enforces the connect timeout itself. With tonic's own timeout

@@ -1,11 +1,11 @@
 //! The stores and the scheduler members.
 
 use askama::Template;
-use axum::response::Response;
+use axum::{Json, response::Response};
 
-use super::{Cluster, Frame, render};
+use super::{Cluster, Frame, Params, TimeRange, render};
 use crate::{
-    model::{Nodes, Store},
+    model::{NodeHistory, Nodes, Store},
     text::{Integer, Measurement},
 };
 
@@ -13,14 +13,20 @@ use crate::{
 #[template(path = "nodes.html")]
 struct Page {
     frame: Frame,
+    range: TimeRange,
     nodes: Nodes,
 }
 
-pub(crate) async fn show(source: Cluster) -> Response {
+pub(crate) async fn show(source: Cluster, params: Params) -> Response {
     match Frame::around(&source, "Nodes", source.nodes()).await {
-        (frame, Ok(nodes)) => render(&Page { frame, nodes }),
+        (frame, Ok(nodes)) => render(&Page { frame, range: TimeRange::selected(&params), nodes }),
         (frame, Err(problem)) => frame.fail(problem),
     }
+}
+
+/// Serves the series to `assets/charts.js`.
+pub(crate) async fn history(source: Cluster, params: Params) -> Json<NodeHistory> {
+    Json(source.node_history(TimeRange::selected(&params).span_ms).await)
 }
 
 impl Store {

@@ -3,7 +3,7 @@
 use askama::Template;
 use axum::{Json, response::Response};
 
-use super::{Cluster, Frame, render};
+use super::{Cluster, Frame, Params, TimeRange, render};
 use crate::{
     model::{Event, Operator, Sample},
     text::{Integer, Measurement, Prose},
@@ -18,22 +18,22 @@ const SAMPLE_AGE_MAX_MS: u64 = 30_000;
 #[template(path = "overview.html")]
 struct Page {
     frame: Frame,
+    range: TimeRange,
     latest: Option<Sample>,
     events: Vec<Event>,
 }
 
-pub(crate) async fn show(source: Cluster) -> Response {
-    let content = async { (source.history().await, source.events().await) };
+pub(crate) async fn show(source: Cluster, params: Params) -> Response {
+    let content = async { (source.history(SAMPLE_AGE_MAX_MS).await, source.events().await) };
     let (frame, (history, mut events)) = Frame::around(&source, "Overview", content).await;
     events.truncate(EVENTS_MAX);
-    let is_recent = |sample: &Sample| frame.summary.now_ms < sample.at_ms + SAMPLE_AGE_MAX_MS;
-    let latest = history.last().copied().filter(is_recent);
-    render(&Page { frame, latest, events })
+    let latest = history.last().copied();
+    render(&Page { frame, range: TimeRange::selected(&params), latest, events })
 }
 
 /// Serves the samples to `assets/charts.js`.
-pub(crate) async fn history(source: Cluster) -> Json<Vec<Sample>> {
-    Json(source.history().await)
+pub(crate) async fn history(source: Cluster, params: Params) -> Json<Vec<Sample>> {
+    Json(source.history(TimeRange::selected(&params).span_ms).await)
 }
 
 impl Page {

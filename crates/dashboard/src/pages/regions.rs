@@ -19,7 +19,7 @@ use crate::{
 const ROWS_PER_PAGE: usize = 50;
 
 /// The width of a key in the list. A region's own page shows more.
-const KEY_CHARS_MAX: usize = 32;
+const KEY_CHARS_MAX: usize = 28;
 
 /// The values and the labels of the parameters `show` and `sort`.
 const FILTERS: [(&str, &str); 2] = [("", "Any state"), ("unhealthy", "Unhealthy")];

@@ -13,7 +13,7 @@ use prometheus_client::{
     metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
     registry::{Registry, Unit},
 };
-use runtime::{Clock as _, real::RealClock};
+use runtime::{Clock as _, platform, real::RealClock};
 use types::Histogram;
 
 /// The registry of metrics served on one port.
@@ -148,9 +148,8 @@ struct ProcessMetrics {
 impl Collector for ProcessMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let e = &mut encoder;
-        let usage = ProcessUsage::read();
 
-        let cpu = usage.cpu.as_secs_f64();
+        let cpu = platform::cpu_time().as_secs_f64();
         let cpu_metric = ConstCounter::new(cpu);
         let descriptor = e.encode_descriptor(
             "process_cpu_seconds",
@@ -160,7 +159,7 @@ impl Collector for ProcessMetrics {
         )?;
         cpu_metric.encode(descriptor)?;
 
-        let resident = usage.resident_bytes as f64;
+        let resident = platform::resident_bytes().unwrap_or(0) as f64;
         gauge(
             e,
             "process_resident_memory_bytes",
@@ -168,6 +167,11 @@ impl Collector for ProcessMetrics {
             None,
             resident,
         )?;
+
+        let help = "Bytes that the process has received from clients and other nodes";
+        counter(e, "process_network_receive_bytes", help, tls::received_bytes())?;
+        let help = "Bytes that the process has sent to clients and other nodes";
+        counter(e, "process_network_transmit_bytes", help, tls::sent_bytes())?;
 
         let started = self.started.as_secs_f64();
         gauge(
@@ -183,38 +187,7 @@ impl Collector for ProcessMetrics {
             "process_open_fds",
             "Number of file descriptors that the process has open, including sockets",
             None,
-            usage.open_files as f64,
+            platform::open_files().unwrap_or(0) as f64,
         )
-    }
-}
-
-/// The resource usage of this process, read from `/proc/self`. All fields are zero on platforms
-/// without procfs.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ProcessUsage {
-    pub(crate) cpu: Duration,
-    pub resident_bytes: u64,
-    pub(crate) open_files: u64,
-}
-
-impl ProcessUsage {
-    pub(crate) fn read() -> ProcessUsage {
-        let ticks_per_second = rustix::param::clock_ticks_per_second();
-        let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        // The command name may contain spaces and parentheses, so count fields from the last
-        // closing parenthesis.
-        let fields: Vec<u64> = stat
-            .rsplit_once(')')
-            .map(|(_, rest)| {
-                rest.split_whitespace().map(|field| field.parse().unwrap_or(0)).collect()
-            })
-            .unwrap_or_default();
-        let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0);
-        let ticks = field(14) + field(15);
-        ProcessUsage {
-            cpu: Duration::from_millis(ticks * 1000 / ticks_per_second.max(1)),
-            resident_bytes: crate::admission::memory_quota::resident_bytes().unwrap_or(0),
-            open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64),
-        }
     }
 }

@@ -4,9 +4,9 @@
 //! with too many ranges keeps the hottest ones exactly and joins the others. [`render`] projects
 //! the columns onto common rows in the same way.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-use dashboard::model::Metric;
+use dashboard::model::{Metric, Region};
 use health::KeyFormat;
 use proto::internal::HeatColumn;
 use scheduler::Traffic;
@@ -127,24 +127,26 @@ pub(super) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
     HeatColumn { at_ms, starts, rates: rates.collect() }
 }
 
-/// Projects one metric of `columns` onto at most 256 rows. `region_starts` are the current region
-/// boundaries, which give idle key ranges their share of the rows.
+/// Projects one metric of `columns` onto at most 256 rows. The boundaries of the current `regions`
+/// give idle key ranges their share of the rows.
 ///
-/// The traffic of a range that covers several rows is divided among them.
-pub(super) fn render<'a>(
-    columns: &[Arc<HeatColumn>],
-    metric: Metric,
-    region_starts: impl ExactSizeIterator<Item = &'a Bytes>,
-) -> Grid {
-    let step = region_starts.len().div_ceil(ROWS_MAX).max(1);
-    let mut keys: Vec<Bytes> = region_starts.step_by(step).map(truncate_key).collect();
+/// The traffic of a range that covers several rows is divided among those that hold data. An empty
+/// region therefore inherits no traffic from the time before its split.
+pub(super) fn render(columns: &[Arc<HeatColumn>], metric: Metric, regions: &[Region]) -> Grid {
+    let step = regions.len().div_ceil(ROWS_MAX).max(1);
+    let mut keys: Vec<Bytes> =
+        regions.iter().step_by(step).map(|region| truncate_key(&region.start)).collect();
     keys.push(Bytes::new());
     keys.extend(columns.iter().flat_map(|column| &column.starts).cloned());
     keys.sort_unstable();
     keys.dedup();
 
     // The keys divide the key space into slices. Each range of a column covers whole slices.
-    let spans: Vec<Vec<Span>> = columns.iter().map(|column| spans(column, metric, &keys)).collect();
+    let occupied = occupied_slices(regions, &keys);
+    let spans_of = |column: &Arc<HeatColumn>| -> Vec<Span> {
+        spans(column, metric, &keys).into_iter().flat_map(|span| span.within(&occupied)).collect()
+    };
+    let spans: Vec<Vec<Span>> = columns.iter().map(spans_of).collect();
     let mut weights = vec![0.0; keys.len() + 1];
     for span in spans.iter().flatten() {
         weights[span.first] += span.rate_per_slice;
@@ -179,6 +181,42 @@ struct Span {
     first: usize,
     end: usize,
     rate_per_slice: f64,
+}
+
+impl Span {
+    /// Moves the traffic to the `occupied` slices of the span, if it has any.
+    fn within(self, occupied: &[Range<usize>]) -> Vec<Span> {
+        let runs = occupied[occupied.partition_point(|run| run.end <= self.first)..].iter();
+        let parts: Vec<Range<usize>> = runs
+            .take_while(|run| run.start < self.end)
+            .map(|run| run.start.max(self.first)..run.end.min(self.end))
+            .collect();
+        let slices: usize = parts.iter().map(Range::len).sum();
+        if slices == 0 {
+            return vec![self];
+        }
+
+        let rate_per_slice = self.rate_per_slice * (self.end - self.first) as f64 / slices as f64;
+        parts
+            .into_iter()
+            .map(|part| Span { first: part.start, end: part.end, rate_per_slice })
+            .collect()
+    }
+}
+
+/// Returns the runs of slices that overlap a region with data, in key order.
+fn occupied_slices(regions: &[Region], keys: &[Bytes]) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    // Stores report an empty region as one byte.
+    for region in regions.iter().filter(|region| region.size_bytes > 1) {
+        let first = keys.partition_point(|key| *key <= region.start) - 1;
+        let end = keys.partition_point(|key| region.end.is_empty() || *key < region.end);
+        match runs.last_mut() {
+            Some(last) if first <= last.end => last.end = end,
+            _ => runs.push(first..end),
+        }
+    }
+    runs
 }
 
 fn spans(column: &HeatColumn, metric: Metric, keys: &[Bytes]) -> Vec<Span> {
@@ -246,6 +284,19 @@ mod tests {
         (KeyRange::new(start, end), Traffic { write, ..Traffic::default() })
     }
 
+    fn region(start: impl Into<Bytes>, end: impl Into<Bytes>, size_bytes: u64) -> Region {
+        Region { start: start.into(), end: end.into(), size_bytes, ..Region::default() }
+    }
+
+    #[test]
+    fn empty_region_inherits_no_traffic_but_keeps_its_own() {
+        let columns = [column(1, &[writes("", "", 90.0)]), column(2, &[writes("m", "t", 7.0)])];
+        let regions =
+            [region("", "g", 1), region("g", "m", 9), region("m", "t", 0), region("t", "", 9)];
+        let grid = render(&columns.map(Arc::new), Metric::WrittenBytes, &regions);
+        assert_eq!(grid.columns, [[0, 45, 0, 45], [0, 0, 7, 0]]);
+    }
+
     #[test]
     fn past_columns_survive_splits_and_merges() {
         let mut columns = Columns::default();
@@ -258,22 +309,24 @@ mod tests {
         for (at_ms, active) in (1..).zip(history) {
             columns.insert(column(at_ms, &active), at_ms);
         }
-        let regions = [Bytes::new(), "g".into()];
-        let grid = render(&columns.all(), Metric::WrittenBytes, regions.iter());
+        let regions = [region("", "g", 9), region("g", "", 9)];
+        let grid = render(&columns.all(), Metric::WrittenBytes, &regions);
         assert_eq!(grid.starts, ["", "g", "m"]);
         assert_eq!(grid.columns, [[30, 30, 30], [70, 0, 5], [0, 0, 0], [0, 20, 20]]);
-        assert_eq!(render(&columns.all(), Metric::ReadBytes, regions.iter()).columns, [[0; 3]; 4]);
-        assert_eq!(render(&[], Metric::ReadKeys, [].iter()).starts, [""]);
+        assert_eq!(render(&columns.all(), Metric::ReadBytes, &regions).columns, [[0; 3]; 4]);
+        assert_eq!(render(&[], Metric::ReadKeys, &[]).starts, [""]);
     }
 
     #[test]
     fn hot_region_keeps_its_own_row_among_100_000() {
         let keys: Vec<Bytes> = (0..=100_000).map(|nth| format!("user/{nth:06}").into()).collect();
-        let region = |nth: usize| {
+        let regions: Vec<_> =
+            keys.windows(2).map(|pair| region(pair[0].clone(), pair[1].clone(), 9)).collect();
+        let traffic = |nth: usize| {
             writes(keys[nth].clone(), keys[nth + 1].clone(), if nth == 54_321 { 5e4 } else { 10.0 })
         };
-        let active: Vec<_> = (0..100_000).map(region).collect();
-        let grid = render(&[Arc::new(column(1, &active))], Metric::WrittenBytes, keys.iter());
+        let active: Vec<_> = (0..100_000).map(traffic).collect();
+        let grid = render(&[Arc::new(column(1, &active))], Metric::WrittenBytes, &regions);
         assert!(grid.starts.len() <= ROWS_MAX);
         let (row, rate) =
             grid.columns[0].iter().enumerate().max_by_key(|(_, rate)| **rate).unwrap();

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use health::{Faults, KeyFormat, gc::GcState};
 use http_body_util::BodyExt as _;
 use proto::internal::{
-    NodeSecurity, ProbeRequest, StoreProbe, console_client::ConsoleClient,
+    NodeSecurity, NodeUsage, ProbeRequest, StoreProbe, console_client::ConsoleClient,
     store_monitor_client::StoreMonitorClient,
 };
 use rpc::monitoring::health::node_security;
@@ -164,6 +164,21 @@ impl Nodes {
             }
         });
         join_all(probes).await.into_iter().collect()
+    }
+
+    /// Returns the resource usage of the other members that respond.
+    pub(super) async fn member_usage(&self, topology: &Topology) -> BTreeMap<u64, NodeUsage> {
+        let mut calls = Vec::new();
+        for member in topology.members.iter().filter(|member| !self.is_local(member)) {
+            let request = ProbeRequest {
+                cluster_id: self.cluster_id(),
+                node_id: member.id,
+                is_detailed: false,
+            };
+            let usage = call(async move { self.member(member)?.get_usage(request).await });
+            calls.push(async move { Some((member.id, usage.await.ok()?)) });
+        }
+        join_all(calls).await.into_iter().flatten().collect()
     }
 
     /// Fetches the state of GC from the leader's HTTP API, as `tinykv gc status` does.

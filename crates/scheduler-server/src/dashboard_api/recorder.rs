@@ -18,6 +18,7 @@ use proto::internal::{
     ConsoleEvent, ProbeRequest, SyncCursor, SyncRequest, SyncResponse,
     console_event::{Severity, Topic},
 };
+use rpc::monitoring::usage::UsageMeter;
 use runtime::{Clock, Rng};
 use scheduler::{Event, Events, StoreFilter};
 use tokio::time::sleep;
@@ -87,34 +88,34 @@ impl Recorder {
     }
 
     /// Returns the records after `cursor`, for another member.
-    pub(super) fn sync(&self, cursor: SyncCursor) -> SyncResponse {
+    pub(super) fn sync(&self, mut cursor: SyncCursor) -> SyncResponse {
         let records = self.records();
         let start_nonce = self.start_nonce;
-        let (mut cursor, samples) = if cursor.start_nonce == start_nonce {
-            (cursor, Vec::new())
-        } else {
-            (
-                SyncCursor { start_nonce, ..SyncCursor::default() },
-                records.history.samples().copied().collect(),
-            )
-        };
+        let mut response = SyncResponse::default();
+        if cursor.start_nonce != start_nonce {
+            cursor = SyncCursor { start_nonce, ..SyncCursor::default() };
+            response.samples = records.history.samples().cloned().collect();
+            response.rollups = records.history.rollups.samples().cloned().collect();
+        }
+
         let events = records.timeline.after(&mut cursor.event_sequence, SYNC_EVENTS_MAX);
         let columns = records.columns.after(&mut cursor.column_sequence, SYNC_COLUMNS_MAX);
-        SyncResponse { cursor: Some(cursor), events, columns, samples }
+        SyncResponse { cursor: Some(cursor), events, columns, ..response }
     }
 
     /// Records until the future is dropped or the scheduler fails.
     pub(super) async fn run(&self, nodes: &Nodes) {
         tokio::join!(
-            self.sample_stores(nodes),
+            self.sample_nodes(nodes),
             self.sample_regions(nodes),
             self.collect_events(nodes),
             self.copy_from_members(nodes),
         );
     }
 
-    async fn sample_stores(&self, nodes: &Nodes) {
+    async fn sample_nodes(&self, nodes: &Nodes) {
         let mut delays = FIRST_SAMPLE_DELAYS_S.into_iter().map(Duration::from_secs);
+        let own_usage = UsageMeter::new(Arc::clone(&self.clock));
         let mut probe_time = Duration::ZERO;
         loop {
             sleep(delays.next().unwrap_or(SAMPLE_INTERVAL).saturating_sub(probe_time)).await;
@@ -123,10 +124,15 @@ impl Recorder {
 
             let at_ms = self.clock.wall_ms();
             let start = self.clock.monotonic();
-            let probes = nodes.probe_stores(&topology, ProbeRequest::default()).await;
+            let (probes, mut members) = tokio::join!(
+                nodes.probe_stores(&topology, ProbeRequest::default()),
+                nodes.member_usage(&topology),
+            );
+            members.insert(nodes.pd.member().id, own_usage.read());
+
             let probes = probes.into_iter().filter(|(_, probe)| *probe != Err(Failure::TooOld));
             let probes = probes.map(|(store, probe)| (store, probe.ok())).collect();
-            self.records().history.record(at_ms, probes, topology.regions);
+            self.records().history.record(at_ms, probes, members, topology.regions);
             probe_time = self.clock.monotonic().saturating_sub(start);
         }
     }
@@ -283,10 +289,11 @@ impl Recorder {
                 let cursor = peers.get(&member.id).map(|(cursor, _)| *cursor);
                 let request = SyncRequest { cluster_id: nodes.cluster_id(), cursor };
                 let response = call(async move { nodes.member(member)?.sync(request).await });
-                calls.push(async move { (member.id, response.await) });
+                calls.push(async move { (member, response.await) });
             }
 
-            for (id, response) in join_all(calls).await {
+            for (member, response) in join_all(calls).await {
+                let id = member.id;
                 let (cursor, failures) = peers.entry(id).or_default();
                 let is_failed = matches!(response, Err(Failure::Failed(_)));
                 *failures = if is_failed { failures.saturating_add(1) } else { 0 };
@@ -303,7 +310,7 @@ impl Recorder {
                     }
                     _ => continue,
                 };
-                let message = format!("scheduler {id} {change}");
+                let message = format!("scheduler {id} {change} at {}", member.client_address);
                 self.add_now(describe::new(Topic::Scheduler, severity, message));
             }
         }
@@ -311,7 +318,7 @@ impl Recorder {
 
     /// Adds another member's records, and returns the cursor for the next request.
     fn merge(&self, response: SyncResponse) -> SyncCursor {
-        let SyncResponse { cursor, events, columns, samples } = response;
+        let SyncResponse { cursor, events, columns, samples, rollups } = response;
         let mut records = self.records();
         let now_ms = self.clock.wall_ms();
         for event in events {
@@ -321,6 +328,7 @@ impl Recorder {
             records.columns.insert(column, now_ms);
         }
         records.history.backfill(samples);
+        records.history.rollups.backfill(rollups);
         cursor.unwrap_or_default()
     }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use client::wire;
 use proto::internal::{
-    GetReportRequest, LeaderReport, ListRegionsRequest, NodeSecurity, ProbeRequest, RegionPage,
-    ReportedOperator, ReportedRegion, ReportedStore, SyncRequest, SyncResponse,
+    GetReportRequest, LeaderReport, ListRegionsRequest, NodeSecurity, NodeUsage, ProbeRequest,
+    RegionPage, ReportedOperator, ReportedRegion, ReportedStore, SyncRequest, SyncResponse,
     console_server::Console,
 };
-use rpc::monitoring::health::node_security;
+use rpc::monitoring::{health::node_security, usage::UsageMeter};
 use scheduler::{LogPosition, Now, Scheduler, StoreFilter, StoreInfo};
 use tonic::{Request, Response, Status};
 use types::{Bytes, FeatureLevel, KeyRange, Peer};
@@ -27,6 +27,7 @@ pub(super) struct ConsoleService {
     pub(super) pd: PdService,
     /// This member's records, or `None` if its dashboard is off.
     pub(super) recorder: Option<Recorder>,
+    pub(super) usage: UsageMeter,
 }
 
 impl ConsoleService {
@@ -56,6 +57,16 @@ impl ConsoleService {
         });
         Ok(RegionPage { regions: regions.collect() })
     }
+
+    fn check_member(&self, request: &ProbeRequest) -> Result<(), Status> {
+        self.pd.check_cluster(request.cluster_id)?;
+        let id = self.pd.member().id;
+        if request.node_id != id {
+            let message = format!("scheduler {id} now uses this address");
+            return Err(Status::failed_precondition(message));
+        }
+        Ok(())
+    }
 }
 
 impl Console for ConsoleService {
@@ -64,14 +75,16 @@ impl Console for ConsoleService {
         request: Request<ProbeRequest>,
     ) -> Result<Response<NodeSecurity>, Status> {
         let request = request.get_ref();
-        let id = self.pd.member().id;
-        self.pd.check_cluster(request.cluster_id)?;
-        if request.node_id != id {
-            return Err(Status::failed_precondition(format!(
-                "scheduler {id} now uses this address"
-            )));
-        }
+        self.check_member(request)?;
         Ok(Response::new(node_security(self.pd.security(), request)))
+    }
+
+    async fn get_usage(
+        &self,
+        request: Request<ProbeRequest>,
+    ) -> Result<Response<NodeUsage>, Status> {
+        self.check_member(request.get_ref())?;
+        Ok(Response::new(self.usage.read()))
     }
 
     async fn sync(&self, request: Request<SyncRequest>) -> Result<Response<SyncResponse>, Status> {

@@ -115,6 +115,34 @@ async fn hundred_thousand_regions_on_a_paused_store() {
 }
 
 #[tokio::test]
+async fn region_that_a_split_left_empty_is_not_in_the_heatmap() {
+    let peer = Peer { id: PeerId(1), store_id: StoreId(1), ..Peer::default() };
+    let report = |version, end: &'static str, approximate_size| RegionInfo {
+        region: Region {
+            id: RegionId(1),
+            range: KeyRange::new("", end),
+            epoch: RegionEpoch { version, ..RegionEpoch::FIRST },
+            peers: vec![peer],
+        },
+        leader: Some(peer),
+        approximate_size,
+        bytes_written: 1_000_000,
+        interval: Duration::from_secs(10),
+        ..RegionInfo::default()
+    };
+
+    let split_and_fill = |scheduler: &mut Scheduler| {
+        for (info, active) in
+            [(report(1, "", 99), 1), (report(2, "a", 1), 0), (report(2, "a", 9), 1)]
+        {
+            drop(scheduler.region_heartbeat(info).unwrap());
+            assert_eq!(scheduler.active_regions(RegionId(0), 9).len(), active);
+        }
+    };
+    Fixture::new(ApiMode::V1Ttl).await.change(split_and_fill).await;
+}
+
+#[tokio::test]
 async fn shutdown_does_not_wait_for_a_paused_store() {
     let mut fixture = Fixture::new(ApiMode::V1).await;
     let drain = async {

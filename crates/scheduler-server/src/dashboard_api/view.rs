@@ -124,8 +124,7 @@ fn region(reported: ReportedRegion) -> (RegionInfo, model::Region) {
         leader: info.leader.map(|store| store.0),
         replicas: info.region.peers.iter().map(replica).collect(),
         is_available: false,
-        // Stores report an empty region as one byte, because 0 means that the size is unknown.
-        size_bytes: if reported.size_bytes == 1 { 0 } else { reported.size_bytes },
+        size_bytes: reported.size_bytes,
         keys: reported.keys,
         read_bytes: reported.read_bytes,
         written_bytes: reported.written_bytes,
@@ -349,6 +348,7 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
             state: state.to_owned(),
             severity,
             certificate: certificate(facts.member_security(member.id), facts.now_ms),
+            ..model::Scheduler::default()
         }
     });
 

@@ -28,6 +28,10 @@ const DECAY_INTERVAL: Duration = Duration::from_secs(5);
 /// A meter is dropped when its heartbeats are overdue by this long.
 const DECAY_TIME: Duration = Duration::from_secs(20);
 
+/// How long a region's rates can include traffic from before its split. The next two heartbeats
+/// may count that traffic, and a quiet region reports once a minute.
+const INHERITED_TIME: Duration = Duration::from_secs(130);
+
 /// The heat at which a region is hot.
 pub(crate) const HOT: i64 = 1000;
 
@@ -400,7 +404,8 @@ impl Scheduler {
     }
 
     /// Returns up to `limit` regions that have traffic, in order of ID from `first`. Idle regions
-    /// cost nothing.
+    /// cost nothing. Omits a region that a recent split has left empty, because its traffic belongs
+    /// to the keys that it has lost.
     pub fn active_regions(
         &self,
         first: RegionId,
@@ -409,7 +414,13 @@ impl Scheduler {
         let active = self.cluster.meters.regions.range(first..).filter_map(|(id, region)| {
             Some((self.cluster.regions.get(*id)?.clone(), region.meter.traffic))
         });
-        active.take(limit).collect()
+        let has_inherited = |info: &RegionInfo| {
+            let split_at = self.cluster.history.split_at(info.region.id);
+            // Stores report an empty region as one byte.
+            info.approximate_size == 1
+                && split_at.is_some_and(|at| self.placement.now() < at + INHERITED_TIME)
+        };
+        active.filter(|(info, _)| !has_inherited(info)).take(limit).collect()
     }
 
     /// Returns a store's current traffic, based on the totals in its heartbeats.

@@ -1,21 +1,24 @@
 //! The `tinykv.internal.StoreMonitor` service, from which the dashboard gets a store's counters,
-//! locks and lock waits.
+//! locks and lock waits. The service also provides the store's part of a debug bundle.
 //!
 //! The service reads only local state. It sends no Raft message, so hibernated regions stay
 //! hibernated.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use axum::{
+    Router,
+    body::{Body, to_bytes},
+};
 use engine::{ColumnFamily, Snapshot};
 use proto::internal::{
-    ListTransactionsRequest, LockHolder, LockWait, ProbeRequest, StoreProbe, StoreTransactions,
-    store_monitor_server::StoreMonitor,
+    ListTransactionsRequest, LockHolder, LockWait, ProbeRequest, StoreDiagnostics, StoreProbe,
+    StoreTransactions, store_monitor_server::StoreMonitor,
 };
-use rpc::{admission::memory_quota::resident_bytes, monitoring::health::node_security};
-use runtime::Rng;
+use rpc::monitoring::{health::node_security, usage::UsageMeter};
 use storage::{Error, Storage};
 use tls::Security;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, codegen::Service as _};
 use txn::{Lock, LockKind};
 use types::{ApiMode, ApiVersion, Bytes, KeyRange, RequestContext, key};
 
@@ -45,15 +48,40 @@ pub(crate) struct MonitorService {
     kv: KvService,
     security: Security,
     memory_limit_bytes: u64,
-    start_nonce: u64,
-    started_at: Duration,
+    usage: UsageMeter,
+    /// The routes of the status port, which is often unreachable from other machines.
+    status: Router,
 }
 
 impl MonitorService {
-    pub(crate) fn new(kv: KvService, security: Security, memory_limit_bytes: u64) -> Self {
-        let start_nonce = Rng::from_entropy().u64();
-        let started_at = kv.latency().now();
-        MonitorService { kv, security, memory_limit_bytes, start_nonce, started_at }
+    pub(crate) fn new(
+        kv: KvService,
+        security: Security,
+        memory_limit_bytes: u64,
+        status: Router,
+    ) -> Self {
+        let usage = UsageMeter::new(kv.reads().clock().clone());
+        MonitorService { kv, security, memory_limit_bytes, usage, status }
+    }
+
+    fn check_store(&self, request: &ProbeRequest) -> Result<(), Status> {
+        self.check_cluster(request.cluster_id)?;
+        match self.kv.storage().ident().store_id {
+            own if own.0 == request.node_id => Ok(()),
+            own => Err(Status::failed_precondition(format!("store {own} now uses this address"))),
+        }
+    }
+
+    /// Returns the body that the status port serves at `path`.
+    async fn status_page(&self, path: &'static str) -> Result<String, Status> {
+        let mut request = http::Request::new(Body::empty());
+        *request.uri_mut() = http::Uri::from_static(path);
+        let Ok(response) = self.status.clone().call(request).await;
+
+        let body = to_bytes(response.into_body(), usize::MAX).await;
+        let body =
+            body.map_err(|error| Status::internal(format!("cannot read {path}: {error}")))?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
     fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
@@ -77,32 +105,40 @@ impl MonitorService {
 
 impl StoreMonitor for MonitorService {
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<StoreProbe>, Status> {
-        let ProbeRequest { cluster_id, node_id, is_detailed } = *request.get_ref();
-        self.check_cluster(cluster_id)?;
+        self.check_store(request.get_ref())?;
 
         let storage = self.kv.storage();
-        let latency = self.kv.latency();
-        let ident = *storage.ident();
-        if ident.store_id.0 != node_id {
-            let message = format!("store {} now uses this address", ident.store_id);
-            return Err(Status::failed_precondition(message));
-        }
-
-        let has_txn_data = is_detailed && ident.api == ApiMode::V2 && self.has_txn_data().await;
-        let totals = latency.totals();
-        let uptime = latency.now().saturating_sub(self.started_at);
+        let is_v2 = storage.ident().api == ApiMode::V2;
+        let has_txn_data = request.get_ref().is_detailed && is_v2 && self.has_txn_data().await;
+        let totals = self.kv.latency().totals();
+        let usage = self.usage.read();
         Ok(Response::new(StoreProbe {
-            start_nonce: self.start_nonce,
-            uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
+            start_nonce: usage.start_nonce,
+            uptime_ms: usage.uptime_ms,
             read_buckets: totals.reads.into(),
             write_buckets: totals.writes.into(),
             fsync_buckets: storage.statistics().sync_micros.buckets.into(),
             region_errors: totals.region_errors,
             other_errors: totals.other_errors,
-            memory_used_bytes: if is_detailed { resident_bytes().unwrap_or(0) } else { 0 },
+            memory_used_bytes: usage.resident_bytes.unwrap_or(0),
             memory_limit_bytes: self.memory_limit_bytes,
             security: Some(node_security(&self.security, request.get_ref())),
             has_txn_data,
+            usage: Some(usage),
+        }))
+    }
+
+    async fn diagnose(
+        &self,
+        request: Request<ProbeRequest>,
+    ) -> Result<Response<StoreDiagnostics>, Status> {
+        self.check_store(request.get_ref())?;
+
+        let slow_requests = serde_json::Value::from(self.kv.latency().slow_requests());
+        Ok(Response::new(StoreDiagnostics {
+            metrics: self.status_page("/metrics").await?,
+            settings_json: self.status_page("/config").await?,
+            slow_requests_json: slow_requests.to_string(),
         }))
     }
 
