@@ -1,4 +1,4 @@
-//! The `dashboard` CI step, which drives the dashboard in headless Chromium.
+//! The Node.js tests of the built-in dashboard and of the Grafana dashboard.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,12 +16,24 @@ const TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Runs the browser test against the default release build.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
+    let passed = node_test(root, &install(root)?.join("dashboard.test.js"))?;
+    Ok(Executed::new(passed, "stages in a browser"))
+}
+
+/// Runs every query of the Grafana dashboard on a real Prometheus.
+pub(crate) fn grafana(root: &Path) -> anyhow::Result<Executed> {
+    let passed = node_test(root, &root.join("tests/browser/grafana.test.js"))?;
+    Ok(Executed::new(passed, "Grafana panels and variables"))
+}
+
+/// Runs the tests in `file`, and returns their number.
+fn node_test(root: &Path, file: &Path) -> anyhow::Result<u64> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
     let mut node = with_timeout(TIMEOUT, "node");
-    node.current_dir(install(root)?).env("TINYKV", binary);
-    let output = stream(node.args(["--test", "--test-reporter=tap", "dashboard.test.js"]))?;
+    let output =
+        stream(node.env("TINYKV", binary).args(["--test", "--test-reporter=tap"]).arg(file))?;
     let passed = output.lines().find_map(|line| line.strip_prefix("# pass ")?.parse().ok());
-    Ok(Executed::new(passed.context("the test printed no summary")?, "stages in a browser"))
+    passed.context("the test printed no summary")
 }
 
 /// Installs the pinned npm packages of `tests/browser`, and returns that directory.
