@@ -18,6 +18,7 @@ pub mod gc;
 mod keys;
 mod machines;
 mod quorum;
+pub mod redact;
 mod snapshot;
 
 pub use evaluate::{
