@@ -1,9 +1,11 @@
 """Tests the fault injection and the pytest fixture of the installed wheel."""
 
+import json
 import socket
 import subprocess
 import sys
 import time
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -62,6 +64,33 @@ def test_restart_keeps_the_data(on_disk: bool, tmp_path: Path) -> None:
         assert [cluster.node_info(node) for node in cluster.nodes] == before
         with tikv.RawClient(cluster.endpoints) as client:
             assert client.get(b"key") == b"value"
+
+
+def test_cluster_ignores_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("TINYKV_CONFIG_FILE", str(tmp_path / "missing.toml"))
+    monkeypatch.setenv("TINYKV_SECURITY__CA_PATH", str(tmp_path / "missing.pem"))
+    monkeypatch.setenv("TINYKV_NODE__STORES", "2")
+    monkeypatch.setenv("LOG_LEVEL", "CRITICAL")
+    with tinykv.Cluster() as cluster:
+        assert len(cluster.stores) == 1
+
+
+def test_data_directory_reopens_with_all_stores(tmp_path: Path) -> None:
+    tinykv.Cluster(stores=2, data=tmp_path).start().stop()
+    with tinykv.Cluster(data=tmp_path) as cluster:
+        assert len(cluster.stores) == 2
+
+
+def test_settings_take_dictionaries() -> None:
+    settings = {"node.labels": {"zone": "a", "rack": 1}, "replication.location-labels": ("zone",)}
+    with tinykv.Cluster(settings=settings) as cluster:
+        connection = HTTPConnection(cluster.endpoint)
+        connection.request("GET", "/pd/api/v1/labels", headers={"Connection": "close"})
+        labels = json.load(connection.getresponse())
+    assert labels == [{"key": "rack", "value": "1"}, {"key": "zone", "value": "a"}]
+
+    with pytest.raises(ValueError, match="comma"):
+        tinykv.Cluster(settings={"node.labels": {"zone": "a,rack=b"}})
 
 
 def test_errors_name_the_faults_in_effect(tinykv_cluster: tinykv.Cluster) -> None:

@@ -11,24 +11,100 @@ use engine::{
     data_dir::{self, Identity, Owner},
 };
 use runtime::real::RealFs;
+use types::Code;
 
-use super::{Config, EngineKind, Loaded, Origin};
+use super::{Config, EngineKind, LoadError, Loaded, Origin, Problem};
+
+/// The number of nodes in a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PersistedNodes {
+    /// The number of scheduler members.
+    pub schedulers: usize,
+    /// The number of stores.
+    pub stores: usize,
+}
+
+impl PersistedNodes {
+    /// Counts the nodes in `node.data-dir`. An in-memory configuration has none.
+    pub fn of(config: &Config) -> PersistedNodes {
+        PersistedNodes::count(&read_identities(config))
+    }
+
+    fn count(found: &[Identity]) -> PersistedNodes {
+        let stores = found.iter().filter(|node| matches!(node.owner, Owner::Store { .. })).count();
+        PersistedNodes { schedulers: found.len() - stores, stores }
+    }
+}
 
 impl Loaded {
-    /// Fills in unset settings from the data in `node.data-dir`. This reads a few small files. Read
-    /// errors are ignored here and reported during startup.
+    /// Fills in unset settings from the data in `node.data-dir`, and warns about nodes in that
+    /// directory that will not be started. This reads a few small files.
     pub fn recall(&mut self) {
-        if self.config.is_in_memory() {
-            return;
-        }
         let data = self.config.node.data_dir.clone();
-        let fs = RealFs::new();
-        let identity = |name: &str| data_dir::read_identity(&fs, &data.join(name)).ok().flatten();
-        let stores = (1..).map_while(|nth| identity(&format!("store-{nth}")));
-        let others = (2..).map_while(|nth| identity(&format!("scheduler-{nth}")));
-        let found: Vec<Identity> =
-            identity("scheduler").into_iter().chain(others).chain(stores).collect();
+        let found = read_identities(&self.config);
         self.apply_persisted(&data, &found);
+
+        let omitted = self.omitted_nodes(PersistedNodes::count(&found), |persisted| persisted);
+        self.warnings.extend(omitted);
+    }
+
+    /// Checks that this process can be a complete cluster by itself.
+    ///
+    /// # Errors
+    /// Returns an error if a setting names the members of another cluster, or if the process would
+    /// start no majority of the nodes in its data directory.
+    pub fn check_self_contained(&self) -> Result<(), LoadError> {
+        let mut problems =
+            self.omitted_nodes(PersistedNodes::of(&self.config), |persisted| persisted / 2 + 1);
+
+        let scheduler = &self.config.scheduler;
+        for (setting, names_others) in [
+            ("scheduler.join", !scheduler.join.is_empty()),
+            ("scheduler.initial-cluster", scheduler.initial_cluster.len() > 1),
+        ] {
+            if names_others {
+                problems.push(Problem {
+                    code: Code::InvalidSetting,
+                    origin: Some(self.origin(setting)),
+                    message: format!("{setting} would make this local cluster join another one"),
+                    remedy: Some(
+                        "remove the setting, or run a node with `tinykv start`".to_owned(),
+                    ),
+                });
+            }
+        }
+
+        if problems.is_empty() { Ok(()) } else { Err(LoadError { problems }) }
+    }
+
+    /// Returns a problem for each kind of node of which too few are started. `required` maps the
+    /// persisted number to the minimum.
+    fn omitted_nodes(&self, nodes: PersistedNodes, required: fn(usize) -> usize) -> Vec<Problem> {
+        let node = &self.config.node;
+        let mut problems = Vec::new();
+        for (kind, started, persisted) in [
+            ("schedulers", node.schedulers, nodes.schedulers),
+            ("stores", node.stores, nodes.stores),
+        ] {
+            if started >= required(persisted).min(persisted) {
+                continue;
+            }
+            problems.push(Problem {
+                code: Code::InvalidSetting,
+                origin: Some(self.origin(&format!("node.{kind}"))),
+                message: format!(
+                    "{} holds {persisted} {kind}, and starting only {started} can leave the \
+                     cluster without a quorum",
+                    node.data_dir.display()
+                ),
+                remedy: Some(format!(
+                    "omit the number to start all {kind}; if you have removed the others from \
+                     the cluster, move their subdirectories away"
+                )),
+            });
+        }
+        problems
     }
 
     fn apply_persisted(&mut self, data: &Path, found: &[Identity]) {
@@ -36,8 +112,7 @@ impl Loaded {
             Owner::Store { engine, .. } => Some(engine),
             Owner::Scheduler { .. } => None,
         };
-        let stores = found.iter().filter_map(engine).count();
-        let schedulers = found.len() - stores;
+        let PersistedNodes { schedulers, stores } = PersistedNodes::count(found);
 
         let mut set = |name: &'static str, change: &dyn Fn(&mut Config)| {
             if matches!(self.origin(name), Origin::Default | Origin::Detected(_)) {
@@ -68,6 +143,20 @@ impl Loaded {
 
         self.record_origins();
     }
+}
+
+/// Reads the identity of each node in `node.data-dir`. Read errors are ignored here and reported
+/// during startup.
+fn read_identities(config: &Config) -> Vec<Identity> {
+    if config.is_in_memory() {
+        return Vec::new();
+    }
+    let data = &config.node.data_dir;
+    let fs = RealFs::new();
+    let identity = |name: &str| data_dir::read_identity(&fs, &data.join(name)).ok().flatten();
+    let stores = (1..).map_while(|nth| identity(&format!("store-{nth}")));
+    let others = (2..).map_while(|nth| identity(&format!("scheduler-{nth}")));
+    identity("scheduler").into_iter().chain(others).chain(stores).collect()
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import sysconfig
 import tempfile
+from typing import Mapping
 
 from ._commands import Commands, FaultError
 from ._faults import ClusterControl, Faults, Key, NodeInfo, Placement
@@ -34,27 +35,53 @@ def program():
     return path
 
 
+def _setting_text(name: str, value: object) -> str:
+    """Formats the value of a setting for `--config`."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return str([str(item) for item in value])
+    if not isinstance(value, Mapping):
+        return str(value)
+
+    pairs = [f"{key}={_setting_text(name, item)}" for key, item in value.items()]
+    for pair in pairs:
+        if "," in pair or ";" in pair:
+            raise ValueError(f"invalid setting {name}: {pair!r} contains a comma or a semicolon")
+    return ",".join(pairs)
+
+
+def _environment() -> Mapping[str, str]:
+    """Returns the environment without tinykv's variables, which may describe a real cluster."""
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("TINYKV_") and name != "LOG_LEVEL"
+    }
+
+
 class Cluster(ClusterControl):
     """A cluster of one process on free ports of this machine, for use with `with`.
 
-    `stores`: how many; with three there are three replicas of everything.
+    `stores`: the number of stores. The default is as many as `data` holds, or one.
     `data`: a folder that keeps the data; without one they are gone at the end.
     `settings`: by their full names, such as `{"storage.api": "v2"}`; `tinykv config sample` lists them.
     `timeout`: so many seconds may pass until it is ready.
     `schedulers`: the number of scheduler members. A new cluster has one by default.
+
+    Only these arguments configure the cluster. It ignores `TINYKV_*` environment variables.
     """
 
-    def __init__(self, stores=1, data=None, settings=None, timeout=30.0, schedulers=None):
+    def __init__(self, stores=None, data=None, settings=None, timeout=30.0, schedulers=None):
         self._timeout = timeout
         self._command = [program(), "dev", "--faults", "-o", "json"]
         self._command += ["--memory"] if data is None else ["--data", os.fspath(data)]
         for option in ("--scheduler-addr", "--store-addr", "--status-addr"):
             self._command += [option, "127.0.0.1:0"]
-        self._command += ["--stores", str(stores)]
+        self._command += [] if stores is None else ["--stores", str(stores)]
         self._command += [] if schedulers is None else ["--schedulers", str(schedulers)]
         for name, value in (settings or {}).items():
-            value = str(value).lower() if isinstance(value, bool) else value
-            self._command += ["--config", f"{name}={value}"]
+            self._command += ["--config", f"{name}={_setting_text(name, value)}"]
         self._process = None
         self._ready = {}
 
@@ -62,7 +89,11 @@ class Cluster(ClusterControl):
         """Starts the cluster and returns it when it takes requests."""
         with tempfile.TemporaryFile() as log:
             self._process = subprocess.Popen(
-                self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+                self._command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                env=_environment(),
             )
             # It prints one line, when it is ready; or none, and ends.
             readable, _, _ = select.select([self._process.stdout], [], [], self._timeout)

@@ -50,6 +50,9 @@ struct StoreFlags {
     /// Comma-separated list of scheduler addresses [default: 127.0.0.1:2379].
     #[arg(long, value_name = "HOST:PORT")]
     scheduler: Option<String>,
+    /// Run a standalone server. The process starts its own scheduler at the -scheduler address.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", value_parser = parse_bool, action = clap::ArgAction::Set)]
+    standalone: bool,
     /// Address that the store listens on and advertises [default: 127.0.0.1:20160].
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
@@ -197,8 +200,9 @@ fn parse<F: CommandFactory + FromArgMatches>(
 
 impl From<StoreFlags> for Invocation {
     fn from(flags: StoreFlags) -> Invocation {
+        let scheduler_setting = if flags.standalone { "scheduler.addr" } else { "pd.endpoints" };
         let settings = [
-            ("-scheduler", "pd.endpoints", flags.scheduler),
+            ("-scheduler", scheduler_setting, flags.scheduler),
             ("-addr", "server.addr", flags.addr.map(expand_wildcard_addr)),
             ("-path", "node.data-dir", flags.path),
             ("-loglevel", "log.level", flags.loglevel),
@@ -206,7 +210,7 @@ impl From<StoreFlags> for Invocation {
         ];
         Invocation {
             name: "tinykv-server",
-            roles: Roles { scheduler: false, store: true },
+            roles: Roles { scheduler: flags.standalone, store: true },
             flag_names: FlagNames {
                 scheduler_addr: "-scheduler",
                 store_addr: "-addr",
@@ -307,6 +311,9 @@ fn try_run(invocation: Invocation) -> Result<ExitCode, CliError> {
         ..Sources::new(Base::Course)
     })?;
     loaded.recall();
+    if invocation.roles == Roles::ALL {
+        loaded.check_self_contained()?;
+    }
 
     if invocation.config_check {
         for warning in &loaded.warnings {

@@ -118,8 +118,11 @@ enum Role {
 
 /// Runs `tinykv dev`: starts a complete cluster in this process, and returns when it has shut down.
 pub(super) fn dev(global: &Global, args: DevArgs) -> Result<(), CliError> {
+    let loaded = config::load(global, Base::Dev, Roles::ALL, dev_flags(&args))?;
+    loaded.check_self_contained()?;
+
     let launch = Launch {
-        loaded: config::load(global, Base::Dev, Roles::ALL, dev_flags(&args))?,
+        loaded,
         roles: Roles::ALL,
         ready_file: args.ready_file,
         print_ready: global.output == Format::Json || args.faults,

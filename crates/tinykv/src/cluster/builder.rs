@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use server::{
     Config,
-    config::{ApiModeSource, EngineKind},
+    config::{ApiModeSource, EngineKind, PersistedNodes},
 };
 use types::ApiMode;
 
@@ -48,6 +48,8 @@ impl ClusterBuilder {
     }
 
     /// Persists data in `dir`. The directory is created if it does not exist.
+    ///
+    /// If the number of stores or schedulers is left at 1, the cluster starts all those in `dir`.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> ClusterBuilder {
         self.config.node.data_dir = dir.into();
         if self.config.storage.engine == EngineKind::Memory {
@@ -82,7 +84,17 @@ impl ClusterBuilder {
     /// # Errors
     /// Returns an error if a port is in use, or if the data directory is locked, is corrupt or
     /// contains files that tinykv did not create.
-    pub async fn start(self) -> Result<Cluster> {
+    pub async fn start(mut self) -> Result<Cluster> {
+        // A single node of a replicated cluster would have no quorum.
+        let persisted = PersistedNodes::of(&self.config);
+        let node = &mut self.config.node;
+        if node.stores == 1 {
+            node.stores = persisted.stores.max(1);
+        }
+        if node.schedulers == 1 {
+            node.schedulers = persisted.schedulers.max(1);
+        }
+
         Ok(Cluster::start(self.config, ApiModeSource::Setting).await?)
     }
 }
