@@ -150,6 +150,7 @@ impl Scheduler {
         };
 
         if self.cluster.bootstrapped {
+            let store = self.with_assigned_labels(store);
             for changed in self.cluster.check_put_store(store, &self.health(), claim)? {
                 self.commit(Record::StorePut(changed));
             }

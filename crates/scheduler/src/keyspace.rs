@@ -190,6 +190,44 @@ impl Scheduler {
         self.cluster_response(found.map(|(_, keyspace)| Arc::clone(keyspace)).collect())
     }
 
+    /// Sets entries of a keyspace's config, and removes the entries whose value is `None`.
+    ///
+    /// # Errors
+    /// Returns `KeyspaceNotFound` if the keyspace does not exist. Returns `Invalid` if the keyspace
+    /// is DEFAULT or archived, or if the new config is invalid or selects another kind of GC.
+    pub fn update_keyspace_config(
+        &mut self,
+        name: &str,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> Result<Response<Arc<Keyspace>>> {
+        let known = self.keyspace(name)?.value;
+        let rejected = |reason| {
+            Error::invalid(format!("cannot change the config of keyspace {name}: {reason}"))
+        };
+        if known.id == 0 {
+            return Err(rejected("the keyspace is built in"));
+        }
+        if known.state >= KeyspaceState::Archived {
+            return Err(rejected("the keyspace is archived"));
+        }
+
+        let mut config = known.config.clone();
+        for (key, value) in changes {
+            match value {
+                Some(value) => config.insert(key, value),
+                None => config.remove(&key),
+            };
+        }
+        config.retain(|key, _| !IGNORED_CONFIG_KEYS.contains(&key.as_str()));
+        if has_entry(&config, KEYSPACE_LEVEL_GC) != has_entry(&known.config, KEYSPACE_LEVEL_GC) {
+            return Err(rejected("gc_management_type is fixed at creation"));
+        }
+        check_config(&config)?;
+
+        self.commit(Record::KeyspacePut(Keyspace { config, ..(*known).clone() }));
+        self.keyspace(name)
+    }
+
     /// Changes the lifecycle state of a keyspace.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use axum::{
     Json, Router,
     extract::{Path, Query, State},
     http::StatusCode,
-    routing::{get, put},
+    routing::{get, patch, put},
 };
 use scheduler::{Keyspace, KeyspaceState};
 use serde::Deserialize;
@@ -21,6 +21,7 @@ pub(super) fn router() -> Router<PdService> {
         .route("/keyspaces", get(list).post(create))
         .route("/keyspaces/id/{id}", get(by_id))
         .route("/keyspaces/{name}", get(by_name).post(create_with_id))
+        .route("/keyspaces/{name}/config", patch(update_config))
         .route("/keyspaces/{name}/state", put(set_state))
 }
 
@@ -129,6 +130,27 @@ async fn set_state(
         let id = scheduler.keyspace(&name)?.value.id;
         scheduler.set_keyspace_state(now, id, state)
     });
+    Ok(Json(to_json(&*changed.await?)))
+}
+
+/// The body of a request to change a keyspace's config. A null value removes the entry.
+#[derive(Deserialize)]
+struct ConfigRequest {
+    config: BTreeMap<String, Option<String>>,
+    preconditions: Option<BTreeMap<String, Option<String>>>,
+}
+
+async fn update_config(
+    State(pd): State<PdService>,
+    Path(name): Path<String>,
+    body: String,
+) -> ApiResult {
+    let ConfigRequest { config, preconditions } = parse_body(&body)?;
+    if preconditions.is_some_and(|preconditions| !preconditions.is_empty()) {
+        return Err(ApiError::bad_request("preconditions are not supported: omit them"));
+    }
+    let changed =
+        call_core(&pd, move |scheduler, _| scheduler.update_keyspace_config(&name, config));
     Ok(Json(to_json(&*changed.await?)))
 }
 

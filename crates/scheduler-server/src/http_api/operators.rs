@@ -1,6 +1,6 @@
 //! HTTP handlers that list, create and cancel operators.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::{
     Json,
@@ -8,7 +8,7 @@ use axum::{
 };
 use scheduler::{Change, OperatorInfo, Status};
 use serde_json::{Map, Value};
-use types::{Bytes, RegionId, StoreId, limits::SPLIT_REGIONS_MAX};
+use types::{Bytes, PeerRole, Region, RegionId, StoreId, limits::SPLIT_REGIONS_MAX};
 
 use super::{ApiError, ApiResult, call_core, eviction, parse_object, regions::from_hex, success};
 use crate::service::pd::PdService;
@@ -17,8 +17,16 @@ use crate::service::pd::PdService;
 const SPLIT_KEYS_MAX: usize = SPLIT_REGIONS_MAX as usize;
 
 /// Lists the running operators as a JSON array, with a one-line description of each operator.
-pub(super) async fn list(State(pd): State<PdService>) -> ApiResult {
-    let operators = call_core(&pd, |scheduler, _| Ok(scheduler.operators())).await?;
+/// `kind` parameters, such as `admin` or `leader`, select the operators.
+pub(super) async fn list(
+    State(pd): State<PdService>,
+    Query(mut kinds): Query<Vec<(String, String)>>,
+) -> ApiResult {
+    let mut operators = call_core(&pd, |scheduler, _| Ok(scheduler.operators())).await?;
+    kinds.retain(|(name, _)| name == "kind");
+    if !kinds.is_empty() {
+        operators.retain(|info| kinds.iter().any(|(_, kind)| info.kinds.contains(&kind.as_str())));
+    }
     Ok(Json(operators.iter().map(format_operator).collect()))
 }
 
@@ -49,6 +57,14 @@ pub(super) async fn add(State(pd): State<PdService>, body: String) -> ApiResult 
     }
 
     let (region, mut change) = parse_request(&request)?;
+    let found = call_core(&pd, move |scheduler, _| scheduler.get_region_by_id(region)).await?;
+    if let Some(reason) = found.and_then(|info| mismatch(&info.region, &change)) {
+        let code = types::Code::InvalidRequest;
+        return Err(ApiError::bad_request(format!(
+            "cannot change region {region}: {reason} [{code}]"
+        )));
+    }
+
     let remaining = match &mut change {
         Change::Split { keys } => keys.split_off(keys.len().min(SPLIT_KEYS_MAX)).len(),
         _ => 0,
@@ -95,6 +111,38 @@ pub(super) async fn schedulers(
     Ok(Json(balancers.into_iter().map(|(name, _)| name).collect()))
 }
 
+/// Explains why `change` does not fit `region`, for the mistakes that users commonly make.
+fn mismatch(region: &Region, change: &Change) -> Option<String> {
+    match change {
+        Change::Split { keys } if keys.contains(&region.range.start) => {
+            Some("the region already starts at one of the split keys".to_owned())
+        }
+        Change::Split { keys } => {
+            let outside = keys.iter().find(|key| !region.range.contains(key))?;
+            Some(format!("the split key {} is in another region", types::key::display(outside)))
+        }
+        Change::Add { store } | Change::Replace { to: store, .. }
+            if region.peer_on(*store).is_some() =>
+        {
+            Some(format!("store {store} already has a replica"))
+        }
+        Change::Remove { store }
+        | Change::Replace { from: store, .. }
+        | Change::TransferLeader { to: store }
+            if region.peer_on(*store).is_none() =>
+        {
+            Some(format!("store {store} has no replica"))
+        }
+        Change::Relocate { .. } if region.peers.iter().any(|peer| peer.role != PeerRole::Voter) => {
+            Some("a conf change is in progress".to_owned())
+        }
+        Change::Relocate { stores, .. } if stores.len() != region.peers.len() => {
+            Some(format!("expected one store per replica, {} in total", region.peers.len()))
+        }
+        _ => None,
+    }
+}
+
 fn format_operator(info: &OperatorInfo) -> String {
     let OperatorInfo { region, desc, kinds, steps, finished_steps: done, .. } = info;
     let steps: Vec<String> = steps.iter().map(ToString::to_string).collect();
@@ -118,6 +166,7 @@ fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), Api
         "transfer-peer" => {
             Change::Replace { from: store("from_store_id")?, to: store("to_store_id")? }
         }
+        "transfer-region" => Change::Relocate { stores: target_stores(request)?, leader: None },
         "split-region" => Change::Split { keys: split_keys(request)? },
         "merge-region" => {
             let source = RegionId(number("source_region_id")?);
@@ -126,7 +175,7 @@ fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), Api
         other => {
             let message = format!(
                 "unsupported operator {other}: expected transfer-leader, transfer-peer, add-peer, \
-                 remove-peer, split-region, merge-region or scatter-region"
+                 remove-peer, transfer-region, split-region, merge-region or scatter-region"
             );
             return Err(ApiError::bad_request(message));
         }
@@ -139,9 +188,24 @@ fn number(request: &Map<String, Value>, name: &str) -> Result<u64, ApiError> {
     value.ok_or_else(|| ApiError::bad_request(format!("missing {name}")))
 }
 
+/// Parses the distinct stores of a `transfer-region` request.
+fn target_stores(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiError> {
+    let list = |name: &str| request.get(name).and_then(Value::as_array);
+    if list("peer_roles").is_some_and(|roles| roles.iter().any(|role| role != "voter")) {
+        return Err(ApiError::bad_request(
+            "peer_roles supports only voter: choose the leader afterwards with transfer-leader",
+        ));
+    }
+
+    let ids: Option<BTreeSet<u64>> =
+        list("to_store_ids").and_then(|ids| ids.iter().map(Value::as_u64).collect());
+    let ids = ids.ok_or_else(|| ApiError::bad_request("missing to_store_ids"))?;
+    Ok(ids.into_iter().map(StoreId).collect())
+}
+
 /// Parses the split keys of a `split-region` request. Each key is a hex string, and is already in
 /// the encoding that stores use on disk. Returns an empty list if the request's policy is not
-/// `usekey`, which means that the region is split in the middle.
+/// `usekey`, which means that the region is split in the middle. The keys may be in any order.
 fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, ApiError> {
     let by_key = request
         .get("policy")
@@ -159,7 +223,8 @@ fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, ApiError> {
             .ok_or_else(|| ApiError::bad_request("invalid split key: expected a hex string"))?;
         from_hex(text)
     };
-    keys.iter().map(key).collect()
+    let sorted: BTreeSet<Bytes> = keys.iter().map(key).collect::<Result<_, _>>()?;
+    Ok(sorted.into_iter().collect())
 }
 
 #[cfg(test)]
@@ -194,12 +259,16 @@ mod tests {
                 Change::Replace { from: store(1), to: store(4) },
             ),
             (
-                json!({ "name": "split-region", "region_id": 2, "policy": "USEKEY", "keys": ["6b", "6D"] }),
+                json!({ "name": "split-region", "region_id": 2, "policy": "USEKEY", "keys": ["6D", "6b", "6d"] }),
                 Change::Split { keys: vec!["k".into(), "m".into()] },
             ),
             (
                 json!({ "name": "split-region", "region_id": 2, "policy": "approximate" }),
                 Change::Split { keys: Vec::new() },
+            ),
+            (
+                json!({ "name": "transfer-region", "region_id": 2, "to_store_ids": [4, 1, 4] }),
+                Change::Relocate { stores: vec![store(1), store(4)], leader: None },
             ),
             (
                 json!({ "name": "merge-region", "source_region_id": 2, "target_region_id": 5 }),

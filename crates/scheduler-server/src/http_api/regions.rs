@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderName, StatusCode, Uri, header},
 };
 use proto::metapb;
-use scheduler::{Direction, RegionInfo, ReplicationState, Scheduler, Traffic};
+use scheduler::{Direction, RegionInfo, ReplicationState, Scheduler, StoreState, Traffic};
 use serde_json::{Value, json};
 use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, parse};
 
@@ -43,15 +43,7 @@ pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQu
     let query = query.unwrap_or_default();
     let key = |name| stored_key(query_value(&query, name), &query);
     let range = KeyRange { start: key("key")?, end: key("end_key")? };
-    let limit = match query_value(&query, "limit").as_slice() {
-        [] => SCAN_LIMIT,
-        limit => std::str::from_utf8(limit)
-            .ok()
-            .and_then(|limit| limit.parse::<i64>().ok())
-            .map(|limit| usize::try_from(limit).unwrap_or(0))
-            .ok_or_else(|| ApiError::bad_request("invalid limit: expected an integer"))?,
-    };
-    let limit = if limit == 0 { usize::MAX } else { limit };
+    let limit = parse_limit(&query)?;
     Ok(serialize_regions(&scan(&pd, range, limit, |_, _| true).await?).await)
 }
 
@@ -74,6 +66,11 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
         "learner-peer" => {
             |_, info| info.region.peers.iter().any(|peer| peer.role == PeerRole::Learner)
         }
+        "offline-peer" => |scheduler, info| {
+            let mut stores =
+                info.region.peers.iter().flat_map(|peer| scheduler.get_store(peer.store_id));
+            stores.any(|found| found.value.store.state == StoreState::Offline)
+        },
         "empty-region" => |scheduler, info| is_empty(scheduler.level(), info),
         "hot-region" => |scheduler, info| {
             let traffic = scheduler.region_traffic(info.region.id);
@@ -83,8 +80,8 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
         _ => {
             return Err(ApiError::bad_request(rpc::net::unsupported::message(
                 &format!("region check {check}"),
-                "use miss-peer, extra-peer, down-peer, pending-peer, learner-peer, empty-region, \
-                 hot-region or one-machine, or `tinykv regions --store ID`",
+                "use miss-peer, extra-peer, down-peer, pending-peer, learner-peer, offline-peer, \
+                 empty-region, hot-region or one-machine, or `tinykv regions --store ID`",
             )));
         }
     };
@@ -136,7 +133,7 @@ pub(super) async fn by_key(State(pd): State<PdService>, uri: Uri) -> ApiResult {
     find(&pd, move |scheduler| scheduler.get_region(&key)).await
 }
 
-fn with_traffic(scheduler: &Scheduler, info: Arc<RegionInfo>) -> Listed {
+pub(super) fn with_traffic(scheduler: &Scheduler, info: Arc<RegionInfo>) -> Listed {
     let traffic = scheduler.region_traffic(info.region.id);
     (info, traffic)
 }
@@ -200,9 +197,9 @@ pub(super) async fn scan(
 /// A JSON response that is already serialized.
 type SerializedJson = ([(HeaderName, &'static str); 1], Vec<u8>);
 
-type ListResult = Result<SerializedJson, ApiError>;
+pub(super) type ListResult = Result<SerializedJson, ApiError>;
 
-async fn serialize_regions(regions: &[Listed]) -> SerializedJson {
+pub(super) async fn serialize_regions(regions: &[Listed]) -> SerializedJson {
     let mut body = format!("{{\"count\":{},\"regions\":[", regions.len()).into_bytes();
     for (at, part) in regions.chunks(SERIALIZE_BATCH_SIZE).enumerate() {
         for (nth, info) in part.iter().enumerate() {
@@ -260,8 +257,22 @@ fn peer_json(peer: &Peer) -> Value {
     })
 }
 
-fn hex(key: &[u8]) -> String {
+pub(super) fn hex(key: &[u8]) -> String {
     key.iter().map(|byte| format!("{byte:02X}")).collect()
+}
+
+/// Parses the `limit` parameter. A zero or negative limit means no limit.
+pub(super) fn parse_limit(query: &str) -> Result<usize, ApiError> {
+    let text = query_value(query, "limit");
+    if text.is_empty() {
+        return Ok(SCAN_LIMIT);
+    }
+    match String::from_utf8_lossy(&text).parse::<i64>() {
+        Ok(limit) => {
+            Ok(usize::try_from(limit).ok().filter(|&limit| limit > 0).unwrap_or(usize::MAX))
+        }
+        Err(_) => Err(ApiError::bad_request("invalid limit: expected an integer")),
+    }
 }
 
 /// Returns the value of the query parameter `name`, or an empty value if it is absent.

@@ -27,16 +27,50 @@ pub(super) async fn list(State(pd): State<PdService>, Query(parameters): Paramet
     }
 
     let filter = if states.is_empty() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
-    let stores = call_core(&pd, move |scheduler, now| {
+    let has_state =
+        move |info: &StoreInfo| states.is_empty() || states.contains(&info.store.state.to_byte());
+    listing(&stores_where(&pd, filter, has_state).await?)
+}
+
+/// Lists the stores whose `state_name` is in the `state` parameters, or all stores without any.
+pub(super) async fn by_state_name(
+    State(pd): State<PdService>,
+    Query(parameters): Parameters,
+) -> ApiResult {
+    const NAMES: [&str; 5] = ["Up", "Disconnected", "Down", "Offline", "Tombstone"];
+
+    let mut names = Vec::new();
+    for (_, state) in parameters.iter().filter(|(name, state)| name == "state" && !state.is_empty())
+    {
+        let Some(name) = NAMES.into_iter().find(|name| name.eq_ignore_ascii_case(state)) else {
+            let message = format!("unknown state {state}: expected one of {}", NAMES.join(", "));
+            return Err(ApiError::bad_request(message));
+        };
+        names.push(Value::from(name));
+    }
+
+    let mut stores = stores_where(&pd, StoreFilter::All, |_| true).await?;
+    stores.retain(|store| names.is_empty() || names.contains(&store["store"]["state_name"]));
+    listing(&stores)
+}
+
+/// Describes the stores that match both `filter` and `predicate`.
+pub(super) async fn stores_where(
+    pd: &PdService,
+    filter: StoreFilter,
+    predicate: impl Fn(&StoreInfo) -> bool + Send,
+) -> Result<Vec<Value>, ApiError> {
+    let stores = call_core(pd, move |scheduler, now| {
         let stores = scheduler.all_stores(filter)?;
-        let matching = stores
-            .value
-            .iter()
-            .filter(|info| states.is_empty() || states.contains(&info.store.state.to_byte()));
-        let value: Vec<Value> = matching.map(|info| store_json(scheduler, info, now)).collect();
+        let matching = stores.value.iter().filter(|info| predicate(info));
+        let value = matching.map(|info| store_json(scheduler, info, now)).collect();
         Ok(scheduler::Response { value, after: stores.after })
     });
-    let stores = stores.await?;
+    stores.await
+}
+
+/// Builds the response for a list of stores.
+pub(super) fn listing(stores: &[Value]) -> ApiResult {
     Ok(Json(json!({ "count": stores.len(), "stores": stores })))
 }
 

@@ -2,6 +2,7 @@
 
 mod diagnostics;
 mod eviction;
+mod pd_ctl;
 mod placement_rules;
 mod tidb;
 mod unsupported;
