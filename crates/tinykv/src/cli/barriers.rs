@@ -56,7 +56,7 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
             .with_remedy("run `tinykv barriers` to list the barriers"));
     };
 
-    let encoded: String = barrier.name.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    let encoded = pd::path_segment(&barrier.name);
     block_on(pd::request(global, Method::Delete, &format!("gc/safepoint/{encoded}")))?;
     if !global.quiet {
         writeln!(io::stderr().lock(), "removed the GC barrier {name}")?;

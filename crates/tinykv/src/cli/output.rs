@@ -119,6 +119,14 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses a `KEY=VALUE` argument. The value may be empty.
+pub(crate) fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err("expected KEY=VALUE"),
+    }
+}
+
 /// Prints a warning to standard error.
 pub(crate) fn warn(global: &super::Global, message: &str) {
     eprintln!("{}: {message}", global.color.stderr().warning("warning"));

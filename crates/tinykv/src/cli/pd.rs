@@ -14,6 +14,8 @@ use super::{CliError, Exit, Global, config};
 pub(super) enum Method {
     Get,
     Post(Value),
+    Put(Value),
+    Patch(Value),
     Delete,
 }
 
@@ -27,25 +29,41 @@ pub(super) async fn request(
     method: Method,
     path: &str,
 ) -> Result<Value, CliError> {
-    parse_response(&send(global, method, path).await?)
+    parse_response(&send(global, method, &format!("v1/{path}")).await?)
+}
+
+/// Like [`request`], but `path` is relative to `/pd/api/v2`.
+pub(super) async fn request_v2(
+    global: &Global,
+    method: Method,
+    path: &str,
+) -> Result<Value, CliError> {
+    parse_response(&send(global, method, &format!("v2/{path}")).await?)
 }
 
 /// Like [`request`] with `GET`, but returns `None` if the scheduler responds with 404 Not Found.
 pub(super) async fn find(global: &Global, path: &str) -> Result<Option<Value>, CliError> {
-    let response = send(global, Method::Get, path).await?;
+    let response = send(global, Method::Get, &format!("v1/{path}")).await?;
     if response.status == 404 {
         return Ok(None);
     }
     parse_response(&response).map(Some)
 }
 
+/// Percent-encodes a name for use as one segment of a path.
+pub(super) fn path_segment(name: &str) -> String {
+    name.bytes().map(|byte| format!("%{byte:02X}")).collect()
+}
+
 async fn send(global: &Global, method: Method, path: &str) -> Result<http::Response, CliError> {
     let (verb, body) = match &method {
         Method::Get => ("GET", String::new()),
         Method::Post(body) => ("POST", body.to_string()),
+        Method::Put(body) => ("PUT", body.to_string()),
+        Method::Patch(body) => ("PATCH", body.to_string()),
         Method::Delete => ("DELETE", String::new()),
     };
-    let request_line = format!("{verb} /pd/api/v1/{path}");
+    let request_line = format!("{verb} /pd/api/{path}");
     let security = config::security(global)?;
 
     let mut failures = Vec::new();

@@ -1,4 +1,4 @@
-//! `tinykv stores`: lists and decommissions stores, and evicts their leaders.
+//! `tinykv stores`: lists, labels and decommissions stores, and evicts their leaders.
 
 use std::io::{self, Write as _};
 
@@ -8,6 +8,7 @@ use serde_json::json;
 use super::{
     CliError, Global,
     data::{block_on, connect},
+    output::parse_assignment,
     pd::{self, Method},
     status,
 };
@@ -25,7 +26,7 @@ pub(super) struct StoresArgs {
     action: Option<Action>,
 }
 
-#[derive(Clone, Copy, Debug, Subcommand)]
+#[derive(Debug, Subcommand)]
 enum Action {
     /// Decommission a store: move its replicas to other stores, then remove the store permanently.
     Remove {
@@ -42,6 +43,14 @@ enum Action {
     },
     /// Delete the records of all decommissioned (tombstone) stores.
     Forget,
+    /// Set or remove labels of a store, such as its zone. They override the store's node.labels.
+    Label {
+        /// ID of the store to label.
+        store: u64,
+        /// Labels to set. An empty value removes the label.
+        #[arg(required = true, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse_assignment)]
+        labels: Vec<(String, String)>,
+    },
     /// Move all leaders off a store and keep them off, for example before maintenance.
     ///
     /// The store keeps its replicas, and keeps leading any region that no other store can lead. The
@@ -75,6 +84,10 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
         Some(Action::Restore { store }) => {
             let path = format!("store/{store}/state?state=Up");
             (Method::Post(json!({})), path, format!("store {store} is in service\n"))
+        }
+        Some(Action::Label { store, labels }) => {
+            let message = format!("updated the labels of store {store}\n");
+            (Method::Post(labels.into_iter().collect()), format!("store/{store}/label"), message)
         }
         Some(Action::EvictLeaders { store }) => {
             let body = json!({ "name": "evict-leader-scheduler", "store_id": store });

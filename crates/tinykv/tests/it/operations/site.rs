@@ -60,6 +60,17 @@ impl Site {
         Site { net, running: BTreeMap::new(), disk: None, root: tempfile::tempdir().unwrap() }
     }
 
+    /// Starts site 7 with one node in API mode v2, which keyspaces need.
+    pub(super) fn for_keyspaces() -> Site {
+        let mut site = Site::new(7);
+        site.start(
+            "node",
+            "tinykv start --memory --scheduler-addr 10.0.0.1:2379 --addr 10.0.0.1:20160 \
+             --config storage.api=v2",
+        );
+        site
+    }
+
     /// Starts a scheduler and three stores, and waits until all regions are fully replicated.
     pub(super) fn start_all(&mut self) {
         self.start_scheduler();

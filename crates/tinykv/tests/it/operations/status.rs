@@ -28,14 +28,8 @@ pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
     assert_eq!(site.ok("tinykv barriers"), "");
 
-    // Keyspaces need API mode v2, so their commands run on a cluster of their own.
-    let mut site = Site::new(7);
-    site.start(
-        "node",
-        "tinykv start --memory --scheduler-addr 10.0.0.1:2379 --addr 10.0.0.1:20160 \
-         --config storage.api=v2",
-    );
-    site.ok(section.command("curl"));
+    let site = Site::for_keyspaces();
+    site.ok(section.command("tinykv keyspaces create"));
     let round = site.ok(section.command("tinykv gc --keyspace"));
     assert!(round.contains("GC safe point") || round.contains("nothing to collect"), "{round}");
     assert!(site.ok("tinykv gc status").contains("shop"));

@@ -1,0 +1,60 @@
+//! Tests `tinykv keyspaces`.
+#![cfg(feature = "cli")]
+
+use tinykv::{ApiMode, Cluster};
+
+use crate::backup::{run, tinykv};
+
+fn keyspaces(cluster: &Cluster, line: &str) -> String {
+    let args: Vec<_> = ["keyspaces", "-o", "plain"].into_iter().chain(line.split(' ')).collect();
+    tinykv(cluster, &args)
+}
+
+fn assert_rejected(cluster: &Cluster, line: &str, reason: &str) {
+    let (code, _, stderr) = run(cluster, &line.split(' ').collect::<Vec<_>>(), b"");
+    assert!(code != Some(0) && stderr.contains(reason), "{line}: {stderr}");
+}
+
+#[tokio::test]
+async fn keyspace_is_created_updated_and_archived() {
+    let cluster = &Cluster::builder().api(ApiMode::V2).start().await.unwrap();
+    assert_eq!(keyspaces(cluster, "create shop team=a"), "1\tshop\tenabled\tteam=a\n");
+    assert_eq!(keyspaces(cluster, "create old --id 9"), "9\told\tenabled\t\n");
+    assert_eq!(keyspaces(cluster, "update shop team= tier=1"), "1\tshop\tenabled\ttier=1\n");
+    assert_rejected(cluster, "keyspaces create shop", "exists");
+    assert_rejected(cluster, "keyspaces show a/b", "tinykv keyspaces");
+    assert_rejected(cluster, "keyspaces update DEFAULT a=1", "built in");
+    assert_rejected(cluster, "keyspaces update shop gc_management_type=keyspace_level", "fixed");
+
+    keyspaces(cluster, "disable shop");
+    assert_rejected(cluster, "put --keyspace shop a 1", "disabled");
+    keyspaces(cluster, "enable shop");
+    tinykv(cluster, &["put", "--keyspace", "shop", "a", "1"]);
+
+    keyspaces(cluster, "disable old");
+    assert_rejected(cluster, "keyspaces archive old", "--yes");
+    keyspaces(cluster, "archive old --yes");
+    assert_rejected(cluster, "keyspaces update old a=1", "archived");
+    insta::assert_snapshot!(tinykv(cluster, &["keyspaces"]), @r"
+    ID  NAME     STATE     CONFIG
+    0   DEFAULT  enabled
+    1   shop     enabled   tier=1
+    9   old      archived
+    ");
+}
+
+#[tokio::test]
+async fn listing_spans_several_pages() {
+    let cluster = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
+    let client = client::Client::connect(cluster.endpoints(), Default::default()).await.unwrap();
+    for id in 1..70 {
+        client.create_keyspace(&client::Keyspace::new(id, format!("k{id}"))).await.unwrap();
+    }
+    assert_eq!(keyspaces(&cluster, "list").lines().count(), 70);
+}
+
+#[tokio::test]
+async fn keyspaces_need_api_mode_v2() {
+    let cluster = Cluster::builder().start().await.unwrap();
+    assert_rejected(&cluster, "keyspaces create shop", "storage.api=v2");
+}
