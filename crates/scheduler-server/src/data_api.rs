@@ -74,7 +74,7 @@ fn routes() -> Router<Arc<Api>> {
     let openapi = async || ([(header::CONTENT_TYPE, "application/json")], OPENAPI);
     Router::new()
         .route("/api/v1/kv/{*key}", get(handlers::get).put(handlers::put).delete(handlers::delete))
-        .route("/api/v1/scan", post(handlers::scan))
+        .route("/api/v1/scan", get(handlers::scan_by_query).post(handlers::scan))
         .route("/api/v1/cas", post(handlers::cas))
         .route("/api/v1/txn", post(handlers::txn))
         .route("/api/v1/openapi.json", get(openapi))

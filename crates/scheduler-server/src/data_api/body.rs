@@ -15,6 +15,7 @@ use types::{Bytes, KeyRange, key, limits};
 use super::{
     encoding::Encoding,
     error::{self, Result},
+    request::parse_query,
     scan::Scan,
     txn::{Comparison, Op, Relation, Txn},
 };
@@ -34,8 +35,19 @@ pub(super) struct Cas {
 
 /// Parses the body of a scan. An empty body scans all keys.
 pub(super) fn scan(body: &[u8]) -> Result<Scan> {
-    let ScanBody { prefix, start, end, limit, reverse, keys_only, cursor, encoding } =
-        parse(if body.is_empty() { b"{}" } else { body })?;
+    to_scan(parse(if body.is_empty() { b"{}" } else { body })?)
+}
+
+/// Parses a scan whose fields are query parameters.
+pub(super) fn scan_in_query(query: &str) -> Result<Scan> {
+    let mut fields: ScanBody = parse_query(query)?;
+    // A cursor is base64, so a space in it is a `+` that the caller has not escaped.
+    fields.cursor = fields.cursor.map(|cursor| cursor.replace(' ', "+"));
+    to_scan(fields)
+}
+
+fn to_scan(fields: ScanBody) -> Result<Scan> {
+    let ScanBody { prefix, start, end, limit, reverse, keys_only, cursor, encoding } = fields;
     let limit = count("limit", limit, limits::HTTP_SCAN_PAIRS_MAX)?;
     let prefix = encoding.bound("prefix", prefix)?;
     let range = KeyRange::new(encoding.bound("start", start)?, encoding.bound("end", end)?);

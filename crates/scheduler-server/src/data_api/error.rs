@@ -7,6 +7,8 @@ use types::Code;
 
 pub(super) type Result<T, E = Problem> = std::result::Result<T, E>;
 
+const RETRY_OR_DIAGNOSE: &str = "retry, increase timeout_ms, or run `tinykv status`";
+
 /// The failure of one attempt at an operation.
 #[derive(Debug)]
 pub(super) enum Failure {
@@ -59,17 +61,22 @@ pub(super) fn from_cluster(error: &client::Error, detail: String) -> Problem {
         (Kind::Undetermined, _) => problem(StatusCode::GATEWAY_TIMEOUT)
             .with_remedy("read the keys to learn whether the write took effect, before you retry"),
         (Kind::Bug, _) => problem(StatusCode::INTERNAL_SERVER_ERROR),
+        (Kind::Conflict, _) if !is_contention(error) => problem(StatusCode::SERVICE_UNAVAILABLE)
+            .with_cause("A store was slow or unreachable, so the write was rolled back.")
+            .with_remedy(RETRY_OR_DIAGNOSE)
+            .retryable(),
         (Kind::Conflict, _) => problem(StatusCode::CONFLICT)
             .with_cause("Concurrent transactions won every attempt until the timeout.")
             .with_remedy("repeat the request, or increase timeout_ms")
             .retryable(),
         (_, Code::DiskFull) => problem(StatusCode::INSUFFICIENT_STORAGE),
         (Kind::Unavailable, Code::Timeout | Code::SchedulerUnreachable) => {
-            problem(StatusCode::SERVICE_UNAVAILABLE)
-                .with_remedy("retry, increase timeout_ms, or run `tinykv status`")
-                .retryable()
+            problem(StatusCode::SERVICE_UNAVAILABLE).with_remedy(RETRY_OR_DIAGNOSE).retryable()
         }
-        (Kind::Unavailable, _) => problem(StatusCode::SERVICE_UNAVAILABLE).retryable(),
+        (Kind::Unavailable, _) => problem(StatusCode::SERVICE_UNAVAILABLE)
+            .with_cause(error.cause().unwrap_or(code.entry().cause))
+            .with_remedy(error.help())
+            .retryable(),
         (_, Code::KeyTooLarge | Code::ValueTooLarge | Code::EntryTooLarge) => {
             problem(StatusCode::PAYLOAD_TOO_LARGE)
         }
@@ -81,5 +88,36 @@ pub(super) fn from_cluster(error: &client::Error, detail: String) -> Problem {
         // The caller cannot correct anything else, such as a store that rejects this node's
         // certificate.
         _ => problem(StatusCode::INTERNAL_SERVER_ERROR),
+    }
+}
+
+/// Returns whether a transaction lost to another one. The API's transactions never idle, so they
+/// are otherwise rolled back only if a store does not respond or lets their locks expire.
+fn is_contention(error: &client::Error) -> bool {
+    match error {
+        client::Error::Aborted { reason, .. } => reason.contains("is locked by"),
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::response::IntoResponse as _;
+    use types::TimeStamp;
+
+    use super::*;
+
+    #[test]
+    fn rollback_is_a_conflict_only_if_another_transaction_won() {
+        for (reason, status) in [
+            ("store 1 at s1:1 is unreachable: timed out", 503),
+            ("another client resolved its locks", 503),
+            ("key a is locked by newer transaction 9", 409),
+        ] {
+            let error = client::Error::Aborted { start_ts: TimeStamp(7), reason: reason.into() };
+            let response = from_cluster(&error, error.to_string()).into_response();
+            assert_eq!(response.status(), status, "{reason}");
+            assert!(response.headers().contains_key(http::header::RETRY_AFTER));
+        }
     }
 }

@@ -10,7 +10,7 @@ use rpc::{
     auth::{KeyScope, Role},
     net::{acceptor::Caller, web_guard::Problem},
 };
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use types::{Bytes, KeyMode, KeyRange, limits};
 
 use super::{
@@ -52,11 +52,24 @@ impl<S: Sync> FromRequestParts<S> for Context {
     type Rejection = Problem;
 
     async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Context> {
-        let parsed = Query::try_from_uri(&request.uri).map_err(|error| {
-            let reason = std::error::Error::source(&error).unwrap_or(&error);
-            error::invalid(format!("invalid query: {reason}"))
-        });
-        let Query(Parameters { keyspace, mode, ttl, timeout_ms }) = parsed?;
+        Context::new(request, request.uri.query().unwrap_or_default())
+    }
+}
+
+impl Context {
+    /// Builds the context of a request that has its operation's fields in the query. Also returns
+    /// the part of the query with those fields.
+    pub(super) fn with_fields(request: &Parts) -> Result<(Context, String)> {
+        let is_option = |pair: &&str| {
+            matches!(pair.split('=').next(), Some("keyspace" | "mode" | "ttl" | "timeout_ms"))
+        };
+        let pairs = request.uri.query().unwrap_or_default().split('&');
+        let (options, fields): (Vec<_>, Vec<_>) = pairs.partition(is_option);
+        Ok((Context::new(request, &options.join("&"))?, fields.join("&")))
+    }
+
+    fn new(request: &Parts, query: &str) -> Result<Context> {
+        let Parameters { keyspace, mode, ttl, timeout_ms } = parse_query(query)?;
 
         if ttl.is_some() && request.method != Method::PUT {
             return Err(error::invalid("invalid query: only PUT has the parameter ttl")
@@ -92,9 +105,7 @@ impl<S: Sync> FromRequestParts<S> for Context {
             caller,
         })
     }
-}
 
-impl Context {
     /// Checks that the caller has `role` for all of `keys`.
     pub(super) fn authorize<'a>(
         &self,
@@ -130,6 +141,22 @@ impl Context {
         };
         error::from_cluster(error, detail)
     }
+}
+
+/// Parses the query of a URL.
+pub(super) fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T> {
+    // The parser would silently replace invalid bytes.
+    if percent_decode_str(query).decode_utf8().is_err() {
+        return Err(error::invalid("invalid query: a parameter is not UTF-8")
+            .with_remedy("pass the binary bounds of a scan in base64, with encoding=base64"));
+    }
+
+    let invalid = |error: &dyn std::error::Error| {
+        error::invalid(format!("invalid query: {}", error.source().unwrap_or(error)))
+    };
+    let uri = Uri::try_from(format!("/?{query}")).map_err(|error| invalid(&error))?;
+    let Query(parsed) = Query::try_from_uri(&uri).map_err(|error| invalid(&error))?;
+    Ok(parsed)
 }
 
 /// Rejects the headers that would change the meaning of a write. Ignoring them could overwrite a

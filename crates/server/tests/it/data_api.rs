@@ -93,6 +93,24 @@ async fn new_cluster_has_one_set_of_keys_whichever_write_comes_first() {
 }
 
 #[tokio::test]
+async fn scan_takes_its_fields_from_the_url() {
+    let (_server, api) = start(ApiMode::V1, |_| {}).await;
+    for key in ["a/~", "a/~~", "b"] {
+        api.put(key, "1").await;
+    }
+
+    let line = "GET scan?prefix=a%2F&mode=txn&limit=1&keys_only=true";
+    let first = api.send(line, "").await.json();
+    assert_eq!(first, json!({"pairs": [{"key": "a/~"}], "cursor": "YS9+"}));
+    let second = api.send(&format!("{line}&cursor=YS9+"), "").await.json();
+    assert_eq!(second, json!({"pairs": [{"key": "a/~~"}], "cursor": null}));
+
+    for (query, body) in [("prefx=a", ""), ("prefix=%FF", ""), ("limit=0", ""), ("", "{}")] {
+        assert_eq!(api.send(&format!("GET scan?{query}"), body).await.error(), "400 TK4108");
+    }
+}
+
+#[tokio::test]
 async fn byte_order_mark_is_accepted_but_unsupported_headers_are_not() {
     let allow = |config: &mut Config| config.http.allowed_hosts = vec!["test".into()];
     let (server, api) = start(ApiMode::V1, allow).await;

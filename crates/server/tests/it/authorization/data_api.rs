@@ -81,4 +81,9 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
         }
         assert_eq!(request(&admin, "GET kv/other/1", "").await.body, "secret");
     }
+
+    for (prefix, status) in [("orders/", 200), ("orders", 403), ("", 403)] {
+        let line = format!("GET /api/v1/scan?prefix={prefix}");
+        assert_eq!(send(&reports, &scheduler, &line, "", TIMEOUT).await.unwrap().status, status);
+    }
 }

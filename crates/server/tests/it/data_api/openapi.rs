@@ -17,10 +17,11 @@ use super::{
 use crate::{authorization::routes, common::cluster, members};
 
 /// One valid request for each operation on keys. `KEY` stands for the key.
-const OPERATIONS: [(&str, &str); 6] = [
+const OPERATIONS: [(&str, &str); 7] = [
     ("PUT kv/KEY?", "value"),
     ("GET kv/KEY?", ""),
     ("DELETE kv/KEY?", ""),
+    ("GET scan?prefix=KEY&", ""),
     ("POST scan?", r#"{"prefix": "KEY"}"#),
     ("POST cas?", r#"{"key": "KEY", "expected": null, "value": "v"}"#),
     ("POST txn?mode=txn&", r#"{"success": [{"put": {"key": "KEY", "value": "v"}}]}"#),
@@ -72,22 +73,22 @@ async fn every_documented_status_occurs() {
     assert_eq!(api.send("GET openapi.json", "").await.json(), *DOCUMENT);
 
     let foreign = "Origin: http://other.example\r\n";
-    assert_eq!(send_all(&api, "a", "", foreign).await, ["403 TK2013"; 6]);
+    assert_eq!(send_all(&api, "a", "", foreign).await, ["403 TK2013"; 7]);
     assert_eq!(api.send_with("GET openapi.json", foreign, b"").await.status, 403);
-    assert_eq!(send_all(&api, "a", "keyspce=a", "").await, ["400 TK4108"; 6]);
-    assert_eq!(send_all(&api, "a", "keyspace=none", "").await, ["404 TK4108"; 6]);
+    assert_eq!(send_all(&api, "a", "keyspce=a", "").await, ["400 TK4108"; 7]);
+    assert_eq!(send_all(&api, "a", "keyspace=none", "").await, ["404 TK4108"; 7]);
     let long_key = "k".repeat(2 * limits::KEY_BYTES_MAX);
-    assert_eq!(send_all(&api, &long_key, "", "").await, ["413 TK4106"; 6]);
+    assert_eq!(send_all(&api, &long_key, "", "").await, ["413 TK4106"; 7]);
 
     // The writes reach the relay, so the server cannot know that the store never gets them.
     freeze.send_replace(true);
     let outcomes = send_all(&api, "a", "timeout_ms=1000", "").await;
-    let [put, get, delete, scan, cas, txn] = &outcomes[..] else { unreachable!() };
+    let [put, get, delete, get_scan, scan, cas, txn] = &outcomes[..] else { unreachable!() };
     assert_eq!([put, delete, cas, txn], ["504 TK5009"; 4]);
-    assert!(get.starts_with("503") && scan.starts_with("503"), "{outcomes:?}");
+    assert!([get, get_scan, scan].iter().all(|read| read.starts_with("503")), "{outcomes:?}");
 
     let (v1, _) = start(ApiMode::V1, |_| {}).await;
-    assert_eq!(send_all(&api.at(&v1), "a", "keyspace=a", "").await, ["409 TK4102"; 6]);
+    assert_eq!(send_all(&api.at(&v1), "a", "keyspace=a", "").await, ["409 TK4102"; 7]);
 
     let no_stores = members::start("127.0.0.1:0", |config| config.http.data_api = true).await;
     let no_stores = no_stores.unwrap();
@@ -96,7 +97,7 @@ async fn every_documented_status_occurs() {
     no_stores.shutdown(Duration::ZERO).await;
 
     let disabled = cluster(ApiMode::V1).await;
-    assert_eq!(send_all(&api.at(&disabled), "a", "", "").await, ["404 TK4109"; 6]);
+    assert_eq!(send_all(&api.at(&disabled), "a", "", "").await, ["404 TK4109"; 7]);
     let problem = api.at(&disabled).send("GET openapi.json", "").await.json();
     assert!(problem["try"].as_str().unwrap().contains("http.data-api=true"), "{problem}");
 
@@ -168,5 +169,5 @@ async fn bodies_that_the_document_forbids_are_rejected() {
     ] {
         assert_eq!(api.send(line, body).await.error(), error, "{line}");
     }
-    assert_eq!(api.send("GET scan", "").await.headers["allow"], "POST");
+    assert_eq!(api.send("GET cas", "").await.headers["allow"], "POST");
 }
