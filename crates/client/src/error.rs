@@ -258,6 +258,10 @@ impl Error {
                 "The scheduler is reachable but has no leader. An election requires a majority of \
                  its members.",
             ),
+            _ if self.is_region_leaderless() => Some(
+                "No replica served the request as the region's leader before the timeout. The \
+                 region may have lost its quorum, because too many stores are down.",
+            ),
             _ => None,
         }
     }
@@ -273,7 +277,25 @@ impl Error {
                 "restart the other scheduler members; only if their data is lost, run: tinykv \
                  recover scheduler"
             }
+            Error::Timeout { .. } if self.code() == Code::Timeout => {
+                "retry, increase --timeout, or run `tinykv status` to check the cluster"
+            }
+            _ if self.is_region_leaderless() => {
+                "run `tinykv status`, and start the stores that are down"
+            }
             other => other.code().entry().remedy,
+        }
+    }
+
+    /// Returns whether the client searched for a region's leader until the timeout. The catalogue
+    /// describes a single such error, which a retry resolves.
+    fn is_region_leaderless(&self) -> bool {
+        match self {
+            Error::Timeout { cause: Some(cause), .. } => {
+                cause.code() == Code::NotLeader
+                    || matches!(&**cause, Error::Region(error) if error.class() == ErrorClass::Reroute)
+            }
+            _ => false,
         }
     }
 
@@ -383,6 +405,21 @@ mod tests {
             assert_eq!(error.kind(), Kind::Undetermined);
             assert_eq!(error.code(), Code::Undetermined);
         }
+    }
+
+    #[test]
+    fn timeout_without_a_region_leader_suggests_quorum_loss() {
+        let first = Error::refused(Code::NotLeader, "not leader");
+        assert_eq!(first.cause(), None);
+
+        let error = Error::Timeout {
+            operation: "get a".to_owned(),
+            after: Duration::from_secs(10),
+            cause: Some(Box::new(first)),
+        };
+        assert_eq!(error.code(), Code::NotLeader);
+        assert!(error.cause().unwrap().contains("lost its quorum"));
+        assert!(error.help().contains("tinykv status"));
     }
 
     #[test]

@@ -18,6 +18,7 @@ use crate::{
     format::{self, count},
     machines::Machines,
     quorum::{needed_stores, quorum_loss_advice},
+    snapshot::describe_member,
 };
 
 /// The fraction of free disk space below which a store is reported as low on disk space.
@@ -195,10 +196,11 @@ fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
         if has_leader {
             remedy += &format!("; if its machine is lost, run `tinykv scheduler remove {id}`");
         }
-        problems.push(Finding::new(format!("scheduler {id} is unreachable: {reason}"), remedy));
+        let member = describe_member(&snapshot.members, id);
+        problems.push(Finding::new(format!("{member} is unreachable: {reason}"), remedy));
     }
 
-    problems.extend(snapshot.faults.scheduler_problems());
+    problems.extend(snapshot.faults.scheduler_problems(&snapshot.members));
     if !has_leader {
         problems.push(Finding::new(
             "the scheduler has no leader",
@@ -296,7 +298,8 @@ fn learner_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = String> {
     let is_spare = snapshot.learners.len() == 1 && snapshot.members.len().is_multiple_of(2);
     let until = if is_spare { "while the member count is even" } else { "until it is promoted" };
     snapshot.learners.iter().map(move |id| {
-        format!("scheduler {id} is a learner: it does not count towards the quorum {until}")
+        let member = describe_member(&snapshot.members, *id);
+        format!("{member} is a learner: it does not count towards the quorum {until}")
     })
 }
 

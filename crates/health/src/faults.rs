@@ -5,12 +5,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use client::MemberInfo;
 use serde::{Deserialize, Serialize};
 use types::StoreId;
 
 use crate::{
     Finding, StoreCondition,
     format::{self, count},
+    snapshot::describe_member,
 };
 
 /// The remedy for a store that is running out of disk space.
@@ -95,11 +97,15 @@ impl Faults {
         notes
     }
 
-    pub(crate) fn scheduler_problems(&self) -> impl Iterator<Item = Finding> {
-        self.scheduler_disk_delay_ms.iter().map(|(id, &delay_ms)| {
+    pub(crate) fn scheduler_problems(
+        &self,
+        members: &[MemberInfo],
+    ) -> impl Iterator<Item = Finding> {
+        self.scheduler_disk_delay_ms.iter().map(move |(&id, &delay_ms)| {
+            let member = describe_member(members, id);
             let delay = format::duration(Duration::from_millis(delay_ms));
             Finding::new(
-                format!("scheduler {id}: slow or hung disk: a write has taken {delay}"),
+                format!("{member}: slow or hung disk: a write has taken {delay}"),
                 "check the disk and the kernel log, and keep the data directory; if this member \
                  is the leader, choose a healthy one with `tinykv scheduler transfer`",
             )

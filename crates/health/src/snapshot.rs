@@ -234,6 +234,18 @@ fn reachable_stores(
         .collect()
 }
 
+/// Describes a scheduler member for a finding. Member IDs do not follow the order of the machines,
+/// so the ID alone does not tell an operator where to look.
+pub(crate) fn describe_member(members: &[MemberInfo], id: u64) -> String {
+    let member = members.iter().find(|member| member.id == id);
+    let Some((member, url)) = member.and_then(|member| Some((member, member.client_urls.first()?)))
+    else {
+        return format!("scheduler {id}");
+    };
+    let address = parse::address::host_port_with_tls(url).unwrap_or(url);
+    format!("scheduler {id} ({} at {address})", member.name)
+}
+
 /// Returns the name and address of each reachable scheduler member.
 fn reachable_schedulers(
     members: &[MemberInfo],

@@ -419,7 +419,7 @@ mod tests {
         assert_eq!(
             status.problems,
             [
-                "scheduler 5 is unreachable: Connection refused",
+                "scheduler 5 (scheduler-1 at 10.0.0.1:2379) is unreachable: Connection refused",
                 "the scheduler is not allocating timestamps yet, so transactions are blocked"
             ]
         );
@@ -475,7 +475,8 @@ mod tests {
             status.problems[..3],
             [
                 "store 2: hung disk: an fsync has not returned for 20.0 s",
-                "scheduler 5: slow or hung disk: a write has taken 50.0 s",
+                "scheduler 5 (scheduler-1 at 10.0.0.1:2379): slow or hung disk: a write has \
+                 taken 50.0 s",
                 "1 region without an intact replica: 7",
             ]
         );
@@ -496,7 +497,9 @@ mod tests {
         };
         assert_eq!(notes(3, &[]), "");
         assert_eq!(notes(3, &[2, 3]).matches("until it is promoted").count(), 2);
-        assert!(notes(3, &[3]).starts_with("scheduler 3 is a learner"));
+        assert!(
+            notes(3, &[3]).starts_with("scheduler 3 (scheduler-1 at 10.0.0.1:2379) is a learner")
+        );
         assert!(notes(4, &[4]).ends_with("while the member count is even"));
     }
 

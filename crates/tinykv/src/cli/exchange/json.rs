@@ -60,10 +60,15 @@ impl<R: BufRead> Objects<R> {
                 ([b'\n', ..], _) => self.line += 1,
                 ([b' ' | b'\t' | b'\r' | b',' | 0x1a, ..], _) => {}
                 _ => {
+                    let hint = match buffer {
+                        [b'#', ..] | [b'/', b'/' | b'*', ..] => "; remove the comment",
+                        [b'`', b'`', b'`', ..] => "; remove the code fence",
+                        _ => "",
+                    };
                     let found = String::from_utf8_lossy(buffer);
                     let found = excerpt(found.lines().next().unwrap_or_default());
                     let reason = format!(
-                        "expected an object with the fields key and value, but found {found}"
+                        "expected an object with the fields key and value, but found {found}{hint}"
                     );
                     return Err(BadRecord::new(self.line, reason));
                 }
