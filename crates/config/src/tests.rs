@@ -741,3 +741,10 @@ fn invalid_engine_settings_are_rejected() {
         assert!(errors.contains(expected), "{errors}");
     }
 }
+
+#[test]
+fn labels_in_a_flag_may_be_an_inline_table() {
+    let read = |text: &str| BTreeMap::<String, String>::read(&Input::Text(text.to_owned()));
+    assert_eq!(read(r#"{ zone = "a", host = "h" }"#).unwrap(), read("zone=a,host=h").unwrap());
+    assert!(read("{ zone = a").unwrap_err().contains("must be a table"));
+}

@@ -338,6 +338,10 @@ impl SettingValue for BTreeMap<String, String> {
     fn read(input: &Input) -> Result<BTreeMap<String, String>, String> {
         match input {
             Input::Table(table) => Ok(table.clone()),
+            Input::Text(text) if text.trim_start().starts_with('{') => {
+                let table = text.trim().parse::<toml::Value>().and_then(toml::Value::try_into);
+                table.map_err(|_| format!("must be {}, got {text}", Self::TAKES))
+            }
             Input::Text(text) => text
                 .split([',', ';'])
                 .map(str::trim)

@@ -166,8 +166,7 @@ fn check_quantity(setting: &Setting, value: &str) -> Result<(), String> {
     }
 
     if setting.takes == Duration::TAKES {
-        // Released versions accept this interval in seconds, and a wrong unit does no harm.
-        if bare_number.is_some() && setting.name != "schedule.split-merge-interval" {
+        if bare_number.is_some_and(|seconds| !may_omit_unit(setting.name, seconds)) {
             return Err(format!("needs a unit, as in {value}s, {value}m or {value}h"));
         }
         let duration = parse::duration(value)?;
@@ -179,4 +178,14 @@ fn check_quantity(setting: &Setting, value: &str) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Returns whether a duration may be a bare number of seconds. Existing scripts set these two
+/// settings that way. A down time of less than a minute was probably meant in minutes.
+fn may_omit_unit(name: &str, seconds: f64) -> bool {
+    match name {
+        "schedule.split-merge-interval" => true,
+        "schedule.max-store-down-time" => seconds >= 60.0,
+        _ => false,
+    }
 }
