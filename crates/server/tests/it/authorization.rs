@@ -180,10 +180,12 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
     let mut store = read(&crates.join("store-server/src/service/status.rs"));
     store.extend(scheduler.iter().cloned());
 
-    for file in std::fs::read_dir(crates.join("scheduler-server/src/http_api")).unwrap() {
-        scheduler.extend(read(&file.unwrap().path()).into_iter().map(|(method, path)| {
+    let module = crates.join("scheduler-server/src/http_api");
+    let submodules = std::fs::read_dir(&module).unwrap().map(|file| file.unwrap().path());
+    for file in submodules.chain([module.with_extension("rs")]) {
+        scheduler.extend(read(&file).into_iter().map(|(method, path)| {
             let prefix = match path.split('/').nth(1) {
-                Some("api" | "pd") => "",
+                Some("" | "api" | "pd") => "",
                 Some("keyspaces") => "/pd/api/v2",
                 _ => "/pd/api/v1",
             };
