@@ -152,24 +152,21 @@ struct Inner {
     cluster_id: ClusterId,
     member_id: u64,
     log_writer: Mutex<Option<JoinHandle<()>>>,
-    /// Keeps the data directory locked until the log writer has exited.
-    _dir: Arc<Directory>,
 }
 
-/// The member's data directory.
+/// The member's data directory. The log writer owns it, and unlocks it when it exits.
 struct Directory {
     fs: Arc<dyn Fs>,
-    data_dir: Mutex<DataDir>,
+    data_dir: DataDir,
 }
 
 impl Directory {
     /// Updates the API mode in `FORMAT` after a snapshot with `api_mode` has become durable. The
     /// mode only ever changes from v1 to another mode, never back. A member that joined after the
     /// mode was chosen may still receive an older snapshot that says v1.
-    fn update_api_mode(&self, api_mode: ApiMode) -> engine::Result<()> {
-        let mut data_dir = self.data_dir.lock();
-        if data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
-            data_dir.set_api_mode(&*self.fs, api_mode)
+    fn update_api_mode(&mut self, api_mode: ApiMode) -> engine::Result<()> {
+        if self.data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
+            self.data_dir.set_api_mode(&*self.fs, api_mode)
         } else {
             Ok(())
         }
@@ -228,11 +225,10 @@ impl SchedulerHandle {
         }
 
         let cluster_id = data_dir.identity().cluster_id;
-        let directory = Arc::new(Directory { fs, data_dir: Mutex::new(data_dir) });
+        let mut directory = Directory { fs, data_dir };
         let writer_shared = Arc::clone(&shared);
-        let writer_directory = Arc::clone(&directory);
         let log_writer = task::spawn("scheduler-log", move || {
-            log_writer::run(&writer_shared, storage, &writer_directory)
+            log_writer::run(&writer_shared, storage, &mut directory)
         });
         let log_writer = log_writer.map_err(|error| engine::Error::Io {
             operation: "thread spawn",
@@ -241,7 +237,7 @@ impl SchedulerHandle {
         })?;
 
         let log_writer = Mutex::new(Some(log_writer));
-        let inner = Inner { shared, cluster_id, member_id, log_writer, _dir: directory };
+        let inner = Inner { shared, cluster_id, member_id, log_writer };
         Ok(SchedulerHandle { inner: Arc::new(inner) })
     }
 
@@ -506,7 +502,7 @@ impl SchedulerHandle {
     }
 
     /// Stops accepting requests, writes and fsyncs all pending records, and blocks until the log
-    /// writer has exited. The data directory stays locked until the last handle is dropped.
+    /// writer has exited. The data directory is then unlocked, even if other handles still exist.
     ///
     /// # Errors
     /// Returns the fatal error if the scheduler had already failed.

@@ -13,7 +13,7 @@ use crate::{Error, Result, group::Task, storage::Storage};
 
 /// Runs until the scheduler has shut down and all pending records are written, or until an error
 /// occurs.
-pub(super) fn run(shared: &Shared, storage: Storage, dir: &Directory) {
+pub(super) fn run(shared: &Shared, storage: Storage, dir: &mut Directory) {
     let cause = match serve(shared, storage, dir) {
         Ok(()) => Error::ShutDown,
         Err(error) => error,
@@ -28,7 +28,7 @@ enum Next {
     Stop,
 }
 
-fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
+fn serve(shared: &Shared, mut storage: Storage, dir: &mut Directory) -> Result<()> {
     loop {
         match next(shared)? {
             Next::Write(task) => {

@@ -329,6 +329,14 @@ fn cluster_ids_are_unique_and_contain_creation_time() {
 }
 
 #[test]
+fn shutdown_unlocks_directory_while_handles_exist() {
+    let env = TestEnv::new();
+    let stopped = env.open();
+    stopped.shutdown().unwrap();
+    assert_eq!(env.open().cluster_id(), stopped.cluster_id());
+}
+
+#[test]
 fn open_rejects_locked_directory_and_api_mode_mismatch() {
     let env = TestEnv::new();
     let handle = env.open();
