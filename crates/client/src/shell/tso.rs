@@ -89,6 +89,7 @@ async fn fetch(
     stream: &mut Option<Stream>,
     count: usize,
 ) -> Result<TimeStamp> {
+    let count = u32::try_from(count).unwrap_or(u32::MAX);
     let mut failover = Failover::new(scheduler);
 
     // Try the open stream first.
@@ -112,12 +113,7 @@ async fn fetch(
     // Open a new stream to each member in turn.
     loop {
         let (address, attempt_timeout) = failover.next().await?;
-        let attempt = tokio::time::timeout(attempt_timeout, async {
-            let mut new = open(scheduler, &address).await?;
-            let last = exchange(scheduler, &mut new, count).await?;
-            Ok((new, last))
-        });
-        match attempt.await {
+        match tokio::time::timeout(attempt_timeout, open(scheduler, &address, count)).await {
             Ok(Ok((new, last))) => {
                 scheduler.record_response(&new.address).await;
                 *stream = Some(new);
@@ -140,7 +136,8 @@ enum TsoError {
 
 impl From<Status> for TsoError {
     fn from(status: Status) -> TsoError {
-        if scheduler::should_fail_over(&status) {
+        // A PD member that is not the leader ends a TSO stream with the status `Unknown`.
+        if scheduler::should_fail_over(&status) || status.code() == tonic::Code::Unknown {
             TsoError::Unavailable(dial::reason(&status))
         } else {
             TsoError::Rejected(scheduler::status_to_error(&status))
@@ -154,25 +151,44 @@ impl From<Error> for TsoError {
     }
 }
 
-async fn open(scheduler: &Scheduler, address: &str) -> Result<Stream, TsoError> {
+/// Opens a stream, and fetches its first `count` timestamps.
+async fn open(
+    scheduler: &Scheduler,
+    address: &str,
+    count: u32,
+) -> Result<(Stream, TimeStamp), TsoError> {
     let channel = scheduler.channel(address)?;
     // At most one request is in flight at a time.
     let (requests, outgoing) = mpsc::channel(1);
+
+    // The call waits for the response headers, which PD sends only with its first response.
+    requests.try_send(request(scheduler, count)).map_err(|_| closed())?;
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let responses = PdClient::new(channel).tso(outgoing).await?.into_inner();
-    Ok(Stream { address: address.into(), requests, responses })
+
+    let mut stream = Stream { address: address.into(), requests, responses };
+    let last = receive(&mut stream, count).await?;
+    Ok((stream, last))
 }
 
 async fn exchange(
     scheduler: &Scheduler,
     stream: &mut Stream,
-    count: usize,
+    count: u32,
 ) -> Result<TimeStamp, TsoError> {
-    let count = u32::try_from(count).unwrap_or(u32::MAX);
-    let request =
-        pdpb::TsoRequest { header: scheduler.header(), count, ..pdpb::TsoRequest::default() };
-    let closed = || TsoError::Unavailable("the TSO stream was closed".to_owned());
-    stream.requests.send(request).await.map_err(|_| closed())?;
+    stream.requests.send(request(scheduler, count)).await.map_err(|_| closed())?;
+    receive(stream, count).await
+}
+
+fn request(scheduler: &Scheduler, count: u32) -> pdpb::TsoRequest {
+    pdpb::TsoRequest { header: scheduler.header(), count, ..pdpb::TsoRequest::default() }
+}
+
+fn closed() -> TsoError {
+    TsoError::Unavailable("the TSO stream was closed".to_owned())
+}
+
+async fn receive(stream: &mut Stream, count: u32) -> Result<TimeStamp, TsoError> {
     let response = stream.responses.message().await?.ok_or_else(closed)?;
     scheduler::check(response.header.as_ref())?;
     last_timestamp(&response, count).map_err(|what| {
