@@ -1,12 +1,17 @@
 //! Snapshot reads. A read resolves any locks that it encounters, and then retries the remaining
 //! keys.
 //!
+//! A store reports at most as many locks as the scan's limit. A scan with a small limit that keeps
+//! encountering abandoned locks therefore *looks ahead*: it scans for more keys, without values,
+//! only to resolve their locks in batches. It never waits for such a lock, because it may not need
+//! the key.
+//!
 //! Invariant: a read returns exactly the data committed at or before its timestamp, regardless of
 //! concurrent transactions.
 
 use std::time::Duration;
 
-use types::{TimeStamp, marks::mutant};
+use types::{TimeStamp, limits, marks::mutant};
 
 use super::{
     command::{Command, KeyError, ReadAt, Reply, TxnResponse},
@@ -14,6 +19,9 @@ use super::{
     resolve::{Resolver, ResolverInput, Step},
 };
 use crate::{Error, Result, backoff::BackoffReason, request::Pair};
+
+/// The number of resolution rounds before a scan looks ahead. Ordinary contention needs fewer.
+const ROUNDS_BEFORE_LOOKAHEAD: u32 = 4;
 
 /// The state machine for one snapshot read.
 #[derive(Debug)]
@@ -23,6 +31,10 @@ pub struct Read {
     pairs: Vec<Pair>,
     resolver: Option<Resolver>,
     budget: RetryBudget,
+    /// The number of consecutive resolution rounds that encountered no live transaction.
+    rounds: u32,
+    /// Whether the pending response or the resolver belongs to a lookahead.
+    is_looking_ahead: bool,
 }
 
 impl Read {
@@ -30,7 +42,14 @@ impl Read {
     /// jitter.
     pub fn new(command: Command, timeout: Duration, seed: u64) -> Read {
         let budget = RetryBudget::new(command.name(), timeout, seed);
-        Read { remaining: Some(command), pairs: Vec::new(), resolver: None, budget }
+        Read {
+            remaining: Some(command),
+            pairs: Vec::new(),
+            resolver: None,
+            budget,
+            rounds: 0,
+            is_looking_ahead: false,
+        }
     }
 
     fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Result<Vec<Pair>>>> {
@@ -51,6 +70,7 @@ impl Read {
     }
 
     fn read_remaining(&mut self, now: Duration) -> Result<Output<Result<Vec<Pair>>>> {
+        self.is_looking_ahead = false;
         match &self.remaining {
             Some(command) => self.budget.run(now, command.clone()),
             None => Ok(Output::Done(Ok(std::mem::take(&mut self.pairs)))),
@@ -63,13 +83,16 @@ impl Read {
         mut response: TxnResponse,
     ) -> Result<Output<Result<Vec<Pair>>>> {
         match response.reply {
+            Reply::Pairs(_) if self.is_looking_ahead => {}
             Reply::Pairs(ref mut pairs) => self.pairs.append(pairs),
             Reply::Refused => {}
             _ => return Err(unexpected_reply(&response)),
         }
 
         let version = self.read_at().map(|at| at.version).unwrap_or_default();
-        self.remaining = response.left.map(|unfinished| *unfinished);
+        if !self.is_looking_ahead {
+            self.remaining = response.left.map(|unfinished| *unfinished);
+        }
 
         let mut locks = Vec::new();
         for error in response.errors {
@@ -82,7 +105,29 @@ impl Read {
         if locks.is_empty() {
             return self.read_remaining(now);
         }
+        if let Some(scan) = self.lookahead() {
+            self.is_looking_ahead = true;
+            return self.budget.run(now, scan);
+        }
         self.resolve(now, Resolver::new(locks, version), ResolverInput::Start)
+    }
+
+    /// Returns the scan for a lookahead, if one is due. Its limit doubles with every round.
+    fn lookahead(&self) -> Option<Command> {
+        if self.is_looking_ahead || self.rounds < ROUNDS_BEFORE_LOOKAHEAD {
+            return None;
+        }
+        let Command::Scan { range, limit, direction, at, .. } = self.remaining.clone()? else {
+            return None;
+        };
+        let wider = 2_usize.saturating_pow(self.rounds).min(limits::CLIENT_SCAN_PAGE);
+        (wider > limit).then_some(Command::Scan {
+            range,
+            limit: wider,
+            keys_only: true,
+            direction,
+            at,
+        })
     }
 
     fn resolve(
@@ -95,13 +140,15 @@ impl Read {
             Step::Run(command) => self.budget.run(now, command)?,
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
+                let is_live = resolved.blocked_by.is_some() || !resolved.pushed.is_empty();
+                self.rounds = if is_live { 0 } else { self.rounds.saturating_add(1) };
                 if let Some(at) = self.read_at() {
                     at.resolved.extend(resolved.pushed);
                     at.resolved.sort_unstable();
                     at.resolved.dedup();
                 }
 
-                return match resolved.blocked_by {
+                return match resolved.blocked_by.filter(|_| !self.is_looking_ahead) {
                     None => self.read_remaining(now),
                     Some((Error::Locked { lock_ts, .. }, _))
                         if mutant!("client_bypasses_live_locks") =>

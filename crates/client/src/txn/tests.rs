@@ -940,3 +940,48 @@ proptest! {
         check_history(&mut cluster, history);
     }
 }
+
+/// Prewrites `keys` in a new transaction that readers cannot bypass.
+fn leave_locks(cluster: &mut MockCluster, keys: Vec<Bytes>) {
+    let primary = keys[0].clone();
+    let put = |key| command::Mutation {
+        op: command::Op::Put,
+        key,
+        value: "new".into(),
+        is_locked: false,
+    };
+    let prewrite = command::Prewrite {
+        size: keys.len() as u64,
+        mutations: keys.into_iter().map(put).collect(),
+        primary,
+        start_ts: cluster.next_timestamp(),
+        for_update_ts: TimeStamp::ZERO,
+        ttl_ms: 60_000,
+        min_commit_ts: TimeStamp::ZERO,
+        mode: CommitMode::TwoPhase,
+        secondaries: Vec::new(),
+        is_retry: false,
+    };
+    assert!(cluster.command(Command::Prewrite(prewrite), TIMEOUT).unwrap().errors.is_empty());
+}
+
+#[test]
+fn short_scan_resolves_locks_in_batches_and_ignores_live_locks_past_its_limit() {
+    for (direction, abandoned, live, first) in
+        [(Direction::Forward, "b", "n", "a"), (Direction::Reverse, "n", "b", "z")]
+    {
+        let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
+        leave_locks(&mut cluster, (0..600).map(|n| format!("{abandoned}{n:03}").into()).collect());
+        recover(&mut cluster);
+        leave_locks(&mut cluster, vec![live.into()]);
+        cluster.log.clear();
+
+        let at = read::at(cluster.next_timestamp());
+        let scan =
+            Command::Scan { range: KeyRange::all(), limit: 2, keys_only: false, direction, at };
+        let pairs = cluster.drive(Read::new(scan, TIMEOUT, 5)).unwrap().unwrap();
+        assert_eq!(pairs, [Pair::new(first, "old"), Pair::new("m", "old")]);
+        assert!(cluster.log.len() < 60, "{} requests", cluster.log.len());
+        assert_eq!(cluster.txn_store.locks().len(), 1);
+    }
+}
