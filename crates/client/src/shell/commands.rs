@@ -105,6 +105,8 @@ commands! {
 pub(super) struct Connection {
     channel: Channel,
     stream: Option<CommandStream>,
+    /// The size limit of a unary response.
+    response_bytes_max: usize,
 }
 
 impl Connection {
@@ -112,7 +114,13 @@ impl Connection {
     /// `batch` commands per message. This function must be called on a tokio runtime.
     pub(super) fn new(channel: Channel, batch: Option<usize>) -> Connection {
         let stream = batch.map(|batch| CommandStream::new(channel.clone(), batch.max(1)));
-        Connection { channel, stream }
+        // The request usually bounds the response size, so lift gRPC's default limit of 4 MiB.
+        Connection { channel, stream, response_bytes_max: usize::MAX }
+    }
+
+    /// Returns a connection that sends unary RPCs, and rejects larger responses without reading them.
+    pub(super) fn with_response_limit(self, response_bytes_max: usize) -> Connection {
+        Connection { channel: self.channel, stream: None, response_bytes_max }
     }
 
     /// Returns the channel, for calling services other than `Tikv`.
@@ -122,8 +130,7 @@ impl Connection {
 
     /// Returns a unary client, for requests that `BatchCommands` does not support.
     pub(super) fn unary(&self) -> Unary {
-        // The request already bounds the response size, so lift gRPC's default limit of 4 MiB.
-        TikvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
+        TikvClient::new(self.channel.clone()).max_decoding_message_size(self.response_bytes_max)
     }
 
     /// Sends a request on the batch stream, or as a unary RPC if batching is disabled.

@@ -1,6 +1,8 @@
 //! Store RPCs used only by backups. They export a snapshot of a region's raw data, and list the
 //! transactional keys written since the previous backup.
 
+mod copy;
+
 use std::fmt;
 
 use proto::{
@@ -20,6 +22,9 @@ use crate::{
     raw,
     request::{Failure, StoreError, Target},
 };
+
+/// The `request_source` of a copy's requests.
+pub(super) const COPY_SOURCE: &str = "tinykv_copy";
 
 /// A streaming export of the raw data in a key range of one region.
 pub struct RawExport {

@@ -4,12 +4,13 @@ use std::collections::HashMap;
 
 use proto::{errorpb, kvrpcpb as pb};
 use tonic::{Code as GrpcCode, Status};
-use types::{Bytes, Cf, Code, KeyRange, RegionError, RequestContext};
+use types::{Bytes, Cf, Code, KeyRange, RegionError, RequestContext, limits};
 
-use super::{commands::Connection, dial, send_txn, wire};
+use super::{commands::Connection, dial, export::COPY_SOURCE, send_txn, wire};
 use crate::{
     Checksum, Direction, Pair, Request, Response, TimeToLive,
     request::{Failure, Reply, StoreError, Target},
+    txn::Command,
 };
 
 /// The TTL in seconds for each request key of a batch put. 0 means no expiry.
@@ -37,12 +38,17 @@ impl From<StoreError> for SendError {
 
 /// Sends `request` to a store. Returns the store's reply, or a `Failure` if there is none.
 pub(super) async fn to_store(
-    connection: Connection,
+    mut connection: Connection,
     target: &Target,
     request: Request,
     context: pb::Context,
     ttls: Option<&Ttls>,
 ) -> Result<Reply, Failure> {
+    let is_bounded = is_bounded_scan(&request, &context);
+    if is_bounded {
+        connection = connection.with_response_limit(limits::MESSAGE_BYTES_MAX);
+    }
+
     let rpc = RawRpc { store: &connection, context, request_context: &target.context };
     let result = match request {
         Request::Txn(command) => {
@@ -67,9 +73,29 @@ pub(super) async fn to_store(
 
     match result {
         Ok(response) => Ok(Ok(response)),
+        // After `InvalidRequest`, the call would collect all pairs from smaller responses.
+        Err(SendError::Store(StoreError::Refused { code: Code::InvalidRequest, message }))
+            if is_bounded =>
+        {
+            Ok(Err(StoreError::Refused { code: Code::EntryTooLarge, message }))
+        }
         Err(SendError::Store(error)) => Ok(Err(error)),
         Err(SendError::Status(status)) => classify_status(&status).map(Err),
     }
+}
+
+/// Returns whether `request` is a scan that must fail if its response is large. See
+/// [`Client::for_copy`](super::Client::for_copy).
+fn is_bounded_scan(request: &Request, context: &pb::Context) -> bool {
+    matches!(
+        request,
+        Request::Scan { limit: 2.., .. } | Request::Txn(Command::Scan { limit: 2.., .. })
+    ) && context.request_source == COPY_SOURCE
+}
+
+/// Returns the `cf` field of a request. In API v2, TiKV rejects every name, even `default`.
+fn cf_name(cf: Cf) -> String {
+    if cf == Cf::Default { String::new() } else { cf.name().to_owned() }
 }
 
 /// Classifies a gRPC error status as an error from the store or as a transport failure.
@@ -126,8 +152,7 @@ struct RawRpc<'a> {
 
 impl RawRpc<'_> {
     async fn get(self, cf: Cf, key: Bytes) -> Result<Response, SendError> {
-        let request =
-            pb::RawGetRequest { context: Some(self.context), key, cf: cf.name().to_owned() };
+        let request = pb::RawGetRequest { context: Some(self.context), key, cf: cf_name(cf) };
 
         let response = self.store.send(request).await?;
         check(response.region_error, &response.error, self.request_context)?;
@@ -135,8 +160,7 @@ impl RawRpc<'_> {
     }
 
     async fn batch_get(self, cf: Cf, keys: Vec<Bytes>) -> Result<Response, SendError> {
-        let request =
-            pb::RawBatchGetRequest { context: Some(self.context), keys, cf: cf.name().to_owned() };
+        let request = pb::RawBatchGetRequest { context: Some(self.context), keys, cf: cf_name(cf) };
 
         let response = self.store.send(request).await?;
         check(response.region_error, "", self.request_context)?;
@@ -144,7 +168,7 @@ impl RawRpc<'_> {
     }
 
     async fn put(self, cf: Cf, key: Bytes, value: Bytes, ttl: u64) -> Result<Response, SendError> {
-        let cf = cf.name().to_owned();
+        let cf = cf_name(cf);
         let request =
             pb::RawPutRequest { context: Some(self.context), key, value, cf, ttl, for_cas: false };
 
@@ -169,7 +193,7 @@ impl RawRpc<'_> {
         let request = pb::RawBatchPutRequest {
             context: Some(self.context),
             pairs: pairs.into_iter().map(wire::pair_to_proto).collect(),
-            cf: cf.name().to_owned(),
+            cf: cf_name(cf),
             ttls,
             ..pb::RawBatchPutRequest::default()
         };
@@ -183,7 +207,7 @@ impl RawRpc<'_> {
         let request = pb::RawDeleteRequest {
             context: Some(self.context),
             key,
-            cf: cf.name().to_owned(),
+            cf: cf_name(cf),
             for_cas: false,
         };
 
@@ -196,7 +220,7 @@ impl RawRpc<'_> {
         let request = pb::RawBatchDeleteRequest {
             context: Some(self.context),
             keys,
-            cf: cf.name().to_owned(),
+            cf: cf_name(cf),
             for_cas: false,
         };
 
@@ -206,7 +230,7 @@ impl RawRpc<'_> {
     }
 
     async fn delete_range(self, cf: Cf, range: KeyRange) -> Result<Response, SendError> {
-        let cf = cf.name().to_owned();
+        let cf = cf_name(cf);
         let request = pb::RawDeleteRangeRequest {
             context: Some(self.context),
             start_key: range.start,
@@ -238,7 +262,7 @@ impl RawRpc<'_> {
             end_key,
             limit: u32::try_from(limit).unwrap_or(u32::MAX),
             key_only: keys_only,
-            cf: cf.name().to_owned(),
+            cf: cf_name(cf),
             reverse,
         };
 
@@ -262,7 +286,7 @@ impl RawRpc<'_> {
             previous_value: expected.unwrap_or_default(),
             delete: new.is_none(),
             value: new.unwrap_or_default(),
-            cf: cf.name().to_owned(),
+            cf: cf_name(cf),
             ttl,
         };
 
@@ -275,8 +299,7 @@ impl RawRpc<'_> {
     }
 
     async fn ttl(self, cf: Cf, key: Bytes) -> Result<Response, SendError> {
-        let request =
-            pb::RawGetKeyTtlRequest { context: Some(self.context), key, cf: cf.name().to_owned() };
+        let request = pb::RawGetKeyTtlRequest { context: Some(self.context), key, cf: cf_name(cf) };
 
         let response = self.store.unary().raw_get_key_ttl(request).await?.into_inner();
         check(response.region_error, &response.error, self.request_context)?;

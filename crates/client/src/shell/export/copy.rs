@@ -1,0 +1,131 @@
+//! Support for tools that read a cluster which may be TiKV: its modes, bounded scans, and the GC
+//! barriers of its keyspaces.
+
+use std::time::Duration;
+
+use proto::pdpb::{self, keyspace_scope::Keyspace::KeyspaceId, pd_client::PdClient};
+use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp};
+
+use super::COPY_SOURCE;
+use crate::{
+    Client, ClusterState, Error, Result,
+    shell::{keyspace::Scope, scheduler::check},
+};
+
+/// The key that [`Client::probe_api_mode`] reads. It need not exist.
+const PROBE_KEY: &str = "probe";
+
+impl Client {
+    /// Fetches the cluster's modes like [`Client::cluster_state`], but never assumes them.
+    ///
+    /// # Errors
+    /// Returns [`Code::Unsupported`] if the scheduler does not report the modes. PD does not, but
+    /// every version of tinykv does.
+    pub async fn reported_state(&self) -> Result<ClusterState> {
+        match self.inner.scheduler.get_cluster_state().await {
+            Ok(_) => self.cluster_state().await,
+            Err(error) if error.code() == Code::Unsupported => {
+                let message = format!(
+                    "cluster {} is not a tinykv cluster, so its API mode and key mode are \
+                     unknown (`tinykv copy --from` can read TiKV)",
+                    self.cluster_id()
+                );
+                Err(Error::refused(Code::Unsupported, message))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Derives the API mode from the V1 reads that a store rejects. A TTL request cannot serve as
+    /// the probe, because it crashes a TiKV store that has no TTLs.
+    ///
+    /// # Errors
+    /// Returns an error if a read fails for another reason.
+    #[doc(hidden)]
+    pub async fn probe_api_mode(&self) -> Result<ApiMode> {
+        let client = Client { scope: Some(Scope::V1), ..self.clone() };
+        if is_wrong_api(client.raw().get(PROBE_KEY).await)? {
+            return Ok(ApiMode::V2);
+        }
+
+        let snapshot = client.txn().snapshot(client.timestamp().await?);
+        let is_raw_only = is_wrong_api(snapshot.get(PROBE_KEY).await)?;
+        Ok(if is_raw_only { ApiMode::V1Ttl } else { ApiMode::V1 })
+    }
+
+    /// Returns a client with full keys for a cluster in `api_mode`. Its scans for several pairs
+    /// fail with [`Code::EntryTooLarge`] if a response exceeds 16 MiB. TiKV has no such limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_copy(&self, api_mode: ApiMode) -> Client {
+        let scope = Some(Scope::of(api_mode));
+        Client { scope, request_source: COPY_SOURCE, ..self.clone() }.with_full_keys()
+    }
+
+    /// Truncates `range` at the end of the cached region that contains `range.start`.
+    ///
+    /// # Errors
+    /// Returns an error if the region cannot be located.
+    #[doc(hidden)]
+    pub async fn within_region(&self, key_mode: KeyMode, range: KeyRange) -> Result<KeyRange> {
+        Ok(self.first_part(self.scope().layout(key_mode), range).await?.range)
+    }
+
+    /// Sets or renews the GC barrier `id` in a keyspace that has its own safe points.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable, or if GC has passed `ts`.
+    #[doc(hidden)]
+    pub async fn set_keyspace_barrier(
+        &self,
+        keyspace: u32,
+        id: &str,
+        ts: TimeStamp,
+        ttl: Duration,
+    ) -> Result<()> {
+        let scheduler = &self.inner.scheduler;
+        let call = scheduler.call_with_failover(|channel| {
+            let request = pdpb::SetGcBarrierRequest {
+                header: scheduler.header(),
+                keyspace_scope: Some(pdpb::KeyspaceScope { keyspace: Some(KeyspaceId(keyspace)) }),
+                barrier_id: id.to_owned(),
+                barrier_ts: ts.0,
+                ttl_seconds: i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX),
+            };
+            async move { PdClient::new(channel).set_gc_barrier(request).await }
+        });
+        check(call.await?.header.as_ref())
+    }
+
+    /// Removes the GC barrier `id` from a keyspace.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    #[doc(hidden)]
+    pub async fn remove_keyspace_barrier(&self, keyspace: u32, id: &str) -> Result<()> {
+        let scheduler = &self.inner.scheduler;
+        let call = scheduler.call_with_failover(|channel| {
+            let request = pdpb::DeleteGcBarrierRequest {
+                header: scheduler.header(),
+                keyspace_scope: Some(pdpb::KeyspaceScope { keyspace: Some(KeyspaceId(keyspace)) }),
+                barrier_id: id.to_owned(),
+            };
+            async move { PdClient::new(channel).delete_gc_barrier(request).await }
+        });
+        check(call.await?.header.as_ref())
+    }
+}
+
+/// Returns whether the store's API mode rules out a read.
+fn is_wrong_api(read: Result<Option<Bytes>>) -> Result<bool> {
+    // TiKV has no error codes. It uses these texts for raw and transactional reads.
+    const TEXTS: [&str; 2] = ["Api version in request does not match", "ApiVersionNotMatched"];
+
+    let Err(error) = read else { return Ok(false) };
+    match error.code() {
+        Code::ApiVersionMismatch => Ok(true),
+        Code::KeyModeConflict => Ok(false),
+        _ if TEXTS.iter().any(|text| error.to_string().contains(text)) => Ok(true),
+        _ => Err(error),
+    }
+}
