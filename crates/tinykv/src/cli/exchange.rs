@@ -15,12 +15,12 @@ use std::{
 
 use backup::{KeySet, PairReader};
 use clap::{Args, ValueEnum};
-use types::{Code, KeyMode, KeyRange};
+use types::{ApiMode, Code, KeyMode, KeyRange};
 
 use super::{
     CliError, Global,
     data::{self, Key, ScopeArgs, block_on, parse_key},
-    output::count,
+    output::{self, count},
 };
 
 pub(super) use import::{ImportArgs, import};
@@ -98,6 +98,7 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
     let range = args.prefix.map_or_else(KeyRange::all, |key| data::prefix_range(key.0));
     block_on(async {
         let client = text.scope.connect(global).await?;
+        check_modes_are_known(global, &client, &text.scope).await?;
         let mut pairs =
             PairReader::new(&client, key_set(&client, &text.scope).await?, range).await?;
 
@@ -138,6 +139,28 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
         }
         Ok(())
     })
+}
+
+/// Rejects an export from TiKV, unless `--txn` states the key mode. TiKV lacks the RPC for raw
+/// exports.
+async fn check_modes_are_known(
+    global: &Global,
+    client: &client::Client,
+    scope: &ScopeArgs,
+) -> Result<(), CliError> {
+    let error = match client.reported_state().await {
+        Ok(_) => return Ok(()),
+        Err(error) if error.code() == Code::Unsupported => error,
+        Err(error) => return Err(error.into()),
+    };
+    if !scope.txn || client.probe_api_mode().await? != ApiMode::V1 {
+        return Err(CliError::from(error)
+            .with_cause("From TiKV, only transactional keys in API mode v1 can be exported.")
+            .with_remedy("pass --txn for such keys, or use `tinykv copy`"));
+    }
+
+    output::warn(global, "an export from TiKV can miss keys if it outlasts the GC life time");
+    Ok(())
 }
 
 fn open_error(path: &Path, error: &io::Error) -> CliError {

@@ -1,0 +1,248 @@
+//! Executes the tasks of a copy: the checks that precede the first write, and then the comparison,
+//! writing and verification of each page.
+
+use client::{ExpiringPair, Keyspace};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use runtime::{Clock as _, RateLimiter, real::RealClock};
+use tokio::time::{Instant, sleep};
+use types::{Bytes, Code, TimeStamp, key::display, sync::Mutex};
+
+use super::{
+    Action, Error, Options, Result, Summary,
+    diff::{Diff, diff},
+    plan::Task,
+    reader::{Cluster, Page, Reader},
+    wait_for_tso,
+};
+use crate::{KeySet, Progress, shell::write::write};
+
+/// The number of concurrent tasks. Each holds a page of each cluster, or at most 32 MiB.
+const WORKERS: usize = 8;
+
+/// The number of pairs in a task's first page, when their size is still unknown.
+const FIRST_PAGE_PAIRS: usize = 4;
+
+/// How often a page is read back. A delayed write shifts expiry times, and must be repeated.
+const READ_BACKS_MAX: usize = 3;
+
+/// The purpose of a comparison.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Fails on a conflict, and writes nothing.
+    Check,
+    /// Counts the differences, and handles them according to the [`Action`].
+    Main,
+    /// Checks a written page, and repairs it.
+    ReadBack,
+}
+
+/// The state that the tasks of one copy share.
+pub(super) struct Run<'a> {
+    source: &'a Cluster,
+    target: &'a Cluster,
+    action: Action,
+    progress: &'a Progress,
+    read_ts: TimeStamp,
+    rate: Option<Mutex<RateLimiter>>,
+    started: Instant,
+    summary: Mutex<Summary>,
+}
+
+impl<'a> Run<'a> {
+    pub(super) fn new(
+        source: &'a Cluster,
+        target: &'a Cluster,
+        options: &Options,
+        progress: &'a Progress,
+        read_ts: TimeStamp,
+    ) -> Run<'a> {
+        Run {
+            source,
+            target,
+            action: options.action,
+            progress,
+            read_ts,
+            rate: options.bytes_per_second.map(|bytes| Mutex::new(RateLimiter::new(bytes.max(1)))),
+            started: Instant::now(),
+            summary: Mutex::default(),
+        }
+    }
+
+    /// Runs `tasks`. `keyspaces` are the keyspaces that the target lacks.
+    pub(super) async fn execute(
+        &self,
+        tasks: &[Task<'_>],
+        keyspaces: &[Keyspace],
+    ) -> Result<Summary> {
+        self.progress.add_steps(tasks.len());
+        if self.action == Action::Verify {
+            self.run_pass(tasks, Pass::Main).await?;
+        } else {
+            self.check_target(tasks).await?;
+            wait_for_tso(self.source, self.target).await?;
+            for keyspace in keyspaces {
+                self.target
+                    .retry(async || self.target.client.create_keyspace(keyspace).await)
+                    .await?;
+            }
+            self.run_pass(tasks, Pass::Main).await?;
+            // Raw values can be newer than the start of the copy.
+            wait_for_tso(self.source, self.target).await?;
+        }
+
+        let new_keyspaces = keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect();
+        Ok(Summary { new_keyspaces, ..self.summary.lock().clone() })
+    }
+
+    /// Fails if the copy would destroy data that the user probably wants to keep.
+    async fn check_target(&self, tasks: &[Task<'_>]) -> Result<()> {
+        if self.action == Action::Add {
+            self.progress.add_steps(tasks.len());
+            return self.run_pass(tasks, Pass::Check).await;
+        }
+
+        let mut is_occupied = false;
+        for task in tasks {
+            if self
+                .source
+                .first_key(task.key_set, task.range.clone(), self.read_ts)
+                .await?
+                .is_some()
+            {
+                return Ok(());
+            }
+            is_occupied = is_occupied || self.is_occupied(task).await?;
+        }
+        if is_occupied {
+            let message = "the source has no keys to copy, so the copy would only delete keys";
+            return Err(Error::new(Code::RestoreOccupied, message).with_help(
+                "The clusters may be swapped, or the key mode may be wrong. Nothing was changed.",
+                "check the options, or delete the keys with `tinykv delete --prefix`",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the target has a key in the range of `task`.
+    async fn is_occupied(&self, task: &Task<'_>) -> Result<bool> {
+        let range = task.rewrite.range(&task.range);
+        let now = self.target.timestamp().await?;
+        Ok(self.target.first_key(task.key_set, range, now).await?.is_some())
+    }
+
+    async fn run_pass(&self, tasks: &[Task<'_>], pass: Pass) -> Result<()> {
+        let results = stream::iter(tasks).map(async |task| {
+            if pass != Pass::Check || self.is_occupied(task).await? {
+                Box::pin(self.run_task(task, pass)).await?;
+            }
+            self.progress.finish_step();
+            Ok(())
+        });
+        results.buffer_unordered(WORKERS).try_collect().await
+    }
+
+    async fn run_task(&self, task: &Task<'_>, pass: Pass) -> Result<()> {
+        let range = task.range.clone();
+        let mut reader =
+            Reader::new(self.source, task.key_set, range, self.read_ts, FIRST_PAGE_PAIRS);
+        while let Some(page) = reader.next().await? {
+            let page = rewrite(task, page);
+            let different = self.compare(task.key_set, &page, pass).await?;
+            if different.is_some() && pass == Pass::Main && self.action != Action::Verify {
+                self.read_back(task.key_set, &page).await?;
+            }
+            self.throttle(&page).await;
+        }
+        Ok(())
+    }
+
+    async fn read_back(&self, key_set: KeySet, page: &Page) -> Result<()> {
+        let mut attempts = 0;
+        while let Some(key) = self.compare(key_set, page, Pass::ReadBack).await? {
+            attempts += 1;
+            if attempts == READ_BACKS_MAX {
+                let message = format!("key {} differs after it was copied", display(&key));
+                return Err(Error::new(Code::WriteConflict, message).with_help(
+                    "Another client is probably writing to the target.",
+                    "stop the target's writers, and run the copy again",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares `page` with the target, and handles the differences. Returns a key that differed.
+    async fn compare(&self, key_set: KeySet, page: &Page, pass: Pass) -> Result<Option<Bytes>> {
+        let now = self.target.timestamp().await?;
+        let limit = page.pairs.len().max(1);
+        let mut reader = Reader::new(self.target, key_set, page.range.clone(), now, limit);
+
+        let mut remaining = &page.pairs[..];
+        let mut different = None;
+        while let Some(found) = reader.next().await? {
+            let count = remaining.partition_point(|pair| found.range.contains(&pair.key));
+            let diff = diff(&remaining[..count], &found.pairs, RealClock::new().wall_ms());
+            remaining = &remaining[count..];
+
+            different = different.or_else(|| diff.different.first().cloned());
+            if pass == Pass::Main {
+                let mut summary = self.summary.lock();
+                summary.keys += count as u64;
+                summary.differences += diff.different.len() as u64;
+                summary.different_key = summary.different_key.take().or_else(|| different.clone());
+            }
+            self.apply(key_set, diff, pass).await?;
+        }
+        Ok(different)
+    }
+
+    async fn apply(&self, key_set: KeySet, diff: Diff, pass: Pass) -> Result<()> {
+        let deletes = match (self.action, diff.conflict) {
+            (Action::Verify, _) => return Ok(()),
+            (Action::Add, Some(key)) => return Err(conflict(&key)),
+            (Action::Add, None) => Vec::new(),
+            (Action::Overwrite, _) => diff.deletes,
+        };
+        match pass {
+            Pass::Check => return Ok(()),
+            Pass::Main => {
+                let mut summary = self.summary.lock();
+                summary.written += diff.puts.len() as u64;
+                summary.removed += deletes.len() as u64;
+            }
+            Pass::ReadBack => {}
+        }
+
+        let written = write(&self.target.client, key_set, diff.puts, deletes).await;
+        written.map_err(|error| Error::at(self.target.name, error))
+    }
+
+    /// Records that `page` was read, and waits as long as the rate limit requires.
+    async fn throttle(&self, page: &Page) {
+        let bytes = page.pairs.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum();
+        self.progress.add_bytes(bytes);
+        if let Some(rate) = &self.rate {
+            let delay = rate.lock().consume(self.started.elapsed(), bytes);
+            sleep(delay).await;
+        }
+    }
+}
+
+/// Converts a page of the source to the target's keys.
+fn rewrite(task: &Task<'_>, page: Page) -> Page {
+    let pairs = page.pairs.into_iter();
+    let pairs =
+        pairs.filter_map(|pair| Some(ExpiringPair { key: task.rewrite.key(&pair.key)?, ..pair }));
+    Page { range: task.rewrite.range(&page.range), pairs: pairs.collect() }
+}
+
+fn conflict(key: &[u8]) -> Error {
+    let message = format!(
+        "key {} exists in the target, but the source lacks it or has another value",
+        display(key)
+    );
+    Error::new(Code::RestoreOccupied, message).with_help(
+        "The target holds other data, or the source has changed since an earlier copy.",
+        "pass --overwrite to replace and delete such keys, or narrow the copy with --prefix",
+    )
+}
