@@ -2,6 +2,7 @@
 //!
 //! - `etcd` runs elections, leases and watches with etcd's client while schedulers are killed.
 //! - `pipelined` checks pipelined transactions and shared locks with client-go, on three stores.
+//! - `tikvproxy` runs `tinykv copy` against a grpc-go proxy that behaves like TiKV and PD.
 //!
 //! The programs' dependencies are downloaded from the Go module proxy. If Go is not installed, the
 //! step is skipped, and the CI summary reports the skip.
@@ -21,12 +22,15 @@ use crate::{
 };
 
 /// The Go modules in `tests/clients` that this step runs and the `lint` step checks.
-pub(crate) const MODULES: [&str; 2] = ["etcd", "pipelined"];
+pub(crate) const MODULES: [&str; 3] = ["etcd", "pipelined", "tikvproxy"];
 
 const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit for the `pipelined` program, which gives up by itself after ten minutes.
 const PIPELINED_TIMEOUT: Duration = Duration::from_secs(11 * 60);
+
+/// The time limit for one run of `tikvproxy`, which normally takes a second.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Runs the programs against the default release build.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
@@ -36,7 +40,8 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
     let etcd = run_script(root, "etcd_failover.py", &binary, &[build(root, "etcd")?])?;
     pipelined(root, &binary)?;
-    let description = format!("programs: {etcd} checks with etcd's client, and pipelined txns");
+    copy_through_proxy(root, &binary)?;
+    let description = format!("programs: {etcd} checks with etcd's client, pipelined txns, copy");
     Ok(Executed::new(MODULES.len() as u64, description))
 }
 
@@ -45,6 +50,21 @@ fn pipelined(root: &Path, binary: &Path) -> anyhow::Result<()> {
     let cluster = Cluster::start(binary, &cache("clients")?.join("pipelined"), &["node.stores=3"])?;
     stream(with_timeout(PIPELINED_TIMEOUT, program).arg(&cluster.scheduler))
         .inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
+    Ok(())
+}
+
+fn copy_through_proxy(root: &Path, binary: &Path) -> anyhow::Result<()> {
+    let program = build(root, "tikvproxy")?;
+    let dir = cache("clients")?;
+    for (api, keys) in
+        [("v1", "raw"), ("v1", "txn"), ("v1ttl", "raw"), ("v2", "raw"), ("v2", "txn")]
+    {
+        let setting = format!("storage.api={api}");
+        let source = Cluster::start(binary, &dir.join("copy-source"), &[&setting])?;
+        let target = Cluster::start(binary, &dir.join("copy-target"), &[&setting])?;
+        let mut command = with_timeout(PROXY_TIMEOUT, &program);
+        stream(command.arg(binary).args([api, keys, &source.scheduler, &target.scheduler]))?;
+    }
     Ok(())
 }
 

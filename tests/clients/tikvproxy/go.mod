@@ -1,0 +1,18 @@
+module tikvproxy
+
+go 1.25.12
+
+require (
+	github.com/pingcap/kvproto v0.0.0-20260608025309-50b863799195
+	google.golang.org/grpc v1.79.3
+)
+
+require (
+	github.com/gogo/protobuf v1.3.2 // indirect
+	github.com/golang/protobuf v1.5.4 // indirect
+	golang.org/x/net v0.48.0 // indirect
+	golang.org/x/sys v0.39.0 // indirect
+	golang.org/x/text v0.32.0 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20251202230838-ff82c1b0f217 // indirect
+	google.golang.org/protobuf v1.36.10 // indirect
+)
