@@ -721,7 +721,7 @@ fn write_swap(out: &mut impl Write, swapped: bool, previous: Option<&[u8]>) -> i
 }
 
 /// Like [`escape`], but keeps a leading `0x`, which means hexadecimal only in a key argument.
-fn escape_value(value: &[u8]) -> String {
+pub(super) fn escape_value(value: &[u8]) -> String {
     match value {
         [b'0', b'x', ..] => format!("0{}", escape(&value[1..])),
         _ => escape(value),
