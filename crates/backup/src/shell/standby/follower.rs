@@ -1,0 +1,245 @@
+//! Moves a standby from one checkpoint to the next.
+//!
+//! A step verifies its segments before it writes, so a corrupt or missing segment leaves the
+//! standby at a checkpoint. If the log cannot continue from there, the follower restores a newer
+//! base over the standby's data. That covers gaps, pruned segments and corruption alike.
+
+use types::TimeStamp;
+
+use super::{
+    Notice, Report,
+    apply::{self, Selector},
+    checks,
+    claim::Claim,
+    newest_log,
+};
+use crate::{
+    Error, Head, Manifest, OnConflict, Progress, Repository, RestoreOptions, RestorePoint, Result,
+    restore_at,
+    shell::{log::SegmentReader, policies, retry::with_retries},
+};
+
+/// A step ends at the first checkpoint after this many segments, which hold up to 512 MiB. That
+/// limits the work that is repeated after a crash.
+const STEP_SEGMENTS: u64 = 32;
+
+/// The number of polls without a new checkpoint after which the follower lists the logs. It is
+/// above the default time between segments, because listing costs more than reading a head.
+const IDLE_POLLS_MAX: u32 = 15;
+
+/// Replays a continuous backup into a claimed standby.
+pub(super) struct Follower<'a> {
+    claim: Claim,
+    repository: &'a Repository,
+    report: Report<'a>,
+    /// `None` at the start and after a failure.
+    cursor: Option<Cursor>,
+    idle_polls: u32,
+}
+
+/// The position of the standby's checkpoint in a log.
+struct Cursor {
+    log: String,
+    /// The first segment that may have records above the checkpoint.
+    first: u64,
+    /// The first segment that no step has replayed.
+    unread: u64,
+}
+
+/// The end of a step: a checkpoint, and the first segment that has it.
+struct StepEnd {
+    checkpoint: TimeStamp,
+    segment: u64,
+}
+
+impl<'a> Follower<'a> {
+    pub(super) fn new(
+        claim: Claim,
+        repository: &'a Repository,
+        report: Report<'a>,
+    ) -> Follower<'a> {
+        Follower { claim, repository, report, cursor: None, idle_polls: 0 }
+    }
+
+    /// Replays the checkpoints that the backup has now.
+    pub(super) async fn poll(&mut self) -> Result<()> {
+        self.claim.refresh().await?;
+        self.idle_polls += 1;
+        if let Some(cursor) = self.cursor.as_ref().filter(|_| self.idle_polls < IDLE_POLLS_MAX) {
+            let head = self.repository.head(&cursor.log).await;
+            let head = head.inspect_err(|_| self.cursor = None)?;
+            return self.catch_up(&head).await;
+        }
+
+        self.idle_polls = 0;
+        match self.restorable_log().await? {
+            Some(head) => self.catch_up(&head).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Replays up to the backup's last checkpoint, and returns the claim.
+    pub(super) async fn finish(mut self) -> Result<Claim> {
+        let missing = || Error::NotFound("the continuous backup has no base".to_owned());
+        let head = self.restorable_log().await?.ok_or_else(missing)?;
+        checks::can_promote(&self.claim.state(), &head)?;
+        self.catch_up(&head).await?;
+
+        // An unreadable head may belong to a newer log.
+        match self.repository.heads().await?.1.pop() {
+            Some(unreadable) => Err(unreadable),
+            None => Ok(self.claim),
+        }
+    }
+
+    /// Returns the newest log that has a base or contains the standby's checkpoint.
+    async fn restorable_log(&self) -> Result<Option<Head>> {
+        let source = self.claim.state().source;
+        let newest = newest_log(self.repository, Some(source)).await?;
+        if self.has_reached(&newest) {
+            return Ok(Some(newest));
+        }
+
+        let timeline = self.repository.timeline().await?;
+        let intervals = timeline.intervals();
+        let has_base = |head: &Head| intervals.iter().any(|interval| interval.log == head.header);
+        let mut heads = timeline.heads.into_iter().filter(|head| head.header.cluster == source);
+        Ok(heads.rfind(|head| has_base(head) || self.has_reached(head)))
+    }
+
+    fn has_reached(&self, log: &Head) -> bool {
+        self.claim.state().checkpoint_ts >= log.header.backup_ts
+    }
+
+    async fn catch_up(&mut self, head: &Head) -> Result<()> {
+        if !self.has_reached(head) {
+            let missing = || Error::NotFound(format!("log {} has no base", head.header.name()));
+            self.load(&self.newer_base(head).await?.ok_or_else(missing)?).await?;
+        }
+
+        while self.claim.state().checkpoint_ts < head.checkpoint {
+            match self.step(head).await {
+                Err(error @ (Error::Corrupt { .. } | Error::NotFound(_))) => {
+                    let Some(point) = self.newer_base(head).await? else { return Err(error) };
+                    (self.report)(Notice::Gap(error));
+                    self.load(&point).await?;
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the earliest usable point of the log's newest base, if that base is ahead of the
+    /// standby.
+    async fn newer_base(&self, head: &Head) -> Result<Option<RestorePoint>> {
+        let state = self.claim.state();
+        let timeline = self.repository.timeline().await?;
+        let bases = timeline.bases_at(head, head.checkpoint);
+        let newer = bases.filter(|base| base.header.backup_ts > state.checkpoint_ts);
+        let end_ts = newer.map(|base| base.end_ts).max();
+        end_ts.map(|ts| timeline.point(Some(state.source), ts.max(state.target_ts))).transpose()
+    }
+
+    /// Makes the standby equal to `point`, by writing the differences.
+    async fn load(&mut self, point: &RestorePoint) -> Result<()> {
+        let name = point.base.name();
+        let base = self.repository.manifest(&name).await?;
+        (self.report)(Notice::Loading(name));
+        self.cursor = None;
+        self.claim.update(|state| state.target_ts = point.ts).await?;
+        self.apply_metadata(&base).await?;
+
+        let options = RestoreOptions { on_conflict: OnConflict::Overwrite, ..Default::default() };
+        let progress = Progress::default();
+        restore_at(self.claim.client(), self.repository, point, &options, &progress).await?;
+        self.save_checkpoint().await
+    }
+
+    /// Replays up to a later checkpoint of `head`.
+    async fn step(&mut self, head: &Head) -> Result<()> {
+        let start_ts = self.claim.state().checkpoint_ts;
+        let log = head.header.name();
+        let cursor = match self.cursor.take() {
+            Some(cursor) if cursor.log == log => cursor,
+            _ => {
+                let first = self.repository.seek(head, start_ts).await?;
+                Cursor { log, first, unread: first }
+            }
+        };
+        let end = self.verify_step(head, cursor.unread).await?;
+        self.claim.update(|state| state.target_ts = end.checkpoint).await?;
+
+        let unread = end.segment + 1;
+        let mut first = unread;
+        let mut metadata = None;
+        let mut selector = Selector::new(start_ts, end.checkpoint);
+        let mut reader = SegmentReader::new(self.repository, head, cursor.first);
+        for number in cursor.first..unread {
+            let mut segment = reader.next().await?.ok_or_else(|| ends_early(head))?;
+            if segment.records.iter().any(|record| record.ts > end.checkpoint) {
+                first = first.min(number);
+            }
+            if number >= cursor.unread {
+                selector.stop_skipping();
+                metadata = segment.metadata.or(metadata);
+            }
+            segment.records.retain(|record| selector.selects(record));
+            apply::records(self.claim.client(), &head.header, segment.records).await?;
+        }
+
+        if let Some(metadata) = metadata {
+            self.apply_metadata(&metadata).await?;
+        }
+        self.save_checkpoint().await?;
+        self.cursor = Some(Cursor { first, unread, ..cursor });
+        Ok(())
+    }
+
+    /// Reads the segments from `first` on, and chooses a checkpoint that they reach intact.
+    async fn verify_step(&self, head: &Head, first: u64) -> Result<StepEnd> {
+        let state = self.claim.state();
+        let mut reader = SegmentReader::new(self.repository, head, first);
+        let mut end: Option<StepEnd> = None;
+        while end.as_ref().is_none_or(|end| end.segment < first + STEP_SEGMENTS) {
+            let segment = match reader.next().await {
+                Ok(Some(segment)) => segment,
+                Ok(None) => break,
+                // If this step can end earlier, the next one reports the error.
+                Err(error) => return end.ok_or(error),
+            };
+
+            let reached = end.as_ref().map_or(state.checkpoint_ts, |end| end.checkpoint);
+            if segment.checkpoint > reached && segment.checkpoint >= state.target_ts {
+                end = Some(StepEnd { checkpoint: segment.checkpoint, segment: segment.number });
+            }
+        }
+        end.ok_or_else(|| ends_early(head))
+    }
+
+    /// Copies the source's keyspaces and policies.
+    async fn apply_metadata(&mut self, metadata: &Manifest) -> Result<()> {
+        // The scheduler's requests carry no fencing token.
+        self.claim.refresh().await?;
+        let client = self.claim.client();
+        with_retries(async || client.mirror_keyspaces(&metadata.keyspaces).await).await?;
+
+        let skipped = policies::restore(client, &metadata.policies, OnConflict::Overwrite).await?;
+        if let Some(reason) = skipped {
+            (self.report)(Notice::SkippedPolicies(reason));
+        }
+        Ok(())
+    }
+
+    async fn save_checkpoint(&mut self) -> Result<()> {
+        let checkpoint_ts = self.claim.state().target_ts;
+        self.claim.update(|state| state.checkpoint_ts = checkpoint_ts).await?;
+        self.idle_polls = 0;
+        (self.report)(Notice::Checkpoint(checkpoint_ts));
+        Ok(())
+    }
+}
+
+fn ends_early(head: &Head) -> Error {
+    Error::NotFound(format!("log {} ends before the standby's next checkpoint", head.header.name()))
+}

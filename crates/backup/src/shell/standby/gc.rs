@@ -1,0 +1,49 @@
+//! Collects the MVCC garbage that the replay leaves in a standby.
+//!
+//! The source's collector, such as TiDB, does not run on the standby. The scheduler's own collector
+//! is off by default, and skips the keyspaces that have their own safe points.
+
+use std::{convert::Infallible, time::Duration};
+
+use client::{Client, Keyspace, KeyspaceState};
+use tokio::time::sleep;
+
+use super::{Notice, Report, claim};
+use crate::Result;
+
+/// The life time of old versions if the standby has no `gc.life-time`.
+const LIFE_TIME: Duration = Duration::from_secs(3600);
+
+/// The time between rounds, as in TiDB.
+const INTERVAL: Duration = Duration::from_secs(600);
+
+/// Runs GC rounds for as long as the standby has the fencing token `token`.
+pub(super) async fn run(client: &Client, token: u64, report: Report<'_>) -> Infallible {
+    loop {
+        if let Err(error) = run_round(client, token, report).await {
+            report(Notice::GcFailed(error));
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn run_round(client: &Client, token: u64, report: Report<'_>) -> Result<()> {
+    if claim::read(client).await?.token != token {
+        return Ok(());
+    }
+    let life_time = client.gc_life_time().await?.unwrap_or(LIFE_TIME);
+
+    for keyspace in client.keyspaces().await?.into_iter().filter(needs_own_round) {
+        let client = client.with_keyspace(&keyspace.name).await?;
+        if let Err(error) = client.collect_keyspace_garbage(life_time).await {
+            report(Notice::GcFailed(error.into()));
+        }
+    }
+    client.collect_garbage(life_time).await?;
+    Ok(())
+}
+
+fn needs_own_round(keyspace: &Keyspace) -> bool {
+    let gc_type = keyspace.config.get("gc_management_type");
+    keyspace.state == KeyspaceState::Enabled && gc_type.is_some_and(|gc| gc == "keyspace_level")
+}

@@ -1,0 +1,97 @@
+//! The requests with which `tinykv restore` runs a standby ([`types::standby`]).
+
+use std::{collections::BTreeMap, time::Duration};
+
+use proto::internal::UpdateStandbyRequest;
+use serde_json::{Value, json};
+use types::{Code, StoreId, standby::Standby};
+
+use super::{Client, keyspace::http_error};
+use crate::{Error, Keyspace, KeyspaceState, Result};
+
+impl Client {
+    /// Returns a client whose writes carry a standby's fencing token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_standby_token(&self, standby_token: u64) -> Client {
+        Client { standby_token, ..self.clone() }
+    }
+
+    /// Stores `update` if it has the next revision. Returns the resulting standby state, and the
+    /// stores that do not enforce its token yet. Requires the `admin` role.
+    #[doc(hidden)]
+    pub async fn update_standby(&self, update: Option<Standby>) -> Result<(Standby, Vec<StoreId>)> {
+        let state = update.map(|state| state.encode().into());
+        let request = UpdateStandbyRequest { cluster_id: 0, state };
+        let response = match self.inner.scheduler.update_standby(request).await {
+            Err(error) if error.code() == Code::Unsupported => {
+                let message = "this cluster cannot be a standby: upgrade all nodes, then run \
+                               `tinykv level raise`";
+                return Err(Error::refused(Code::Unsupported, message));
+            }
+            response => response?,
+        };
+
+        let state = Standby::decode(&response.state).map_err(|error| {
+            Error::refused(Code::NewerFormat, format!("cannot decode the standby state: {error}"))
+        })?;
+        Ok((state, response.pending_stores.into_iter().map(StoreId).collect()))
+    }
+
+    /// Creates the missing keyspaces of `wanted`, and updates the state and settings of the others.
+    #[doc(hidden)]
+    pub async fn mirror_keyspaces(&self, wanted: &[Keyspace]) -> Result<()> {
+        let existing = self.keyspaces().await?;
+        for keyspace in wanted {
+            let index = existing.binary_search_by_key(&keyspace.id, |found| found.id).ok();
+            let found = index.map(|index| &existing[index]);
+            let found = found.filter(|found| found.name == keyspace.name);
+
+            // An archived keyspace can only become a tombstone.
+            if let Some(found) = found.filter(|found| found.state <= KeyspaceState::Disabled) {
+                self.update_keyspace(found, keyspace).await?;
+            }
+            // This call also advances the state of an existing keyspace.
+            if found.is_none_or(|found| found.state < keyspace.state) {
+                self.create_keyspace(keyspace).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the settings of `wanted`, and enables the keyspace again if `wanted` is enabled.
+    async fn update_keyspace(&self, found: &Keyspace, wanted: &Keyspace) -> Result<()> {
+        let name = &found.name;
+        let call = async |method: &str, part: &str, body: Value| {
+            let request = format!("{method} /pd/api/v2/keyspaces/{name}/{part}");
+            let response = self.call_http(&request, &body.to_string()).await?;
+            if !response.is_success() {
+                return Err(http_error(&format!("update keyspace {name}"), response));
+            }
+            Ok(())
+        };
+
+        if found.state > wanted.state {
+            call("PUT", "state", json!({ "state": "enabled" })).await?;
+        }
+        let keys = found.config.keys().chain(wanted.config.keys());
+        let mut changes: BTreeMap<_, _> = keys.map(|key| (key, wanted.config.get(key))).collect();
+        changes.retain(|key, value| found.config.get(*key) != *value);
+        if !changes.is_empty() {
+            call("PATCH", "config", json!({ "config": changes })).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the scheduler's `gc.life-time`, or `None` if automatic GC is off.
+    #[doc(hidden)]
+    pub async fn gc_life_time(&self) -> Result<Option<Duration>> {
+        let response = self.call_http("GET /pd/api/v1/gc/safepoint", "").await?;
+        match serde_json::from_str::<Value>(&response.body) {
+            Ok(state) if response.is_success() => {
+                Ok(state["life_time_ms"].as_u64().map(Duration::from_millis))
+            }
+            _ => Err(http_error("read the GC state", response)),
+        }
+    }
+}
