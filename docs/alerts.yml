@@ -101,6 +101,21 @@ groups:
         expr: time() - (max(max_over_time(tinykv_backup_last_success_timestamp_seconds[1h])) > 0) > 30 * 3600
         labels: { severity: warning }
         annotations: { summary: "The last backup completed {{ $value | humanizeDuration }} ago" }
+      - alert: TinykvContinuousBackupLags
+        # The metric is 0 without a continuous backup. It outlives the GC barrier of a dead backup.
+        expr: time() - (max by (job) (max_over_time(tinykv_backup_checkpoint_timestamp_seconds[5m])) > 0) > 300
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "The last checkpoint of a continuous backup is {{ $value | humanizeDuration }} old" }
+      - alert: TinykvStandbyLags
+        expr: time() - (max by (job) (tinykv_standby_checkpoint_timestamp_seconds) > 0) > 300
+        labels: { severity: warning }
+        annotations: { summary: "The standby is {{ $value | humanizeDuration }} behind its primary" }
+      - alert: TinykvStandbyNotReady
+        expr: max by (job) (tinykv_standby) == 1 and max by (job) (tinykv_standby_checkpoint_timestamp_seconds) == 0
+        for: 6h
+        labels: { severity: warning }
+        annotations: { summary: "The standby has not finished restoring its base backup" }
       - alert: TinykvCertificateExpiresSoon
         expr: tinykv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: { severity: warning }

@@ -26,6 +26,7 @@
 pub mod backoff;
 #[doc(hidden)]
 pub mod call;
+pub mod changes;
 pub mod error;
 #[cfg(feature = "grpc")]
 mod gc_barrier;
@@ -38,6 +39,7 @@ pub mod request;
 #[cfg(feature = "grpc")]
 pub mod shell;
 pub mod txn;
+pub mod watch;
 
 #[doc(inline)]
 pub use call::{AmbiguousWrites, Call, CallOptions, Input, Output};
@@ -45,13 +47,14 @@ pub use error::{Error, Kind, Result};
 pub use key_mode::KeyLayout;
 pub use keyspace::Keyspace;
 #[doc(hidden)]
-pub use mutants::MUTANTS;
+pub use mutants::{FEED_MUTANTS, MUTANTS};
 pub use raw::chunks;
 pub use region_cache::RegionCache;
 #[allow(deprecated, reason = "released name")]
 pub use request::{Answer, LastingPair};
 pub use request::{Checksum, Direction, ExpiringPair, Pair, Request, Response, TimeToLive};
 pub use types::KeyspaceState;
+pub use watch::{ResumeToken, WatchEvent, WatchOptions, WatchStart};
 
 #[cfg(feature = "grpc")]
 pub use ::tls::{Files as CertificateFiles, Security};
@@ -60,9 +63,9 @@ pub use ::tls::{Files as CertificateFiles, Security};
 pub use shell::Written;
 #[cfg(feature = "grpc")]
 pub use shell::{
-    Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient, RawExport,
-    RegionInfo, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction, TxnClient,
-    WrittenKeys, scheduler,
+    Changes, Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient,
+    RawExport, RegionInfo, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction,
+    TxnClient, Watch, WrittenKeys, scheduler,
 };
 #[cfg(feature = "grpc")]
 #[doc(hidden)]

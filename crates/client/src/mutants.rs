@@ -13,3 +13,15 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a commit with an undetermined outcome is reported as failed",
     ),
 ];
+
+/// The mutants of the change feed, here and in the `storage` crate. They need a run with feeds.
+pub const FEED_MUTANTS: &[(&str, &str)] = &[
+    ("feed_ignores_truncation", "a feed skips the entries that the log no longer has"),
+    ("feed_ignores_ingest", "a feed misses an ingested version"),
+    ("feed_ignores_range_deletion", "a consumer keeps the keys of a deleted range"),
+    ("feed_ignores_floor", "a feed misses the commits before the position that a scan took"),
+    ("feed_ignores_digest", "rewritten history causes no reset"),
+    ("feed_ignores_safe_point", "a feed continues after GC has removed its versions"),
+    ("feed_position_passes_until", "a feed skips the entries of commits that it has not delivered"),
+    ("feed_ignores_locks", "a checkpoint passes a transaction that is still committing"),
+];

@@ -5,18 +5,22 @@
 //! | `shell.rs` | [`Client`], which connects to a cluster and drives calls |
 //! | `raw.rs` | [`RawClient`], the raw key-value API |
 //! | `txn.rs` | [`TxnClient`], the transactional API |
+//! | `changes.rs` | [`Changes`], the driver of a change feed |
+//! | `watch.rs` | [`Watch`], an ordered stream of changes |
 //! | `export.rs` | region exports for backups |
 //! | `gc.rs` | one round of MVCC garbage collection |
 //! | `gc_barrier.rs` | protecting open transactions from garbage collection |
 //! | `verify.rs` | comparing the replicas of regions |
 //! | `keyspace.rs` | selecting, listing and creating keyspaces |
 //! | `policy.rs` | copying resource groups, placement rules and label rules |
+//! | `standby.rs` | the state and the fencing token of a standby cluster |
 //! | `cluster.rs` | cluster metadata: scheduler members, stores and regions |
 //! | `scheduler.rs` | the scheduler's RPCs, member discovery and error conversion |
 //! | `routing.rs` | region lookups for callers that send their own requests |
 //! | `tso.rs` | batched timestamp requests |
 //! | `commands.rs` | a store connection, with unary calls or a `BatchCommands` stream |
 //! | `send.rs` | sending one raw request to a store |
+//! | `send_polls.rs` | sending one request of a change feed to a store |
 //! | `send_txn.rs` | sending one transactional command to a store |
 //! | `wire.rs` | conversions between protobuf messages and internal types |
 //! | `connections.rs` | the store connection pools |
@@ -30,6 +34,7 @@
 //! Routing and retry decisions for store requests are made in `call.rs`, not here. The client's
 //! futures can be dropped at any point, but the outcome of an in-flight write is then unknown.
 
+mod changes;
 mod cluster;
 mod commands;
 mod connections;
@@ -48,12 +53,15 @@ mod raw;
 mod routing;
 pub mod scheduler;
 mod send;
+mod send_polls;
 mod send_txn;
+mod standby;
 mod tls_probe;
 mod tso;
 mod txn;
 #[doc(hidden)]
 pub mod verify;
+mod watch;
 #[doc(hidden)]
 pub mod wire;
 
@@ -79,6 +87,7 @@ use crate::{
     request::{Failure, Target},
 };
 
+pub use changes::Changes;
 pub use cluster::{
     FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreLevel, StoreState, StoreStats,
 };
@@ -88,6 +97,7 @@ pub use export::{RawExport, WrittenKeys};
 pub use gc::GcRound;
 pub use raw::RawClient;
 pub use txn::{Snapshot, Transaction, TxnClient};
+pub use watch::Watch;
 
 use connections::Connections;
 use gc_barrier::BarrierKeeper;
@@ -151,6 +161,8 @@ pub struct Client {
     scope: Option<Scope>,
     /// The `request_source` in this client's requests to stores.
     request_source: &'static str,
+    /// The fencing token of a standby's follower, or 0.
+    standby_token: u64,
 }
 
 #[derive(Debug)]
@@ -220,7 +232,12 @@ impl Client {
             calls: AtomicU64::new(0),
             epoch: Instant::now(),
         };
-        Ok(Client { inner: Arc::new(inner), scope: api_mode.map(Scope::of), request_source: "" })
+        Ok(Client {
+            inner: Arc::new(inner),
+            scope: api_mode.map(Scope::of),
+            request_source: "",
+            standby_token: 0,
+        })
     }
 
     /// Returns the cluster ID.
@@ -395,7 +412,10 @@ impl Client {
         }
 
         let mut context = wire::context(&target.context, layout);
-        context.request_source = self.request_source.to_owned();
+        context.request_source = match self.standby_token {
+            0 => self.request_source.to_owned(),
+            token => format!("{}{token}", types::standby::SOURCE_PREFIX),
+        };
         context
     }
 }

@@ -11,6 +11,7 @@
 //! | `lock.rs` | pessimistic locking |
 //! | `resolve.rs` | resolving other transactions' locks during reads, commits and locking |
 //! | `expire.rs` | resolving the locks below a GC safe point |
+//! | `unblock.rs` | resolving the locks that block a change feed |
 //! | `heart_beat.rs` | heartbeats that keep a long transaction alive |
 //! | `direct.rs` | running commands on in-process stores |
 //!
@@ -36,6 +37,7 @@ pub(crate) mod plan;
 pub mod read;
 mod resolve;
 mod transaction;
+mod unblock;
 
 #[allow(deprecated, reason = "released name")]
 pub use command::Answered;
@@ -49,6 +51,8 @@ pub use machine::Insistent;
 pub use machine::{Input, Machine, Output, Retrying};
 pub use read::Read;
 pub use transaction::{Locking, Lookup, Transaction};
+#[doc(hidden)]
+pub use unblock::ResolveLocks;
 
 #[cfg(test)]
 pub(crate) mod mock_store;

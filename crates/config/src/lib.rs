@@ -418,6 +418,10 @@ settings! {
         /// truncated even if a lagging replica then needs a snapshot. The limit is lowered to a
         /// tenth of the disk, but is at least 16MiB.
         raft_log_purge_threshold "raftstore.raft-log-purge-threshold": ByteSize = ByteSize::gib(10);
+        /// The amount of recent Raft log that a store keeps while watches or continuous backups poll
+        /// it, and for five minutes afterwards. A consumer that falls further behind scans its
+        /// regions. The store keeps at most half of its log limit, and nothing if disk space is low.
+        change_feed_log_size "raftstore.change-feed-log-size": ByteSize = ByteSize::mib(256);
         /// The longest time for which a write waits to share its fsync and its Raft messages with
         /// concurrent writes. The actual wait adapts to the load, and is zero with fewer than eight
         /// concurrent requests. 0s disables the wait.

@@ -164,6 +164,10 @@ impl Health {
             findings.push(warning.to_finding());
         }
         notes.extend(gc_notes(snapshot));
+        for finding in snapshot.backups.findings() {
+            let findings = if finding.remedy.is_some() { &mut problems } else { &mut notes };
+            findings.push(finding);
+        }
 
         let store = |(info, stats): &(StoreInfo, StoreStats)| {
             let (replicas, leaders) = counts.get(&info.id).copied().unwrap_or_default();
@@ -277,7 +281,8 @@ fn removal_problem(store: StoreId, reason: &str) -> Finding {
 fn gc_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
     let advice = snapshot.gc_advice().map(|gc| Finding::joined(&gc.finding, ": ", gc.remedy));
     advice.into_iter().chain(match &snapshot.gc {
-        Ok(gc) if gc.barriers.is_empty() => None,
+        // A continuous backup has its own finding.
+        Ok(gc) if gc.barriers.iter().all(|held| snapshot.backups.has_barrier(&held.name)) => None,
         Ok(_) => Some(Finding::joined(
             "a GC barrier retains old MVCC versions until it expires",
             "; ",

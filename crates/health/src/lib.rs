@@ -9,6 +9,7 @@
 //! capped at the number of stores.
 #![forbid(unsafe_code)]
 
+mod backups;
 pub mod certificates;
 mod evaluate;
 mod faults;
@@ -21,6 +22,7 @@ mod quorum;
 pub mod redact;
 mod snapshot;
 
+pub use backups::{BackupProgress, Backups, StandbyProgress};
 pub use evaluate::{
     Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, node_problems,
 };

@@ -16,7 +16,7 @@ use types::{
 };
 
 use crate::{
-    Faults,
+    Backups, Faults,
     certificates::Reports,
     gc::{Advice, GcState},
 };
@@ -82,6 +82,8 @@ pub struct ClusterSnapshot {
     pub tls: Reports,
     /// The faults of running nodes. Empty if the scheduler's version does not report them.
     pub faults: Faults,
+    /// The progress of continuous backups and of a standby.
+    pub backups: Backups,
 }
 
 impl ClusterSnapshot {
@@ -115,15 +117,17 @@ impl ClusterSnapshot {
         // These requests add optional details, so their failures do not fail the snapshot.
         let mut reachable = reachable_stores(&infos, &unreachable_stores);
         reachable.extend(reachable_schedulers(&members, &unreachable_members, endpoints));
-        let (plaintext_ports, tls, down_after, replica_overrides, gc, faults) = tokio::join!(
+        let (plaintext_ports, tls, down_after, replica_overrides, gc, faults, backups) = tokio::join!(
             client.plaintext_ports(&members, &infos),
             tls_reports(client, reachable),
             max_store_down_time(&get),
             replica_overrides(&get),
             get("gc/safepoint"),
             get("faults"),
+            get("backups"),
         );
         let gc = gc.map(|response| GcState::parse(&response, now_ms));
+        let backups = backups.ok().and_then(|response| serde_json::from_value(response).ok());
         let faults = faults.ok().and_then(|response| serde_json::from_value(response).ok());
 
         let mut stores = Vec::new();
@@ -164,6 +168,7 @@ impl ClusterSnapshot {
             has_much_txn_data,
             tls,
             faults: faults.unwrap_or_default(),
+            backups: backups.unwrap_or_default(),
         })
     }
 

@@ -28,6 +28,10 @@ pub struct StoreConfig {
     /// The limit on the entries of all regions in the Raft log, in bytes. It is at least eight log
     /// segments. The store keeps at most half of this amount for absent or lagging members.
     pub log_bytes_max: u64,
+    /// The size of the newest log segments that the store keeps for change feeds, in bytes.
+    pub log_hold_bytes: u64,
+    /// The number of ticks after the last poll of a change feed for which the store keeps them.
+    pub log_hold_ticks: u64,
     /// The limit on the entries that wait in memory for the applier, in bytes. Twice this amount
     /// may wait for a log fsync.
     pub apply_bytes_max: usize,
@@ -129,6 +133,8 @@ impl StoreConfig {
             log_gc_bytes: 72 << 20,
             log_gc_retain_entries: 73_000,
             log_bytes_max: 4 << 30,
+            log_hold_bytes: 256 << 20,
+            log_hold_ticks: 3000,
             apply_bytes_max: 64 << 20,
             large_write_bytes: 128 << 10,
             group_commit_delay_max: Duration::from_millis(4),

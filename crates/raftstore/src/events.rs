@@ -65,6 +65,8 @@ pub enum Input<A> {
     /// The data in this range was deleted from the engine without a Raft entry, so the regions that
     /// overlap the range must be measured again.
     RangeDestroyed(KeyRange),
+    /// A change feed has polled the store, so the store should keep its newest Raft entries.
+    HoldLog,
     /// The free disk space level has changed. The level restricts writes to this store's leaders and
     /// followers. Reads and admin commands continue at any level.
     DiskSpace(DiskSpace),

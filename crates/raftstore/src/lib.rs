@@ -71,6 +71,7 @@ pub use command::{AdminCommand, SplitChild};
 pub use config::{SplitConfig, StoreConfig};
 pub use error::{Error, Result};
 pub use known_ids::highest_id;
+pub use log_storage::logged_command;
 pub use merge_state::{MergeId, MergePoint, MergeState};
 pub use message::StoreMessage;
 #[cfg(feature = "mutants")]

@@ -7,6 +7,7 @@ use raft_log::{LogEntry, RaftLog};
 use types::RegionId;
 
 use crate::{
+    command::Payload,
     error::Error,
     state::{ApplyState, FIRST_TERM},
 };
@@ -86,6 +87,13 @@ impl LogStorage {
 
 fn snapshot_position(snapshot: &Snapshot) -> ApplyState {
     ApplyState { index: snapshot.meta.index, term: snapshot.meta.term }
+}
+
+/// Returns the state machine command in a log entry, if it has one. The command may have been
+/// rejected when the entry was applied.
+pub fn logged_command(entry: &LogEntry) -> Option<types::Bytes> {
+    let command = Payload::command_of(&entry.data).filter(|_| entry.kind == NORMAL)?;
+    Some(entry.data.slice_ref(command))
 }
 
 /// Converts a Raft entry to its representation in the log.

@@ -22,6 +22,7 @@ mod large_writes;
 mod leader_shedding;
 mod lifecycle;
 mod log_gc;
+mod log_hold;
 mod merger;
 mod messages;
 mod open;
@@ -68,6 +69,7 @@ pub use crate::{
 pub(crate) use context::Context;
 pub use health::StoreHealth;
 pub(crate) use lifecycle::initial_log;
+pub(crate) use log_hold::LogHold;
 pub use open::bootstrap;
 pub use reads::check_read;
 pub(crate) use truncations::Truncations;
@@ -207,6 +209,7 @@ impl<A> Store<A> {
                     self.reporter.report_progress(cx, &mut self.split_checker, region_id, true);
                 }
             }
+            Input::HoldLog => LogHold::renew(cx),
             Input::RangeDestroyed(range) => self.split_checker.on_range_destroyed(cx, &range),
             Input::Unreachable { region_id, peer } => {
                 if let Some(local_peer) = self.cx.peers.get_mut(&region_id) {
@@ -356,6 +359,7 @@ impl<A> Store<A> {
             drain.tick(cx, &mut self.hibernator);
         }
 
+        LogHold::tick(cx, self.disk_space);
         self.truncations.tick(cx, &mut self.after_sync)?;
         self.log_gc.tick(
             cx,
@@ -405,7 +409,7 @@ impl<A> Store<A> {
                 && !peer.is_sealed
                 && !self.merger.is_paused(region_id)
             {
-                compact_log::propose_if_due(&cx.config, &cx.log, peer);
+                compact_log::propose_if_due(&cx.config, &cx.log, cx.log_hold, peer);
                 self.log_gc.observe_followers(&cx.config, &cx.log, cx.ticks, peer);
             }
             if peer.is_heartbeat_stale(&cx.config) {

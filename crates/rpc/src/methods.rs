@@ -85,6 +85,14 @@ macro_rules! declare {
         impl KvMethod {
             /// All methods, in the order of their discriminants.
             pub const ALL: &[KvMethod] = &[$(KvMethod::$method,)*];
+
+            /// Returns the role that the method requires.
+            #[inline]
+            pub fn role(self) -> Role {
+                match self {
+                    $(KvMethod::$method => $role,)*
+                }
+            }
         }
 
         /// The service, required role and wire name of each key-value RPC.
@@ -176,7 +184,11 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("etcdserverpb.Maintenance", Read, "Alarm Status"),
     ("grpc.health.v1.Health", Read, "Check Watch"),
     ("tinykv.internal.Placement", Read, "GetClusterState GetFeatureLevels HoldVersions"),
-    ("tinykv.internal.Placement", Admin, "ReleaseKeyMode RaiseFeatureLevel ChangeSettings"),
+    (
+        "tinykv.internal.Placement",
+        Admin,
+        "ReleaseKeyMode RaiseFeatureLevel ChangeSettings UpdateStandby",
+    ),
     (
         "tinykv.internal.Placement",
         Peer,
@@ -188,6 +200,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("tinykv.internal.Members", Peer, "Messages State TakeIn"),
     ("tinykv.internal.Console", Peer, "Probe GetUsage Sync GetReport ListRegions"),
     ("tinykv.internal.StoreMonitor", Peer, "Probe ListTransactions Diagnose"),
+    ("tinykv.internal.ChangeFeed", Read, "Changes"),
     ("tinykv.internal.RawExport", Read, "Export"),
     ("tinykv.internal.RegionsRecovery", Admin, "Plan Begin Show"),
     ("tinykv.internal.StoreRecovery", Admin, "TakeInventory"),

@@ -84,6 +84,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/min-resolved-ts", get(resolved::by_scope))
         .route("/min-resolved-ts/{store}", get(resolved::by_store))
         .route("/faults", get(faults::list))
+        .route("/backups", get(backups))
         .merge(labels::router())
         .merge(members::router())
         .merge(placement_rules::router())
@@ -205,6 +206,16 @@ async fn cluster_status(State(pd): State<PdService>) -> ApiResult {
     let request = Request::new(pdpb::IsBootstrappedRequest { header: pd.request_header() });
     let is_initialized = pd.is_bootstrapped(request).await?.into_inner().bootstrapped;
     Ok(Json(json!({ "is_initialized": is_initialized, "replication_status": "" })))
+}
+
+/// Returns the progress of continuous backups and of a standby. Does not wait for durability,
+/// because `tinykv status` must work while this member's disk hangs.
+async fn backups(State(pd): State<PdService>) -> Result<Json<health::Backups>, ApiError> {
+    let progress = call_core(&pd, |scheduler, now| {
+        let value = crate::monitoring::backups::progress(scheduler, now.wall_ms);
+        Ok(scheduler::Response { value, after: scheduler::LogPosition::default() })
+    });
+    progress.await.map(Json)
 }
 
 fn error_entry(entry: &types::catalogue::Entry) -> Value {

@@ -113,7 +113,7 @@ impl Settings {
         let needs_report = current.is_none();
         reports.extend(current.map(|settings| (store, Report { polled_at, settings })));
 
-        Ok(SyncSettingsResponse { overrides, needs_report })
+        Ok(SyncSettingsResponse { overrides, needs_report, ..Default::default() })
     }
 
     /// Returns the settings of the leader and of all stores.

@@ -116,6 +116,8 @@ pub(crate) struct KnownStore {
     pub(crate) weight_at_heartbeat: i64,
     /// When the store last reported so little free space that replicas had to leave.
     pub(crate) short_of_space_at: Option<Duration>,
+    /// The store's last poll for the fencing token of a standby.
+    pub(crate) token_poll: Option<crate::standby::TokenPoll>,
 }
 
 /// Whether the address in a store's registration has been verified.

@@ -26,7 +26,7 @@ use types::{Bytes, TimeStamp};
 
 use crate::{
     Error, Now, Record, Response, Result, Scheduler, ServiceSafePoint,
-    last_backup::LAST_BACKUP,
+    last_backup::{CONTINUOUS_BACKUP, LAST_BACKUP},
     safe_point::{GC_WORKER, NEVER, ServiceEntry},
 };
 
@@ -268,7 +268,13 @@ impl Scheduler {
     pub(crate) fn expire_service_safe_points(&mut self, now: Now) -> u64 {
         let now_seconds = self.ttl_clock_seconds(now);
         for service in self.safe_points.expired(now_seconds) {
-            self.commit(Record::ServiceSafePointRemoved { service });
+            let ServiceEntry { safe_point, expires_at } = self.safe_points.services[&service];
+            if !service.starts_with(CONTINUOUS_BACKUP) {
+                self.commit(Record::ServiceSafePointRemoved { service });
+            } else if expires_at > 0 {
+                // Keep the backup's last checkpoint for the alert.
+                self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: 0 });
+            }
         }
         now_seconds
     }

@@ -6,6 +6,9 @@
 //!
 //! A scheduler member that runs an older version can decode the record. That member ignores the
 //! entry while it is a follower, and purges the entry after becoming the leader.
+//!
+//! A continuous backup keeps its GC barrier at its last checkpoint. When that barrier expires, it
+//! is stored in the same way until an operator removes it, so that the alert keeps firing.
 
 use types::{Bytes, TimeStamp};
 
@@ -15,6 +18,9 @@ use crate::{Now, Record, Scheduler};
 /// backup.
 pub(crate) const LAST_BACKUP: &[u8] = b"tinykv-last-backup";
 
+/// The ID prefix of the GC barriers of continuous backups.
+pub(crate) const CONTINUOUS_BACKUP: &[u8] = b"tinykv-backup-follow-";
+
 impl Scheduler {
     /// Returns when the last backup completed, in milliseconds since the Unix epoch, or `None` if
     /// no backup was reported.
@@ -22,9 +28,48 @@ impl Scheduler {
         self.safe_points.services.get(LAST_BACKUP).map(|entry| entry.safe_point.physical_ms())
     }
 
+    /// Returns the barrier ID and the last checkpoint of each continuous backup, running or not.
+    pub fn backup_checkpoints(&self) -> impl Iterator<Item = (&Bytes, TimeStamp)> {
+        let entries = self.safe_points.services.iter().map(|(id, entry)| (id, entry.safe_point));
+        entries.filter(|(id, _)| id.starts_with(CONTINUOUS_BACKUP))
+    }
+
     pub(crate) fn record_backup(&mut self, now: Now) {
         let service = Bytes::from_static(LAST_BACKUP);
         let safe_point = TimeStamp::compose(now.wall_ms, 0);
         self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: 0 });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use types::{ApiMode, ClusterId, StoreId};
+
+    use super::*;
+    use crate::Store;
+
+    #[test]
+    fn checkpoint_of_a_dead_backup_outlives_its_barrier() {
+        let at = |seconds| Now { monotonic: Duration::from_secs(seconds), wall_ms: 1_000_000 };
+        let id = Bytes::from_static(b"tinykv-backup-follow-1");
+        let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
+        let store = Store { id: StoreId(1), address: "host:1".to_owned(), ..Store::default() };
+        let _ = scheduler.bootstrap(store, Vec::new(), ApiMode::V1).unwrap();
+        let _ = scheduler.put_gc_barrier(at(0), &id, 60, TimeStamp(5)).unwrap();
+
+        let advance = scheduler.advance_txn_safe_point(at(100), TimeStamp(9)).unwrap();
+        assert_eq!(advance.value.new, TimeStamp(9));
+
+        // The restart sets the clock back, which must not revive the barrier.
+        let mut scheduler = Scheduler::recover(scheduler.snapshot(), scheduler.position()).unwrap();
+        scheduler.expire_service_safe_points(at(0));
+        assert_eq!(scheduler.take_outbox(), []);
+        assert_eq!(scheduler.gc_state(at(0)).unwrap().value.barriers, []);
+        assert!(scheduler.backup_checkpoints().eq([(&id, TimeStamp(5))]));
+
+        let _ = scheduler.remove_gc_barrier(at(0), &id).unwrap();
+        assert_eq!(scheduler.backup_checkpoints().count(), 0);
     }
 }

@@ -88,6 +88,7 @@ mod scatter;
 mod scheduler;
 mod shell;
 mod split;
+mod standby;
 pub mod storage;
 mod store_health;
 mod store_labels;
@@ -129,6 +130,7 @@ pub use safe_point::ServiceSafePoint;
 pub use scheduler::Scheduler;
 pub use shell::{Leadership, Options, SchedulerHandle, Transport, create, create_joining, exists};
 pub use split::SplitIds;
+pub use standby::STANDBY_LEASE;
 pub use tso::Correction;
 pub use types::KeyspaceState;
 

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use types::{
     Bytes, FeatureLevel, TimeStamp,
     codec::{DecodeError, Reader, Writer},
+    standby::Standby,
 };
 
 use crate::{
@@ -51,6 +52,8 @@ pub enum MetadataChange {
         /// The new rules, ordered by index and ID.
         rules: Arc<[PlacementRule]>,
     },
+    /// Replaces the standby state. Requires [`FeatureLevel::STANDBY`].
+    Standby(Standby),
 }
 
 /// The stored metadata.
@@ -59,6 +62,7 @@ pub(crate) struct Metadata {
     external_ts: TimeStamp,
     config: BTreeMap<String, Bytes>,
     pub(crate) rules: PlacementRules,
+    pub(crate) standby: Standby,
 }
 
 impl Scheduler {
@@ -146,9 +150,13 @@ impl Scheduler {
     /// Rejects `action` unless the cluster may write the records of
     /// [`FeatureLevel::SCHEDULER_METADATA`].
     pub(crate) fn check_metadata_level(&self, action: &str) -> Result<()> {
+        self.check_level(action, FeatureLevel::SCHEDULER_METADATA)
+    }
+
+    /// Rejects `action` unless the cluster has reached the feature level `needed`.
+    pub(crate) fn check_level(&self, action: &str, needed: FeatureLevel) -> Result<()> {
         self.cluster.check_bootstrapped()?;
         let level = self.level();
-        let needed = FeatureLevel::SCHEDULER_METADATA;
         if level < needed {
             return Err(Error::invalid(format!(
                 "cannot {action}: feature level {needed} is required but the cluster is at level \
@@ -167,6 +175,7 @@ impl Metadata {
     pub(crate) fn apply(&mut self, change: &MetadataChange) {
         match change.clone() {
             MetadataChange::ExternalTs(ts) => self.external_ts = ts,
+            MetadataChange::Standby(state) => self.standby = state,
             MetadataChange::ConfigPut { key, value } => {
                 self.config.insert(key, value);
             }
@@ -190,6 +199,7 @@ impl Metadata {
             .into_iter()
             .chain(config.map(|(key, value)| MetadataChange::ConfigPut { key, value }))
             .chain(self.rules.snapshot())
+            .chain((self.standby.revision > 0).then_some(MetadataChange::Standby(self.standby)))
     }
 }
 
@@ -197,6 +207,7 @@ impl MetadataChange {
     pub(crate) fn encode_into(&self, out: &mut Writer) {
         match self {
             MetadataChange::ExternalTs(ts) => out.u8(1).u64(ts.0),
+            MetadataChange::Standby(state) => out.u8(6).bytes(&state.encode()),
             MetadataChange::ConfigPut { key, value } => {
                 out.u8(2).bytes(key.as_bytes()).bytes(value)
             }
@@ -233,6 +244,7 @@ impl MetadataChange {
                 let rules = (0..bytes.u32()?).map(|_| PlacementRule::decode(bytes));
                 MetadataChange::RulesPut { id, rules: rules.collect::<Result<_, _>>()? }
             }
+            6 => MetadataChange::Standby(Standby::decode(bytes.bytes()?)?),
             _ => return Err(DecodeError::NewerKind("a record")),
         })
     }

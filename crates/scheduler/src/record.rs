@@ -463,6 +463,11 @@ mod tests {
             ),
             (Record::Metadata(MetadataChange::ExternalTs(TimeStamp(7))), "16 01 0000000000000007"),
             (
+                Record::Metadata(MetadataChange::Standby(standby())),
+                "16 06 00000029 0000000000000001 02 0000000000000003 0000000000000004 \
+                 0000000000000006 0000000000000007",
+            ),
+            (
                 Record::Metadata(MetadataChange::ConfigPut { key: "k".into(), value: "v".into() }),
                 "16 02 00000001 'k' 00000001 'v'",
             ),
@@ -569,5 +574,16 @@ mod tests {
             Record::decode(&mut Reader::new(&[99])),
             Err(DecodeError::NewerKind("a record"))
         );
+    }
+
+    fn standby() -> types::standby::Standby {
+        let mut state = types::standby::Standby::default();
+        state.revision = 1;
+        state.phase = types::standby::Phase::Following;
+        state.token = 3;
+        state.source = ClusterId(4);
+        state.checkpoint_ts = TimeStamp(6);
+        state.target_ts = TimeStamp(7);
+        state
     }
 }

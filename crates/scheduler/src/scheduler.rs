@@ -732,6 +732,9 @@ impl Scheduler {
     /// since the previous leader may have allocated from them.
     pub(crate) fn become_leader(&mut self) {
         self.etcd.become_leader();
+        for known in self.cluster.stores.values_mut() {
+            known.token_poll = None;
+        }
         self.key_mode_release = None;
         if mutant!("new_leader_reuses_id_window") {
             return;

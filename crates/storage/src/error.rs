@@ -89,6 +89,12 @@ pub enum Error {
     /// The second phase of a flashback has arrived without the first.
     #[error("region {0} is not prepared for the flashback")]
     FlashbackNotPrepared(RegionId),
+    /// The cluster is a standby, and the write has no fencing token.
+    #[error("cannot write: this cluster is a read-only standby")]
+    Standby,
+    /// The write has the fencing token of an earlier follower of the standby.
+    #[error("cannot write: another follower or a promotion has taken over the standby")]
+    StaleStandbyToken,
     /// A request field is missing or conflicts with another field.
     #[error("{0}")]
     InvalidRequest(String),
@@ -106,7 +112,9 @@ impl Error {
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::Region(error) => error.class(),
-            Error::KeyModeConflict { .. } => ErrorClass::Conflict,
+            Error::KeyModeConflict { .. } | Error::Standby | Error::StaleStandbyToken => {
+                ErrorClass::Conflict
+            }
             Error::KeyModeUnavailable { .. }
             | Error::FlashbackInProgress { .. }
             | Error::LeaseExpired => ErrorClass::BackOff,
@@ -142,6 +150,8 @@ impl Error {
             Error::ClusterMismatch { .. } => Code::ClusterMismatch,
             Error::ApiVersionMismatch { .. } => Code::ApiVersionMismatch,
             Error::KeyspacePrefix { .. } => Code::KeyspacePrefix,
+            Error::Standby => Code::Standby,
+            Error::StaleStandbyToken => Code::StandbyState,
             Error::TtlNotEnabled => Code::TtlNotEnabled,
             Error::UnknownColumnFamily(_) => Code::UnknownColumnFamily,
             Error::KeyTooLarge { .. } => Code::KeyTooLarge,

@@ -26,6 +26,7 @@ mod command;
 mod consistency;
 mod entry;
 mod error;
+mod feed;
 mod fences;
 mod garbage;
 pub mod identity;
@@ -52,6 +53,7 @@ mod value;
 pub use command::Swapped;
 pub use consistency::{PendingCheck, ReplicaHasher};
 pub use error::{Error, Result};
+pub use feed::{ChangeBudget, FeedStatistics};
 pub use garbage::ScanCost;
 pub use identity::{Identity, StoreIdent};
 pub use inventory::inventory_on_disk;
@@ -63,9 +65,9 @@ pub use range_set::RangeSet;
 pub use read::{Checksum, KvPair, PageLimits, RawBatchScan, RawPage, RawScan};
 pub use seen::{PERSIST_INTERVAL, seen_on_disk};
 pub use shell::{
-    DataVersion, DataVersionReader, GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget,
-    Replication, Storage, StorageOptions, Sweep, TimestampFuture, TimestampOracle, TxnView, View,
-    WaitFuture, run_to_completion, user_range,
+    ChangeView, DataVersion, DataVersionReader, GcPass, LockWaitEnv, Proposal, RaftHandle,
+    ReadTarget, Replication, Storage, StorageOptions, Sweep, TimestampFuture, TimestampOracle,
+    TxnView, View, WaitFuture, run_to_completion, user_range,
 };
 #[cfg(feature = "manual-driver")]
 pub use shell::{Driven, Driver, EntryApplier};

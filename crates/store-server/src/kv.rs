@@ -13,6 +13,7 @@ pub(crate) mod latency;
 mod ranges;
 pub(crate) mod reads;
 mod slow_log;
+pub(crate) mod standby;
 pub(crate) mod txn;
 
 use std::{
@@ -49,6 +50,7 @@ use crate::{
         feedback::Feedback,
         latency::RpcLatency,
         reads::{ReadBudget, Reads, offload_if_large},
+        standby::WriteFence,
         txn::{guard::GuardState, peers::Channels},
     },
     scheduler_client::{SchedulerClient, unreported::Unreported},
@@ -71,6 +73,7 @@ pub(crate) struct KvService {
     detector: Option<DeadlockDetector>,
     channels: Arc<Channels>,
     guard: Arc<GuardState>,
+    fence: Arc<WriteFence>,
     /// The caller's access limits, or `None` if the caller may write every key.
     limits: Option<Limits>,
 }
@@ -120,6 +123,7 @@ impl KvService {
             detector: None,
             channels: Arc::default(),
             guard: Arc::default(),
+            fence: Arc::default(),
             limits: None,
         }
     }
@@ -128,6 +132,15 @@ impl KvService {
     /// deadlock error.
     pub(crate) fn with_detector(self, detector: DeadlockDetector) -> KvService {
         KvService { detector: Some(detector), ..self }
+    }
+
+    /// Sets the write fence, which the service's callers must pass each request through.
+    pub(crate) fn with_fence(self, fence: Arc<WriteFence>) -> KvService {
+        KvService { fence, ..self }
+    }
+
+    pub(crate) fn fence(&self) -> &WriteFence {
+        &self.fence
     }
 
     /// Returns a copy of the service for a caller with the given `limits`. The service does not

@@ -39,7 +39,7 @@ use tokio::{net::TcpListener, sync::Notify, task::JoinSet};
 use types::{ApiMode, ClusterLevel, Code, StoreId};
 
 use crate::{
-    kv::{latency::RpcLatency, reads::Reads},
+    kv::{latency::RpcLatency, reads::Reads, standby::WriteFence},
     node::{
         data::{StoreData, agree_on_api_mode},
         disk::Disk,
@@ -136,7 +136,11 @@ impl StoreNode {
         };
 
         let base = settings::with_lock_defaults(config, registrar.initial_level());
-        let live = scheduler.live_config(store_id, base).await?;
+        let (live, fence) = scheduler.live_config(store_id, base).await?;
+        if addr.is_none() {
+            // An embedded database writes without the services, which enforce the fence.
+            fence.check_writable()?;
+        }
         let config = &live.current();
         let level = registrar.level();
         data.snapshots = data.snapshots.with_level(level.clone());
@@ -166,6 +170,7 @@ impl StoreNode {
         let context = Context {
             config,
             live,
+            fence,
             process,
             scheduler,
             meta,
@@ -330,6 +335,7 @@ struct Context<'a> {
     /// The configuration at startup.
     config: &'a Arc<Config>,
     live: LiveConfig,
+    fence: Arc<WriteFence>,
     process: &'a Process,
     scheduler: SchedulerClient,
     meta: StoreMeta,

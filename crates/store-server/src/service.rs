@@ -3,9 +3,10 @@
 //! [`mux`] routes each request to its service. [`tikv`], [`batch_commands`] and [`tinykv`] serve
 //! clients by calling [`crate::kv`]. Other stores call [`deadlock`], the scheduler calls
 //! [`presence`], [`monitor`] and [`recovery`], and backups call [`raw_export`] and [`txn_export`].
-//! `tinykv verify` calls [`verify`].
+//! `tinykv verify` calls [`verify`]. Watches and continuous backups call [`change_feed`].
 
 mod batch_commands;
+pub(crate) mod change_feed;
 pub(crate) mod deadlock;
 pub(crate) mod forward;
 pub(crate) mod import;

@@ -177,6 +177,13 @@ impl Concurrency {
             .collect()
     }
 
+    /// Lowers `ts` below the ingests in the user key range `range` that are not yet applied.
+    pub fn before_ingests(&self, range: &KeyRange, ts: TimeStamp) -> TimeStamp {
+        let shared = self.shared.lock();
+        let pending = shared.ingests.values().filter(|it| !it.range.intersect(range).is_empty());
+        pending.map(|ingest| TimeStamp(ingest.ingest_ts.0 - 1)).fold(ts, TimeStamp::min)
+    }
+
     /// Calls `choose` with the current `max_ts` and atomically inserts the resulting lock into the
     /// lock table. The caller must hold the latch of `key`.
     ///

@@ -70,6 +70,7 @@
 //! - [`reader`] does point lookups of records.
 //! - [`read`], [`cursor`] and [`scanner`] implement reads that check locks.
 //! - [`mvcc`] lists raw MVCC records.
+//! - [`history`] reads versions for the change feed.
 //! - [`flashback`] returns a key range to an earlier version.
 //! - [`resolved`] finds the locks that hold back the resolved timestamp.
 //! - [`commands`] implements each write command as a function of a snapshot. The caller holds the
@@ -90,6 +91,7 @@ mod error;
 mod find;
 pub mod flashback;
 pub mod gc;
+pub mod history;
 mod last_change;
 mod latches;
 pub mod layout;

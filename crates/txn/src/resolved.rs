@@ -64,7 +64,7 @@ pub fn held_back(
 
 /// Returns the timestamp up to which an encoded lock cannot commit, or `None` if the lock does not
 /// change its key's value.
-fn lock_bound(
+pub(crate) fn lock_bound(
     key: &[u8],
     lock: &[u8],
     announced: &BTreeMap<TimeStamp, TimeStamp>,

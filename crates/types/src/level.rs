@@ -12,7 +12,7 @@
 //! | 3 | multiple scheduler members, keyspaces |
 //! | 4 | the default engine's own manifest (data directory format 3) |
 //! | 5 | region merge, the etcd API, GC per keyspace, pipelined transactions, shared locks, ingest |
-//! | 6 | compressed SSTs on both engines (data directory format 4), replica consistency checks |
+//! | 6 | compressed SSTs on both engines (data directory format 4), replica consistency checks, standby clusters |
 //!
 //! Add a format change to the newest level if that level has not been released yet. If it has been
 //! released, create a new level.
@@ -59,6 +59,8 @@ impl FeatureLevel {
     /// The level at which a region snapshot may have an estimated size, and may be offered first.
     pub const STREAMED_SNAPSHOTS: FeatureLevel = FeatureLevel(6);
 
+    /// The level that adds the state of a standby, and the write fence in stores.
+    pub const STANDBY: FeatureLevel = FeatureLevel(6);
     /// The highest level that this binary supports.
     pub const NEWEST: FeatureLevel = FeatureLevel(6);
 

@@ -20,6 +20,7 @@
 pub mod api;
 pub mod catalogue;
 pub mod cf;
+pub mod changes;
 pub mod codec;
 pub mod context;
 pub mod error;
@@ -39,6 +40,8 @@ pub mod region;
 pub mod replicas;
 pub mod safe_points;
 pub mod seen;
+#[doc(hidden)]
+pub mod standby;
 pub mod sync;
 pub mod timestamp;
 

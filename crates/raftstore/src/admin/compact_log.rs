@@ -13,7 +13,7 @@ use crate::{
     config::StoreConfig,
     error::Result,
     peer::Peer,
-    store::{Context, Truncations},
+    store::{Context, LogHold, Truncations},
 };
 
 /// Proposes a log compaction if the region's log has too many entries or bytes. The compaction
@@ -22,7 +22,7 @@ use crate::{
 /// A responsive follower that lags further is probably receiving a snapshot or has just installed
 /// one. Compacting now would force another snapshot, so compaction is postponed until the log is as
 /// large as the region.
-pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Peer) {
+pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, hold: LogHold, peer: &mut Peer) {
     let region = peer.region_id().0;
     let Some(bounds) = log.bounds(region) else { return };
     let applied = peer.applied.index;
@@ -51,6 +51,7 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Pee
 
     let slowest = peer.node.peers().map(|peer| peer.matched).min().unwrap_or(applied);
     let index = slowest.max(retain_after).min(applied.saturating_sub(1));
+    let Some(index) = hold.limit(log, peer.region_id(), index) else { return };
     if index > bounds.base_index {
         let command = AdminCommand::CompactLog { index };
         let payload = Payload::Admin { epoch: peer.region.epoch, command };

@@ -78,6 +78,11 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::RangeDestroyed(range)));
     }
 
+    /// Renews the hold on the newest Raft entries. See [`Input::HoldLog`].
+    pub fn hold_log(&self) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::HoldLog));
+    }
+
     /// Starts transferring all leaders away before a shutdown, while the store keeps serving
     /// requests. Stores in `stopping` are not used as targets. The store calls
     /// [`Events::leaders_drained`](super::Events::leaders_drained) when the drain is complete.

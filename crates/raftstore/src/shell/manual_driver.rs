@@ -30,7 +30,7 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
         (handle, ManualDriver { inbox, waiters: Waiters::after(last) })
     }
 
-    /// Returns the queued requests and lock scan results, as inputs for
+    /// Returns the queued requests, log holds and lock scan results, as inputs for
     /// [`Store::step`](crate::Store::step). Other items, such as messages from other stores, are
     /// discarded.
     pub fn inputs<B>(&mut self) -> Vec<Input<B>> {
@@ -44,6 +44,7 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
             InboxItem::Input(Input::LocksScanned { since, ts, locked: locked_ranges }) => {
                 Some(Input::LocksScanned { since, ts, locked: locked_ranges })
             }
+            InboxItem::Input(Input::HoldLog) => Some(Input::HoldLog),
             _ => None,
         };
         incoming.into_iter().filter_map(admit).collect()

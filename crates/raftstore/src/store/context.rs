@@ -21,6 +21,7 @@ pub(crate) struct Context<A> {
     pub(crate) config: StoreConfig,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) log: RaftLog,
+    pub(super) log_hold: super::LogHold,
     /// The peers, by region ID. They are boxed because a peer takes more than a kilobyte and the
     /// map has spare slots.
     pub(crate) peers: FxHashMap<RegionId, Box<Peer>>,

@@ -100,7 +100,8 @@ impl LogGc {
         self.update_lagging(cx, hibernator);
         let keep_max = segments_to_keep_max(cx, disk_space);
         let is_paused = cx.ticks < self.next_scan && !is_urgent(cx);
-        if is_paused || !cx.log.has_old_entries(self.keep().min(keep_max)) {
+        let keep = self.keep().min(keep_max).max(cx.log_hold.segments);
+        if is_paused || !cx.log.has_old_entries(keep) {
             return;
         }
 

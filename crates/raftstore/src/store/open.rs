@@ -115,6 +115,7 @@ impl<A> Store<A> {
                 config,
                 engine,
                 log,
+                log_hold: Default::default(),
                 peers: Default::default(),
                 dirty: Default::default(),
                 awake: Default::default(),

@@ -58,6 +58,7 @@ impl Truncations {
         peer_id: PeerId,
         index: u64,
     ) {
+        let Some(index) = cx.log_hold.limit(&cx.log, region_id, index) else { return };
         let truncation = Truncation { index, written: cx.engine.progress().written };
         let new = Pending { peer_id, first: truncation, latest: truncation };
         match self.pending.entry(region_id) {

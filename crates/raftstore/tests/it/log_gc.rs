@@ -2,7 +2,11 @@
 
 use engine::Engine;
 use raft_log::{Options, Statistics};
-use raftstore::{StoreConfig, store::RequestKind, testing::Cluster};
+use raftstore::{
+    StoreConfig,
+    store::{DiskSpace, Input, RequestKind},
+    testing::Cluster,
+};
 use types::{Region, RegionId, StoreId};
 
 use crate::common::{config, converge, must_change_region, must_get, must_put, ticks};
@@ -321,5 +325,52 @@ fn steady_load_recycles_segments() {
             assert!(end.written_bytes + end.zeroed_bytes < end.appended_bytes * 115 / 100);
         }
         assert_eq!(engine_syncs(&cluster) == syncs, does_flush);
+    }
+}
+
+/// Starts a store that compacts its log eagerly, and lets a change feed hold `segments` segments.
+fn start_with_hold(segments: u64) -> Cluster {
+    let config = StoreConfig {
+        log_hold_bytes: segments * SEGMENT_BYTES,
+        log_hold_ticks: (3 * MINUTE).into(),
+        log_gc_entries: 5,
+        log_gc_bytes: SEGMENT_BYTES,
+        log_bytes_max: 16 * SEGMENT_BYTES,
+        ..local_config()
+    };
+    let mut cluster = start(1, config);
+    cluster.input(STORE, Input::HoldLog);
+    ticks(&mut cluster, 1);
+    cluster
+}
+
+#[test]
+fn hold_keeps_entries_without_background_work_and_expires() {
+    let mut cluster = start_with_hold(4);
+    let initial = base(&cluster, STORE);
+    load(&mut cluster, "a", 3);
+
+    let work =
+        |cluster: &Cluster| (engine_syncs(cluster), statistics(cluster, STORE).appended_bytes);
+    let before = work(&cluster);
+    ticks(&mut cluster, MINUTE);
+    assert_eq!(base(&cluster, STORE), initial);
+    assert_eq!(work(&cluster), before);
+
+    cluster.run_until(4 * MINUTE, "the hold has expired", |cluster| has_one_segment(cluster));
+}
+
+#[test]
+fn hold_is_bounded_and_yields_to_low_disk_space() {
+    for (segments, segments_max) in [(4, 4), (1000, 8)] {
+        let mut cluster = start_with_hold(segments);
+        load(&mut cluster, "a", 20);
+        ticks(&mut cluster, 100);
+        let held = statistics(&cluster, STORE).live_bytes.div_ceil(SEGMENT_BYTES);
+        assert!((segments_max - 1..=segments_max).contains(&held), "{held}");
+
+        cluster.input(STORE, Input::HoldLog);
+        cluster.input(STORE, Input::DiskSpace(DiskSpace::Low));
+        cluster.run_until(MINUTE, "the log has shrunk", |cluster| has_one_segment(cluster));
     }
 }

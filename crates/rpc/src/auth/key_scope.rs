@@ -210,6 +210,9 @@ requests! {
     kvrpcpb::MvccGetByKeyRequest: |r, scope| scope.contains(&r.key);
     internal::RawExportRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
     internal::WrittenRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    internal::ChangesRequest: |r, scope| {
+        r.polls.iter().all(|poll| scope.contains_range(&poll.start_key, &poll.end_key))
+    };
     // A flashback ends transactions whose primary keys can be anywhere.
     kvrpcpb::PrepareFlashbackToVersionRequest: |_r, _scope| false;
     kvrpcpb::FlashbackToVersionRequest: |_r, _scope| false;

@@ -118,6 +118,8 @@ redact_fields! {
     kvrpcpb::PessimisticRollbackResponse { errors }
     kvrpcpb::MvccGetByKeyResponse { info }
     coprocessor::Response { locked }
+    proto::internal::ChangesResponse { outcomes }
+    proto::internal::FeedOutcome { locks }
     // These two responses need no redaction, because a prefix-limited caller cannot send their
     // requests.
     kvrpcpb::MvccGetByStartTsResponse {}

@@ -35,6 +35,7 @@ pub(super) struct Facts {
     pub(super) members: BTreeMap<u64, Called<NodeSecurity>>,
     pub(super) gc: Result<GcState, String>,
     pub(super) faults: Faults,
+    pub(super) backups: health::Backups,
 }
 
 /// Returns the facts, and the time that listing the regions took. Returns `None` if the scheduler
@@ -46,6 +47,7 @@ pub(super) async fn gather(
 ) -> Option<(Facts, Duration)> {
     let topology = nodes.topology()?;
     let keys = nodes.key_format()?;
+    let backups = nodes.backups(now_ms)?;
 
     let from_leader = async {
         let Some(leader) = &topology.leader else {
@@ -70,8 +72,19 @@ pub(super) async fn gather(
     };
     let cluster_id = nodes.cluster_id();
     let faults = faults.unwrap_or_default();
-    let facts =
-        Facts { now_ms, cluster_id, topology, keys, report, regions, stores, members, gc, faults };
+    let facts = Facts {
+        now_ms,
+        cluster_id,
+        topology,
+        keys,
+        report,
+        regions,
+        stores,
+        members,
+        gc,
+        faults,
+        backups,
+    };
     Some((facts, cost))
 }
 

@@ -26,6 +26,7 @@ use types::{FeatureLevel, ReplicaOverrides, StoreId, sync::Mutex};
 
 use crate::{
     members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
+    monitoring::backups,
     service::pd::{Member, PdService},
 };
 
@@ -130,6 +131,11 @@ impl Nodes {
         let (state, keyspaces) = read.ok()?;
         let names = keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.name.clone()));
         Some(KeyFormat { state, keyspaces: names.collect() })
+    }
+
+    /// Returns the progress of backups and of a standby, or `None` if the scheduler has failed.
+    pub(super) fn backups(&self, now_ms: u64) -> Option<health::Backups> {
+        self.pd.scheduler().inspect(|member| backups::progress(member.state(), now_ms)).ok()
     }
 
     /// Probes all stores concurrently, except for tombstones.

@@ -178,6 +178,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
             .map(|report| Duration::from_millis(report.max_store_down_time_ms)),
         gc: facts.gc.clone(),
         faults: facts.faults.clone(),
+        backups: facts.backups.clone(),
         tls,
     }
 }

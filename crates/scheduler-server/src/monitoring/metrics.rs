@@ -105,6 +105,35 @@ impl ClusterMetrics {
         Ok(())
     }
 
+    /// Encodes the progress of continuous backups and of a standby.
+    fn encode_checkpoints(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let state = self.query(|scheduler, _| {
+            let oldest = scheduler.backup_checkpoints().map(|(_, ts)| ts).min();
+            Ok((oldest.unwrap_or_default(), scheduler.standby().value))
+        });
+        let Some((backup_ts, standby)) = state else { return Ok(()) };
+        let standby_ms = if standby.is_fenced() { standby.checkpoint_ts.physical_ms() } else { 0 };
+
+        gauges(
+            encoder,
+            "tinykv_backup_checkpoint_timestamp_seconds",
+            "Unix time of the slowest continuous backup's last checkpoint, or 0 if there is none",
+            [(Vec::new(), (backup_ts.physical_ms() / 1000) as f64)],
+        )?;
+        gauges(
+            encoder,
+            "tinykv_standby",
+            "1 if the cluster is a read-only standby, else 0",
+            [(Vec::new(), f64::from(standby.is_fenced()))],
+        )?;
+        gauges(
+            encoder,
+            "tinykv_standby_checkpoint_timestamp_seconds",
+            "Unix time of the last checkpoint that this standby has replayed, or 0 if it has none",
+            [(Vec::new(), (standby_ms / 1000) as f64)],
+        )
+    }
+
     /// Encodes the per-store metrics.
     fn encode_stores(
         &self,
@@ -263,6 +292,7 @@ fn type_label(name: &str) -> Vec<(&'static str, String)> {
 impl Collector for ClusterMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         self.encode_member(&mut encoder)?;
+        self.encode_checkpoints(&mut encoder)?;
         let result = self.query(|scheduler, now| {
             let stores = scheduler.all_stores(StoreFilter::All)?.value;
             let replicas = scheduler.cluster_config()?.value.max_peer_count;

@@ -1,10 +1,11 @@
 //! The `tinykv.internal.Placement` service. It provides the RPCs that tinykv's own stores and
 //! clients need but that PD's API lacks. The longer handlers are in `registration.rs`,
-//! `key_mode.rs` and `levels.rs`.
+//! `key_mode.rs`, `levels.rs` and `standby.rs`.
 
 mod key_mode;
 mod levels;
 mod registration;
+mod standby;
 
 use std::sync::Arc;
 
@@ -183,8 +184,21 @@ impl Placement for PlacementService {
     ) -> Result<Response<internal::SyncSettingsResponse>, Status> {
         let request = request.into_inner();
         self.pd.check_cluster(request.cluster_id)?;
-        let synced = self.settings.sync(StoreId(request.store_id), request.report).await;
-        synced.map(Response::new).map_err(status)
+        let store = StoreId(request.store_id);
+        let confirmed = request.standby_token;
+        let mut response = self.settings.sync(store, request.report).await.map_err(status)?;
+        let token = self
+            .scheduler
+            .run(|scheduler, now| Ok(scheduler.poll_standby_token(now, store, confirmed)));
+        response.standby_token = token.await.map_err(status)?;
+        Ok(Response::new(response))
+    }
+
+    async fn update_standby(
+        &self,
+        request: Request<internal::UpdateStandbyRequest>,
+    ) -> Result<Response<internal::UpdateStandbyResponse>, Status> {
+        self.on_update_standby(request.into_inner()).await.map(Response::new)
     }
 
     async fn change_settings(

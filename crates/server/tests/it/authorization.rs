@@ -3,6 +3,7 @@
 //! This file checks which requests each role may send. The submodules check what those requests can
 //! change.
 
+mod change_feed;
 mod cluster_state;
 mod coprocessor;
 mod data_api;
@@ -137,12 +138,13 @@ fn documented_roles() -> Vec<Row> {
 }
 
 /// The services on a store's port. All others are on the scheduler's port.
-const STORE_SERVICES: [&str; 11] = [
+const STORE_SERVICES: [&str; 12] = [
     "tikvpb.Tikv",
     "tinykvpb.TinyKv",
     "deadlock.Deadlock",
     "tinykv.internal.Presence",
     "import_sstpb.ImportSST",
+    "tinykv.internal.ChangeFeed",
     "tinykv.internal.RawExport",
     "tinykv.internal.StoreMonitor",
     "tinykv.internal.StoreRecovery",
@@ -226,7 +228,9 @@ fn web_requests() -> Vec<(String, &'static str, usize)> {
     }
 
     let pages = dashboard_paths().into_iter().map(|path| (format!("GET {path}"), "", 0));
-    requests.into_iter().chain(pages).collect()
+    let finite = |line: String| line.replace("/watch", "/watch?once=true");
+    let requests = requests.into_iter().map(|(line, body, role)| (finite(line), body, role));
+    requests.chain(pages).collect()
 }
 
 /// Returns a path for each route of the dashboard.

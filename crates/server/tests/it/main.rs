@@ -6,6 +6,7 @@
 mod address_changes;
 mod api_mode;
 mod authorization;
+mod change_feed;
 mod common;
 mod compression;
 mod connections;

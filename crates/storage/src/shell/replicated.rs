@@ -34,6 +34,7 @@ use types::{
 
 use super::{
     data_version::Destroys,
+    feed::Feeds,
     proposal::{Slot, Ticket, undetermined},
     storage::LeaderSnapshot,
 };
@@ -172,6 +173,7 @@ pub(super) struct Replicated {
     pub(super) key_mode: Arc<KeyModeCell>,
     pub(super) consistency: ConsistencyChecks,
     pub(super) destroys: Arc<Destroys>,
+    pub(super) feeds: Arc<Feeds>,
     log: RaftLog,
     /// Whether the store has a scheduler, which keeps the authoritative copy of the key mode.
     has_pinner: bool,
@@ -249,6 +251,7 @@ impl Replicated {
             key_mode,
             consistency,
             destroys: Arc::default(),
+            feeds: Arc::default(),
             log,
             has_pinner,
             commands,
@@ -277,6 +280,7 @@ impl Replicated {
             key_mode,
             consistency,
             destroys: Arc::default(),
+            feeds: Arc::default(),
             log,
             has_pinner,
             commands,
@@ -425,12 +429,14 @@ impl Replicated {
     pub(super) fn destroy(&self, range: KeyRange) -> io::Result<Arc<Slot>> {
         let engine = Arc::clone(&self.engine);
         let handle = self.handle.clone();
+        let feeds = Arc::clone(&self.feeds);
         let (slot, ticket) = Slot::new();
 
         self.consistency.before_destroy(&range);
         let running = self.destroys.start();
         runtime::task::spawn("destroy-range", move || {
             let done = destroy_range(&*engine, &range);
+            feeds.on_destroyed(&handle, &range);
             drop(running);
             handle.0.range_destroyed(range);
 

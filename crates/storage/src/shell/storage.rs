@@ -452,6 +452,11 @@ impl Storage {
         }
     }
 
+    /// Proposes an empty entry. Once it is applied, no earlier write to `region` is pending.
+    pub fn write_barrier(&self, region: Arc<Region>) -> Proposal<()> {
+        self.inner.propose(Routed::new(region, Command::Changes(Vec::new()), true))
+    }
+
     /// Validates a raw write with `check` and proposes it.
     fn write<T: FromCommandResult>(
         &self,

@@ -66,14 +66,14 @@ impl ReadTarget<'_> {
 const MEMORY_LOCK_WAITS_MAX: u32 = 8;
 
 /// An engine snapshot and the region that it was checked against.
-type RegionSnapshot = (Arc<dyn Snapshot>, Arc<Region>);
+pub(super) type RegionSnapshot = (Arc<dyn Snapshot>, Arc<Region>);
 
 /// A region snapshot for a transactional read. It can be moved to another thread and read more than
 /// once.
 #[derive(Clone, Debug)]
 pub struct TxnView {
     storage: Storage,
-    region_snapshot: RegionSnapshot,
+    pub(super) region_snapshot: RegionSnapshot,
     /// Whether this is a stale read. No transaction can still commit at or below the timestamp of a
     /// stale read.
     is_stale_read: bool,
@@ -312,7 +312,7 @@ impl Storage {
 
     /// Takes the snapshot for a stale read at `version`. If this peer cannot serve it, the inner
     /// error is the peer's resolved timestamp, or zero if that is unknown.
-    async fn stale_snapshot(
+    pub(super) async fn stale_snapshot(
         &self,
         ctx: &RequestContext,
         version: TimeStamp,

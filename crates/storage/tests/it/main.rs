@@ -13,6 +13,7 @@ mod expiry;
 #[cfg(target_os = "linux")]
 mod failing_disk;
 mod faults;
+mod feed;
 mod flashback;
 mod golden;
 mod memory_locks;

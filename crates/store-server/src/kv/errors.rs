@@ -206,6 +206,7 @@ responses_with_text!(
     proto::tinykv::kvrpc::RawScanResponse,
     proto::internal::RawExportPart,
     proto::internal::WrittenResponse,
+    proto::internal::FeedOutcome,
     proto::internal::HashReplicaResponse,
     proto::internal::ProposeCheckResponse,
 );

@@ -182,6 +182,8 @@ pub(crate) struct StoreMetrics {
 impl Collector for StoreMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let e = &mut encoder;
+        encode_feeds(e, self.storage.feed_statistics())?;
+
         let storage = self.storage.statistics();
         counter(
             e,
@@ -235,6 +237,34 @@ impl Collector for StoreMetrics {
 
         encode_engine(e, &*self.engine)
     }
+}
+
+fn encode_feeds(e: &mut DescriptorEncoder<'_>, feeds: storage::FeedStatistics) -> fmt::Result {
+    counter(
+        e,
+        "tinykv_feed_log_pages",
+        "Change feed pages read from the Raft log",
+        feeds.log_pages,
+    )?;
+    counter(e, "tinykv_feed_scan_pages", "Change feed pages that needed a scan", feeds.scan_pages)?;
+    counter(
+        e,
+        "tinykv_feed_log_bytes",
+        "Bytes of Raft entries read for change feeds",
+        feeds.log_bytes,
+    )?;
+    counter(
+        e,
+        "tinykv_feed_scanned_records",
+        "Records scanned for change feeds",
+        feeds.scanned_records,
+    )?;
+    counter(
+        e,
+        "tinykv_feed_sent_bytes",
+        "Approximate bytes returned to change feeds",
+        feeds.sent_bytes,
+    )
 }
 
 fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Result {

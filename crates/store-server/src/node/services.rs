@@ -9,9 +9,10 @@ use proto::{
     health::health_server::HealthServer,
     import_sstpb::import_sst_server::ImportSstServer,
     internal::{
-        raw_export_server::RawExportServer, store_monitor_server::StoreMonitorServer,
-        store_recovery_server::StoreRecoveryServer, store_transport_server::StoreTransportServer,
-        txn_export_server::TxnExportServer, verify_server::VerifyServer,
+        change_feed_server::ChangeFeedServer, raw_export_server::RawExportServer,
+        store_monitor_server::StoreMonitorServer, store_recovery_server::StoreRecoveryServer,
+        store_transport_server::StoreTransportServer, txn_export_server::TxnExportServer,
+        verify_server::VerifyServer,
     },
     tikvpb::tikv_server::TikvServer,
     tinykvpb::tiny_kv_server::TinyKvServer,
@@ -33,10 +34,10 @@ use crate::{
     node::readiness::Readiness,
     scheduler_client::store_to_proto,
     service::{
-        deadlock::DeadlockService, forward::Forwarding, import::ImportService,
-        monitor::MonitorService, mux::StoreMux, raw_export::RawExportService,
-        recovery::RecoveryService, status, tikv::TikvService, tinykv::TinyKvService,
-        txn_export::TxnExportService, verify::VerifyService,
+        change_feed::ChangeFeedService, deadlock::DeadlockService, forward::Forwarding,
+        import::ImportService, monitor::MonitorService, mux::StoreMux,
+        raw_export::RawExportService, recovery::RecoveryService, status, tikv::TikvService,
+        tinykv::TinyKvService, txn_export::TxnExportService, verify::VerifyService,
     },
     transport::{Receiver, StoreTransport},
     workers::deadlock_detector::DeadlockDetector,
@@ -64,7 +65,8 @@ pub(super) fn grpc(
         feedback,
         level.clone(),
     )
-    .with_detector(detector.clone());
+    .with_detector(detector.clone())
+    .with_fence(Arc::clone(&context.fence));
     let on_missing =
         if config.compat.tinykv_commit_missing { OnMissing::Succeed } else { OnMissing::Fail };
 
@@ -100,6 +102,10 @@ pub(super) fn grpc(
         .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
         .request_quota(requests.clone())
         .response_quota(response_quota.clone()),
+        change_feed: ChangeFeedServer::new(ChangeFeedService(kv.clone()))
+            .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+            .request_quota(requests.clone())
+            .response_quota(response_quota.clone()),
         txn_export: TxnExportServer::new(TxnExportService(kv.clone())),
         tinykv: TinyKvServer::new(TinyKvService::new(kv, on_missing))
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
@@ -133,7 +139,7 @@ pub(super) fn status(
 ) -> HttpMux {
     let Context { config, process, engine, dir, .. } = context;
     let settings = super::settings::sync(context, storage, transport, &latency);
-    tasks.spawn(Arc::clone(&settings).run(Process::clone(process)));
+    tasks.spawn(Arc::clone(&settings).run(storage.clone(), Process::clone(process)));
 
     let metrics = Metrics::new(vec![
         Box::new(StoreMetrics { storage: storage.clone(), engine: Arc::clone(engine) }),

@@ -44,6 +44,8 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
 
     settings.group_commit_delay_max = raftstore.group_commit_max_delay;
     settings.log_bytes_max = log_bytes_max;
+    settings.log_hold_bytes = raftstore.change_feed_log_size.0;
+    settings.log_hold_ticks = ticks(Duration::from_secs(300)).into();
     settings.log_gc_ticks = ticks(raftstore.raft_log_gc_tick_interval);
     settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.log_gc_retain_entries = raftstore.raft_log_gc_count_limit as u64;
@@ -81,8 +83,14 @@ pub(super) fn sync(
         latency.set_slow_threshold(config.log.slow_threshold);
     });
 
-    let Context { meta, scheduler, live, .. } = context;
-    Arc::new(SettingsSync::new(meta.id, scheduler.clone(), live.clone(), reconfigure))
+    let Context { meta, scheduler, live, fence, .. } = context;
+    Arc::new(SettingsSync::new(
+        meta.id,
+        scheduler.clone(),
+        live.clone(),
+        Arc::clone(fence),
+        reconfigure,
+    ))
 }
 
 fn split_config(config: &Config) -> SplitConfig {

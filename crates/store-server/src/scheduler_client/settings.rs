@@ -2,6 +2,7 @@
 //!
 //! A store does not persist the overrides. It cannot start without the scheduler, and it fetches them
 //! before it opens its regions. While the scheduler is unreachable, the store keeps its last values.
+//! The fencing token of a standby travels with the settings, so the same holds for it.
 
 use std::sync::Arc;
 
@@ -16,10 +17,12 @@ use rpc::{
     process::Process,
     timer,
 };
-use tokio::sync::Mutex;
+use storage::Storage;
+use tokio::{sync::Mutex, time::Instant};
 use types::{Code, StoreId};
 
 use super::{Result, SchedulerClient};
+use crate::kv::standby::WriteFence;
 
 /// Passes a new configuration to the components that do not read the [`LiveConfig`] themselves.
 pub(crate) type Reconfigure = Box<dyn Fn(&Config) + Send + Sync>;
@@ -29,6 +32,7 @@ pub(crate) struct SettingsSync {
     store: StoreId,
     scheduler: SchedulerClient,
     config: LiveConfig,
+    fence: Arc<WriteFence>,
     reconfigure: Reconfigure,
     /// Whether the next request carries a report. The lock is held during a sync, so that older
     /// overrides never replace newer ones.
@@ -40,9 +44,17 @@ impl SettingsSync {
         store: StoreId,
         scheduler: SchedulerClient,
         config: LiveConfig,
+        fence: Arc<WriteFence>,
         reconfigure: Reconfigure,
     ) -> SettingsSync {
-        SettingsSync { store, scheduler, config, reconfigure, should_report: Mutex::new(true) }
+        SettingsSync {
+            store,
+            scheduler,
+            config,
+            fence,
+            reconfigure,
+            should_report: Mutex::new(true),
+        }
     }
 
     /// Returns the store's current configuration.
@@ -51,7 +63,7 @@ impl SettingsSync {
     }
 
     /// Polls the scheduler until the process drains.
-    pub(crate) async fn run(self: Arc<Self>, process: Process) {
+    pub(crate) async fn run(self: Arc<Self>, storage: Storage, process: Process) {
         let poll = async {
             let mut ticks = timer::ticks(POLL_INTERVAL);
             loop {
@@ -59,7 +71,15 @@ impl SettingsSync {
                 ticks.tick().await;
             }
         };
+        let confirm = async {
+            loop {
+                self.fence.confirm_next(&storage).await;
+                self.sync().await;
+            }
+        };
+
         tokio::select! {
+            () = confirm => {}
             () = poll => {}
             () = listen::until_draining(process.phase()) => {}
         }
@@ -90,12 +110,15 @@ impl SettingsSync {
         let mut should_report = self.should_report.lock().await;
         for _ in 0..2 {
             let report = should_report.then(|| self.report());
-            let response = match self.scheduler.sync_settings(self.store, report).await {
+            let polled_at = Instant::now();
+            let poll = self.scheduler.sync_settings(self.store, report, self.fence.confirmed());
+            let response = match poll.await {
                 Ok(response) => response,
                 // The heartbeat task warns about an unreachable scheduler.
                 Err(error) => return tracing::debug!(%error, "cannot fetch live settings"),
             };
 
+            self.fence.set_token(response.standby_token, polled_at);
             if self.config.apply(Overrides(response.overrides)) {
                 (self.reconfigure)(&self.config());
             }
@@ -115,25 +138,35 @@ impl SettingsSync {
 
 /// The RPCs for live settings. They fill in the request's cluster ID.
 impl SchedulerClient {
-    /// Returns the configuration of a starting store: `base` with the cluster's overrides.
-    pub(crate) async fn live_config(&self, store: StoreId, base: Config) -> Result<LiveConfig> {
-        let overrides = match self.sync_settings(store, None).await {
+    /// Returns the configuration of a starting store, which is `base` with the cluster's overrides,
+    /// and its write fence.
+    pub(crate) async fn live_config(
+        &self,
+        store: StoreId,
+        base: Config,
+    ) -> Result<(LiveConfig, Arc<WriteFence>)> {
+        let polled_at = Instant::now();
+        let response = match self.sync_settings(store, None, 0).await {
             // An older scheduler has no live settings for stores.
-            Err(error) if error.code == Code::Unsupported => Overrides::default(),
-            response => Overrides(response?.overrides),
+            Err(error) if error.code == Code::Unsupported => SyncSettingsResponse::default(),
+            response => response?,
         };
 
+        let fence = Arc::new(WriteFence::default());
+        fence.set_token(response.standby_token, polled_at);
         let config = LiveConfig::new(&format!("store {store}"), Arc::new(base));
-        config.apply(overrides);
-        Ok(config)
+        config.apply(Overrides(response.overrides));
+        Ok((config, fence))
     }
 
     async fn sync_settings(
         &self,
         store: StoreId,
         report: Option<SettingsReport>,
+        standby_token: u64,
     ) -> Result<SyncSettingsResponse> {
-        let mut request = SyncSettingsRequest { cluster_id: 0, store_id: store.0, report };
+        let mut request =
+            SyncSettingsRequest { cluster_id: 0, store_id: store.0, report, standby_token };
         Ok(match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;

@@ -339,11 +339,18 @@ impl BatchCommands {
             ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
                 match command {
                     $($(Some(Command::$command(request)) => {
-                        if let Some(rejection) = &rejection {
-                            let response = ErrorResponse::failed(rejection);
-                            self.kv.latency().count_errors(&response);
-                            return Started::Completed(Some(Reply::$command(response)));
-                        }
+                        let admitted = match rejection {
+                            Some(rejection) => Err(rejection),
+                            None => self.kv.fence().admit(KvMethod::$method, request.context.as_ref()),
+                        };
+                        let admission = match admitted {
+                            Ok(admission) => admission,
+                            Err(rejection) => {
+                                let response = ErrorResponse::failed(&rejection);
+                                self.kv.latency().count_errors(&response);
+                                return Started::Completed(Some(Reply::$command(response)));
+                            }
+                        };
 
                         let kv = Arc::clone(&self.kv);
                         let permit = permit.clone();
@@ -352,7 +359,7 @@ impl BatchCommands {
                             let response = pin!(kv.$handler(request));
                             let response = kv.latency().timed(call, response).await;
                             let reply = Reply::$command(kv.redacted(response));
-                            drop(permit);
+                            drop((permit, admission));
                             (id, reply)
                         }))
                     })?)*

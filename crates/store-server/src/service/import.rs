@@ -117,6 +117,7 @@ impl ImportService {
     /// Starts an upload, or returns `None` if this store will not be asked to ingest it.
     async fn start_upload(&self, meta: &SstMeta) -> Result<Option<Upload>, Error> {
         self.check_level()?;
+        self.kv.fence().check_writable()?;
         if meta.uuid.len() != UUID_BYTES {
             return Err(invalid(format!("the upload's UUID must have {UUID_BYTES} bytes")));
         }
@@ -153,6 +154,7 @@ impl ImportService {
 
     async fn ingest_upload(&self, context: &RequestContext, meta: &SstMeta) -> Result<(), Error> {
         self.check_level()?;
+        self.kv.fence().check_writable()?;
         let upload = self.uploads.take(&meta.uuid);
         self.check_leader(context).await?;
         let Some(mut upload) = upload else {

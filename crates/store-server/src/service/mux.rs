@@ -10,10 +10,10 @@ use proto::{
     health::health_server::HealthServer,
     import_sstpb::import_sst_server::ImportSstServer,
     internal::{
-        presence_server::PresenceServer, raw_export_server::RawExportServer,
-        store_monitor_server::StoreMonitorServer, store_recovery_server::StoreRecoveryServer,
-        store_transport_server::StoreTransportServer, txn_export_server::TxnExportServer,
-        verify_server::VerifyServer,
+        change_feed_server::ChangeFeedServer, presence_server::PresenceServer,
+        raw_export_server::RawExportServer, store_monitor_server::StoreMonitorServer,
+        store_recovery_server::StoreRecoveryServer, store_transport_server::StoreTransportServer,
+        txn_export_server::TxnExportServer, verify_server::VerifyServer,
     },
     tikvpb::tikv_server::TikvServer,
     tinykvpb::tiny_kv_server::TinyKvServer,
@@ -28,9 +28,10 @@ use rpc::{
 use tower::Service;
 
 use super::{
-    deadlock::DeadlockService, forward::Forwarding, import::ImportService, monitor::MonitorService,
-    presence::PresenceService, raw_export::RawExportService, recovery::RecoveryService,
-    tikv::TikvService, tinykv::TinyKvService, txn_export::TxnExportService, verify::VerifyService,
+    change_feed::ChangeFeedService, deadlock::DeadlockService, forward::Forwarding,
+    import::ImportService, monitor::MonitorService, presence::PresenceService,
+    raw_export::RawExportService, recovery::RecoveryService, tikv::TikvService,
+    tinykv::TinyKvService, txn_export::TxnExportService, verify::VerifyService,
 };
 use crate::transport::Receiver;
 
@@ -47,6 +48,7 @@ pub(crate) struct StoreMux {
     pub(crate) recovery: StoreRecoveryServer<RecoveryService>,
     pub(crate) raw_export: RawExportServer<RawExportService>,
     pub(crate) txn_export: TxnExportServer<TxnExportService>,
+    pub(crate) change_feed: ChangeFeedServer<ChangeFeedService>,
     pub(crate) verify: VerifyServer<VerifyService>,
     pub(crate) monitor: StoreMonitorServer<MonitorService>,
     pub(crate) health: HealthServer<HealthService>,
@@ -72,6 +74,7 @@ impl StoreMux {
             "tinykv.internal.StoreRecovery" => Either::Left(self.recovery.clone().call(request)),
             "tinykv.internal.RawExport" => Either::Left(self.raw_export.clone().call(request)),
             "tinykv.internal.TxnExport" => Either::Left(self.txn_export.clone().call(request)),
+            "tinykv.internal.ChangeFeed" => Either::Left(self.change_feed.clone().call(request)),
             "tinykv.internal.Verify" => Either::Left(self.verify.clone().call(request)),
             "tinykv.internal.StoreMonitor" => Either::Left(self.monitor.clone().call(request)),
             "grpc.health.v1.Health" => Either::Left(self.health.clone().call(request)),

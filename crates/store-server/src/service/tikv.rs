@@ -56,7 +56,12 @@ macro_rules! service {
                 ) -> Result<Response<messages::$response>, Status> {
                     check_scope(&request)?;
                     let kv = self.kv.for_caller(&request);
-                    let call = Call::new(KvMethod::$method, request.get_ref().context.as_ref());
+                    let context = request.get_ref().context.as_ref();
+                    let _admission = match kv.fence().admit(KvMethod::$method, context) {
+                        Ok(admission) => admission,
+                        Err(error) => return messages::$response::failed(&error).into_unary(),
+                    };
+                    let call = Call::new(KvMethod::$method, context);
                     let response = kv.$handler(request.into_inner());
                     kv.redacted(kv.latency().timed(call, pin!(response)).await).into_unary()
                 }

@@ -47,6 +47,10 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::RawPutRequest>,
     ) -> Result<Response<kvrpcpb::RawPutResponse>, Status> {
+        if let Err(error) = self.kv.fence().check_writable() {
+            return kvrpcpb::RawPutResponse::failed(&error).into_unary();
+        }
+
         let call = Call::new(KvMethod::RawPut, request.get_ref().context.as_ref());
         let response = self.kv.raw_put(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
@@ -56,6 +60,10 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::RawDeleteRequest>,
     ) -> Result<Response<kvrpcpb::RawDeleteResponse>, Status> {
+        if let Err(error) = self.kv.fence().check_writable() {
+            return kvrpcpb::RawDeleteResponse::failed(&error).into_unary();
+        }
+
         let call = Call::new(KvMethod::RawDelete, request.get_ref().context.as_ref());
         let response = self.kv.raw_delete(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
@@ -112,6 +120,10 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::PrewriteRequest>,
     ) -> Result<Response<kvrpcpb::PrewriteResponse>, Status> {
+        if let Err(error) = self.kv.fence().check_writable() {
+            return kvrpcpb::PrewriteResponse::failed(&error).into_unary();
+        }
+
         let call = Call::new(KvMethod::KvPrewrite, request.get_ref().context.as_ref());
         let mut request = request.into_inner();
         for mutation in &mut request.mutations {
@@ -125,6 +137,10 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::CommitRequest>,
     ) -> Result<Response<kvrpcpb::CommitResponse>, Status> {
+        if let Err(error) = self.kv.fence().check_writable() {
+            return kvrpcpb::CommitResponse::failed(&error).into_unary();
+        }
+
         let call = Call::new(KvMethod::KvCommit, request.get_ref().context.as_ref());
         let response = self.kv.commit(request.into_inner(), self.on_missing);
         self.kv.latency().timed(call, pin!(response)).await.into_unary()

@@ -50,18 +50,26 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
     // The table shows names escaped, so accept both the escaped and the raw name.
     let is_named =
         |candidate: &&Barrier| candidate.name == name || escape(candidate.name.as_bytes()) == name;
-    let Some(barrier) = barriers.iter().find(is_named) else {
+    let listed = barriers.iter().find(is_named);
+    if listed.is_none() && !block_on(is_continuous_backup(global, &name))? {
         return Err(CliError::new(Code::InvalidRequest, format!("no GC barrier is named {name}"))
             .with_cause("The name is misspelled, or the barrier has expired or was removed.")
             .with_remedy("run `tinykv barriers` to list the barriers"));
-    };
+    }
 
-    let encoded = pd::path_segment(&barrier.name);
+    let encoded = pd::path_segment(listed.map_or(&name, |barrier| &barrier.name));
     block_on(pd::request(global, Method::Delete, &format!("gc/safepoint/{encoded}")))?;
     if !global.quiet {
         writeln!(io::stderr().lock(), "removed the GC barrier {name}")?;
     }
     Ok(())
+}
+
+/// Returns whether `name` is the barrier of a continuous backup. The scheduler remembers such a
+/// barrier after it has expired, but does not list it.
+async fn is_continuous_backup(global: &Global, name: &str) -> Result<bool, CliError> {
+    let response = pd::find(global, "backups").await?.unwrap_or_default();
+    Ok(serde_json::from_value(response).is_ok_and(|all: health::Backups| all.has_barrier(name)))
 }
 
 /// Fetches the GC barriers of the cluster and then of each keyspace, oldest first.

@@ -75,6 +75,8 @@ pub(super) struct Status {
     roles_enforced: Option<bool>,
     /// The remedy for each entry of `problems`.
     remedies: Vec<String>,
+    #[serde(flatten)]
+    backups: health::Backups,
     #[serde(skip)]
     findings: Vec<Finding>,
 }
@@ -193,6 +195,7 @@ impl Status {
             certificates: snapshot.tls.entries(),
             roles_enforced: snapshot.tls.enforce_roles(),
             remedies: problems.iter().map(remedy).collect(),
+            backups: snapshot.backups.clone(),
             findings: problems,
         }
     }
@@ -402,6 +405,7 @@ mod tests {
             has_much_txn_data: false,
             tls: Reports::default(),
             faults: health::Faults::default(),
+            backups: health::Backups::default(),
         }
     }
 

@@ -1,0 +1,356 @@
+//! The state machine that polls the cursors of a feed.
+//!
+//! Each round fetches a timestamp and polls the idle cursors. A store has at most two requests in
+//! flight: one that reads the log, and one that may scan. Transient errors are retried forever.
+
+mod replies;
+mod requests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use types::{
+    Bytes, KeyMode, KeyRange, StoreId, TimeStamp,
+    changes::{Digest, Outcome, Poll, Request},
+};
+
+use super::{Cursor, Event, FeedOptions, Start, ranges};
+use crate::{
+    Error, KeyLayout, RegionCache, Result,
+    backoff::{Backoff, BackoffReason, splitmix64},
+    request::{Failure, RouteQuery, RouteReply, StoreError, Target},
+    txn::ResolveLocks,
+};
+
+/// An event that the driver passes to [`Feed::step`].
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// The time of [`Feed::wake_at`] has come. Additional ticks are harmless.
+    Tick,
+    /// The result of [`Output::Send`], with one outcome per poll.
+    Reply(u64, Result<Vec<Result<Outcome, StoreError>>, Failure>),
+    /// The result of [`Output::Ask`].
+    Route(RouteReply),
+    /// The result of [`Output::Timestamp`].
+    Timestamp(Result<TimeStamp>),
+    /// The result of [`Output::Resolve`].
+    Resolved(u64, Result<Vec<TimeStamp>>),
+}
+
+/// An action for the driver of a [`Feed`]. The driver applies the timeouts.
+#[derive(Debug)]
+pub enum Output {
+    /// Send a request to a store.
+    Send {
+        /// The ID for [`Input::Reply`].
+        id: u64,
+        /// The store. Each poll has its own context.
+        target: Target,
+        /// The request to send.
+        request: Request,
+    },
+    /// Query the scheduler for a route.
+    Ask(RouteQuery),
+    /// Fetch a timestamp from the TSO.
+    Timestamp,
+    /// Resolve locks.
+    Resolve {
+        /// The ID for [`Input::Resolved`].
+        id: u64,
+        /// The state machine to run.
+        machine: Box<ResolveLocks>,
+    },
+    /// Deliver an event to the consumer.
+    Event(Event),
+    /// The feed has ended with an error, and ignores further inputs.
+    Failed(Error),
+}
+
+/// The state machine of a change feed.
+#[derive(Debug)]
+pub struct Feed {
+    options: FeedOptions,
+    layout: KeyLayout,
+    /// A start that waits for the first timestamp.
+    start: Option<Start>,
+    /// The cursors, in key order.
+    slots: Vec<Slot>,
+    requests: BTreeMap<u64, Sent>,
+    /// The route query in flight, and the start key of the cursor that needs it.
+    query: Option<(RouteQuery, Bytes)>,
+    /// The number of lock resolutions in flight.
+    resolutions: usize,
+    next_round_at: Duration,
+    is_fetching_ts: bool,
+    /// The newest timestamp from the TSO.
+    newest_ts: TimeStamp,
+    /// The timestamp that the cursors advance to, unless `until_max` is lower.
+    round_ts: TimeStamp,
+    until_max: TimeStamp,
+    checkpoint: TimeStamp,
+    last_error: Option<Error>,
+    has_failed: bool,
+    last_id: u64,
+    random: u64,
+}
+
+/// A cursor and the state of its next poll.
+#[derive(Clone, Debug)]
+struct Slot {
+    cursor: Cursor,
+    state: State,
+    needs_scan: bool,
+    /// Whether the resolved timestamp is too old, so that the next poll must be fresh.
+    is_lagging: bool,
+    /// The request ID at which the cursor last advanced. Lower values are served first.
+    turn: u64,
+    /// The number of consecutive polls that locks have blocked.
+    blocked_polls: u32,
+    /// A timestamp, and live transactions that cannot commit at or below it.
+    pushed: Option<(TimeStamp, Vec<TimeStamp>)>,
+    backoff: Option<Backoff>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum State {
+    /// The cursor waits for the next round.
+    Idle,
+    /// The cursor needs a route from this time on.
+    Due(Duration),
+    /// The cursor waits for its store, with its request keys in the first region.
+    Queued(Box<(Target, KeyRange)>),
+    /// The request or lock resolution with this ID is in flight.
+    Busy(u64),
+}
+
+/// A store, and whether requests may scan. A lane has at most one request in flight.
+type Lane = (StoreId, bool);
+
+/// A request in flight.
+#[derive(Debug)]
+struct Sent {
+    lane: Lane,
+    /// The polls, each with its cursor's start key.
+    polls: Vec<(Bytes, Target, Poll)>,
+}
+
+/// The current time and the external state that one step can modify.
+struct Context<'a> {
+    now: Duration,
+    cache: &'a mut RegionCache,
+    outputs: &'a mut Vec<Output>,
+    events: Vec<Event>,
+}
+
+impl Feed {
+    /// Creates a feed of user keys in `layout`. `seed` only affects backoff jitter.
+    ///
+    /// # Errors
+    /// Returns an error if the ranges are empty, overlap or do not match `start`.
+    pub fn new(
+        mut options: FeedOptions,
+        mut start: Start,
+        layout: KeyLayout,
+        seed: u64,
+    ) -> Result<Feed> {
+        ranges::validate(&mut options, &mut start)?;
+        options.limits = options.limits.clamped();
+
+        let needs_ts = matches!(start, Start::Now | Start::Snapshot);
+        let mut feed = Feed {
+            options,
+            layout,
+            start: Some(start),
+            slots: Vec::new(),
+            requests: BTreeMap::new(),
+            query: None,
+            resolutions: 0,
+            next_round_at: Duration::ZERO,
+            is_fetching_ts: false,
+            newest_ts: TimeStamp::ZERO,
+            round_ts: TimeStamp::ZERO,
+            until_max: TimeStamp::MAX,
+            checkpoint: TimeStamp::ZERO,
+            last_error: None,
+            has_failed: false,
+            last_id: 0,
+            random: seed,
+        };
+        if !needs_ts {
+            feed.create_cursors(&mut Vec::new());
+        }
+        Ok(feed)
+    }
+
+    /// Processes `input` at the monotonic time `now`, and appends the resulting actions to `outputs`.
+    pub fn step(
+        &mut self,
+        now: Duration,
+        input: Input,
+        cache: &mut RegionCache,
+        outputs: &mut Vec<Output>,
+    ) {
+        if self.has_failed {
+            return;
+        }
+
+        let mut cx = Context { now, cache, outputs, events: Vec::new() };
+        let result = match input {
+            Input::Tick => Ok(()),
+            Input::Reply(id, reply) => self.on_reply(id, reply, &mut cx),
+            Input::Route(reply) => self.on_route(reply, &mut cx),
+            Input::Timestamp(ts) => self.on_timestamp(ts, &mut cx),
+            Input::Resolved(id, pushed) => {
+                self.on_resolved(id, pushed, now);
+                Ok(())
+            }
+        };
+        let result = result.and_then(|()| self.dispatch(&mut cx));
+
+        cx.outputs.extend(cx.events.into_iter().map(Output::Event));
+        if let Err(error) = result {
+            self.has_failed = true;
+            outputs.push(Output::Failed(error));
+        }
+    }
+
+    /// Returns the time at which the feed needs [`Input::Tick`].
+    pub fn wake_at(&self) -> Option<Duration> {
+        // The reply to a route query also serves the cursors that are due by then.
+        let retries = self.slots.iter().filter_map(|slot| match slot.state {
+            State::Due(at) if self.query.is_none() => Some(at),
+            _ => None,
+        });
+        let round = (!self.is_fetching_ts).then_some(self.next_round_at);
+        retries.chain(round).min().filter(|_| !self.has_failed)
+    }
+
+    /// Returns the cursors after all events so far. There are none before the feed has its start
+    /// timestamp.
+    pub fn cursors(&self) -> Vec<Cursor> {
+        self.slots.iter().map(|slot| slot.cursor.clone()).collect()
+    }
+
+    /// Keeps later requests from reading above `ts`.
+    pub fn set_until_max(&mut self, ts: TimeStamp) {
+        // A feed that was held back continues without waiting for its interval.
+        if ts > self.until_max && self.checkpoint >= self.until_max {
+            self.next_round_at = Duration::ZERO;
+        }
+        self.until_max = ts;
+    }
+
+    /// Returns the last error that was retried since the last checkpoint.
+    pub fn last_error(&self) -> Option<&Error> {
+        self.last_error.as_ref()
+    }
+
+    fn goal(&self) -> TimeStamp {
+        self.round_ts.min(self.until_max)
+    }
+
+    fn create_cursors(&mut self, events: &mut Vec<Event>) {
+        let Some(start) = self.start.take() else { return };
+        let cursors = ranges::first_cursors(&self.options, start, self.newest_ts, events);
+        self.checkpoint = cursors.iter().map(Cursor::since).min().unwrap_or_default();
+        self.slots = cursors.into_iter().map(Slot::new).collect();
+        self.next_round_at = Duration::ZERO;
+    }
+
+    /// Starts a round.
+    fn on_timestamp(&mut self, ts: Result<TimeStamp>, cx: &mut Context<'_>) -> Result<()> {
+        self.is_fetching_ts = false;
+        match ts {
+            Ok(ts) => self.newest_ts = self.newest_ts.max(ts),
+            Err(error) => return self.tolerate(error),
+        }
+
+        self.create_cursors(&mut cx.events);
+        if !self.options.aligned || self.checkpoint >= self.goal() {
+            self.round_ts = self.newest_ts;
+        }
+        for slot in self.slots.iter_mut().filter(|slot| slot.state == State::Idle) {
+            slot.state = State::Due(cx.now);
+        }
+        Ok(())
+    }
+
+    /// Joins idle neighbours, so that a region ends up with one cursor.
+    fn join_cursors(&mut self) {
+        // A reset must be able to replace whole cursors.
+        let scan_starts: BTreeSet<Bytes> =
+            self.slots.iter().filter_map(|slot| slot.cursor.scan_start.clone()).collect();
+        self.slots.dedup_by(|next, slot| {
+            slot.state == State::Idle
+                && next.state == State::Idle
+                && !scan_starts.contains(&next.cursor.range.start)
+                && slot.cursor.absorb(&next.cursor)
+        });
+    }
+
+    fn advance_checkpoint(&mut self, cx: &mut Context<'_>) {
+        let mut cursors = self.slots.iter().map(|slot| &slot.cursor);
+        let ts = cursors.clone().map(Cursor::since).min().unwrap_or_default();
+        if ts <= self.checkpoint || (self.options.aligned && ts < self.goal()) {
+            return;
+        }
+
+        let mut digest = None;
+        if self.options.aligned && self.options.key_mode == KeyMode::Txn {
+            digest = cursors.try_fold(Digest::default(), |sum, cursor| {
+                Some(sum + cursor.digest().filter(|_| cursor.since == ts)?)
+            });
+        }
+        cx.events.push(Event::Checkpoint { ts, digest });
+        self.checkpoint = ts;
+        self.last_error = None;
+
+        // An aligned round has outlasted its interval, so the next one is overdue.
+        if self.round_ts < self.newest_ts {
+            self.next_round_at = cx.now;
+        }
+    }
+
+    /// Records a transient error, and returns any other error.
+    fn tolerate(&mut self, error: Error) -> Result<()> {
+        if !error.is_retryable() {
+            return Err(error);
+        }
+        self.last_error = Some(error);
+        Ok(())
+    }
+
+    /// Polls a cursor again after a backoff that starts at the time `from`.
+    fn back_off(&mut self, index: usize, reason: BackoffReason, from: Duration) {
+        let slot = &mut self.slots[index];
+        let backoff =
+            slot.backoff.get_or_insert_with(|| Backoff::new(splitmix64(&mut self.random)));
+        slot.state = State::Due(from.saturating_add(backoff.next(reason)));
+    }
+
+    fn index_of(&self, start: &Bytes) -> Option<usize> {
+        self.slots.binary_search_by(|slot| slot.cursor.range.start.cmp(start)).ok()
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+}
+
+impl Slot {
+    fn new(cursor: Cursor) -> Slot {
+        Slot {
+            cursor,
+            state: State::Idle,
+            needs_scan: false,
+            is_lagging: false,
+            turn: 0,
+            blocked_polls: 0,
+            pushed: None,
+            backoff: None,
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The driver of a change feed.
+
+use std::time::Duration;
+
+use tokio::{task::JoinSet, time::timeout};
+use types::TimeStamp;
+
+use super::Client;
+use crate::{
+    Error, KeyLayout, Result,
+    changes::{Cursor, Event, Feed, FeedOptions, Input, Output, Start},
+    request::Failure,
+};
+
+/// A running [change feed](crate::changes).
+///
+/// The feed sends requests only during [`next`](Changes::next), so it holds at most two responses
+/// per store for a slow consumer. It does not protect its versions from garbage collection.
+#[derive(Debug)]
+pub struct Changes {
+    client: Client,
+    feed: Feed,
+    layout: KeyLayout,
+    timeout: Duration,
+    /// The start timestamp, until the first call to `next`.
+    first_input: Option<Input>,
+    tasks: JoinSet<Input>,
+    failure: Option<Error>,
+}
+
+impl Client {
+    /// Starts a [change feed](crate::changes) of this client's keys.
+    ///
+    /// # Errors
+    /// Returns an error if the options are invalid, or if the scheduler is unreachable.
+    pub async fn changes(&self, options: FeedOptions, start: Start) -> Result<Changes> {
+        self.wait_for_scope(self.inner.call.timeout).await?;
+        let first_input = match start {
+            Start::Now | Start::Snapshot => Some(Input::Timestamp(Ok(self.timestamp().await?))),
+            Start::After { .. } | Start::Resume(_) => None,
+        };
+
+        let layout = self.scope().layout(options.key_mode);
+        Ok(Changes {
+            client: self.clone(),
+            layout,
+            timeout: options.timeout,
+            feed: Feed::new(options, start, layout, self.next_seed())?,
+            first_input,
+            tasks: JoinSet::new(),
+            failure: None,
+        })
+    }
+}
+
+impl Changes {
+    /// Returns the next events. The batch is not empty, and only its last event can be a checkpoint.
+    /// The call waits through outages of any length. Dropping its future loses no events.
+    ///
+    /// # Errors
+    /// Returns an error if GC has overtaken the feed, or if a store rejects it or is too old to
+    /// serve it. Later calls return the same error.
+    pub async fn next(&mut self) -> Result<Vec<Event>> {
+        loop {
+            if let Some(error) = &self.failure {
+                return Err(error.clone());
+            }
+
+            let input = self.next_input().await;
+            let inner = &*self.client.inner;
+            let mut outputs = Vec::new();
+            self.feed.step(inner.epoch.elapsed(), input, &mut inner.routes.lock(), &mut outputs);
+
+            let mut events = Vec::new();
+            for output in outputs {
+                match output {
+                    Output::Event(event) => events.push(event),
+                    Output::Failed(error) => self.failure = Some(error),
+                    output => {
+                        self.tasks.spawn(perform(
+                            self.client.clone(),
+                            self.layout,
+                            self.timeout,
+                            output,
+                        ));
+                    }
+                }
+            }
+            if !events.is_empty() {
+                return Ok(events);
+            }
+        }
+    }
+
+    /// Returns the cursors for [`Start::Resume`]. They continue exactly after the last batch. A feed
+    /// that starts now has no cursors before the first call to [`next`](Changes::next).
+    pub fn cursors(&self) -> Vec<Cursor> {
+        self.feed.cursors()
+    }
+
+    /// Keeps later requests from reading above `ts`. The feed then stops with a checkpoint at `ts`.
+    pub fn set_until_max(&mut self, ts: TimeStamp) {
+        self.feed.set_until_max(ts);
+    }
+
+    /// Returns the last error that was retried since the last checkpoint.
+    pub fn last_error(&self) -> Option<&Error> {
+        self.feed.last_error()
+    }
+
+    async fn next_input(&mut self) -> Input {
+        if let Some(input) = self.first_input.take() {
+            return input;
+        }
+
+        let now = self.client.inner.epoch.elapsed();
+        let delay = self.feed.wake_at().map_or(self.timeout, |at| at.saturating_sub(now));
+        tokio::select! {
+            Some(joined) = self.tasks.join_next() => match joined {
+                Ok(input) => input,
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                // The runtime is shutting down.
+                Err(_) => Input::Tick,
+            },
+            () = tokio::time::sleep(delay) => Input::Tick,
+        }
+    }
+}
+
+async fn perform(client: Client, layout: KeyLayout, after: Duration, output: Output) -> Input {
+    let timed_out = |name: &str| Error::Timeout { operation: name.to_owned(), after, cause: None };
+    match output {
+        Output::Send { id, target, request } => {
+            let reply = timeout(after, client.send_polls(&target, &request, layout)).await;
+            let failure = |_| Err(Failure::NoAnswer(format!("timed out after {after:?}")));
+            Input::Reply(id, reply.unwrap_or_else(failure))
+        }
+        Output::Ask(query) => {
+            let route = timeout(after, client.inner.scheduler.route(query)).await;
+            Input::Route(route.unwrap_or_else(|_| Err(timed_out("route query to the scheduler"))))
+        }
+        Output::Timestamp => {
+            let ts = timeout(after, client.timestamp()).await;
+            Input::Timestamp(ts.unwrap_or_else(|_| Err(timed_out("timestamp request"))))
+        }
+        Output::Resolve { id, machine } => Input::Resolved(id, client.txn().drive(*machine).await),
+        Output::Event(_) | Output::Failed(_) => unreachable!("the caller handles these outputs"),
+    }
+}

@@ -1,0 +1,169 @@
+//! Sends one request of a change feed to a store.
+
+use proto::{
+    internal::{
+        ChangesRequest, FeedChange, FeedOutcome, FeedPage, FeedPoll,
+        change_feed_client::ChangeFeedClient,
+    },
+    kvrpcpb::LockInfo,
+};
+use types::{
+    Cf, Code, KeyMode, TimeStamp,
+    changes::{BlockingLock, Change, Digest, Outcome, Page, Poll, Position, Request},
+};
+
+use super::{Client, send, wire};
+use crate::{
+    KeyLayout,
+    request::{Failure, StoreError, Target},
+};
+
+impl Client {
+    pub(super) async fn send_polls(
+        &self,
+        target: &Target,
+        request: &Request,
+        layout: KeyLayout,
+    ) -> Result<Vec<Result<Outcome, StoreError>>, Failure> {
+        let connections = &self.inner.connections;
+        let channel = connections.get(&target.address).map_err(Failure::NotSent)?.channel();
+        let mut store = ChangeFeedClient::new(channel).max_decoding_message_size(usize::MAX);
+
+        let limit = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
+        let message = ChangesRequest {
+            polls: request.polls.iter().map(|poll| self.poll_to_proto(poll, layout)).collect(),
+            is_raw: request.key_mode == KeyMode::Raw,
+            may_scan: request.may_scan,
+            page_bytes: limit(request.limits.page_bytes),
+            scan_records: limit(request.limits.scan_records),
+            log_bytes: limit(request.limits.log_bytes),
+        };
+        let outcomes = match store.changes(message).await {
+            Ok(response) => response.into_inner().outcomes,
+            Err(status) => {
+                let error = explain_old_store(target, send::classify_status(&status)?);
+                return Ok(vec![Err(error); request.polls.len()]);
+            }
+        };
+
+        let parse = |(found, poll)| {
+            outcome(found, poll)
+                .inspect_err(|error| connections.on_store_error(&target.address, error))
+        };
+        Ok(outcomes.into_iter().zip(&request.polls).map(parse).collect())
+    }
+
+    fn poll_to_proto(&self, poll: &Poll, layout: KeyLayout) -> FeedPoll {
+        let mut context = poll.context;
+        context.cluster_id = self.cluster_id();
+        context.api_version = self.scope().api_version(layout, &poll.range.start);
+        FeedPoll {
+            context: Some(wire::context(&context, layout)),
+            start_key: poll.range.start.clone(),
+            end_key: poll.range.end.clone(),
+            since: poll.since.0,
+            until_max: poll.until_max.0,
+            is_fresh: poll.is_fresh,
+            pushed: poll.pushed.iter().map(|ts| ts.0).collect(),
+            position: poll.position.map(|position| position.encode()).unwrap_or_default(),
+            with_contents: poll.with_contents,
+        }
+    }
+}
+
+/// Replaces the error of a store that lacks the RPC. With a roles file, such a store requires the
+/// role `peer` for every method that it does not know.
+fn explain_old_store(target: &Target, error: StoreError) -> StoreError {
+    match &error {
+        StoreError::Refused { code, message }
+            if *code == Code::Unsupported || message.contains("role peer is required") =>
+        {
+            let Target { store, address, .. } = target;
+            let message = format!(
+                "store {store} at {address} has no change feed: it runs TiKV or an older version of \
+                 tinykv"
+            );
+            StoreError::Refused { code: Code::Unsupported, message }
+        }
+        _ => error,
+    }
+}
+
+fn outcome(outcome: FeedOutcome, poll: &Poll) -> Result<Outcome, StoreError> {
+    match outcome {
+        FeedOutcome { region_error: Some(error), .. } => {
+            Err(wire::region_error(*error, &poll.context))
+        }
+        FeedOutcome { error, .. } if !error.is_empty() => Err(wire::rejection(&error)),
+        FeedOutcome { page: Some(found), .. } => page(found)
+            .map(Outcome::Page)
+            .ok_or_else(|| StoreError::Nonsense("malformed page".to_owned())),
+        FeedOutcome { locks, .. } if !locks.is_empty() => {
+            Ok(Outcome::Locked(locks.into_iter().map(lock).collect()))
+        }
+        FeedOutcome { needs_scan: true, .. } => Ok(Outcome::NeedsScan),
+        FeedOutcome { is_deferred: true, .. } => Ok(Outcome::Deferred),
+        FeedOutcome { safe_point: 0, .. } => Ok(Outcome::NotReady),
+        FeedOutcome { safe_point, .. } => Ok(Outcome::BelowSafePoint(TimeStamp(safe_point))),
+    }
+}
+
+fn page(page: FeedPage) -> Option<Page> {
+    let digest = |bytes: &[u8]| Some(Digest(u128::from_be_bytes(bytes.try_into().ok()?)));
+    Some(Page {
+        changes: page.changes.into_iter().map(change).collect::<Option<_>>()?,
+        until: TimeStamp(page.until),
+        has_more: page.has_more,
+        position: Position::decode(&page.position).ok()??,
+        delta: digest(&page.delta)?,
+        scanned: if page.scanned.is_empty() { None } else { Some(digest(&page.scanned)?) },
+        // The key outlives the response in a cursor, so it must not share the response's buffer.
+        next_key: (!page.next_key.is_empty()).then(|| page.next_key.to_vec().into()),
+    })
+}
+
+fn change(found: FeedChange) -> Option<Change> {
+    let mut change = Change::new(found.key, (!found.is_delete).then_some(found.value));
+    change.cf = Cf::from_byte(found.cf.try_into().ok()?)?;
+    change.commit_ts = TimeStamp(found.commit_ts);
+    change.expire_at_ms = (found.expire_at_ms != 0).then_some(found.expire_at_ms);
+    Some(change)
+}
+
+fn lock(lock: LockInfo) -> BlockingLock {
+    BlockingLock {
+        key: lock.key,
+        primary: lock.primary_lock,
+        start_ts: TimeStamp(lock.lock_version),
+        ttl_ms: lock.lock_ttl,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+    use types::StoreId;
+
+    use super::*;
+
+    #[test]
+    fn old_store_is_recognised_with_and_without_roles() {
+        let target =
+            Target { store: StoreId(3), address: "old:1".into(), context: Default::default() };
+        let denied = |role: &str| {
+            let code = Code::RoleMissing;
+            Status::permission_denied(format!(
+                "permission denied: role {role} is required [{code}]"
+            ))
+        };
+        for (status, is_old) in
+            [(Status::unimplemented(""), true), (denied("peer"), true), (denied("read"), false)]
+        {
+            let error = explain_old_store(&target, send::classify_status(&status).unwrap());
+            assert_eq!(
+                format!("{error:?}").contains("store 3 at old:1 has no change feed"),
+                is_old
+            );
+        }
+    }
+}

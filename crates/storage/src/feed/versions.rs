@@ -1,0 +1,164 @@
+//! Finds the new versions of transactional keys in the Raft log.
+//!
+//! The log is not ordered by commit timestamp, so a poll reads all of its new entries. If their
+//! versions exceed a page, the poll returns the oldest ones and lowers `until`.
+
+use std::collections::BTreeMap;
+
+use txn::{Key, Write, history, layout::split_version};
+use types::{
+    Bytes, Cf, Modify, TimeStamp,
+    changes::{Change, Page, Position},
+    key,
+    marks::{mutant, sometimes},
+};
+
+use super::{
+    PageReader,
+    log::{Stop, Visit},
+};
+use crate::command::Command;
+
+/// The oldest commits that the log names after `since`.
+struct Commits {
+    /// The index of the first entry for each commit timestamp and user key.
+    entries: BTreeMap<(TimeStamp, Bytes), u64>,
+    bytes: usize,
+    until: TimeStamp,
+    /// The index before the first entry with a commit above `until`.
+    done_index: u64,
+}
+
+impl PageReader<'_> {
+    /// Returns `None` if the poll needs a scan.
+    pub(super) fn versions_from_log(&mut self, position: Position) -> txn::Result<Option<Page>> {
+        let mut commits = Commits {
+            entries: BTreeMap::new(),
+            bytes: 0,
+            until: self.until,
+            done_index: self.applied.index,
+        };
+        let stop = self.visit_log(position, |reader, index, command| {
+            let changes = match &command {
+                Command::Change(change) => std::slice::from_ref(change),
+                Command::Changes(changes) => changes,
+                // GC removes no version that a poll above the safe point needs.
+                _ => &[],
+            };
+            let is_named = changes.iter().all(|change| reader.collect(&mut commits, index, change));
+            Ok(if is_named { Visit::Continue } else { Visit::NeedsScan })
+        })?;
+        match stop {
+            Stop::AtEnd => self.load_versions(commits),
+            Stop::Full(_) | Stop::NeedsScan => Ok(None),
+        }
+    }
+
+    /// Adds the commit in `change`, if any. Returns false if the change may rewrite history.
+    fn collect(&self, commits: &mut Commits, index: u64, change: &Modify) -> bool {
+        let (stored, record) = match change {
+            Modify::Put { cf: Cf::Write, key, value } if self.stored.contains(key) => (key, value),
+            Modify::Delete { cf: Cf::Write, key } => {
+                return !self.stored.contains(key) || mutant!("feed_ignores_range_deletion");
+            }
+            Modify::DeleteRange { cf: Cf::Write, range } => return !self.overlaps(range),
+            _ => return true,
+        };
+
+        // Before a release of the key mode, the column family may have held raw pairs.
+        let (Some((encoded, ts)), Ok(write)) = (split_version(stored), Write::view(record)) else {
+            return false;
+        };
+        let ts = history::visible_from(ts, &write);
+        if write.ingested_by.is_some() {
+            if mutant!("feed_ignores_ingest") {
+                return true;
+            }
+            // A leader of release 0.1.0 can apply an ingest after a poll has passed its timestamp.
+            let is_new = self.poll.position.is_some_and(|position| index > position.applied_index);
+            if is_new && ts <= self.poll.since {
+                return false;
+            }
+        }
+
+        if write.is_change() && ts > self.poll.since {
+            let Some(key) = key::decode_exact(encoded) else { return false };
+            commits.add(ts, key.into(), index);
+            commits.shrink_to(self.budget.limits.page_bytes);
+        }
+        true
+    }
+
+    /// Looks up the versions of `commits`. Returns `None` if one transaction exceeds a page.
+    fn load_versions(&self, mut commits: Commits) -> txn::Result<Option<Page>> {
+        let mut versions = Vec::new();
+        let mut bytes = 0;
+        let mut first_omitted = None;
+        for (ts, key) in commits.entries.keys() {
+            if bytes >= self.budget.limits.page_bytes {
+                first_omitted = Some(*ts);
+                break;
+            }
+            if let Some(version) = history::version_at(self.snapshot, &Key::new(key.clone()), *ts)?
+            {
+                bytes += version.0.size();
+                versions.push(version);
+            }
+        }
+        if let Some(ts) = first_omitted {
+            commits.omit_from(ts);
+            versions.retain(|(change, _)| change.commit_ts < ts);
+        }
+
+        let has_more = commits.until < self.until;
+        if has_more && versions.is_empty() {
+            sometimes!("feed: one transaction exceeds a page");
+            return Ok(None);
+        }
+        if mutant!("feed_position_passes_until") {
+            commits.done_index = self.applied.index;
+        }
+
+        let position = Position { index: commits.done_index, floor: commits.until, ..self.applied };
+        let mut page = Page::new(commits.until, position);
+        page.has_more = has_more;
+        for (change, delta) in versions {
+            page.changes.push(change);
+            page.delta = page.delta + delta;
+        }
+        Ok(Some(page))
+    }
+}
+
+impl Commits {
+    fn add(&mut self, ts: TimeStamp, key: Bytes, index: u64) {
+        if ts > self.until {
+            self.done_index = self.done_index.min(index - 1);
+            return;
+        }
+
+        // An overlapped rollback writes a commit record a second time.
+        self.entries.entry((ts, key)).or_insert_with_key(|(_, key)| {
+            self.bytes += Change::OVERHEAD_BYTES + key.len();
+            index
+        });
+    }
+
+    fn shrink_to(&mut self, bytes_max: usize) {
+        while self.bytes > bytes_max
+            && self.entries.len() > 1
+            && let Some((&(newest_ts, _), _)) = self.entries.last_key_value()
+        {
+            self.omit_from(newest_ts);
+        }
+    }
+
+    /// Leaves the commits at and above `ts` to a later poll.
+    fn omit_from(&mut self, ts: TimeStamp) {
+        self.until = TimeStamp(ts.0 - 1);
+        for ((_, key), index) in self.entries.split_off(&(ts, Bytes::new())) {
+            self.bytes -= Change::OVERHEAD_BYTES + key.len();
+            self.done_index = self.done_index.min(index - 1);
+        }
+    }
+}

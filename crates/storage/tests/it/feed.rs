@@ -1,0 +1,196 @@
+//! Tests of the pages that a store returns to a change feed.
+
+use engine::Meter;
+use storage::{ChangeBudget, Error, GcPass, TxnWrite};
+use txn::commands::{Commit, Ingest, Mutation, MutationOp as Op, Prewrite};
+use types::{
+    ApiMode, Bytes, KeyMode, KeyRange, TimeStamp,
+    changes::{Change, Digest, Limits, Outcome, Page, Poll, Position, Request},
+};
+
+use crate::support::{Store, bytes};
+
+fn run<C: TxnWrite>(store: &Store, command: C) {
+    store.release_and_wait(store.storage.txn_write(&store.context(b""), command)).unwrap().unwrap();
+}
+
+fn commit(store: &Store, op: Op, keys: &[&str], commit_ts: u64) {
+    let keys: Vec<Bytes> = keys.iter().map(|key| bytes(key)).collect();
+    let mutation =
+        |key: &Bytes| Mutation { op, key: key.clone(), value: bytes("v"), ..Mutation::default() };
+    let mutations = keys.iter().map(mutation).collect();
+    let start_ts = TimeStamp(commit_ts - 1);
+    run(store, Prewrite { mutations, primary: keys[0].clone(), start_ts, ..Prewrite::default() });
+    run(
+        store,
+        Commit { keys, start_ts, commit_ts: TimeStamp(commit_ts), missing_is_success: false },
+    );
+}
+
+fn request(store: &Store, since: u64, until: u64, position: Option<Position>) -> Request {
+    let poll = Poll {
+        context: store.context(b""),
+        since: TimeStamp(since),
+        until_max: TimeStamp(until),
+        is_fresh: true,
+        position,
+        ..Poll::default()
+    };
+    Request { key_mode: KeyMode::Txn, may_scan: true, limits: Limits::default(), polls: vec![poll] }
+}
+
+fn send(store: &Store, request: &Request) -> storage::Result<Outcome> {
+    store.release_and_wait(store.storage.changes(request)).remove(0)
+}
+
+fn page(store: &Store, request: &Request) -> Page {
+    match send(store, request) {
+        Ok(Outcome::Page(page)) => page,
+        other => panic!("expected a page, got {other:?}"),
+    }
+}
+
+/// Returns a store that has one key, and its position at timestamp 5.
+fn start() -> (Store, Option<Position>) {
+    let store = Store::new(ApiMode::V1);
+    commit(&store, Op::Put, &["z"], 2);
+    let position = page(&store, &request(&store, 4, 5, None)).position;
+    (store, Some(position))
+}
+
+fn timestamps(page: &Page) -> Vec<u64> {
+    page.changes.iter().map(|change| change.commit_ts.0).collect()
+}
+
+/// Returns the MVCC records and the log bytes that a poll reads for two changes among `keys` keys.
+fn steady_poll_cost(keys: usize) -> (u64, u64) {
+    let store = Store::new(ApiMode::V1);
+    let keys: Vec<String> = (0..keys).map(|number| format!("{number:05}")).collect();
+    commit(&store, Op::Put, &keys.iter().map(String::as_str).collect::<Vec<_>>(), 10);
+    let position = page(&store, &request(&store, 10, 11, None)).position;
+    commit(&store, Op::Put, &["00003", "00070"], 20);
+
+    let request = request(&store, 11, 20, Some(position));
+    let poll = &request.polls[0];
+    let view = store.release_and_wait(store.storage.change_view(KeyMode::Txn, poll)).unwrap();
+    let meter = Meter::bounded(1 << 30, |_| true);
+    let outcome = view.metered(&meter).read(poll, &mut ChangeBudget::new(&request)).unwrap();
+    assert!(matches!(outcome, Outcome::Page(page) if timestamps(&page) == [20, 20]));
+    (meter.versions(), store.storage.feed_statistics().log_bytes)
+}
+
+#[test]
+fn steady_poll_reads_the_same_records_with_ten_times_the_data() {
+    let (records, log_bytes) = steady_poll_cost(200);
+    assert!((2..=8).contains(&records), "{records}");
+    assert_eq!(steady_poll_cost(2000), (records, log_bytes));
+}
+
+#[test]
+fn log_and_scan_page_a_long_history_with_the_same_digest() {
+    let (store, start) = start();
+    let commits: Vec<u64> = (1..=50).map(|number| 10 * number).collect();
+    for ts in &commits {
+        commit(&store, if ts % 70 == 0 { Op::Del } else { Op::Put }, &["k"], *ts);
+    }
+
+    for mut position in [start, None] {
+        let mut found = Vec::new();
+        let mut digest = Digest::default();
+        let mut since = 5;
+        while since < 500 {
+            let mut request = request(&store, since, 500, position);
+            request.polls[0].range = KeyRange::new("k", "l");
+            request.limits.page_bytes = 4 * Change::OVERHEAD_BYTES;
+            let next = page(&store, &request);
+            assert!((1..=4).contains(&next.changes.len()));
+            assert_eq!(next.scanned.is_some(), position.is_none());
+
+            request.polls[0].position = None;
+            assert_eq!(page(&store, &request).scanned, Some(digest));
+
+            found.extend(timestamps(&next));
+            digest = digest + next.delta;
+            since = next.until.0;
+            position = position.and(Some(next.position));
+        }
+        assert_eq!(found, commits);
+    }
+}
+
+#[test]
+fn large_transaction_is_scanned_in_pages_and_defers_other_polls() {
+    let (store, position) = start();
+    commit(&store, Op::Put, &["a", "b", "c", "d"], 10);
+    let mut request = request(&store, 5, 10, position);
+    request.limits.page_bytes = 2 * Change::OVERHEAD_BYTES;
+    assert_eq!(page(&store, &request).next_key, Some(bytes("c")));
+
+    request.polls.push(request.polls[0].clone());
+    let outcomes = store.release_and_wait(store.storage.changes(&request));
+    assert!(matches!(outcomes[1], Ok(Outcome::Deferred)));
+
+    request.may_scan = false;
+    assert_eq!(send(&store, &request).unwrap(), Outcome::NeedsScan);
+}
+
+#[test]
+fn ingested_version_appears_at_its_ingest_ts_unless_hidden() {
+    // With many later versions, a scan reads a history in the other direction.
+    for later_versions in [0, 20] {
+        let (store, position) = start();
+        commit(&store, Op::Put, &["hidden"], 10);
+        let pairs = ["hidden", "new", "z"].map(|key| (bytes(key), Some(bytes("ingested")))).into();
+        run(&store, Ingest { pairs, commit_ts: TimeStamp(3), received_ts: TimeStamp(30) });
+        for number in 0..later_versions {
+            commit(&store, Op::Put, &["hidden", "new", "z"], 100 + 2 * number);
+        }
+
+        for (until, expected) in [(29, &[10][..]), (30, &[10, 30, 30])] {
+            let logged = page(&store, &request(&store, 5, until, position));
+            let scanned = page(&store, &request(&store, 5, until, None));
+            assert_eq!(timestamps(&logged), expected);
+            assert_eq!(logged.scanned, None);
+            assert_eq!((logged.changes, logged.delta), (scanned.changes, scanned.delta));
+        }
+    }
+}
+
+#[test]
+fn poll_succeeds_at_the_safe_point_and_fails_just_below_it() {
+    let (store, position) = start();
+    commit(&store, Op::Del, &["z"], 10);
+    commit(&store, Op::Put, &["a"], 11);
+    let mut pass = GcPass::new(&store.storage, TimeStamp(10));
+    while !pass.is_finished() {
+        store.release_and_wait(pass.step(&store.storage)).unwrap();
+    }
+
+    let at = page(&store, &request(&store, 10, 20, position));
+    assert_eq!((timestamps(&at), at.scanned), (vec![11], None));
+    let below = send(&store, &request(&store, 9, 20, position));
+    assert_eq!(below.unwrap(), Outcome::BelowSafePoint(TimeStamp(10)));
+}
+
+#[test]
+fn position_with_entries_lost_by_unsafe_recovery_is_scanned() {
+    let (store, position) = start();
+    let valid = position.unwrap();
+    for lost in [
+        Position { applied_index: valid.applied_index + 1, ..valid },
+        Position { applied_term: valid.applied_term - 1, ..valid },
+        Position { index: u64::MAX, ..valid },
+    ] {
+        assert!(page(&store, &request(&store, 5, 6, Some(lost))).scanned.is_some(), "{lost:?}");
+    }
+}
+
+#[test]
+fn invalid_polls_are_rejected() {
+    let (store, _) = start();
+    let mut inverted = request(&store, 5, 6, None);
+    inverted.polls[0].range = KeyRange::new("b", "a");
+    for request in [inverted, request(&store, 5, u64::MAX, None)] {
+        assert!(matches!(send(&store, &request), Err(Error::InvalidRequest(_))));
+    }
+}

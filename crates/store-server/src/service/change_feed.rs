@@ -1,0 +1,171 @@
+//! The `tinykv.internal.ChangeFeed` service (docs/internals/change-feed.md). A request is authorized
+//! like a scan of its ranges, and its response counts against the same memory quota.
+
+use futures_util::future::join_all;
+use proto::{
+    internal::{
+        ChangesRequest, ChangesResponse, FeedChange, FeedOutcome, FeedPage, FeedPoll,
+        change_feed_server::ChangeFeed,
+    },
+    kvrpcpb::LockInfo,
+};
+use rpc::{convert, net::acceptor::check_scope};
+use storage::{ChangeBudget, ChangeView, Error};
+use tonic::{Request, Response, Status};
+use types::{
+    Bytes, ErrorClass, KeyMode, KeyRange, RegionError, TimeStamp,
+    changes::{self, BlockingLock, Change, Digest, Limits, Outcome, Page, Poll, Position},
+    limits,
+};
+
+use crate::kv::{KvService, errors::ErrorResponse, reads::ReadBudget};
+
+/// The number of pushed transactions that a poll can name. Each lock is compared with all of them.
+const PUSHED_MAX: usize = 4096;
+
+/// A store's change feed service.
+#[derive(Clone, Debug)]
+pub(crate) struct ChangeFeedService(pub(crate) KvService);
+
+impl ChangeFeed for ChangeFeedService {
+    async fn changes(
+        &self,
+        request: Request<ChangesRequest>,
+    ) -> Result<Response<ChangesResponse>, Status> {
+        check_scope(&request)?;
+        let kv = self.0.for_caller(&request);
+        let request = parse_request(request.into_inner()).map_err(Status::invalid_argument)?;
+        let count = request.polls.len();
+
+        let views = request.polls.iter().map(|poll| take_view(&kv, request.key_mode, poll));
+        let views = join_all(views).await;
+        let read = move |budget: &ReadBudget<'_>| read_all(&request, &views, budget);
+        let outcomes = match kv.reads().run(usize::MAX, kv.reads().timeout(), read).await {
+            Ok((mut outcomes, reservation)) => {
+                if let Some(page) = outcomes.iter_mut().rev().find_map(|it| it.page.as_mut()) {
+                    page.position = reservation.attach_to(std::mem::take(&mut page.position));
+                }
+                outcomes
+            }
+            Err(error) => vec![retry_later(&error); count],
+        };
+        Ok(Response::new(kv.redacted(ChangesResponse { outcomes })))
+    }
+}
+
+async fn take_view(kv: &KvService, key_mode: KeyMode, poll: &Poll) -> Result<ChangeView, Error> {
+    if poll.is_fresh {
+        let issued = kv.check_issued(poll.until_max).await;
+        issued.map_err(|error| Error::InvalidRequest(error.to_string()))?;
+    }
+    kv.storage().change_view(key_mode, poll).await
+}
+
+/// Reads the page of each poll. Fails only if the read pool interrupts the request.
+fn read_all(
+    request: &changes::Request,
+    views: &[Result<ChangeView, Error>],
+    read_budget: &ReadBudget<'_>,
+) -> Result<Vec<FeedOutcome>, Error> {
+    let mut budget = ChangeBudget::new(request);
+    let mut outcomes = Vec::new();
+    for (poll, view) in request.polls.iter().zip(views) {
+        let view = view.as_ref().map_err(Error::clone);
+        let outcome = view.and_then(|view| view.metered(read_budget.meter).read(poll, &mut budget));
+        outcomes.push(match outcome {
+            Ok(outcome) => outcome_to_proto(outcome),
+            Err(error @ Error::Engine(engine::Error::Interrupted)) => return Err(error),
+            // This store is stopping, and the feed can continue on another replica.
+            Err(error) if error.class() == ErrorClass::Fatal && !error.is_corruption() => {
+                retry_later(&error)
+            }
+            Err(error) => FeedOutcome::failed(&error),
+        });
+    }
+    Ok(outcomes)
+}
+
+fn retry_later(error: &Error) -> FeedOutcome {
+    let reason = error.to_string();
+    let retry_after = limits::RETRY_READS_AFTER;
+    FeedOutcome::failed(&RegionError::ServerIsBusy { reason, retry_after }.into())
+}
+
+fn parse_request(request: ChangesRequest) -> Result<changes::Request, String> {
+    let mut limits = Limits::default();
+    let count = request.polls.len();
+    if count > limits.polls {
+        return Err(format!("request has {count} polls, but the limit is {}", limits.polls));
+    }
+
+    limits.page_bytes = request.page_bytes as usize;
+    limits.scan_records = request.scan_records as usize;
+    limits.log_bytes = request.log_bytes as usize;
+    Ok(changes::Request {
+        key_mode: if request.is_raw { KeyMode::Raw } else { KeyMode::Txn },
+        may_scan: request.may_scan,
+        limits,
+        polls: request.polls.into_iter().map(parse_poll).collect::<Result<_, _>>()?,
+    })
+}
+
+fn parse_poll(poll: FeedPoll) -> Result<Poll, String> {
+    let position = Position::decode(&poll.position);
+    Ok(Poll {
+        context: convert::context(poll.context.as_ref()),
+        range: KeyRange { start: poll.start_key, end: poll.end_key },
+        since: TimeStamp(poll.since),
+        until_max: TimeStamp(poll.until_max),
+        is_fresh: poll.is_fresh,
+        pushed: poll.pushed.into_iter().take(PUSHED_MAX).map(TimeStamp).collect(),
+        position: position.map_err(|error| format!("invalid log position: {error}"))?,
+        with_contents: poll.with_contents,
+    })
+}
+
+fn outcome_to_proto(outcome: Outcome) -> FeedOutcome {
+    let mut out = FeedOutcome::default();
+    match outcome {
+        Outcome::Page(page) => out.page = Some(page_to_proto(page)),
+        Outcome::NotReady => {}
+        Outcome::Locked(locks) => out.locks = locks.into_iter().map(lock_to_proto).collect(),
+        Outcome::NeedsScan => out.needs_scan = true,
+        Outcome::Deferred => out.is_deferred = true,
+        Outcome::BelowSafePoint(safe_point) => out.safe_point = safe_point.0,
+    }
+    out
+}
+
+fn page_to_proto(page: Page) -> FeedPage {
+    let encode = |digest: Digest| Bytes::copy_from_slice(&digest.0.to_be_bytes());
+    FeedPage {
+        changes: page.changes.into_iter().map(change_to_proto).collect(),
+        until: page.until.0,
+        has_more: page.has_more,
+        position: page.position.encode(),
+        delta: encode(page.delta),
+        scanned: page.scanned.map(encode).unwrap_or_default(),
+        next_key: page.next_key.unwrap_or_default(),
+    }
+}
+
+fn change_to_proto(change: Change) -> FeedChange {
+    FeedChange {
+        cf: change.cf.to_byte().into(),
+        key: change.key,
+        is_delete: change.value.is_none(),
+        value: change.value.unwrap_or_default(),
+        commit_ts: change.commit_ts.0,
+        expire_at_ms: change.expire_at_ms.unwrap_or(0),
+    }
+}
+
+fn lock_to_proto(lock: BlockingLock) -> LockInfo {
+    LockInfo {
+        key: lock.key,
+        primary_lock: lock.primary,
+        lock_version: lock.start_ts.0,
+        lock_ttl: lock.ttl_ms,
+        ..LockInfo::default()
+    }
+}

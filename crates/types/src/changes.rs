@@ -1,0 +1,236 @@
+//! The messages of the change feed (docs/internals/change-feed.md).
+//!
+//! A store keeps no state for a consumer. Each poll says how far the consumer has read a key range,
+//! and the store responds with one page of the changes that follow.
+
+use std::ops::{Add, Sub};
+
+use crate::{
+    Bytes, Cf, KeyMode, KeyRange, RegionId, RequestContext, TimeStamp,
+    codec::{DecodeError, Reader, Writer},
+};
+
+/// A put or a delete of one key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Change {
+    /// The column family of a raw key. Transactional keys use `default`.
+    pub cf: Cf,
+    /// The changed key.
+    pub key: Bytes,
+    /// The new value, or `None` if the key was deleted.
+    pub value: Option<Bytes>,
+    /// The timestamp at which the change takes effect. It equals `commit_ts`, except that the
+    /// contents of a reset have the reset's timestamp. It is zero for a raw key.
+    pub ts: TimeStamp,
+    /// The version's commit timestamp, or zero for a raw key. An ingested version counts as
+    /// committed at the time of the ingest, as it does for a backup.
+    pub commit_ts: TimeStamp,
+    /// The expiry time of a raw key in Unix milliseconds, if it has one.
+    pub expire_at_ms: Option<u64>,
+}
+
+/// The sum of the hashes of the versions that are visible in a key range. The digests of disjoint
+/// ranges add up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Digest(pub u128);
+
+/// The limits of one request. The defaults are also the highest values that a store uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Limits {
+    /// The size of the changes at which a page ends.
+    pub page_bytes: usize,
+    /// The number of scanned records at which a page ends.
+    pub scan_records: usize,
+    /// The size of the Raft entries that a page may read.
+    pub log_bytes: usize,
+    /// The number of key ranges per request.
+    pub polls: usize,
+}
+
+/// A place in a region's Raft log. It is valid on every replica that has the later entries.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    pub region_id: RegionId,
+    /// The region's epoch version.
+    pub version: u64,
+    /// The next poll reads the entries after this index.
+    pub index: u64,
+    /// The last entry in the snapshot of the previous poll. It is at least `index`.
+    pub applied_index: u64,
+    pub applied_term: u64,
+    /// Every commit in the polled range above this timestamp is in an entry after `index`.
+    pub floor: TimeStamp,
+}
+
+/// The polls that a consumer sends to one store.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    pub key_mode: KeyMode,
+    /// Scans have their own requests, so that they cannot delay the reads of the log.
+    pub may_scan: bool,
+    pub limits: Limits,
+    pub polls: Vec<Poll>,
+}
+
+/// A request for the next changes in a key range of one region.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Poll {
+    pub context: RequestContext,
+    /// The range of request keys.
+    pub range: KeyRange,
+    /// The timestamp up to which the consumer has all changes.
+    pub since: TimeStamp,
+    /// The highest timestamp to read. The TSO must have reached it.
+    pub until_max: TimeStamp,
+    /// Whether to check locks like a reader, instead of stopping at the resolved timestamp.
+    pub is_fresh: bool,
+    /// The transactions that are known not to commit at or below `until_max`.
+    pub pushed: Vec<TimeStamp>,
+    pub position: Option<Position>,
+    /// Whether a scan also returns the unchanged keys.
+    pub with_contents: bool,
+}
+
+/// A store's response to a [`Poll`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Page(Page),
+    /// The replica cannot prove that it has the changes after `since` yet.
+    NotReady,
+    /// These locks keep a fresh poll from advancing.
+    Locked(Vec<BlockingLock>),
+    /// The log cannot serve the poll, and the request does not allow scans.
+    NeedsScan,
+    /// Earlier polls have used up the request's limits.
+    Deferred,
+    /// `since` is below this GC safe point.
+    BelowSafePoint(TimeStamp),
+}
+
+/// The changes of a key range in `(since, until]`.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    /// The changes, oldest first for each key.
+    pub changes: Vec<Change>,
+    pub until: TimeStamp,
+    /// Whether a limit or a lock has lowered `until`, so that the consumer should poll again.
+    pub has_more: bool,
+    pub position: Position,
+    /// The digest at `until` minus the digest at `since`.
+    pub delta: Digest,
+    /// The digest at `since`, if the page comes from a scan. Raw keys have the digest zero.
+    pub scanned: Option<Digest>,
+    /// The end of the page, if a scan stopped before the end of the range.
+    pub next_key: Option<Bytes>,
+}
+
+/// A prewritten lock that may commit at or below a poll's `until_max`.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockingLock {
+    pub key: Bytes,
+    pub primary: Bytes,
+    pub start_ts: TimeStamp,
+    pub ttl_ms: u64,
+}
+
+impl Change {
+    /// The approximate memory that a change needs besides its key and value.
+    pub const OVERHEAD_BYTES: usize = 96;
+
+    /// Creates a change of a raw key in the `default` column family.
+    pub fn new(key: Bytes, value: Option<Bytes>) -> Change {
+        Change { key, value, ..Change::default() }
+    }
+
+    /// Returns the approximate size of the change in memory.
+    pub fn size(&self) -> usize {
+        Change::OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+impl Add for Digest {
+    type Output = Digest;
+
+    fn add(self, other: Digest) -> Digest {
+        Digest(self.0.wrapping_add(other.0))
+    }
+}
+
+impl Sub for Digest {
+    type Output = Digest;
+
+    fn sub(self, other: Digest) -> Digest {
+        Digest(self.0.wrapping_sub(other.0))
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        // Beyond `log_bytes`, a scan of the region costs about as much as reading its log.
+        Limits { page_bytes: 4 << 20, scan_records: 1 << 16, log_bytes: 64 << 20, polls: 256 }
+    }
+}
+
+impl Limits {
+    /// Returns the limits with each value between 1 and its default.
+    #[must_use]
+    pub fn clamped(self) -> Limits {
+        let max = Limits::default();
+        Limits {
+            page_bytes: self.page_bytes.clamp(1, max.page_bytes),
+            scan_records: self.scan_records.clamp(1, max.scan_records),
+            log_bytes: self.log_bytes.clamp(1, max.log_bytes),
+            polls: self.polls.clamp(1, max.polls),
+        }
+    }
+}
+
+impl Position {
+    /// Encodes the position for the wire and for saved cursors.
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::new();
+        writer.u64(self.region_id.0).u64(self.version).u64(self.index);
+        writer.u64(self.applied_index).u64(self.applied_term).u64(self.floor.0).finish().into()
+    }
+
+    /// Decodes a position. Empty input means that there is none.
+    pub fn decode(bytes: &[u8]) -> Result<Option<Position>, DecodeError> {
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+
+        let mut reader = Reader::new(bytes);
+        let position = Position {
+            region_id: RegionId(reader.u64()?),
+            version: reader.u64()?,
+            index: reader.u64()?,
+            applied_index: reader.u64()?,
+            applied_term: reader.u64()?,
+            floor: TimeStamp(reader.u64()?),
+        };
+        reader.finish().map(|()| Some(position))
+    }
+}
+
+impl Page {
+    /// Creates a page without changes.
+    pub fn new(until: TimeStamp, position: Position) -> Page {
+        Page {
+            changes: Vec::new(),
+            until,
+            has_more: false,
+            position,
+            delta: Digest::default(),
+            scanned: None,
+            next_key: None,
+        }
+    }
+}
