@@ -15,6 +15,7 @@
 //! | `scan.rs` | one page of a scan |
 //! | `txn.rs` | conditional transactions |
 //! | `latches.rs` | the queue of the transactions that share a key |
+//! | `watch.rs` | watches, as server-sent events |
 //! | `error.rs` | the HTTP status of each error |
 
 mod admission;
@@ -27,6 +28,7 @@ mod latches;
 mod request;
 mod scan;
 mod txn;
+mod watch;
 
 use std::sync::Arc;
 
@@ -40,7 +42,10 @@ use axum::{
 use config::Config;
 use http::{HeaderValue, StatusCode, header};
 use rpc::{
-    net::web_guard::{self, Problem},
+    net::{
+        listen::Phase,
+        web_guard::{self, Problem},
+    },
     process::Process,
 };
 use types::Code;
@@ -55,14 +60,22 @@ const OPENAPI: &str = include_str!("data_api/openapi.json");
 #[derive(Debug)]
 struct Api {
     admission: Admission,
+    /// Separate limits for watches, which would otherwise starve the short requests.
+    watches: Admission,
     cluster: Cluster,
+    phase: tokio::sync::watch::Receiver<Phase>,
 }
 
 /// Builds the routes of the API.
 pub(crate) fn router(config: &Arc<Config>, pd: &PdService, process: &Process) -> Router {
     let routes = if config.http.data_api {
         let cluster = Cluster::new(config, pd, process);
-        routes().with_state(Arc::new(Api { admission: Admission::new(), cluster }))
+        routes().with_state(Arc::new(Api {
+            admission: Admission::new(),
+            watches: Admission::with_slots(watch::WATCHES_MAX),
+            cluster,
+            phase: process.phase(),
+        }))
     } else {
         Router::new().route("/api/v1/{*unknown}", any(disabled))
     };
@@ -77,6 +90,7 @@ fn routes() -> Router<Arc<Api>> {
         .route("/api/v1/scan", get(handlers::scan_by_query).post(handlers::scan))
         .route("/api/v1/cas", post(handlers::cas))
         .route("/api/v1/txn", post(handlers::txn))
+        .route("/api/v1/watch", get(watch::open))
         .route("/api/v1/openapi.json", get(openapi))
         .method_not_allowed_fallback(wrong_method)
         .route("/api/v1/{*unknown}", any(unknown_route))

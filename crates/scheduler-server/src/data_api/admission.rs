@@ -43,8 +43,13 @@ pub(super) struct Reservation {
 
 impl Admission {
     pub(super) fn new() -> Admission {
+        Admission::with_slots(limits::HTTP_REQUESTS_MAX)
+    }
+
+    /// Creates limits that admit `slots` requests at a time.
+    pub(super) fn with_slots(slots: usize) -> Admission {
         Admission {
-            requests: Arc::new(Semaphore::new(limits::HTTP_REQUESTS_MAX)),
+            requests: Arc::new(Semaphore::new(slots)),
             executing: Semaphore::new(limits::HTTP_EXECUTING_MAX),
             memory: Arc::new(Semaphore::new(limits::HTTP_MEMORY_BYTES_MAX)),
         }
@@ -145,7 +150,7 @@ impl Reservation {
     }
 
     /// Replaces this reservation with one of `bytes`, and waits up to `max_wait` for them.
-    async fn wait_for(&mut self, bytes: usize, max_wait: Duration) -> Result<()> {
+    pub(super) async fn wait_for(&mut self, bytes: usize, max_wait: Duration) -> Result<()> {
         self.clear();
         let missing = self.missing(bytes);
         if missing > 0 {

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, ClusterState, Kind, RawClient, TxnClient};
+use client::{Client, ClusterState, Kind, RawClient, TxnClient, Watch, WatchOptions};
 use config::Config;
 use http::StatusCode;
 use rpc::{net::web_guard::Problem, process::Process};
@@ -233,6 +233,11 @@ impl Target {
     /// Returns a transactional client whose operations each take at most the remaining time.
     pub(super) fn txn(&self) -> TxnClient {
         self.client.txn().with_timeout(self.remaining())
+    }
+
+    /// Opens a watch. The request's deadline applies only to the opening.
+    pub(super) async fn watch(self, options: WatchOptions) -> Result<Watch, Failure> {
+        self.read(self.client.watch(options)).await
     }
 
     /// Awaits `step`, which must not write, but no longer than the request's deadline allows.

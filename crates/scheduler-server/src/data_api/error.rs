@@ -83,7 +83,12 @@ pub(super) fn from_cluster(error: &client::Error, detail: String) -> Problem {
         (_, Code::KeyModeConflict) => {
             problem(StatusCode::CONFLICT).with_remedy("omit the query parameter mode")
         }
-        (_, Code::ApiVersionMismatch | Code::TtlNotEnabled) => problem(StatusCode::CONFLICT),
+        (_, Code::ApiVersionMismatch | Code::TtlNotEnabled | Code::Standby) => {
+            problem(StatusCode::CONFLICT)
+        }
+        (_, Code::ChangesCollected) => problem(StatusCode::GONE)
+            .with_remedy("start again with snapshot=true, and without since or Last-Event-ID"),
+        (_, Code::Unsupported) => problem(StatusCode::NOT_IMPLEMENTED),
         (_, Code::InvalidRequest) => problem(StatusCode::BAD_REQUEST),
         // The caller cannot correct anything else, such as a store that rejects this node's
         // certificate.

@@ -101,9 +101,14 @@ impl Context {
             }),
             ttl: ttl.map(|seconds| Duration::from_secs(seconds.get().into())),
             timeout,
-            scope: caller.as_ref().and_then(Caller::scope).map(|scope| scope.for_user_keys()),
+            scope: caller.as_ref().and_then(user_key_scope),
             caller,
         })
+    }
+
+    /// Reads the caller's key prefix again, for a request that outlives a change of the roles.
+    pub(super) fn reload_scope(&mut self) {
+        self.scope = self.caller.as_ref().and_then(user_key_scope);
     }
 
     /// Checks that the caller has `role` for all of `keys`.
@@ -124,10 +129,11 @@ impl Context {
         let Some(caller) = &self.caller else { return Ok(()) };
         caller.check(role).map_err(|rejection| Problem::denied(&rejection))?;
         match &self.scope {
-            Some(scope) if !is_in(scope) => Err(Problem::denied(
-                &caller.reject_out_of_scope(scope),
-            )
-            .with_remedy("use only keys with this prefix, and give a scan the field prefix")),
+            Some(scope) if !is_in(scope) => {
+                Err(Problem::denied(&caller.reject_out_of_scope(scope)).with_remedy(
+                    "use only keys with this prefix, and give a scan or a watch the field prefix",
+                ))
+            }
             _ => Ok(()),
         }
     }
@@ -141,6 +147,10 @@ impl Context {
         };
         error::from_cluster(error, detail)
     }
+}
+
+fn user_key_scope(caller: &Caller) -> Option<KeyScope> {
+    Some(caller.scope()?.for_user_keys())
 }
 
 /// Parses the query of a URL.

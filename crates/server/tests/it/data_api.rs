@@ -2,6 +2,7 @@
 
 mod contract;
 mod openapi;
+pub(crate) mod watch;
 
 use std::time::Duration;
 

@@ -57,7 +57,15 @@ fn example_writes_the_keys_that_the_command_line_shows() {
 
 #[test]
 fn manual_transcripts_match_actual_output() {
-    let page = include_str!("../../../../docs/clients/http.md");
+    check_transcripts(include_str!("../../../../docs/clients/http.md"));
+}
+
+#[test]
+fn watch_transcripts_match_actual_output() {
+    check_transcripts(include_str!("../../../../docs/clients/watch.md"));
+}
+
+fn check_transcripts(page: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (_process, scheduler) = dev(dir.path());
     let blocks = page.split("```console").skip(1).map(|rest| rest.split("```").next().unwrap());

@@ -56,6 +56,21 @@ impl Problem {
         Problem { is_retryable: true, ..self }
     }
 
+    /// Returns the body of the response.
+    pub fn to_json(&self) -> serde_json::Value {
+        let Problem { status, code, detail, cause, remedy, is_retryable } = self;
+        json!({
+            "type": format!("/api/v1/errors/{code}"),
+            "title": code.entry().title,
+            "status": status.as_u16(),
+            "code": code.entry().code,
+            "detail": detail,
+            "cause": cause,
+            "try": remedy,
+            "retryable": is_retryable,
+        })
+    }
+
     /// Builds a plain-text response in the format of the command line.
     pub(super) fn into_text(self) -> Response {
         let Problem { status, code, detail, cause, remedy, .. } = self;
@@ -66,17 +81,8 @@ impl Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let Problem { status, code, detail, cause, remedy, is_retryable } = self;
-        let body = json!({
-            "type": format!("/api/v1/errors/{code}"),
-            "title": code.entry().title,
-            "status": status.as_u16(),
-            "code": code.entry().code,
-            "detail": detail,
-            "cause": cause,
-            "try": remedy,
-            "retryable": is_retryable,
-        });
+        let Problem { status, is_retryable, .. } = self;
+        let body = self.to_json();
         let content_type = [(header::CONTENT_TYPE, "application/problem+json")];
         let mut response = (status, content_type, format!("{body}\n")).into_response();
         if is_retryable {

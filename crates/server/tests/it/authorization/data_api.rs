@@ -1,12 +1,16 @@
 //! Checks that the JSON API enforces roles and key prefixes, although it reaches the stores with
 //! the node's own certificate.
 
-use client::{Client, Keyspace, Options, Security, shell::http::send};
+use client::{Client, Keyspace, Options, Security, WatchOptions, shell::http::send};
 use serde_json::{Value, json};
 use tls::authority::Purpose;
+use types::{Code, KeyMode};
 
 use super::with_roles;
-use crate::encrypted::{TIMEOUT, TestCa, today};
+use crate::{
+    data_api::watch::Events,
+    encrypted::{TIMEOUT, TestCa, today},
+};
 
 #[tokio::test]
 async fn every_key_of_every_operation_must_be_within_the_prefix() {
@@ -86,4 +90,45 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
         let line = format!("GET /api/v1/scan?prefix={prefix}");
         assert_eq!(send(&reports, &scheduler, &line, "", TIMEOUT).await.unwrap().status, status);
     }
+}
+
+#[tokio::test]
+async fn watch_is_limited_to_the_current_prefix_of_its_caller() {
+    let test_ca = TestCa::new();
+    let roles = "reports = \"read orders/\"\n";
+    let server = with_roles(&test_ca, roles, |config| config.http.data_api = true).await;
+    let scheduler = server.ready().scheduler.unwrap().to_string();
+    let security = |name| Security::open(test_ca.issue(name, Purpose::Client, today())).unwrap();
+    let [admin, reports] = ["admin", "reports"].map(security);
+    let client = Client::with_security([&scheduler], Options::default(), admin.clone());
+    client.await.unwrap().create_keyspace(&Keyspace::new(7, "app")).await.unwrap();
+
+    let client = Client::with_security([&scheduler], Options::default(), reports.clone());
+    let client = client.await.unwrap().with_keyspace("app").await.unwrap();
+    for mode in [KeyMode::Raw, KeyMode::Txn] {
+        for (prefix, status) in [("orders/", 200), ("orders", 403), ("", 403)] {
+            let line = format!("GET /api/v1/watch?prefix={prefix}&once=true&mode={}", mode.name());
+            let response = send(&reports, &scheduler, &line, "", TIMEOUT).await.unwrap();
+            assert_eq!(response.status, status, "{line}");
+
+            let mut options = WatchOptions::prefix(prefix);
+            options.key_mode = Some(mode);
+            let code = client.watch(options).await.err().map(|error| error.code());
+            assert_eq!(code, (status == 403).then_some(Code::RoleMissing), "{line}");
+        }
+    }
+
+    let mut events =
+        Events::open(&server, &reports, "prefix=orders/&keyspace=app&mode=txn", "").await;
+    for target in ["orders/1?keyspace=DEFAULT", "other?keyspace=app", "orders/2?keyspace=app"] {
+        let line = format!("PUT /api/v1/kv/{target}&mode=txn");
+        assert!(send(&admin, &scheduler, &line, "v", TIMEOUT).await.unwrap().is_success());
+    }
+    assert_eq!(events.expect("put").await.unwrap()["key"], "orders/2");
+
+    let path = test_ca.dir().join("roles.toml");
+    let narrowed = std::fs::read_to_string(&path).unwrap().replace("orders/", "orders/public/");
+    std::fs::write(path, narrowed).unwrap();
+    assert_eq!(events.expect("error").await.unwrap()["code"], "TK2013");
+    assert_eq!(events.expect("checkpoint").await, None);
 }

@@ -17,11 +17,12 @@ use super::{
 use crate::{authorization::routes, common::cluster, members};
 
 /// One valid request for each operation on keys. `KEY` stands for the key.
-const OPERATIONS: [(&str, &str); 7] = [
+const OPERATIONS: [(&str, &str); 8] = [
     ("PUT kv/KEY?", "value"),
     ("GET kv/KEY?", ""),
     ("DELETE kv/KEY?", ""),
     ("GET scan?prefix=KEY&", ""),
+    ("GET watch?prefix=KEY&once=true&", ""),
     ("POST scan?", r#"{"prefix": "KEY"}"#),
     ("POST cas?", r#"{"key": "KEY", "expected": null, "value": "v"}"#),
     ("POST txn?mode=txn&", r#"{"success": [{"put": {"key": "KEY", "value": "v"}}]}"#),
@@ -62,9 +63,10 @@ async fn every_documented_status_occurs() {
     let store_addr = members::address(0, 1);
     let (freeze, is_frozen) = watch::channel(false);
     tokio::spawn(relay(listener, store_addr.clone(), is_frozen));
-    let (_server, api) = start(ApiMode::V2, |config| {
+    let (server, api) = start(ApiMode::V2, |config| {
         config.server.addr = store_addr;
         config.server.advertise_addr = relay_addr.to_string();
+        config.gc.poll_safe_point_interval = Duration::from_millis(100);
     })
     .await;
     for (line, body) in OPERATIONS {
@@ -73,22 +75,34 @@ async fn every_documented_status_occurs() {
     assert_eq!(api.send("GET openapi.json", "").await.json(), *DOCUMENT);
 
     let foreign = "Origin: http://other.example\r\n";
-    assert_eq!(send_all(&api, "a", "", foreign).await, ["403 TK2013"; 7]);
+    assert_eq!(send_all(&api, "a", "", foreign).await, ["403 TK2013"; 8]);
     assert_eq!(api.send_with("GET openapi.json", foreign, b"").await.status, 403);
-    assert_eq!(send_all(&api, "a", "keyspce=a", "").await, ["400 TK4108"; 7]);
-    assert_eq!(send_all(&api, "a", "keyspace=none", "").await, ["404 TK4108"; 7]);
+    assert_eq!(send_all(&api, "a", "keyspce=a", "").await, ["400 TK4108"; 8]);
+    assert_eq!(send_all(&api, "a", "keyspace=none", "").await, ["404 TK4108"; 8]);
     let long_key = "k".repeat(2 * limits::KEY_BYTES_MAX);
-    assert_eq!(send_all(&api, &long_key, "", "").await, ["413 TK4106"; 7]);
+    assert_eq!(send_all(&api, &long_key, "", "").await, ["413 TK4106"; 8]);
+
+    // A store enforces a safe point only once GC has removed a version.
+    api.put("KEY?mode=txn", "overwritten").await;
+    let client = super::client(&server).await;
+    let resume = async || {
+        client.collect_garbage(Duration::from_secs(1)).await.unwrap();
+        api.send("GET watch?mode=txn&since=1&once=true", "").await.status
+    };
+    eventually::eventually("the store knows the safe point", resume, |status| *status == 410).await;
 
     // The writes reach the relay, so the server cannot know that the store never gets them.
     freeze.send_replace(true);
     let outcomes = send_all(&api, "a", "timeout_ms=1000", "").await;
-    let [put, get, delete, get_scan, scan, cas, txn] = &outcomes[..] else { unreachable!() };
+    let [put, get, delete, get_scan, watch, scan, cas, txn] = &outcomes[..] else { unreachable!() };
     assert_eq!([put, delete, cas, txn], ["504 TK5009"; 4]);
-    assert!([get, get_scan, scan].iter().all(|read| read.starts_with("503")), "{outcomes:?}");
+    assert!(
+        [get, get_scan, watch, scan].iter().all(|read| read.starts_with("503")),
+        "{outcomes:?}"
+    );
 
     let (v1, _) = start(ApiMode::V1, |_| {}).await;
-    assert_eq!(send_all(&api.at(&v1), "a", "keyspace=a", "").await, ["409 TK4102"; 7]);
+    assert_eq!(send_all(&api.at(&v1), "a", "keyspace=a", "").await, ["409 TK4102"; 8]);
 
     let no_stores = members::start("127.0.0.1:0", |config| config.http.data_api = true).await;
     let no_stores = no_stores.unwrap();
@@ -97,7 +111,7 @@ async fn every_documented_status_occurs() {
     no_stores.shutdown(Duration::ZERO).await;
 
     let disabled = cluster(ApiMode::V1).await;
-    assert_eq!(send_all(&api.at(&disabled), "a", "", "").await, ["404 TK4109"; 7]);
+    assert_eq!(send_all(&api.at(&disabled), "a", "", "").await, ["404 TK4109"; 8]);
     let problem = api.at(&disabled).send("GET openapi.json", "").await.json();
     assert!(problem["try"].as_str().unwrap().contains("http.data-api=true"), "{problem}");
 
