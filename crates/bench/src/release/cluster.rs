@@ -46,6 +46,8 @@ pub(crate) struct Cluster {
     security: Security,
     scheduler: Node,
     stores: Vec<Node>,
+    /// The long-running commands that use the cluster, with their log files.
+    commands: Vec<(Child, PathBuf)>,
 }
 
 #[derive(Debug)]
@@ -105,7 +107,7 @@ impl Cluster {
         let stores = stores.collect();
 
         // From here on, dropping `cluster` cleans up the processes and files on any error.
-        let mut cluster = Cluster { directory, security, scheduler, stores };
+        let mut cluster = Cluster { directory, security, scheduler, stores, commands: Vec::new() };
         warn_if_in_memory(&cluster.directory);
         cluster.scheduler.start()?;
         cluster.scheduler.wait_until_ready().await?;
@@ -170,6 +172,27 @@ impl Cluster {
         }
     }
 
+    /// Starts a `tinykv` subcommand that runs until the cluster is dropped.
+    pub(crate) fn spawn(&mut self, arguments: &[&str]) -> Result<(), Error> {
+        let log = self.directory.join(format!("command-{}.log", self.commands.len()));
+        let mut command = program().map_err(failed)?;
+        command.args(arguments).args(["--endpoints", &self.scheduler.address]);
+        command.stdout(Stdio::null()).stderr(File::create(&log).map_err(failed)?);
+        self.commands.push((command.spawn().map_err(failed)?, log));
+        Ok(())
+    }
+
+    /// Fails if a spawned command has exited.
+    pub(crate) fn check_spawned(&mut self) -> Result<(), Error> {
+        for (process, log) in &mut self.commands {
+            if let Some(status) = process.try_wait().map_err(failed)? {
+                let log = fs::read_to_string(log).map_err(failed)?;
+                return Err(failed(format!("{status}: {}", log.trim())));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the process IDs of the running stores.
     pub(crate) fn store_pids(&self) -> Vec<u32> {
         self.stores.iter().filter_map(|store| Some(store.process.as_ref()?.id())).collect()
@@ -195,6 +218,9 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        for (process, _) in &mut self.commands {
+            let _ = process.kill().and_then(|()| process.wait());
+        }
         self.kill_stores();
         self.scheduler.kill();
         self.scheduler.reap();

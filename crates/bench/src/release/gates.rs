@@ -6,6 +6,7 @@
 //! `stages.rs` defines the measurements.
 
 pub(crate) mod args;
+mod changes;
 mod costs;
 mod fairness;
 mod first_read;
@@ -55,6 +56,7 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
             Stage::SlowDisk => stages::slow_disk(&args).await,
             Stage::Tls => costs::tls(&args).await,
             Stage::Backup => costs::backup(&args).await,
+            Stage::Changes => changes::run(&args).await,
             Stage::Storage => storage::run(&args).await,
         };
         gates.extend(measured?);

@@ -70,6 +70,17 @@ struct StoreId {
     id: u64,
 }
 
+#[derive(Debug, Deserialize)]
+struct Barriers {
+    service_gc_safe_points: Vec<Barrier>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Barrier {
+    service_id: String,
+    safe_point: u64,
+}
+
 impl Pd {
     /// Creates a client for the scheduler at `address` (host:port).
     pub(crate) fn new(address: &str, security: &Security) -> Pd {
@@ -95,6 +106,13 @@ impl Pd {
     /// Returns the peers of the region with the given ID.
     pub(crate) async fn region(&self, id: u64) -> Result<RegionPeers, Error> {
         self.get(&format!("region/id/{id}")).await
+    }
+
+    /// Returns the safe point of the first GC barrier whose name starts with `prefix`.
+    pub(crate) async fn barrier(&self, prefix: &str) -> Result<Option<types::TimeStamp>, Error> {
+        let barriers = self.get::<Barriers>("gc/safepoint").await?.service_gc_safe_points;
+        let found = barriers.iter().find(|barrier| barrier.service_id.starts_with(prefix));
+        Ok(found.map(|barrier| types::TimeStamp(barrier.safe_point)))
     }
 
     /// Returns the number of regions.

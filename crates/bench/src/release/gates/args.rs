@@ -69,6 +69,8 @@ pub(crate) enum Stage {
     Tls,
     /// Put latency during a 2 GiB backup, and restore throughput.
     Backup,
+    /// Latency of a watch, and checkpoint lag and throughput cost of a continuous backup.
+    Changes,
     /// Write amplification and disk usage while one store loads, overwrites and deletes 3 GB.
     Storage,
 }

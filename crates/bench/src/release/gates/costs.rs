@@ -134,10 +134,10 @@ async fn checksum(cluster: &Cluster) -> Result<client::Checksum, Error> {
 
 /// A temporary directory on tmpfs, deleted on drop. Backups are written to tmpfs so that they do
 /// not compete with the store for the disk.
-struct TmpfsDir(PathBuf);
+pub(super) struct TmpfsDir(pub(super) PathBuf);
 
 impl TmpfsDir {
-    fn create() -> Result<TmpfsDir, Error> {
+    pub(super) fn create() -> Result<TmpfsDir, Error> {
         let name = format!("tinykv-bench-{}", std::process::id());
         let path = Path::new("/dev/shm").join(name);
         match fs::create_dir(&path) {
