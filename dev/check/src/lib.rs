@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod append;
+pub mod feed;
 pub mod history;
 pub mod transactions;
 
