@@ -15,7 +15,7 @@ use sim::{
     convergence::Clusters,
     etcd::Etcd,
     raft::RaftGroup,
-    store::Stores,
+    store::{Feeds, Stores},
 };
 
 /// Runs tinykv's cores in a deterministic simulation with fault injection.
@@ -33,6 +33,12 @@ enum Command {
     Raft(cli::Command),
     /// Simulates a cluster of stores with multiple regions.
     Store {
+        /// The command to run.
+        #[command(subcommand)]
+        command: cli::Command,
+    },
+    /// Simulates a cluster of stores with consumers of change feeds.
+    Feed {
         /// The command to run.
         #[command(subcommand)]
         command: cli::Command,
@@ -91,6 +97,7 @@ fn main() -> ExitCode {
     let succeeded = match Arguments::parse().command {
         Command::Raft(command) => command.execute::<RaftGroup>(),
         Command::Store { command } => command.execute::<Stores>(),
+        Command::Feed { command } => command.execute::<Feeds>(),
         Command::Scheduler { command } => command.execute::<Clusters>(),
         Command::Etcd { command } => command.execute::<Etcd>(),
         Command::BenchRaft { rounds, output } => bench_raft(rounds, output),

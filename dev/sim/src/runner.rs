@@ -50,6 +50,8 @@ pub struct Settings {
     pub mode: Option<Mode>,
     /// Overrides the lasting fault that the seed picks. Implies [`Mode::Liveness`].
     pub sickness: Option<Sickness>,
+    /// Whether a cluster has consumers of change feeds.
+    pub has_feeds: bool,
 }
 
 /// The storage engine of the simulated stores.
@@ -107,6 +109,7 @@ impl Settings {
             engine: None,
             mode: None,
             sickness: None,
+            has_feeds: false,
         }
     }
 }

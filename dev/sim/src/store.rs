@@ -9,6 +9,7 @@
 //! - `harness` holds the shared state outside the machines.
 //! - `clients` reads and writes keys using possibly stale routes, and `txn` runs transactional
 //!   workloads.
+//! - `feeds` defines a variant of the simulation with change feeds.
 //! - `placement` simulates an admin that splits and merges regions and moves peers at random.
 //! - `sickness` and `corruption` inject lasting faults, and `liveness` checks that the cluster copes.
 //! - `invariants` and `merges` check the stores, and `check::history` checks the client histories.
@@ -16,6 +17,7 @@
 mod clients;
 mod command;
 mod corruption;
+mod feeds;
 mod final_state;
 mod harness;
 mod invariants;
@@ -37,6 +39,7 @@ mod sickness;
 mod txn;
 mod world;
 
+pub use feeds::Feeds;
 pub use run::{LIVENESS_MUTANTS, Stores};
 
 use crate::{nemesis::NemesisAction, world::MachineId};

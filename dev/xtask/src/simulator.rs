@@ -19,6 +19,8 @@ pub(crate) enum World {
     Group,
     /// A cluster of stores with regions and transactions.
     Stores,
+    /// A cluster of stores with consumers of change feeds.
+    Feeds,
     /// A scheduler group with clients of its etcd API.
     Etcd,
 }
@@ -63,6 +65,7 @@ fn simulator(
     command.args(match world {
         World::Group => None,
         World::Stores => Some("store"),
+        World::Feeds => Some("feed"),
         World::Etcd => Some("etcd"),
     });
     Ok(command)

@@ -80,6 +80,11 @@ impl<'a> Changes<'a> {
         Ok((self.engine.snapshot()?, self.applied.index + 1))
     }
 
+    /// Returns the command's region and log index.
+    pub fn position(&self) -> (RegionId, u64) {
+        (self.region, self.applied.index + 1)
+    }
+
     /// Adds a write to the command.
     pub fn push(&mut self, change: Modify) {
         self.pending.push(change);

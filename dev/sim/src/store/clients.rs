@@ -274,7 +274,10 @@ impl Clients {
         let name = self.names[key].clone();
         let is_urgent = command == Command::Delete;
         let padding = if is_urgent { 0 } else { self.options.command_padding };
-        let command = command.encode(&name, padding);
+        let command = match self.options.feed {
+            Some(_) => command.encode_entry(&name, self.options.padding, padding),
+            None => command.encode(&name, padding),
+        };
         let kind = RequestKind::Write {
             first: name.clone(),
             last: name,

@@ -4,17 +4,25 @@ use engine::Engine;
 use raftstore::{StateMachine, apply::Changes};
 use storage::EntryApplier;
 use types::{
-    Bytes, Cf, KeyRange, Modify, Region, TimeStamp,
+    Bytes, Cf, KeyMode, KeyRange, Modify, Region, TimeStamp,
     codec::{Reader, Writer},
 };
 
-use super::txn::SharedHistory;
+use super::txn::{FeedRecorder, SharedHistory};
 
 /// The first byte of each command. An entry from the `storage` crate starts with its format version,
 /// which is lower.
 const PUT: u8 = 0x80;
 const DELETE: u8 = 0x81;
 const SWAP: u8 = 0x82;
+
+/// The version and some kinds of the `storage` crate's entries (docs/internals/formats.md).
+const ENTRY_VERSION: u8 = 1;
+const ENTRY_PUT: u8 = 0;
+const ENTRY_DELETE: u8 = 1;
+const ENTRY_CHANGES: u8 = 3;
+const ENTRY_SWAP: u8 = 4;
+const ENTRY_GC: u8 = 6;
 
 /// A single-key write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +50,58 @@ impl Command {
         bytes.resize(bytes.len() + padding, 0);
         bytes.into()
     }
+
+    /// Encodes the command as the `storage` crate does, so that a change feed can read the log. A put
+    /// takes `padding` more bytes, in a value that it overwrites at once.
+    pub(super) fn encode_entry(self, key: &Bytes, value_padding: usize, padding: usize) -> Bytes {
+        let cf = Cf::Default.to_byte();
+        let stored = |value| encode_value(value, value_padding);
+        let mut writer = Writer::new();
+        writer.u8(ENTRY_VERSION);
+
+        match self {
+            Command::Put(value) => {
+                if padding > 0 {
+                    writer.u8(ENTRY_CHANGES).u32(2);
+                    writer.u8(ENTRY_PUT).u8(cf).bytes(key).bytes(&vec![0; padding]);
+                }
+                writer.u8(ENTRY_PUT).u8(cf).bytes(key).bytes(&stored(value))
+            }
+            Command::Delete => writer.u8(ENTRY_DELETE).u8(cf).bytes(key),
+            Command::Swap { expected, new } => {
+                writer.u8(ENTRY_SWAP).u8(cf).bytes(key).u64(0).u8(expected.is_some().into());
+                if let Some(expected) = expected {
+                    writer.bytes(&stored(expected));
+                }
+                writer.u8(1).bytes(&stored(new))
+            }
+        };
+        writer.finish().into()
+    }
+}
+
+/// Returns true if `entry` collects MVCC garbage.
+pub(super) fn is_gc(entry: &[u8]) -> bool {
+    entry.starts_with(&[ENTRY_VERSION, ENTRY_GC])
+}
+
+/// Returns the key of an entry from [`Command::encode_entry`], or `None` for any other entry.
+fn client_key(entry: &Bytes) -> Option<Bytes> {
+    let mut reader = Reader::new(entry);
+    reader.u8().ok()?;
+    let mut kind = reader.u8().ok()?;
+    if kind == ENTRY_CHANGES {
+        reader.u32().ok()?;
+        kind = reader.u8().ok()?;
+    }
+    if ![ENTRY_PUT, ENTRY_DELETE, ENTRY_SWAP].contains(&kind)
+        || reader.u8().ok()? != Cf::Default.to_byte()
+    {
+        return None;
+    }
+
+    // All other keys in this column family end with a timestamp.
+    reader.owned().ok().filter(|key| types::key::decode_exact(key).is_some())
 }
 
 /// The state machine that every replica runs.
@@ -52,6 +112,29 @@ pub(super) struct Kv {
     /// Applies transactional entries.
     pub(super) entries: EntryApplier,
     pub(super) history: SharedHistory,
+    /// The key mode and the recorder of a run with change feeds.
+    pub(super) feed: Option<(KeyMode, FeedRecorder)>,
+}
+
+impl Kv {
+    /// Applies an entry in the format of the `storage` crate.
+    fn apply_entry(
+        &mut self,
+        entry: &Bytes,
+        changes: &mut Changes<'_>,
+    ) -> Result<u64, engine::Error> {
+        let key = client_key(entry);
+        let before = key.as_ref().map_or(Ok(None), |key| changes.get(Cf::Default, key))?;
+        self.entries.machine().apply(entry, changes)?;
+
+        if key.is_none() {
+            self.history.record(changes.pushed());
+        }
+        if let Some((key_mode, recorder)) = &self.feed {
+            recorder.record(*key_mode, changes.position(), entry, changes.pushed());
+        }
+        Ok(before.map_or(0, |bytes| decode_value(&bytes)))
+    }
 }
 
 impl StateMachine for Kv {
@@ -85,9 +168,7 @@ impl StateMachine for Kv {
 
     fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> Result<u64, engine::Error> {
         if command[0] < PUT {
-            self.entries.machine().apply(command, changes)?;
-            self.history.record(changes.pushed());
-            return Ok(0);
+            return self.apply_entry(command, changes);
         }
 
         let parse = |reader: &mut Reader<'_>| {

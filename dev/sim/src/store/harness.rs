@@ -18,7 +18,7 @@ use super::{
     members::Members,
     options::Options,
     registration::Registrant,
-    txn::{SharedHistory, TxnPort},
+    txn::{FeedRecorder, SharedHistory, TxnPort},
 };
 use crate::{
     rng::{Seed, index},
@@ -82,6 +82,8 @@ pub(super) struct Harness {
     pub(super) port: TxnPort,
     /// The history of committed transactions.
     pub(super) history: SharedHistory,
+    /// The history against which change feeds are checked.
+    pub(super) feed_recorder: FeedRecorder,
     /// The highest GC safe point that any caller has observed.
     pub(super) safe_point: TimeStamp,
     last_token: u64,
@@ -115,6 +117,7 @@ impl Harness {
             read_ranges: BTreeMap::new(),
             port: TxnPort::new(),
             history: SharedHistory::default(),
+            feed_recorder: FeedRecorder::default(),
             safe_point: TimeStamp::ZERO,
             last_token: 0,
             executes_operators: options.executes_operators,

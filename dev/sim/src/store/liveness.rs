@@ -135,6 +135,7 @@ impl Liveness {
             }
             if clients.acknowledged_writes() >= self.writes_goal
                 && txns.outstanding_keys().is_empty()
+                && txns.lagging_feed().is_none()
             {
                 return Ok(true);
             }
@@ -230,6 +231,10 @@ impl Liveness {
             && let Some(key) = txns.outstanding_keys().first()
         {
             format!("no transaction can lock {key:?}")
+        } else if self.txns_started_at.is_some_and(is_overdue)
+            && let Some(details) = txns.lagging_feed()
+        {
+            return Err(self.violation(world, "feeds catch up", &details));
         } else {
             return Ok(());
         };

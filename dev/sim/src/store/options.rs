@@ -13,7 +13,7 @@ use types::StoreId;
 use super::{
     liveness::{APPLY_BYTES_MAX, LOG_BYTES_MAX},
     lsm::LsmOptions,
-    txn::{GcOptions, JobMix},
+    txn::{FeedWorkload, GcOptions, JobMix},
 };
 use crate::{
     rng::{Seed, index, log_uniform, pick},
@@ -126,6 +126,8 @@ pub(super) struct Options {
     lock_bytes_max: usize,
     /// The lasting fault of a run in liveness mode.
     pub(super) sickness: Option<Sickness>,
+    /// The settings of the change feeds, if the run has any.
+    pub(super) feed: Option<FeedWorkload>,
 }
 
 impl Options {
@@ -210,6 +212,7 @@ impl Options {
             lock_durability: [LockDurability::InMemory; 2],
             lock_bytes_max: 0,
             sickness: None,
+            feed: None,
         };
         options.sample_from_other_streams(seed, swarm);
         options

@@ -28,7 +28,7 @@ use raftstore::{
 use runtime::{Clock, Fs, Rng, sim::SimClock};
 use storage::{Driven, Driver, Storage, StorageOptions, StoreIdent, identity};
 use store_control::Registration;
-use types::{ApiMode, ClusterId, ClusterLevel, FeatureLevel, KeyMode, StoreId};
+use types::{ApiMode, ClusterId, ClusterLevel, FeatureLevel, StoreId};
 
 use self::health::Health;
 use super::{
@@ -36,7 +36,7 @@ use super::{
     harness::{Harness, Outcome},
     machine::{Disks, NetMessage, ProcessContext, WriteResult, fatal},
     operators, registration,
-    txn::{self, PinTxnMode, StoreTimestamps, tasks::Tasks},
+    txn::{self, PinKeyMode, StoreTimestamps, tasks::Tasks},
 };
 use crate::{
     scheduler::EPOCH,
@@ -155,7 +155,7 @@ impl StoreProcess {
         let (driven, driver, entries) =
             Driven::new(ApiMode::V1, log.clone(), Arc::clone(&views), FIRST_TOKEN);
         let storage_options = StorageOptions {
-            key_mode_pinner: Some(Arc::new(PinTxnMode)),
+            key_mode_pinner: Some(Arc::new(PinKeyMode(options.key_mode()))),
             timestamps: Some(Arc::new(StoreTimestamps(harness.port.clone(), store_id))),
             locks: options.lock_policy(store_id),
         };
@@ -164,7 +164,9 @@ impl StoreProcess {
 
         let mut registration = registration::load(disks);
         registration.on_registered(FeatureLevel::NEWEST);
-        let machine = Kv { padding: options.padding, entries, history: harness.history.clone() };
+        let feed = options.feed.map(|feed| (feed.key_mode, harness.feed_recorder.clone()));
+        let machine =
+            Kv { padding: options.padding, entries, history: harness.history.clone(), feed };
 
         Ok(StoreProcess {
             store_id,
@@ -309,7 +311,9 @@ impl StoreProcess {
                 self.is_batching = false;
                 self.process_outputs(context)
             }
-            Event::LeaseRead(..) | Event::Txn(_) => unreachable!("reader events are handled above"),
+            Event::LeaseRead(..) | Event::Txn(_) | Event::Feed(_) => {
+                unreachable!("reader events are handled above")
+            }
         }
     }
 
@@ -324,7 +328,7 @@ impl StoreProcess {
             let body = txn::run_gc(self.storage.clone(), harness.port.clone(), gc);
             self.futures.spawn(0, Box::pin(body));
         }
-        self.storage.set_key_mode(KeyMode::Txn);
+        self.storage.set_key_mode(harness.options.key_mode());
         let port = harness.port.clone();
         let interval = harness.options.persist_timestamp_interval;
         let body = txn::record_seen(self.storage.clone(), port, interval);

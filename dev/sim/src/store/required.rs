@@ -16,6 +16,37 @@ pub(super) const REQUIRED_OF_LIVENESS: &[Required] = &[Required {
     counts: &["corruptions", "evictions", "liveness_rounds", "replicas_rebuilt", "sick_stores"],
 }];
 
+/// The coverage required of the simulation with change feeds.
+pub(super) const REQUIRED_OF_FEEDS: &[Required] = &[Required {
+    min_seeds: 150,
+    probes: &[
+        "feed: a digest shows that history was rewritten",
+        "feed: one transaction exceeds a page",
+        "feed: page is read from the log",
+        "feed: the versions of one key exceed a page",
+        "locks: leader flushes its locks",
+    ],
+    counts: &[
+        "compactions",
+        "feed_checkpoints",
+        "feed_lock_resolutions",
+        "feed_overtaken_by_gc",
+        "feed_pauses",
+        "feed_range_deletions",
+        "feed_raw_changes",
+        "feed_raw_resets",
+        "feed_restarts",
+        "feed_txn_changes",
+        "feed_txn_resets",
+        "merges_applied",
+        "snapshots_installed",
+        "splits_applied",
+        "txn_flashbacks",
+        "txn_ingests",
+        "txn_pipelined_commits",
+    ],
+}];
+
 const COMMON: Required = Required { min_seeds: 150, probes: COMMON_PROBES, counts: COUNTS };
 const RARE: Required = Required { min_seeds: 3_000, probes: RARE_PROBES, counts: &[] };
 const LSM: Required = Required { min_seeds: 150, probes: LSM_PROBES, counts: LSM_COUNTS };

@@ -192,7 +192,10 @@ impl Scenario for Cluster {
     type Node = Process;
 
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Cluster {
-        let (swarm, options) = sample(root, swarm, settings);
+        let (swarm, mut options) = sample(root, swarm, settings);
+        if settings.has_feeds {
+            options.add_feeds(root);
+        }
         let stores = swarm.machines;
         let mut world_options = swarm.world_options(settings.text);
         // Scheduler machines start with the correct wall clock time.
@@ -292,6 +295,7 @@ impl Scenario for Cluster {
         }
         self.txns.run_until_idle(&mut self.world);
         self.world.harness.engine_violations.verdict()?;
+        self.world.harness.feed_recorder.verdict()?;
         self.world.harness.checker.verdict()
     }
 
@@ -358,6 +362,11 @@ impl Scenario for Cluster {
                 Ok(())
             }
             Phase::Survivors => {
+                if self.is_serving()
+                    && let Some(details) = self.txns.lagging_feed()
+                {
+                    return Err(Violation::new("feeds catch up", details + &self.world.describe()));
+                }
                 let details = format!(
                     "{seconds} s after healing, {} keys are still unavailable (for example {:?}); \
                      pending transactional workloads: {:?}; fully replicated: {}; dead machines: \
@@ -822,6 +831,13 @@ impl Cluster {
         (0..self.world.len()).all(|machine| self.world.process(machine).is_some())
     }
 
+    /// Returns true if the required keys were served, and all regions have their replicas.
+    fn is_serving(&self) -> bool {
+        self.clients.outstanding_keys() == 0
+            && self.txns.outstanding_keys().is_empty()
+            && self.placement.is_fully_replicated(&self.world)
+    }
+
     /// Advances to the next phase if the current phase has reached its goal.
     fn check_phase(&mut self) -> Verdict {
         match self.phase {
@@ -833,10 +849,7 @@ impl Cluster {
                     self.to_take_down = None;
                     self.take_down(machine);
                     self.require_progress();
-                } else if self.clients.outstanding_keys() == 0
-                    && self.txns.outstanding_keys().is_empty()
-                    && self.placement.is_fully_replicated(&self.world)
-                {
+                } else if self.is_serving() && self.txns.lagging_feed().is_none() {
                     match self.options.sickness {
                         Some(sickness) => self.try_enter_sick_phase(sickness),
                         None => self.enter_all_phase(),

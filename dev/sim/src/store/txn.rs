@@ -14,12 +14,14 @@
 //! | `session.rs` | Provides the API of one transaction and records its reads and writes. |
 //! | `workload/` | Defines the workloads. |
 //! | `jobs.rs` | Runs and checks long transactions, ingests, backups and flashbacks. |
+//! | `feed.rs` | Runs and checks change feeds. |
 //! | `gc.rs` | Advances the safe point and collects MVCC garbage. |
 //! | `history.rs` | Records every committed version. |
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
 
 mod client;
 mod extension;
+mod feed;
 mod gc;
 mod history;
 mod isolation;
@@ -39,7 +41,7 @@ use ::client::{
 use runtime::Rng;
 use scheduler::Response;
 use txn::{KeyError, WaitFor, deadlock::Deadlocks};
-use types::{Bytes, RequestContext, StoreId, TimeStamp};
+use types::{Bytes, KeyMode, RequestContext, StoreId, TimeStamp};
 
 use self::{
     client::{Client, SpawnQueue},
@@ -51,10 +53,11 @@ use self::{
     tasks::Tasks,
 };
 pub(super) use self::{
+    feed::{FeedCall, FeedRecorder, FeedWorkload, serve_feed},
     gc::{GcOptions, record_seen, run_gc},
     history::SharedHistory,
     jobs::JobMix,
-    server::{PinTxnMode, StoreTimestamps, resolve, serve},
+    server::{PinKeyMode, StoreTimestamps, resolve, serve},
 };
 use super::{
     invariants::Pairs, machine::ProcessContext, options::Options, process::Event, world::World,
@@ -86,6 +89,10 @@ pub(super) enum Effect {
     Lookup(RouteQuery, Sender<RouteReply>),
     /// Delivers a request to a store after the given delay.
     Send(Time, StoreId, Box<TxnCall>),
+    /// Delivers the request of a change feed to a store.
+    PollFeed(StoreId, Box<FeedCall>),
+    /// Writes a line to the trace for the client with this number.
+    Trace(usize, Box<dyn fmt::Debug + Send>),
     /// Adds an edge to the wait-for graph, and responds only if the edge creates a deadlock.
     AddWaitEdge(WaitFor, Sender<KeyError>),
     /// Removes an edge from the wait-for graph.
@@ -145,6 +152,7 @@ pub(super) struct Txns {
     gc_client: usize,
     barriers: Rc<Barriers>,
     outstanding_keys: Rc<RefCell<BTreeSet<Bytes>>>,
+    feeds: Vec<Rc<feed::Progress>>,
     futures: Tasks,
     /// The machine that hosts the first region's leader, and that machine's wait-for graph.
     deadlock_detector: (Option<MachineId>, Deadlocks),
@@ -165,6 +173,7 @@ impl Txns {
             gc_client: 0,
             barriers: Rc::default(),
             outstanding_keys: Rc::default(),
+            feeds: Vec::new(),
             futures: Tasks::default(),
             deadlock_detector: (None, Deadlocks::new()),
             is_stopped: false,
@@ -189,6 +198,7 @@ impl Txns {
             };
             self.futures.spawn(self.clients, Box::pin(job.repeat(kind)));
         }
+        self.start_feeds(world);
     }
 
     /// Starts the client that advances the safe point, if GC is enabled.
@@ -206,11 +216,15 @@ impl Txns {
     pub(super) fn require_progress(&mut self, world: &mut World) {
         self.recorder.borrow_mut().jobs.is_closed = true;
         let job_keys = self.keys.of_jobs(self.options.jobs);
-        let keys = [self.keys.all(), job_keys.clone()].concat();
+        let keys = match self.options.key_mode() {
+            KeyMode::Txn => [self.keys.all(), job_keys.clone()].concat(),
+            KeyMode::Raw => Vec::new(),
+        };
 
         // Create a new set, so that tasks still running from an earlier check cannot affect this
         // check.
         self.outstanding_keys = Rc::new(RefCell::new(keys.iter().cloned().collect()));
+        self.require_feed_progress(world);
         for key in keys {
             let is_job_key = job_keys.contains(&key);
             let client = Rc::new(self.client(world).without_crashes());
@@ -337,6 +351,14 @@ impl Txns {
                     Some(machine) => world.schedule_input(delay, machine, Event::Txn(call).into()),
                     None => call.reply.send(Err(CallError::Undelivered)),
                 }
+            }
+            Effect::PollFeed(store, call) => {
+                if let Some(machine) = world.harness.machine_of(store) {
+                    world.schedule_input(0, machine, Event::Feed(call).into());
+                }
+            }
+            Effect::Trace(client, what) => {
+                world.trace.line(world.now(), || format!("  client {client}: {what:?}"));
             }
             Effect::AddWaitEdge(edge, reply) => {
                 // As in the server, the store that leads the first region holds the wait-for graph.

@@ -12,7 +12,7 @@ use sim::{
     etcd::Etcd,
     raft::RaftGroup,
     runner::{self, EngineKind, Mode, Seeds, Settings, Sickness, Simulation},
-    store::{LIVENESS_MUTANTS, Stores},
+    store::{Feeds, LIVENESS_MUTANTS, Stores},
     swarm::SECOND,
 };
 
@@ -118,6 +118,25 @@ fn store_simulation_catches_all_engine_mutants() {
         let caught = (1..=40).find_map(|seed| Stores::run(seed, settings).violation);
         assert!(caught.is_some(), "mutant {mutant} was not caught in 40 seeds");
     }
+}
+
+#[test]
+fn feed_simulation_is_deterministic() {
+    assert_deterministic::<Feeds>(3, Settings { mode: Some(Mode::Safety), ..SHORT });
+}
+
+#[test]
+fn feed_simulation_has_no_violations() {
+    let seeds = Seeds { from: 1, count: 6, time_limit: None, failures_max: 1 };
+    let totals = runner::run::<Feeds>(seeds, Feeds::DEFAULT_SETTINGS, runner::cores());
+    assert!(totals.violations.is_empty(), "{:?}", totals.violations);
+}
+
+#[test]
+fn feed_simulation_catches_all_mutants() {
+    let results = runner::mutants::<Feeds>(&Feeds::MUTANTS.concat(), 1, 200, runner::cores());
+    let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
+    assert!(missed.is_empty() && results.len() >= 8, "{missed:#?}");
 }
 
 /// Set `CONVERGENCE_SEEDS=1000` to run more seeds.

@@ -20,7 +20,7 @@ use crate::{
     store::{
         harness::{Harness, Outcome},
         machine::WriteResult,
-        txn::{CallError, TxnCall},
+        txn::{CallError, FeedCall, TxnCall},
     },
     world::{ProcessId, Traced},
 };
@@ -49,6 +49,8 @@ pub(in crate::store) enum Event {
     },
     /// A transactional request.
     Txn(Box<TxnCall>),
+    /// A request of a change feed.
+    Feed(Box<FeedCall>),
     /// A direct input to the store core, from `storage`, the scheduler or the admin.
     Store(Box<Input<WriteResult>>),
     /// A log fsync has completed. Holds the resulting ticket if the driver already performed the
@@ -86,7 +88,7 @@ impl Event {
     /// Returns true if the event is handled on a reader thread.
     pub(super) fn is_reader_event(&self) -> bool {
         match self {
-            Event::LeaseRead(..) | Event::Txn(_) => true,
+            Event::LeaseRead(..) | Event::Txn(_) | Event::Feed(_) => true,
             Event::Request(request) => is_leader_read(request),
             _ => false,
         }
@@ -133,6 +135,7 @@ impl Traced for Event {
             Event::EngineStep => (17, 0),
             Event::HeartbeatResponse { is_evicted } => (18, u64::from(*is_evicted)),
             Event::RangeJob => (19, 0),
+            Event::Feed(call) => (20, call.request.polls.len() as u64),
         };
         mix(detail << 5 | kind)
     }

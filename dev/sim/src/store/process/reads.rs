@@ -38,6 +38,12 @@ impl StoreProcess {
                 self.futures.spawn(0, Box::pin(body));
                 None
             }
+            Event::Feed(call) => {
+                context.line(|| format!("receives {:?}", call.request));
+                let port = context.harness.port.clone();
+                self.futures.spawn(0, Box::pin(txn::serve_feed(self.storage.clone(), port, *call)));
+                None
+            }
             Event::Request(request) => {
                 context.line(|| format!("receives {request:?}"));
                 let stamp = self.views.read_stamp();

@@ -177,6 +177,7 @@ impl StoreProcess {
         let results = self.applier.apply(tasks).or_violates("apply succeeds")?;
         check_engine(context)?;
         context.harness.checker.on_apply(self.store_id, &*context.disk.engine(), &results);
+        self.acknowledge(&results, context);
         let delay = exponential(context.rng, context.harness.options.applied_delay);
         context.after(delay, Event::Applied(results).into());
 
@@ -185,6 +186,25 @@ impl StoreProcess {
             schedule_range_job(context);
         }
         Ok(())
+    }
+
+    /// Tells the feed checker which entries a leader has applied.
+    fn acknowledge(&self, results: &[Applied<WriteResult>], context: &ProcessContext<'_>) {
+        let harness = &*context.harness;
+        if harness.options.feed.is_none() {
+            return;
+        }
+
+        let latest_ts = harness.checker.latest_timestamp();
+        for applied in results {
+            if self.views.find(applied.region_id).is_some_and(|view| view.is_leader()) {
+                harness.feed_recorder.acknowledge(
+                    applied.region_id,
+                    applied.state.index,
+                    latest_ts,
+                );
+            }
+        }
     }
 
     pub(in crate::store) fn has_range_jobs(&self) -> bool {

@@ -109,6 +109,20 @@ impl Client {
         self.rng.borrow_mut()
     }
 
+    /// Returns true with this probability.
+    pub(super) fn chance(&self, probability: f64) -> bool {
+        self.rng().chance(probability)
+    }
+
+    pub(super) fn emit(&self, effect: Effect) {
+        self.port.emit(effect);
+    }
+
+    /// Writes `what` to the trace.
+    pub(super) fn trace(&self, what: impl std::fmt::Debug + Send + 'static) {
+        self.emit(Effect::Trace(self.number, Box::new(what)));
+    }
+
     /// Returns the TTL of this client's locks.
     pub(super) fn ttl(&self) -> Duration {
         self.config.ttl
@@ -156,7 +170,7 @@ impl Client {
     }
 
     /// Sleeps for one network hop.
-    async fn network_delay(&self) {
+    pub(super) async fn network_delay(&self) {
         let time = exponential(&mut self.rng(), self.config.delay) + 1;
         self.port.sleep(time).await;
     }
@@ -350,7 +364,7 @@ impl Client {
     }
 
     /// Sends a routing query to the scheduler. Returns `None` if there is no response.
-    async fn route(&self, query: RouteQuery) -> Option<RouteReply> {
+    pub(super) async fn route(&self, query: RouteQuery) -> Option<RouteReply> {
         self.network_delay().await;
         let (reply, response) = port::oneshot();
         self.port.emit(Effect::Lookup(query, reply));
@@ -424,7 +438,7 @@ impl Client {
 
 /// Converts a storage error to the error that a client sees. An undetermined result is returned as
 /// `Err` and treated like a broken connection.
-fn store_error(error: storage::Error) -> Result<StoreError, String> {
+pub(super) fn store_error(error: storage::Error) -> Result<StoreError, String> {
     match error {
         storage::Error::Region(RegionError::Undetermined { reason }) => Err(reason),
         storage::Error::Region(error) => Ok(StoreError::Region(error)),
@@ -457,6 +471,6 @@ pub(super) fn route(core: &Scheduler, query: RouteQuery) -> Option<SchedulerResp
     }
 }
 
-fn micros(duration: Duration) -> Time {
+pub(super) fn micros(duration: Duration) -> Time {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX / 4)
 }

@@ -32,4 +32,8 @@ pub(in crate::store) enum Extension {
     PrepareFlashback(Flashback),
     /// A scan finishes this flashback in its range, and commits it at the scan's timestamp.
     FinishFlashback(Flashback),
+    /// A prewrite puts or deletes the raw key that stands for its only key.
+    Raw,
+    /// A scan deletes its range, with `RawDeleteRange` or `KvDeleteRange`.
+    DeleteRange(types::KeyMode),
 }

@@ -3,7 +3,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
     rc::Rc,
 };
 
@@ -30,7 +29,7 @@ pub(in crate::store) struct GcOptions {
 /// transactions and for backups.
 #[derive(Debug, Default)]
 pub(super) struct Barriers {
-    held: RefCell<BTreeSet<TimeStamp>>,
+    held: RefCell<Vec<TimeStamp>>,
     txn_safe_point: Cell<TimeStamp>,
 }
 
@@ -38,12 +37,12 @@ pub(super) struct Barriers {
 pub(super) struct Barrier<'a>(&'a Barriers, TimeStamp);
 
 impl Barriers {
-    /// Sets a barrier at a timestamp that no other barrier has. Returns `None` if it is too late.
+    /// Sets a barrier at `ts`. Returns `None` if it is too late.
     pub(super) fn hold(&self, ts: TimeStamp) -> Option<Barrier<'_>> {
         if ts < self.txn_safe_point.get() {
             return None;
         }
-        self.held.borrow_mut().insert(ts);
+        self.held.borrow_mut().push(ts);
         Some(Barrier(self, ts))
     }
 
@@ -54,7 +53,7 @@ impl Barriers {
 
     /// Starts a GC round, and returns how close to `target` it may go.
     fn advance(&self, target: TimeStamp) -> TimeStamp {
-        let allowed = self.held.borrow().first().map_or(target, |oldest| target.min(*oldest));
+        let allowed = self.held.borrow().iter().min().map_or(target, |oldest| target.min(*oldest));
         self.txn_safe_point.set(self.txn_safe_point.get().max(allowed));
         allowed
     }
@@ -62,7 +61,9 @@ impl Barriers {
 
 impl Drop for Barrier<'_> {
     fn drop(&mut self) {
-        self.0.held.borrow_mut().remove(&self.1);
+        let mut held = self.0.held.borrow_mut();
+        let index = held.iter().position(|ts| *ts == self.1).expect("barrier should be held");
+        held.swap_remove(index);
     }
 }
 

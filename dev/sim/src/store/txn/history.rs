@@ -9,6 +9,7 @@ use types::{
     sync::{Mutex, MutexGuard},
 };
 
+use super::feed::scratch::is_scratch;
 use crate::checker::{Verdict, Violation};
 
 /// A committed version of a key.
@@ -52,6 +53,7 @@ impl SharedHistory {
         let mut history = self.lock();
         for change in changes {
             if let Modify::Put { cf: cf @ (Cf::Write | Cf::Default), key, value } = change
+                && !is_scratch(key)
                 && let Err(violation) = history.add(*cf, key, value)
             {
                 history.violation.get_or_insert(violation);

@@ -18,6 +18,7 @@ use txn::{Lock, WriteKind};
 use types::{Bytes, Cf, TimeStamp};
 
 use super::{
+    feed::scratch::is_scratch,
     history::{History, SharedHistory, Version},
     jobs::JobLog,
     session::{LockedKey, Record, Recorder, TxnOutcome},
@@ -117,7 +118,9 @@ fn check_gc(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict
 /// added to the history as a version.
 fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
     let mut locks = BTreeMap::new();
-    for (_, stored_key, value) in stored.iter().filter(|(cf, ..)| *cf == Cf::Lock) {
+    for (_, stored_key, value) in
+        stored.iter().filter(|(cf, key, _)| *cf == Cf::Lock && !is_scratch(key))
+    {
         let corrupt =
             || Violation::new("MVCC records are decodable", format!("lock {stored_key:?}"));
         let key = types::key::decode_exact(stored_key).ok_or_else(corrupt)?;

@@ -6,7 +6,7 @@ use client::{
     Pair,
     txn::{
         Command, TxnResponse,
-        command::{LockKeys, Prewrite, ReadAt, Reply},
+        command::{LockKeys, Mutation, Op, Prewrite, ReadAt, Reply},
         direct,
     },
 };
@@ -18,12 +18,15 @@ use storage::{
 use txn::{KeyError, Lock, Read, WaitFor, commands, pipelined::read_flushed};
 use types::{Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, StoreId, TimeStamp};
 
-use super::{CallError, Effect, Extension, TxnCall, TxnPort, port};
+use super::{CallError, Effect, Extension, TxnCall, TxnPort, feed::scratch::raw_key, port};
 use crate::{counts::count, world::Time};
 
 /// The number of locks that a region-wide resolve handles per batch. The number is small, so that
 /// splits, merges and leader changes happen between batches.
 const RESOLVE_BATCH_LOCKS: usize = 2;
+
+/// The number of changes after which a range deletion stops, as if its client had crashed.
+const DELETE_BATCH_CHANGES: usize = 24;
 
 /// Fetches timestamps for a store from the simulated scheduler.
 #[derive(Debug)]
@@ -40,14 +43,13 @@ impl TimestampOracle for StoreTimestamps {
     }
 }
 
-/// Always pins the key mode to transactional. The simulator's raw writes do not go through
-/// `storage`.
+/// Always pins the run's key mode. The writes of the non-transactional clients bypass that check.
 #[derive(Debug)]
-pub(in crate::store) struct PinTxnMode;
+pub(in crate::store) struct PinKeyMode(pub(in crate::store) KeyMode);
 
-impl KeyModePinner for PinTxnMode {
+impl KeyModePinner for PinKeyMode {
     fn pin_key_mode(&self, _: KeyMode) -> PinKeyModeFuture {
-        Box::pin(std::future::ready(Ok(KeyMode::Txn)))
+        Box::pin(std::future::ready(Ok(self.0)))
     }
 }
 
@@ -156,6 +158,10 @@ impl Store<'_> {
                     Err(error) => Err(error),
                 }
             }
+            (Extension::Raw, Command::Prewrite(prewrite)) => self.write_raw(prewrite).await,
+            (Extension::DeleteRange(key_mode), Command::Scan { range, .. }) => {
+                self.delete_range(key_mode, &range).await
+            }
             (_, command) => self.execute(command).await,
         }
     }
@@ -221,13 +227,48 @@ impl Store<'_> {
         }
     }
 
+    async fn write_raw(&self, prewrite: Prewrite) -> storage::Result<TxnResponse> {
+        for (key, value) in prewrite.mutations.into_iter().map(into_pair) {
+            match value {
+                Some(value) => {
+                    self.storage.raw_put(self.context, "", raw_key(key), value, 0).await?
+                }
+                None => self.storage.raw_delete(self.context, "", raw_key(key)).await?,
+            }
+        }
+        Ok(direct::prewritten(commands::PrewriteResponse::default()))
+    }
+
+    async fn delete_range(
+        &self,
+        key_mode: KeyMode,
+        range: &KeyRange,
+    ) -> storage::Result<TxnResponse> {
+        let done = TxnResponse::ok(Reply::Pairs(Vec::new()));
+        if key_mode == KeyMode::Raw {
+            let KeyRange { start, end } = txn::layout::stored_range(range);
+            self.storage.raw_delete_range(self.context, "", start, end).await?;
+            return Ok(done);
+        }
+
+        let find = |snapshot: &dyn Snapshot, region: &Region| {
+            txn::mvcc::find_keys(
+                snapshot,
+                &range.intersect(&user_range(region)),
+                DELETE_BATCH_CHANGES,
+            )
+        };
+        let keys = self.storage.txn_inspect(self.context, find).await?;
+        self.write(commands::DeleteKeys { keys, limit: DELETE_BATCH_CHANGES }, |_| done).await
+    }
+
     async fn ingest(&self, prewrite: Prewrite) -> storage::Result<TxnResponse> {
         let received_ts = StoreTimestamps(self.port.clone(), self.storage.ident().store_id)
             .timestamp()
             .await
             .map_err(|reason| RegionError::ServerIsBusy { reason, retry_after: Duration::ZERO })?;
 
-        let pairs = prewrite.mutations.into_iter().map(|put| (put.key, Some(put.value))).collect();
+        let pairs = prewrite.mutations.into_iter().map(into_pair).collect();
         let ingest = commands::Ingest { pairs, commit_ts: prewrite.start_ts, received_ts };
         self.write(ingest, |_| direct::prewritten(commands::PrewriteResponse::default())).await
     }
@@ -355,6 +396,10 @@ fn to_response<T>(
         Ok(found) => convert(found),
         Err(error) => TxnResponse::rejected(vec![direct::key_error(error)]),
     }
+}
+
+fn into_pair(mutation: Mutation) -> (Bytes, Option<Bytes>) {
+    (mutation.key, (mutation.op != Op::Delete).then_some(mutation.value))
 }
 
 fn empty_response<T>(_: T) -> TxnResponse {
