@@ -20,7 +20,7 @@ const VERSION: u8 = 1;
 const PAIR_OVERHEAD: u64 = 4 + 4 + 8;
 
 /// The maximum ratio of decompressed to compressed size in LZ4.
-const EXPANSION_MAX: u64 = 255;
+pub(crate) const EXPANSION_MAX: u64 = 255;
 
 /// The compression of a chunk's contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

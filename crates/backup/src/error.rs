@@ -49,6 +49,9 @@ pub enum Error {
     /// keyspace.
     #[error("{0}")]
     NotFound(String),
+    /// No restorable interval contains the requested time.
+    #[error("{0}")]
+    NotRestorable(String),
     /// Another process holds the repository's write lock.
     #[error("another backup or prune is writing to {0}")]
     InUse(String),
@@ -85,7 +88,7 @@ impl Error {
             Error::Storage { .. } | Error::Unconditional { .. } => Code::BackupStorage,
             Error::Corrupt { .. } => Code::BackupDamaged,
             Error::Newer { .. } => Code::NewerFormat,
-            Error::NotFound(_) => Code::BackupNotFound,
+            Error::NotFound(_) | Error::NotRestorable(_) => Code::BackupNotFound,
             Error::InUse(_) => Code::BackupInUse,
             Error::Conflict(_) | Error::PolicyConflict(..) | Error::NoDestination(_) => {
                 Code::RestoreOccupied

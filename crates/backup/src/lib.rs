@@ -11,6 +11,8 @@
 //! | `chunk.rs` | chunk encoding and chunk IDs |
 //! | `chunker.rs` | content-defined chunk boundaries |
 //! | `manifest.rs` | manifest encoding, and the key ranges still to be backed up |
+//! | `log.rs` | encoding of the change log that a continuous backup writes |
+//! | `timeline.rs` | restorable intervals, and the choice of a base for a point in time |
 //! | `target.rs` | key prefix rewriting, and the diff between a backup and a cluster |
 //! | `routes.rs` | mapping of a backup's keyspaces to those of a cluster |
 //! | `retention.rs` | selection of expired backups and unreferenced chunks |
@@ -30,19 +32,24 @@
 mod chunk;
 mod chunker;
 mod error;
+mod log;
 mod manifest;
 mod pages;
 mod retention;
 mod routes;
 mod shell;
 mod target;
+mod timeline;
 
 pub use chunk::{Chunk, ChunkId};
 pub use error::{Error, Result};
+pub use log::{Head, Position};
 pub use manifest::{Header, KeyForm, KeySet, Manifest, Section};
 pub use shell::{
-    BackupOptions, BackupSummary, BackupType, Candidates, Corruption, LocalStorage, ObjectStorage,
-    OnConflict, PairReader, Pin, Progress, PruneSummary, Repository, RestoreOptions,
-    RestoreSummary, S3_SCHEME, Storage, VerifySummary, back_up, prune, restore, verify, write,
+    BackupOptions, BackupSummary, BackupType, Candidates, Corruption, FollowOptions, LocalStorage,
+    LogSummary, Notice, ObjectStorage, OnConflict, PairReader, Pin, Progress, PruneSummary,
+    Repository, RestoreOptions, RestoreSummary, S3_SCHEME, Storage, VerifySummary, back_up, copy,
+    follow, prune, rebuild_heads, restore, restore_at, standby, verify, verify_logs, write,
 };
 pub use target::Target;
+pub use timeline::{BaseInfo, Interval, RestorePoint, Timeline, format_time};

@@ -56,14 +56,14 @@ impl KeySet {
         }
     }
 
-    fn to_byte(self) -> u8 {
+    pub(crate) fn to_byte(self) -> u8 {
         match self {
             KeySet::Txn => 0,
             KeySet::Raw(cf) => 1 + cf.to_byte(),
         }
     }
 
-    fn from_byte(byte: u8) -> Option<KeySet> {
+    pub(crate) fn from_byte(byte: u8) -> Option<KeySet> {
         match byte {
             0 => Some(KeySet::Txn),
             raw => Cf::from_byte(raw - 1).map(KeySet::Raw),
@@ -132,8 +132,8 @@ pub struct Section {
     /// The key range, in the backup's [`KeyForm`]. If no chunk contains a key of this range, the
     /// key did not exist when the range was read.
     pub range: KeyRange,
-    /// For raw data, the time of the read in Unix milliseconds, from the clock of the machine that
-    /// ran the backup. Zero for transactional data.
+    /// For raw data, the scheduler's time after the read, in Unix milliseconds. Earlier releases
+    /// wrote the backup machine's time before the read. Zero for transactional data.
     pub read_at_ms: u64,
     /// The section's chunks, in key order.
     pub chunks: Vec<Chunk>,

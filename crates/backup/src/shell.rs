@@ -5,22 +5,31 @@
 
 mod backup;
 mod base;
+pub mod copy;
+mod feeds;
+mod follow;
 mod lease;
+mod log;
+mod log_writer;
 mod objects;
+mod overlay;
 mod pairs;
 mod policies;
 mod presplit;
 mod prune;
+mod replay;
 mod repository;
 mod restore;
 mod retry;
 mod s3;
 mod safe_point;
 mod scan;
+pub mod standby;
 mod storage;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod verify_logs;
 mod write;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,14 +38,17 @@ use client::{Client, ClusterState};
 
 pub use backup::{BackupOptions, BackupSummary, back_up};
 pub use base::BackupType;
+pub use follow::{FollowOptions, Notice, follow};
 pub use objects::ObjectStorage;
 pub use pairs::PairReader;
 pub use prune::{PruneSummary, prune};
+pub use replay::restore_at;
 pub use repository::{Candidates, Repository};
 pub use restore::{OnConflict, RestoreOptions, RestoreSummary, restore};
 pub use s3::SCHEME as S3_SCHEME;
 pub use storage::{LocalStorage, Pin, Storage};
 pub use verify::{Corruption, VerifySummary, verify};
+pub use verify_logs::{LogSummary, rebuild_heads, verify_logs};
 pub use write::write;
 
 /// Returns the cluster state, and a client that can address all keyspaces.
@@ -44,7 +56,7 @@ async fn whole_cluster(client: &Client) -> crate::Result<(ClusterState, Client)>
     // This call fails until the cluster has a store. Waiting for a store is necessary because the
     // API mode can change until the first store registers.
     client.stores().await?;
-    Ok((client.cluster_state().await?, client.with_full_keys()))
+    Ok((client.reported_state().await?, client.with_full_keys()))
 }
 
 /// Progress counters for a running operation. Another task can poll them to display progress.

@@ -44,8 +44,9 @@ pub(crate) fn test(root: &Path) -> anyhow::Result<Executed> {
 
 /// The environment variables that set the iteration counts of randomised tests. Each entry is a
 /// variable's name and its default value.
-const ITERATIONS: [(&str, u64); 11] = [
+const ITERATIONS: [(&str, u64); 12] = [
     ("BACKUP_KILLS", 10),
+    ("BACKUP_RESTORE_POINTS", 2),
     ("CLIENT_HISTORIES", 300),
     ("CONVERGENCE_SEEDS", 16),
     ("COPROCESSOR_ARBITRARY_INPUTS", 400_000),

@@ -8,7 +8,7 @@ use std::{
 
 use client::{Client, ExpiringPair, KeyLayout, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use runtime::{Clock as _, RateLimiter, real::RealClock};
+use runtime::RateLimiter;
 use tokio::time::{Instant, sleep};
 use types::{ApiMode, Bytes, KeyMode, KeyRange, sync::Mutex};
 
@@ -158,7 +158,7 @@ async fn back_up_locked(
 }
 
 /// Returns the kinds of data to back up from a cluster with these modes.
-fn key_modes(api_mode: ApiMode, key_mode: Option<KeyMode>) -> &'static [KeyMode] {
+pub(super) fn key_modes(api_mode: ApiMode, key_mode: Option<KeyMode>) -> &'static [KeyMode] {
     match (api_mode, key_mode) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => &[KeyMode::Raw],
         // An empty cluster has no key mode yet. Treat it as transactional, which yields an empty
@@ -363,7 +363,6 @@ impl Run<'_> {
     /// Reads the part of `range` in the region that contains `range.start`, from a single snapshot.
     /// Returns one section per column family.
     async fn read_region(&self, range: KeyRange) -> Result<[Section; 3]> {
-        let read_at_ms = RealClock::new().wall_ms();
         let mut export = self.client.export_raw(range).await?;
         let range = export.range().clone();
         let mut chunks = KeySet::RAW.map(|key_set| (key_set, ChunkWriter::new(&range)));
@@ -381,6 +380,8 @@ impl Run<'_> {
             }
         }
 
+        // A point-in-time restore relies on the sections having no write from after this time.
+        let read_at_ms = self.client.timestamp().await?.physical_ms() + 1;
         let mut sections = Vec::with_capacity(chunks.len());
         for (key_set, chunks) in chunks {
             let range = range.clone();

@@ -19,6 +19,7 @@ use types::Bytes;
 use super::{
     Pin, Storage,
     lease::{LEASE, LastRenewal, Lease, REQUEST_TIMEOUT, WatchOutcome, retrying, watch},
+    repository::WriteLock,
 };
 use crate::{Error, Result};
 
@@ -28,7 +29,6 @@ const WRITE_WINDOW: Duration = Duration::from_secs(60);
 /// The timeout for one write attempt.
 const WRITE_TIMEOUT: Duration = LEASE.saturating_sub(WRITE_WINDOW);
 
-const LOCK: &str = "LOCK";
 const READERS: &str = "readers";
 
 /// Backup storage under one prefix of an object store.
@@ -37,7 +37,8 @@ pub struct ObjectStorage {
     name: String,
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    /// The time of the last renewal of `LOCK`.
+    lock: WriteLock,
+    /// The time of the last renewal of the lock.
     renewed: LastRenewal,
 }
 
@@ -45,7 +46,7 @@ impl ObjectStorage {
     /// Creates a storage for the objects under `prefix` in `store`. `name` identifies the storage
     /// in messages.
     pub fn new(name: String, store: Arc<dyn ObjectStore>, prefix: Path) -> ObjectStorage {
-        ObjectStorage { name, store, prefix, renewed: Arc::default() }
+        ObjectStorage { name, store, prefix, lock: WriteLock::BACKUP, renewed: Arc::default() }
     }
 
     fn path(&self, name: &str) -> Path {
@@ -200,18 +201,24 @@ impl Storage for ObjectStorage {
         .boxed()
     }
 
+    fn for_log(&self) -> Arc<dyn Storage> {
+        let storage = ObjectStorage::new(self.name(), Arc::clone(&self.store), self.prefix.clone());
+        Arc::new(ObjectStorage { lock: WriteLock::LOG, ..storage })
+    }
+
     fn lock(&self) -> BoxFuture<'_, Result<FileLock>> {
         async move {
-            let path = self.path(LOCK);
+            let path = self.path(self.lock.name);
             let lease = Lease::new(Arc::clone(&self.store), path.clone());
-            let owned = lease.acquire().await.map_err(|error| self.storage_error(LOCK, error))?;
+            let owned =
+                lease.acquire().await.map_err(|error| self.storage_error(self.lock.name, error))?;
             let owned = owned.ok_or_else(|| Error::InUse(self.name.clone()))?;
             let error = match lease.ignored_condition().await {
                 Ok(None) => {
                     return Ok(FileLock::new(lease.keep_alive(owned, Arc::clone(&self.renewed))));
                 }
                 Ok(Some(header)) => Error::Unconditional { name: self.name.clone(), header },
-                Err(error) => self.storage_error(LOCK, error),
+                Err(error) => self.storage_error(self.lock.name, error),
             };
             // If the delete fails, the next writer takes over the lock when the lease expires.
             let _ = self.store.delete(&path).await;
@@ -224,7 +231,7 @@ impl Storage for ObjectStorage {
         drop(lock);
         async move {
             // If the delete fails, the next writer takes over the lock when the lease expires.
-            let _ = self.remove(LOCK).await;
+            let _ = self.remove(self.lock.name).await;
             *self.renewed.lock() = None;
         }
         .boxed()

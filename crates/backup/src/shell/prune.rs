@@ -1,15 +1,19 @@
-//! Removes expired backups and the chunks that no backup references.
+//! Removes expired backups, and the chunks and log segments that no remaining backup needs.
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use runtime::{Clock as _, real::RealClock};
-use types::ClusterId;
+use types::{ClusterId, TimeStamp};
 
-use super::Repository;
+use super::{Repository, safe_point::LOG_SAFE_POINT_TTL};
 use crate::{
-    Manifest, Result,
+    BaseInfo, Head, Header, Manifest, Result, Timeline,
     retention::{expired, unreferenced},
 };
+
+/// The number of segments removed concurrently. A nightly prune removes at least 8,640.
+const REMOVERS: usize = 16;
 
 /// The summary of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,6 +22,8 @@ pub struct PruneSummary {
     pub backups: Vec<String>,
     /// The number of removed chunks.
     pub chunks: usize,
+    /// The number of removed log segments.
+    pub segments: usize,
     /// The number of remaining backups.
     pub remaining: usize,
     /// The expired backups that were kept because a restore or verify is reading them.
@@ -28,11 +34,12 @@ pub struct PruneSummary {
 
 /// Removes the backups older than `keep`, and the chunks that no remaining backup references. The
 /// newest backup of each cluster is retained, unless the cluster is in `forgotten`.
+/// The base and the segments that restore the times within `keep` are retained too.
 ///
 /// # Errors
 /// Returns an error if the repository is locked or the storage fails. If a manifest is unreadable,
 /// the prune fails without removing anything, because it cannot tell which chunks that manifest
-/// references.
+/// references. The same applies to the head of a log.
 pub async fn prune(
     repository: &Repository,
     keep: Duration,
@@ -53,6 +60,14 @@ async fn prune_locked(
         backups.push(repository.manifest(&name).await?);
     }
 
+    let (heads, mut unreadable) = repository.heads().await?;
+    if let Some(error) = unreadable.pop() {
+        return Err(error);
+    }
+    let timeline =
+        Timeline { heads, bases: backups.iter().map(BaseInfo::of).collect(), unreadable };
+    let bases = timeline.bases_for_window(TimeStamp::compose(oldest_ms, 0));
+
     let mut resumable = Vec::new();
     let mut abandoned = Vec::new();
     for checkpoint in repository.checkpoints(None).await? {
@@ -71,6 +86,9 @@ async fn prune_locked(
     // chunks.
     let mut pruned = PruneSummary::default();
     for backup in expired(&backups, oldest_ms, forgotten) {
+        if bases.contains(&backup.header) {
+            continue;
+        }
         let name = backup.header.name();
         if repository.remove_manifest(&name).await? {
             pruned.backups.push(name);
@@ -87,10 +105,54 @@ async fn prune_locked(
         pruned.chunks += 1;
     }
 
+    let retained: Vec<Header> =
+        backups.iter().chain(&resumable).map(|backup| backup.header).collect();
+    pruned.segments = prune_logs(repository, &timeline.heads, &retained).await?;
+
     for cluster in backups.iter().rev().map(|backup| backup.header.cluster) {
         if !pruned.clusters.contains(&cluster) {
             pruned.clusters.push(cluster);
         }
     }
     Ok(PruneSummary { remaining: backups.len(), ..pruned })
+}
+
+/// Removes the segments that precede all `retained` backups, and the logs that have ended and have
+/// no base. Returns the number of removed segments.
+async fn prune_logs(repository: &Repository, heads: &[Head], retained: &[Header]) -> Result<usize> {
+    let mut stored = repository.segment_numbers().await?;
+    let mut removed = 0;
+    for (index, head) in heads.iter().enumerate() {
+        let log = head.header.name();
+        let mut numbers = stored.remove(&log).unwrap_or_default();
+        let bases = retained.iter().filter(|backup| head.precedes(backup));
+        let base_ts = bases.map(|base| base.backup_ts).min();
+
+        let is_useless =
+            has_ended(head, &heads[index + 1..]) && base_ts.is_none_or(|ts| ts > head.checkpoint);
+        if !is_useless {
+            // Keep the last segment, because the backup checks it before it continues the log.
+            let first = repository
+                .seek_among(head, &numbers, base_ts.unwrap_or(head.header.backup_ts))
+                .await?;
+            numbers.retain(|&number| number < first.min(head.last.number));
+        }
+
+        for batch in numbers.chunks(REMOVERS) {
+            try_join_all(batch.iter().map(|&number| repository.remove_segment(&log, number)))
+                .await?;
+        }
+        removed += numbers.len();
+        if is_useless {
+            repository.remove_head(&log).await?;
+        }
+    }
+    Ok(removed)
+}
+
+/// Returns true if a newer log has replaced this log, or if its GC barrier has expired.
+fn has_ended(head: &Head, newer: &[Head]) -> bool {
+    let written = Duration::from_millis(head.written_ts.physical_ms());
+    newer.iter().any(|newer| newer.header.cluster == head.header.cluster)
+        || RealClock::new().wall() > written + LOG_SAFE_POINT_TTL
 }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use client::ExpiringPair;
-use types::{ClusterId, codec::DecodeError};
+use types::{Bytes, ClusterId, codec::DecodeError};
 
 use super::Storage;
 use crate::{Chunk, ChunkId, Error, Manifest, Result};
@@ -12,9 +12,23 @@ use crate::{Chunk, ChunkId, Error, Manifest, Result};
 const BACKUPS: &str = "backups";
 const CHUNKS: &str = "pieces";
 const UNFINISHED: &str = "unfinished";
+pub(super) const LOGS: &str = "logs";
+pub(super) const SEGMENTS: &str = "segments";
 
-/// The subdirectories of a repository.
-pub(super) const SUBDIRS: [&str; 3] = [BACKUPS, CHUNKS, UNFINISHED];
+/// A lock file, and the subdirectories in which its owner creates files.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WriteLock {
+    pub(super) name: &'static str,
+    pub(super) dirs: &'static [&'static str],
+}
+
+impl WriteLock {
+    /// The lock of a backup or a prune.
+    pub(super) const BACKUP: WriteLock =
+        WriteLock { name: "LOCK", dirs: &[BACKUPS, CHUNKS, UNFINISHED] };
+    /// The lock of a continuous backup, which must not block backups and prunes.
+    pub(super) const LOG: WriteLock = WriteLock { name: "LOG-LOCK", dirs: &[LOGS, SEGMENTS] };
+}
 
 /// The backups in one storage location. Clones share the same storage.
 #[derive(Clone, Debug)]
@@ -48,6 +62,29 @@ impl Repository {
         Repository { storage }
     }
 
+    /// Returns the same repository with the write lock of continuous backups.
+    pub(super) fn for_log(&self) -> Repository {
+        Repository { storage: self.storage.for_log() }
+    }
+
+    /// Reads a file. Every manifest, chunk, head and segment is read here.
+    pub(super) async fn read(&self, path: &str) -> Result<Option<Bytes>> {
+        self.storage.get(path).await
+    }
+
+    /// Writes a file. Every manifest, chunk, head and segment is written here.
+    pub(super) async fn write(&self, path: &str, contents: Vec<u8>) -> Result<()> {
+        self.storage.put(path, contents).await
+    }
+
+    pub(super) async fn list(&self, dir: &str) -> Result<Vec<String>> {
+        self.storage.list(dir).await
+    }
+
+    pub(super) async fn remove(&self, path: &str) -> Result<()> {
+        self.storage.remove(path).await
+    }
+
     /// Runs `work` while holding the repository's write lock.
     pub(super) async fn with_lock<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let lock = self.storage.lock().await?;
@@ -68,7 +105,7 @@ impl Repository {
         let path = format!("{BACKUPS}/{name}");
         let pin = self.storage.pin(&path).await.ok();
 
-        let check = async || match self.storage.get(&path).await? {
+        let check = async || match self.read(&path).await? {
             Some(_) => Ok(()),
             None => Err(Error::NotFound(format!("backup {name} was pruned"))),
         };
@@ -92,7 +129,7 @@ impl Repository {
     /// # Errors
     /// Returns an error if the storage cannot be listed.
     pub async fn names(&self) -> Result<Vec<String>> {
-        let mut names = self.storage.list(BACKUPS).await?;
+        let mut names = self.list(BACKUPS).await?;
         names.retain(|name| is_backup_name(name));
         names.sort();
         Ok(names)
@@ -149,7 +186,7 @@ impl Repository {
     /// Returns an error if the manifest is missing, corrupt, or was written by a newer version.
     pub async fn manifest(&self, name: &str) -> Result<Manifest> {
         let path = format!("{BACKUPS}/{name}");
-        let file = self.storage.get(&path).await?;
+        let file = self.read(&path).await?;
         let file = file.ok_or_else(|| Error::NotFound(format!("manifest {path} not found")))?;
         let manifest =
             Manifest::decode(&file).map_err(|error| Error::undecodable(path.clone(), error))?;
@@ -163,7 +200,7 @@ impl Repository {
 
     pub(super) async fn put_manifest(&self, manifest: &Manifest) -> Result<()> {
         let name = format!("{BACKUPS}/{}", manifest.header.name());
-        self.storage.put(&name, manifest.encode()).await
+        self.write(&name, manifest.encode()).await
     }
 
     /// Removes a manifest unless a reader has pinned it. Returns true if the manifest no longer
@@ -174,7 +211,7 @@ impl Repository {
 
     /// Lists the IDs of all stored chunks, without verifying their contents.
     pub(super) async fn chunks(&self) -> Result<BTreeSet<ChunkId>> {
-        let names = self.storage.list(CHUNKS).await?;
+        let names = self.list(CHUNKS).await?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
@@ -184,7 +221,7 @@ impl Repository {
     /// Returns an error if the chunk is missing, corrupt, or was written by a newer version.
     pub async fn pairs(&self, chunk: &Chunk) -> Result<Vec<ExpiringPair>> {
         let name = chunk_name(chunk.id);
-        let Some(file) = self.storage.get(&name).await? else {
+        let Some(file) = self.read(&name).await? else {
             return Err(Error::Corrupt { name, detail: "the file is missing".to_owned() });
         };
         let chunk = chunk.clone();
@@ -194,11 +231,11 @@ impl Repository {
     }
 
     pub(super) async fn put_chunk(&self, id: ChunkId, file: Vec<u8>) -> Result<()> {
-        self.storage.put(&chunk_name(id), file).await
+        self.write(&chunk_name(id), file).await
     }
 
     pub(super) async fn remove_chunk(&self, id: ChunkId) -> Result<()> {
-        self.storage.remove(&chunk_name(id)).await
+        self.remove(&chunk_name(id)).await
     }
 
     /// Reads the checkpoints of unfinished backups, optionally for one cluster only. A corrupt
@@ -207,8 +244,8 @@ impl Repository {
         let mut found = Vec::new();
         let is_checkpoint =
             |name: &String| name.split_once('.').is_some_and(|(stem, _)| is_backup_name(stem));
-        for name in self.storage.list(UNFINISHED).await?.into_iter().filter(is_checkpoint) {
-            let Some(file) = self.storage.get(&format!("{UNFINISHED}/{name}")).await? else {
+        for name in self.list(UNFINISHED).await?.into_iter().filter(is_checkpoint) {
+            let Some(file) = self.read(&format!("{UNFINISHED}/{name}")).await? else {
                 continue;
             };
             let manifest = match Manifest::decode(&file) {
@@ -226,16 +263,16 @@ impl Repository {
     /// Writes a checkpoint. `number` must be unique within the backup.
     pub(super) async fn put_checkpoint(&self, checkpoint: &Manifest, number: usize) -> Result<()> {
         let name = format!("{UNFINISHED}/{}.{number}", checkpoint.header.name());
-        self.storage.put(&name, checkpoint.encode()).await
+        self.write(&name, checkpoint.encode()).await
     }
 
     pub(super) async fn remove_checkpoint(&self, name: &str) -> Result<()> {
-        self.storage.remove(&format!("{UNFINISHED}/{name}")).await
+        self.remove(&format!("{UNFINISHED}/{name}")).await
     }
 
     /// Removes all checkpoints of the named backup.
     pub(super) async fn remove_checkpoints(&self, backup: &str) -> Result<()> {
-        for name in self.storage.list(UNFINISHED).await? {
+        for name in self.list(UNFINISHED).await? {
             if name.split_once('.').is_some_and(|(stem, _)| stem == backup) {
                 self.remove_checkpoint(&name).await?;
             }
@@ -246,7 +283,7 @@ impl Repository {
 
 /// Returns true if `name` has the form `20260131-081500-123`. This check is needed because users
 /// may keep other files or nested repositories next to the manifests.
-fn is_backup_name(name: &str) -> bool {
+pub(super) fn is_backup_name(name: &str) -> bool {
     let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit()).then_some(part.len());
     name.split('-').map(digits).eq([Some(8), Some(6), Some(3)])
 }

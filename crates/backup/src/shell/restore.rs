@@ -4,15 +4,20 @@
 //! the restore before any write. The second pass writes the differences. Both passes scan page by
 //! page, so memory use does not depend on how much data the cluster has.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
 use client::{Client, ClusterState, ExpiringPair, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
-use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, key::display};
+use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key::display};
 
 use super::{
-    Progress, Repository, policies, presplit,
+    Progress, Repository,
+    overlay::{BUFFER_BYTES, Overlay},
+    policies, presplit,
     retry::with_retries,
     scan::{Scanner, Source},
     whole_cluster,
@@ -71,6 +76,8 @@ pub struct RestoreSummary {
     pub skipped_keyspaces: Vec<String>,
     /// The reason why the backup's policies were not restored, if they were not.
     pub skipped_policies: Option<String>,
+    /// For a point-in-time restore, the timestamp after which raw writes may be missing, if any.
+    pub raw_complete_ts: Option<TimeStamp>,
 }
 
 /// Restores a backup.
@@ -86,14 +93,17 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreSummary> {
-    let work = restore_pinned(client, repository, manifest, options, progress);
+    let no_changes = Overlay::new(BUFFER_BYTES);
+    let work = restore_pinned(client, repository, manifest, no_changes, options, progress);
     repository.with_pin(&manifest.header.name(), work).await
 }
 
-async fn restore_pinned(
+/// Restores a pinned backup, as modified by `overlay`.
+pub(super) async fn restore_pinned(
     client: &Client,
     repository: &Repository,
     manifest: &Manifest,
+    overlay: Overlay,
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreSummary> {
@@ -106,10 +116,11 @@ async fn restore_pinned(
         routes::plan(manifest, &options.target, options.keyspace.as_deref(), keyspaces.as_deref())?;
     let written = AtomicU64::new(0);
     let removed = AtomicU64::new(0);
-    let run = Run { client, repository, options, progress, written, removed };
+    let overlay = Arc::new(overlay);
+    let run = Run { client, repository, overlay, options, progress, written, removed };
 
     // Fail if the backup has a key with no destination in the cluster.
-    let steps = steps(manifest);
+    let steps = run.overlay.split(steps(manifest));
     for Blocked { key_mode, source, reason } in &plan.blocked {
         if let Some(key) = run.first_key(&select(&steps, *key_mode, source)).await? {
             return Err(Error::NoDestination(format!(
@@ -124,7 +135,7 @@ async fn restore_pinned(
         tasks.extend(select(&steps, *key_mode, source).into_iter().map(|step| (step, target)));
     }
     if options.on_conflict == OnConflict::Keep {
-        tasks.retain(|(step, _)| step.chunk.is_some());
+        tasks.retain(|(step, _)| step.chunk.is_some() || run.overlay.has_changes(step.key_set));
     }
     let key_modes = run.key_modes(*state, &tasks).await?;
     tasks.retain(|(step, _)| key_modes.contains(&step.key_set.key_mode()));
@@ -159,6 +170,7 @@ async fn restore_pinned(
         created_keyspaces: plan.create.iter().map(|keyspace| keyspace.name.clone()).collect(),
         skipped_keyspaces: plan.skipped.clone(),
         skipped_policies,
+        raw_complete_ts: None,
     })
 }
 
@@ -180,6 +192,7 @@ enum Pass {
 struct Run<'a> {
     client: &'a Client,
     repository: &'a Repository,
+    overlay: Arc<Overlay>,
     options: &'a RestoreOptions,
     progress: &'a Progress,
     written: AtomicU64,
@@ -307,10 +320,22 @@ impl Run<'_> {
 
     /// Returns the backup's pairs in the step's range, with their keys rewritten by `target`.
     async fn expected_pairs(&self, step: &Step, target: &Target) -> Result<Vec<ExpiringPair>> {
-        let Some(chunk) = &step.chunk else { return Ok(Vec::new()) };
-        let pairs = self.repository.pairs(chunk).await?;
+        let mut pairs = match &step.chunk {
+            Some(chunk) => self.repository.pairs(chunk).await?,
+            None => Vec::new(),
+        };
+        pairs.retain(|pair| step.range.contains(&pair.key));
+
+        if self.overlay.has_changes(step.key_set) {
+            let overlay = Arc::clone(&self.overlay);
+            let Step { key_set, range, .. } = step.clone();
+            let applied =
+                tokio::task::spawn_blocking(move || overlay.apply(key_set, &range, pairs));
+            pairs = applied.await.expect("applying the log panicked")?;
+        }
+
         let rewritten = pairs.into_iter().filter_map(|pair| {
-            let key = target.key(&pair.key).filter(|_| step.range.contains(&pair.key))?;
+            let key = target.key(&pair.key)?;
             Some(ExpiringPair { key, ..pair })
         });
         Ok(rewritten.collect())

@@ -16,6 +16,9 @@ pub(super) const SAFE_POINT_TTL: Duration = Duration::from_secs(3600);
 /// backup be incremental. A TTL of two days tolerates one missed nightly backup.
 pub(super) const BASE_SAFE_POINT_TTL: Duration = Duration::from_secs(2 * 24 * 3600);
 
+/// The TTL of a continuous backup's service safe point. A longer outage can cause a gap.
+pub(super) const LOG_SAFE_POINT_TTL: Duration = Duration::from_secs(24 * 3600);
+
 /// How often a running backup renews its service safe point.
 const RENEW_INTERVAL: Duration = Duration::from_secs(300);
 

@@ -13,6 +13,7 @@ use futures_util::{
 use runtime::{Fs, fs::FileLock, real::RealFs};
 use types::Bytes;
 
+use super::repository::WriteLock;
 use crate::{Error, Result};
 
 /// The file name suffix of temporary files that are still being written.
@@ -41,6 +42,9 @@ pub trait Storage: fmt::Debug + Send + Sync {
     /// # Errors
     /// Returns [`Error::InUse`] if another writer holds the lock.
     fn lock(&self) -> BoxFuture<'_, Result<FileLock>>;
+
+    /// Returns a handle to the same files that uses a separate write lock, for a continuous backup.
+    fn for_log(&self) -> Arc<dyn Storage>;
 
     /// Releases the write lock.
     fn unlock(&self, lock: FileLock) -> BoxFuture<'_, ()> {
@@ -84,6 +88,7 @@ impl fmt::Debug for Pin {
 pub struct LocalStorage {
     fs: Arc<dyn Fs>,
     root: PathBuf,
+    lock: WriteLock,
 }
 
 impl LocalStorage {
@@ -94,7 +99,7 @@ impl LocalStorage {
 
     /// Creates a storage backend rooted at `root` on the file system `fs`.
     pub fn with_fs(fs: Arc<dyn Fs>, root: impl Into<PathBuf>) -> LocalStorage {
-        LocalStorage { fs, root: root.into() }
+        LocalStorage { fs, root: root.into(), lock: WriteLock::BACKUP }
     }
 
     /// Runs `work` on the blocking thread pool, passing it the full path of the file `name`.
@@ -181,14 +186,19 @@ impl Storage for LocalStorage {
         })
     }
 
+    fn for_log(&self) -> Arc<dyn Storage> {
+        Arc::new(LocalStorage { lock: WriteLock::LOG, ..self.clone() })
+    }
+
     fn lock(&self) -> BoxFuture<'_, Result<FileLock>> {
         let root = self.name();
-        let locked = self.run("LOCK", |fs, path| {
+        let WriteLock { name, dirs } = self.lock;
+        let locked = self.run(name, move |fs, path| {
             create_dir_durably(fs, path.parent().unwrap_or(path))?;
             let lock = fs.lock(path)?;
             // Remove temporary files left by a crashed writer. The lock guarantees that no write is
             // in progress.
-            for dir in super::repository::SUBDIRS.iter().filter(|_| lock.is_some()) {
+            for dir in dirs.iter().filter(|_| lock.is_some()) {
                 let dir = path.with_file_name(dir);
                 fs.make_private(&dir);
                 for name in names(fs, &dir)?.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {

@@ -3,9 +3,13 @@
 //!
 //! Results go to stdout. Progress goes to stderr, but only if stderr is a terminal.
 
+mod follow;
+mod intervals;
 mod list;
+mod point;
 mod progress;
 mod restore;
+mod standby;
 mod verify;
 
 use std::{
@@ -38,7 +42,8 @@ pub(super) use restore::{RestoreArgs, run as restore};
 #[command(
     subcommand_negates_reqs = true,
     after_long_help = "Examples:\n  tinykv backup /mnt/backups                   back up the cluster, storing \
-         only new data\n  tinykv backup list /mnt/backups              list the backups\n  tinykv \
+         only new data\n  tinykv backup /mnt/backups --follow          back up every change until \
+         stopped\n  tinykv backup list /mnt/backups              list the backups\n  tinykv \
          backup verify /mnt/backups            check that the backups are intact\n  tinykv backup \
          prune /mnt/backups --keep 7d   remove backups older than seven days\n  tinykv restore \
          /mnt/backups                  restore the newest backup\n\n\
@@ -58,17 +63,23 @@ pub(super) struct BackupArgs {
     /// Limit the read throughput to this many bytes per second, e.g. 50MiB. 0 means unlimited.
     #[arg(long, value_name = "SIZE")]
     rate: Option<ByteSize>,
+    #[command(flatten)]
+    continuous: follow::FollowArgs,
     #[command(subcommand)]
     action: Option<Action>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List backups, oldest first.
+    /// List backups and restorable intervals, oldest first.
     List {
         /// Directory or s3://BUCKET/PREFIX that contains the backups.
         #[arg(value_name = "DIR")]
         dir: PathBuf,
+        /// List only the intervals that `tinykv restore --at` accepts. JSON and plain output omit
+        /// them otherwise.
+        #[arg(long)]
+        intervals: bool,
     },
     /// Check that backups are intact by reading all their data.
     ///
@@ -76,7 +87,8 @@ enum Action {
     Verify(verify::VerifyArgs),
     /// Remove old backups, always keeping the newest backup of each cluster.
     ///
-    /// Also removes the data chunks that no remaining backup uses.
+    /// Also removes the data chunks and log segments that no remaining backup uses. With a
+    /// continuous backup, one older backup is kept, so that the whole period stays restorable.
     Prune {
         /// Directory or s3://BUCKET/PREFIX that contains the backups.
         #[arg(value_name = "DIR")]
@@ -102,14 +114,25 @@ fn parse_keep(text: &str) -> Result<Duration, String> {
 
 /// Runs `tinykv backup`.
 pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
+    let bytes_per_second = args.rate.map(ByteSize::bytes).filter(|&rate| rate > 0);
+    let options = BackupOptions { bytes_per_second };
+
     let text = match (args.action, args.dir) {
-        (Some(Action::List { dir }), _) => return list::run(global, &existing_repository(&dir)?),
+        (Some(Action::List { dir, intervals: true }), _) => {
+            return list::print_intervals(global, &existing_repository(&dir)?, "");
+        }
+        (Some(Action::List { dir, .. }), _) => {
+            return list::run(global, &existing_repository(&dir)?);
+        }
         (Some(Action::Verify(args)), _) => return verify::run(global, &args),
         (Some(Action::Prune { dir, keep, forget_cluster }), _) => {
             let forgotten: Vec<ClusterId> = forget_cluster.into_iter().map(ClusterId).collect();
             prune_backups(global, &dir, keep, &forgotten)?
         }
-        (None, Some(dir)) => show(&create_backup(global, &dir, args.rate)?, global.output),
+        (None, Some(dir)) if args.continuous.follow => {
+            return follow::run(global, &repository(&dir)?, &args.continuous, options);
+        }
+        (None, Some(dir)) => show(&create_backup(global, &dir, options)?, global.output),
         (None, None) => {
             return Err(CliError::usage("backup requires a directory or s3://BUCKET/PREFIX"));
         }
@@ -145,10 +168,11 @@ fn prune_backups(
             "left": pruned.remaining,
             "in_use": pruned.in_use,
         });
-        return Ok(format!("{summary}\n"));
+        return Ok(json_with_segments(summary, pruned.segments));
     }
+    let segments = segments_clause(pruned.segments);
     Ok(format!(
-        "removed {} and {}; {} left\n",
+        "removed {}{segments} and {}; {} left\n",
         count(pruned.backups.len(), "backup"),
         count(pruned.chunks, Term::CHUNK.text(global.output)),
         count(pruned.remaining, "backup")
@@ -158,11 +182,9 @@ fn prune_backups(
 fn create_backup(
     global: &Global,
     dir: &Path,
-    rate: Option<ByteSize>,
+    options: BackupOptions,
 ) -> Result<BackupSummary, CliError> {
     let repository = repository(dir)?;
-    let bytes_per_second = rate.map(ByteSize::bytes).filter(|&rate| rate > 0);
-    let options = BackupOptions { bytes_per_second };
     block_on(async {
         let client = connect(global).await?;
         let progress = Progress::default();
@@ -224,6 +246,19 @@ fn warn_if_partial(global: &Global, header: &backup::Header) {
             ),
         );
     }
+}
+
+/// Formats a segment count as an item of a list, e.g. `, 2 segments`. Zero is omitted.
+fn segments_clause(number: usize) -> String {
+    if number == 0 { String::new() } else { format!(", {}", count(number, "segment")) }
+}
+
+/// Formats `summary` as a line, with a segment count unless that is zero.
+fn json_with_segments(mut summary: serde_json::Value, segments: usize) -> String {
+    if segments > 0 {
+        summary["segments"] = segments.into();
+    }
+    format!("{summary}\n")
 }
 
 /// Formats a key count, e.g. `1 key` or `2 keys`.
@@ -291,6 +326,10 @@ impl From<backup::Error> for CliError {
                 .with_remedy(
                     "upgrade the S3 server, or back up to a directory and copy the directory to S3",
                 ),
+            backup::Error::NotRestorable(message) => CliError::new(Code::BackupNotFound, message)
+                .with_cause("Only the times that `tinykv backup DIR --follow` has saved can be restored. Nothing \
+                     was written.")
+                .with_remedy("choose a time that `tinykv backup list DIR` shows, or omit --at"),
             backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
                 .with_cause(
                     "The backup contains keys for which this cluster has no matching keyspace.",

@@ -260,6 +260,10 @@ impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Storage for Hooked<F>
         self.0.name()
     }
 
+    fn for_log(&self) -> Arc<dyn Storage> {
+        self.0.for_log()
+    }
+
     fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), Error>> {
         ready(self.1(Access::Write)).and_then(|()| self.0.put(name, bytes)).boxed()
     }

@@ -4,6 +4,8 @@
 //! Set `BACKUP_KILLS=100` to run more kills than the default of 10.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
+mod point_in_time;
+
 use std::{
     path::{Path, PathBuf},
     process::{Command, Output},
@@ -164,6 +166,16 @@ fn amount(value: &Bytes) -> i64 {
     std::str::from_utf8(value).unwrap().parse().unwrap()
 }
 
+/// Creates the accounts, and starts the tasks that transfer money between them.
+async fn start_bank(client: &Client) -> Vec<tokio::task::JoinHandle<()>> {
+    let mut txn = client.txn().begin().await.unwrap();
+    for number in 0..ACCOUNTS {
+        txn.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
+    }
+    txn.commit().await.unwrap();
+    (0..WORKERS).map(|worker| tokio::spawn(run_transfers(client.txn(), worker))).collect()
+}
+
 /// Transfers money between accounts in different regions, until the task is aborted.
 async fn run_transfers(txns: TxnClient, worker: usize) {
     for round in 0usize.. {
@@ -195,13 +207,7 @@ async fn backup_and_restore_stay_consistent_across_kills() {
     let mut to = TestCluster::start(&dir.path().join("to"), 141, 1).await;
     let client = from.client().await;
     let restored = to.client().await;
-    let mut setup_txn = client.txn().begin().await.unwrap();
-    for number in 0..ACCOUNTS {
-        setup_txn.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
-    }
-    setup_txn.commit().await.unwrap();
-    let workers = (0..WORKERS).map(|worker| tokio::spawn(run_transfers(client.txn(), worker)));
-    let workers: Vec<_> = workers.collect();
+    let workers = start_bank(&client).await;
 
     let location = dir.path().join("backups");
     let path = location.to_str().unwrap();

@@ -4,6 +4,7 @@
 mod backups;
 mod flashback;
 mod ingest;
+mod standby;
 
 use client::{Client, wire};
 use proto::kvrpcpb::Context;

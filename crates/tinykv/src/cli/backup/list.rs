@@ -13,7 +13,7 @@ use super::{
 /// Prints the backups in `repository`. Backups with a corrupt manifest are reported as errors after
 /// the list.
 pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliError> {
-    let (backups, corrupt) = block_on(async {
+    let (backups, mut corrupt) = block_on(async {
         let mut backups = Vec::new();
         let mut corrupt = Vec::new();
         for name in repository.names().await? {
@@ -29,10 +29,29 @@ pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliErr
     })?;
 
     io::stdout().lock().write_all(show(&backups, global.output).as_bytes())?;
+    // Scripts expect each line of the other formats to be a backup.
+    if global.output == Format::Table {
+        corrupt.extend(print_intervals(global, repository, "\n").err());
+    }
     if let Some(partial) = backups.iter().rfind(|backup| backup.header.is_partial()) {
         super::warn_if_partial(global, &partial.header);
     }
     corrupt.into_iter().reduce(CliError::and).map_or(Ok(()), Err)
+}
+
+/// Prints the restorable intervals after `separator`, if there are any. Corrupt heads are reported
+/// as errors after the list.
+pub(super) fn print_intervals(
+    global: &Global,
+    repository: &Repository,
+    separator: &str,
+) -> Result<(), CliError> {
+    let timeline = block_on(async { Ok(repository.timeline().await?) })?;
+    let text = super::intervals::show(&timeline, global.output);
+    if !text.is_empty() {
+        write!(io::stdout(), "{separator}{text}")?;
+    }
+    timeline.unreadable.into_iter().map(CliError::from).reduce(CliError::and).map_or(Ok(()), Err)
 }
 
 fn show(backups: &[Manifest], format: Format) -> String {

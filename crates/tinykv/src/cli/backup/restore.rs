@@ -5,14 +5,18 @@ use std::{
     path::PathBuf,
 };
 
-use backup::{Candidates, Manifest, OnConflict, Progress, RestoreOptions, Target};
+use backup::{
+    Candidates, Manifest, OnConflict, Progress, Repository, RestoreOptions, RestorePoint, Target,
+    format_time,
+};
 use clap::Args;
 use serde_json::json;
 use types::Code;
 
 use super::{
-    CliError, Format, Global, block_on, connect, keys, repository, warn_if_partial,
-    with_progress_bar,
+    CliError, Format, Global, block_on, connect, keys,
+    point::{self, Time, parse_time},
+    repository, warn_if_partial, with_progress_bar,
 };
 use crate::cli::{
     Exit,
@@ -31,7 +35,10 @@ use crate::cli::{
          restore /mnt/backups --keyspace shop                  restore one keyspace\n  tinykv \
          restore /mnt/backups --backup 20260131                restore the newest backup of that \
          day\n  tinykv restore /mnt/backups --prefix user/ --to old-user/    restore some keys \
-         under a different prefix\n\n\
+         under a different prefix\n  tinykv restore /mnt/backups --at 2026-01-31T14:02:00Z        \
+         restore a point in time\n  tinykv restore /mnt/backups --follow                         \
+         run a read-only standby\n  tinykv restore /mnt/backups --promote                        \
+         fail over to the standby\n\n\
          Rerun the command to resume an interrupted restore. A restore is not atomic: readers see \
          the keys as they arrive."
 )]
@@ -42,6 +49,10 @@ pub(in crate::cli) struct RestoreArgs {
     /// Restore the newest backup whose name starts with NAME [default: the newest backup].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
+    /// Restore the data as of TIME, from a continuous backup. TIME is an RFC 3339 time such as
+    /// 2026-01-31T14:02:00Z, a timestamp, a duration ago such as 10m, or "latest".
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true, conflicts_with = "backup")]
+    at: Option<Time>,
     /// Restore a backup of the cluster with this ID. Use this option if the location contains
     /// backups of several clusters.
     #[arg(long, value_name = "ID")]
@@ -65,10 +76,22 @@ pub(in crate::cli) struct RestoreArgs {
     /// Skip the confirmation prompt for --overwrite.
     #[arg(long, requires = "overwrite")]
     yes: bool,
+    #[command(flatten)]
+    standby: super::standby::StandbyArgs,
+}
+
+/// The data to restore.
+enum Source {
+    Backup(Manifest),
+    Point(RestorePoint),
 }
 
 /// Runs `tinykv restore`.
 pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliError> {
+    if args.standby.is_selected() {
+        return args.standby.run(global, &args.dir, args.cluster);
+    }
+
     let repository = repository(&args.dir)?;
     let from = args.prefix.map(|key| key.0).unwrap_or_default();
     let to = args.to.map_or_else(|| from.clone(), |key| key.0);
@@ -80,10 +103,22 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     let options =
         RestoreOptions { target: Target { from, to }, keyspace: args.keyspace, on_conflict };
 
-    let candidates = block_on(async { Ok(repository.candidates(args.backup.as_deref()).await?) })?;
-    let manifest = choose(candidates, args.cluster)?;
-    let name = manifest.header.name();
-    warn_if_partial(global, &manifest.header);
+    let source = match args.at {
+        Some(time) => {
+            Source::Point(block_on(point::find(global, &repository, time, args.cluster))?)
+        }
+        None => {
+            Source::Backup(find_backup(global, &repository, args.backup.as_deref(), args.cluster)?)
+        }
+    };
+    let (backup, ts) = match &source {
+        Source::Backup(manifest) => (manifest.header.name(), manifest.header.backup_ts),
+        Source::Point(point) => (point.base.name(), point.ts),
+    };
+    let name = match source {
+        Source::Backup(_) => backup.clone(),
+        Source::Point(_) => format!("{backup} and the changes up to {}", format_time(ts)),
+    };
     if args.overwrite {
         confirm(args.yes, &format!("Overwrite the cluster's data with backup {name}?"))?;
     }
@@ -92,12 +127,24 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         let client = connect(global).await?;
         let mut notice = PinNotice::new(&client).await?;
         let progress = Progress::default();
-        let work = backup::restore(&client, &repository, &manifest, &options, &progress);
+        let work = async {
+            match &source {
+                Source::Backup(manifest) => {
+                    backup::restore(&client, &repository, manifest, &options, &progress).await
+                }
+                Source::Point(point) => {
+                    backup::restore_at(&client, &repository, point, &options, &progress).await
+                }
+            }
+        };
         let summary = with_progress_bar(global, "restore", &progress, work).await;
         notice.check(global, &client).await;
         Ok(summary?)
     })?;
 
+    if let Some(complete_ts) = summary.raw_complete_ts {
+        point::warn_if_raw_lags(global, ts, complete_ts);
+    }
     if !summary.skipped_keyspaces.is_empty() {
         let names = summary.skipped_keyspaces.join(", ");
         output::warn(
@@ -113,7 +160,8 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     let text = match global.output {
         Format::Json => {
             let json = json!({
-                "backup": name,
+                "backup": backup,
+                "timestamp": ts.0,
                 "written": summary.written,
                 "removed": summary.removed,
                 "created_keyspaces": summary.created_keyspaces,
@@ -133,6 +181,26 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         },
     };
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
+}
+
+/// Finds the newest backup whose name starts with `prefix`, and warns about data that it lacks.
+fn find_backup(
+    global: &Global,
+    repository: &Repository,
+    prefix: Option<&str>,
+    cluster: Option<u64>,
+) -> Result<Manifest, CliError> {
+    let candidates = block_on(async { Ok(repository.candidates(prefix).await?) })?;
+    let manifest = choose(candidates, cluster)?;
+
+    warn_if_partial(global, &manifest.header);
+    if prefix.is_none() {
+        block_on(async {
+            point::warn_if_log_is_newer(global, repository, &manifest.header).await;
+            Ok(())
+        })?;
+    }
+    Ok(manifest)
 }
 
 /// Selects the backup to restore. If the backups come from several clusters, the user must choose a

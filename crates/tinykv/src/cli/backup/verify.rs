@@ -5,7 +5,7 @@ use std::{
     path::PathBuf,
 };
 
-use backup::{Corruption, Progress, VerifySummary, verify};
+use backup::{Corruption, LogSummary, Progress, VerifySummary, rebuild_heads, verify, verify_logs};
 use clap::Args;
 use serde_json::json;
 
@@ -24,11 +24,11 @@ pub(super) struct VerifyArgs {
     /// Directory or s3://BUCKET/PREFIX that contains the backups.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Verify only the newest backup whose name starts with NAME [default: all backups].
+    /// Verify only the newest backup whose name starts with NAME [default: all backups and logs].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
     /// Delete corrupt files. The next backup rewrites a deleted chunk if the cluster still has the
-    /// chunk's data. A backup with a corrupt manifest is deleted.
+    /// chunk's data. A backup with a corrupt manifest is deleted. The head of a log is rebuilt.
     #[arg(long)]
     remove_damaged: bool,
 }
@@ -36,7 +36,7 @@ pub(super) struct VerifyArgs {
 /// Runs `tinykv backup verify`.
 pub(super) fn run(global: &Global, args: &VerifyArgs) -> Result<(), CliError> {
     let repository = existing_repository(&args.dir)?;
-    let verified = block_on(async {
+    let (verified, logs) = block_on(async {
         let newest = repository.find(args.backup.as_deref()).await?;
         let backups = if args.backup.is_some() { vec![newest] } else { repository.names().await? };
         let progress = Progress::default();
@@ -45,11 +45,22 @@ pub(super) fn run(global: &Global, args: &VerifyArgs) -> Result<(), CliError> {
         if args.remove_damaged {
             verified.remove_corrupt(&repository).await?;
         }
-        Ok(verified)
+        if args.backup.is_some() {
+            return Ok((verified, LogSummary::default()));
+        }
+
+        let work = verify_logs(&repository, &progress);
+        let logs = with_progress_bar(global, "verify", &progress, work).await?;
+        if args.remove_damaged && !logs.corrupt.is_empty() {
+            rebuild_heads(&repository).await?;
+        }
+        Ok((verified, logs))
     })?;
 
-    io::stdout().lock().write_all(show(&verified, global.output).as_bytes())?;
-    match verified.corrupt.iter().take(REPORTED_FILES_MAX).map(report).reduce(CliError::and) {
+    io::stdout().lock().write_all(show(&verified, &logs, global.output).as_bytes())?;
+    let errors =
+        verified.corrupt.iter().map(report).chain(logs.corrupt.into_iter().map(report_log));
+    match errors.take(REPORTED_FILES_MAX).reduce(CliError::and) {
         None => Ok(()),
         Some(corrupt) => Err(corrupt),
     }
@@ -62,19 +73,32 @@ fn report(corruption: &Corruption) -> CliError {
     ))
 }
 
-fn show(verified: &VerifySummary, format: Format) -> String {
+fn report_log(error: backup::Error) -> CliError {
+    CliError::from(error)
+        .with_cause("A point-in-time restore fails if it needs this file.")
+        .with_remedy(
+            "run `tinykv backup DIR` to make later times restorable; for a file in logs/, rerun \
+             this command with --remove-damaged",
+        )
+}
+
+fn show(verified: &VerifySummary, logs: &LogSummary, format: Format) -> String {
     let VerifySummary { backups, chunks, bytes, corrupt } = verified;
+    let corrupt = corrupt.len() + logs.corrupt.len();
     match format {
         Format::Json => {
-            let summary = json!({ "backups": backups, "pieces": chunks, "bytes": bytes, "damaged": corrupt.len() });
-            format!("{summary}\n")
+            let summary = json!({
+                "backups": backups, "pieces": chunks, "bytes": bytes, "damaged": corrupt,
+            });
+            super::json_with_segments(summary, logs.segments)
         }
         Format::Table | Format::Plain => format!(
-            "{}, {}, {}: {}\n",
+            "{}, {}, {}{}: {}\n",
             count(*backups, "backup"),
             count(*chunks, Term::CHUNK.text(format)),
             output::bytes(*bytes),
-            match corrupt.len() {
+            super::segments_clause(logs.segments),
+            match corrupt {
                 0 => format!("all {}", Term::INTACT.text(format)),
                 files => format!("{} {}", count(files, "file"), Term::CORRUPT.text(format)),
             }

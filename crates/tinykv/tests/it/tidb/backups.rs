@@ -4,14 +4,21 @@ use std::{path::Path, time::Duration};
 
 use backup::{BackupType, Header, Manifest, OnConflict, Repository, RestoreOptions, Target};
 use client::{Client, shell::http};
-use proto::resource_manager::{self as groups, resource_manager_client::ResourceManagerClient};
+use proto::{
+    kvrpcpb::UnsafeDestroyRangeRequest,
+    resource_manager::{self as groups, resource_manager_client::ResourceManagerClient},
+    tikvpb::tikv_client::TikvClient,
+};
 use serde_json::{Value, json};
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;
 use types::TimeStamp;
 
-use super::{contents, contents_at, ingest::ingest, put};
-use crate::backup::{local_repository, restore_newest, take_backup};
+use super::{contents, contents_at, ingest::ingest, leader_of, put};
+use crate::{
+    backup::{local_repository, restore_newest, take_backup},
+    backup_follow::{overwrite, restore_to, saved, while_following},
+};
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::builder().start().await.unwrap();
@@ -152,4 +159,47 @@ async fn restore_recreates_resource_groups_and_rules() {
         restore(RestoreOptions { on_conflict, ..Default::default() }).await.unwrap();
         assert_eq!(list_policies(&target).await, expected);
     }
+}
+
+#[tokio::test]
+async fn restore_to_before_a_drop_has_the_rows_the_index_and_the_rules() {
+    let (source, client) = start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let repository = local_repository(dir.path());
+    put(&client, &[("meta", "none")]).await;
+
+    let work = async {
+        put(&client, &[("meta", "orders"), ("t/row", "a")]).await;
+        add_policies(&source, "orders", 5).await;
+        let job_ts = client.timestamp().await.unwrap();
+        saved(&client, &repository).await;
+        ingest(&source, job_ts, "t/index", "row").await;
+        let before_drop = saved(&client, &repository).await;
+        let policies = list_policies(&source).await;
+
+        // TiDB destroys the range once GC, and therefore the backup, has passed the drop.
+        put(&client, &[("meta", "dropped")]).await;
+        saved(&client, &repository).await;
+        add_policies(&source, "orders", 3).await;
+        let request = UnsafeDestroyRangeRequest {
+            start_key: "t".into(),
+            end_key: "u".into(),
+            ..Default::default()
+        };
+        TikvClient::new(leader_of(&source, "t").await.0)
+            .unsafe_destroy_range(request)
+            .await
+            .unwrap();
+        (before_drop, policies, saved(&client, &repository).await)
+    };
+    let (before_drop, policies, after_drop) = while_following(&client, &repository, work).await;
+
+    let (target, client) = start().await;
+    restore_to(&client, &repository, before_drop, overwrite()).await.unwrap();
+    assert_eq!(contents(&client).await, "meta=orders t/index=row t/row=a");
+    assert_eq!(list_policies(&target).await, policies);
+
+    restore_to(&client, &repository, after_drop, overwrite()).await.unwrap();
+    assert_eq!(contents(&client).await, "meta=dropped");
+    assert_eq!(list_policies(&target).await, list_policies(&source).await);
 }

@@ -1,0 +1,168 @@
+//! Appends a cluster's changes to one log.
+//!
+//! Each round writes a segment, then the head, and then advances the GC barrier. The head holds the
+//! feeds' cursors. After a crash, the feeds therefore resume exactly after the last committed
+//! segment, and GC has kept the versions that they need.
+
+use std::{mem, time::Duration};
+
+use client::Client;
+use tokio::time::{Instant, timeout_at};
+use types::{Code, KeyMode, TimeStamp};
+
+use super::{
+    Repository,
+    feeds::Feeds,
+    log::SegmentReader,
+    retry::with_retries,
+    safe_point::{LOG_SAFE_POINT_TTL, ServiceSafePoint},
+};
+use crate::{Error, Head, Header, KeyForm, Manifest, Result, log::Record};
+
+/// The size of the buffered records at which a segment is written early.
+const SEGMENT_BYTES: usize = 16 << 20;
+
+/// The writer of a log. It must not be used after an error or a cancelled call.
+pub(super) struct LogWriter<'a> {
+    client: &'a Client,
+    repository: &'a Repository,
+    pub(super) head: Head,
+    pub(super) feeds: Feeds,
+    records: Vec<Record>,
+    record_bytes: usize,
+    /// The keyspaces and policies that this writer has last written.
+    metadata: Option<Manifest>,
+}
+
+impl<'a> LogWriter<'a> {
+    /// Starts a new log, at a timestamp after that of `now`.
+    pub(super) async fn create(
+        client: &'a Client,
+        repository: &'a Repository,
+        now: Header,
+        poll_interval: Duration,
+    ) -> Result<LogWriter<'a>> {
+        // An open snapshot holds GC back until the log has its barrier.
+        let _snapshot = client.txn().snapshot(now.backup_ts);
+        let feeds = Feeds::start(client, now, poll_interval).await?;
+
+        // Only a backup that starts from here on is a base, because the feeds were not ready before.
+        let header = Header { backup_ts: client.timestamp().await?, ..now };
+        let head = Head { feeds: feeds.save(), ..Head::new(header) };
+        repository.put_head(&head).await?;
+        LogWriter::new(client, repository, head, feeds).await
+    }
+
+    /// Continues a log after its last segment, which must be intact.
+    pub(super) async fn resume(
+        client: &'a Client,
+        repository: &'a Repository,
+        head: Head,
+        poll_interval: Duration,
+    ) -> Result<LogWriter<'a>> {
+        SegmentReader::new(repository, &head, head.last.number.max(1)).next().await?;
+        let feeds = Feeds::resume(client, &head, poll_interval).await?;
+        LogWriter::new(client, repository, head, feeds).await
+    }
+
+    async fn new(
+        client: &'a Client,
+        repository: &'a Repository,
+        head: Head,
+        feeds: Feeds,
+    ) -> Result<LogWriter<'a>> {
+        let writer = LogWriter {
+            client,
+            repository,
+            head,
+            feeds,
+            records: Vec::new(),
+            record_bytes: 0,
+            metadata: None,
+        };
+        writer.advance_barrier().await?;
+
+        // Earlier logs are never continued, so they need no barrier.
+        for log in repository.logs().await? {
+            if log != writer.head.header.name() {
+                barrier(client, &log, TimeStamp::ZERO).release().await;
+            }
+        }
+        Ok(writer)
+    }
+
+    /// Buffers changes until `deadline`, or until they fill a segment.
+    pub(super) async fn collect(&mut self, deadline: Instant) -> Result<()> {
+        while !self.is_full() && Instant::now() < deadline {
+            let Ok(batch) = timeout_at(deadline, self.feeds.next()).await else { break };
+            let Some(batch) = batch? else { continue };
+            let records = batch.into_records(self.client).await?;
+            self.record_bytes += records.iter().map(Record::bytes).sum::<usize>();
+            self.records.extend(records);
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.record_bytes >= SEGMENT_BYTES
+    }
+
+    /// Writes the buffered changes as a segment. Returns their number, or `None` if the feeds have
+    /// made no progress.
+    pub(super) async fn flush(&mut self) -> Result<Option<usize>> {
+        let client = self.client;
+        if !self.feeds.match_cluster(with_retries(async || client.cluster_state().await).await?) {
+            let message = "the cluster's key mode was released";
+            return Err(client::Error::refused(Code::KeyModeConflict, message).into());
+        }
+
+        let changes = self.records.len();
+        let has_advanced = self.feeds.checkpoint() > self.head.checkpoint;
+        if changes == 0 && !has_advanced {
+            return Ok(None);
+        }
+
+        let written_ts = with_retries(async || client.timestamp().await).await?;
+        let mut segment = self.head.next_segment(self.feeds.checkpoint(), written_ts);
+        segment.metadata = self.changed_metadata().await?;
+        segment.records = mem::take(&mut self.records);
+        self.record_bytes = 0;
+
+        self.head.feeds = self.feeds.save();
+        self.head = self.repository.append(self.head.clone(), segment).await?;
+
+        // A stuck backup does not renew its barrier, so that it cannot block GC forever.
+        if has_advanced {
+            self.advance_barrier().await?;
+        }
+        Ok(Some(changes))
+    }
+
+    async fn changed_metadata(&mut self) -> Result<Option<Manifest>> {
+        let client = self.client;
+        let mut metadata = Manifest::new(self.head.header);
+        metadata.policies = with_retries(async || client.policies().await).await?;
+        if metadata.header.keys == KeyForm::Full {
+            metadata.keyspaces = with_retries(async || client.keyspaces().await).await?;
+        }
+
+        if self.metadata.as_ref() == Some(&metadata) {
+            return Ok(None);
+        }
+        self.metadata = Some(metadata.clone());
+        Ok(Some(metadata))
+    }
+
+    /// Moves the barrier to the checkpoint. A raw cluster uses the barrier only for monitoring.
+    async fn advance_barrier(&self) -> Result<()> {
+        let barrier = barrier(self.client, &self.head.header.name(), self.feeds.checkpoint());
+        if !barrier.update(LOG_SAFE_POINT_TTL).await? && self.feeds.has_mode(KeyMode::Txn) {
+            return Err(Error::SafePointExceeded);
+        }
+        Ok(())
+    }
+}
+
+fn barrier(client: &Client, log: &str, ts: TimeStamp) -> ServiceSafePoint {
+    ServiceSafePoint::new(client.txn(), &format!("follow-{log}"), ts)
+}

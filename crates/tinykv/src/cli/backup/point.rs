@@ -1,0 +1,176 @@
+//! `tinykv restore --at`: parses the time, and finds the log and base backup that restore it.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use backup::{Error, Header, Interval, Repository, RestorePoint, format_time};
+use runtime::{Clock as _, real::RealClock};
+use types::{ClusterId, Code, TimeStamp, timestamp::LOGICAL_END};
+
+use super::{CliError, Global, output};
+use crate::cli::Exit;
+
+/// The smallest number that is accepted as a timestamp, in 2001. Smaller numbers are probably Unix
+/// times, dates, or durations without a unit.
+const TIMESTAMP_MIN: u64 = 1_000_000_000_000 * LOGICAL_END;
+
+/// The lag of raw data that causes a warning. A running backup lags by less.
+const RAW_LAG_MAX_MS: u64 = 20_000;
+
+/// The value of `--at`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Time {
+    At(TimeStamp),
+    Ago(Duration),
+    Latest,
+}
+
+pub(super) fn parse_time(text: &str) -> Result<Time, &'static str> {
+    const EXPECTED: &str = "expected a time with a zone such as 2026-01-31T14:02:00Z, an 18-digit \
+                            timestamp, a duration ago such as 10m, or latest";
+    let text = text.trim();
+    if text == "latest" {
+        return Ok(Time::Latest);
+    }
+    if let Ok(time) = text.parse::<jiff::Timestamp>() {
+        let ms = u64::try_from(time.as_millisecond()).unwrap_or(0);
+        return Ok(Time::At(TimeStamp(ms.saturating_mul(LOGICAL_END))));
+    }
+    if let Ok(ts @ TIMESTAMP_MIN..) = text.parse::<u64>() {
+        return Ok(Time::At(TimeStamp(ts)));
+    }
+
+    let duration = text.strip_suffix("ago").or(text.strip_prefix('-')).unwrap_or(text).trim();
+    if !duration.ends_with(char::is_alphabetic) {
+        return Err(EXPECTED);
+    }
+    output::parse_duration(duration).map(Time::Ago).map_err(|_| EXPECTED)
+}
+
+/// Finds the restore point for `time`.
+pub(super) async fn find(
+    global: &Global,
+    repository: &Repository,
+    time: Time,
+    cluster: Option<u64>,
+) -> Result<RestorePoint, CliError> {
+    let now = RealClock::new().wall();
+    let cluster = cluster.map(ClusterId);
+    let timeline = repository.timeline().await?;
+    let mut intervals = timeline.intervals();
+    intervals.retain(|interval| cluster.is_none_or(|id| id == interval.log.cluster));
+
+    let ts = match time {
+        Time::At(ts) => ts,
+        Time::Ago(ago) => TimeStamp::compose(now.saturating_sub(ago).as_millis() as u64, 0),
+        Time::Latest => latest(repository, &intervals).await?,
+    };
+    intervals.retain(|interval| (interval.first_ts..=interval.last_ts).contains(&ts));
+    check_one_cluster(&intervals)?;
+    let point = timeline.point(cluster, ts)?;
+
+    let newest = timeline.bases.iter().rfind(|base| base.header.cluster == point.base.cluster);
+    if time == Time::Latest
+        && let Some(newer) = newest.filter(|base| base.header.backup_ts > ts)
+    {
+        let name = newer.header.name();
+        output::warn(
+            global,
+            &format!("backup {name} is newer than the last checkpoint; omit --at to restore it"),
+        );
+    }
+    if time != Time::At(ts) && !global.quiet {
+        eprintln!("restoring to {}; if interrupted, resume with --at {}", format_time(ts), ts.0);
+    }
+    Ok(point)
+}
+
+async fn latest(repository: &Repository, intervals: &[Interval]) -> Result<TimeStamp, CliError> {
+    check_one_cluster(intervals)?;
+
+    // A newer log without a head may hold later changes.
+    let newest = intervals.last();
+    if let Some((log, error)) = repository.lost_heads().await?.pop()
+        && newest.is_none_or(|interval| interval.log.name() < log)
+    {
+        return Err(error.into());
+    }
+
+    let missing = Error::NotRestorable("the repository has no restorable interval".to_owned());
+    Ok(newest.ok_or(missing)?.last_ts)
+}
+
+fn check_one_cluster(intervals: &[Interval]) -> Result<(), CliError> {
+    let clusters: BTreeSet<_> = intervals.iter().map(|interval| interval.log.cluster).collect();
+    if clusters.len() < 2 {
+        return Ok(());
+    }
+    let intervals: Vec<String> = intervals.iter().map(Interval::to_string).collect();
+    let message = format!("found backups of several clusters: {}", intervals.join(", "));
+    Err(CliError::new(Code::InvalidRequest, message)
+        .with_cause("A rebuilt cluster has a new ID. Nothing was restored.")
+        .with_remedy("choose one with --cluster ID")
+        .with_exit(Exit::Refused))
+}
+
+/// Warns if the raw data of a restore to `ts` is complete only up to a much earlier time.
+pub(super) fn warn_if_raw_lags(global: &Global, ts: TimeStamp, complete_ts: TimeStamp) {
+    if ts.physical_ms() > complete_ts.physical_ms() + RAW_LAG_MAX_MS {
+        let message = format!(
+            "raw writes after {} may be missing, because the backup was stopped or lagging then",
+            format_time(complete_ts)
+        );
+        output::warn(global, &message);
+    }
+}
+
+/// Warns if a restore of `backup` leaves out changes that a log has.
+pub(super) async fn warn_if_log_is_newer(
+    global: &Global,
+    repository: &Repository,
+    backup: &Header,
+) {
+    let heads = match repository.heads().await {
+        Ok((heads, _)) => heads,
+        Err(error) => return output::warn(global, &format!("cannot read the logs: {error}")),
+    };
+    let newest = heads.iter().rfind(|head| head.header.cluster == backup.cluster);
+    if let Some(head) = newest.filter(|head| head.checkpoint > backup.backup_ts) {
+        let time = format_time(head.checkpoint);
+        output::warn(
+            global,
+            &format!("the repository has changes up to {time}; add --at latest to restore them"),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_times_timestamps_and_durations() {
+        let ts = TimeStamp::compose(1_769_847_300_123, 0);
+        for text in [&format_time(ts), "2026-01-31 09:15:00.1239+01:00", &ts.0.to_string()] {
+            assert_eq!(parse_time(text), Ok(Time::At(ts)), "{text}");
+        }
+        for text in ["10m", "-10m", "10m ago"] {
+            assert_eq!(parse_time(text), Ok(Time::Ago(Duration::from_secs(600))), "{text}");
+        }
+        assert_eq!(parse_time("9999-01-01T00:00:00Z"), Ok(Time::At(TimeStamp::MAX)));
+    }
+
+    #[test]
+    fn rejects_ambiguous_times() {
+        for text in [
+            "",
+            "10",
+            "10 ago",
+            "14:02",
+            "1769847300",
+            "2026-01-31T08:15:00",
+            "2026-02-30T00:00:00Z",
+        ] {
+            assert!(parse_time(text).is_err(), "{text}");
+        }
+    }
+}
