@@ -157,7 +157,7 @@ impl Storage {
     async fn mark_if_destroyed(&self, region: &Arc<Region>) -> Result<()> {
         if self.feeds().destroyed.lock().contains(&region.id) {
             self.inner()
-                .propose::<()>(Routed::new(Arc::clone(region), DESTROY_MARKER, true))
+                .propose::<u64>(Routed::new(Arc::clone(region), DESTROY_MARKER, true))
                 .await?;
             self.feeds().destroyed.lock().remove(&region.id);
         }
