@@ -10,6 +10,7 @@ mod cert;
 mod competition;
 mod config;
 mod confirm;
+mod copy;
 pub mod course;
 mod data;
 mod debug;
@@ -38,6 +39,7 @@ mod stores;
 mod term;
 mod txn_data;
 mod verify;
+mod watch;
 
 use std::{process::ExitCode, time::Duration};
 
@@ -152,10 +154,14 @@ enum Command {
     Count(data::CountArgs),
     /// Set a key only if it has the expected value (compare-and-swap).
     Cas(data::CasArgs),
+    /// Print the changes to the keys with a prefix as they happen.
+    Watch(watch::WatchArgs),
     /// Export keys and values as JSON Lines or CSV.
     Export(exchange::ExportArgs),
     /// Import keys and values from JSON Lines or CSV.
     Import(exchange::ImportArgs),
+    /// Copy the keys of a live TiKV or tinykv cluster into this cluster.
+    Copy(copy::CopyArgs),
     /// Start an interactive shell, or run a script from standard input.
     Shell(shell::ShellArgs),
     /// Show the health of the cluster.
@@ -228,8 +234,10 @@ pub fn main() -> ExitCode {
         Command::Scan(args) => data::scan(global, args),
         Command::Count(args) => data::count(global, args),
         Command::Cas(args) => data::cas(global, args),
+        Command::Watch(args) => watch::run(global, &args),
         Command::Export(args) => exchange::export(global, args),
         Command::Import(args) => exchange::import(global, args),
+        Command::Copy(args) => copy::run(global, &args),
         Command::Shell(args) => shell::run(global, args),
         Command::Status(args) => status::run(global, args),
         Command::Probe(args) => probe::run(global, &args),

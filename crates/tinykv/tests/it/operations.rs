@@ -3,10 +3,13 @@
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 mod machines;
+mod migration;
 mod page;
+mod point_in_time;
 mod regions;
 mod schedulers;
 mod site;
+mod standby;
 mod status;
 
 use std::{
@@ -28,6 +31,7 @@ const PROCEDURES: [&[(&str, Procedure)]; 6] = [
         ("Start and stop nodes", machines::start_and_stop),
         ("Check cluster health", machines::check_health),
         ("Alerts", machines::alerts),
+        ("Collect a debug bundle", machines::debug_bundle),
         ("MVCC garbage collection", status::remove_gc_barrier),
         ("Manage keyspaces", machines::keyspaces),
         ("Move and split regions manually", machines::run_operators),
@@ -45,15 +49,26 @@ const PROCEDURES: [&[(&str, Procedure)]; 6] = [
         ("Rebuild the scheduler from the stores", schedulers::recover_lost_scheduler),
         ("Recover from quorum loss", machines::recover_lost_quorum),
     ],
-    &[("Add and remove schedulers", schedulers::several_schedulers)],
+    &[
+        ("Set up a standby", standby::set_up),
+        ("Fail over to the standby", standby::fail_over),
+        ("Promote without the backup", standby::promote_without_backup),
+        ("Add and remove schedulers", schedulers::several_schedulers),
+    ],
     &[
         ("Store addresses and failure domains", machines::store_address_and_labels),
         ("Perform a rolling upgrade", machines::upgrade),
         ("Back up and restore a cluster", machines::backups),
         ("Export and import a file", machines::export_and_import),
+        ("Restore to a point in time", point_in_time::undo_a_delete),
     ],
     &[("Handle a full disk", machines::disk_space)],
-    &[("Set up TLS", machines::encryption)],
+    &[
+        ("Set up TLS", machines::encryption),
+        ("Copy a cluster", migration::copy_cluster),
+        ("Copy a keyspace or a prefix", migration::copy_part),
+        ("Copy from a cluster with TLS", migration::copy_with_tls),
+    ],
 ];
 
 #[test]

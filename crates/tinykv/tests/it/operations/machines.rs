@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{page::Section, site::Site};
 
-pub(super) fn start_and_stop(_: &Section, site: &mut Site) {
+pub(super) fn start_and_stop(section: &Section, site: &mut Site) {
     let node = |nth: usize| format!("store-{nth}");
     for nth in 1..=3 {
         site.spawn(&node(nth), &Site::store_command(nth));
@@ -21,13 +21,24 @@ pub(super) fn start_and_stop(_: &Section, site: &mut Site) {
     }
     site.wait_until_replicated(3);
 
+    let wait_for_catch_up = section.command("tinykv probe 127.0.0.1");
     for nth in 1..=3 {
         site.stop(&node(nth));
         site.ok(&format!("tinykv put restarted {nth}"));
         site.start_store(nth);
+        site.ok(&wait_for_catch_up.replace("127.0.0.1", &format!("10.0.0.{nth}")));
         site.wait_until_replicated(3);
     }
     assert_eq!(site.ok("tinykv get restarted"), "3\n");
+
+    let probe = section.command("tinykv probe 10.0.0.1");
+    site.wait_until("store 1 is ready", |site| site.run_at("shell", probe).code == 0);
+}
+
+pub(super) fn debug_bundle(section: &Section, site: &mut Site) {
+    site.ok(&format!("{} bundle.tar.gz", section.command("tinykv debug bundle")));
+    let archive = fs::read(site.dir("shell").join("bundle.tar.gz")).unwrap();
+    assert!(archive.starts_with(b"\x1f\x8b"), "the bundle is not a gzip file");
 }
 
 pub(super) fn check_health(section: &Section, site: &mut Site) {
