@@ -108,7 +108,18 @@ impl FeedOptions {
     }
 }
 
+/// Identifies the error of [`below_safe_point`]. A new [`Code`] would break exhaustive matches.
+const BELOW_SAFE_POINT: &str = "it is below the GC safe point";
+
+fn below_safe_point(since: TimeStamp, safe_point: TimeStamp) -> Error {
+    let message = format!(
+        "cannot read the changes after timestamp {since}: {BELOW_SAFE_POINT} {safe_point}; start \
+         again from a snapshot"
+    );
+    Error::refused(Code::InvalidRequest, message)
+}
+
 /// Returns whether a feed has failed because GC may have removed the versions that it needs.
 pub fn is_below_safe_point(error: &Error) -> bool {
-    error.code() == Code::ChangesCollected
+    error.code() == Code::InvalidRequest && error.to_string().contains(BELOW_SAFE_POINT)
 }

@@ -90,7 +90,10 @@ pub enum Error {
     #[error("region {0} is not prepared for the flashback")]
     FlashbackNotPrepared(RegionId),
     /// The cluster is a standby, and the write has no fencing token.
-    #[error("cannot write: this cluster is a read-only standby")]
+    #[error(
+        "cannot write: this cluster is a read-only standby; write to the primary, or fail over \
+         with `tinykv restore DIR --promote`"
+    )]
     Standby,
     /// The write has the fencing token of an earlier follower of the standby.
     #[error("cannot write: another follower or a promotion has taken over the standby")]
@@ -150,8 +153,7 @@ impl Error {
             Error::ClusterMismatch { .. } => Code::ClusterMismatch,
             Error::ApiVersionMismatch { .. } => Code::ApiVersionMismatch,
             Error::KeyspacePrefix { .. } => Code::KeyspacePrefix,
-            Error::Standby => Code::Standby,
-            Error::StaleStandbyToken => Code::StandbyState,
+            Error::Standby | Error::StaleStandbyToken => Code::InvalidRequest,
             Error::TtlNotEnabled => Code::TtlNotEnabled,
             Error::UnknownColumnFamily(_) => Code::UnknownColumnFamily,
             Error::KeyTooLarge { .. } => Code::KeyTooLarge,

@@ -398,20 +398,6 @@ catalogue! {
         remedy: "divide the writes among several batches or transactions",
         retryable: false, alias: ""
     }
-    Standby = "TK4120" {
-        title: "the cluster is a read-only standby",
-        cause: "The cluster replays the continuous backup of another cluster, and rejects all \
-                other writers until it is promoted.",
-        remedy: "write to the primary cluster, or fail over with `tinykv restore DIR --promote`",
-        retryable: false, alias: ""
-    }
-    ChangesCollected = "TK4121" {
-        title: "the changes have been garbage-collected",
-        cause: "A watch or a change feed needs versions below the GC safe point. It started from \
-                an old timestamp, or it fell behind.",
-        remedy: "read the current data, and follow the changes from that point",
-        retryable: false, alias: ""
-    }
     WriteConflict = "TK4201" {
         title: "write conflict",
         cause: "Another transaction wrote one of the same keys, and committed after this \
@@ -586,13 +572,6 @@ catalogue! {
                 not reach the scheduler for an hour.",
         remedy: "rerun the backup; data that was already backed up is reused",
         retryable: true, alias: ""
-    }
-    StandbyState = "TK8020" {
-        title: "the cluster's standby state does not allow this",
-        cause: "Only an empty cluster can become a standby. A standby has one source and one \
-                follower, and stops following when its promotion starts.",
-        remedy: "check the endpoints, and run `tinykv status` to see the standby's state",
-        retryable: false, alias: ""
     }
     Bug = "TK9001" {
         title: "internal error",

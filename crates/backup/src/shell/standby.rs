@@ -211,5 +211,5 @@ async fn newest_log(repository: &Repository, source: Option<ClusterId>) -> Resul
 }
 
 fn rejected(message: impl Into<String>) -> Error {
-    client::Error::refused(Code::StandbyState, message.into()).into()
+    client::Error::refused(Code::InvalidRequest, message.into()).into()
 }

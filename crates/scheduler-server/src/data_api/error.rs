@@ -83,10 +83,8 @@ pub(super) fn from_cluster(error: &client::Error, detail: String) -> Problem {
         (_, Code::KeyModeConflict) => {
             problem(StatusCode::CONFLICT).with_remedy("omit the query parameter mode")
         }
-        (_, Code::ApiVersionMismatch | Code::TtlNotEnabled | Code::Standby) => {
-            problem(StatusCode::CONFLICT)
-        }
-        (_, Code::ChangesCollected) => problem(StatusCode::GONE)
+        (_, Code::ApiVersionMismatch | Code::TtlNotEnabled) => problem(StatusCode::CONFLICT),
+        _ if client::changes::is_below_safe_point(error) => problem(StatusCode::GONE)
             .with_remedy("start again with snapshot=true, and without since or Last-Event-ID"),
         (_, Code::Unsupported) => problem(StatusCode::NOT_IMPLEMENTED),
         (_, Code::InvalidRequest) => problem(StatusCode::BAD_REQUEST),

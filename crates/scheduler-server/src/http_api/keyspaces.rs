@@ -50,10 +50,7 @@ async fn create(State(pd): State<PdService>, body: String) -> ApiResult {
     // The primary may allocate the same ID later.
     if call_core(&pd, |scheduler, _| Ok(scheduler.standby())).await?.is_fenced() {
         let message = "cannot create a keyspace: this cluster is a read-only standby";
-        return Err(ApiError(
-            StatusCode::CONFLICT,
-            format!("{message} [{}]", types::Code::Standby),
-        ));
+        return Err(ApiError(StatusCode::CONFLICT, message.to_owned()));
     }
     CreateRequest { id: None, ..parse_body(&body)? }.create(&pd).await
 }

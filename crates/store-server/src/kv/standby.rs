@@ -142,27 +142,27 @@ mod tests {
 
     use super::*;
 
-    fn put(fence: &WriteFence, token: u64) -> Result<Admission, Code> {
+    fn put(fence: &WriteFence, token: u64) -> storage::Result<Admission> {
         let request_source = format!("{SOURCE_PREFIX}{token}");
         let context = Context { request_source, ..Context::default() };
-        fence.admit(KvMethod::RawPut, Some(&context)).map_err(|error| error.code())
+        fence.admit(KvMethod::RawPut, Some(&context))
     }
 
     #[tokio::test(start_paused = true)]
     async fn follower_needs_the_current_token_and_a_lease() {
         let fence = WriteFence::default();
         fence.set_token(7, Instant::now());
-        assert_eq!(put(&fence, 6).unwrap_err(), Code::StandbyState);
+        assert!(matches!(put(&fence, 6), Err(storage::Error::StaleStandbyToken)));
         let admitted = put(&fence, 7).unwrap();
         assert!(fence.in_flight.try_write().is_err());
         drop(admitted);
 
         tokio::time::advance(STANDBY_LEASE).await;
-        assert_eq!(put(&fence, 7).unwrap_err(), Code::ServerIsBusy);
+        assert_eq!(put(&fence, 7).unwrap_err().code(), Code::ServerIsBusy);
         assert!(fence.check_writable().is_err());
 
         fence.set_token(0, Instant::now());
-        assert_eq!(put(&fence, 7).unwrap_err(), Code::StandbyState);
+        assert!(matches!(put(&fence, 7), Err(storage::Error::StaleStandbyToken)));
         assert!(fence.check_writable().is_ok());
     }
 }

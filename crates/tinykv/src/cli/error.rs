@@ -77,9 +77,6 @@ impl Exit {
             | Code::TtlNotEnabled
             | Code::LevelNotKnown
             | Code::RestoreOccupied
-            | Code::ChangesCollected
-            | Code::Standby
-            | Code::StandbyState
             | Code::Unsupported => Exit::Refused,
             Code::UnknownColumnFamily
             | Code::KeyTooLarge

@@ -143,7 +143,7 @@ fn status(cluster: &Cluster) -> Value {
 
 fn assert_rejected<T: std::fmt::Debug>(result: backup::Result<T>, reason: &str) {
     let error = result.unwrap_err();
-    assert!(error.code() == Code::StandbyState && error.to_string().contains(reason), "{error}");
+    assert!(error.code() == Code::InvalidRequest && error.to_string().contains(reason), "{error}");
 }
 
 fn has_loaded(notices: &[Notice]) -> bool {
@@ -287,7 +287,9 @@ async fn standby_mirrors_keyspaces_and_collects_their_garbage() {
     let raw = sites.target.raw();
     assert_eq!(raw.scan(KeyRange::all(), 10).await.unwrap(), [Pair::new("session", "v")]);
     assert_ne!(raw.ttl("session").await.unwrap(), TimeToLive::Forever);
-    assert!(run(&sites.standby, &["keyspaces", "create", "own"], b"").2.contains("TK4120"));
+    assert!(
+        run(&sites.standby, &["keyspaces", "create", "own"], b"").2.contains("read-only standby")
+    );
 
     let safe_point = async || {
         let gc = get(&sites.standby, "/pd/api/v1/gc/safepoint").await;

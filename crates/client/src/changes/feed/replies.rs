@@ -106,12 +106,7 @@ impl Feed {
             }
             Outcome::Deferred => self.slots[index].state = State::Due(cx.now),
             Outcome::BelowSafePoint(safe_point) => {
-                let since = poll.since;
-                let message = format!(
-                    "cannot read the changes after timestamp {since}: it is below the GC safe point \
-                     {safe_point}"
-                );
-                return Err(Error::refused(Code::ChangesCollected, message));
+                return Err(crate::changes::below_safe_point(poll.since, safe_point));
             }
         }
         Ok(())

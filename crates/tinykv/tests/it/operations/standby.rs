@@ -29,7 +29,7 @@ pub(super) fn set_up(section: &Section, site: &mut Site) {
     let status = site.run_at("shell", &format!("tinykv status {PRIMARY}")).out;
     assert!(status.contains("continuous backup: last checkpoint"), "{status}");
     let put = site.run_at("shell", &format!("tinykv put color blue {STANDBY}"));
-    assert!(put.code == 7 && put.err.contains("--promote"), "{put:?}");
+    assert!(put.code == 2 && put.err.contains("--promote"), "{put:?}");
 }
 
 /// Promotes the standby while its follower is paused, and kills the first attempt.

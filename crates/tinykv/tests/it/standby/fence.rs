@@ -7,10 +7,7 @@ use proto::{
 };
 use tinykv::{ApiMode, Cluster, Db};
 use tonic::{Request, transport::Channel};
-use types::{
-    Code,
-    standby::{Phase, Standby},
-};
+use types::standby::{Phase, Standby};
 
 use super::{TIMEOUT, set_state};
 
@@ -29,7 +26,7 @@ async fn assert_store_is_fenced(address: &str) {
         ($client:ident: $($method:ident)*) => {$(
             let mut client = $client::new(channel.clone());
             let response = client.$method(empty_request()).await;
-            assert!(format!("{response:?}").contains("TK4120"), "{response:?}");
+            assert!(format!("{response:?}").contains("read-only standby"), "{response:?}");
         )*};
     }
 
@@ -52,27 +49,32 @@ async fn only_the_current_follower_can_write() {
     let options = Options { batch: Some(8), ..Options::default() };
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     let put = async |token| {
-        client.with_standby_token(token).raw().put("k", "v").await.map_err(|error| error.code())
+        client
+            .with_standby_token(token)
+            .raw()
+            .put("k", "v")
+            .await
+            .map_err(|error| error.to_string())
     };
 
     fence(&client, 1).await;
-    assert_eq!(put(0).await, Err(Code::Standby));
+    assert!(put(0).await.unwrap_err().contains("read-only standby"));
     assert_eq!(put(1).await, Ok(()));
     let mut txn = client.txn().begin().await.unwrap();
     txn.put("k", "v").await.unwrap();
-    assert_eq!(txn.commit().await.unwrap_err().code(), Code::Standby);
+    assert!(txn.commit().await.unwrap_err().to_string().contains("read-only standby"));
     let response =
         http::delete(&cluster.endpoints()[0], "/api/v1/kv/k?mode=raw", TIMEOUT).await.unwrap();
-    assert!(response.status == 409 && response.body.contains("--promote"), "{response:?}");
+    assert!(response.status == 400 && response.body.contains("--promote"), "{response:?}");
 
     let leader = cluster.scheduler_leader().await.unwrap();
     let other = cluster.scheduler_nodes().into_iter().find(|node| *node != leader).unwrap();
     cluster.faults().transfer_scheduler_leader(other).await.unwrap();
     fence(&client, 2).await;
-    assert_eq!(put(1).await, Err(Code::StandbyState));
+    assert!(put(1).await.unwrap_err().contains("has taken over"));
 
     backup::standby::force_promote(&client, &drop).await.unwrap();
-    assert_eq!(put(2).await, Err(Code::StandbyState));
+    assert!(put(2).await.unwrap_err().contains("has taken over"));
     assert_eq!(put(0).await, Ok(()));
 }
 
@@ -86,7 +88,7 @@ async fn restarted_new_and_embedded_stores_reject_all_writes() {
 
     let path = dir.path().to_owned();
     let embedded = tokio::task::spawn_blocking(|| Db::open(path).map(drop)).await.unwrap();
-    assert_eq!(embedded.unwrap_err().code(), Code::Standby);
+    assert!(embedded.unwrap_err().to_string().contains("read-only standby"));
 
     let cluster = start(2).await.unwrap();
     for address in cluster.stores() {
