@@ -12,7 +12,7 @@ use super::{
 use crate::{
     required::Required,
     rng::{Seed, log_uniform, pick},
-    runner::{EngineKind, Mode, Mutant, Run, Settings, Simulation},
+    runner::{EngineKind, Mode, Mutant, Run, Settings, Sickness, Simulation},
     swarm::SECOND,
 };
 
@@ -60,6 +60,11 @@ impl Options {
         // The consumers stop before this phase.
         self.ends_with_quorum_loss = false;
 
+        // A run with a full disk has large values. Its data must fit within the disk bound of the
+        // healthy stores, together with the versions and the log that the feeds add.
+        if self.sickness == Some(Sickness::Full) {
+            self.keys = 200;
+        }
         if self.sickness.is_none() {
             self.keys = self.keys.min(16);
             self.clients = if key_mode == KeyMode::Raw { 2 } else { 1 };

@@ -31,8 +31,8 @@ pub(super) const APPLY_BYTES_MAX: u64 = 16 << 10;
 /// 32 KiB while a truncation waits for the engine.
 const LOG_BOUND: u64 = 2 * LOG_BYTES_MAX + (32 << 10);
 
-/// The bound on all of a store's files. The live data takes less than 64 KiB, and may also exist in
-/// snapshots and in SSTs that await compaction.
+/// The bound on all of a store's files. The live data takes less than 64 KiB, or up to 300 KiB in a
+/// run with a full disk. It may also exist in snapshots and in SSTs that await compaction.
 const DISK_BOUND: u64 = LOG_BOUND + (512 << 10);
 
 /// The space that a store must leave on a small disk, so that it can still vote and delete.
@@ -205,15 +205,21 @@ impl Liveness {
         };
 
         let disk = world.disk(machine);
+        let log_bytes = disk.files.used(Path::new("/store/raft"));
         let capacity = disk.condition.capacity.map_or(DISK_BOUND, |bytes| bytes - FREE_BYTES_MIN);
         for (property, bytes, bound) in [
-            ("the Raft log is bounded", disk.files.used(Path::new("/store/raft")), LOG_BOUND),
+            ("the Raft log is bounded", log_bytes, LOG_BOUND),
             ("no disk fills up", disk.used_bytes(), capacity),
             ("the apply queue is bounded", store.unapplied_bytes(), QUEUE_BOUND),
             ("the log queue is bounded", store.unsynced_bytes(), QUEUE_BOUND),
         ] {
             if bytes > bound {
-                let details = format!("m{machine} has {bytes} bytes, and the bound is {bound}");
+                let engine = disk.engine().statistics();
+                let details = format!(
+                    "m{machine} has {bytes} bytes, and the bound is {bound}; its log has \
+                     {log_bytes} bytes, and its engine has {} bytes with {:?}",
+                    engine.disk_bytes, engine.tables
+                );
                 return Err(self.violation(world, property, &details));
             }
         }
