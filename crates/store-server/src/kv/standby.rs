@@ -152,7 +152,7 @@ mod tests {
     async fn follower_needs_the_current_token_and_a_lease() {
         let fence = WriteFence::default();
         fence.set_token(7, Instant::now());
-        assert!(matches!(put(&fence, 6), Err(storage::Error::StaleStandbyToken)));
+        assert!(matches!(put(&fence, 6), Err(Error::StaleStandbyToken)));
         let admitted = put(&fence, 7).unwrap();
         assert!(fence.in_flight.try_write().is_err());
         drop(admitted);
@@ -162,7 +162,7 @@ mod tests {
         assert!(fence.check_writable().is_err());
 
         fence.set_token(0, Instant::now());
-        assert!(matches!(put(&fence, 7), Err(storage::Error::StaleStandbyToken)));
+        assert!(matches!(put(&fence, 7), Err(Error::StaleStandbyToken)));
         assert!(fence.check_writable().is_ok());
     }
 }

@@ -105,9 +105,9 @@ async fn watch_is_limited_to_the_current_prefix_of_its_caller() {
 
     let client = Client::with_security([&scheduler], Options::default(), reports.clone());
     let client = client.await.unwrap().with_keyspace("app").await.unwrap();
-    for mode in [KeyMode::Raw, KeyMode::Txn] {
+    for (mode, name) in [(KeyMode::Raw, "raw"), (KeyMode::Txn, "txn")] {
         for (prefix, status) in [("orders/", 200), ("orders", 403), ("", 403)] {
-            let line = format!("GET /api/v1/watch?prefix={prefix}&once=true&mode={}", mode.name());
+            let line = format!("GET /api/v1/watch?prefix={prefix}&once=true&mode={name}");
             let response = send(&reports, &scheduler, &line, "", TIMEOUT).await.unwrap();
             assert_eq!(response.status, status, "{line}");
 
