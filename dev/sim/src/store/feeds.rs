@@ -60,10 +60,10 @@ impl Options {
         // The consumers stop before this phase.
         self.ends_with_quorum_loss = false;
 
-        // A run with a full disk has large values. Its data must fit within the disk bound of the
-        // healthy stores, together with the versions and the log that the feeds add.
+        // A run with a full disk has values of 1 KiB. The disk bound of the healthy stores allows for
+        // 64 KiB of live data, along with its old versions and the SSTs that await deletion.
         if self.sickness == Some(Sickness::Full) {
-            self.keys = 200;
+            self.keys = 60;
         }
         if self.sickness.is_none() {
             self.keys = self.keys.min(16);
