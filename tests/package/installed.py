@@ -72,7 +72,7 @@ def units(root, checks):
     names = sorted(path.name for path in (root / UNITS).glob("tinykv-*"))
     verify = ("systemd-analyze", "verify", "--recursive-errors=no", "--man=no", f"--root={root}")
     checks.equal("systemd accepts the units", run(*verify, *names), "")
-    checks.equal("all units were looked at", len(names), 4)
+    checks.equal("all units were looked at", len(names), 5)
 
 
 def completions(root, checks):

@@ -26,7 +26,6 @@ use raftstore::{
 };
 use runtime::{
     Clock, Fs, Rng,
-    real::RealFs,
     sim::{SimClock, SimFs},
 };
 use storage::{
@@ -96,7 +95,7 @@ impl Store {
             identity::bootstrap(&*engine, &ident, &initial_regions(ApiMode::V1))?;
         }
         let clock = Arc::new(SimClock::new(Duration::from_secs(START_TIME_S)));
-        let fs = Arc::new(RealFs::new());
+        let fs = Arc::new(runtime::real::RealFs::new());
         let options = StorageOptions::default();
         Store::open_in(dir, fs, engine, SimFs::new(), clock, options)
     }
