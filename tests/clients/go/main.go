@@ -69,7 +69,9 @@ func number(value []byte) (int, error) {
 func isConflict(err error) bool {
 	var deadlock *tikverr.ErrDeadlock
 	var retryable *tikverr.ErrRetryable
-	return tikverr.IsErrWriteConflict(err) || errors.As(err, &deadlock) || errors.As(err, &retryable)
+	// A killed leader loses its in-memory locks. As in TiKV, the commit then aborts if the key has a newer version.
+	lostLock := err != nil && strings.Contains(err.Error(), "PessimisticLockNotFound")
+	return lostLock || tikverr.IsErrWriteConflict(err) || errors.As(err, &deadlock) || errors.As(err, &retryable)
 }
 
 // The balances of two accounts, locked as of now.
