@@ -50,9 +50,10 @@ fn releases_can_take_turns_until_upgrade_is_finalized() {
     }
 
     open_new(dir.path()).unwrap().finalize_upgrade(crate::Format::NEWEST).unwrap();
+    // The ballast exists if the compaction thread has deleted an SST since the upgrade.
     let is_ours = |path: &Path| {
-        let parent = path.parent().unwrap();
-        path.ends_with("MANIFEST") || path.ends_with("engine.lock") || parent.ends_with("tables")
+        ["MANIFEST", "engine.lock", "BALLAST"].iter().any(|name| path.ends_with(name))
+            || path.parent().unwrap().ends_with("tables")
     };
     let mut leftovers = files(dir.path());
     leftovers.retain(|path| !is_ours(path));
