@@ -199,7 +199,8 @@ impl Batch {
     }
 }
 
-fn modes_in_use(state: ClusterState) -> &'static [KeyMode] {
+/// Returns the kinds of keys that a cluster can hold now.
+pub(super) fn modes_in_use(state: ClusterState) -> &'static [KeyMode] {
     match (state.api_mode, state.key_mode) {
         (ApiMode::V1, None) => &[],
         (api_mode, key_mode) => key_modes(api_mode, key_mode),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client::TxnClient;
+use client::{Keyspace, KeyspaceState, TxnClient};
 use tokio::time::{Instant, sleep};
 use types::TimeStamp;
 
@@ -64,4 +64,15 @@ impl ServiceSafePoint {
         // If the removal fails, the safe point expires when its TTL runs out.
         let _ = self.txns.remove_service_safe_point(&self.service).await;
     }
+}
+
+/// Returns whether a keyspace is enabled and has its own safe points. Older versions of PD mark such
+/// a keyspace with `safe_point_version`.
+pub(super) fn has_own_gc(keyspace: &Keyspace) -> bool {
+    let setting = |name: &str| keyspace.config.get(name).map(String::as_str);
+    let is_separate = match setting("gc_management_type") {
+        Some(kind) => kind == "keyspace_level",
+        None => setting("safe_point_version") == Some("v2"),
+    };
+    is_separate && keyspace.state == KeyspaceState::Enabled
 }

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use client::{KeyLayout, Keyspace, KeyspaceState};
+use client::KeyLayout;
 use tokio::time::sleep;
 use types::{Code, KeyMode, KeyRange, TimeStamp};
 
 use super::{Error, Result, reader::Cluster};
-use crate::{KeySet, routes::Routes};
+use crate::{KeySet, routes::Routes, shell::safe_point::has_own_gc};
 
 /// The time for which a killed copy holds GC back. It covers a renewal with all its retries.
 const TTL: Duration = Duration::from_secs(600);
@@ -82,15 +82,6 @@ impl<'a> Barriers<'a> {
         }
         Ok(())
     }
-}
-
-fn has_own_gc(keyspace: &Keyspace) -> bool {
-    let setting = |name: &str| keyspace.config.get(name).map(String::as_str);
-    let is_separate = match setting("gc_management_type") {
-        Some(kind) => kind == "keyspace_level",
-        None => setting("safe_point_version") == Some("v2"),
-    };
-    is_separate && keyspace.state == KeyspaceState::Enabled
 }
 
 fn is_copied(keyspace: u32, routes: &Routes) -> bool {

@@ -2,14 +2,17 @@
 
 use client::{Client, key_mode::DEFAULT_KEYSPACE};
 use types::{
-    ApiMode, ClusterId, KeyMode,
+    ClusterId,
     standby::{Phase, Standby},
 };
 
 use super::rejected;
 use crate::{
     Head, Header, KeySet, Result,
-    shell::scan::{Scanner, Source},
+    shell::{
+        feeds::modes_in_use,
+        scan::{Scanner, Source},
+    },
 };
 
 /// Checks that a follower of `source` may start. A service that restarts the follower must never
@@ -71,12 +74,8 @@ pub(super) fn can_promote(state: &Standby, head: &Head) -> Result<()> {
 }
 
 async fn has_keys(client: &Client, log: &Header) -> Result<bool> {
-    let pinned = client.cluster_state().await?.key_mode;
-    let is_possible = |key_set: &KeySet| match log.api {
-        ApiMode::V1 => pinned == Some(key_set.key_mode()),
-        ApiMode::V1Ttl => key_set.key_mode() == KeyMode::Raw,
-        ApiMode::V2 => true,
-    };
+    let modes = modes_in_use(client.cluster_state().await?);
+    let is_possible = |key_set: &KeySet| modes.contains(&key_set.key_mode());
 
     let now = client.timestamp().await?;
     for key_set in KeySet::RAW.into_iter().chain([KeySet::Txn]).filter(is_possible) {

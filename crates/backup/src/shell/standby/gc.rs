@@ -5,11 +5,11 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use client::{Client, Keyspace, KeyspaceState};
+use client::Client;
 use tokio::time::sleep;
 
 use super::{Notice, Report, claim};
-use crate::Result;
+use crate::{Result, shell::safe_point::has_own_gc};
 
 /// The life time of old versions if the standby has no `gc.life-time`.
 const LIFE_TIME: Duration = Duration::from_secs(3600);
@@ -33,7 +33,7 @@ async fn run_round(client: &Client, token: u64, report: Report<'_>) -> Result<()
     }
     let life_time = client.gc_life_time().await?.unwrap_or(LIFE_TIME);
 
-    for keyspace in client.keyspaces().await?.into_iter().filter(needs_own_round) {
+    for keyspace in client.keyspaces().await?.into_iter().filter(has_own_gc) {
         let client = client.with_keyspace(&keyspace.name).await?;
         if let Err(error) = client.collect_keyspace_garbage(life_time).await {
             report(Notice::GcFailed(error.into()));
@@ -41,9 +41,4 @@ async fn run_round(client: &Client, token: u64, report: Report<'_>) -> Result<()
     }
     client.collect_garbage(life_time).await?;
     Ok(())
-}
-
-fn needs_own_round(keyspace: &Keyspace) -> bool {
-    let gc_type = keyspace.config.get("gc_management_type");
-    keyspace.state == KeyspaceState::Enabled && gc_type.is_some_and(|gc| gc == "keyspace_level")
 }
