@@ -122,6 +122,22 @@ enum WorkloadCommand {
     YcsbF(RunArgs),
 }
 
+impl BenchCommand {
+    /// Returns whether the command changes the user's cluster without cleaning up.
+    fn leaves_data(&self) -> bool {
+        matches!(
+            self,
+            Self::SqlAggregates(_)
+                | Self::Contention(_)
+                | Self::Regions(_)
+                | Self::Idle(_)
+                | Self::Compaction(_)
+                | Self::Replica(_)
+                | Self::Neighbors(_)
+        )
+    }
+}
+
 impl WorkloadCommand {
     fn parts(&mut self) -> (Workload, &mut RunArgs) {
         match self {
@@ -208,6 +224,12 @@ pub struct CompetitionArgs {
 pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Error> {
     if let BenchCommand::EchoServer(args) = &args.command {
         return echo_server::run(args);
+    }
+    if args.command.leaves_data() {
+        eprintln!(
+            "warning: this benchmark can leave keys and regions behind, and can pin the key mode; \
+             see `tinykv key-mode --help`"
+        );
     }
 
     let os_error = |source| Error::Os { what: "create the async runtime", source };
