@@ -140,8 +140,7 @@ impl Footprint {
             KeyMode::Raw => self.client.raw().scan_with(range, 1, Direction::Forward, true).await?,
             KeyMode::Txn => {
                 let txn = self.client.txn().begin().await?;
-                // A full page resolves abandoned locks in batches instead of one by one.
-                txn.scan_with(range, CLIENT_SCAN_PAGE, Direction::Forward, true).await?
+                txn.scan_with(range, 1, Direction::Forward, true).await?
             }
         };
         Ok(!keys.is_empty())

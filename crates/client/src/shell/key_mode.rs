@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use types::{Cf, Code, KeyMode, KeyRange, limits::CLIENT_SCAN_PAGE};
+use types::{Cf, Code, KeyMode, KeyRange};
 
 use super::{Client, gc::LIFE_TIME_MIN};
 use crate::{Direction, Error, Result};
@@ -66,9 +66,7 @@ impl Client {
 
         if self.cluster_state().await?.key_mode == Some(KeyMode::Txn) {
             let txn = self.txn().begin().await?;
-            // A full page resolves abandoned locks in batches instead of one by one.
-            let keys =
-                txn.scan_with(KeyRange::all(), CLIENT_SCAN_PAGE, Direction::Forward, true).await?;
+            let keys = txn.scan_with(KeyRange::all(), 1, Direction::Forward, true).await?;
             return if keys.is_empty() { Ok(()) } else { reject("transactional keys") };
         }
         for cf in Cf::ALL {

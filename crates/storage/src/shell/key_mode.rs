@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use types::{Region, RegionError, limits};
 
-use super::{Proposal, Storage};
-use crate::{KeyModeGuard, Result, command::Command, identity, raw::Routed};
+use super::Storage;
+use crate::{KeyModeGuard, Result, identity};
 
 impl Storage {
     /// Keeps the store from forgetting the key mode until the guard is dropped.
@@ -40,7 +40,6 @@ impl Storage {
     ///
     /// Returns a region error if a region changes or loses its leader during the check.
     pub async fn empty_regions(&self) -> Result<Option<Vec<Arc<Region>>>> {
-        let inner = self.inner();
         let mut views = self.raft().views().all();
         let mut lock_tables = views.iter().filter_map(|view| view.locks.as_ref());
         if lock_tables.any(|locks| !locks.is_empty()) || self.has_data()? {
@@ -49,11 +48,8 @@ impl Storage {
 
         // A write with an undetermined outcome is applied before a later entry, or never.
         views.retain(|view| view.leader_term.is_some());
-        let mut barriers: Vec<Proposal<()>> = Vec::new();
-        for view in &views {
-            let empty = Routed::new(Arc::clone(&view.region), Command::Changes(Vec::new()), true);
-            barriers.push(inner.propose(empty));
-        }
+        let barriers: Vec<_> =
+            views.iter().map(|view| self.write_barrier(Arc::clone(&view.region))).collect();
         for barrier in barriers {
             barrier.await?;
         }
