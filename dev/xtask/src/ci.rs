@@ -10,9 +10,9 @@ mod selection;
 mod stamps;
 mod steps;
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, sync::mpsc, thread, time::Duration};
 
-use anyhow::bail;
+use anyhow::{Context, anyhow, bail};
 use clap::Args;
 
 use self::{
@@ -21,7 +21,7 @@ use self::{
 };
 use crate::{
     programs,
-    run::{cache, now},
+    run::{Executed, cache, now},
     sources::{FileHashes, seed},
 };
 
@@ -52,7 +52,7 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
     if args.list {
         for Step { name, description, minutes, trigger, .. } in STEPS {
             let when = match trigger {
-                Trigger::EveryRun => "every run",
+                Trigger::EveryRun | Trigger::Background => "every run",
                 Trigger::WhenChanged(_) => "when changed",
             };
             println!("{name:18} {minutes:2} min  {when:12}  {description}");
@@ -106,15 +106,34 @@ impl Run<'_> {
         self.failed > 0 && !self.keep_going
     }
 
-    /// Runs `steps` in order.
-    fn all<'s>(&mut self, steps: impl Iterator<Item = &'s Step>) -> anyhow::Result<()> {
-        for step in steps {
-            if self.should_stop() {
-                break;
+    /// Runs `steps` in order. A second thread runs the background steps, one at a time.
+    fn all(&mut self, steps: impl Iterator<Item = &'static Step>) -> anyhow::Result<()> {
+        let root = self.root;
+        thread::scope(|scope| {
+            let (queue, queued) = mpsc::channel();
+            let background = scope.spawn(move || {
+                lower_priority();
+                queued.into_iter().map(|step| (step, execute(root, step))).collect::<Vec<_>>()
+            });
+
+            for step in steps {
+                if self.should_stop() {
+                    break;
+                }
+                if step.is_background() {
+                    queue.send(step).ok().context("a background step panicked")?;
+                } else {
+                    self.step(step)?;
+                }
             }
-            self.step(step)?;
-        }
-        Ok(())
+
+            drop(queue);
+            let outcomes = background.join().map_err(|_| anyhow!("a background step panicked"))?;
+            for (step, outcome) in outcomes {
+                self.record(step, outcome)?;
+            }
+            Ok(())
+        })
     }
 
     /// Runs the long steps that [`selection::should_run`] selects. `limit` is the time limit for
@@ -171,17 +190,16 @@ impl Run<'_> {
     /// Runs a step and records its result. Returns true if the step passed and no part of it was
     /// skipped.
     fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
-        let Step { name, description, .. } = step;
-        println!("\n=== {name}: {description}");
-        let begin = now();
-        let result = (step.run)(self.root).and_then(|executed| {
-            if executed.count == 0 && executed.skipped.is_none() {
-                bail!("the step executed nothing")
-            }
-            Ok(executed)
-        });
-        let seconds = (now() - begin).as_secs_f64();
+        self.record(step, execute(self.root, step))
+    }
 
+    /// Records the outcome of a step. Returns true if the step passed and no part of it was skipped.
+    fn record(
+        &mut self,
+        step: &Step,
+        Outcome { result, seconds }: Outcome,
+    ) -> anyhow::Result<bool> {
+        let name = step.name;
         match result {
             Ok(executed) => {
                 println!("=== {name}: executed {executed} in {seconds:.1} s");
@@ -200,5 +218,33 @@ impl Run<'_> {
                 Ok(false)
             }
         }
+    }
+}
+
+/// The result and the duration of a step.
+struct Outcome {
+    result: anyhow::Result<Executed>,
+    seconds: f64,
+}
+
+fn execute(root: &Path, step: &Step) -> Outcome {
+    println!("\n=== {}: {}", step.name, step.description);
+    let begin = now();
+    let result = (step.run)(root).and_then(|executed| {
+        if executed.count == 0 && executed.skipped.is_none() {
+            bail!("the step executed nothing")
+        }
+        Ok(executed)
+    });
+    Outcome { result, seconds: (now() - begin).as_secs_f64() }
+}
+
+/// Gives the calling thread and its child processes the lowest CPU priority. Only Linux has a
+/// priority per thread.
+fn lower_priority() {
+    if cfg!(target_os = "linux")
+        && let Err(error) = rustix::process::setpriority_process(None, 19)
+    {
+        println!("cannot lower the priority of the background steps: {error}");
     }
 }

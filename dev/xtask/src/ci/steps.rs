@@ -33,6 +33,9 @@ pub(crate) struct Step {
 pub(crate) enum Trigger {
     /// The step runs in every CI run.
     EveryRun,
+    /// The step runs in every CI run, at a low priority and beside the steps that follow it. It must
+    /// only compile, and must not use a build directory that those steps need.
+    Background,
     /// The step is a long step. It runs if its sources have changed since it last passed, and if
     /// there is enough time. Each CI run also picks one long step to run regardless of changes.
     WhenChanged(Sources),
@@ -48,6 +51,10 @@ impl Step {
         Step { name, description, minutes, trigger: Trigger::EveryRun, run }
     }
 
+    const fn in_background(self) -> Step {
+        Step { trigger: Trigger::Background, ..self }
+    }
+
     const fn long(
         name: &'static str,
         description: &'static str,
@@ -61,9 +68,14 @@ impl Step {
     /// Returns the sources whose changes trigger this step, or `None` for a step that always runs.
     pub(crate) fn sources(&self) -> Option<Sources> {
         match self.trigger {
-            Trigger::EveryRun => None,
+            Trigger::EveryRun | Trigger::Background => None,
             Trigger::WhenChanged(sources) => Some(sources),
         }
+    }
+
+    /// Returns true if the step runs beside the steps that follow it.
+    pub(crate) fn is_background(&self) -> bool {
+        matches!(self.trigger, Trigger::Background)
     }
 
     /// Returns true if the step needs RocksDB, whose first build is slow.
@@ -129,9 +141,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
     Step::always("lint", "linters and type checkers for Python, JavaScript and Go", 1, lint::run),
     Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy),
-    Step::always("macos", "type-check tinykv for macOS", 1, macos::check_product),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
-    Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc),
     Step::always("sim", "simulate a Raft group with all fault types enabled", 1, |root| {
         seeds(root, World::Group, GROUP_SEEDS)
     }),
@@ -146,6 +156,9 @@ pub(crate) const STEPS: &[Step] = &[
             faults::schedulers(root, Harness::Debug, SCHEDULER_FAULTS, SCHEDULER_FAULT_INTERVAL)?;
         Ok(Executed { description: format!("{}; {schedulers}", stores.description), ..stores })
     }),
+    // The client tests mostly wait, and need only the release build.
+    Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc).in_background(),
+    Step::always("macos", "type-check tinykv for macOS", 1, macos::check_product).in_background(),
     Step::always("clients", "third-party TiKV clients", 4, clients::run),
     Step::always("dashboard", "the dashboard in headless Chromium", 1, browser::run),
     Step::always("s3", "backup and restore with a mock S3 server", 1, clients::s3),
