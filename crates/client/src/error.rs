@@ -116,17 +116,15 @@ pub enum Error {
         /// Why the outcome is unknown.
         reason: String,
     },
-    /// Another transaction committed a write to the key after this transaction started.
-    #[error(
-        "write conflict in transaction {start_ts}: key {} was written at {conflict_commit_ts}",
-        display(key)
-    )]
+    /// Another transaction committed a write to the key after this transaction started. A
+    /// serializable transaction also fails in this way if a key or a range that it read has changed.
+    #[error("write conflict in transaction {start_ts}: {}", format_conflict(key, *conflict_commit_ts))]
     WriteConflict {
         /// The start timestamp of the transaction that failed.
         start_ts: TimeStamp,
-        /// The commit timestamp of the conflicting write.
+        /// The commit timestamp of the conflicting write, or zero if a read has changed.
         conflict_commit_ts: TimeStamp,
-        /// The conflicting key.
+        /// The conflicting key, or the start of the range that has changed.
         key: Bytes,
     },
     /// An insert failed because the key already exists.
@@ -318,6 +316,15 @@ fn format_failures(failures: &[EndpointFailure]) -> String {
     let failures: Vec<String> =
         failures.iter().map(|f| format!("{} {}", f.endpoint, split_code(&f.reason).1)).collect();
     failures.join(", ")
+}
+
+fn format_conflict(key: &Bytes, commit_ts: TimeStamp) -> String {
+    let key = display(key);
+    if commit_ts == TimeStamp::ZERO {
+        format!("another transaction changed key {key}, or a scanned range that starts at that key")
+    } else {
+        format!("key {key} was written at {commit_ts}")
+    }
 }
 
 fn format_first_error(cause: &Option<Box<Error>>) -> String {

@@ -47,7 +47,7 @@ pub use error::{Error, Kind, Result};
 pub use key_mode::KeyLayout;
 pub use keyspace::Keyspace;
 #[doc(hidden)]
-pub use mutants::{FEED_MUTANTS, MUTANTS};
+pub use mutants::{FEED_MUTANTS, MUTANTS, SERIALIZABLE_MUTANTS};
 pub use raw::chunks;
 pub use region_cache::RegionCache;
 #[allow(deprecated, reason = "released name")]

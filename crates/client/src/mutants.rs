@@ -25,3 +25,14 @@ pub const FEED_MUTANTS: &[(&str, &str)] = &[
     ("feed_position_passes_until", "a feed skips the entries of commits that it has not delivered"),
     ("feed_ignores_locks", "a checkpoint passes a transaction that is still committing"),
 ];
+
+/// The mutants of serializable transactions. They need a run with such transactions.
+pub const SERIALIZABLE_MUTANTS: &[(&str, &str)] = &[
+    ("serializable_skips_validation", "a transaction commits although its reads have changed"),
+    ("serializable_skips_empty_reads", "a key appears after the transaction has found it absent"),
+    ("serializable_ignores_locks", "a validation misses a transaction that is committing"),
+    ("serializable_refetches_commit_ts", "a transaction commits above its validation"),
+    ("serializable_allows_pushes", "a pushed transaction commits above its validation"),
+    ("serializable_keeps_async_commit", "the prewrite commits an invalid transaction"),
+    ("serializable_hashes_only_keys", "a validation misses a changed value"),
+];

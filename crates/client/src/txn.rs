@@ -8,6 +8,8 @@
 //! | `machine.rs` | the interface shared by the state machines |
 //! | `read.rs` | snapshot reads |
 //! | `commit.rs` | commits |
+//! | `read_set.rs` | the recorded reads of a serializable transaction |
+//! | `validate.rs` | repeating those reads during the commit |
 //! | `lock.rs` | pessimistic locking |
 //! | `resolve.rs` | resolving other transactions' locks during reads, commits and locking |
 //! | `expire.rs` | resolving the locks below a GC safe point |
@@ -35,9 +37,11 @@ pub mod lock;
 mod machine;
 pub(crate) mod plan;
 pub mod read;
+mod read_set;
 mod resolve;
 mod transaction;
 mod unblock;
+mod validate;
 
 #[allow(deprecated, reason = "released name")]
 pub use command::Answered;
@@ -50,6 +54,9 @@ pub use lock::Lock;
 pub use machine::Insistent;
 pub use machine::{Input, Machine, Output, Retrying};
 pub use read::Read;
+pub use read_set::ReadSet;
+#[doc(hidden)]
+pub use read_set::digest;
 pub use transaction::{Locking, Lookup, Transaction};
 #[doc(hidden)]
 pub use unblock::ResolveLocks;

@@ -221,6 +221,10 @@ pub const CLIENT_ASYNC_COMMIT_KEYS_MAX: usize = 256;
 /// The maximum total key size of an async-commit transaction. See [`CLIENT_ASYNC_COMMIT_KEYS_MAX`].
 pub const CLIENT_ASYNC_COMMIT_BYTES_MAX: usize = 4 * KIB;
 
+/// The maximum memory in which a serializable transaction records its reads. A transaction that
+/// exceeds it cannot commit writes.
+pub const CLIENT_READ_SET_BYTES_MAX: usize = 16 * MIB;
+
 /// The lock TTL of a transaction without heartbeats. It is longer than a commit takes, but short
 /// enough for other transactions to wait for the locks to expire if the client crashes.
 pub const CLIENT_LOCK_TTL: Duration = Duration::from_secs(3);

@@ -1,5 +1,5 @@
-//! A snapshot isolation checker for list-append histories, in the style of Jepsen's Elle. It uses
-//! only what clients observed.
+//! An isolation checker for list-append histories, in the style of Jepsen's Elle. It uses only what
+//! clients observed.
 //!
 //! Each element is appended exactly once. A list therefore reveals the order of its writers, and a
 //! read reveals where the reader falls in that order. From these orders, the checker builds Adya's
@@ -20,6 +20,8 @@
 //! - G-single has exactly one `rw` edge.
 //! - A *long fork* has several non-adjacent `rw` edges, as when two readers disagree about the
 //!   order of two writers.
+//!
+//! Strict serializability forbids every cycle, including write skew (G2).
 //!
 //! All event times must be distinct, so use a counter rather than a clock.
 
@@ -106,11 +108,30 @@ impl History {
     /// # Errors
     /// Returns a [`Violation`] whose property identifies the anomaly.
     pub fn check(&self) -> Verdict {
+        self.checked_graph().map(drop)
+    }
+
+    /// Checks that the history is strictly serializable.
+    ///
+    /// # Errors
+    /// Returns a [`Violation`] whose property identifies the anomaly.
+    pub fn check_serializable(&self) -> Verdict {
+        self.checked_graph()?.check_acyclic(|transaction| self.show(transaction))
+    }
+
+    /// Checks snapshot isolation, and returns the dependency graph.
+    fn checked_graph(&self) -> Result<Graph, Violation> {
         let writers = self.writers();
         let orders = self.orders(&writers)?;
         self.check_lost_appends(&orders)?;
-        self.graph(&writers, &orders)
-            .check(|transaction| format!("{:?}", self.entries[transaction]))
+
+        let graph = self.graph(&writers, &orders);
+        graph.check(|transaction| self.show(transaction))?;
+        Ok(graph)
+    }
+
+    fn show(&self, transaction: usize) -> String {
+        format!("{:?}", self.entries[transaction])
     }
 
     fn writers(&self) -> Writers {

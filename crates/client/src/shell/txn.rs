@@ -8,10 +8,11 @@ use types::{Bytes, KeyRange, TimeStamp, sync::Mutex};
 
 use super::{Client, gc_barrier::Protection};
 use crate::{
-    CallOptions, Direction, Error, Pair, Request, Response, Result,
+    CallOptions, Direction, Error, Kind, Pair, Request, Response, Result,
+    backoff::{Backoff, BackoffReason},
     txn::{
-        Command, Commit, CommitMode, Input, Lock, Locking, Lookup, Machine, Output, Read, Retrying,
-        Transaction as Core, TxnResponse, lock::LockIntent, read,
+        Command, Commit, CommitMode, HeartBeat, Input, Lock, Locking, Lookup, Machine, Output,
+        Read, Retrying, Transaction as Core, TxnResponse, lock::LockIntent, read,
     },
 };
 
@@ -20,7 +21,8 @@ use crate::{
 /// Transactions are atomic and use snapshot isolation: they read the data as of their start
 /// timestamp. An *optimistic* transaction detects conflicts when it commits
 /// ([`Error::WriteConflict`]). A *pessimistic* transaction locks each key that it writes or reads
-/// for update, and waits for other transactions' locks.
+/// for update, and waits for other transactions' locks. Snapshot isolation permits write skew, which
+/// a [serializable](TxnClient::begin_serializable) transaction prevents.
 ///
 /// After an error of kind [`Kind::Conflict`](crate::error::Kind::Conflict), retrying in a new
 /// transaction may succeed. After [`Error::Undetermined`], the transaction may have committed.
@@ -69,6 +71,55 @@ impl TxnClient {
     /// Returns an error if the scheduler is unreachable.
     pub async fn begin_pessimistic(&self) -> Result<Transaction> {
         self.begin_with(Locking::Pessimistic).await
+    }
+
+    /// Begins a serializable transaction. It behaves as if all its reads and writes happened at its
+    /// commit timestamp, which also excludes phantoms.
+    ///
+    /// The transaction is optimistic. Its commit repeats its reads, and fails with
+    /// [`Error::WriteConflict`] if a result has changed. A transaction without writes never
+    /// conflicts. An invariant is safe only if every writer that depends on it is serializable.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    pub async fn begin_serializable(&self) -> Result<Transaction> {
+        let start_ts = self.client.timestamp().await?;
+        Ok(self.open(Core::serializable(start_ts, self.mode, self.now())))
+    }
+
+    /// Runs `body` in a serializable transaction and commits it. After a conflict, runs a clone of
+    /// `body` in a new transaction. `body` should therefore have no other side effects.
+    ///
+    /// # Errors
+    /// Returns the error of `body`, and writes nothing in that case. Returns the last conflict once
+    /// the [timeout](TxnClient::with_timeout) has passed. Returns any other error of
+    /// [`Transaction::commit`] immediately, so an undetermined commit is never repeated.
+    pub async fn transaction<T>(
+        &self,
+        body: impl AsyncFnOnce(&mut Transaction) -> Result<T> + Clone,
+    ) -> Result<T> {
+        self.try_transaction(body).await
+    }
+
+    /// Like [`TxnClient::transaction`], but `body` can abort with the application's own error type.
+    pub async fn try_transaction<T, E: From<Error>>(
+        &self,
+        // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if `body` borrows.
+        body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    ) -> Result<T, E> {
+        let deadline = self.now().saturating_add(self.options.timeout);
+        let mut backoff = Backoff::new(self.client.next_seed());
+        loop {
+            let mut txn = self.begin_serializable().await?;
+            let value = body.clone()(&mut txn).await?;
+            let Err(error) = txn.commit().await else { return Ok(value) };
+
+            let pause = backoff.next(BackoffReason::Conflict);
+            if error.kind() != Kind::Conflict || self.now() + pause >= deadline {
+                return Err(error.into());
+            }
+            tokio::time::sleep(pause).await;
+        }
     }
 
     /// Sets the service safe point of `service` to the timestamp `at`, replacing the service's
@@ -150,9 +201,12 @@ impl TxnClient {
 
     async fn begin_with(&self, locking: Locking) -> Result<Transaction> {
         let start_ts = self.client.timestamp().await?;
-        let core = Core::new(start_ts, locking, self.mode, self.now());
-        let _protection = self.client.inner.gc_barrier.protect(start_ts);
-        Ok(Transaction { txns: self.clone(), core, heart_beat: None, _protection })
+        Ok(self.open(Core::new(start_ts, locking, self.mode, self.now())))
+    }
+
+    fn open(&self, core: Core) -> Transaction {
+        let _protection = self.client.inner.gc_barrier.protect(core.start_ts());
+        Transaction { txns: self.clone(), core, heart_beat: None, _protection }
     }
 
     /// Returns a read-only snapshot of the data committed at or before `version`.
@@ -330,7 +384,7 @@ fn in_order(keys: &[Bytes], mut found: Vec<Pair>) -> Vec<Pair> {
 pub struct Transaction {
     txns: TxnClient,
     core: Core,
-    /// The task that extends the TTL of the transaction's pessimistic locks.
+    /// The task that extends the TTL of the transaction's locks.
     heart_beat: Option<JoinHandle<()>>,
     _protection: Protection,
 }
@@ -356,7 +410,7 @@ impl Transaction {
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         match self.core.get(&key.into()) {
             Lookup::Known(value) => Ok(value),
-            Lookup::Ask(command) => Ok(self.txns.read(command).await?.pop().map(|pair| pair.value)),
+            Lookup::Ask(command) => Ok(self.read(command).await?.pop().map(|pair| pair.value)),
         }
     }
 
@@ -372,7 +426,7 @@ impl Transaction {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
         let (mut found, remaining_read) = self.core.batch_get(&keys);
         if let Some(command) = remaining_read {
-            found.extend(self.txns.read(command).await?);
+            found.extend(self.read(command).await?);
         }
         Ok(in_order(&keys, found))
     }
@@ -405,8 +459,18 @@ impl Transaction {
         direction: Direction,
         keys_only: bool,
     ) -> Result<Vec<Pair>> {
-        let found = self.txns.read(self.core.scan(&range, limit, direction, keys_only)).await?;
+        let found = self.read(self.core.scan(&range, limit, direction, keys_only)).await?;
         Ok(self.core.merge_scan(found, &range, limit, direction, keys_only))
+    }
+
+    /// Reads from the snapshot. A serializable transaction records the result.
+    async fn read(&self, command: Command) -> Result<Vec<Pair>> {
+        if !self.core.is_serializable() {
+            return self.txns.read(command).await;
+        }
+        let pairs = self.txns.read(command.clone()).await?;
+        self.core.on_read(&command, &pairs);
+        Ok(pairs)
     }
 
     /// Sets `key` to `value`. A pessimistic transaction locks the key first.
@@ -524,13 +588,17 @@ impl Transaction {
         self.txns.spawn_cleanup(finished.then);
         self.core.on_locked(plan, finished.result?);
 
+        self.start_heart_beat(self.core.heart_beat());
+        Ok(())
+    }
+
+    fn start_heart_beat(&mut self, machine: Option<HeartBeat>) {
         if self.heart_beat.is_none()
-            && let Some(machine) = self.core.heart_beat()
+            && let Some(machine) = machine
         {
             let txns = self.txns.clone();
             self.heart_beat = Some(tokio::spawn(async move { txns.drive(machine).await }));
         }
-        Ok(())
     }
 
     fn stop_heart_beat(&mut self) {
@@ -548,7 +616,11 @@ impl Transaction {
     pub async fn commit(mut self) -> Result<Option<TimeStamp>> {
         let timeout = self.txns.options.timeout;
         let seed = self.txns.client.next_seed();
-        let finished = self.txns.drive(Commit::new(self.core.commit_plan(), timeout, seed)).await;
+        let commit =
+            Commit::new(self.core.commit_plan(), timeout, seed).validating(self.core.read_set());
+
+        self.start_heart_beat(commit.heart_beat());
+        let finished = self.txns.drive(commit).await;
         self.stop_heart_beat();
         self.txns.spawn_cleanup(finished.then);
         finished.result

@@ -8,6 +8,10 @@
 //! 3. Commit the remaining keys ([`Finished::then`]). The caller need not wait for this step. If
 //!    the step never runs, other clients resolve the locks.
 //!
+//! A serializable transaction that has read keys which it does not lock always uses 2PC. Before it
+//! commits the primary key, it validates those reads at the commit timestamp (`validate.rs`). Readers
+//! cannot push its locks, because it must commit at exactly that timestamp.
+//!
 //! Invariants:
 //! 1. The result is a success only if the transaction is committed, and a failure only if the
 //!    transaction can never commit. In all other cases the result is [`Error::Undetermined`].
@@ -19,17 +23,22 @@
 //!    newer transactions. This rule prevents two transactions from waiting for each other until
 //!    their locks expire.
 
-use std::time::Duration;
+use std::{ops::ControlFlow, time::Duration};
 
-use types::{Bytes, Code, TimeStamp, key, marks::mutant};
+use types::{Bytes, Code, TimeStamp, limits, marks::mutant};
 
 use super::{
+    HeartBeat,
     command::{
         Command, CommitMode, KeyError, Lock, Mutation, Op, Prewrite, ReadAt, Reply, TxnResponse,
     },
-    machine::{Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply},
+    machine::{
+        Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply, yield_to_newer,
+    },
     plan, read,
+    read_set::ReadSet,
     resolve::{Resolver, ResolverInput, Step},
+    validate::Validation,
 };
 use crate::{Error, Result, backoff::BackoffReason, error::Kind};
 
@@ -75,6 +84,8 @@ enum State {
     Waiting,
     /// Fetching the commit timestamp.
     FetchingCommitTs,
+    /// Repeating the reads of a serializable transaction at the commit timestamp.
+    Validating(Box<Validation>),
     /// Committing the primary key.
     Committing(TimeStamp),
     /// Checking the transaction's status after an error that left the outcome unknown.
@@ -97,6 +108,8 @@ pub struct Commit {
     /// Whether the client has sent a request that may have committed the transaction: the commit of
     /// the primary key, or a prewrite with async commit or 1PC.
     may_be_decided: bool,
+    /// The reads to validate. They remain here, because each commit timestamp needs a validation.
+    reads: ReadSet,
     state: State,
     budget: RetryBudget,
     seed: u64,
@@ -142,10 +155,41 @@ impl Commit {
             pending_prewrite,
             min_commit_ts: TimeStamp::ZERO,
             may_be_decided: false,
+            reads: ReadSet::default(),
             state: State::FetchingMinCommitTs,
             budget: RetryBudget::new("commit", timeout, seed),
             seed,
         }
+    }
+
+    /// Makes the commit validate `reads`, which come from [`Transaction::read_set`].
+    ///
+    /// [`Transaction::read_set`]: super::Transaction::read_set
+    #[must_use]
+    pub fn validating(mut self, reads: ReadSet) -> Commit {
+        // A transaction without locks has no commit timestamp. It takes effect at its start.
+        if reads.is_empty() || self.plan.primary.is_none() {
+            return self;
+        }
+
+        // Async commit and 1PC would decide the transaction before the validation.
+        if !mutant!("serializable_keeps_async_commit") {
+            self.pending_prewrite.mode = CommitMode::TwoPhase;
+            self.pending_prewrite.secondaries.clear();
+        }
+        if !mutant!("serializable_allows_pushes") {
+            self.pending_prewrite.min_commit_ts = TimeStamp::ZERO;
+        }
+        self.reads = reads;
+        self
+    }
+
+    /// Returns the heartbeat that must run beside a commit with a validation, which can take longer
+    /// than the lock TTL. The driver stops the heartbeat when the commit ends.
+    pub fn heart_beat(&self) -> Option<HeartBeat> {
+        let Plan { start_ts, began, ttl, .. } = self.plan;
+        let primary = self.plan.primary.clone().filter(|_| !self.reads.is_empty())?;
+        Some(HeartBeat::new(primary, start_ts, began, ttl).beside_commit())
     }
 
     fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Finished>, Error> {
@@ -171,6 +215,7 @@ impl Commit {
             (State::Waiting, _) => self.prewrite(now),
             (State::FetchingCommitTs, Input::Timestamp(Ok(ts))) => self.on_commit_ts(now, ts),
             (State::FetchingCommitTs, Input::Timer) => self.fetch_commit_ts(),
+            (State::Validating(validation), input) => self.validate(now, validation, input),
             (State::Committing(commit_ts), Input::Ran(result)) => {
                 self.on_committed(commit_ts, result)
             }
@@ -193,6 +238,10 @@ impl Commit {
         if self.plan.mutations.is_empty() {
             return Ok(Output::Done(Finished { result: Ok(None), then: None }));
         }
+        if self.reads.has_overflowed() {
+            return Err(too_many_reads());
+        }
+
         match self.pending_prewrite.mode {
             CommitMode::TwoPhase => self.prewrite(now),
             // With async commit and 1PC, the stores derive the commit timestamp from the timestamps
@@ -238,13 +287,7 @@ impl Commit {
         for error in response.errors {
             match error {
                 KeyError::Locked(lock) if self.must_yield_to(&lock) => {
-                    let start_ts = self.plan.start_ts;
-                    let reason = format!(
-                        "key {} is locked by newer transaction {}",
-                        key::display(&lock.key),
-                        lock.start_ts
-                    );
-                    return Err(Error::Aborted { start_ts, reason });
+                    return Err(yield_to_newer(self.plan.start_ts, &lock.key, lock.start_ts));
                 }
                 KeyError::Locked(lock) => locks.push(*lock),
                 error => return Err(to_client_error(&error, self.plan.start_ts)),
@@ -324,6 +367,41 @@ impl Commit {
             let wait = self.budget.wait(now, BackoffReason::Scheduler, Duration::MAX, error)?;
             return Ok(Output::Wait(wait));
         }
+
+        if self.reads.is_empty() || mutant!("serializable_skips_validation") {
+            return self.commit_primary(now, ts);
+        }
+        let reads = self.reads.clone();
+        let deadline = self.budget.deadline();
+        let validation = Validation::new(reads, self.plan.start_ts, ts, deadline, self.seed);
+        self.validate(now, Box::new(validation), Input::Start)
+    }
+
+    fn validate(
+        &mut self,
+        now: Duration,
+        mut validation: Box<Validation>,
+        input: Input,
+    ) -> Result<Output<Finished>, Error> {
+        match validation.step(now, input).nested() {
+            ControlFlow::Continue(result) => result?,
+            ControlFlow::Break(output) => {
+                self.state = State::Validating(validation);
+                return Ok(output);
+            }
+        }
+
+        if mutant!("serializable_allows_pushes") {
+            self.reads = ReadSet::default();
+        }
+        if mutant!("serializable_refetches_commit_ts") {
+            self.reads = ReadSet::default();
+            return self.fetch_commit_ts();
+        }
+        self.commit_primary(now, validation.commit_ts())
+    }
+
+    fn commit_primary(&mut self, now: Duration, ts: TimeStamp) -> Result<Output<Finished>, Error> {
         self.state = State::Committing(ts);
         self.may_be_decided = true;
         let command = self.commit(vec![self.pending_prewrite.primary.clone()], ts, true);
@@ -384,7 +462,9 @@ impl Commit {
     /// locked already, or that an in-flight prewrite may still lock.
     fn rollback(&self, cause: &Error) -> Option<Command> {
         let mut keys = locked_keys(&self.plan.mutations);
-        if let Error::WriteConflict { key, .. } = cause
+        if let Error::WriteConflict { key, conflict_commit_ts, .. } = cause
+            // A failed validation has no conflict timestamp, and can name a key that is locked.
+            && *conflict_commit_ts != TimeStamp::ZERO
             && self.is_optimistic()
         {
             // Skip the conflicting key, because this transaction has no lock on it and can never
@@ -516,6 +596,15 @@ impl Commit {
         };
         Output::Done(finished)
     }
+}
+
+fn too_many_reads() -> Error {
+    let message = format!(
+        "cannot commit: the serializable transaction needs more than {} bytes to record its reads; \
+         use scans instead of many gets, or split the transaction",
+        limits::CLIENT_READ_SET_BYTES_MAX
+    );
+    Error::refused(Code::InvalidRequest, message)
 }
 
 /// Returns the keys that the prewrite will lock. `CheckNotExists` mutations take no lock, so their

@@ -20,6 +20,8 @@ pub struct HeartBeat {
     start_ts: TimeStamp,
     started_at: Duration,
     ttl: Duration,
+    /// Whether the primary key may not be prewritten yet.
+    is_beside_commit: bool,
 }
 
 impl HeartBeat {
@@ -32,7 +34,18 @@ impl HeartBeat {
         started_at: Duration,
         ttl: Duration,
     ) -> HeartBeat {
-        HeartBeat { primary, start_ts, started_at, ttl }
+        HeartBeat { primary, start_ts, started_at, ttl, is_beside_commit: false }
+    }
+
+    /// Adapts the heartbeat to run beside the commit of an optimistic transaction. It then continues
+    /// if the primary lock is missing, because the prewrite may still be in flight.
+    pub(super) fn beside_commit(self) -> HeartBeat {
+        HeartBeat { is_beside_commit: true, ..self }
+    }
+
+    fn interval(&self) -> Duration {
+        // An optimistic transaction has a short TTL, so it needs a larger margin.
+        if self.is_beside_commit { self.ttl / 3 } else { self.ttl / 2 }
     }
 }
 
@@ -43,7 +56,9 @@ impl Machine for HeartBeat {
         let age = now.saturating_sub(self.started_at);
         match input {
             _ if age > limits::CLIENT_TXN_LIFE => Output::Done(()),
-            Input::Ran(Ok(response)) if !response.errors.is_empty() => Output::Done(()),
+            Input::Ran(Ok(response)) if !response.errors.is_empty() && !self.is_beside_commit => {
+                Output::Done(())
+            }
             Input::Timer => Output::Run {
                 command: Command::HeartBeat {
                     primary: self.primary.clone(),
@@ -53,7 +68,7 @@ impl Machine for HeartBeat {
                 timeout: self.ttl / 2,
             },
             // Continue after a failed request too, because the next heartbeat may succeed.
-            Input::Start | Input::Ran(_) | Input::Timestamp(_) => Output::Wait(self.ttl / 2),
+            Input::Start | Input::Ran(_) | Input::Timestamp(_) => Output::Wait(self.interval()),
         }
     }
 }

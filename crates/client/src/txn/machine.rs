@@ -4,9 +4,9 @@
 //! with exactly one [`Input`]. An operation that spans several stores is still a single command. A
 //! [`Call`](crate::Call) splits the command and executes the parts.
 
-use std::time::Duration;
+use std::{ops::ControlFlow, time::Duration};
 
-use types::TimeStamp;
+use types::{Bytes, TimeStamp, key};
 
 use super::command::{Command, KeyError, TxnResponse};
 use crate::{
@@ -44,6 +44,21 @@ pub enum Output<T> {
     Wait(Duration),
     /// The state machine has finished with this result.
     Done(T),
+}
+
+impl<T> Output<T> {
+    /// Continues with the result of a nested state machine. If that machine has not finished, breaks
+    /// with its action as an output of the outer machine.
+    pub(super) fn nested<U>(self) -> ControlFlow<Output<U>, T> {
+        match self {
+            Output::Done(result) => ControlFlow::Continue(result),
+            Output::Run { command, timeout } => {
+                ControlFlow::Break(Output::Run { command, timeout })
+            }
+            Output::Timestamp => ControlFlow::Break(Output::Timestamp),
+            Output::Wait(duration) => ControlFlow::Break(Output::Wait(duration)),
+        }
+    }
 }
 
 /// A state machine for one transactional operation.
@@ -127,8 +142,13 @@ impl RetryBudget {
         self.started = now;
     }
 
+    /// Returns the time at which the operation times out.
+    pub(super) fn deadline(&self) -> Duration {
+        self.started.saturating_add(self.timeout)
+    }
+
     fn remaining(&self, now: Duration) -> Duration {
-        self.started.saturating_add(self.timeout).saturating_sub(now)
+        self.deadline().saturating_sub(now)
     }
 
     /// Returns an output that runs `command` with the remaining time as its timeout.
@@ -193,6 +213,12 @@ pub(super) fn to_client_error(error: &KeyError, start_ts: TimeStamp) -> Error {
         KeyError::NotPrimary => aborted("primary key mismatch"),
         KeyError::Aborted(reason) => aborted(reason),
     }
+}
+
+/// Returns the error of a transaction that aborts instead of waiting for a newer one.
+pub(super) fn yield_to_newer(start_ts: TimeStamp, key: &Bytes, lock_ts: TimeStamp) -> Error {
+    let reason = format!("key {} is locked by newer transaction {lock_ts}", key::display(key));
+    Error::Aborted { start_ts, reason }
 }
 
 /// Returns the error for a reply that does not match its command type. A mismatch indicates a bug

@@ -15,7 +15,9 @@ use types::{TimeStamp, limits, marks::mutant};
 
 use super::{
     command::{Command, KeyError, ReadAt, Reply, TxnResponse},
-    machine::{Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply},
+    machine::{
+        Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply, yield_to_newer,
+    },
     resolve::{Resolver, ResolverInput, Step},
 };
 use crate::{Error, Result, backoff::BackoffReason, request::Pair};
@@ -35,6 +37,8 @@ pub struct Read {
     rounds: u32,
     /// Whether the pending response or the resolver belongs to a lookahead.
     is_looking_ahead: bool,
+    /// The start timestamp of the prewritten transaction that this read validates.
+    validated_txn: Option<TimeStamp>,
 }
 
 impl Read {
@@ -49,7 +53,14 @@ impl Read {
             budget,
             rounds: 0,
             is_looking_ahead: false,
+            validated_txn: None,
         }
+    }
+
+    /// Makes this a read of the prewritten transaction `start_ts`. Like a prewrite, the read then
+    /// waits only for older transactions, so that two commits cannot wait for each other.
+    pub(super) fn validating(self, start_ts: TimeStamp) -> Read {
+        Read { validated_txn: Some(start_ts), ..self }
     }
 
     fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Result<Vec<Pair>>>> {
@@ -151,7 +162,9 @@ impl Read {
                 return match resolved.blocked_by.filter(|_| !self.is_looking_ahead) {
                     None => self.read_remaining(now),
                     Some((Error::Locked { lock_ts, .. }, _))
-                        if mutant!("client_bypasses_live_locks") =>
+                        if mutant!("client_bypasses_live_locks")
+                            || (self.validated_txn.is_some()
+                                && mutant!("serializable_ignores_locks")) =>
                     {
                         if let Some(at) = self.read_at() {
                             at.resolved.push(lock_ts);
@@ -159,6 +172,7 @@ impl Read {
                         self.read_remaining(now)
                     }
                     Some((error, remaining_ttl)) => {
+                        self.check_may_wait(&error)?;
                         let wait =
                             self.budget.wait(now, BackoffReason::Lock, remaining_ttl, error)?;
                         Ok(Output::Wait(wait))
@@ -169,6 +183,18 @@ impl Read {
 
         self.resolver = Some(resolver);
         Ok(output)
+    }
+
+    /// Fails if the read validates a transaction that is older than the lock's holder.
+    fn check_may_wait(&self, blocked_by: &Error) -> Result<()> {
+        if let Some(start_ts) = self.validated_txn
+            && let Error::Locked { lock_ts, key } = blocked_by
+            && *lock_ts > start_ts
+            && !mutant!("serializable_waits_for_newer")
+        {
+            return Err(yield_to_newer(start_ts, key, *lock_ts));
+        }
+        Ok(())
     }
 
     fn read_at(&mut self) -> Option<&mut ReadAt> {

@@ -1,6 +1,8 @@
 //! Tests of the transaction state machines against the mock cluster, whose stores run the real
 //! transaction commands.
 
+mod serializable;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};

@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use types::{Bytes, KeyRange, TimeStamp, limits};
+use types::{Bytes, KeyRange, TimeStamp, limits, marks::mutant, sync::Mutex};
 
 use super::{
     HeartBeat,
@@ -17,6 +17,7 @@ use super::{
     commit,
     lock::{self, LockIntent, Locked},
     read,
+    read_set::ReadSet,
 };
 use crate::{
     Error, Result,
@@ -69,6 +70,8 @@ pub struct Transaction {
     primary: Option<Bytes>,
     /// The timestamp at which the primary key was locked.
     for_update_ts: TimeStamp,
+    /// The reads of a serializable transaction. Reads can run concurrently, so they need a mutex.
+    reads: Option<Mutex<ReadSet>>,
 }
 
 impl Transaction {
@@ -89,7 +92,42 @@ impl Transaction {
             locked: BTreeMap::new(),
             primary: None,
             for_update_ts: TimeStamp::ZERO,
+            reads: None,
         }
+    }
+
+    /// Creates a serializable transaction, which is optimistic. The driver must report every read
+    /// with [`Self::on_read`], and must pass [`Self::read_set`] to the commit.
+    pub fn serializable(start_ts: TimeStamp, mode: CommitMode, now: Duration) -> Transaction {
+        let optimistic = Transaction::new(start_ts, Locking::Optimistic, mode, now);
+        Transaction { reads: Some(Mutex::default()), ..optimistic }
+    }
+
+    /// Returns whether the transaction is serializable.
+    pub fn is_serializable(&self) -> bool {
+        self.reads.is_some()
+    }
+
+    /// Records that a read command of this transaction has returned `pairs`.
+    pub fn on_read(&self, command: &Command, pairs: &[Pair]) {
+        if let Some(reads) = &self.reads {
+            reads.lock().record(command, pairs);
+        }
+    }
+
+    /// Returns the reads that the commit must validate. Under snapshot isolation, there are none.
+    pub fn read_set(&self) -> ReadSet {
+        let Some(reads) = &self.reads else { return ReadSet::default() };
+        let mut reads = reads.lock().clone();
+        for (key, entry) in &self.buffer {
+            if *entry != Entry::CheckNotExists {
+                reads.remove_key(key);
+            } else if !mutant!("serializable_omits_existence_checks") {
+                // The check takes no lock, so it is a read like any other.
+                reads.record_key(key, None);
+            }
+        }
+        reads
     }
 
     /// Returns the start timestamp, which identifies the transaction. Reads see the data committed

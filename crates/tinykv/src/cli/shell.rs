@@ -25,7 +25,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use client::{Client, RawClient, Transaction, TxnClient, txn::Locking};
+use client::{Client, RawClient, Transaction, TxnClient};
 use runtime::{Clock, real::RealClock};
 use rustyline::{
     Config, Context, Editor, Helper, completion::Completer, error::ReadlineError,
@@ -33,7 +33,7 @@ use rustyline::{
 };
 use types::{Code, KeyMode};
 
-use self::parse::Command;
+use self::parse::{Command, TxnKind};
 use super::{
     CliError, Exit, Format, Global,
     data::{self, Op, ScopeArgs},
@@ -206,7 +206,7 @@ impl Repl {
             }
             Some(Command::Raw) => self.mode = KeyMode::Raw,
             Some(Command::Txn) => self.mode = KeyMode::Txn,
-            Some(Command::Begin(locking)) => self.begin(locking)?,
+            Some(Command::Begin(kind)) => self.begin(kind)?,
             Some(Command::Commit) => self.commit()?,
             Some(Command::Rollback) => self.rollback()?,
             Some(Command::Data(op)) => self.perform(&op)?,
@@ -225,16 +225,17 @@ impl Repl {
         Ok(Next::Line)
     }
 
-    fn begin(&mut self, locking: Locking) -> Result<(), CliError> {
+    fn begin(&mut self, kind: TxnKind) -> Result<(), CliError> {
         if self.txn.is_some() {
             return Err(CliError::usage("a transaction is already in progress")
                 .with_cause("The shell supports only one open transaction at a time.")
                 .with_remedy("end the transaction with commit or rollback first"));
         }
         let txn = self.wait(async {
-            Ok(match locking {
-                Locking::Optimistic => self.txns.begin().await?,
-                Locking::Pessimistic => self.txns.begin_pessimistic().await?,
+            Ok(match kind {
+                TxnKind::Optimistic => self.txns.begin().await?,
+                TxnKind::Pessimistic => self.txns.begin_pessimistic().await?,
+                TxnKind::Serializable => self.txns.begin_serializable().await?,
             })
         })?;
         if self.is_interactive {
@@ -414,7 +415,7 @@ fn complete(line: &str) -> (usize, Vec<String>) {
         None => &parse::WORDS,
         Some(("\\out", _)) => &["table", "json", "plain"],
         Some(("\\time", _)) => &["on", "off"],
-        Some(("begin", _)) => &["pessimistic"],
+        Some(("begin", _)) => &["pessimistic", "serializable"],
         Some(("scan", _)) => &["limit", "prefix", "reverse", "keys"],
         Some(_) => &[],
     };

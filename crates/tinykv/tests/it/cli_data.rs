@@ -275,7 +275,7 @@ fn status_reports_healthy_cluster_as_json_and_text() {
 fn shell_supports_transactions() {
     let fixture = Fixture::start(ApiMode::V1);
     let script = "begin\nput a 1\nput b 2\nget a\nscan\ncommit\n\\txn\nscan\n\
-        begin pessimistic\ndelete a\nrollback\nput c 3\nscan\n";
+        begin pessimistic\ndelete a\nrollback\nbegin serializable\nscan prefix c\nput c 3\ncommit\nscan\n";
     let result = fixture.run_with(script.as_bytes(), &["shell", "-o", "plain"]);
     assert_eq!((result.code, result.stderr.as_str()), (Some(0), ""));
     let printed = String::from_utf8(result.stdout).unwrap();

@@ -37,6 +37,7 @@ mod reference;
 #[expect(deprecated, reason = "released programs use the former names")]
 mod released;
 mod schedulers;
+mod serializable;
 mod standby;
 mod store_health;
 mod tidb;

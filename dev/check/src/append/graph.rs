@@ -1,4 +1,4 @@
-//! The transaction dependency graph, and detection of the cycles that snapshot isolation forbids.
+//! The transaction dependency graph, and detection of the cycles that an isolation level forbids.
 
 use crate::{Verdict, Violation};
 
@@ -26,17 +26,23 @@ const PROPERTIES: [(&str, &[Edge]); 4] = [
     ("G0: no write cycles", &[Edge::WriteWrite]),
     ("G1c: no cyclic information flow", &[Edge::WriteWrite, Edge::WriteRead]),
     (G_SINGLE, &[Edge::WriteWrite, Edge::WriteRead, Edge::ReadWrite]),
-    (
-        "transactions see commits that completed before they began",
-        &[Edge::WriteWrite, Edge::WriteRead, Edge::ReadWrite, Edge::Time],
-    ),
+    ("transactions see commits that completed before they began", ALL_EDGES),
 ];
+
+const ALL_EDGES: &[Edge] = &[Edge::WriteWrite, Edge::WriteRead, Edge::ReadWrite, Edge::Time];
+
+/// Whether a cycle may have two consecutive `rw` edges.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteSkew {
+    Allowed,
+    Forbidden,
+}
 
 const G_SINGLE: &str = "G-single: no read skew";
 const LONG_FORK: &str = "long fork: readers agree on the order of writes";
 
-/// A search state: a node, and whether the node was reached through an `rw` edge. The search never
-/// follows two `rw` edges in a row.
+/// A search state: a node, and whether the node was reached through an `rw` edge. If write skew is
+/// allowed, the search never follows two `rw` edges in a row.
 type Visit = (usize, bool);
 
 impl Graph {
@@ -77,16 +83,28 @@ impl Graph {
     /// the report.
     pub(super) fn check(&self, show: impl Fn(usize) -> String) -> Verdict {
         for (name, kinds) in PROPERTIES {
-            if let Some(cycle) = self.find_cycle(kinds) {
+            if let Some(cycle) = self.find_cycle(kinds, WriteSkew::Allowed) {
                 let is_fork = name == G_SINGLE && !self.has_g_single();
                 let name = if is_fork { LONG_FORK } else { name };
-                let steps = cycle.iter().filter(|(node, _)| *node < self.transactions);
-                let steps: Vec<String> =
-                    steps.map(|(node, edge)| format!("{} -{edge:?}->", show(*node))).collect();
-                return Err(Violation::new(name, steps.join(" ")));
+                return Err(Violation::new(name, self.describe(&cycle, show)));
             }
         }
         Ok(())
+    }
+
+    /// Checks that the graph has no cycles at all.
+    pub(super) fn check_acyclic(&self, show: impl Fn(usize) -> String) -> Verdict {
+        match self.find_cycle(ALL_EDGES, WriteSkew::Forbidden) {
+            Some(cycle) => Err(Violation::new("G2: no write skew", self.describe(&cycle, show))),
+            None => Ok(()),
+        }
+    }
+
+    fn describe(&self, cycle: &[(usize, Edge)], show: impl Fn(usize) -> String) -> String {
+        let steps = cycle.iter().filter(|(node, _)| *node < self.transactions);
+        let steps: Vec<String> =
+            steps.map(|(node, edge)| format!("{} -{edge:?}->", show(*node))).collect();
+        steps.join(" ")
     }
 
     /// Returns true if some cycle has exactly one `rw` edge and otherwise only `ww` and `wr` edges.
@@ -108,9 +126,9 @@ impl Graph {
         })
     }
 
-    /// Finds a cycle that uses only the given edge kinds and has no two consecutive `rw` edges.
-    /// Returns the cycle's nodes, each with its outgoing edge.
-    fn find_cycle(&self, kinds: &[Edge]) -> Option<Vec<(usize, Edge)>> {
+    /// Finds a forbidden cycle that uses only the given edge kinds. Returns the cycle's nodes, each
+    /// with its outgoing edge.
+    fn find_cycle(&self, kinds: &[Edge], write_skew: WriteSkew) -> Option<Vec<(usize, Edge)>> {
         #[derive(Clone, Copy, PartialEq, Eq)]
         enum VisitState {
             Unvisited,
@@ -137,7 +155,7 @@ impl Graph {
                 };
                 *tried += 1;
 
-                let is_rw = edge == Edge::ReadWrite;
+                let is_rw = edge == Edge::ReadWrite && write_skew == WriteSkew::Allowed;
                 if !kinds.contains(&edge) || (is_rw && after_rw) {
                     continue;
                 }

@@ -217,3 +217,29 @@ fn accepts_random_valid_histories_and_detects_stale_read() {
         history.check().unwrap_err();
     }
 }
+
+#[test]
+fn serializability_forbids_write_skew() {
+    let history_with_second_read = |list: Vec<u64>| {
+        let mut history = History::default();
+        let first = history.begin(1);
+        let second = history.begin(2);
+        history.read(first, 0, Vec::new());
+        history.append(first, 1, 10);
+        history.read(second, 1, list);
+        history.append(second, 0, 20);
+        history.committed(first, 3);
+        history.committed(second, 4);
+
+        let reader = history.begin(5);
+        history.read(reader, 0, vec![20]);
+        history.read(reader, 1, vec![10]);
+        history.committed(reader, 6);
+        history
+    };
+
+    let skewed = history_with_second_read(Vec::new());
+    assert!(skewed.check().is_ok());
+    assert_eq!(skewed.check_serializable().unwrap_err().property, "G2: no write skew");
+    assert!(history_with_second_read(vec![10]).check_serializable().is_ok());
+}

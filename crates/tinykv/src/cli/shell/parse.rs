@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Direction, txn::Locking};
+use client::Direction;
 use types::{KeyRange, parse};
 
 use super::super::{
@@ -40,7 +40,7 @@ pub(super) enum Command {
     /// Switches to the transactional API.
     Txn,
     /// Begins a transaction.
-    Begin(Locking),
+    Begin(TxnKind),
     /// Commits the open transaction.
     Commit,
     /// Rolls back the open transaction.
@@ -70,7 +70,7 @@ ttl KEY                            print the remaining time to live of a key
 \status                            show the health of the cluster
 \time [on|off]                     show how long each command takes
 \out table|json|plain              set the output format
-begin [pessimistic]                begin a transaction
+begin [pessimistic|serializable]   begin a transaction
 commit  rollback                   commit or roll back the transaction
 \raw  \txn                         switch to the raw or the transactional API
 \help  \?                          show this help
@@ -79,6 +79,14 @@ commit  rollback                   commit or roll back the transaction
 Quote arguments that contain spaces: "with \n, \x00 and \" escapes" or 'literally'.
 Unquoted keys may also contain escapes, or be written in hexadecimal as 0x….
 "#;
+
+/// The kind of transaction that `begin` starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TxnKind {
+    Optimistic,
+    Pessimistic,
+    Serializable,
+}
 
 /// The default limit on the number of pairs that a scan prints.
 pub(super) const SCAN_LIMIT: usize = 100;
@@ -120,11 +128,13 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         }
         "scan" => Command::Data(scan(&mut words)?),
         "begin" => Command::Begin(match words.bare().as_deref() {
-            None | Some("optimistic") => Locking::Optimistic,
-            Some("pessimistic") => Locking::Pessimistic,
+            None | Some("optimistic") => TxnKind::Optimistic,
+            Some("pessimistic") => TxnKind::Pessimistic,
+            Some("serializable") => TxnKind::Serializable,
             Some(other) => {
                 return Err(format!(
-                    "invalid argument \"{other}\": begin takes optimistic or pessimistic"
+                    "invalid argument \"{other}\": begin takes optimistic, pessimistic or \
+                     serializable"
                 ));
             }
         }),
@@ -377,8 +387,8 @@ mod tests {
         assert_eq!(parse("\\time"), Ok(Some(Command::Time(None))));
         assert_eq!(parse("\\time off"), Ok(Some(Command::Time(Some(false)))));
         assert_eq!(parse("\\out json"), Ok(Some(Command::Out(Format::Json))));
-        assert_eq!(parse("begin"), Ok(Some(Command::Begin(Locking::Optimistic))));
-        assert_eq!(parse("begin pessimistic"), Ok(Some(Command::Begin(Locking::Pessimistic))));
+        assert_eq!(parse("begin"), Ok(Some(Command::Begin(TxnKind::Optimistic))));
+        assert_eq!(parse("begin pessimistic"), Ok(Some(Command::Begin(TxnKind::Pessimistic))));
         assert_eq!(parse("commit"), Ok(Some(Command::Commit)));
         assert_eq!(parse("\\q"), Ok(Some(Command::Quit)));
         assert_eq!((parse(""), parse("  # a comment")), (Ok(None), Ok(None)));
