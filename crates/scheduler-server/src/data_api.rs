@@ -21,6 +21,7 @@
 mod admission;
 mod body;
 mod cluster;
+mod digest;
 mod encoding;
 mod error;
 mod handlers;

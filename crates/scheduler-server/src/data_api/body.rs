@@ -49,16 +49,21 @@ pub(super) fn scan_in_query(query: &str) -> Result<Scan> {
 fn to_scan(fields: ScanBody) -> Result<Scan> {
     let ScanBody { prefix, start, end, limit, reverse, keys_only, cursor, encoding } = fields;
     let limit = count("limit", limit, limits::HTTP_SCAN_PAIRS_MAX)?;
-    let prefix = encoding.bound("prefix", prefix)?;
-    let range = KeyRange::new(encoding.bound("start", start)?, encoding.bound("end", end)?);
     Ok(Scan {
-        range: range.intersect(&KeyRange::new(prefix.clone(), key::prefix_end(&prefix))),
+        range: to_range(encoding, prefix, start, end)?,
         after: cursor.map(|cursor| Encoding::Base64.bound("cursor", cursor)).transpose()?,
         limit,
         direction: if reverse { Direction::Reverse } else { Direction::Forward },
         keys_only,
         encoding,
     })
+}
+
+/// Returns the keys from `start` to `end` that have `prefix`.
+fn to_range(encoding: Encoding, prefix: String, start: String, end: String) -> Result<KeyRange> {
+    let prefix = encoding.bound("prefix", prefix)?;
+    let range = KeyRange::new(encoding.bound("start", start)?, encoding.bound("end", end)?);
+    Ok(range.intersect(&KeyRange::new(prefix.clone(), key::prefix_end(&prefix))))
 }
 
 pub(super) fn cas(body: &[u8]) -> Result<Cas> {
@@ -76,11 +81,7 @@ pub(super) fn cas(body: &[u8]) -> Result<Cas> {
 pub(super) fn txn(body: &[u8]) -> Result<Txn> {
     let TxnBody { compare, success, failure, encoding } = parse(body)?;
 
-    let comparison = |Object(ComparisonBody { key, op, value })| {
-        let key = encoding.key(key)?;
-        let value = encoding.optional_value(value)?;
-        Ok(Comparison { key, relation: op, value })
-    };
+    let comparison = |Object(fields)| to_comparison(fields, encoding);
     let op = |Object(op)| match op {
         OpBody { get: Some(Object(get)), put: None, delete: None } => {
             Ok(Op::Get(encoding.key(get.key)?))
@@ -100,6 +101,33 @@ pub(super) fn txn(body: &[u8]) -> Result<Txn> {
         failure: failure.0.into_iter().map(op).collect::<Result<_>>()?,
         encoding,
     })
+}
+
+fn to_comparison(fields: ComparisonBody, encoding: Encoding) -> Result<Comparison> {
+    let ComparisonBody { key, op, value, prefix, start, end, digest } = fields;
+    let has_bounds = prefix.is_some() || start.is_some() || end.is_some();
+
+    match (key, value, digest) {
+        (Some(key), Some(value), None) if !has_bounds => Ok(Comparison::Value {
+            key: encoding.key(key)?,
+            relation: op.unwrap_or_default(),
+            value: encoding.optional_value(value)?,
+        }),
+        (None, None, Some(digest)) if op.is_none() => {
+            let [prefix, start, end] = [prefix, start, end].map(Option::unwrap_or_default);
+            let range = to_range(encoding, prefix, start, end)?;
+            let invalid =
+                |()| error::invalid("invalid digest: copy it from the response of a scan");
+            Ok(Comparison::Range { range, digest: digest.parse().map_err(invalid)? })
+        }
+        (Some(_), None, None) if !has_bounds => {
+            Err(error::invalid("invalid request body: missing field `value`"))
+        }
+        _ => Err(error::invalid(
+            "a comparison needs either key, value and an optional op, or digest and an optional \
+             prefix, start and end",
+        )),
+    }
 }
 
 /// Converts the field `name` to a positive integer. In JSON Schema, `60.0` is an integer too.
@@ -173,14 +201,24 @@ struct TxnBody {
     encoding: Encoding,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 struct ComparisonBody {
-    key: String,
-    #[serde(default)]
-    op: Relation,
-    #[serde(deserialize_with = "Option::deserialize")]
-    value: Option<String>,
+    #[serde(deserialize_with = "not_null")]
+    key: Option<String>,
+    #[serde(deserialize_with = "not_null")]
+    op: Option<Relation>,
+    /// An explicit null is `Some(None)`.
+    #[serde(deserialize_with = "not_null")]
+    value: Option<Option<String>>,
+    #[serde(deserialize_with = "not_null")]
+    prefix: Option<String>,
+    #[serde(deserialize_with = "not_null")]
+    start: Option<String>,
+    #[serde(deserialize_with = "not_null")]
+    end: Option<String>,
+    #[serde(deserialize_with = "not_null")]
+    digest: Option<String>,
 }
 
 #[derive(Default, Deserialize)]

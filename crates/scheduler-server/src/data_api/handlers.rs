@@ -120,6 +120,9 @@ pub(super) async fn txn(
 ) -> Result<Response> {
     let (ticket, txn) = read_json(&api, &context, request, body::txn).await?;
     context.authorize(if txn.may_write() { Role::Write } else { Role::Read }, txn.keys())?;
+    for range in txn.ranges() {
+        context.authorize_scan(range)?;
+    }
     execute(api, context, ticket, Operation::Txn(txn)).await
 }
 
@@ -351,7 +354,7 @@ async fn compare_and_swap(
             let key = || key.clone();
             let relation = Relation::Equal;
             let txn = Txn {
-                compare: vec![Comparison { key: key(), relation, value: expected.clone() }],
+                compare: vec![Comparison::Value { key: key(), relation, value: expected.clone() }],
                 success: vec![value.clone().map_or(Op::Delete(key()), |new| Op::Put(key(), new))],
                 failure: vec![Op::Get(key())],
                 encoding: *encoding,

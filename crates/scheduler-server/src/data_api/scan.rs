@@ -3,11 +3,17 @@
 //! The stores limit a scan by its number of pairs and not by its size. A page is therefore read in
 //! small batches, and ends early once it is large.
 
-use client::{Direction, Pair, Snapshot};
+use client::{Direction, Pair, Snapshot, Transaction};
 use serde_json::{Map, Value};
 use types::{Bytes, KeyMode, KeyRange, limits};
 
-use super::{admission::Reservation, cluster::Target, encoding::Encoding, error::Failure};
+use super::{
+    admission::Reservation,
+    cluster::Target,
+    digest::{Digest, DigestBuilder},
+    encoding::Encoding,
+    error::Failure,
+};
 
 /// A request for one page.
 #[derive(Debug)]
@@ -22,6 +28,21 @@ pub(super) struct Scan {
     pub(super) encoding: Encoding,
 }
 
+/// The data that a scan reads.
+enum Source<'a> {
+    Raw,
+    Snapshot(Snapshot),
+    Txn(&'a Transaction),
+}
+
+/// How a page ended.
+enum PageEnd {
+    /// More pairs follow this key.
+    After(Option<Bytes>),
+    /// The page has reached the end of the range, and its pairs have this digest.
+    Last(Digest),
+}
+
 impl Scan {
     /// Reads the page and returns the response. Transactional keys are read at one timestamp.
     pub(super) async fn run(
@@ -29,55 +50,99 @@ impl Scan {
         target: &Target,
         memory: &mut Reservation,
     ) -> Result<Map<String, Value>, Failure> {
-        let snapshot = match target.key_mode {
-            KeyMode::Raw => None,
-            KeyMode::Txn => {
-                Some(target.txn().snapshot(target.read(target.txn().timestamp()).await?))
-            }
+        let source = match target.key_mode {
+            KeyMode::Raw => Source::Raw,
+            KeyMode::Txn => Source::Snapshot(
+                target.txn().snapshot(target.read(target.txn().timestamp()).await?),
+            ),
         };
 
         let mut pairs = Vec::new();
+        let add = |Pair { key, value }: &Pair| {
+            // If memory runs out, end the page early. Fail only if it would be empty.
+            match memory.grow(self.encoding.memory(key) + self.encoding.memory(value)) {
+                Ok(()) => {}
+                Err(problem) if pairs.is_empty() => return Err(problem.into()),
+                Err(_) => return Ok(false),
+            }
+
+            let mut pair = Map::new();
+            self.encoding.set(&mut pair, "key", Some(key));
+            if !self.keys_only {
+                self.encoding.set(&mut pair, "value", Some(value));
+            }
+            pairs.push(Value::Object(pair));
+            Ok(true)
+        };
+        let end = self.read_page(target, &source, add).await?;
+
+        let mut response = Map::from_iter([("pairs".to_owned(), pairs.into())]);
+        match end {
+            PageEnd::After(key) => Encoding::Base64.set(&mut response, "cursor", key.as_deref()),
+            PageEnd::Last(digest) => {
+                Encoding::Base64.set(&mut response, "cursor", None);
+                if self.after.is_none() && target.key_mode == KeyMode::Txn {
+                    response.insert("digest".to_owned(), digest.to_string().into());
+                }
+            }
+        }
+        Ok(response)
+    }
+
+    /// Returns whether `range` has `digest` in `txn`. A range that exceeds a page has no digest.
+    pub(super) async fn has_digest(
+        target: &Target,
+        txn: &Transaction,
+        range: KeyRange,
+        digest: Digest,
+    ) -> Result<bool, Failure> {
+        let scan = Scan {
+            range,
+            after: None,
+            limit: limits::HTTP_SCAN_PAIRS_MAX,
+            direction: Direction::Forward,
+            keys_only: digest.keys_only,
+            encoding: Encoding::default(),
+        };
+        let end = scan.read_page(target, &Source::Txn(txn), |_| Ok(true)).await?;
+        Ok(matches!(end, PageEnd::Last(found) if found == digest))
+    }
+
+    /// Passes each pair of the page to `add`, which returns false to end the page before that pair.
+    async fn read_page(
+        &self,
+        target: &Target,
+        source: &Source<'_>,
+        mut add: impl FnMut(&Pair) -> Result<bool, Failure>,
+    ) -> Result<PageEnd, Failure> {
+        let mut digest = DigestBuilder::default();
         let mut last = self.after.clone();
+        let mut pairs = 0;
         let mut bytes = 0;
         let mut largest = 1;
-        let has_more = 'page: loop {
+        loop {
             // One extra pair shows whether there is another page.
-            let count = self.batch_size(pairs.len(), largest).min(self.limit + 1 - pairs.len());
-            let batch = self.read(target, snapshot.as_ref(), last.as_ref(), count).await?;
+            let count = self.batch_size(pairs, largest).min(self.limit + 1 - pairs);
+            let batch = self.read(target, source, last.as_ref(), count).await?;
 
-            for Pair { key, value } in &batch {
-                if pairs.len() == self.limit || bytes >= limits::HTTP_SCAN_BYTES {
-                    break 'page true;
+            for pair in &batch {
+                if pairs == self.limit || bytes >= limits::HTTP_SCAN_BYTES || !add(pair)? {
+                    return Ok(PageEnd::After(last));
                 }
 
-                // If memory runs out, end the page early. Fail only if it would be empty.
-                match memory.grow(self.encoding.memory(key) + self.encoding.memory(value)) {
-                    Ok(()) => {}
-                    Err(problem) if pairs.is_empty() => return Err(problem.into()),
-                    Err(_) => break 'page true,
-                }
-
-                let mut pair = Map::new();
-                self.encoding.set(&mut pair, "key", Some(key));
-                if !self.keys_only {
-                    self.encoding.set(&mut pair, "value", Some(value));
-                }
-                pairs.push(Value::Object(pair));
-                bytes += key.len() + value.len();
-                largest = largest.max(key.len() + value.len());
+                let size = pair.key.len() + pair.value.len();
+                pairs += 1;
+                bytes += size;
+                largest = largest.max(size);
+                digest.push(pair);
                 // A copy, because the key shares its buffer with the whole batch.
-                last = Some(Bytes::copy_from_slice(key));
+                last = Some(Bytes::copy_from_slice(&pair.key));
             }
 
             if batch.len() < count {
-                break false;
+                return Ok(PageEnd::Last(digest.finish(self.direction, self.keys_only)));
             }
-        };
-
-        let mut response = Map::new();
-        response.insert("pairs".to_owned(), pairs.into());
-        Encoding::Base64.set(&mut response, "cursor", last.as_deref().filter(|_| has_more));
-        Ok(response)
+        }
     }
 
     /// Returns how many pairs to read next, given the number of pairs so far and the largest size.
@@ -95,7 +160,7 @@ impl Scan {
     async fn read(
         &self,
         target: &Target,
-        snapshot: Option<&Snapshot>,
+        source: &Source<'_>,
         after: Option<&Bytes>,
         count: usize,
     ) -> Result<Vec<Pair>, Failure> {
@@ -112,9 +177,10 @@ impl Scan {
         let Scan { direction, keys_only, .. } = *self;
         let range = self.range.intersect(&rest);
         let scan = async {
-            match snapshot {
-                Some(snapshot) => snapshot.scan_with(range, count, direction, keys_only).await,
-                None => target.raw().scan_with(range, count, direction, keys_only).await,
+            match source {
+                Source::Raw => target.raw().scan_with(range, count, direction, keys_only).await,
+                Source::Snapshot(at) => at.scan_with(range, count, direction, keys_only).await,
+                Source::Txn(txn) => txn.scan_with(range, count, direction, keys_only).await,
             }
         };
         target.read_values(if keys_only { 1 } else { count }, scan).await

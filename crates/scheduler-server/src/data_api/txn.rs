@@ -2,7 +2,8 @@
 //!
 //! Snapshot isolation alone would allow write skew. A transaction that writes therefore also locks
 //! every key that it has read, including keys that do not exist. A branch without writes only reads
-//! one snapshot, so it needs no locks and no `write` role.
+//! one snapshot, so it needs no locks and no `write` role. A range cannot be locked, so a transaction
+//! that compares one uses the client's serializable commit.
 //!
 //! Transactions are optimistic. Pessimistic locks would outlive a crashed scheduler for longer than
 //! a request's default timeout.
@@ -11,13 +12,15 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use types::{Bytes, Code, limits};
+use types::{Bytes, Code, KeyRange, limits};
 
 use super::{
     admission::Reservation,
     cluster::Target,
+    digest::Digest,
     encoding::Encoding,
     error::{self, Failure},
+    scan::Scan,
 };
 
 /// A conditional transaction.
@@ -30,12 +33,13 @@ pub(super) struct Txn {
     pub(super) encoding: Encoding,
 }
 
-/// A condition on the value of a key. `None` stands for a key that does not exist.
+/// A condition of a transaction.
 #[derive(Debug)]
-pub(super) struct Comparison {
-    pub(super) key: Bytes,
-    pub(super) relation: Relation,
-    pub(super) value: Option<Bytes>,
+pub(super) enum Comparison {
+    /// Compares the value of a key. `None` stands for a key that does not exist.
+    Value { key: Bytes, relation: Relation, value: Option<Bytes> },
+    /// Holds if the range has the digest.
+    Range { range: KeyRange, digest: Digest },
 }
 
 /// How the stored value must relate to the given value. Values are ordered by their bytes.
@@ -68,8 +72,19 @@ pub(super) struct Outcome {
 impl Txn {
     /// Returns the keys of the comparisons and of both branches.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        let compared = self.compare.iter().map(|comparison| &comparison.key);
+        let compared = self.compare.iter().filter_map(|comparison| match comparison {
+            Comparison::Value { key, .. } => Some(key),
+            Comparison::Range { .. } => None,
+        });
         compared.chain(self.success.iter().chain(&self.failure).map(Op::key))
+    }
+
+    /// Returns the ranges of the comparisons.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.compare.iter().filter_map(|comparison| match comparison {
+            Comparison::Value { .. } => None,
+            Comparison::Range { range, .. } => Some(range),
+        })
     }
 
     /// Returns whether either branch writes.
@@ -85,15 +100,27 @@ impl Txn {
     ) -> Result<Outcome, Failure> {
         let _latched =
             if self.may_write() { Some(target.latch(self.keys().collect()).await?) } else { None };
-        let mut txn = target.read(target.txn().begin()).await?;
+        let mut txn = if self.ranges().next().is_some() {
+            target.read(target.txn().begin_serializable()).await?
+        } else {
+            target.read(target.txn().begin()).await?
+        };
 
         // Values are read one at a time, because each of them may have the maximum size.
         let mut read_keys = Vec::new();
         let mut has_succeeded = true;
         for comparison in &self.compare {
-            read_keys.push(comparison.key.clone());
-            if !comparison.holds(target.read_values(1, txn.get(comparison.key.clone())).await?) {
-                has_succeeded = false;
+            has_succeeded = match comparison {
+                Comparison::Value { key, relation, value } => {
+                    read_keys.push(key.clone());
+                    let stored = target.read_values(1, txn.get(key.clone())).await?;
+                    relation.holds(stored.as_ref(), value.as_ref())
+                }
+                Comparison::Range { range, digest } => {
+                    Scan::has_digest(target, &txn, range.clone(), *digest).await?
+                }
+            };
+            if !has_succeeded {
                 break;
             }
         }
@@ -167,13 +194,12 @@ impl Txn {
     }
 }
 
-impl Comparison {
-    fn holds(&self, stored: Option<Bytes>) -> bool {
-        let order =
-            stored.as_ref().zip(self.value.as_ref()).map(|(stored, given)| stored.cmp(given));
-        match self.relation {
-            Relation::Equal => stored == self.value,
-            Relation::NotEqual => stored != self.value,
+impl Relation {
+    fn holds(self, stored: Option<&Bytes>, given: Option<&Bytes>) -> bool {
+        let order = stored.zip(given).map(|(stored, given)| stored.cmp(given));
+        match self {
+            Relation::Equal => stored == given,
+            Relation::NotEqual => stored != given,
             Relation::Less => order.is_some_and(|order| order.is_lt()),
             Relation::Greater => order.is_some_and(|order| order.is_gt()),
         }

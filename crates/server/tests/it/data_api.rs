@@ -2,6 +2,7 @@
 
 mod contract;
 mod openapi;
+mod ranges;
 pub(crate) mod watch;
 
 use std::time::Duration;

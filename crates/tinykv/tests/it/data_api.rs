@@ -45,7 +45,7 @@ fn example_writes_the_keys_that_the_command_line_shows() {
             r#"{"results":[{"get":{"key":"accounts/ada","value":"70"}}],"succeeded":false}"#,
             r#"{"cursor":"YWNjb3VudHMvYWRh","pairs":[{"key":"accounts/ada","value":"70"}]}"#,
             r#"{"cursor":null,"pairs":[{"key":"accounts/grace","value":"30"}]}"#,
-            r#"{"cursor":null,"pairs":[{"key":"/wA=","value":"AP8="}]}"#,
+            r#"{"cursor":null,"digest":"pREZNuYusTdDYH1YX59dN7Q","pairs":[{"key":"/wA=","value":"AP8="}]}"#,
             "404",
         ]
     );

@@ -28,6 +28,7 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
     let op = |name: &str, key| json!([{ name: {"key": key} }]);
     let put = |key| json!([{"put": {"key": key, "value": "v"}}]);
     let compare = |key| json!([{"key": key, "value": null}]);
+    let range = |prefix| json!([{"prefix": prefix, "digest": "pAAAAAAAAAAAAAAAAAAAAAA"}]);
     let cas = |key| json!({"key": key, "expected": null, "value": "v"});
     // Each row ends with whether the request is served for `orders` and for `reports`.
     let both = [true, true];
@@ -54,6 +55,8 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
         ("POST txn", json!({"success": put(own)}), writer),
         ("POST txn", json!({"failure": op("delete", own)}), writer),
         ("POST txn", json!({"compare": compare(foreign)}), neither),
+        ("POST txn", json!({"compare": range("orders/")}), both),
+        ("POST txn", json!({"compare": range("orders")}), neither),
         ("POST txn", json!({"success": op("get", foreign)}), neither),
         ("POST txn", json!({"success": put(own), "failure": put(foreign)}), neither),
         ("POST txn", json!({"failure": op("delete", foreign)}), neither),

@@ -132,6 +132,7 @@ fn every_route_is_documented() {
 async fn bodies_that_the_document_forbids_are_rejected() {
     let (_server, api) = start(ApiMode::V1, |_| {}).await;
     let get = json!({"get": {"key": "a"}});
+    let digest = "pAAAAAAAAAAAAAAAAAAAAAA";
     for (schema, body) in [
         ("Scan", json!([])),
         ("Scan", json!({"prefx": "a"})),
@@ -151,6 +152,11 @@ async fn bodies_that_the_document_forbids_are_rejected() {
         ("Txn", json!({"comparisons": []})),
         ("Txn", json!({"compare": [{"key": "a"}]})),
         ("Txn", json!({"compare": [["a", "equal", "v"]]})),
+        ("Txn", json!({"compare": [{"prefix": "a"}]})),
+        ("Txn", json!({"compare": [{"prefix": "a", "digest": "0123"}]})),
+        ("Txn", json!({"compare": [{"key": "a", "value": null, "digest": digest}]})),
+        ("Txn", json!({"compare": [{"key": "a", "value": null, "prefix": "a"}]})),
+        ("Txn", json!({"compare": [{"op": "less", "digest": digest}]})),
         ("Txn", json!({"success": [{}]})),
         ("Txn", json!({"success": [{"get": {"key": "a"}, "delete": {"key": "a"}}]})),
         ("Txn", json!({"failure": [{"put": {"key": "a", "value": "v", "ttl": 1}}]})),
