@@ -89,6 +89,7 @@ fn transactional_workloads_run_in_all_modes() {
             "txn-write --keys-per-txn 3 --two-phase --batch 4",
             "txn-write --keys-per-txn 3 --pessimistic",
             "txn-mixed --keys-per-txn 4 --distribution zipfian",
+            "txn-mixed --keys-per-txn 5 --writes-per-txn 1 --serializable",
             "txn-mixed --read-percent 100",
             "txn-mixed --rate 500 --pessimistic",
             "txn-read",

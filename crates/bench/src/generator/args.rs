@@ -216,6 +216,8 @@ impl LoadArgs {
         let has_keys = matches!(workload, Workload::TxnWrite | Workload::TxnMixed);
         for (option, is_given, applies) in [
             ("--pessimistic", txns.pessimistic, runs_txns),
+            ("--serializable", txns.serializable, runs_txns),
+            ("--writes-per-txn", txns.writes_per_txn.is_some(), workload == Workload::TxnMixed),
             ("--two-phase", txns.two_phase, runs_txns),
             ("--keys-per-txn", txns.keys_per_txn != 1, has_keys),
             ("--across-regions", txns.across_regions.is_some(), has_keys),

@@ -132,7 +132,11 @@ pub(crate) struct TxnParams {
 impl TxnParams {
     fn new(txns: &TxnArgs) -> TxnParams {
         TxnParams {
-            locking: if txns.pessimistic { "pessimistic" } else { "optimistic" },
+            locking: match (txns.pessimistic, txns.serializable) {
+                (true, _) => "pessimistic",
+                (false, true) => "serializable",
+                (false, false) => "optimistic",
+            },
             commit: if txns.two_phase { "two phases" } else { "as few phases as stores allow" },
             keys: txns.keys_per_txn,
             regions: txns.across_regions,

@@ -21,6 +21,9 @@ pub(crate) struct TxnArgs {
     /// detected at commit and the transaction is retried.
     #[arg(long)]
     pub(crate) pessimistic: bool,
+    /// Use serializable transactions, whose commit repeats their reads.
+    #[arg(long, conflicts_with = "pessimistic")]
+    pub(crate) serializable: bool,
     /// Always use two-phase commit. By default, async commit or one-phase commit is used when the
     /// stores support it.
     #[arg(long)]
@@ -28,6 +31,10 @@ pub(crate) struct TxnArgs {
     /// Number of keys per transaction in txn-write and txn-mixed.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) keys_per_txn: u32,
+    /// Number of keys that each transaction of txn-mixed writes. It reads its other keys. This
+    /// option replaces --read-percent.
+    #[arg(long, value_name = "N")]
+    pub(crate) writes_per_txn: Option<u32>,
     /// Split the dataset into this many regions, and pick each transaction's keys from different
     /// regions.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000))]

@@ -258,6 +258,8 @@ pub(crate) struct Generator {
     scan_limit: u32,
     /// The number of keys per transaction.
     txn_keys: usize,
+    /// The number of keys that a mixed transaction writes, if it is fixed.
+    txn_writes: Option<usize>,
     /// The gap between the key indexes of a transaction, chosen so that consecutive keys fall into
     /// different regions. `None` unless `--across-regions` is set.
     stride: Option<u64>,
@@ -286,6 +288,7 @@ impl Generator {
             read_percent,
             scan_limit,
             txn_keys: 1,
+            txn_writes: None,
             stride: None,
             branches: 1,
             inserted: 0,
@@ -299,6 +302,7 @@ impl Generator {
         let count = self.dataset.count();
         Generator {
             txn_keys: txns.keys_per_txn as usize,
+            txn_writes: txns.writes_per_txn.map(|writes| writes as usize),
             stride: txns.across_regions.map(|regions| (count / regions).max(1)),
             branches: txns.branches,
             ..self
@@ -376,7 +380,11 @@ impl Generator {
         let mut txn = Txn::default();
         for index in indexes {
             let key = self.dataset.key(index);
-            if self.workload == Workload::TxnMixed && self.is_read() {
+            let is_read = match self.txn_writes {
+                Some(writes) => txn.writes.len() >= writes,
+                None => self.workload == Workload::TxnMixed && self.is_read(),
+            };
+            if is_read {
                 txn.reads.push(key);
             } else {
                 let value = self.value(&key);

@@ -65,6 +65,7 @@ impl TxnTarget {
         let connection = TxnConnection {
             txns,
             locking: load.txns.locking(),
+            is_serializable: load.txns.serializable,
             layout: client.txn_layout(),
             dataset: dataset.clone(),
             counts: Rc::default(),
@@ -252,6 +253,7 @@ impl Counts {
 pub(crate) struct TxnConnection {
     txns: TxnClient,
     locking: Locking,
+    is_serializable: bool,
     layout: KeyLayout,
     dataset: Rc<Dataset>,
     counts: Rc<Counts>,
@@ -278,6 +280,7 @@ impl TxnConnection {
 
     async fn begin(&self) -> client::Result<Transaction> {
         match self.locking {
+            Locking::Optimistic if self.is_serializable => self.txns.begin_serializable().await,
             Locking::Optimistic => self.txns.begin().await,
             Locking::Pessimistic => self.txns.begin_pessimistic().await,
         }
