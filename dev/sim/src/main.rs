@@ -15,7 +15,7 @@ use sim::{
     convergence::Clusters,
     etcd::Etcd,
     raft::RaftGroup,
-    store::{Feeds, Stores},
+    store::{Feeds, Serializable, Stores},
 };
 
 /// Runs tinykv's cores in a deterministic simulation with fault injection.
@@ -39,6 +39,12 @@ enum Command {
     },
     /// Simulates a cluster of stores with consumers of change feeds.
     Feed {
+        /// The command to run.
+        #[command(subcommand)]
+        command: cli::Command,
+    },
+    /// Simulates a cluster of stores with serializable transactions.
+    Serializable {
         /// The command to run.
         #[command(subcommand)]
         command: cli::Command,
@@ -98,6 +104,7 @@ fn main() -> ExitCode {
         Command::Raft(command) => command.execute::<RaftGroup>(),
         Command::Store { command } => command.execute::<Stores>(),
         Command::Feed { command } => command.execute::<Feeds>(),
+        Command::Serializable { command } => command.execute::<Serializable>(),
         Command::Scheduler { command } => command.execute::<Clusters>(),
         Command::Etcd { command } => command.execute::<Etcd>(),
         Command::BenchRaft { rounds, output } => bench_raft(rounds, output),

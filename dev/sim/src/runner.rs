@@ -52,6 +52,8 @@ pub struct Settings {
     pub sickness: Option<Sickness>,
     /// Whether a cluster has consumers of change feeds.
     pub has_feeds: bool,
+    /// Whether a cluster has serializable transactions.
+    pub has_serializable_txns: bool,
 }
 
 /// The storage engine of the simulated stores.
@@ -110,6 +112,7 @@ impl Settings {
             mode: None,
             sickness: None,
             has_feeds: false,
+            has_serializable_txns: false,
         }
     }
 }

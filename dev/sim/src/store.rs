@@ -35,12 +35,14 @@ mod registration;
 mod required;
 mod run;
 mod schedulers;
+mod serializable;
 mod sickness;
 mod txn;
 mod world;
 
 pub use feeds::Feeds;
 pub use run::{LIVENESS_MUTANTS, Stores};
+pub use serializable::Serializable;
 
 use crate::{nemesis::NemesisAction, world::MachineId};
 use raftstore::store::Token;

@@ -122,6 +122,9 @@ const SUITES: &[Suite] = &[
     Suite::new("sim", 100_000, 36, |root, share| seeds(root, World::Group, share)),
     Suite::new("sim-etcd", 10_000, 3, |root, share| seeds(root, World::Etcd, share)),
     Suite::new("sim-feed", 5_000, 10, |root, share| seeds(root, World::Feeds, share)),
+    Suite::new("sim-serializable", 5_000, 10, |root, share| {
+        seeds(root, World::Serializable, share)
+    }),
     Suite::new("sim-store", 20_000, 100, |root, share| seeds(root, World::Stores, share)),
 ];
 

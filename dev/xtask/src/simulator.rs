@@ -21,6 +21,8 @@ pub(crate) enum World {
     Stores,
     /// A cluster of stores with consumers of change feeds.
     Feeds,
+    /// A cluster of stores with serializable transactions.
+    Serializable,
     /// A scheduler group with clients of its etcd API.
     Etcd,
 }
@@ -66,6 +68,7 @@ fn simulator(
         World::Group => None,
         World::Stores => Some("store"),
         World::Feeds => Some("feed"),
+        World::Serializable => Some("serializable"),
         World::Etcd => Some("etcd"),
     });
     Ok(command)

@@ -128,6 +128,8 @@ pub(super) struct Options {
     pub(super) sickness: Option<Sickness>,
     /// The settings of the change feeds, if the run has any.
     pub(super) feed: Option<FeedWorkload>,
+    /// Whether the clients run the serializable workloads.
+    pub(super) has_serializable_txns: bool,
 }
 
 impl Options {
@@ -213,6 +215,7 @@ impl Options {
             lock_bytes_max: 0,
             sickness: None,
             feed: None,
+            has_serializable_txns: false,
         };
         options.sample_from_other_streams(seed, swarm);
         options

@@ -47,6 +47,24 @@ pub(super) const REQUIRED_OF_FEEDS: &[Required] = &[Required {
     ],
 }];
 
+/// The coverage required of the simulation with serializable transactions. The workloads must show
+/// their anomalies under snapshot isolation.
+pub(super) const REQUIRED_OF_SERIALIZABLE: &[Required] = &[Required {
+    min_seeds: 150,
+    probes: &[],
+    counts: &[
+        "merges_applied",
+        "snapshots_installed",
+        "splits_applied",
+        "txn_overbookings",
+        "txn_pipelined_commits",
+        "txn_serializable_commits",
+        "txn_validation_failures",
+        "txn_write_skews",
+        "txns_unknown",
+    ],
+}];
+
 const COMMON: Required = Required { min_seeds: 150, probes: COMMON_PROBES, counts: COUNTS };
 const RARE: Required = Required { min_seeds: 3_000, probes: RARE_PROBES, counts: &[] };
 const LSM: Required = Required { min_seeds: 150, probes: LSM_PROBES, counts: LSM_COUNTS };

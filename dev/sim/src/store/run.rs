@@ -196,6 +196,9 @@ impl Scenario for Cluster {
         if settings.has_feeds {
             options.add_feeds(root);
         }
+        if settings.has_serializable_txns {
+            options.add_serializable_txns(root);
+        }
         let stores = swarm.machines;
         let mut world_options = swarm.world_options(settings.text);
         // Scheduler machines start with the correct wall clock time.

@@ -18,6 +18,7 @@
 //! | `gc.rs` | Advances the safe point and collects MVCC garbage. |
 //! | `history.rs` | Records every committed version. |
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
+//! | `serializability.rs` | Checks the reads of serializable transactions. |
 
 mod client;
 mod extension;
@@ -27,6 +28,7 @@ mod history;
 mod isolation;
 mod jobs;
 pub(super) mod port;
+mod serializability;
 mod server;
 mod session;
 pub(super) mod tasks;

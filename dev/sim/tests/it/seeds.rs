@@ -12,7 +12,7 @@ use sim::{
     etcd::Etcd,
     raft::RaftGroup,
     runner::{self, EngineKind, Mode, Seeds, Settings, Sickness, Simulation},
-    store::{Feeds, LIVENESS_MUTANTS, Stores},
+    store::{Feeds, LIVENESS_MUTANTS, Serializable, Stores},
     swarm::SECOND,
 };
 
@@ -137,6 +137,27 @@ fn feed_simulation_catches_all_mutants() {
     let results = runner::mutants::<Feeds>(&Feeds::MUTANTS.concat(), 1, 200, runner::cores());
     let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
     assert!(missed.is_empty() && results.len() >= 8, "{missed:#?}");
+}
+
+#[test]
+fn anomalies_appear_only_under_snapshot_isolation() {
+    let runs: Vec<_> =
+        (1..=8).map(|seed| Serializable::run(seed, Serializable::DEFAULT_SETTINGS)).collect();
+    for run in &runs {
+        assert!(run.violation.is_none(), "seed {}: {:?}", run.seed, run.violation);
+    }
+
+    for event in ["txn_write_skews", "txn_overbookings", "txn_validation_failures"] {
+        assert!(runs.iter().any(|run| run.counts.contains_key(event)), "no {event}");
+    }
+}
+
+#[test]
+fn serializable_simulation_catches_all_mutants() {
+    let mutants = Serializable::MUTANTS.concat();
+    let results = runner::mutants::<Serializable>(&mutants, 1, 200, runner::cores());
+    let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
+    assert!(missed.is_empty() && results.len() >= 7, "{missed:#?}");
 }
 
 /// Set `CONVERGENCE_SEEDS=1000` to run more seeds.

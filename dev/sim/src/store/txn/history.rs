@@ -120,6 +120,18 @@ impl History {
         before.find(|(_, version)| version.kind != WriteKind::Lock)?.1.value.as_ref()
     }
 
+    /// Returns the value of `key` at `read_ts`, without the write of transaction `start_ts`.
+    pub(super) fn value_without(
+        &self,
+        key: &Bytes,
+        read_ts: TimeStamp,
+        start_ts: TimeStamp,
+    ) -> Option<&Bytes> {
+        let before = self.versions.get(key)?.range(..=read_ts).rev();
+        let mut others = before.filter(|(_, version)| version.start_ts != start_ts);
+        others.find(|(_, version)| version.kind != WriteKind::Lock)?.1.value.as_ref()
+    }
+
     /// Returns the timestamp at which transaction `start_ts` committed `key`, if it did.
     pub(super) fn commit_of(&self, key: &Bytes, start_ts: TimeStamp) -> Option<TimeStamp> {
         let mut versions = self.versions.get(key)?.iter();

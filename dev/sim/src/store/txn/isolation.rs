@@ -21,8 +21,9 @@ use super::{
     feed::scratch::is_scratch,
     history::{History, SharedHistory, Version},
     jobs::JobLog,
+    serializability,
     session::{LockedKey, Record, Recorder, TxnOutcome},
-    workload::{Keys, bank, lists, number, write_skew},
+    workload::{Keys, bank, booking, lists, number, write_skew},
 };
 use crate::{
     checker::{Verdict, Violation},
@@ -45,16 +46,22 @@ pub(super) fn check_all(
         let checker = TxnChecker::new(&history, &recorder.records, safe_point);
         for record in &recorder.records {
             checker.check_txn(record)?;
+            serializability::check(&history, record)?;
         }
         checker.check_lost_updates(&recorder.jobs)?;
     }
     recorder.jobs.check(&history)?;
     bank::check(&history, keys)?;
     read_all(&history, recorder, keys);
-    recorder.lists.check()?;
+    if keys.has_serializable_txns() {
+        recorder.lists.check_serializable()?;
+    } else {
+        recorder.lists.check()?;
+    }
     for register in &recorder.registers {
         register.check()?;
     }
+    booking::check(&history, keys)?;
     write_skew::check(&history, keys)
 }
 

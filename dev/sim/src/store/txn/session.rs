@@ -5,7 +5,7 @@ use std::{cell::RefCell, num::NonZeroU64, rc::Rc};
 
 use check::{append, history};
 use client::{
-    Error, Pair, Result,
+    Direction, Error, Pair, Result,
     txn::{
         Command, Commit, CommitMode, HeartBeat, Lock, Locking, Lookup, Transaction,
         command::{Prewrite, Reply},
@@ -13,7 +13,7 @@ use client::{
         read,
     },
 };
-use types::{Bytes, TimeStamp};
+use types::{Bytes, KeyRange, TimeStamp};
 
 use super::{
     client::Client,
@@ -21,6 +21,7 @@ use super::{
     jobs::JobLog,
     port::{self, Sender},
 };
+use crate::counts::count;
 
 /// A transaction as observed by its client.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +32,9 @@ pub(super) struct Record {
     pub(super) last_acknowledged: TimeStamp,
     /// The snapshot reads at the start timestamp.
     pub(super) reads: Vec<(Bytes, Option<Bytes>)>,
+    /// The scans at the start timestamp, each with the pairs that the stores returned.
+    pub(super) scans: Vec<(Command, Vec<Pair>)>,
+    pub(super) is_serializable: bool,
     /// The pessimistic locks that the transaction acquired.
     pub(super) locked: Vec<LockedKey>,
     pub(super) writes: Vec<(Bytes, Option<Bytes>)>,
@@ -110,12 +114,36 @@ impl Session {
         locking: Locking,
         mode: CommitMode,
     ) -> Session {
+        let new = |start_ts| Transaction::new(start_ts, locking, mode, client.now());
+        Session::open(client, recorder, new).await
+    }
+
+    pub(super) async fn begin_serializable(
+        client: &Rc<Client>,
+        recorder: &Rc<RefCell<Recorder>>,
+        mode: CommitMode,
+    ) -> Session {
+        let new = |start_ts| Transaction::serializable(start_ts, mode, client.now());
+        Session::open(client, recorder, new).await
+    }
+
+    async fn open(
+        client: &Rc<Client>,
+        recorder: &Rc<RefCell<Recorder>>,
+        new: impl FnOnce(TimeStamp) -> Transaction,
+    ) -> Session {
         let last_acknowledged = recorder.borrow().last_acknowledged;
         let start_ts = client.timestamp_with_retry().await;
-        let core = Transaction::new(start_ts, locking, mode, client.now());
+        let core = new(start_ts);
+        let is_serializable = core.is_serializable();
         let number = {
             let records = &mut recorder.borrow_mut().records;
-            records.push(Record { start_ts, last_acknowledged, ..Record::default() });
+            records.push(Record {
+                start_ts,
+                last_acknowledged,
+                is_serializable,
+                ..Record::default()
+            });
             records.len() - 1
         };
         let client = Rc::clone(client);
@@ -135,13 +163,33 @@ impl Session {
         note(&mut self.recorder.borrow_mut().records[self.number]);
     }
 
+    async fn read(&self, command: Command) -> Result<Vec<Pair>> {
+        let pairs = self.client.read(command.clone()).await?;
+        self.core.on_read(&command, &pairs);
+        Ok(pairs)
+    }
+
+    /// Scans a range.
+    pub(super) async fn scan(
+        &mut self,
+        range: &KeyRange,
+        limit: usize,
+        direction: Direction,
+        keys_only: bool,
+    ) -> Result<Vec<Pair>> {
+        let command = self.core.scan(range, limit, direction, keys_only);
+        let pairs = self.read(command.clone()).await?;
+        self.update_record(|record| record.scans.push((command, pairs.clone())));
+        Ok(self.core.merge_scan(pairs, range, limit, direction, keys_only))
+    }
+
     /// Reads a key.
     pub(super) async fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         let command = match self.core.get(key) {
             Lookup::Known(value) => return Ok(value),
             Lookup::Ask(command) => command,
         };
-        let value = self.client.read(command).await?.pop().map(|pair| pair.value);
+        let value = self.read(command).await?.pop().map(|pair| pair.value);
         self.update_record(|record| record.reads.push((key.clone(), value.clone())));
         Ok(value)
     }
@@ -150,7 +198,7 @@ impl Session {
     pub(super) async fn get_all(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>> {
         let (mut found, request) = self.core.batch_get(keys);
         if let Some(command) = request {
-            let pairs = self.client.read(command).await?;
+            let pairs = self.read(command).await?;
             let value = |key: &Bytes| {
                 pairs.iter().find(|pair| pair.key == *key).map(|pair| pair.value.clone())
             };
@@ -186,15 +234,33 @@ impl Session {
     }
 
     pub(super) async fn put(&mut self, key: &Bytes, value: Bytes) -> Result<()> {
+        self.write(key, Some(value)).await
+    }
+
+    /// Sets the value of a key. `None` deletes the key.
+    pub(super) async fn write(&mut self, key: &Bytes, value: Option<Bytes>) -> Result<()> {
         if self.core.locking() == Locking::Pessimistic {
             self.lock(key, LockIntent::Nothing, Extension::None).await?;
         }
-        self.core.put(key.clone(), value.clone());
+        match &value {
+            Some(value) => self.core.put(key.clone(), value.clone()),
+            None => self.core.delete(key.clone()),
+        }
         self.update_record(|record| {
             record.writes.retain(|(written, _)| written != key);
-            record.writes.push((key.clone(), Some(value)));
+            record.writes.push((key.clone(), value));
         });
         Ok(())
+    }
+
+    /// Runs `heartbeat` until the guard is dropped.
+    fn start_heartbeat(&mut self, heartbeat: HeartBeat) {
+        let (heartbeat_guard, stopped) = port::oneshot();
+        self.heartbeat_guard = Some(heartbeat_guard);
+        let client = Rc::clone(&self.client);
+        self.client.spawn(async move {
+            let _ = port::either(stopped, client.drive(heartbeat)).await;
+        });
     }
 
     async fn lock(
@@ -212,17 +278,10 @@ impl Session {
         self.client.run_in_background(finished.then, Extension::None);
         let locked = finished.result?;
 
-        // The first lock starts the heartbeat, which runs until the guard is dropped.
+        // The first lock starts the heartbeat.
         if self.heartbeat_guard.is_none() {
-            let (heartbeat_guard, stopped) = port::oneshot();
-            self.heartbeat_guard = Some(heartbeat_guard);
             let primary = plan.primary.clone();
-            let start_ts = plan.start_ts;
-            let heartbeat = HeartBeat::new(primary, start_ts, plan.began, plan.ttl);
-            let client = Rc::clone(&self.client);
-            self.client.spawn(async move {
-                let _ = port::either(stopped, client.drive(heartbeat)).await;
-            });
+            self.start_heartbeat(HeartBeat::new(primary, plan.start_ts, plan.began, plan.ttl));
         }
 
         let for_update_ts = locked.for_update_ts;
@@ -300,13 +359,21 @@ impl Session {
             flushes => (flush_extension(flushes), Extension::WholeRegions),
         };
 
-        let finished = self.client.drive_as(Commit::new(plan, timeout, seed), prewrite_as).await;
+        let commit = Commit::new(plan, timeout, seed).validating(self.core.read_set());
+        if let Some(heartbeat) = commit.heart_beat() {
+            self.start_heartbeat(heartbeat);
+        }
+        let finished = self.client.drive_as(commit, prewrite_as).await;
         self.heartbeat_guard = None;
         self.client.run_in_background(finished.then, clean_up_as);
 
         let outcome = match &finished.result {
             Ok(commit_ts) => TxnOutcome::Committed(commit_ts.unwrap_or_default()),
             Err(Error::Undetermined { .. }) => TxnOutcome::Unknown,
+            Err(Error::WriteConflict { conflict_commit_ts: TimeStamp::ZERO, .. }) => {
+                count("txn_validation_failures");
+                TxnOutcome::Aborted
+            }
             Err(_) => TxnOutcome::Aborted,
         };
         self.update_record(|record| record.outcome = outcome);

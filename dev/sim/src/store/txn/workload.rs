@@ -3,19 +3,23 @@
 //! | file | workload | property |
 //! |---|---|---|
 //! | `bank.rs` | Transfers money between accounts, also in pipelined transactions. | The total balance is constant. |
-//! | `lists.rs` | Reads and appends to lists. | Snapshot isolation ([`check::append`]). |
+//! | `booking.rs` | Books a room unless a scan finds it full. | Validation prevents phantoms. |
+//! | `lists.rs` | Reads and appends to lists. | Snapshot isolation or serializability ([`check::append`]). |
 //! | `references.rs` | Reads accounts under shared locks. | The accounts stay unchanged until the commit. |
 //! | `registers.rs` | Reads, writes and swaps single keys. | Linearizability ([`check::history`]). |
 //! | `replica_reads.rs` | Reads accounts with stale reads or follower reads. | |
-//! | `write_skew.rs` | Keeps at least one of two people on duty. | Locks prevent write skew. |
+//! | `reports.rs` | Reads the keys of the other workloads in serializable transactions. | |
+//! | `write_skew.rs` | Keeps at least one of two people on duty. | Locks and validation prevent write skew. |
 //!
 //! Every transaction is also checked against the committed history (`isolation.rs`).
 
 pub(super) mod bank;
+pub(super) mod booking;
 pub(super) mod lists;
 mod references;
 mod registers;
 mod replica_reads;
+mod reports;
 pub(super) mod write_skew;
 
 use std::{cell::RefCell, rc::Rc};
@@ -48,6 +52,10 @@ pub(super) struct Keys {
     rows: Vec<Bytes>,
     /// The keys that are only written by ingest.
     pub(super) index: Vec<Bytes>,
+    /// The rooms of the booking workload, in a run with serializable transactions.
+    rooms: Vec<booking::Room>,
+    /// The keys that the reports workload writes, in a run with serializable transactions.
+    reports: Vec<Bytes>,
 }
 
 impl Keys {
@@ -72,7 +80,36 @@ impl Keys {
             read_locking,
         });
         let index = pick_keys(4, 'i');
-        Keys { accounts, lists, registers, pairs: pairs.collect(), rows, index }
+        let pairs = pairs.collect();
+        let mut keys = Keys {
+            accounts,
+            lists,
+            registers,
+            pairs,
+            rows,
+            index,
+            rooms: Vec::new(),
+            reports: Vec::new(),
+        };
+
+        if options.has_serializable_txns {
+            let people = pick_keys(2, 's');
+            keys.pairs.push(write_skew::Pair {
+                people: [people[0].clone(), people[1].clone()],
+                read_locking: write_skew::ReadLocking::Validated,
+            });
+            let rooms = pick_keys(2, 'b').into_iter().zip([true, false]);
+            keys.rooms = rooms
+                .map(|(prefix, is_serializable)| booking::Room { prefix, is_serializable })
+                .collect();
+            keys.reports = pick_keys(3, 'o');
+        }
+        keys
+    }
+
+    /// Returns whether the run has the serializable workloads.
+    pub(super) fn has_serializable_txns(&self) -> bool {
+        !self.rooms.is_empty()
     }
 
     /// Returns the key that long transactions write.
@@ -99,7 +136,8 @@ impl Keys {
     pub(super) fn all(&self) -> Vec<Bytes> {
         let people = self.pairs.iter().flat_map(|pair| &pair.people);
         let others = self.lists.iter().chain(&self.registers).chain(&self.rows);
-        self.accounts.iter().chain(others).chain(people).cloned().collect()
+        let keys = self.accounts.iter().chain(others).chain(people).chain(&self.reports).cloned();
+        keys.chain(self.rooms.iter().flat_map(booking::Room::seats)).collect()
     }
 }
 
@@ -112,7 +150,8 @@ pub(super) async fn run(
 ) {
     loop {
         client.think().await;
-        let kind = client.rng().range(0..14);
+        let kinds = if keys.has_serializable_txns() { 28 } else { 14 };
+        let kind = client.rng().range(0..kinds);
         // Errors can be ignored, because the checker uses the recorded outcomes.
         let _ = match kind {
             0 => bank::read_all(&client, &keys, &recorder).await,
@@ -127,7 +166,9 @@ pub(super) async fn run(
             }
             10 => bank::pipelined_transfer(&client, &keys, &recorder).await,
             11 | 12 => references::write_row(&client, &keys, &recorder).await,
-            _ => write_skew::toggle_duty(&client, &keys, &recorder).await,
+            13..18 => write_skew::toggle_duty(&client, &keys, &recorder).await,
+            18..23 => booking::book_or_cancel(&client, &keys, &recorder).await,
+            _ => reports::write_report(&client, &keys, &recorder).await,
         };
     }
 }
@@ -180,9 +221,28 @@ async fn begin_with(
     recorder: &Rc<RefCell<Recorder>>,
     locking: Locking,
 ) -> Session {
-    let modes = [CommitMode::TwoPhase, CommitMode::Async, CommitMode::OnePhase];
-    let mode = *pick(&mut client.rng(), &modes);
-    Session::begin(client, recorder, locking, mode).await
+    Session::begin(client, recorder, locking, random_commit_mode(client)).await
+}
+
+async fn begin_serializable(client: &Rc<Client>, recorder: &Rc<RefCell<Recorder>>) -> Session {
+    Session::begin_serializable(client, recorder, random_commit_mode(client)).await
+}
+
+fn random_commit_mode(client: &Client) -> CommitMode {
+    *pick(&mut client.rng(), &[CommitMode::TwoPhase, CommitMode::Async, CommitMode::OnePhase])
+}
+
+/// Commits two transactions concurrently, each like [`commit_or_rollback`].
+async fn commit_both(
+    client: &Rc<Client>,
+    (first, first_result): (Session, Result<()>),
+    (second, second_result): (Session, Result<()>),
+) -> Result<()> {
+    client.spawn(async move {
+        // The checker uses the recorded outcome.
+        let _ = commit_or_rollback(second, second_result).await;
+    });
+    commit_or_rollback(first, first_result).await
 }
 
 /// Commits the transaction if `result` is `Ok`, and rolls it back on an error.

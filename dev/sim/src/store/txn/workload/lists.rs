@@ -6,7 +6,7 @@ use check::append::Transaction;
 use client::{Error, Result, txn::Locking};
 use types::Bytes;
 
-use super::{Keys, begin, commit_or_rollback};
+use super::{Keys, begin, begin_serializable, begin_with, commit_or_rollback};
 use crate::{
     rng::{index, shuffle},
     store::txn::{
@@ -26,7 +26,14 @@ pub(super) async fn random_txn(
         let begin = recorder.next_time();
         recorder.lists.begin(begin)
     };
-    let mut txn = begin(client, recorder).await;
+    let mut txn = if !keys.has_serializable_txns() {
+        begin(client, recorder).await
+    } else if client.chance(0.25) {
+        // A pessimistic transaction locks all that it reads, so it is serializable too.
+        begin_with(client, recorder, Locking::Pessimistic).await
+    } else {
+        begin_serializable(client, recorder).await
+    };
     let changed = read_and_append(client, keys, recorder, &mut txn, recorded_txn).await;
     let result = commit_or_rollback(txn, changed).await;
     let recorder = &mut *recorder.borrow_mut();

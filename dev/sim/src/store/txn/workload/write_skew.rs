@@ -3,14 +3,15 @@
 //!
 //! If both people check concurrently, each sees the other on duty and both go off duty. Snapshot
 //! isolation permits this anomaly, known as *write skew*. Locking the keys that were read prevents
-//! the anomaly, whether the locks are taken at read time or at commit time.
+//! the anomaly, whether the locks are taken at read time or at commit time. So does a serializable
+//! transaction.
 
 use std::{cell::RefCell, rc::Rc};
 
 use client::{Result, txn::Locking};
 use types::{Bytes, TimeStamp};
 
-use super::{Keys, begin_with, commit_or_rollback, number, value};
+use super::{Keys, begin_serializable, begin_with, commit_both, commit_or_rollback, number, value};
 use crate::{
     checker::{Verdict, Violation},
     counts::count,
@@ -31,9 +32,12 @@ pub(in crate::store::txn) enum ReadLocking {
     AtCommit,
     /// The keys are locked when they are read (pessimistic locking).
     OnRead,
+    /// The keys are read again at commit time (a serializable transaction).
+    Validated,
 }
 
 impl ReadLocking {
+    /// The kinds that every run has.
     pub(super) const ALL: [ReadLocking; 3] =
         [ReadLocking::None, ReadLocking::AtCommit, ReadLocking::OnRead];
 }
@@ -64,21 +68,27 @@ pub(super) async fn toggle_duty(
         let rng = &mut *client.rng();
         (pick(rng, &keys.pairs), rng.range(0..2) as usize)
     };
-    let locking = match pair.read_locking {
-        ReadLocking::None | ReadLocking::AtCommit => Locking::Optimistic,
-        ReadLocking::OnRead => Locking::Pessimistic,
+    let begin = async || match pair.read_locking {
+        ReadLocking::None | ReadLocking::AtCommit => {
+            begin_with(client, recorder, Locking::Optimistic).await
+        }
+        ReadLocking::OnRead => begin_with(client, recorder, Locking::Pessimistic).await,
+        ReadLocking::Validated => begin_serializable(client, recorder).await,
     };
-    let mut txn = begin_with(client, recorder, locking).await;
+    let mut txn = begin().await;
     let changed = leave_or_return(&mut txn, pair, me).await;
 
     // Two clients rarely pick the same pair at the same time, so this client can play both people.
     // A pessimistic transaction would only wait for the first one's locks.
-    let plays_both = locking == Locking::Optimistic && client.rng().chance(0.3);
+    let plays_both = txn.locking() == Locking::Optimistic && client.rng().chance(0.3);
     if plays_both {
-        let mut other = begin_with(client, recorder, locking).await;
-        let changed = leave_or_return(&mut other, pair, 1 - me).await;
+        let mut other = begin().await;
+        let other_changed = leave_or_return(&mut other, pair, 1 - me).await;
+        if pair.read_locking == ReadLocking::Validated {
+            return commit_both(client, (txn, changed), (other, other_changed)).await;
+        }
         // The checker uses the recorded outcome.
-        let _ = commit_or_rollback(other, changed).await;
+        let _ = commit_or_rollback(other, other_changed).await;
     }
 
     commit_or_rollback(txn, changed).await
@@ -88,7 +98,7 @@ async fn leave_or_return(txn: &mut Session, pair: &Pair, me: usize) -> Result<()
     let mut on = Vec::new();
     for person in &pair.people {
         let value = match pair.read_locking {
-            ReadLocking::None => txn.get(person).await?,
+            ReadLocking::None | ReadLocking::Validated => txn.get(person).await?,
             ReadLocking::AtCommit | ReadLocking::OnRead => txn.get_for_update(person).await?,
         };
         on.push(is_on(value.as_ref()));
@@ -113,7 +123,7 @@ pub(in crate::store::txn) fn check(history: &History, keys: &Keys) -> Verdict {
         let Some(ts) = commit_times.into_iter().find(|ts| !is_covered(ts)) else { continue };
         if pair.read_locking != ReadLocking::None {
             let details = format!("both people in {pair:?} are off duty at {ts}");
-            return Err(Violation::new("locks prevent write skew", details));
+            return Err(Violation::new("locks and validation prevent write skew", details));
         }
         count("txn_write_skews");
     }
