@@ -93,7 +93,7 @@ impl Keys {
         };
 
         if options.has_serializable_txns {
-            let people = pick_keys(2, 's');
+            let people = pick_keys(2, 'v');
             keys.pairs.push(write_skew::Pair {
                 people: [people[0].clone(), people[1].clone()],
                 read_locking: write_skew::ReadLocking::Validated,
