@@ -69,6 +69,11 @@ pub struct Tinykv {
 }
 
 impl Tinykv {
+    /// Returns the transactional client.
+    pub(crate) fn txn(&self) -> client::TxnClient {
+        self.client.txn()
+    }
+
     /// Fetches all regions from the scheduler.
     pub async fn regions(&self) -> CallResult<Vec<RegionInfo>> {
         let everything = KeyRange { start: Bytes::new(), end: Bytes::new() };

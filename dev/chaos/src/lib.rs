@@ -13,7 +13,7 @@
 //! | lasting faults | [`sick`], [`fsync_delay`], [`throughput`] |
 //! | region merge | [`merges`], `emptied` |
 //! | clients | [`kv`], [`txns`], [`dial`], `connect`, `admin` |
-//! | workloads | [`load`], [`txn_load`], [`direct`], [`pollers`], [`probe`], [`values`] |
+//! | workloads | [`load`], [`txn_load`], [`lists`], [`direct`], [`pollers`], [`probe`], [`values`] |
 //! | checkers | [`history`], [`txn_history`], [`monitor`], [`verify`] |
 //!
 //! The harness uses only tinykv's public API, and tinykv does not link this crate.
@@ -30,6 +30,7 @@ mod emptied;
 pub mod fsync_delay;
 pub mod history;
 pub mod kv;
+pub mod lists;
 pub mod load;
 mod members;
 pub mod merges;

@@ -114,6 +114,8 @@ pub struct Report {
     /// Operation counts for the transactional workload.
     #[serde(flatten)]
     pub txn_counts: TxnCounts,
+    /// The number of commits of the serializable workload.
+    pub serializable_commits: u64,
     /// The number of successful reads that were sent directly to a store.
     pub direct_reads: u64,
     /// The number of final reads, one for each key on each replica.
@@ -364,8 +366,12 @@ impl Report {
 
         let txns = self.txn_counts;
         text += &format!(
-            "transactions: {}, aborted: {}, indeterminate: {}, snapshot reads: {}\n",
-            txns.transactions, txns.transactions_aborted, txns.transactions_unknown, txns.snapshots
+            "transactions: {}, aborted: {}, indeterminate: {}, snapshot reads: {}, serializable: {}\n",
+            txns.transactions,
+            txns.transactions_aborted,
+            txns.transactions_unknown,
+            txns.snapshots,
+            self.serializable_commits
         );
         text += &format!(
             "timestamps: {}, ids: {}, client errors: {}\n",

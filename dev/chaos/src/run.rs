@@ -19,6 +19,7 @@ use check::{
     transactions::{CheckResult as TxnCheckResult, Key, Writer},
 };
 use tokio::{
+    sync::watch,
     task::JoinSet,
     time::{Instant, sleep},
 };
@@ -34,6 +35,7 @@ use crate::{
     disks::Disks,
     emptied, fsync_delay,
     history::Recorder,
+    lists,
     load::{Profile, RawLoad, Tally},
     merges::{reshape, workload_keys},
     monitor::Monitor,
@@ -411,6 +413,13 @@ impl Run {
         let txn_load = TxnLoad::start(&clients, TXN_TASKS_PER_CLIENT, txns, profile, seed);
         let readers =
             Readers::start(&stage.direct, &stage.regions, recorder, txns, &client, profile, seed);
+        let (stop_lists, stopped) = watch::channel(false);
+        let lists = matches!(self.options.mode, Mode::AllFaults { .. }).then(|| {
+            let monitor = self.monitor.clone();
+            let rng = fastrand::Rng::with_seed(seed);
+            tokio::spawn(lists::run(clients[0].txn(), monitor, profile, rng, stopped))
+        });
+
         let outcome = match self.options.mode {
             Mode::EmptiedRegions { .. } => self.inject_faults(stage, progress).await,
             _ => self.inject_faults_among_merges(stage, &mut background, progress).await,
@@ -418,6 +427,10 @@ impl Run {
         bulk_tasks.shutdown().await;
         stage.failures.add(load.stop().await);
         stage.failures.add(txn_load.stop().await);
+        stop_lists.send_replace(true);
+        if let Some(lists) = lists {
+            self.report.serializable_commits = lists.await?;
+        }
         self.report.direct_reads = readers.stop().await;
         self.report.regions = stage.regions.count();
         outcome?;

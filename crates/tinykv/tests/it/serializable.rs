@@ -1,18 +1,12 @@
 //! Serializable transactions of the Rust client and of `Db`.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering},
-    thread,
-    time::Duration,
-};
+use std::{thread, time::Duration};
 
-use check::append::History;
+use chaos::lists::{Lists, Outcome};
 use client::{Error, Kind, Transaction};
 use futures_util::future::join_all;
 use tinykv::{ApiMode, Bytes, Cluster, Db, KeyRange};
-use types::{Code, sync::Mutex};
-
-const LISTS: u64 = 3;
+use types::Code;
 
 fn room() -> KeyRange {
     KeyRange::new("room/", "room0")
@@ -72,64 +66,22 @@ async fn closure_retries_until_the_room_is_full() {
     assert_eq!(txns.begin().await.unwrap().scan(room(), 10).await.unwrap().len(), 3);
 }
 
-/// A history of transactions that each read all lists and append to one of them.
-#[derive(Default)]
-struct Lists {
-    history: Mutex<History>,
-    clock: AtomicU64,
-}
-
-impl Lists {
-    fn tick(&self) -> u64 {
-        self.clock.fetch_add(1, Ordering::SeqCst)
-    }
-
-    /// Returns the list to which the transaction that begins at `begin` appends, and its new value.
-    fn append(begin: u64, values: &[Bytes]) -> (String, Vec<u8>) {
-        let list = begin % LISTS;
-        (list.to_string(), [&values[list as usize][..], &begin.to_be_bytes()].concat())
-    }
-
-    fn record(&self, begin: u64, values: &[Bytes], has_committed: bool) {
-        let mut history = self.history.lock();
-        let txn = history.begin(begin);
-        for (list, value) in (0..).zip(values) {
-            let elements = value.as_chunks().0.iter().map(|bytes| u64::from_be_bytes(*bytes));
-            history.read(txn, list, elements.collect());
-        }
-
-        history.append(txn, begin % LISTS, begin);
-        if has_committed {
-            history.committed(txn, self.tick());
-        } else {
-            history.aborted(txn);
-        }
-    }
-}
-
 #[tokio::test]
 async fn history_of_the_client_has_no_cycle() {
     let cluster = Cluster::builder().start().await.unwrap();
     let txns = cluster.client().await.unwrap().txn();
     let lists = Lists::default();
     let run_client = async |_| {
+        let mut outcomes = Vec::new();
         for _ in 0..25 {
-            let begin = lists.tick();
-            let mut txn = txns.begin_serializable().await.unwrap();
-            let mut values = Vec::new();
-            for list in 0..LISTS {
-                values.push(txn.get(list.to_string()).await.unwrap().unwrap_or_default());
-            }
-
-            let (key, value) = Lists::append(begin, &values);
-            txn.put(key, value).await.unwrap();
-            let error = txn.commit().await.err();
-            assert!(error.as_ref().is_none_or(|error| error.kind() == Kind::Conflict), "{error:?}");
-            lists.record(begin, &values, error.is_none());
+            outcomes.push(lists.run_txn(&txns).await.unwrap());
         }
+        outcomes
     };
-    join_all((0..4).map(run_client)).await;
-    lists.history.lock().check_serializable().unwrap();
+
+    let outcomes = join_all((0..4).map(run_client)).await.concat();
+    assert!(outcomes.contains(&Outcome::Committed) && !outcomes.contains(&Outcome::Undetermined));
+    lists.check().unwrap();
 }
 
 #[test]
@@ -141,14 +93,14 @@ fn history_of_db_has_no_cycle() {
         for _ in 0..50 {
             let begin = lists.tick();
             let mut txn = db.begin().unwrap();
-            let read = |list: u64| txn.get(list.to_string()).unwrap().unwrap_or_default();
-            let values: Vec<Bytes> = (0..LISTS).map(read).collect();
+            let read = |key| txn.get(key).unwrap().unwrap_or_default();
+            let values: Vec<Bytes> = Lists::keys().map(read).collect();
 
             let (key, value) = Lists::append(begin, &values);
             txn.put(key, value).unwrap();
             let error = txn.commit().err();
             assert!(error.as_ref().is_none_or(|error| error.code() == Code::WriteConflict));
-            lists.record(begin, &values, error.is_none());
+            lists.record(begin, &values, error.map_or(Outcome::Committed, |_| Outcome::Aborted));
         }
     };
     thread::scope(|scope| {
@@ -156,5 +108,5 @@ fn history_of_db_has_no_cycle() {
             scope.spawn(run_client);
         }
     });
-    lists.history.lock().check_serializable().unwrap();
+    lists.check().unwrap();
 }
