@@ -1,7 +1,7 @@
 //! Tests with the Go programs in `tests/clients` that the bank test does not cover.
 //!
 //! - `etcd` runs elections, leases and watches with etcd's client while schedulers are killed.
-//! - `pipelined` checks pipelined transactions and shared locks with client-go, on three stores.
+//! - `pipelined` checks pipelined transactions, shared locks and unpushable locks with client-go.
 //! - `tikvproxy` runs `tinykv copy` against a grpc-go proxy that behaves like TiKV and PD.
 //!
 //! The programs' dependencies are downloaded from the Go module proxy. If Go is not installed, the

@@ -1,4 +1,4 @@
-// This program tests pipelined transactions and shared locks with client-go. It needs a cluster in
+// This program tests pipelined transactions and special locks with client-go. It needs a cluster in
 // API mode v1, and exits with status 0 if all checks pass.
 //
 // Usage: pipelined SCHEDULER_HOST:PORT[,...]
@@ -51,6 +51,7 @@ func run(schedulers []string) error {
 	}{
 		{"holders share a lock and block a writer", checkSharing},
 		{"a deadlock with the second holder is detected", checkDeadlock},
+		{"a reader waits for a lock that it cannot push", checkUnpushableLock},
 		{"a million keys commit atomically", checkCommit},
 		{"a rollback leaves the committed keys unchanged", checkRollback},
 	} {
