@@ -1,11 +1,13 @@
 //! Chunks: sorted runs of key-value pairs, stored once under their content hash.
 //!
 //! The hash covers the uncompressed pairs rather than the file. A later release can therefore
-//! change the compression without changing chunk IDs.
+//! change the compression without changing chunk IDs. An encrypted repository uses a keyed hash,
+//! because a plain one would confirm guessed contents.
 
 use std::{fmt, str::FromStr};
 
 use client::ExpiringPair;
+use encryption::Keyring;
 use sha2::{Digest as _, Sha256};
 use types::{
     Bytes,
@@ -37,6 +39,13 @@ impl ChunkId {
     /// Computes the ID of a chunk from its uncompressed contents.
     pub fn of(contents: &[u8]) -> ChunkId {
         ChunkId(Sha256::digest(contents).into())
+    }
+
+    /// Computes the ID of a chunk in a repository with this keyring.
+    pub(crate) fn with_keys(keyring: &Keyring, contents: &[u8]) -> ChunkId {
+        keyring
+            .keyed_hash("tinykv chunk ID", contents)
+            .map_or_else(|| ChunkId::of(contents), ChunkId)
     }
 }
 
@@ -113,9 +122,9 @@ impl Chunk {
     /// # Errors
     /// Returns an error if the file is corrupt, does not match the entry, or was written by a newer
     /// version.
-    pub fn decode(&self, file: &[u8]) -> Result<Vec<ExpiringPair>, DecodeError> {
+    pub fn decode(&self, keyring: &Keyring, file: &[u8]) -> Result<Vec<ExpiringPair>, DecodeError> {
         let contents = self.contents(file)?;
-        if ChunkId::of(&contents) != self.id {
+        if ChunkId::with_keys(keyring, &contents) != self.id {
             return Err(DecodeError::Invalid("chunk: content hash does not match the file name"));
         }
 

@@ -3,11 +3,13 @@
 //! The hash of a key decides whether a new chunk starts at that key. The probability of a boundary
 //! is proportional to the size of the pair, so chunks average [`TARGET_BYTES`] for any pair size.
 //! The decision does not depend on other keys. An insert or update therefore only affects the
-//! surrounding chunk, and all other chunks are deduplicated.
+//! surrounding chunk, and all other chunks are deduplicated. In an encrypted repository the hash has a
+//! secret seed, so that chunk sizes do not confirm guessed keys.
 
 use client::ExpiringPair;
+use encryption::Keyring;
 use types::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::chunk::{self, Chunk, ChunkId};
 
@@ -23,6 +25,7 @@ pub(crate) const MAX_BYTES: u64 = 4 * TARGET_BYTES;
 pub(crate) struct Chunker {
     target: u64,
     max: u64,
+    seed: u64,
     start: Bytes,
     contents: Vec<u8>,
     pairs: u64,
@@ -41,9 +44,9 @@ pub(crate) struct PendingChunk {
 
 impl PendingChunk {
     /// Hashes the contents and returns the chunk's manifest entry.
-    pub(crate) fn to_chunk(&self) -> Chunk {
+    pub(crate) fn to_chunk(&self, keyring: &Keyring) -> Chunk {
         Chunk {
-            id: ChunkId::of(&self.contents),
+            id: ChunkId::with_keys(keyring, &self.contents),
             start: self.start.clone(),
             pairs: self.pairs,
             bytes: self.contents.len() as u64,
@@ -53,12 +56,14 @@ impl PendingChunk {
 
 impl Chunker {
     /// Creates a chunker for a section with the start key `start`.
-    pub(crate) fn new(start: Bytes) -> Chunker {
-        Chunker::with_target(start, TARGET_BYTES, MAX_BYTES)
+    pub(crate) fn new(keyring: &Keyring, start: Bytes) -> Chunker {
+        let secret = keyring.keyed_hash("tinykv chunk boundary", &[]).unwrap_or_default();
+        let seed = u64::from_be_bytes(std::array::from_fn(|index| secret[index]));
+        Chunker { seed, ..Chunker::with_target(start, TARGET_BYTES, MAX_BYTES) }
     }
 
     fn with_target(start: Bytes, target: u64, max: u64) -> Chunker {
-        Chunker { target, max, start, contents: Vec::new(), pairs: 0 }
+        Chunker { target, max, seed: 0, start, contents: Vec::new(), pairs: 0 }
     }
 
     /// Appends a pair. Returns the previous chunk if this pair starts a new one.
@@ -87,7 +92,8 @@ impl Chunker {
 
     fn is_boundary(&self, key: &[u8], len: u64) -> bool {
         // Map the key's hash uniformly onto `0..target`.
-        let sample = (u128::from(xxh3_64(key)) * u128::from(self.target)) >> 64;
+        let sample =
+            (u128::from(xxh3_64_with_seed(key, self.seed)) * u128::from(self.target)) >> 64;
         sample < u128::from(len)
     }
 }
@@ -129,7 +135,7 @@ mod tests {
     fn insert_or_update_changes_only_adjacent_chunks() {
         let mut pairs: Vec<_> = (0..2000).map(|number| pair(2 * number, "some value")).collect();
         let ids = |pairs: &[ExpiringPair]| -> BTreeSet<ChunkId> {
-            split(pairs).iter().map(|cut| cut.to_chunk().id).collect()
+            split(pairs).iter().map(|cut| cut.to_chunk(&Keyring::default()).id).collect()
         };
         let before = ids(&pairs);
         pairs[1000].value = "another".into();
@@ -152,8 +158,8 @@ mod tests {
             let mut start = Bytes::from("a");
             for cut in &chunks {
                 prop_assert_eq!(&cut.start, &start);
-                let piece = cut.to_chunk();
-                found.extend(piece.decode(&chunk::encode(&cut.contents)).unwrap());
+                let piece = cut.to_chunk(&Keyring::default());
+                found.extend(piece.decode(&Keyring::default(), &chunk::encode(&cut.contents)).unwrap());
                 start = Bytes::from(format!("key-{:05}", numbers.iter().nth(found.len()).unwrap_or(&0)));
             }
             prop_assert_eq!(found, pairs);

@@ -45,6 +45,15 @@ pub enum Error {
         /// The decode error that identifies the unsupported format.
         detail: DecodeError,
     },
+    /// The key is missing or wrong, or an intact file cannot be decrypted. This is never corruption,
+    /// because corrupt files may be deleted.
+    #[error("{name} {reason}")]
+    Key {
+        /// The repository or the file.
+        name: String,
+        /// The cause of the failure, as the rest of a sentence.
+        reason: String,
+    },
     /// The repository does not contain the requested backup, or the backup lacks the requested
     /// keyspace.
     #[error("{0}")]
@@ -87,6 +96,7 @@ impl Error {
             Error::Cluster(error) => error.code(),
             Error::Storage { .. } | Error::Unconditional { .. } => Code::BackupStorage,
             Error::Corrupt { .. } => Code::BackupDamaged,
+            Error::Key { .. } => Code::EncryptionKey,
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) | Error::NotRestorable(_) => Code::BackupNotFound,
             Error::InUse(_) => Code::BackupInUse,

@@ -8,6 +8,7 @@ mod base;
 pub mod copy;
 mod feeds;
 mod follow;
+mod keys;
 mod lease;
 mod log;
 mod log_writer;

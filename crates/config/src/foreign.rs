@@ -21,6 +21,10 @@ pub(crate) const LABELS: &str = "server.labels";
 /// template includes this setting even though the template does not enable TLS.
 pub(crate) const ALLOWED_NAMES: &str = "security.cert-allowed-cn";
 
+/// The TiKV and PD setting that enables encryption at rest. tinykv has only one cipher, so any method
+/// merely requires a key file.
+pub(crate) const ENCRYPTION_METHOD: &str = "security.encryption.data-encryption-method";
+
 /// The result of translating a setting.
 pub(crate) enum Translation {
     /// A tinykv setting, with the value converted to tinykv's format.
@@ -75,6 +79,8 @@ const ALIASES: &[Alias] = &[
     ("rocksdb.defaultcf.write-buffer-size", "storage.write-buffer-size", same),
     ("rocksdb.defaultcf.target-file-size-base", "storage.sst-size", same),
     ("raft-engine.purge-threshold", "raftstore.raft-log-purge-threshold", same),
+    ("security.encryption.master-key.path", "security.encryption.key-file", same),
+    ("security.encryption.previous-master-key.path", "security.encryption.previous-key-file", same),
     // Names from older TiKV releases.
     ("server.snap-max-write-bytes-per-sec", "server.snap-io-max-bytes-per-sec", same),
     ("raftstore.region-max-size", "coprocessor.region-max-size", same),
@@ -127,7 +133,15 @@ pub(crate) fn translate(name: &str, input: &Input) -> Translation {
     }
 
     if let Some(setting) = find(name) {
-        return Translation::Native { setting, input: input.clone() };
+        let input = match (name, input) {
+            ("security.redact-info-log", Input::Text(mode)) => match mode.to_lowercase().as_str() {
+                "on" | "marker" => Input::Boolean(true),
+                "off" => Input::Boolean(false),
+                _ => input.clone(),
+            },
+            _ => input.clone(),
+        };
+        return Translation::Native { setting, input };
     }
     if let Some((_, native_name, convert)) =
         ALIASES.iter().find(|(foreign_name, ..)| *foreign_name == name)
@@ -171,11 +185,18 @@ fn reject_unsafe(name: &str, input: &Input) -> Option<Translation> {
             let message = format!("{name} is not supported, use security.roles-path instead");
             (message, "add the line \"NAME\" = \"peer\" to the roles file for each allowed name")
         }
-        "security.encryption.data-encryption-method"
+        ENCRYPTION_METHOD
             if is_set(input) && !matches!(input, Input::Text(method) if method == "plaintext") =>
         {
-            let message = format!("{name} is set, but tinykv does not support encryption at rest");
-            (message, "use disk encryption and remove this setting")
+            let message = format!("{name} is set, but there is no key file");
+            (message, "create one with `tinykv key new FILE`, and set security.encryption.key-file")
+        }
+        "security.encryption.master-key.type" | "security.encryption.previous-master-key.type" => {
+            if !matches!(input, Input::Text(kind) if kind != "file" && kind != "plaintext") {
+                return Some(Translation::NotSet);
+            }
+            let message = format!("{name} must be \"file\", because tinykv has no KMS client");
+            (message, "have your secret manager write the key to security.encryption.key-file")
         }
         "security.ca" | "security.cert" | "security.key" if is_set(input) => {
             let message = format!("{name} is not supported and would not enable TLS");

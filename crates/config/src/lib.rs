@@ -232,9 +232,9 @@ settings! {
         /// settings and, with TLS, the names in the node's certificate are always accepted.
         allowed_hosts "http.allowed-hosts": Vec<String> = Vec::new();
     }
-    /// TLS and authorization. Once the certificate paths are set, all connections are encrypted and
-    /// every client must present a certificate issued by the CA. The path settings have the same
-    /// names as in TiKV. PD's `cacert-path` is accepted as an alias of `ca-path`.
+    /// TLS, authorization and encryption at rest. Once the certificate paths are set, all connections
+    /// are encrypted and every client must present a certificate issued by the CA. The path settings
+    /// have the same names as in TiKV. PD's `cacert-path` is accepted as an alias of `ca-path`.
     security: SecuritySettings {
         /// The PEM file with one or more CA certificates. The file is reloaded when it changes.
         ca_path "security.ca-path": PathBuf = PathBuf::new();
@@ -254,6 +254,16 @@ settings! {
         /// plaintext when connecting to nodes that do not have TLS yet. Enable this setting only
         /// while migrating a cluster to TLS.
         accept_plain "security.accept-plain": bool = false;
+        /// The file with the master keys that encrypt the data directory, newest first. `tinykv key
+        /// new` creates it. It must be outside the data directory. If no file is set, the data is not
+        /// encrypted. TiKV's `security.encryption.master-key.path` is accepted as an alias.
+        encryption_key_file "security.encryption.key-file": PathBuf = PathBuf::new();
+        /// A second key file with older master keys, for a rotation. TiKV's
+        /// `security.encryption.previous-master-key.path` is accepted as an alias.
+        encryption_previous_key_file "security.encryption.previous-key-file": PathBuf = PathBuf::new();
+        /// Whether logs and error messages show `?` in place of user keys. They always do if the data
+        /// directory is encrypted.
+        redact_info_log "security.redact-info-log": bool = false;
     }
     /// Scheduling limits and store failure detection. The names and meanings are the same as in PD.
     schedule: ScheduleSettings {

@@ -315,6 +315,9 @@ pub(super) struct Layers {
     /// Problems with the [`foreign::ALLOWED_NAMES`] setting. They become errors only if TLS is
     /// enabled.
     allowed_names: Vec<Problem>,
+    /// Problems with the [`foreign::ENCRYPTION_METHOD`] setting. They become errors only if there is no
+    /// key file.
+    encryption_method: Vec<Problem>,
 }
 
 impl Layers {
@@ -352,6 +355,7 @@ impl Layers {
             ignored: foreign::IgnoredSettings::default(),
             time_to_live: None,
             allowed_names: Vec::new(),
+            encryption_method: Vec::new(),
         }
     }
 
@@ -382,6 +386,7 @@ impl Layers {
                 };
                 return match name {
                     foreign::ALLOWED_NAMES => self.allowed_names.push(problem),
+                    foreign::ENCRYPTION_METHOD => self.encryption_method.push(problem),
                     _ => self.errors.push(problem),
                 };
             }
@@ -426,6 +431,10 @@ impl Layers {
                 }
                 _ => self.errors.push(problem),
             }
+        }
+
+        if !self.config.security.encrypts_data() {
+            self.errors.append(&mut self.encryption_method);
         }
 
         self.config.normalize_addresses();

@@ -228,6 +228,7 @@ redact-info-log = \"marker\"
 
     let loaded = load(with_file(text)).unwrap();
     let config = &loaded.config;
+    assert!(config.security.redact_info_log);
     assert_eq!(config.log.level, LogLevel::Warn);
     assert_eq!(config.log.file, PathBuf::from("tikv.log"));
     assert_eq!(config.log.max_size, ByteSize::mib(300));
@@ -246,7 +247,6 @@ redact-info-log = \"marker\"
     TK1024: tinykv.toml:17:1 2 settings in [storage] have no effect in tinykv, starting with storage.scheduler-worker-pool-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     TK1024: tinykv.toml:24:1 2 settings in [raftstore] have no effect in tinykv, starting with raftstore.store-pool-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     TK1024: tinykv.toml:27:1 2 settings in [rocksdb] have no effect in tinykv, starting with rocksdb.defaultcf.block-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
-    TK1024: tinykv.toml:32:1 security.redact-info-log has no effect in tinykv / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     ");
 }
 
@@ -413,8 +413,24 @@ cert = \"a.pem\"
     insta::assert_snapshot!(errors_of(&names), @r#"TK1023: tinykv.toml:2:1 security.cert-allowed-cn is not supported, use security.roles-path instead / add the line "NAME" = "peer" to the roles file for each allowed name"#);
 
     let encrypted = "[security.encryption]\ndata-encryption-method = \"aes256-ctr\"\n";
-    insta::assert_snapshot!(errors_of(encrypted), @"TK1023: tinykv.toml:2:1 security.encryption.data-encryption-method is set, but tinykv does not support encryption at rest / use disk encryption and remove this setting");
+    insta::assert_snapshot!(errors_of(encrypted), @"TK1023: tinykv.toml:2:1 security.encryption.data-encryption-method is set, but there is no key file / create one with `tinykv key new FILE`, and set security.encryption.key-file");
     load(with_file(&encrypted.replace("aes256-ctr", "plaintext"))).unwrap();
+}
+
+#[test]
+fn accepts_the_file_based_master_keys_of_tikv() {
+    let text = "[security.encryption]\ndata-encryption-method = \"aes256-ctr\"\n\
+                [security.encryption.master-key]\ntype = \"file\"\npath = \"/new\"\n\
+                [security.encryption.previous-master-key]\ntype = \"file\"\npath = \"/old\"\n";
+    let security = load(with_file(text)).unwrap().config.security;
+    assert_eq!(security.encryption_key_file, PathBuf::from("/new"));
+    assert_eq!(security.encryption_previous_key_file, PathBuf::from("/old"));
+    assert!(security.redacts_keys());
+
+    assert!(errors_of(&text.replacen("\"file\"", "\"kms\"", 1)).contains("no KMS client"));
+    assert!(errors_of(&text.replace("/new", "")).contains("requires security.encryption.key-file"));
+    let rocksdb = format!("{text}[storage]\nengine = \"rocksdb\"\n");
+    assert!(errors_of(&rocksdb).contains("does not support encryption at rest"));
 }
 
 #[test]

@@ -83,6 +83,7 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         );
     }
     security(config, &mut findings);
+    encryption(config, &mut findings);
     allowed_hosts(config, &mut findings);
     if config.node.name.is_empty() {
         findings.push(Finding::invalid("node.name", "is empty"));
@@ -270,6 +271,25 @@ fn security(config: &Config, findings: &mut Vec<Finding>) {
     }
 }
 
+/// Checks that the settings for encryption at rest take effect.
+fn encryption(config: &Config, findings: &mut Vec<Finding>) {
+    let security = &config.security;
+    if security.encrypts_data() && config.storage.engine == EngineKind::RocksDb {
+        let reason = "is set, but the engine rocksdb does not support encryption at rest";
+        findings.push(
+            Finding::invalid("security.encryption.key-file", reason)
+                .with_remedy("use the default engine, or use disk encryption instead"),
+        );
+    }
+    if !security.encrypts_data() && !security.encryption_previous_key_file.as_os_str().is_empty() {
+        let reason = "requires security.encryption.key-file";
+        findings.push(
+            Finding::invalid("security.encryption.previous-key-file", reason)
+                .with_remedy("set both files; to disable encryption, replace the node"),
+        );
+    }
+}
+
 /// Checks that the listen addresses are valid and do not conflict.
 fn listen_addresses(config: &Config, roles: Roles, findings: &mut Vec<Finding>) {
     let has_status_port = roles.store && !config.server.status_addr.is_empty();
@@ -379,10 +399,14 @@ pub(crate) fn warnings(config: &Config, machine: &Machine, roles: Roles) -> Vec<
     ] {
         let is_open = is_enabled && (!has_tls || config.security.accept_plain);
         if is_open && text.parse::<Address>().is_ok_and(|address| !address.is_loopback()) {
+            let mut message = format!("{text} accepts unauthenticated plaintext connections");
+            if config.security.encrypts_data() {
+                message += "; encryption at rest does not protect data on the network";
+            }
             findings.push(Finding {
                 setting,
                 code: Code::PlainText,
-                message: format!("{text} accepts unauthenticated plaintext connections"),
+                message,
                 remedy: has_tls.then(|| {
                     "remove security.accept-plain once all nodes and clients use TLS".to_owned()
                 }),

@@ -17,6 +17,7 @@ use std::{
     sync::Arc,
 };
 
+use encryption::{DirKeys, MasterKeys};
 use runtime::{Fs, fs::FileLock};
 use types::{
     ApiMode, ClusterId, StoreId,
@@ -33,7 +34,11 @@ use crate::{Engine, Error, Format, Kind, Result};
 /// - 3: the default engine has its own manifest instead of fjall's. Only stores with that engine
 ///   use this version, and only from feature level 4 ([`DataDir::finalize_upgrade`]).
 /// - 4: a store's engine may have compressed SSTs. Stores use this version from feature level 6.
-pub const FORMAT_VERSION: u32 = 4;
+/// - 5: the directory is encrypted. Stores and schedulers use this version once they have a key.
+pub const FORMAT_VERSION: u32 = 5;
+
+/// The format version of an encrypted directory.
+const ENCRYPTED_FORMAT: u32 = 5;
 
 /// The format version of a new directory. Earlier releases can open it.
 const ROLLBACK_FORMAT: u32 = 2;
@@ -58,8 +63,11 @@ const NO_ENGINE: u8 = 0xFF;
 
 /// The file names that a directory without a `FORMAT` file may contain and still count as empty. An
 /// interrupted initialization may have left these files, and the file system creates `lost+found`.
-const LEFTOVER_NAMES: [&str; 10] = [
+const LEFTOVER_NAMES: [&str; 13] = [
     LOCK_FILE,
+    "KEYS",
+    "KEYS.tmp",
+    "KEYS-",
     "FORMAT.tmp",
     "engine",
     "raft",
@@ -197,6 +205,9 @@ pub struct LockedDir {
     path: PathBuf,
     lock: FileLock,
     found: Option<(u32, Identity)>,
+    masters: MasterKeys,
+    /// The format version that the directory needs at least.
+    version_min: u32,
 }
 
 impl LockedDir {
@@ -207,7 +218,17 @@ impl LockedDir {
     /// no `FORMAT` but contains unrelated files. The directory is not modified in that case.
     /// Returns `NewerFormat` or `Corrupt` if `FORMAT` cannot be decoded, and `Io` on an I/O error.
     pub fn lock(fs: Arc<dyn Fs>, path: &Path) -> Result<LockedDir> {
+        LockedDir::lock_with_keys(fs, path, &MasterKeys::default())
+    }
+
+    /// Like [`lock`](LockedDir::lock), for a directory that is encrypted or is to be encrypted. Call
+    /// [`open_keys`](LockedDir::open_keys) next.
+    ///
+    /// # Errors
+    /// Also returns `Undecryptable` if `masters` lacks the key. No file has changed then.
+    pub fn lock_with_keys(fs: Arc<dyn Fs>, path: &Path, masters: &MasterKeys) -> Result<LockedDir> {
         reject_foreign_dir(&*fs, path)?;
+        master_key_of(&*fs, path, masters)?;
         fs.create_dir_all(path).map_err(|error| io_error("creation", path, error))?;
 
         let lock_path = path.join(LOCK_FILE);
@@ -223,11 +244,40 @@ impl LockedDir {
         // earlier release may have created the directory with more permissive settings.
         fs.make_private(path);
 
-        let format_path = path.join(FORMAT_FILE);
-        let bytes = fs.read(&format_path).map_err(|error| io_error("read", &format_path, error))?;
-        let found = bytes.map(|bytes| decode(&bytes, &format_path)).transpose()?;
+        let found = read_format(&*fs, path)?;
         sync_dirs(&*fs, path, found.is_none()).map_err(|error| io_error("sync", path, error))?;
-        Ok(LockedDir { fs, path: path.to_owned(), lock, found })
+
+        let masters = masters.clone();
+        Ok(LockedDir {
+            fs,
+            path: path.to_owned(),
+            lock,
+            found,
+            masters,
+            version_min: ROLLBACK_FORMAT,
+        })
+    }
+
+    /// Opens the directory's data keys. A new master key enables encryption or starts a rotation (see
+    /// [`DirKeys::open`]). Earlier releases reject the directory from then on.
+    ///
+    /// # Errors
+    /// Returns `Io` or `DiskFull` if the files cannot be written. The call can then be repeated.
+    pub fn open_keys(&mut self) -> Result<DirKeys> {
+        let keys = DirKeys::open(Arc::clone(&self.fs), &self.path, &self.masters);
+        let keys = keys.map_err(|error| Error::undecryptable(&self.path, error))?;
+        if !keys.keyring().is_enabled() {
+            return Ok(keys);
+        }
+
+        self.version_min = ENCRYPTED_FORMAT;
+        if let Some((version, identity)) = &mut self.found
+            && *version < ENCRYPTED_FORMAT
+        {
+            write_format(&*self.fs, &self.path, ENCRYPTED_FORMAT, identity)?;
+            *version = ENCRYPTED_FORMAT;
+        }
+        Ok(keys)
     }
 
     /// Returns true if the directory has no `FORMAT` yet. In that case, call
@@ -256,11 +306,11 @@ impl LockedDir {
                 path: self.path,
             });
         }
-        write_format(&*self.fs, &self.path, ROLLBACK_FORMAT, &identity)?;
+        write_format(&*self.fs, &self.path, self.version_min, &identity)?;
         Ok(DataDir {
             path: self.path,
             identity,
-            version: Mutex::new(ROLLBACK_FORMAT),
+            version: Mutex::new(self.version_min),
             _lock: self.lock,
         })
     }
@@ -302,10 +352,31 @@ fn write_format(fs: &dyn Fs, dir: &Path, version: u32, identity: &Identity) -> R
 /// # Errors
 /// Returns `NewerFormat` or `Corrupt` if `FORMAT` cannot be decoded, and `Io` on an I/O error.
 pub fn read_identity(fs: &dyn Fs, path: &Path) -> Result<Option<Identity>> {
+    Ok(read_format(fs, path)?.map(|(_, identity)| identity))
+}
+
+fn read_format(fs: &dyn Fs, path: &Path) -> Result<Option<(u32, Identity)>> {
     let format_path = path.join(FORMAT_FILE);
     let bytes = fs.read(&format_path).map_err(|error| io_error("read", &format_path, error))?;
-    let found = bytes.map(|bytes| decode(&bytes, &format_path)).transpose()?;
-    Ok(found.map(|(_, identity)| identity))
+    bytes.map(|bytes| decode(&bytes, &format_path)).transpose()
+}
+
+/// Returns the one key among `masters` that encrypts the data directory at `path`, or no key if the
+/// directory is not encrypted. Neither locks nor modifies the directory.
+///
+/// # Errors
+/// Returns `Undecryptable` if the key or the directory's `KEYS` file is missing.
+pub fn master_key_of(fs: &dyn Fs, path: &Path, masters: &MasterKeys) -> Result<MasterKeys> {
+    // `FORMAT` is raised after `KEYS` is written, so it must be read first.
+    let version = read_format(fs, path)?.map_or(0, |(version, _)| version);
+    let found = DirKeys::read(fs, path, masters).and_then(|set| match set {
+        Some(set) => Ok(set.master().clone()),
+        None if version >= ENCRYPTED_FORMAT => {
+            Err(encryption::Error::KeysLost("the files are missing".to_owned()))
+        }
+        None => Ok(MasterKeys::default()),
+    });
+    found.map_err(|error| Error::undecryptable(path, error))
 }
 
 /// The data directory of a store or scheduler member. It stays locked until this value is dropped.

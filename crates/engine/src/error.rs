@@ -108,6 +108,14 @@ pub enum Error {
         /// A description of the mismatch, such as "was created with engine rocksdb, not fjall".
         detail: String,
     },
+    /// The encryption key is wrong or missing, or a file has been manipulated.
+    #[error("{} {detail}", path.display())]
+    Undecryptable {
+        /// The file or the data directory.
+        path: PathBuf,
+        /// The cause, as the rest of a sentence.
+        detail: String,
+    },
     /// A key is empty or too long. No part of the batch was written.
     #[error("invalid key length {len}: must be 1 to {KEY_BYTES_MAX} bytes")]
     KeyLength {
@@ -173,6 +181,17 @@ impl Error {
         }
     }
 
+    /// Converts a failure to decrypt the file or directory at `path`. The result is never `Corrupt`,
+    /// because a wrong key must not start the repair of intact data.
+    pub fn undecryptable(path: &Path, error: encryption::Error) -> Error {
+        let detail = match error {
+            encryption::Error::Io(source) => return Error::io("access to KEYS", path, source),
+            encryption::Error::NoKey => format!("{error}: set security.encryption.key-file"),
+            error => error.to_string(),
+        };
+        Error::Undecryptable { path: path.to_owned(), detail }
+    }
+
     /// Returns true if a read has failed on corrupt user data, and the engine keeps working.
     pub fn is_corrupt_data(&self) -> bool {
         matches!(self, Error::CorruptData { .. })
@@ -194,6 +213,7 @@ impl Error {
             | Error::NewerFormat { .. }
             | Error::Newer { .. }
             | Error::Mismatch { .. }
+            | Error::Undecryptable { .. }
             | Error::NotBuilt { .. } => ErrorClass::Fatal,
         }
     }
@@ -209,6 +229,7 @@ impl Error {
             Error::Locked { .. } => Code::DataDirLocked,
             Error::NewerFormat { .. } | Error::Newer { .. } => Code::NewerFormat,
             Error::Mismatch { .. } => Code::DataDirMismatch,
+            Error::Undecryptable { .. } => Code::EncryptionKey,
             Error::KeyLength { .. } => Code::KeyTooLarge,
             Error::Interrupted => Code::ServerIsBusy,
             Error::NotBuilt { .. } => Code::InvalidSetting,

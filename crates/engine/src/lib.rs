@@ -491,6 +491,8 @@ pub struct Statistics {
     pub syncs: u64,
     /// The total size of the engine's files, including the WAL.
     pub disk_bytes: u64,
+    /// The size of the SSTs that do not have the newest encryption key, including replaced ones.
+    pub stale_key_bytes: u64,
     /// The size of the WAL files. The default engine has none.
     pub wal_bytes: u64,
     /// The size of the memtables.
@@ -522,6 +524,8 @@ pub struct TableStatistics {
     pub data_bytes: u64,
     /// The number of SSTs in the format of earlier releases.
     pub legacy_ssts: u64,
+    /// The number of SSTs that do not have the newest encryption key.
+    pub stale_key_ssts: u64,
     /// The uncompressed size of the data that compactions have yet to move to the bottom run.
     pub pending_bytes: u64,
 }

@@ -19,6 +19,7 @@ mod garbage;
 mod legacy;
 mod manifest;
 mod merge;
+mod metadata;
 mod planner;
 mod run;
 mod runs;
@@ -375,6 +376,7 @@ impl Engine for Lsm {
         Statistics {
             syncs: self.syncs.load(Ordering::Relaxed),
             disk_bytes: self.core.files.disk_bytes(),
+            stale_key_bytes: self.core.files.stale_key_bytes(),
             cache_bytes: caches.bytes(),
             block_cache: caches.blocks.statistics(),
             index_cache: caches.indexes.statistics(),

@@ -2,6 +2,8 @@
 
 use std::{fmt, path::Path, str::FromStr, sync::Arc};
 
+use encryption::Keyring;
+
 use crate::{Engine, MemoryEngine, Result};
 
 /// An implementation of [`Engine`].
@@ -149,6 +151,9 @@ pub struct Options {
     /// The rate limit for flush and compaction I/O in bytes per second, or 0 for no limit.
     /// Unthrottled background I/O slows down concurrent fsyncs. Only RocksDB enforces this limit.
     pub sst_bytes_per_second: u64,
+    /// The keys that encrypt the files. Only the default engine supports encryption. With a key, it
+    /// switches to [`Format::Compressed`], and rewrites the files that do not have the newest key.
+    pub keyring: Keyring,
 }
 
 impl Default for Options {
@@ -166,6 +171,7 @@ impl Default for Options {
             compression: Compression::Auto,
             format: Format::NEWEST,
             sst_bytes_per_second: 64 << 20,
+            keyring: Keyring::default(),
         }
     }
 }
@@ -189,9 +195,14 @@ pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>
     };
     match kind {
         Kind::Memory => Ok(Arc::new(MemoryEngine::with_row_cache(options.row_cache_bytes))),
+        Kind::RocksDb if options.keyring.is_enabled() => {
+            let detail = "cannot be encrypted with the engine rocksdb".to_owned();
+            Err(crate::Error::Mismatch { path: dir.to_owned(), detail })
+        }
         #[cfg(feature = "fjall")]
         Kind::Lsm => {
-            let options = Options { worker_threads: options.worker_threads.max(1), ..*options };
+            let options =
+                Options { worker_threads: options.worker_threads.max(1), ..options.clone() };
             // SSTs are opened on demand, and the working directory may change in the meantime.
             let absolute = std::path::absolute(dir);
             let dir = absolute.map_err(|error| crate::Error::io("engine open", dir, error))?;

@@ -153,6 +153,7 @@ impl Health {
         }
 
         notes.extend(snapshot.faults.eviction_notes());
+        notes.extend(encryption_notes(snapshot).into_iter().map(Finding::without_remedy));
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
         notes.extend(decommissioning(snapshot, &counts).map(Finding::without_remedy));
         notes.extend(upgrade_notes(snapshot));
@@ -292,6 +293,13 @@ fn gc_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
             Some(Finding::without_remedy(format!("cannot list the GC barriers: {reason}")))
         }
     })
+}
+
+fn encryption_notes(snapshot: &ClusterSnapshot) -> Vec<String> {
+    let Some(encryption) = &snapshot.faults.encryption else { return Vec::new() };
+    let stores = snapshot.stores.iter().filter(|(store, _)| store.state != StoreState::Tombstone);
+    let ids: Vec<u64> = stores.map(|(store, _)| store.id.0).collect();
+    encryption.notes(&snapshot.members, &ids)
 }
 
 /// Returns a note for each scheduler member that does not vote.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use types::StoreId;
 
 use crate::{
-    Finding, StoreCondition,
+    Encryption, Finding, StoreCondition,
     format::{self, count},
     snapshot::describe_member,
 };
@@ -29,6 +29,9 @@ pub struct Faults {
     pub scheduler_disk_delay_ms: BTreeMap<u64, u64>,
     /// The regions in which every replica is corrupt.
     pub regions_without_intact_replica: Vec<u64>,
+    /// The state of encryption at rest, if any node is encrypted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
 }
 
 /// The faults of one store.

@@ -11,6 +11,7 @@
 
 mod backups;
 pub mod certificates;
+mod encryption;
 mod evaluate;
 mod faults;
 mod finding;
@@ -23,6 +24,7 @@ pub mod redact;
 mod snapshot;
 
 pub use backups::{BackupProgress, Backups, StandbyProgress};
+pub use encryption::Encryption;
 pub use evaluate::{
     Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, node_problems,
 };

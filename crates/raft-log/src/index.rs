@@ -250,6 +250,8 @@ impl Index {
         let Some(region) = self.regions.get_mut(&id) else { return };
         if let Some(location) = region.location_mut(index).filter(|location| *location == old) {
             *location = new;
+            // Encryption changes the length.
+            region.bytes = region.bytes - u64::from(old.len) + u64::from(new.len);
             self.segments.release_entries(id, std::iter::once(*old));
             self.segments.retain_entries(id, std::iter::once(new));
         }

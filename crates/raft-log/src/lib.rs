@@ -31,6 +31,7 @@
 
 mod batch;
 mod cache;
+mod encrypt;
 mod error;
 mod format;
 mod index;

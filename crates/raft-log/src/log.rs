@@ -6,12 +6,13 @@ use std::{
     sync::Arc,
 };
 
+use encryption::Keyring;
 use engine::Poison;
 use runtime::Fs;
 use types::{Bytes, sync::Mutex};
 
 use crate::{
-    LogBatch, LogEntry, Options, RaftLogWriter, Result, Statistics,
+    LogBatch, LogEntry, Options, RaftLogWriter, Result, Statistics, encrypt,
     format::{self, BLOB_ENTRY_BYTES},
     index::Region,
     recovery,
@@ -112,7 +113,7 @@ impl RaftLog {
     /// non-contiguous entries, `Compacted` for entries at or below the base, `Unavailable` for
     /// compaction past the last entry, or `TooLarge`. Returns `Failed` if the log is poisoned.
     pub fn append(&self, batch: LogBatch) -> Result<Ticket> {
-        let batch = PreparedBatch::new(batch.operations);
+        let batch = PreparedBatch::new(batch.operations, &self.shared.options.keyring);
         let mut state = self.shared.state.lock();
         // Check under the lock, so that no append is accepted after the writer has failed.
         self.shared.poison.check()?;
@@ -161,7 +162,7 @@ impl RaftLog {
         };
 
         for read in &reads {
-            let result = read.perform(region, &mut entries);
+            let result = read.perform(&self.shared.options.keyring, region, &mut entries);
             // A failed read poisons the log, as it does in the storage engine.
             result.map_err(|error| self.shared.poison.set(error))?;
         }
@@ -278,6 +279,7 @@ impl RaftLog {
         Statistics {
             segments: segments.len() as u64,
             disk_bytes: segments.file_bytes() + state.spare_bytes,
+            stale_key_bytes: state.stale_key_bytes(),
             live_bytes: segments.live_bytes(),
             cache_bytes: state.index.cache.bytes() as u64,
             ..state.statistics
@@ -368,8 +370,13 @@ fn end_offset(location: &Location) -> u64 {
 }
 
 impl Read {
-    /// Reads the entries from disk into `entries` and verifies their checksums.
-    fn perform(&self, region: u64, entries: &mut [LogEntry]) -> engine::Result<()> {
+    /// Reads the entries from disk into `entries`, verifies their checksums and decrypts them.
+    fn perform(
+        &self,
+        keyring: &Keyring,
+        region: u64,
+        entries: &mut [LogEntry],
+    ) -> engine::Result<()> {
         let start = u64::from(self.locations[0].offset);
         let last = self.locations.last().expect("read should cover at least one entry");
         let mut bytes = vec![0; (end_offset(last) - start) as usize];
@@ -380,6 +387,7 @@ impl Read {
             entry.kind = data.split_to(BLOB_ENTRY_BYTES)[0];
             entry.data = data;
             verify(&self.file, region, entry, location)?;
+            encrypt::decrypt(keyring, &self.file, region, entry)?;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! durable write group must mark the segment as obsolete. This lets recovery distinguish a freed
 //! segment from a missing one.
 //!
-//! If the oldest segment still has live data, that data is rewritten to the end of the log in two
+//! If the oldest segment still has live data, that data is rewritten to the end of the log in three
 //! cases:
 //!
 //! - The segment is *sparse*: compaction has left only hard states, bases and a few entries in it.
@@ -13,6 +13,7 @@
 //! - The log is larger than `purge_bytes`, and at least half of it is garbage. Each rewritten byte
 //!   then frees at least one byte of garbage on average, under any workload. The total log size
 //!   stays close to `purge_bytes` or twice the live size, whichever is larger.
+//! - The segment predates the newest encryption key (`encrypt.rs`).
 //!
 //! Two rules ensure that rewriting terminates. First, live data is counted at its worst-case size
 //! on disk (see `segments.rs`). Second, data is rewritten in small chunks, so that little space is
@@ -23,10 +24,12 @@ use std::{
     sync::Arc,
 };
 
-use types::Bytes;
+use encryption::Keyring;
+use types::{Bytes, marks::mutant};
 
 use crate::{
     LogEntry, RaftLogWriter, Result, Ticket,
+    encrypt::{self, StoredEntry},
     format::{self, BLOB_ENTRY_BYTES},
     index::Region,
     log::{Shared, verify},
@@ -137,6 +140,7 @@ impl RaftLogWriter {
             return Ok(Maintenance { more: false, durable: self.shared.state.lock().durable });
         };
         let result = match task {
+            Task::Rotate => self.rotate(),
             Task::Seal => self.seal_oldest_full(),
             Task::MarkObsolete => self.mark_obsolete(),
             Task::Free => self.free_oldest(),
@@ -163,6 +167,10 @@ impl RaftLogWriter {
             return Some(Task::Seal);
         }
         let state = self.shared.state.lock();
+        if self.open.as_ref().is_some_and(|open| open.name <= state.last_stale) {
+            return Some(Task::Rotate);
+        }
+
         let oldest = self.oldest_sealed(&state)?;
         if oldest.name < self.durable_oldest {
             return Some(Task::Free);
@@ -170,7 +178,8 @@ impl RaftLogWriter {
         if oldest.live.is_empty() {
             return Some(Task::MarkObsolete);
         }
-        is_sparse(oldest, state.is_idle()).then_some(Task::Rewrite)
+        let is_stale = oldest.name <= state.last_stale;
+        (is_stale || is_sparse(oldest, state.is_idle())).then_some(Task::Rewrite)
     }
 
     /// Returns the next step towards freeing a segment, if the log is far too large.
@@ -224,6 +233,17 @@ impl RaftLogWriter {
             && self.oldest_sealed(state).is_some()
     }
 
+    /// Ends a stale active segment, by writing a group to the next one.
+    fn rotate(&mut self) -> engine::Result<()> {
+        {
+            let state = &mut *self.shared.state.lock();
+            if state.pending.is_empty() {
+                state.pending.reserve(Size::default(), &mut state.index.segments);
+            }
+        }
+        self.write_pending().map(drop)
+    }
+
     /// Durably records the name of the oldest live segment, so that all earlier segments can be
     /// freed.
     fn mark_obsolete(&mut self) -> engine::Result<()> {
@@ -244,12 +264,17 @@ impl RaftLogWriter {
 
     /// Recycles or deletes the oldest segment, which must be obsolete.
     fn free_oldest(&mut self) -> engine::Result<()> {
-        let freed = self.shared.state.lock().index.segments.pop_front();
-        let Some(Segment { capacity, file: Some(file), .. }) = freed else { return Ok(()) };
+        let (freed, last_stale) = {
+            let mut state = self.shared.state.lock();
+            (state.index.segments.pop_front(), state.last_stale)
+        };
+        let Some(Segment { name, capacity, file: Some(file), .. }) = freed else { return Ok(()) };
 
         let shared = self.shared.clone();
         let options = &shared.options;
-        let can_recycle = capacity == options.segment_bytes
+        let is_stale = name <= last_stale && !mutant!("raft_log_recycles_plaintext");
+        let can_recycle = !is_stale
+            && capacity == options.segment_bytes
             && self.spares.ready.len() < options.spares_max
             && file.len()? == u64::from(capacity);
         let path = file.path.clone();
@@ -343,15 +368,18 @@ impl RaftLogWriter {
         let budget = budget_bytes.clamp(REWRITE_BYTES_MIN.min(chunk_max), chunk_max);
 
         // Select live entries from the oldest segment, and read them without holding the lock.
-        let (ordinal, file, selected) = {
+        let (ordinal, file, selected, is_stale) = {
             let state = self.shared.state.lock();
             let Some((ordinal, segment)) = state.index.segments.front() else { return Ok(()) };
             let Some(file) = segment.file.clone() else { return Ok(()) };
-            (ordinal, file, select_live_entries(&state, ordinal, segment, budget))
+            let selected = select_live_entries(&state, ordinal, segment, budget);
+            (ordinal, file, selected, segment.name <= state.last_stale)
         };
+        let new_key = is_stale.then_some(&self.shared.options.keyring);
         let mut read = Vec::with_capacity(selected.len());
         for (region, entries) in selected {
-            let entries = entries.into_iter().map(|entry| read_entry(&file, region, entry));
+            let entries =
+                entries.into_iter().map(|entry| read_entry(&file, region, entry, new_key));
             read.push((region, entries.collect::<engine::Result<Vec<Rewrite>>>()?));
         }
 
@@ -383,6 +411,8 @@ impl RaftLogWriter {
 
 /// A maintenance task.
 enum Task {
+    /// Starts a new segment, because the active one predates the newest encryption key.
+    Rotate,
     /// Writes the footer of a full segment.
     Seal,
     /// Durably marks the oldest segment as obsolete.
@@ -438,18 +468,29 @@ fn select_live_entries(
     selected
 }
 
+/// Reads an entry for a rewrite. With `new_key`, also encrypts it with the newest key.
 fn read_entry(
     file: &SegmentFile,
     region: u64,
     (index, location): (u64, Location),
+    new_key: Option<&Keyring>,
 ) -> engine::Result<Rewrite> {
     let mut bytes = vec![0; BLOB_ENTRY_BYTES + location.len as usize];
     file.read(&mut bytes, u64::from(location.offset))?;
     let data = Bytes::from(bytes);
     let kind = data[0];
-    let entry = LogEntry { term: location.term, index, kind, data: data.slice(BLOB_ENTRY_BYTES..) };
+    let mut entry =
+        LogEntry { term: location.term, index, kind, data: data.slice(BLOB_ENTRY_BYTES..) };
     verify(file, region, &entry, &location)?;
-    Ok(Rewrite { index, location, kind, data: entry.data })
+
+    let stored = match new_key {
+        Some(keyring) => {
+            encrypt::decrypt(keyring, file, region, &mut entry)?;
+            StoredEntry::new(keyring, region, &entry)
+        }
+        None => StoredEntry { kind, data: entry.data, crc: location.crc },
+    };
+    Ok(Rewrite { index, location, stored })
 }
 
 fn remove(shared: &Shared, path: &Path) -> engine::Result<()> {

@@ -1,5 +1,7 @@
 //! Raft log options and statistics.
 
+use encryption::Keyring;
+
 /// The options for opening a Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -20,6 +22,8 @@ pub struct Options {
     /// spare. Small files grow in smaller steps. Preallocating with zeros makes later fsyncs
     /// cheaper, because they do not have to allocate blocks.
     pub grow_bytes: u32,
+    /// The keys that encrypt the payloads of entries.
+    pub keyring: Keyring,
 }
 
 impl Default for Options {
@@ -30,6 +34,7 @@ impl Default for Options {
             purge_bytes: 512 << 20,
             spares_max: 4,
             grow_bytes: 512 << 10,
+            keyring: Keyring::default(),
         }
     }
 }
@@ -85,6 +90,8 @@ pub struct Statistics {
     pub spares: u64,
     /// The total size of the segment and spare files, in bytes.
     pub disk_bytes: u64,
+    /// The total size of the segments that predate the newest encryption key, and at least 1 for each.
+    pub stale_key_bytes: u64,
     /// An upper bound on the disk space of the entries and states that have not been discarded.
     pub live_bytes: u64,
     /// The payload size of the entries that are not durable yet.

@@ -100,6 +100,8 @@ pub(crate) struct Pending {
     groups: Vec<WriteGroup>,
     /// Whether the last of `groups` still accepts more data.
     is_open: bool,
+    /// Whether the next write group must start a new segment, even if the active one has space.
+    pub(crate) must_rotate: bool,
     /// The ticket of the most recently appended batch.
     pub(crate) ticket: Ticket,
 }
@@ -112,6 +114,7 @@ impl Pending {
             next_number,
             groups: Vec::new(),
             is_open: false,
+            must_rotate: false,
             ticket: Ticket(0),
         }
     }
@@ -128,7 +131,7 @@ impl Pending {
     /// Returns a write group with space for `size`, starting a new group or segment if necessary.
     /// `size` must have passed [`Pending::check`].
     pub(crate) fn reserve(&mut self, size: Size, segments: &mut Segments) -> &mut WriteGroup {
-        if !self.fits(size) {
+        if std::mem::take(&mut self.must_rotate) || !self.fits(size) {
             // A crash can leave the last segment without a write group. Give it an empty group,
             // because the new segment would otherwise get the same name and share its file.
             if self.tail.is_some_and(|tail| tail.name == self.next_number) {

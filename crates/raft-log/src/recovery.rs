@@ -8,6 +8,7 @@ use runtime::Fs;
 use crate::{
     Options, RaftLog, RaftLogWriter, Result, Statistics, Ticket,
     cache::Cache,
+    encrypt,
     format::{self, ALIGNMENT, FileName, parse_file_name},
     index::{Index, Region},
     log::Shared,
@@ -34,6 +35,7 @@ pub(crate) fn open(
     created.map_err(|error| io_error("creation of the raft log directory", dir, error))?;
 
     let files = Files::list(&*fs, dir)?;
+    let recorded_stale = encrypt::last_stale_segment(&*fs, dir, &options.keyring)?;
     let mut recovery = Recovery::new(&*fs, dir, &files)?;
     recovery.find_live_segments()?;
     let regions = recovery.replay()?;
@@ -41,9 +43,19 @@ pub(crate) fn open(
     // No file has been modified so far. The log has now passed validation, so it is safe to write.
     recovery.make_durable(options)?;
     recovery.remove_obsolete()?;
-    let spares = keep_spares(&*fs, dir, &files, options)?;
 
-    let (state, open) = recovery.into_state(regions, options)?;
+    // A new key makes all segments stale, and the spares hold the contents of earlier segments.
+    let last_segment = files.segments.last().copied().unwrap_or(0);
+    let last_stale = recorded_stale.unwrap_or(last_segment);
+    let spares_max = if recorded_stale.is_some() { options.spares_max } else { 0 };
+    let spares = keep_spares(&*fs, dir, &files, &Options { spares_max, ..options.clone() })?;
+    if recorded_stale.is_none() {
+        encrypt::start_using_key(&*fs, dir, &options.keyring, last_stale)?;
+    }
+
+    let (mut state, open) = recovery.into_state(regions, options)?;
+    state.last_stale = last_stale;
+    state.pending.must_rotate = last_segment <= last_stale;
     let oldest = state.oldest;
     let shared = Shared::new(fs, dir.to_owned(), options.clone(), state);
     let writer = RaftLogWriter::new(shared.clone(), open, spares, oldest);
@@ -301,6 +313,7 @@ impl<'a> Recovery<'a> {
             oldest,
             busy_since: Some(0),
             spare_bytes: 0,
+            last_stale: 0,
             statistics: Statistics::default(),
         };
         Ok((state, end.open))

@@ -138,7 +138,7 @@ pub(crate) struct Segment {
     /// The worst-case disk usage of the live data of all regions.
     pub(crate) live_bytes: u64,
     /// The current file size.
-    file_bytes: u64,
+    pub(crate) file_bytes: u64,
 }
 
 impl Segment {

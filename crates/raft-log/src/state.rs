@@ -3,11 +3,13 @@
 
 use std::{collections::BTreeMap, iter::Peekable};
 
+use encryption::Keyring;
 use types::Bytes;
 
 use crate::{
     Error, LogEntry, Result, STATE_BYTES_MAX, Statistics, Ticket,
     batch::Operation,
+    encrypt::StoredEntry,
     format::{self, EntryDigest, Origin},
     index::{Base, Created, Index, NewEntry, State as RegionState},
     pending::{BATCH_BYTES_MAX, Pending, Size, WriteGroup},
@@ -28,27 +30,28 @@ pub(crate) struct State {
     pub(crate) busy_since: Option<u64>,
     /// The total size of the spare files, including a partly zero-filled one.
     pub(crate) spare_bytes: u64,
+    /// The name of the last segment that predates the newest encryption key, or 0.
+    pub(crate) last_stale: u64,
     pub(crate) statistics: Statistics,
 }
 
-/// A batch with the precomputed checksums of its entries, in order.
+/// A batch with the stored form of its entries, in order.
 pub(crate) struct PreparedBatch {
-    pub(crate) operations: Vec<Operation>,
-    pub(crate) crcs: Vec<u32>,
+    operations: Vec<Operation>,
+    stored: Vec<StoredEntry>,
 }
 
 impl PreparedBatch {
-    /// Computes the entry checksums. Called before taking the lock.
-    pub(crate) fn new(operations: Vec<Operation>) -> PreparedBatch {
-        let mut crcs = Vec::new();
+    /// Encrypts and checksums the entries. Called before taking the lock.
+    pub(crate) fn new(operations: Vec<Operation>, keyring: &Keyring) -> PreparedBatch {
+        let mut stored = Vec::new();
         for operation in &operations {
             if let Operation::Append { region, entries } = operation {
-                crcs.extend(entries.iter().map(|LogEntry { term, index, kind, data }| {
-                    format::entry_crc(*region, *index, *term, *kind, data)
-                }));
+                stored
+                    .extend(entries.iter().map(|entry| StoredEntry::new(keyring, *region, entry)));
             }
         }
-        PreparedBatch { operations, crcs }
+        PreparedBatch { operations, stored }
     }
 }
 
@@ -57,10 +60,17 @@ impl State {
         self.busy_since.is_none()
     }
 
+    /// Returns the total size of the segments that predate the newest encryption key.
+    pub(crate) fn stale_key_bytes(&self) -> u64 {
+        let stale =
+            self.index.segments.iter().take_while(|segment| segment.name <= self.last_stale);
+        stale.map(|segment| segment.file_bytes.max(1)).sum()
+    }
+
     /// Appends a batch. If the batch is invalid, returns an error and changes nothing.
     pub(crate) fn append(&mut self, batch: PreparedBatch) -> Result<Ticket> {
         self.check(&batch.operations)?;
-        let size = size(&batch.operations);
+        let size = size(&batch);
         Pending::check(size)?;
 
         let ticket = Ticket(self.pending.ticket.0 + 1);
@@ -68,7 +78,7 @@ impl State {
         let State { index, pending, statistics, .. } = self;
         let group = pending.reserve(size, &mut index.segments);
 
-        let mut crcs = batch.crcs.into_iter();
+        let mut stored = batch.stored.into_iter();
         for operation in batch.operations {
             match operation {
                 Operation::Append { region, entries } => {
@@ -77,7 +87,7 @@ impl State {
                     let bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
                     statistics.appended_bytes += bytes;
                     statistics.unsynced_bytes += bytes;
-                    append(index, group, ticket, region, entries, &mut crcs);
+                    append(index, group, ticket, region, entries, &mut stored);
                 }
                 Operation::PutState { region, state } => {
                     ensure_region(index, group, region);
@@ -166,7 +176,7 @@ impl State {
         let mut size = Size { blob: 0, digest: format::BASE_BYTES as u64 };
         size.digest += state.as_ref().map_or(0, |state| state_bytes(&state.value));
         for entry in &unchanged {
-            size.blob += entry_bytes(&entry.data);
+            size.blob += entry_bytes(&entry.stored.data);
             // In the worst case, each entry has a different term and needs its own operation.
             size.digest += (format::ENTRIES_BYTES + format::ENTRY_DIGEST_BYTES) as u64;
         }
@@ -188,17 +198,13 @@ impl State {
         while let Some(run) = next_run(&mut rest) {
             let first = run[0].index;
             let term = run[0].location.term;
-            let sizes = run
-                .iter()
-                .map(|entry| EntryDigest { len: entry.location.len, crc: entry.location.crc });
+            let sizes = run.iter().map(|entry| digest(&entry.stored));
             format::put_entries(&mut group.digest, Origin::Rewritten, region, first, term, sizes);
 
-            for Rewrite { index, location, kind, data } in run {
+            for Rewrite { index, location, stored } in run {
                 statistics.rewritten_bytes += location.cost();
-                let new =
-                    Location { segment: group.segment, offset: group.next_offset(), ..location };
+                let new = push(group, term, stored);
                 relocations.push(Relocation { region, index, old: location, new });
-                group.push(kind, data);
             }
         }
         relocations
@@ -210,8 +216,7 @@ impl State {
 pub(crate) struct Rewrite {
     pub(crate) index: u64,
     pub(crate) location: Location,
-    pub(crate) kind: u8,
-    pub(crate) data: Bytes,
+    pub(crate) stored: StoredEntry,
 }
 
 /// An index update for a rewritten entry, to be applied once its write group is durable.
@@ -248,19 +253,14 @@ fn append(
     ticket: Ticket,
     region: u64,
     entries: Vec<LogEntry>,
-    crcs: &mut impl Iterator<Item = u32>,
+    stored: &mut std::vec::IntoIter<StoredEntry>,
 ) {
     let first = entries[0].index;
-    let digests: Vec<EntryDigest> = entries
-        .iter()
-        .zip(crcs)
-        .map(|(entry, crc)| EntryDigest { len: entry.data.len() as u32, crc })
-        .collect();
 
     // A digest operation holds entries of only one term, so emit one operation per term.
     for run in entries.chunk_by(|a, b| a.term == b.term) {
         let start = (run[0].index - first) as usize;
-        let sizes = digests[start..start + run.len()].iter().copied();
+        let sizes = stored.as_slice()[start..start + run.len()].iter().map(digest);
         format::put_entries(
             &mut group.digest,
             Origin::New,
@@ -271,14 +271,24 @@ fn append(
         );
     }
 
-    let segment = group.segment;
-    let new_entries = entries.into_iter().zip(digests).map(|(entry, EntryDigest { len, crc })| {
+    // The cache holds the plaintext.
+    let new_entries = entries.into_iter().zip(stored).map(|(entry, stored)| {
         let LogEntry { term, kind, data, .. } = entry;
-        let location = Location { segment, offset: group.next_offset(), len, crc, term };
-        group.push(kind, data.clone());
-        NewEntry { location, kind, data }
+        NewEntry { location: push(group, term, stored), kind, data }
     });
     index.append(region, first, ticket, new_entries);
+}
+
+fn digest(stored: &StoredEntry) -> EntryDigest {
+    EntryDigest { len: stored.data.len() as u32, crc: stored.crc }
+}
+
+/// Adds an entry to the blob of `group`, and returns its location.
+fn push(group: &mut WriteGroup, term: u64, stored: StoredEntry) -> Location {
+    let EntryDigest { len, crc } = digest(&stored);
+    let location = Location { segment: group.segment, offset: group.next_offset(), len, crc, term };
+    group.push(stored.kind, stored.data);
+    location
 }
 
 fn compact(index: &mut Index, group: &mut WriteGroup, region: u64, to: u64) {
@@ -329,15 +339,15 @@ fn state_bytes(state: &Bytes) -> u64 {
     (format::STATE_BYTES + state.len()) as u64
 }
 
-/// Returns an upper bound on the encoded size of `operations`.
-fn size(operations: &[Operation]) -> Size {
-    let mut size = Size::default();
-    for operation in operations {
+/// Returns an upper bound on the encoded size of `batch`.
+fn size(batch: &PreparedBatch) -> Size {
+    let blob = batch.stored.iter().map(|entry| entry_bytes(&entry.data)).sum();
+    let mut size = Size { blob, digest: 0 };
+    for operation in &batch.operations {
         // Reserve space for an initial base record, in case the region is new.
         size.digest += format::BASE_BYTES as u64;
         size.digest += match operation {
             Operation::Append { entries, .. } => {
-                size.blob += entries.iter().map(|entry| entry_bytes(&entry.data)).sum::<u64>();
                 let terms = entries.chunk_by(|a, b| a.term == b.term).count();
                 (terms * format::ENTRIES_BYTES + entries.len() * format::ENTRY_DIGEST_BYTES) as u64
             }

@@ -8,6 +8,7 @@
 //! A store holds at most one copy of each received snapshot. The copy belongs to the one message
 //! that delivered it, and the store deletes it when it has installed or dropped that message.
 
+mod file;
 mod format;
 mod receive;
 mod send;
@@ -22,6 +23,7 @@ use std::{
     sync::Arc,
 };
 
+use encryption::Keyring;
 use engine::Engine;
 use raft::{Snapshot, SnapshotMeta};
 use runtime::Fs;
@@ -105,14 +107,31 @@ pub struct Snapshots {
     /// The generated snapshots that the store may still send.
     generated: Arc<Mutex<BTreeMap<SnapshotId, send::Pinned>>>,
     incoming: Arc<Mutex<BTreeMap<SnapshotId, Incoming>>>,
+    keyring: Keyring,
+    /// The size of each received file that does not have the newest encryption key.
+    stale_keys: Arc<Mutex<BTreeMap<SnapshotId, u64>>>,
 }
 
 impl Snapshots {
     /// Opens the snapshot directory `dir`, and durably creates it if it is missing. The parent
     /// directory must exist.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, engine: Arc<dyn Engine>) -> Result<Snapshots> {
+        Snapshots::open_with_keys(fs, dir, engine, Keyring::default())
+    }
+
+    /// Like [`open`](Snapshots::open), but encrypts the files with `keyring`.
+    pub fn open_with_keys(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+        engine: Arc<dyn Engine>,
+        keyring: Keyring,
+    ) -> Result<Snapshots> {
         let create = || {
             fs.create_dir_all(dir)?;
+            if keyring.is_enabled() {
+                // A file that the last process has deleted must not come back with a retired key.
+                fs.sync_dir(dir)?;
+            }
             dir.parent().map_or(Ok(()), |parent| fs.sync_dir(parent))
         };
         create().map_err(|error| io(dir, error))?;
@@ -125,6 +144,8 @@ impl Snapshots {
             stage_bytes_min: STAGE_BYTES_MIN,
             generated: Arc::default(),
             incoming: Arc::default(),
+            keyring,
+            stale_keys: Arc::default(),
         };
         snapshots.recover()?;
         Ok(snapshots)

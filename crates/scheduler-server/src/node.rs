@@ -310,6 +310,7 @@ async fn open_scheduler(
     options.transport = transport;
     options.adopts_api_mode = process.api_source == ApiModeSource::Cluster;
     options.recover_from_stores = !config.is_in_memory();
+    options.master_keys = config.master_keys()?;
 
     let fs: Arc<dyn Fs> =
         if config.is_in_memory() { Arc::new(memory.clone()) } else { process.fs.clone() };

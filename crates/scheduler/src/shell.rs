@@ -27,6 +27,7 @@ use std::{
     time::Duration,
 };
 
+use encryption::{Keyring, MasterKeys};
 use engine::data_dir::{DataDir, Owner};
 use runtime::{Clock, Fs, Rng, task};
 use tokio::sync::watch;
@@ -73,6 +74,8 @@ pub struct Options {
     pub recover_from_stores: bool,
     /// Sends Raft messages to the other members.
     pub transport: Transport,
+    /// The keys that encrypt the data directory.
+    pub master_keys: MasterKeys,
 }
 
 impl Options {
@@ -93,6 +96,7 @@ impl Options {
             apply_settings: |_, _| {},
             recover_from_stores: false,
             transport: Arc::new(|_| {}),
+            master_keys: MasterKeys::default(),
         }
     }
 
@@ -151,6 +155,7 @@ struct Inner {
     shared: Arc<Shared>,
     cluster_id: ClusterId,
     member_id: u64,
+    is_encrypted: bool,
     log_writer: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -237,7 +242,8 @@ impl SchedulerHandle {
         })?;
 
         let log_writer = Mutex::new(Some(log_writer));
-        let inner = Inner { shared, cluster_id, member_id, log_writer };
+        let is_encrypted = !options.master_keys.is_empty();
+        let inner = Inner { shared, cluster_id, member_id, is_encrypted, log_writer };
         Ok(SchedulerHandle { inner: Arc::new(inner) })
     }
 
@@ -266,6 +272,12 @@ impl SchedulerHandle {
     /// Returns this member's ID. It never changes.
     pub fn member_id(&self) -> u64 {
         self.inner.member_id
+    }
+
+    /// Returns whether this member's data directory is encrypted. All its files then have the newest
+    /// key.
+    pub fn is_encrypted(&self) -> bool {
+        self.inner.is_encrypted
     }
 
     /// Returns how long a write to this member's disk takes, if the disk is slow or hung.
@@ -690,8 +702,13 @@ impl fmt::Debug for Inner {
 }
 
 /// Opens the log in `dir` and recovers the persisted state.
-fn recover(fs: Arc<dyn Fs>, dir: &Path, log_bytes: u64) -> Result<(PersistedState, Storage)> {
-    rebuild_state(dir, Storage::open(fs, dir, log_bytes)?)
+fn recover(
+    fs: Arc<dyn Fs>,
+    dir: &Path,
+    log_bytes: u64,
+    keyring: &Keyring,
+) -> Result<(PersistedState, Storage)> {
+    rebuild_state(dir, Storage::open_with_keys(fs, dir, log_bytes, keyring.clone())?)
 }
 
 /// Rebuilds the scheduler state from the records recovered from `dir`.

@@ -17,6 +17,8 @@
 //! A member that has always been standalone uses the file format of the first release.
 //! [`Storage::put_group_snapshot`] irreversibly converts the member's files to the group format.
 //!
+//! With encryption, both files have the same key. Opening them with a newer key replaces both.
+//!
 //! The formats are described in docs/internals/formats.md. This is not a general-purpose log: it
 //! has a single writer and is read only at startup.
 
@@ -28,6 +30,7 @@ use std::{
     sync::Arc,
 };
 
+use encryption::{Context, FileKind, Keyring};
 use engine::{Error, Result};
 use raft::{Entry, HardState, SnapshotMeta};
 use runtime::{File, Fs};
@@ -139,6 +142,7 @@ pub struct Storage {
     /// The compaction threshold in bytes. The log is compacted once it is larger than this
     /// threshold and also larger than the snapshot.
     log_bytes: u64,
+    keyring: Keyring,
     poisoned: Option<Arc<Error>>,
 }
 
@@ -164,11 +168,25 @@ impl Storage {
         position: LogPosition,
         log_bytes: u64,
     ) -> Result<Storage> {
-        Storage::create_log(fs, dir, 1, log_bytes, &Checkpoint { records, position, group: None })
+        Storage::create_with_keys(fs, dir, records, position, log_bytes, Keyring::default())
+    }
+
+    /// Like [`create`](Storage::create), but encrypts the files with `keyring`.
+    pub fn create_with_keys(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+        records: &[Record],
+        position: LogPosition,
+        log_bytes: u64,
+        keyring: Keyring,
+    ) -> Result<Storage> {
+        let checkpoint = Checkpoint { records, position, group: None };
+        Storage::create_log(fs, dir, 1, log_bytes, keyring, &checkpoint)
     }
 
     /// Creates the files of a member that is joining a group and has not yet received a snapshot.
-    /// `records` contains only the cluster creation record.
+    /// `records` contains only the cluster creation record. The files are plaintext, so that
+    /// [`is_initialized`](Storage::is_initialized) needs no key.
     ///
     /// # Errors
     /// Returns `Io` if the files cannot be written.
@@ -180,7 +198,8 @@ impl Storage {
     ) -> Result<Storage> {
         let position = LogPosition(records.len() as u64);
         let group = Some((&SnapshotMeta::default(), &Write::default()));
-        Storage::create_log(fs, dir, 1, log_bytes, &Checkpoint { records, position, group })
+        let checkpoint = Checkpoint { records, position, group };
+        Storage::create_log(fs, dir, 1, log_bytes, Keyring::default(), &checkpoint)
     }
 
     /// Returns whether the directory contains an initialized member. Only the snapshot file is
@@ -209,9 +228,26 @@ impl Storage {
     /// Returns `Corrupt` with the file and offset if the data is corrupt, `Newer` if a newer
     /// version wrote it, and `Io` on I/O errors.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, log_bytes: u64) -> Result<Recovered> {
+        Storage::open_with_keys(fs, dir, log_bytes, Keyring::default())
+    }
+
+    /// Like [`open`](Storage::open), but decrypts the files with `keyring`. On return, all files have
+    /// its newest key.
+    ///
+    /// # Errors
+    /// Also returns `Undecryptable` if an intact record cannot be decrypted.
+    pub fn open_with_keys(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+        log_bytes: u64,
+        keyring: Keyring,
+    ) -> Result<Recovered> {
         let snapshot_path = dir.join(SNAPSHOT_FILE);
         let bytes = read(&*fs, &snapshot_path)?;
         let snapshot_len = bytes.len() as u64;
+        let (bytes, key_id) = keyring
+            .unwrap_record(snapshot_context(), bytes)
+            .map_err(|error| Error::undecryptable(&snapshot_path, error))?;
         let mut snapshot = format::decode_snapshot(&bytes)
             .map_err(|error| format::unreadable(&snapshot_path, 0, &error))?;
         // If the previous process crashed between a rename and the directory fsync, the rename may
@@ -221,7 +257,7 @@ impl Storage {
         let sequence = snapshot.sequence;
         let log_path = dir.join(log_name(sequence));
         let bytes = read(&*fs, &log_path)?;
-        let replayed = format::replay(&bytes, &log_path, &mut snapshot)?;
+        let replayed = format::replay(&bytes, &log_path, &keyring, &mut snapshot)?;
         let log = fs.open(&log_path).map_err(|error| io_error("open", &log_path, error))?;
         let truncated_bytes = bytes.len() as u64 - replayed.len;
         make_durable(&*log, &bytes, &replayed)
@@ -230,7 +266,8 @@ impl Storage {
 
         let Replayed { len, position, writes, hard_state, entries, .. } = replayed;
         let Snapshot { records, meta, .. } = snapshot;
-        let storage = Storage {
+        let has_stale_key = key_id != keyring.key_id();
+        let mut storage = Storage {
             fs,
             dir: dir.to_owned(),
             log,
@@ -241,8 +278,18 @@ impl Storage {
             writes: meta.is_some().then_some(writes),
             snapshot_len,
             log_bytes,
+            keyring,
             poisoned: None,
         };
+
+        let raft_state = Write { hard_state, entries };
+        if has_stale_key {
+            let group = meta.as_ref().map(|meta| (meta, &raft_state));
+            storage.rotate(&Checkpoint { records: &records, position, group })?;
+            remove_leftovers(&*storage.fs, dir, storage.sequence)?;
+        }
+
+        let Write { hard_state, entries } = raft_state;
         let group = meta.map(|base| GroupLog { base, hard_state, entries });
         Ok(Recovered { storage, records, position, group, truncated_bytes })
     }
@@ -259,7 +306,7 @@ impl Storage {
     /// error.
     pub fn reopen(self) -> Result<Recovered> {
         self.check_poison()?;
-        Storage::open(self.fs, &self.dir, self.log_bytes)
+        Storage::open_with_keys(self.fs, &self.dir, self.log_bytes, self.keyring)
     }
 
     /// Appends a batch to a standalone member's log and fsyncs it. After an error it is unknown
@@ -271,7 +318,7 @@ impl Storage {
         let is_next = batch.before == self.position && self.writes.is_none();
         assert!(is_next, "batches must be appended in order, and only by a standalone member");
         let end = batch.end();
-        self.append_bytes(&format::encode_batch(batch))?;
+        self.append_frame(format::encode_batch(batch))?;
         self.position = end;
         Ok(())
     }
@@ -282,16 +329,17 @@ impl Storage {
     /// Returns the same errors as [`append`](Storage::append).
     pub fn write(&mut self, write: &Write) -> Result<()> {
         let before = self.writes.expect("Raft writes require a log in group format");
-        self.append_bytes(&format::encode_write(before, write))?;
+        self.append_frame(format::encode_write(before, write))?;
         self.writes = Some(before + 1);
         Ok(())
     }
 
-    fn append_bytes(&mut self, bytes: &[u8]) -> Result<()> {
+    fn append_frame(&mut self, frame: Vec<u8>) -> Result<()> {
         self.check_poison()?;
+        let bytes = format::encrypt_frame(&self.keyring, self.sequence, frame);
         let written = self
             .log
-            .write_all_at(bytes, self.len)
+            .write_all_at(&bytes, self.len)
             .map_err(|error| io_error("write", &self.log_path, error));
         let synced = written.and_then(|()| {
             self.log.sync().map_err(|error| io_error("sync", &self.log_path, error))
@@ -339,7 +387,9 @@ impl Storage {
 
         let fs = Arc::clone(&self.fs);
         let sequence = self.sequence + 1;
-        let created = Storage::create_log(fs, &self.dir, sequence, self.log_bytes, checkpoint);
+        let keyring = self.keyring.clone();
+        let created =
+            Storage::create_log(fs, &self.dir, sequence, self.log_bytes, keyring, checkpoint);
         let old_path = self.log_path.clone();
         *self = self.poison_on_error(created)?;
 
@@ -353,6 +403,7 @@ impl Storage {
         dir: &Path,
         sequence: u64,
         log_bytes: u64,
+        keyring: Keyring,
         checkpoint: &Checkpoint<'_>,
     ) -> Result<Storage> {
         let Checkpoint { records, position, group } = *checkpoint;
@@ -362,7 +413,8 @@ impl Storage {
         let file_format = if group.is_some() { FileFormat::Group } else { FileFormat::Standalone };
         let mut bytes = format::encode_log_header(file_format, sequence, position);
         if let Some((_, raft_state)) = group {
-            bytes.extend(format::encode_write(0, raft_state));
+            let frame = format::encode_write(0, raft_state);
+            bytes.extend(format::encrypt_frame(&keyring, sequence, frame));
         }
         let log = create_file(&*fs, dir, &log_path, &bytes)
             .map_err(|error| io_error("creation", &log_path, error))?;
@@ -370,6 +422,7 @@ impl Storage {
         let snapshot_path = dir.join(SNAPSHOT_FILE);
         let meta = group.map(|(meta, _)| meta);
         let snapshot = format::encode_snapshot(sequence, records, position, meta);
+        let snapshot = keyring.wrap(snapshot_context(), snapshot);
         fs.replace(&snapshot_path, &snapshot)
             .map_err(|error| io_error("write", &snapshot_path, error))?;
 
@@ -384,6 +437,7 @@ impl Storage {
             writes: group.map(|_| 1),
             snapshot_len: snapshot.len() as u64,
             log_bytes,
+            keyring,
             poisoned: None,
         })
     }
@@ -445,6 +499,10 @@ fn remove_leftovers(fs: &dyn Fs, dir: &Path, sequence: u64) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn snapshot_context() -> Context {
+    Context::named(FileKind::Scheduler, SNAPSHOT_FILE)
 }
 
 fn log_name(sequence: u64) -> String {

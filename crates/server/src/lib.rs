@@ -8,9 +8,11 @@
 //! those in flight. It then flushes the store and stops the scheduler last.
 #![forbid(unsafe_code)]
 
+mod keys;
 mod server;
 
 pub use config::{self, Config, Roles, StartError, StopCause};
+pub use keys::check_master_keys;
 pub use rpc::{
     TIKV_VERSION,
     admission::memory_quota::{limit_resident, resident_bytes},

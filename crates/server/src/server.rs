@@ -126,6 +126,7 @@ impl Server {
     ) -> BoxFuture<'static, Result<Server, StartError>> {
         Box::pin(async move {
             check_data_dir(&config)?;
+            crate::check_master_keys(&config)?;
             let config = Arc::new(config);
             let access = Access::open(&config.security, config.storage.api)?;
 

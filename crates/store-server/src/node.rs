@@ -53,7 +53,10 @@ use crate::{
     },
     service::{mux::StoreGate, presence::PresenceService},
     transport::{self, StoreTransport},
-    workers::{engine_upgrade, expiry, mvcc_gc, scrub, seen_ts, throttle::Throttle},
+    workers::{
+        engine_upgrade, expiry, key_rotation::KeyRotation, mvcc_gc, scrub, seen_ts,
+        throttle::Throttle,
+    },
 };
 
 pub use data::StoreMemory;
@@ -165,8 +168,12 @@ impl StoreNode {
         let unreported = Unreported::default();
         let dir = data.dir.as_ref().map(|dir| dir.path().to_owned());
         let disk = data.disk.clone();
-        let health =
-            Health::new(process.clock.monotonic(), config.raftstore.raft_base_tick_interval);
+        let key_rotation = data.key_rotation();
+        let health = Health::new(
+            process.clock.monotonic(),
+            config.raftstore.raft_base_tick_interval,
+            key_rotation.as_ref().map(KeyRotation::remaining),
+        );
         let context = Context {
             config,
             live,
@@ -191,6 +198,9 @@ impl StoreNode {
         context.pin_configured_key_mode(&storage).await?;
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
         tasks.spawn(context.watch_health(&storage, &leader_transfer.heartbeats, &transport).run());
+        if let Some(key_rotation) = key_rotation {
+            tasks.spawn(key_rotation.run(leader_transfer.heartbeats.clone(), process.clone()));
+        }
         let elected = wait_for_leaders(storage.raft(), &context.scheduler, store_id);
         if tokio::time::timeout(LEADER_WAIT_TIMEOUT, elected).await.is_err() {
             tracing::warn!("timed out waiting for the store's regions to elect a leader");
@@ -358,8 +368,9 @@ impl Context<'_> {
         transport: &Arc<StoreTransport>,
         events: &Arc<StoreEvents>,
     ) -> Result<(Storage, Option<Arc<DataDir>>), StartError> {
-        let StoreData { ident, engine, log, log_writer, snapshots, dir, disk, log_bytes_max } =
-            data;
+        let StoreData {
+            ident, engine, log, log_writer, snapshots, dir, disk, log_bytes_max, ..
+        } = data;
         let replication = Replication {
             config: settings::store_config(self.config, ident.store_id, log_bytes_max),
             tick: self.config.raftstore.raft_base_tick_interval,

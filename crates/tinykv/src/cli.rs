@@ -19,6 +19,7 @@ mod error;
 mod exchange;
 mod explain;
 mod gc;
+mod key;
 mod key_hints;
 mod key_mode;
 mod keyspaces;
@@ -201,6 +202,8 @@ enum Command {
     Recover(recover::RecoverArgs),
     /// Create a CA and issue TLS certificates for nodes and clients.
     Cert(cert::CertArgs),
+    /// Create or rotate a key file, which encrypts data directories and backups.
+    Key(key::KeyArgs),
     /// Run a benchmark and report throughput and latency.
     Bench(bench::BenchArgs),
     /// Read or change the cluster's settings, or validate a configuration file.
@@ -261,6 +264,7 @@ pub fn main() -> ExitCode {
             None => bench(global, args),
         },
         Command::Cert(args) => cert::run(global, args),
+        Command::Key(args) => key::run(global, args),
         Command::Config(args) => config::run(global, args),
         Command::Explain(args) => explain::explain(global, args),
         Command::Completions(args) => explain::completions::<Cli>(args),

@@ -49,6 +49,7 @@ pub use cluster::{Cluster, ClusterBuilder, Faults, Key, Node, NodeInfo, NodeStat
 pub use db::{Batch, Db, DbBuilder, Iter, KeyBounds, Snapshot, Transaction};
 pub use error::{Error, Result};
 pub use server::Config;
+pub use types::key::redact_keys;
 pub use types::{
     ApiMode, Bytes, Cf, ClusterId, Code, FeatureLevel, KeyMode, KeyRange, Peer, PeerId, PeerRole,
     Region, RegionEpoch, RegionId, StoreId, TimeStamp,

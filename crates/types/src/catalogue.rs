@@ -133,6 +133,14 @@ catalogue! {
                  to change the API mode, restore a backup into a new cluster",
         retryable: false, alias: ""
     }
+    EncryptionKey = "TK1042" {
+        title: "wrong or missing encryption key",
+        cause: "The data directory or backup cannot be decrypted with the given key file. This error \
+                does not mean that the data is corrupt.",
+        remedy: "use the key file that the data was encrypted with; `tinykv key list FILE` shows the \
+                 fingerprints of its keys",
+        retryable: false, alias: ""
+    }
     NewerFormat = "TK1050" {
         title: "data requires a newer version of tinykv",
         cause: "The data directory or backup has a format that this binary is too old to read, or \

@@ -52,6 +52,9 @@ pub struct HealthReport {
     pub is_backlogged: bool,
     /// Whether the store reaches the scheduler leader only through another scheduler member.
     pub is_forwarded: bool,
+    /// The size of the files that do not have the newest encryption key yet, or `None` if the store
+    /// is not encrypted.
+    pub stale_key_bytes: Option<u64>,
 }
 
 impl HealthReport {

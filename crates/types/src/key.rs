@@ -8,6 +8,8 @@
 //! TiKV and MyRocks use the same format. Transactional keys and all API V2 keys are stored in this
 //! format. In clusters that hold these keys, region bounds always consist of complete groups.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use crate::Bytes;
 
 /// The number of key bytes in a group.
@@ -153,10 +155,21 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
+static IS_REDACTED: AtomicBool = AtomicBool::new(false);
+
+/// Makes all later error messages and logs of this process show `?` in place of a key.
+pub fn redact_keys() {
+    IS_REDACTED.store(true, Ordering::Relaxed);
+}
+
 /// Formats a key for errors and logs. Non-printable bytes are escaped as `\xNN`, and the key is
-/// truncated after 64 bytes.
+/// truncated after 64 bytes. Returns `?` after a call of [`redact_keys`].
 pub fn display(key: &[u8]) -> String {
     const DISPLAY_BYTES_MAX: usize = 64;
+    if IS_REDACTED.load(Ordering::Relaxed) {
+        return "?".to_owned();
+    }
+
     let mut out = String::new();
     for &byte in key.iter().take(DISPLAY_BYTES_MAX) {
         match byte {

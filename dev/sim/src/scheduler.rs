@@ -229,7 +229,10 @@ pub(crate) fn settings(
 /// Recovers the scheduler state from a disk.
 fn read_persisted_state(files: &Files) -> Result<(Storage, PersistedState)> {
     let fs: Arc<dyn Fs> = Arc::new(files.fs().clone());
-    let recovered = Storage::open(fs, data_dir(), LOG_BYTES)?;
+    let keys = files.open_keys(data_dir())?;
+    let recovered = Storage::open_with_keys(fs, data_dir(), LOG_BYTES, keys.keyring().clone())?;
+    keys.retire_old_keys().map_err(|error| engine::Error::undecryptable(data_dir(), error))?;
+
     let Recovered { storage, records, position, group, .. } = recovered;
     let scheduler =
         Scheduler::recover(records, position).expect("recovered records should be consistent");

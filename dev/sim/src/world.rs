@@ -15,6 +15,7 @@
 
 pub mod clock;
 pub mod disk;
+pub mod keys;
 pub mod network;
 pub mod queue;
 pub mod trace;

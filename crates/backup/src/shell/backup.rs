@@ -295,13 +295,13 @@ impl Run<'_> {
     }
 
     async fn read_txn(&self, range: KeyRange) -> Result<Section> {
-        let mut chunks = ChunkWriter::new(&range);
+        let mut chunks = ChunkWriter::new(self, &range);
         let is_incremental = match &self.base {
             Some(base) => base.read_incremental(self, &range, &mut chunks).await?,
             None => false,
         };
         if !is_incremental {
-            chunks = ChunkWriter::new(&range);
+            chunks = ChunkWriter::new(self, &range);
             self.read_pairs(range.clone(), &mut chunks).await?;
         }
 
@@ -365,7 +365,7 @@ impl Run<'_> {
     async fn read_region(&self, range: KeyRange) -> Result<[Section; 3]> {
         let mut export = self.client.export_raw(range).await?;
         let range = export.range().clone();
-        let mut chunks = KeySet::RAW.map(|key_set| (key_set, ChunkWriter::new(&range)));
+        let mut chunks = KeySet::RAW.map(|key_set| (key_set, ChunkWriter::new(self, &range)));
 
         let mut wait = Duration::ZERO;
         while let Some((cf, pairs)) = export.next().await? {
@@ -417,7 +417,9 @@ impl Run<'_> {
 
     /// Writes a chunk unless the repository already has it.
     async fn store_chunk(&self, pending: PendingChunk) -> Result<Chunk> {
-        let hashed = tokio::task::spawn_blocking(move || (pending.to_chunk(), pending)).await;
+        let keyring = self.repository.keyring().clone();
+        let hashed =
+            tokio::task::spawn_blocking(move || (pending.to_chunk(&keyring), pending)).await;
         let (chunk, pending) = hashed.expect("chunk hashing panicked");
         if self.stored_chunks.lock().insert(chunk.id) {
             let encoded =
@@ -439,8 +441,8 @@ pub(super) struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    fn new(range: &KeyRange) -> ChunkWriter {
-        let chunker = Chunker::new(range.start.clone());
+    fn new(run: &Run<'_>, range: &KeyRange) -> ChunkWriter {
+        let chunker = Chunker::new(run.repository.keyring(), range.start.clone());
         ChunkWriter { chunker, stored: Vec::new(), wait: Duration::ZERO }
     }
 
@@ -452,7 +454,8 @@ impl ChunkWriter {
         chunk: Chunk,
         next_start: Bytes,
     ) -> Result<()> {
-        let previous = std::mem::replace(&mut self.chunker, Chunker::new(next_start));
+        let next = Chunker::new(run.repository.keyring(), next_start);
+        let previous = std::mem::replace(&mut self.chunker, next);
         if let Some(pending) = previous.finish() {
             self.stored.push(run.store_chunk(pending).await?);
         }

@@ -2,7 +2,8 @@
 //!
 //! Records collect in a buffer that keeps the last change of each key. A full buffer becomes a
 //! *run* of sorted blocks in a temporary file. Only the key ranges of the blocks stay in memory.
-//! The file has no name, so it disappears even if the process is killed.
+//! The file has no name, so it disappears even if the process is killed. It is encrypted with a key
+//! that exists only in memory.
 
 use std::{
     collections::BTreeMap,
@@ -11,8 +12,9 @@ use std::{
 };
 
 use client::ExpiringPair;
+use encryption::{Context, FileKind, Keyring};
 use tempfile::SpooledTempFile;
-use types::{Bytes, KeyRange, codec, sync::Mutex};
+use types::{Bytes, KeyRange, sync::Mutex};
 
 use crate::{
     Error, KeySet, Result,
@@ -37,6 +39,7 @@ pub(super) struct Overlay {
     /// The runs, oldest first.
     runs: Vec<Run>,
     file: Mutex<SpooledTempFile>,
+    keyring: Keyring,
 }
 
 /// The latest changes of one key set. The resets apply before the records.
@@ -73,6 +76,7 @@ impl Overlay {
             buffer_bytes_max,
             runs: Vec::new(),
             file,
+            keyring: Keyring::ephemeral(),
         }
     }
 
@@ -188,10 +192,9 @@ impl Overlay {
         }
         let (Some(first), Some(last)) = (taken.first(), taken.last()) else { return Ok(None) };
 
-        let mut encoded = Vec::new();
-        codec::put_record(&mut encoded, 1, &encode_records(&taken));
         let mut file = self.file.lock();
         let offset = file.seek(SeekFrom::End(0))?;
+        let encoded = self.keyring.encrypt(context(offset), &encode_records(&taken));
         file.write_all(&encoded)?;
 
         let first_key = first.key().clone();
@@ -206,8 +209,9 @@ impl Overlay {
         file.read_exact(&mut encoded)?;
         drop(file);
 
-        let (_, payload, _) = codec::get_record(&encoded).map_err(io::Error::other)?;
-        decode_records(payload).map_err(io::Error::other)
+        let payload = self.keyring.decrypt(context(block.offset), encoded);
+        let payload = payload.map_err(|_| io::Error::other("a block is damaged"))?;
+        decode_records(&payload).map_err(io::Error::other)
     }
 }
 
@@ -225,6 +229,10 @@ fn remove_range<V>(map: &mut BTreeMap<Bytes, V>, range: &KeyRange) {
     for key in keys {
         map.remove(&key);
     }
+}
+
+fn context(offset: u64) -> Context {
+    Context::numbered(FileKind::Temporary, [offset])
 }
 
 fn file_error(error: io::Error) -> Error {

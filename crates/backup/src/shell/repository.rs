@@ -4,14 +4,18 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use client::ExpiringPair;
+use encryption::{Context, FileKind, KeySet, Keyring, MasterKeys};
 use types::{Bytes, ClusterId, codec::DecodeError};
 
-use super::Storage;
+use super::{
+    Storage,
+    keys::{KEY_FILES, key_error, read_keys},
+};
 use crate::{Chunk, ChunkId, Error, Manifest, Result};
 
-const BACKUPS: &str = "backups";
-const CHUNKS: &str = "pieces";
-const UNFINISHED: &str = "unfinished";
+pub(super) const BACKUPS: &str = "backups";
+pub(super) const CHUNKS: &str = "pieces";
+pub(super) const UNFINISHED: &str = "unfinished";
 pub(super) const LOGS: &str = "logs";
 pub(super) const SEGMENTS: &str = "segments";
 
@@ -34,6 +38,7 @@ impl WriteLock {
 #[derive(Clone, Debug)]
 pub struct Repository {
     storage: Arc<dyn Storage>,
+    keyring: Keyring,
 }
 
 /// The backups that a restore can choose from.
@@ -57,24 +62,43 @@ pub(super) struct Checkpoint {
 }
 
 impl Repository {
-    /// Creates a repository on top of `storage`.
+    /// Creates a repository without encryption on top of `storage`. See also [`Repository::open`].
     pub fn new(storage: Arc<dyn Storage>) -> Repository {
-        Repository { storage }
+        Repository { storage, keyring: Keyring::default() }
+    }
+
+    /// Returns the repository with another handle to the same files.
+    #[must_use]
+    pub fn with_storage(self, storage: Arc<dyn Storage>) -> Repository {
+        Repository { storage, ..self }
+    }
+
+    pub(super) fn with_keys(self, keys: Option<&KeySet>) -> Repository {
+        Repository { keyring: keys.map(KeySet::keyring).unwrap_or_default(), ..self }
+    }
+
+    pub(super) fn keyring(&self) -> &Keyring {
+        &self.keyring
     }
 
     /// Returns the same repository with the write lock of continuous backups.
     pub(super) fn for_log(&self) -> Repository {
-        Repository { storage: self.storage.for_log() }
+        Repository { storage: self.storage.for_log(), keyring: self.keyring.clone() }
     }
 
-    /// Reads a file. Every manifest, chunk, head and segment is read here.
+    /// Reads and decrypts a file. Every manifest, chunk, head and segment is read here.
     pub(super) async fn read(&self, path: &str) -> Result<Option<Bytes>> {
-        self.storage.get(path).await
+        let Some(file) = self.storage.get(path).await? else { return Ok(None) };
+        let unwrapped =
+            self.keyring.unwrap_record(Context::named(FileKind::Backup, path), file.into());
+        let (contents, _) = unwrapped.map_err(|error| key_error(path.to_owned(), error))?;
+        Ok(Some(contents.into()))
     }
 
-    /// Writes a file. Every manifest, chunk, head and segment is written here.
+    /// Encrypts and writes a file. Every manifest, chunk, head and segment is written here.
     pub(super) async fn write(&self, path: &str, contents: Vec<u8>) -> Result<()> {
-        self.storage.put(path, contents).await
+        let file = self.keyring.wrap(Context::named(FileKind::Backup, path), contents);
+        self.storage.put(path, file).await
     }
 
     pub(super) async fn list(&self, dir: &str) -> Result<Vec<String>> {
@@ -88,7 +112,14 @@ impl Repository {
     /// Runs `work` while holding the repository's write lock.
     pub(super) async fn with_lock<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let lock = self.storage.lock().await?;
-        let result = work.await;
+        let checked = async {
+            if !self.keyring.is_enabled() {
+                // Another process may have encrypted the repository since it was opened.
+                read_keys(&*self.storage, &MasterKeys::default()).await?;
+            }
+            work.await
+        };
+        let result = checked.await;
         self.storage.unlock(lock).await;
         result
     }
@@ -225,7 +256,8 @@ impl Repository {
             return Err(Error::Corrupt { name, detail: "the file is missing".to_owned() });
         };
         let chunk = chunk.clone();
-        let decoded = tokio::task::spawn_blocking(move || chunk.decode(&file)).await;
+        let keyring = self.keyring.clone();
+        let decoded = tokio::task::spawn_blocking(move || chunk.decode(&keyring, &file)).await;
         let decoded = decoded.unwrap_or(Err(DecodeError::Invalid("chunk")));
         decoded.map_err(|error| Error::undecodable(name, error))
     }
@@ -245,9 +277,11 @@ impl Repository {
         let is_checkpoint =
             |name: &String| name.split_once('.').is_some_and(|(stem, _)| is_backup_name(stem));
         for name in self.list(UNFINISHED).await?.into_iter().filter(is_checkpoint) {
-            let Some(file) = self.read(&format!("{UNFINISHED}/{name}")).await? else {
+            let path = format!("{UNFINISHED}/{name}");
+            if KEY_FILES.contains(&path.as_str()) {
                 continue;
-            };
+            }
+            let Some(file) = self.read(&path).await? else { continue };
             let manifest = match Manifest::decode(&file) {
                 Ok(manifest) => manifest,
                 Err(error) if error.is_newer() => return Err(Error::undecodable(name, error)),

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use client::{ExpiringPair, Keyspace, KeyspaceState};
+use encryption::{Keyring, MasterKeys};
 use runtime::{Fs as _, Rng, sim::SimFs};
 use types::{ApiMode, Cf, ClusterId, KeyRange, TimeStamp, parse};
 
 use super::{LocalStorage, Progress, Repository, verify};
 use crate::{
-    Header, KeyForm, KeySet, Manifest, Result, Section, chunk,
+    Error, Header, KeyForm, KeySet, Manifest, Result, Section, chunk,
     chunker::{Chunker, PendingChunk},
 };
 
 fn pending_chunk(value: &'static str) -> PendingChunk {
-    let mut chunker = Chunker::new("".into());
+    let mut chunker = Chunker::new(&Keyring::default(), "".into());
     let pair = ExpiringPair { key: "key".into(), value: value.into(), expire_at_ms: None };
     assert_eq!(chunker.push(&pair), None);
     chunker.finish().unwrap()
@@ -45,12 +46,15 @@ async fn write_locked(repository: &Repository) -> Result<()> {
                     chunks: vec![],
                 }]);
                 repository
-                    .put_chunk(pending.to_chunk().id, chunk::encode(&pending.contents))
+                    .put_chunk(
+                        pending.to_chunk(repository.keyring()).id,
+                        chunk::encode(&pending.contents),
+                    )
                     .await?;
                 continue;
             }
 
-            let chunk = pending.to_chunk();
+            let chunk = pending.to_chunk(repository.keyring());
             if !stored_chunks.contains(&chunk.id) {
                 repository.put_chunk(chunk.id, chunk::encode(&pending.contents)).await?;
             }
@@ -123,12 +127,12 @@ async fn format_1_matches_golden_files() {
     // The current encoder must produce the same manifest and chunk ID. Only the compression may
     // differ.
     assert_eq!(manifest.encode(), golden()[0].1);
-    let mut chunker = Chunker::new("".into());
+    let mut chunker = Chunker::new(&Keyring::default(), "".into());
     for pair in &pairs[1..] {
         assert_eq!(chunker.push(pair), None);
     }
     let pending = chunker.finish().unwrap();
-    assert_eq!(Some(&pending.to_chunk()), manifest.chunks().nth(1));
+    assert_eq!(Some(&pending.to_chunk(&Keyring::default())), manifest.chunks().nth(1));
 }
 
 #[test]
@@ -158,7 +162,7 @@ fn format_2_manifest_matches_golden_file() {
 }
 
 fn repository_on(disk: &SimFs) -> Repository {
-    Repository::new(Arc::new(LocalStorage::with_fs(Arc::new(disk.clone()), "/b")))
+    Repository::new(storage_on(disk))
 }
 
 #[tokio::test]
@@ -191,4 +195,97 @@ async fn backups_are_intact_after_power_loss() {
         outcomes.iter().all(|&count| count > 0),
         "each backup count from 0 to 2 should occur after some crash: {outcomes:?}"
     );
+}
+
+fn storage_on(disk: &SimFs) -> Arc<LocalStorage> {
+    Arc::new(LocalStorage::with_fs(Arc::new(disk.clone()), "/b"))
+}
+
+async fn write_encrypted(disk: &SimFs, masters: &MasterKeys) -> Result<()> {
+    write(&Repository::open_for_backup(storage_on(disk), masters).await?).await
+}
+
+/// Returns the number of damaged files that `verify` reports.
+async fn damaged(disk: &SimFs, masters: &MasterKeys) -> Result<usize> {
+    let repository = Repository::open(storage_on(disk), masters).await?;
+    let names = repository.names().await?;
+    Ok(verify(&repository, &names, &Progress::default()).await?.corrupt.len())
+}
+
+#[tokio::test]
+async fn encrypted_chunks_are_shared_and_have_keyed_names() {
+    let mut chunks = Vec::new();
+    let new_key = || MasterKeys::default().with_new_key();
+    for masters in [MasterKeys::default(), new_key(), new_key()] {
+        let disk = SimFs::new();
+        write_encrypted(&disk, &masters).await.unwrap();
+        let repository = Repository::open(storage_on(&disk), &masters).await.unwrap();
+        let stored = repository.chunks().await.unwrap();
+        assert_eq!(stored.len(), 3);
+        assert!(stored.iter().all(|id| !chunks.contains(id)));
+        chunks.extend(stored);
+    }
+}
+
+#[tokio::test]
+async fn wrong_key_is_not_damage() {
+    let masters = MasterKeys::default().with_new_key();
+    let disk = SimFs::new();
+    write_encrypted(&disk, &masters).await.unwrap();
+
+    let operations = disk.operations();
+    for wrong in [MasterKeys::default(), MasterKeys::default().with_new_key()] {
+        assert!(matches!(damaged(&disk, &wrong).await, Err(Error::Key { .. })));
+        assert!(matches!(write_encrypted(&disk, &wrong).await, Err(Error::Key { .. })));
+    }
+    assert_eq!(disk.operations(), operations);
+
+    // The files of a repository that has lost its keys do not count as damaged either.
+    let lost = disk.kill();
+    for name in super::keys::KEY_FILES {
+        lost.remove(&std::path::Path::new("/b").join(name)).unwrap();
+    }
+    for masters in [&masters, &MasterKeys::default()] {
+        assert!(matches!(damaged(&lost, masters).await, Err(Error::Key { .. })));
+    }
+
+    let plain = SimFs::new();
+    write(&repository_on(&plain)).await.unwrap();
+    assert!(matches!(write_encrypted(&plain, &masters).await, Err(Error::Key { .. })));
+}
+
+#[tokio::test]
+async fn flipped_bit_in_an_encrypted_file_is_damage() {
+    let masters = MasterKeys::default().with_new_key();
+    let disk = SimFs::new();
+    write_encrypted(&disk, &masters).await.unwrap();
+
+    let manifest = &disk.list("/b/backups".as_ref()).unwrap()[0];
+    for bit in (0..disk.read(manifest).unwrap().unwrap().len() * 8).step_by(7) {
+        let disk = disk.crash(&mut Rng::new(0));
+        disk.flip_bit(manifest, bit).unwrap();
+        assert_eq!(damaged(&disk, &masters).await.unwrap(), 1, "bit {bit}");
+    }
+}
+
+#[tokio::test]
+async fn encryption_and_rotation_survive_power_loss() {
+    let old = MasterKeys::default().with_new_key();
+    let both = old.clone().with_new_key();
+    let rng = &mut Rng::new(1);
+    for operations in 0.. {
+        let disk = SimFs::new();
+        disk.cut_power_after(operations);
+        let is_done = write_encrypted(&disk, &old).await.is_ok()
+            && write_encrypted(&disk, &both).await.is_ok();
+
+        let disk = disk.crash(rng);
+        assert_eq!(damaged(&disk, &both).await.unwrap(), 0, "after {operations} operations");
+        write_encrypted(&disk, &both).await.unwrap();
+        assert_eq!(damaged(&disk, &both.newest()).await.unwrap(), 0);
+        assert!(matches!(damaged(&disk, &old).await, Err(Error::Key { .. })));
+        if is_done {
+            break;
+        }
+    }
 }

@@ -3,6 +3,7 @@
 use std::{io, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
+use encryption::Keyring;
 use quick_cache::{OptionsBuilder, Weighter, sync::DefaultLifecycle};
 use runtime::{File, Fs};
 use rustc_hash::FxBuildHasher;
@@ -39,6 +40,7 @@ pub(super) struct Caches {
     pub(super) descriptors: Descriptors,
     pub(super) legacy: ArcSwap<legacy::Readers>,
     pub(super) damage: Damage,
+    pub(super) keyring: Keyring,
     total: Budget,
 }
 
@@ -75,6 +77,7 @@ impl Caches {
             descriptors: Descriptors { fs, open: Cache::new(total.open_files, 1) },
             legacy: ArcSwap::from_pointee(legacy::Readers::new(Budget::default())),
             damage: Damage::default(),
+            keyring: options.keyring.clone(),
             total,
         }
     }

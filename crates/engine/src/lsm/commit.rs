@@ -77,6 +77,10 @@ impl Committer {
 
 impl Core {
     pub(super) fn open(env: &Environment, dir: &Path, options: &Options) -> Result<Core> {
+        let is_encrypted = options.keyring.is_enabled();
+        let format = if is_encrypted { Format::Compressed } else { options.format };
+        let options = &Options { format, ..options.clone() };
+
         let failed = |error| Error::io("engine open", dir, error);
         env.fs.create_dir_all(dir).map_err(failed)?;
         let Some(lock) = env.fs.lock(&dir.join(LOCK_FILE)).map_err(failed)? else {
@@ -109,7 +113,7 @@ impl Core {
             }
         };
 
-        let files = Files::new(caches, dir, &manifest, &Options { format, ..*options });
+        let files = Files::new(caches, dir, &manifest, &Options { format, ..options.clone() });
         let mut tables = OpenTables::default();
         let version = open_version(&files, &manifest, &mut tables)?;
         let stages = open_stages(dir, &files, &mut tables)?;
@@ -137,6 +141,10 @@ impl Core {
             _lock: lock,
         };
         core.publish(version);
+        if is_encrypted {
+            core.finalize_upgrade(Format::Compressed)?;
+            core.encrypt_manifest()?;
+        }
         if core.has_slices() {
             core.resume_scrub();
             core.space.restore_ballast();
@@ -181,6 +189,16 @@ impl Core {
 
         self.publish(version);
         Ok(())
+    }
+
+    /// Rewrites the manifest and its checkpoint unless they have the newest encryption key.
+    fn encrypt_manifest(&self) -> Result<()> {
+        let mut committer = self.committer();
+        if !std::mem::take(&mut committer.manifest.has_stale_key) {
+            return Ok(());
+        }
+        let manifest = committer.manifest_of(&self.version());
+        committer.manifest.rewrite(&manifest, self.files.format())
     }
 
     /// Verifies the manifest and its checkpoint, and rewrites them from memory if they are damaged.

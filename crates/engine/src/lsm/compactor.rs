@@ -30,7 +30,8 @@ pub(super) const LEAD_THREADS_MAX: usize = 2;
 const SSTS_PER_PART: u64 = 256;
 const BATCHED_BYTES_MAX: u64 = 128 << 20;
 
-/// The engine converts one legacy SST per interval, which leaves the disk to readers and writers.
+/// The engine converts one SST with the legacy format or a stale key per interval, which leaves the
+/// disk to readers and writers.
 const CONVERSION_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_CONVERSION_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -75,7 +76,7 @@ struct State {
     steps: PerCf<u64>,
     /// The number of threads that the next step may start.
     spare_threads: usize,
-    /// The earliest time for the next conversion of a legacy SST.
+    /// The earliest time for the next conversion of an SST.
     convert_at: Duration,
 }
 
@@ -305,7 +306,8 @@ impl Core {
     }
 
     fn needs_conversion(&self, cf: ColumnFamily) -> bool {
-        self.files.format() >= Format::Compressed && self.tables.load()[cf as usize].legacy_ssts > 0
+        let tables = self.tables.load()[cf as usize];
+        self.files.format() >= Format::Compressed && tables.legacy_ssts + tables.stale_key_ssts > 0
     }
 
     /// Calls `work` with the width of the next step, and reserves its threads meanwhile.

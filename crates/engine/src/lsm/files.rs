@@ -37,6 +37,7 @@ pub(super) struct Files {
     tables: Mutex<Vec<Arc<Table>>>,
     deleting: Mutex<()>,
     disk_bytes: AtomicU64,
+    stale_key_bytes: AtomicU64,
 }
 
 /// The source of SST IDs and sequence numbers.
@@ -64,6 +65,7 @@ impl Files {
             tables: Mutex::default(),
             deleting: Mutex::default(),
             disk_bytes: AtomicU64::new(0),
+            stale_key_bytes: AtomicU64::new(0),
         }
     }
 
@@ -137,6 +139,9 @@ impl Files {
         drop(numbers);
 
         self.disk_bytes.fetch_add(table.file_bytes(), Ordering::Relaxed);
+        if table.has_stale_key() {
+            self.stale_key_bytes.fetch_add(table.file_bytes(), Ordering::Relaxed);
+        }
         self.tables.lock().push(table.clone());
         Ok(table)
     }
@@ -159,7 +164,8 @@ impl Files {
                     return Err(error);
                 }
             }
-            if let Some(path) = table.summary_path() {
+            // Summary files are plaintext, so an encrypted engine deletes them all.
+            if let Some(path) = table.summary_path().filter(|_| !self.caches.keyring.is_enabled()) {
                 orphans.remove(path);
             }
         }
@@ -201,6 +207,9 @@ impl Files {
         for table in unused {
             table.delete();
             self.disk_bytes.fetch_sub(table.file_bytes(), Ordering::Relaxed);
+            if table.has_stale_key() {
+                self.stale_key_bytes.fetch_sub(table.file_bytes(), Ordering::Relaxed);
+            }
         }
         true
     }
@@ -208,6 +217,11 @@ impl Files {
     /// Returns the number of SST files.
     pub(super) fn count(&self) -> u64 {
         self.tables.lock().len() as u64
+    }
+
+    /// Returns the total size of the SST files that do not have the newest encryption key.
+    pub(super) fn stale_key_bytes(&self) -> u64 {
+        self.stale_key_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the total size of the SST files.

@@ -104,6 +104,7 @@ impl LegacySst {
             tombstones: reader.tombstone_count(),
             largest_entry: 0,
             sequence_max: reader.get_highest_seqno(),
+            ..Properties::default()
         })
     }
 
@@ -136,6 +137,10 @@ impl LegacySst {
     }
 
     pub(super) fn store_summary(&self, summary: &Summary, file_bytes: u64) {
+        // A summary has user keys. An encrypted engine soon replaces its legacy SSTs anyway.
+        if self.caches.keyring.is_enabled() && !types::mutant!("engine_stores_plaintext_summary") {
+            return;
+        }
         if file_bytes >= SUMMARY_FILE_BYTES_MIN
             && let Err(error) = fs::write(&self.summary_path, summary.encode())
         {

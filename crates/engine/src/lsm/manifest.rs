@@ -21,6 +21,7 @@ use types::{KeyRange, codec::DecodeError, mutant, sometimes};
 use self::encoding::Checkpoint;
 use super::{
     caches::{Caches, Descriptors},
+    metadata,
     table::TableRecord,
 };
 use crate::{ColumnFamily, Error, Format, Options, PerCf, Result, is_disk_full};
@@ -73,6 +74,8 @@ pub(super) struct ManifestFile {
     /// The bytes to spend on manifests before the next checkpoint. It starts at the size of the
     /// last checkpoint, which minimizes the total.
     credit: usize,
+    /// Whether a file that was read does not have the newest encryption key.
+    pub(super) has_stale_key: bool,
 }
 
 impl ManifestFile {
@@ -83,6 +86,7 @@ impl ManifestFile {
             small_bytes: SMALL_MANIFEST_BLOCKS * options.block_bytes,
             checkpoint: Checkpoint::default(),
             credit: 0,
+            has_stale_key: false,
         }
     }
 
@@ -99,6 +103,7 @@ impl ManifestFile {
             return Ok(None);
         };
 
+        let bytes = self.decrypt(&path, bytes)?;
         let (format, number, _) = encoding::header(&bytes).map_err(unreadable(&path))?;
         if number > 0 {
             self.read_checkpoint(number)?;
@@ -115,10 +120,17 @@ impl ManifestFile {
             return Err(Error::Corrupt { path, detail: "the file is missing".to_owned() });
         };
 
+        let bytes = self.decrypt(&path, bytes)?;
         let manifest = Manifest::decode(&bytes, &path)?;
         self.checkpoint = Checkpoint::new(number, &manifest);
         self.credit = bytes.len();
         Ok(())
+    }
+
+    fn decrypt(&mut self, path: &Path, file: Vec<u8>) -> Result<Vec<u8>> {
+        let contents = metadata::decrypt(&self.caches.keyring, path, file)?;
+        self.has_stale_key |= contents.has_stale_key;
+        Ok(contents.bytes)
     }
 
     /// Returns true if [`create`](ManifestFile::create) has run, at least in part.
@@ -217,7 +229,7 @@ impl ManifestFile {
     }
 
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<()> {
-        replace_file(&self.caches.descriptors, path, bytes)
+        replace_file(&self.caches, path, bytes)
     }
 
     fn checkpoint_path(&self, number: u64) -> PathBuf {
@@ -229,13 +241,16 @@ impl ManifestFile {
     }
 }
 
-/// Like [`Fs::replace`], but only returns `DiskFull` if the file is certain to be unchanged.
-pub(super) fn replace_file(descriptors: &Descriptors, path: &Path, bytes: &[u8]) -> Result<()> {
+/// Like [`Fs::replace`], but encrypts `bytes`, and only returns `DiskFull` if the file is certain to
+/// be unchanged.
+pub(super) fn replace_file(caches: &Caches, path: &Path, bytes: &[u8]) -> Result<()> {
+    let descriptors = &caches.descriptors;
+    let bytes = metadata::encrypt(&caches.keyring, path, bytes.to_vec());
     let temporary = path.with_extension("tmp");
     let renamed = descriptors.with_spare(|fs| {
         let file = fs.open(&temporary)?;
         file.set_len(0)?;
-        file.write_all_at(bytes, 0)?;
+        file.write_all_at(&bytes, 0)?;
         file.sync()?;
         fs.rename(&temporary, path)
     });

@@ -8,7 +8,7 @@
 //! - it is the next range in a sweep that moves the upper runs into the bottom run,
 //! - it is what remains of an SST whose other keys were deleted or moved,
 //! - it consists of many small slices, or
-//! - it is stored in a damaged or legacy SST.
+//! - it is stored in an SST that is damaged, has the legacy format or has a stale encryption key.
 //!
 //! These compactions leave out the *holes*, in which some run is unreadable (`damage.rs`). Within a
 //! hole, the runs above the damage are merged with each other, and keep their tombstones.
@@ -126,7 +126,7 @@ pub(super) struct Conditions<'a> {
     pub(super) reclamation_bytes: u64,
     /// Whether the manifest can record slices that cover only part of an SST.
     pub(super) has_slices: bool,
-    /// Whether a legacy SST may be rewritten only to change its format.
+    /// Whether an SST may be rewritten only to change its format or its encryption key.
     pub(super) may_convert: bool,
     /// The number of SSTs that the next step may write.
     pub(super) step_ssts: usize,
@@ -338,7 +338,8 @@ impl Planner {
             jobs = self.admit_step(self.plan_small_slices(now)?, now)?;
         }
         if jobs.is_empty() && now.may_convert {
-            let conversion = plan_rewrite(now.runs, |table| table.properties.is_legacy);
+            let conversion =
+                plan_rewrite(now.runs, |table| table.properties.is_legacy || table.has_stale_key());
             jobs = self.admit_step(conversion, now)?;
         }
         Ok(jobs)

@@ -94,6 +94,7 @@ impl Runs {
                 }
                 statistics.ssts += 1;
                 statistics.legacy_ssts += u64::from(table.properties.is_legacy);
+                statistics.stale_key_ssts += u64::from(table.has_stale_key());
                 statistics.file_bytes += table.file_bytes();
                 statistics.data_bytes += table.record.bytes;
             }

@@ -3,12 +3,14 @@
 //! A pass visits the SSTs that existed at its start, in the order of their IDs. A file records the
 //! position and the damaged SSTs. It is never fsynced, because losing it only restarts the pass.
 
+use std::{io, path::Path};
+
 use types::{
     Bytes, KeyRange,
     codec::{self, DecodeError, Reader, Writer},
 };
 
-use super::{Core, damage::TableKey, run::Slice, table::ScanOptions};
+use super::{Core, damage::TableKey, metadata, run::Slice, table::ScanOptions};
 use crate::{ColumnFamily, Result, Scrubbed, error::or_if_corrupt, ranges::subtract, successor};
 
 const FILE: &str = "SCRUB";
@@ -108,6 +110,7 @@ impl Core {
     fn save_scrub(&self, position: &Position) {
         let path = self.dir.join(FILE);
         let record = encode(position, &self.damage().tables());
+        let record = metadata::encrypt(&self.files.caches.keyring, &path, record);
         let file = self.files.caches.descriptors.with_spare(|fs| fs.open(&path));
         if let Err(error) = file.and_then(|file| file.write_all_at(&record, 0)) {
             tracing::debug!(path = %path.display(), %error, "cannot save scrub position");
@@ -119,12 +122,11 @@ impl Core {
     pub(super) fn resume_scrub(&self) {
         let path = self.dir.join(FILE);
         let Some(record) = self.files.fs().read(&path).transpose() else { return };
-        let (position, damaged) = match record
-            .and_then(|record| decode(&record).map_err(std::io::Error::other))
-        {
+        let (position, damaged) = match record.and_then(|record| self.decode_file(&path, record)) {
             Ok(saved) => saved,
             Err(error) => {
                 tracing::info!(path = %path.display(), %error, "cannot resume scrub, restarting it");
+                self.files.caches.descriptors.remove_unused(&path);
                 return;
             }
         };
@@ -135,6 +137,16 @@ impl Core {
                 self.damage().mark(slice.table.key());
             }
         }
+    }
+
+    /// Rejects a file with a stale key, because later records would overwrite only its start.
+    fn decode_file(&self, path: &Path, file: Vec<u8>) -> io::Result<(Position, Vec<TableKey>)> {
+        let contents =
+            metadata::decrypt(&self.files.caches.keyring, path, file).map_err(io::Error::other)?;
+        if contents.has_stale_key {
+            return Err(io::Error::other("the file does not have the newest encryption key"));
+        }
+        decode(&contents.bytes).map_err(io::Error::other)
     }
 }
 

@@ -26,9 +26,13 @@ use std::{
 use lsm_tree::table::filter::standard_bloom::{Builder as Bloom, StandardBloomFilterReader};
 use types::{Bytes, KeyRange};
 
-pub(super) use self::{block::Codec, builder::Builder, entries::Entries};
+pub(super) use self::{
+    block::{Codec, Identity},
+    builder::Builder,
+    entries::Entries,
+};
 use self::{
-    block::{HANDLE_BYTES, Handle, TRAILER_BYTES},
+    block::{Fault, HANDLE_BYTES, Handle, TRAILER_BYTES},
     sorted::SortedBlock,
 };
 use super::{
@@ -62,7 +66,7 @@ fn filter_shard(hash: u64, shards: u64) -> u64 {
 
 /// A reader of one SST. Creating it does no I/O.
 pub(super) struct Sst {
-    id: u64,
+    identity: Identity,
     cf: ColumnFamily,
     pub(super) path: PathBuf,
     file_bytes: u64,
@@ -90,13 +94,13 @@ impl Footer {
 
 impl Sst {
     pub(super) fn new(
-        id: u64,
+        identity: Identity,
         cf: ColumnFamily,
         path: PathBuf,
         file_bytes: u64,
         caches: Arc<Caches>,
     ) -> Sst {
-        Sst { id, cf, path, file_bytes, caches, footer: OnceLock::new() }
+        Sst { identity, cf, path, file_bytes, caches, footer: OnceLock::new() }
     }
 
     /// Returns the entry for `key`, without consulting the Bloom filter.
@@ -133,8 +137,8 @@ impl Sst {
 
     /// Reopens the file, drops it from the page cache, and verifies the footer and the top index.
     pub(super) fn verify_root(&self) -> Result<()> {
-        self.caches.descriptors.close(self.id);
-        let file = self.caches.descriptors.get(self.id, &self.path);
+        self.caches.descriptors.close(self.identity.id);
+        let file = self.caches.descriptors.get(self.identity.id, &self.path);
         file.map_err(|error| read_error(&self.path, error))?.evict_from(0);
         self.read_block(self.read_footer()?.top_index).map(drop)
     }
@@ -150,9 +154,9 @@ impl Sst {
 
     /// Closes the file, and frees its cached indexes and filters. Data blocks age out instead.
     pub(super) fn close(&self) {
-        self.caches.descriptors.close(self.id);
+        self.caches.descriptors.close(self.identity.id);
 
-        let evict = |handle: Handle| self.caches.indexes.remove((self.id, handle.offset));
+        let evict = |handle: Handle| self.caches.indexes.remove((self.identity.id, handle.offset));
         let Some(footer) = self.footer.get() else { return };
         for number in 0..footer.shards() {
             evict(footer.shard(number));
@@ -179,8 +183,10 @@ impl Sst {
     }
 
     fn read_footer(&self) -> Result<Footer> {
-        let offset = self.file_bytes.saturating_sub(FOOTER_BYTES as u64);
-        let block = self.read_block(Handle { offset, len: FOOTER_BYTES as u32 })?;
+        let overhead = if self.identity.is_encrypted() { encryption::OVERHEAD_BYTES } else { 0 };
+        let len = (FOOTER_BYTES + overhead) as u32;
+        let offset = self.file_bytes.saturating_sub(len.into());
+        let block = self.read_block(Handle { offset, len })?;
         let Some(handles) = block.strip_suffix(MAGIC) else {
             return Err(self.corrupt("the footer has an unknown format".to_owned()));
         };
@@ -190,7 +196,7 @@ impl Sst {
 
     /// Returns a block from `cache`, after adding it if it is missing.
     fn cached(&self, cache: &BlockCache, handle: Handle) -> Result<Bytes> {
-        cache.get_or_read((self.id, handle.offset), || self.read_block(handle))
+        cache.get_or_read((self.identity.id, handle.offset), || self.read_block(handle))
     }
 
     fn read_block(&self, handle: Handle) -> Result<Bytes> {
@@ -200,14 +206,19 @@ impl Sst {
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> Result<()> {
-        let file = self.caches.descriptors.get(self.id, &self.path);
+        let file = self.caches.descriptors.get(self.identity.id, &self.path);
         let read = file.and_then(|file| file.read_exact_at(bytes, offset));
         read.map_err(|error| read_error(&self.path, error))
     }
 
     fn unpack(&self, stored: Vec<u8>, offset: u64) -> Result<Bytes> {
-        let block = block::unpack(stored, self.id, offset);
-        block.map_err(|fault| self.corrupt(format!("{fault} in the block at offset {offset}")))
+        let block = block::unpack(stored, self.identity, &self.caches.keyring, offset);
+        block.map_err(|fault| match fault {
+            Fault::Corrupt(fault) => {
+                self.corrupt(format!("{fault} in the block at offset {offset}"))
+            }
+            Fault::Undecryptable(error) => Error::undecryptable(&self.path, error),
+        })
     }
 
     fn handles<const N: usize>(&self, bytes: &[u8]) -> Result<[Handle; N]> {
@@ -215,7 +226,7 @@ impl Sst {
     }
 
     fn report(&self, range: KeyRange, error: Error) -> Error {
-        self.caches.damage.report((self.id, self.cf), range, error)
+        self.caches.damage.report((self.identity.id, self.cf), range, error)
     }
 
     fn corrupt(&self, detail: String) -> Error {

@@ -18,6 +18,7 @@ use super::{
     commit::{OpenTables, open_version},
     files::Files,
     manifest::{CfManifest, Manifest, replace_file, sync_parent},
+    metadata,
     planner::Load,
     put_entry,
     run::Slice,
@@ -39,7 +40,8 @@ pub(super) struct Stage {
     sequence: u64,
 }
 
-/// Loads the stages in `dir`, and deletes the unfinished and the corrupt stage files.
+/// Loads the stages in `dir`, and deletes the unfinished and the corrupt stage files. Rewrites
+/// the stage files that have a stale encryption key.
 pub(super) fn open_stages(
     dir: &Path,
     files: &Files,
@@ -72,13 +74,19 @@ fn read_stage_file(files: &Files, path: &Path) -> Result<Option<Manifest>> {
         return Ok(None);
     }
     let bytes = files.fs().read(path).map_err(|error| Error::io("stage read", path, error))?;
-    match Manifest::decode(&bytes.unwrap_or_default(), path) {
+    let contents = metadata::decrypt(&files.caches.keyring, path, bytes.unwrap_or_default())?;
+    let manifest = match Manifest::decode(&contents.bytes, path) {
         Err(error @ Error::Corrupt { .. }) => {
             tracing::error!(%error, "discarding corrupt stage");
-            Ok(None)
+            return Ok(None);
         }
-        manifest => manifest.map(Some),
+        manifest => manifest?,
+    };
+
+    if contents.has_stale_key {
+        replace_file(&files.caches, path, &contents.bytes)?;
     }
+    Ok(Some(manifest))
 }
 
 impl Core {
@@ -210,7 +218,7 @@ impl Stager for StageWriter {
             CfManifest { table_dir: String::new(), runs: vec![run.collect()] }
         }));
         let path = core.stage_path(&self.name);
-        core.checked(|| replace_file(&core.files.caches.descriptors, &path, &manifest.encode()))?;
+        core.checked(|| replace_file(&core.files.caches, &path, &manifest.encode()))?;
 
         // Dropping the writer releases the stage that this one replaces.
         let stage = std::mem::take(&mut self.stage);

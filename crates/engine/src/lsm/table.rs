@@ -9,13 +9,14 @@ use std::{
     },
 };
 
+use encryption::KeyId;
 use types::KeyRange;
 
 use super::{
     caches::Caches,
     damage::TableKey,
     legacy::{self, LegacySst, SUMMARIES_DIR, SUMMARY_FILE_BYTES_MIN},
-    sst::{self, Sst},
+    sst::{self, Identity, Sst},
     summary::{Size, Summary},
 };
 use crate::{ColumnFamily, Direction, Error, Result};
@@ -53,6 +54,10 @@ pub(crate) struct Properties {
     pub(super) largest_entry: u64,
     /// An upper bound for the sequence numbers of the values.
     pub(super) sequence_max: u64,
+    /// The encryption key of all blocks.
+    pub(super) key_id: KeyId,
+    /// A random number that binds the encrypted blocks to this file, or 0 without encryption.
+    pub(super) file_id: u64,
 }
 
 /// How to scan SSTs.
@@ -122,9 +127,13 @@ impl Table {
         mut record: TableRecord,
         caches: &Arc<Caches>,
     ) -> Result<Table> {
+        let key_id = record.properties.as_ref().map_or(KeyId::PLAINTEXT, |known| known.key_id);
+        caches.keyring.check(key_id).map_err(|error| Error::undecryptable(&path, error))?;
+
         let (reader, properties) = match record.properties.as_deref().cloned() {
             Some(properties) if !properties.is_legacy => {
-                let sst = Sst::new(record.id, cf, path, properties.file_bytes, caches.clone());
+                let identity = Identity { id: record.id, key_id, file_id: properties.file_id };
+                let sst = Sst::new(identity, cf, path, properties.file_bytes, caches.clone());
                 (Reader::Current(Arc::new(sst)), properties)
             }
             recorded => {
@@ -237,6 +246,11 @@ impl Table {
             tracing::warn!(%error, "cannot read SST filter or summary, rewriting the SST");
         }
         Ok(())
+    }
+
+    /// Returns true if the engine is encrypted, and the SST does not have the newest key.
+    pub(super) fn has_stale_key(&self) -> bool {
+        self.properties.key_id != self.caches.keyring.key_id()
     }
 
     pub(super) fn is_damaged(&self) -> bool {

@@ -2,6 +2,7 @@
 //! compaction step explicitly.
 
 mod corruption;
+mod encrypted;
 mod faults;
 mod full_disk;
 mod scale;
@@ -475,7 +476,7 @@ fn index_memory_is_bounded_after_the_limit_is_lowered() {
         drop(lsm);
 
         let used_under = |index_bytes| {
-            let options = Options { index_bytes, ..options };
+            let options = Options { index_bytes, ..options.clone() };
             let lsm = Lsm::open(&Environment::real(), dir.path(), &options).unwrap();
             for number in (0..10_000).step_by(50) {
                 assert!(lsm.snapshot().unwrap().get(CF, &key(number)).unwrap().is_some());

@@ -8,7 +8,7 @@ use super::{
     files::Files,
     legacy::{self, convert_error},
     run::Slice,
-    sst::{self, Codec},
+    sst::{self, Codec, Identity},
     summary::{Sampler, Summary},
     table::{Entry, Properties, TableRecord},
 };
@@ -92,7 +92,7 @@ pub(super) fn sync_table_dir(files: &Files, cf: ColumnFamily) -> Result<()> {
 
 /// A writer of one SST in the current format. The caller must delete an unfinished file.
 pub(super) struct SstWriter {
-    id: u64,
+    identity: Identity,
     pub(super) path: PathBuf,
     builder: sst::Builder,
     contents: Contents,
@@ -104,9 +104,13 @@ impl SstWriter {
         let failed = |error| Error::io("SST write", &path, error);
         let file = files.caches.descriptors.with_spare(|fs| fs.open(&path)).map_err(failed)?;
         let codec = output.codec(files.options.compression);
-        let builder = sst::Builder::new(file, id, output.cf, codec, files.options.block_bytes)
+
+        let keyring = &files.caches.keyring;
+        let identity = Identity { id, key_id: keyring.key_id(), file_id: keyring.new_file_id() };
+        let block_bytes = files.options.block_bytes;
+        let builder = sst::Builder::new(file, identity, keyring, output.cf, codec, block_bytes)
             .map_err(failed)?;
-        Ok(SstWriter { id, path, builder, contents: Contents::default() })
+        Ok(SstWriter { identity, path, builder, contents: Contents::default() })
     }
 
     /// Adds the next entry in key order. Returns the uncompressed size of all entries so far.
@@ -118,7 +122,8 @@ impl SstWriter {
 
     /// Completes the non-empty SST, and fsyncs it.
     pub(super) fn finish(self) -> Result<(TableRecord, Summary)> {
-        let SstWriter { id, path, builder, contents } = self;
+        let SstWriter { identity: Identity { id, key_id, file_id }, path, builder, contents } =
+            self;
         let summary = contents.sampler.finish(&contents.last_key);
         let (file_bytes, data_blocks) =
             builder.finish(&summary).map_err(|error| Error::io("SST write", &path, error))?;
@@ -133,6 +138,8 @@ impl SstWriter {
             tombstones: size.tombstones,
             largest_entry: summary.largest_entry,
             sequence_max: contents.sequence_max,
+            key_id,
+            file_id,
         }));
         Ok((TableRecord { id, bytes: size.bytes, properties, ..TableRecord::default() }, summary))
     }

@@ -71,6 +71,15 @@ engine_contract!(
     })
 );
 
+#[cfg(feature = "fjall")]
+engine_contract!(
+    small_encrypted_lsm,
+    Disk::new(engine::Kind::Lsm, |options| {
+        shrink(options);
+        options.keyring = encryption::Keyring::ephemeral();
+    })
+);
+
 #[cfg(feature = "rocksdb")]
 engine_contract!(rocksdb, Disk::new(engine::Kind::RocksDb, |_| {}));
 #[cfg(feature = "rocksdb")]

@@ -39,6 +39,7 @@ fn tiny() -> Options {
         purge_bytes: 4096,
         spares_max: 1,
         grow_bytes: 192,
+        ..Options::default()
     }
 }
 

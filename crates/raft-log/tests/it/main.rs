@@ -4,6 +4,7 @@
 
 mod basics;
 mod crash_states;
+mod encrypted;
 mod faults;
 mod golden;
 mod model;

@@ -19,6 +19,7 @@ pub(crate) fn small() -> Options {
         purge_bytes: 8192,
         spares_max: 2,
         grow_bytes: 0,
+        ..Options::default()
     }
 }
 

@@ -79,7 +79,7 @@ impl Peer {
         // A sick or stopping store gives up its leadership even if the flush fails. The table then
         // counts its locks as lost.
         if let Err(error) = self.flush_locks() {
-            tracing::debug!(region = %self.region.id, ?error, "cannot flush pessimistic locks");
+            tracing::debug!(region = %self.region.id, %error, "cannot flush pessimistic locks");
         }
 
         let is_stopping = |member: &&Member| stopping.contains(&member.store_id);

@@ -4,14 +4,14 @@
 //! Otherwise, or if the engine has no staging, they go into the snapshot's file. The file is renamed
 //! last, so a file with its final name stands for a complete and durable snapshot.
 
-use std::{fmt, io, path::PathBuf, sync::Arc};
+use std::{fmt, path::PathBuf};
 
 use engine::Stager;
-use runtime::fs::File;
 use types::{codec::DecodeError, limits};
 
 use super::{
     Descriptor, Incoming, Preemption, SnapshotId, Snapshots,
+    file::SnapshotFile,
     format::{self, Decoder, Record},
 };
 use crate::error::Error;
@@ -83,7 +83,7 @@ impl Snapshots {
         let expected_bytes = descriptor.bytes.saturating_mul(copies);
         claim.reserve(expected_bytes, descriptor.bytes)?;
 
-        let file = TemporaryFile::create(self, claim.temporary_path())?;
+        let file = SnapshotFile::create(self, id, claim.temporary_path())?;
         Ok(Receiving {
             descriptor: descriptor.clone(),
             decoder: Decoder::default(),
@@ -108,7 +108,7 @@ pub struct Receiving {
     descriptor: Descriptor,
     decoder: Decoder,
     stager: Option<Box<dyn Stager>>,
-    file: TemporaryFile,
+    file: SnapshotFile,
     /// The disk space that receiving and installing the snapshot is expected to take.
     expected_bytes: u64,
     received_bytes: u64,
@@ -252,32 +252,5 @@ impl Drop for Claim {
         if let Err(error) = self.snapshots.remove(self.id).and(removed) {
             tracing::warn!(region = self.id.region.0, %error, "failed to delete partial snapshot");
         }
-    }
-}
-
-/// The file of a snapshot that is being received.
-struct TemporaryFile {
-    path: PathBuf,
-    file: Arc<dyn File>,
-    len: u64,
-}
-
-impl TemporaryFile {
-    fn create(snapshots: &Snapshots, path: PathBuf) -> Result<TemporaryFile, Error> {
-        let file = snapshots.fs.open(&path).map_err(|error| super::io(&path, error))?;
-        let temporary = TemporaryFile { path, file, len: 0 };
-        temporary.run(|file| file.set_len(0))?;
-        Ok(temporary)
-    }
-
-    fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.run(|file| file.write_all_at(bytes, self.len))?;
-        self.len += bytes.len() as u64;
-        Ok(())
-    }
-
-    /// Runs an operation on the file, and adds the path to its error.
-    fn run(&self, operation: impl FnOnce(&dyn File) -> io::Result<()>) -> Result<(), Error> {
-        operation(&*self.file).map_err(|error| super::io(&self.path, error))
     }
 }

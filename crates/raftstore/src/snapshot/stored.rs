@@ -1,24 +1,18 @@
 //! Completely received snapshots: how a store finds them after a restart, moves their data into the
 //! engine, and deletes them.
 
-use std::{
-    fmt,
-    io::ErrorKind,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fmt, io::ErrorKind, path::Path};
 
 use engine::{ColumnFamily, Engine};
-use runtime::fs::File;
 use types::{
     Bytes, Cf, PeerId, RegionId,
-    codec::DecodeError,
     marks::{mutant, sometimes},
 };
 
 use super::{
     Descriptor, Incoming, SnapshotId, Snapshots, corrupt,
-    format::{CHUNK_BYTES, Decoder, Header, Record},
+    file::SnapshotFile,
+    format::{Decoder, Header, Record},
     io,
 };
 use crate::{apply::Task, error::Result, state::ApplyState};
@@ -29,7 +23,7 @@ impl Snapshots {
     pub fn install_task(&self, peer_id: PeerId, descriptor: Descriptor) -> Task {
         let source = self.open_stored(descriptor.id()).and_then(|stored| {
             let checked = stored.header.check(&descriptor);
-            checked.map_err(|error| corrupt(&stored.reader.path, error))?;
+            checked.map_err(|error| corrupt(&stored.reader.file.path, error))?;
             Ok(stored)
         });
         let Descriptor { region, applied, .. } = descriptor;
@@ -48,7 +42,7 @@ impl Snapshots {
             return Ok(None);
         }
         let StoredSnapshot { header, reader, .. } = self.open_stored(id)?;
-        Ok(Some(Descriptor { region: header.region, applied, bytes: reader.len }))
+        Ok(Some(Descriptor { region: header.region, applied, bytes: reader.file.len }))
     }
 
     /// Deletes a received snapshot, if it exists. After an error, the next startup deletes it.
@@ -71,6 +65,7 @@ impl Snapshots {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if let Some(id) = name.strip_suffix(".snapshot").and_then(SnapshotId::parse) {
                 self.incoming.lock().insert(id, Incoming::Stored);
+                self.note_stale_key(id)?;
             } else if name.ends_with(".tmp") || name.starts_with("made-") {
                 self.remove_file(&path)?;
             }
@@ -87,9 +82,31 @@ impl Snapshots {
         Ok(())
     }
 
+    fn note_stale_key(&self, id: SnapshotId) -> Result<()> {
+        if self.keyring.is_enabled() {
+            let file = SnapshotFile::open(self, id)?;
+            if file.key_id != self.keyring.key_id() {
+                self.stale_keys.lock().insert(id, file.len.max(1));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the snapshot files that do not have the newest encryption key. They
+    /// disappear once the store has installed or dropped them.
+    pub fn stale_key_bytes(&self) -> u64 {
+        self.stale_keys.lock().values().sum()
+    }
+
     /// Deletes a snapshot's file and SSTs. Even after an error, the snapshot can be received again.
     pub(super) fn remove(&self, id: SnapshotId) -> Result<()> {
-        let removed = self.remove_file(&self.path(id));
+        let mut removed = self.remove_file(&self.path(id));
+        if removed.is_ok() && self.stale_keys.lock().contains_key(&id) {
+            // The file must not come back in a crash, because its key may be retired next.
+            removed = self.fs.sync_dir(&self.dir).map_err(|error| io(&self.dir, error));
+            self.stale_keys.lock().retain(|stale, _| *stale != id || removed.is_err());
+        }
+
         let name = id.to_string();
         let is_staged = self.engine.staged().contains(&name);
         let unstaged = if is_staged { self.engine.unstage(&name) } else { Ok(()) };
@@ -111,11 +128,8 @@ impl Snapshots {
     }
 
     fn open_stored(&self, id: SnapshotId) -> Result<StoredSnapshot> {
-        let path = self.path(id);
-        let file = self.fs.open_existing(&path).map_err(|error| io(&path, error))?;
-        let len = file.len().map_err(|error| io(&path, error))?;
-
-        let mut reader = FileReader { path, file, len, offset: 0, decoder: Decoder::default() };
+        let file = SnapshotFile::open(self, id)?;
+        let mut reader = FileReader { file, decoder: Decoder::default() };
         let Record::Header(header) = reader.next_record()? else {
             unreachable!("the decoder returns the header first");
         };
@@ -177,10 +191,7 @@ impl fmt::Debug for StoredSnapshot {
 
 /// Reads and verifies the records of a snapshot file.
 struct FileReader {
-    path: PathBuf,
-    file: Arc<dyn File>,
-    len: u64,
-    offset: u64,
+    file: SnapshotFile,
     decoder: Decoder,
 }
 
@@ -188,18 +199,10 @@ impl FileReader {
     fn next_record(&mut self) -> Result<Record> {
         loop {
             let decoded = self.decoder.next_record();
-            if let Some(record) = decoded.map_err(|error| corrupt(&self.path, error))? {
+            if let Some(record) = decoded.map_err(|error| corrupt(&self.file.path, error))? {
                 return Ok(record);
             }
-            if self.offset == self.len {
-                return Err(corrupt(&self.path, DecodeError::Truncated));
-            }
-
-            let mut bytes = vec![0; (self.len - self.offset).min(CHUNK_BYTES as u64) as usize];
-            let read = self.file.read_exact_at(&mut bytes, self.offset);
-            read.map_err(|error| io(&self.path, error))?;
-            self.offset += bytes.len() as u64;
-            self.decoder.push(&bytes);
+            self.decoder.push(&self.file.read_next()?);
         }
     }
 }

@@ -52,6 +52,8 @@ impl Backlog {
         let log = cx.log.statistics();
         if log.is_waiting_for_space {
             cx.out.push(Output::SyncLog);
+        }
+        if log.is_waiting_for_space || log.stale_key_bytes > 0 {
             cx.out.push(Output::MaintainLog);
         }
 

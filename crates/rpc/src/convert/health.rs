@@ -28,6 +28,7 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
         apply_backlog_bytes: report.apply_backlog_bytes,
         is_backlogged: report.is_backlogged,
         is_forwarded: report.is_forwarded,
+        stale_key_bytes: report.stale_key_bytes,
     }
 }
 
@@ -51,6 +52,7 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
     report.apply_backlog_bytes = health.apply_backlog_bytes;
     report.is_backlogged = health.is_backlogged;
     report.is_forwarded = health.is_forwarded;
+    report.stale_key_bytes = health.stale_key_bytes;
     report
 }
 
@@ -74,6 +76,7 @@ mod tests {
             apply_backlog_bytes: 11,
             is_backlogged: true,
             is_forwarded: true,
+            stale_key_bytes: Some(0),
         };
         assert_eq!(to_proto(&from_proto(&health)), health);
         assert_eq!(from_proto(&StoreHealth::default()), HealthReport::default());

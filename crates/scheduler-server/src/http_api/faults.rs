@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use axum::{Json, extract::State};
 use futures_util::future::join_all;
-use health::{Faults, StoreFaults};
+use health::{Encryption, Faults, StoreFaults};
 use scheduler::{LogPosition, Response, Scheduler, StoreFilter, StoreInfo};
 
 use super::{ApiError, call_core};
@@ -20,15 +20,20 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Lists the faults. Does not wait for durability, because this member's disk may hang.
 pub(super) async fn list(State(pd): State<PdService>) -> Result<Json<Faults>, ApiError> {
-    let scheduler_disk_delay_ms = member_disk_delays(&pd, &pd.members()?.0).await;
+    let disks = member_disks(&pd, &pd.members()?.0).await;
+    let delays = disks.iter().map(|(id, disk)| (*id, disk.delay_ms));
+    let scheduler_disk_delay_ms = delays.filter(|(_, delay_ms)| *delay_ms > 0).collect();
+
     let faults = call_core(&pd, |scheduler, _| {
         let stores = scheduler.all_stores(StoreFilter::ExceptTombstone)?.value;
+        let encryption = encryption(&stores, &disks);
         let faulty = stores.into_iter().filter(|info| !info.faults.is_empty());
         let regions = scheduler.regions_without_intact_replica();
         let value = Faults {
             stores: faulty.map(|info| (info.store.id.0, store_faults(scheduler, info))).collect(),
             scheduler_disk_delay_ms,
             regions_without_intact_replica: regions.iter().map(|id| id.0).collect(),
+            encryption,
         };
         Ok(Response { value, after: LogPosition::default() })
     });
@@ -46,15 +51,42 @@ fn store_faults(scheduler: &Scheduler, info: StoreInfo) -> StoreFaults {
     }
 }
 
-/// Returns the delay in milliseconds of each member whose disk is slow or hung.
-async fn member_disk_delays(pd: &PdService, members: &[Member]) -> BTreeMap<u64, u64> {
-    let delays = members.iter().map(|member| async {
-        if member.id == pd.member().id {
-            return Some((member.id, member_disk::delay_ms(pd.scheduler())));
+/// Returns the state of encryption at rest, or `None` if no node is encrypted. A node that has not
+/// reported its state is left out.
+fn encryption(stores: &[StoreInfo], members: &BTreeMap<u64, MemberDisk>) -> Option<Encryption> {
+    let mut encryption = Encryption::default();
+    for info in stores {
+        if let Some(stats) = &info.stats {
+            encryption.stores.insert(info.store.id.0, stats.health.stale_key_bytes);
         }
+    }
+    for (id, disk) in members {
+        encryption.schedulers.insert(*id, disk.is_encrypted.then_some(0));
+    }
+    encryption.is_in_use().then_some(encryption)
+}
+
+/// What a member reports about its disk.
+struct MemberDisk {
+    /// The duration of a write if the disk is slow or hung, and otherwise 0.
+    delay_ms: u64,
+    is_encrypted: bool,
+}
+
+/// Asks each member about its disk. Omits the members that do not respond in time.
+async fn member_disks(pd: &PdService, members: &[Member]) -> BTreeMap<u64, MemberDisk> {
+    let disks = members.iter().map(|member| async {
+        if member.id == pd.member().id {
+            let delay_ms = member_disk::delay_ms(pd.scheduler());
+            let is_encrypted = pd.scheduler().is_encrypted();
+            return Some((member.id, MemberDisk { delay_ms, is_encrypted }));
+        }
+
         let call = introduce(&member.client_address, pd.security());
         let response = tokio::time::timeout(MEMBER_TIMEOUT, call).await.ok()??;
-        (response.member_id == member.id).then_some((member.id, response.disk_delay_ms))
+        let disk =
+            MemberDisk { delay_ms: response.disk_delay_ms, is_encrypted: response.is_encrypted };
+        (response.member_id == member.id).then_some((member.id, disk))
     });
-    join_all(delays).await.into_iter().flatten().filter(|(_, delay_ms)| *delay_ms > 0).collect()
+    join_all(disks).await.into_iter().flatten().collect()
 }

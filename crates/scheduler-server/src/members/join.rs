@@ -118,7 +118,11 @@ pub(crate) async fn join_unless_bootstrapping(
     let (cluster_id, member_id, api_mode) =
         join(config, &known, address, api_source, security).await?;
     let dir = dir.to_owned();
-    blocking(move || scheduler::create_joining(fs, &dir, cluster_id, api_mode, member_id)).await?;
+    let masters = config.master_keys()?;
+    blocking(move || {
+        scheduler::create_joining(fs, &dir, cluster_id, api_mode, member_id, &masters)
+    })
+    .await?;
     tracing::info!(member = member_id, %cluster_id, "joined the scheduler group");
     Ok(())
 }

@@ -181,6 +181,7 @@ impl Members for MembersService {
             member_id,
             member_addresses: self.local_member.addresses(),
             disk_delay_ms: crate::monitoring::member_disk::delay_ms(&self.local_member.scheduler),
+            is_encrypted: self.local_member.scheduler.is_encrypted(),
             ..IntroduceResponse::default()
         };
         Ok(Response::new(response))

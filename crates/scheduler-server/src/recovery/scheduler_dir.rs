@@ -3,6 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use config::StartError;
+use encryption::MasterKeys;
 use runtime::{
     Clock, Fs,
     real::{RealClock, RealFs},
@@ -18,13 +19,18 @@ use super::store_dirs;
 /// # Errors
 /// Fails on an I/O error, or if the directory already holds a scheduler. An existing scheduler is
 /// left untouched.
-pub fn write_scheduler(data: &Path, rebuilt: Rebuilt, replicas: usize) -> Result<(), StartError> {
+pub fn write_scheduler(
+    data: &Path,
+    rebuilt: Rebuilt,
+    replicas: usize,
+    masters: &MasterKeys,
+) -> Result<(), StartError> {
     let fs: Arc<dyn Fs> = Arc::new(RealFs::new());
     let clock = RealClock::new();
     let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
     let max_peer_count = u32::try_from(replicas).unwrap_or(u32::MAX);
     let scheduler = rebuilt.into_scheduler(now, ClusterConfig { max_peer_count });
-    Ok(scheduler::create(fs, &data.join("scheduler"), &scheduler)?)
+    Ok(scheduler::create(fs, &data.join("scheduler"), &scheduler, masters)?)
 }
 
 /// Checks whether the data directory `data` contains a store but no scheduler directory. If so,

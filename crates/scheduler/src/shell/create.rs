@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
+use encryption::{DirKeys, Keyring, MasterKeys};
 use engine::data_dir::{self, DataDir, Identity, LockedDir, Owner};
 use runtime::Fs;
 use types::{ApiMode, ClusterId, limits::SCHEDULER_LOG_BYTES};
@@ -26,14 +27,27 @@ pub fn exists(fs: &dyn Fs, dir: &Path) -> Result<bool> {
 /// Returns `Storage` if another process has locked the directory or an I/O operation fails. Also
 /// returns `Storage` if the directory already contains a scheduler's data. That data is left
 /// untouched.
-pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> {
-    let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
+pub fn create(
+    fs: Arc<dyn Fs>,
+    dir: &Path,
+    scheduler: &Scheduler,
+    masters: &MasterKeys,
+) -> Result<()> {
+    let mut locked = LockedDir::lock_with_keys(Arc::clone(&fs), dir, masters)?;
     let member_id = Options::MEMBER_ID;
     if locked.is_new() && !Storage::is_initialized(&*fs, dir)? {
-        return init_directory(fs, locked, scheduler, member_id, SCHEDULER_LOG_BYTES).map(drop);
+        let keys = locked.open_keys()?;
+        let log_bytes = SCHEDULER_LOG_BYTES;
+        return init_directory(fs, locked, scheduler, member_id, log_bytes, keys.keyring())
+            .map(drop);
     }
 
-    let existing = recover(fs, dir, SCHEDULER_LOG_BYTES).map(|(existing, _)| existing.scheduler);
+    // Reading existing data must not start a rotation.
+    let keys = DirKeys::read(&*fs, dir, masters);
+    let keys = keys.map_err(|error| engine::Error::undecryptable(dir, error))?;
+    let keyring = keys.map(|set| set.keyring()).unwrap_or_default();
+    let existing =
+        recover(fs, dir, SCHEDULER_LOG_BYTES, &keyring).map(|(existing, _)| existing.scheduler);
     if let Ok(existing) = &existing
         && locked.is_new()
         && existing.cluster_id() == scheduler.cluster_id()
@@ -68,8 +82,9 @@ pub fn create_joining(
     cluster_id: ClusterId,
     api_mode: ApiMode,
     member_id: u64,
+    masters: &MasterKeys,
 ) -> Result<()> {
-    let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
+    let locked = LockedDir::lock_with_keys(Arc::clone(&fs), dir, masters)?;
     if locked.is_new() && Storage::is_initialized(&*fs, dir)? {
         let detail = "already contains scheduler data: move it away first".to_owned();
         return Err(engine::Error::Mismatch { path: dir.to_owned(), detail }.into());
@@ -92,10 +107,18 @@ pub(super) fn init_directory(
     scheduler: &Scheduler,
     member_id: u64,
     log_bytes: u64,
+    keyring: &Keyring,
 ) -> Result<(DataDir, Storage)> {
     let records = scheduler.snapshot();
     let position = scheduler.position();
-    let storage = Storage::create(fs, locked.path(), &records, position, log_bytes)?;
+    let storage = Storage::create_with_keys(
+        fs,
+        locked.path(),
+        &records,
+        position,
+        log_bytes,
+        keyring.clone(),
+    )?;
     let data_dir = locked.create(identity(scheduler, member_id))?;
     Ok((data_dir, storage))
 }

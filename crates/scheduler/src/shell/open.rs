@@ -2,6 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
+use encryption::Keyring;
 use engine::data_dir::{DataDir, Expected, LockedDir, Role};
 use runtime::{Clock, Fs, Rng};
 use types::{ApiMode, ClusterId};
@@ -25,18 +26,40 @@ pub(super) fn open_directory(
     dir: &Path,
     options: &mut Options,
 ) -> Result<Opened> {
-    let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
+    let mut locked = LockedDir::lock_with_keys(Arc::clone(&fs), dir, &options.master_keys)?;
+    let keys = locked.open_keys()?;
+    let opened = open_locked(fs, clock, locked, keys.keyring(), options)?;
+
+    // Opening the log has rewritten all files with the newest key.
+    keys.retire_old_keys().map_err(|error| engine::Error::undecryptable(dir, error))?;
+    Ok(opened)
+}
+
+fn open_locked(
+    fs: Arc<dyn Fs>,
+    clock: &dyn Clock,
+    locked: LockedDir,
+    keyring: &Keyring,
+    options: &mut Options,
+) -> Result<Opened> {
+    let dir = &locked.path().to_owned();
     if !locked.is_new() {
-        return open_existing(&fs, locked, dir, options);
+        return open_existing(&fs, locked, dir, keyring, options);
     }
     if Storage::is_initialized(&*fs, dir)? {
-        return open_without_format(fs, locked, dir, options);
+        return open_without_format(fs, locked, dir, keyring, options);
     }
 
     let cluster_id = generate_cluster_id(clock, &mut options.rng);
     let scheduler = Scheduler::new(cluster_id, options.api_mode);
-    let (data_dir, storage) =
-        create::init_directory(fs, locked, &scheduler, options.member.id, options.log_bytes)?;
+    let (data_dir, storage) = create::init_directory(
+        fs,
+        locked,
+        &scheduler,
+        options.member.id,
+        options.log_bytes,
+        keyring,
+    )?;
     let persisted = PersistedState { scheduler, group: None };
     Ok(Opened { data_dir, persisted, storage, needs_compaction: false })
 }
@@ -46,11 +69,13 @@ fn open_existing(
     fs: &Arc<dyn Fs>,
     locked: LockedDir,
     dir: &Path,
+    keyring: &Keyring,
     options: &Options,
 ) -> Result<Opened> {
     let expected = Expected { role: Role::Scheduler, cluster_id: None, api_mode: None };
     let mut data_dir = locked.open(&expected)?;
-    let (persisted, storage) = recover(Arc::clone(fs), data_dir.path(), options.log_bytes)?;
+    let (persisted, storage) =
+        recover(Arc::clone(fs), data_dir.path(), options.log_bytes, keyring)?;
     let identity = *data_dir.identity();
     let state = &persisted.scheduler;
 
@@ -87,9 +112,10 @@ fn open_without_format(
     fs: Arc<dyn Fs>,
     locked: LockedDir,
     dir: &Path,
+    keyring: &Keyring,
     options: &Options,
 ) -> Result<Opened> {
-    let (persisted, storage) = recover(fs, dir, options.log_bytes)?;
+    let (persisted, storage) = recover(fs, dir, options.log_bytes, keyring)?;
     if persisted.scheduler.api_mode() != options.api_mode && !options.adopts_api_mode {
         let cluster = persisted.scheduler.api_mode();
         let request = options.api_mode;

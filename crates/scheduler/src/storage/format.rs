@@ -3,11 +3,13 @@
 
 use std::path::Path;
 
+use encryption::{Context, ENCRYPTED, FileKind, KeyId, Keyring};
 use engine::{Error, Result};
 use raft::{Entry, EntryKind, HardState, NUMBER_MAX, SnapshotMeta};
 use types::{
     Bytes,
     codec::{self, DecodeError, Reader, Writer},
+    marks::mutant,
 };
 
 use super::{Batch, Write};
@@ -45,6 +47,46 @@ impl FileFormat {
             FileFormat::Group => kind::WRITE,
         }
     }
+}
+
+/// The size of a frame's type and position. They stay plaintext, so that recovery can search for
+/// intact frames.
+const FRAME_PREFIX_BYTES: usize = 1 + 8;
+
+/// Encrypts a batch or write of the log file `sequence`, if the keyring is enabled.
+pub(super) fn encrypt_frame(keyring: &Keyring, sequence: u64, frame: Vec<u8>) -> Vec<u8> {
+    if !keyring.is_enabled() {
+        return frame;
+    }
+    let version = frame[codec::RECORD_HEADER - 1];
+    let mut payload = frame[codec::RECORD_HEADER..].to_vec();
+    let context = frame_context(sequence, &payload[..FRAME_PREFIX_BYTES]);
+    keyring.encrypt_in_place(context, &mut payload, FRAME_PREFIX_BYTES);
+
+    let mut encrypted = Vec::new();
+    codec::put_record(&mut encrypted, version | ENCRYPTED, &payload);
+    encrypted
+}
+
+/// Returns the plaintext payload of an intact frame.
+fn decrypt_payload(
+    keyring: &Keyring,
+    sequence: u64,
+    version: u8,
+    payload: &[u8],
+) -> encryption::Result<Vec<u8>> {
+    if version & ENCRYPTED == 0 {
+        return keyring.check(KeyId::PLAINTEXT).map(|()| payload.to_vec());
+    }
+    let (prefix, envelope) =
+        payload.split_at_checked(FRAME_PREFIX_BYTES).ok_or(encryption::Error::BadTag)?;
+    let rest = keyring.decrypt(frame_context(sequence, prefix), envelope.to_vec())?;
+    Ok([prefix, &rest].concat())
+}
+
+fn frame_context(sequence: u64, prefix: &[u8]) -> Context {
+    let position = prefix.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+    Context::numbered(FileKind::Scheduler, [sequence, position])
 }
 
 /// The decoded contents of the `SNAPSHOT` file.
@@ -213,7 +255,12 @@ pub(super) struct Replayed {
 
 /// Replays a log file, stopping at a torn tail. For a standalone member, the log's records are
 /// appended to `snapshot.records`.
-pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Result<Replayed> {
+pub(super) fn replay(
+    bytes: &[u8],
+    path: &Path,
+    keyring: &Keyring,
+    snapshot: &mut Snapshot,
+) -> Result<Replayed> {
     let file_format = snapshot.file_format();
     let header = encode_log_header(file_format, snapshot.sequence, snapshot.position);
     if !bytes.starts_with(&header) {
@@ -238,17 +285,29 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
         };
 
         // A corrupt frame is a torn write only if no intact frame follows it.
-        if let Err(error) = codec::get_record(rest) {
-            let Some(distance) = find_later_intact_frame(rest, file_format, before) else { break };
-            let next = offset + distance;
-            let detail = format!(
-                "{error}; intact data follows at offset {next}, so this is not a torn write"
-            );
-            return Err(corrupt(path, offset, &detail));
-        }
+        let (version, payload, read) = match codec::get_record(rest) {
+            Ok(frame) => frame,
+            Err(error) => {
+                let Some(distance) = find_later_intact_frame(rest, file_format, before) else {
+                    break;
+                };
+                let next = offset + distance;
+                let detail = format!(
+                    "{error}; intact data follows at offset {next}, so this is not a torn write"
+                );
+                return Err(corrupt(path, offset, &detail));
+            }
+        };
 
-        let read = replayed.replay_next(rest, before, snapshot);
-        let read = read.map_err(|error| unreadable(path, offset, &error))?;
+        // The checksum is valid, so a frame that cannot be decrypted is not a torn write.
+        let payload = match decrypt_payload(keyring, snapshot.sequence, version, payload) {
+            Ok(payload) => payload,
+            Err(_) if mutant!("scheduler_takes_bad_tag_for_torn_write") => break,
+            Err(error) => return Err(Error::undecryptable(path, error)),
+        };
+
+        let result = replayed.replay_next(version & !ENCRYPTED, &payload, before, snapshot);
+        result.map_err(|error| unreadable(path, offset, &error))?;
         replayed.last = replayed.len;
         replayed.len += read as u64;
     }
@@ -256,14 +315,14 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
 }
 
 impl Replayed {
-    /// Replays the batch or write at the start of `bytes` and returns its size in bytes.
+    /// Replays the payload of a batch or write.
     fn replay_next(
         &mut self,
-        bytes: &[u8],
+        version: u8,
+        payload: &[u8],
         before: u64,
         snapshot: &mut Snapshot,
-    ) -> Result<usize, DecodeError> {
-        let (version, payload, read) = codec::get_record(bytes)?;
+    ) -> Result<(), DecodeError> {
         let file_format = snapshot.file_format();
         let known = file_format as u8;
         let mut payload = Reader::new(payload);
@@ -290,7 +349,7 @@ impl Replayed {
                 payload.finish()?;
             }
         }
-        Ok(read)
+        Ok(())
     }
 
     fn replay_write(&mut self, payload: &mut Reader<'_>, base: u64) -> Result<(), DecodeError> {
@@ -332,7 +391,7 @@ fn find_later_intact_frame(bytes: &[u8], file_format: FileFormat, before: u64) -
     let has_later_header = |candidate: &[u8]| -> Result<bool, DecodeError> {
         let mut front = Reader::new(candidate);
         front.take(codec::RECORD_HEADER - 1)?;
-        Ok(front.u8()? == file_format as u8
+        Ok(front.u8()? & !ENCRYPTED == file_format as u8
             && front.u8()? == file_format.append_kind()
             && front.u64()? > before)
     };

@@ -480,3 +480,61 @@ mod group {
         );
     }
 }
+
+fn open_with(fs: &SimFs, keyring: &Keyring) -> Result<Recovered> {
+    Storage::open_with_keys(Arc::new(fs.clone()), dir(), 10_000, keyring.clone())
+}
+
+#[test]
+fn encryption_resumes_after_power_loss_at_every_operation() {
+    let [[_, during, after], _] = encryption::testing::rotations();
+    let (original, _, _) = three_batches();
+    let rng = &mut Rng::new(1);
+    for operations in 0.. {
+        let fs = original.crash(rng);
+        fs.cut_power_after(operations);
+        let is_done = open_with(&fs, &during).is_ok();
+
+        let fs = fs.crash(rng);
+        if !is_done {
+            open_with(&fs, &during).unwrap();
+        }
+        let fs = fs.crash(rng);
+        let found = open_with(&fs, &after).unwrap().records;
+        assert!(!fs.exists(&log_path()).unwrap(), "the plaintext log must be deleted");
+        assert_eq!(found, [vec![CREATED], records(2..=5)].concat());
+        if is_done {
+            break;
+        }
+    }
+}
+
+#[test]
+fn undecryptable_last_batch_is_not_a_torn_write() {
+    let keyring = Keyring::ephemeral();
+    let (sim, fs) = disk();
+    let position = LogPosition(1);
+    let mut storage =
+        Storage::create_with_keys(fs, dir(), &[CREATED], position, 10_000, keyring.clone())
+            .unwrap();
+    let start = storage.len;
+    append(&mut storage, [2]).unwrap();
+
+    // A torn write is still truncated.
+    let torn = sim.crash(&mut Rng::new(0));
+    torn.open(&log_path()).unwrap().set_len(storage.len - 1).unwrap();
+    assert_eq!(open_with(&torn, &keyring).unwrap().records, [CREATED]);
+
+    // Change the tag, and give the frame a valid checksum.
+    let log = sim.read(&log_path()).unwrap().unwrap();
+    let (version, payload, _) = types::codec::get_record(&log[start as usize..]).unwrap();
+    let mut payload = payload.to_vec();
+    *payload.last_mut().unwrap() ^= 1;
+    let mut frame = Vec::new();
+    types::codec::put_record(&mut frame, version, &payload);
+    sim.open(&log_path()).unwrap().write_all_at(&frame, start).unwrap();
+
+    assert!(matches!(open_with(&sim, &keyring), Err(Error::Undecryptable { .. })));
+    types::marks::set_mutant(Some("scheduler_takes_bad_tag_for_torn_write"));
+    assert_eq!(open_with(&sim, &keyring).unwrap().records, [CREATED]);
+}

@@ -9,6 +9,7 @@ use std::{
 use config::{
     ApiModeSource, Compression, Config, EngineKind, Machine, StartError, SyncMode, bytes,
 };
+use encryption::DirKeys;
 use engine::{
     Engine, Kind,
     data_dir::{self, DataDir, Expected, Identity, LockedDir, Owner, Role},
@@ -26,7 +27,7 @@ use super::{
 };
 use crate::{
     scheduler_client::{ClusterState, SchedulerClient},
-    workers::engine_upgrade,
+    workers::{engine_upgrade, key_rotation::KeyRotation},
 };
 
 /// The data of an in-memory store. A store that starts on the same value again finds its identity,
@@ -49,6 +50,8 @@ pub(crate) struct StoreData {
     pub(crate) dir: Option<Arc<DataDir>>,
     /// `None` for an in-memory store.
     pub(crate) disk: Option<Arc<Disk>>,
+    /// The data keys, if the store is encrypted.
+    keys: Option<Arc<DirKeys>>,
     /// The size limit of the Raft log.
     pub(crate) log_bytes_max: u64,
 }
@@ -70,7 +73,10 @@ impl StoreData {
         let path = store_dir(config, nth);
         let disk = Arc::new(Disk::new(process.fs.clone(), path.clone()));
         let opened = open_engine(config, process, scheduler, cluster, memory, &disk).await?;
-        let (engine, ident, dir) = opened;
+        let (engine, ident, persistent) = opened;
+        let (dir, keys) = persistent.unzip();
+        let keys = keys.filter(|keys| keys.keyring().is_enabled()).map(Arc::new);
+        let keyring = keys.as_ref().map(|keys| keys.keyring().clone()).unwrap_or_default();
 
         let is_persistent = dir.is_some();
         let fs = if is_persistent {
@@ -95,17 +101,24 @@ impl StoreData {
             } else {
                 raft_log::Options::in_memory()
             };
-            let options = raft_log::Options { cache_bytes, ..options };
+            let options = raft_log::Options { cache_bytes, keyring: keyring.clone(), ..options };
             let opened = RaftLog::open(Arc::clone(&fs), &path.join("raft"), &options);
             let (log, log_writer) = opened.map_err(raftstore::Error::Log)?;
-            let snapshots = Snapshots::open(fs, &path.join("snapshots"), snapshot_engine)?;
+            let dir = path.join("snapshots");
+            let snapshots = Snapshots::open_with_keys(fs, &dir, snapshot_engine, keyring)?;
             Ok::<_, raftstore::Error>((log, log_writer, snapshots))
         })
         .await?;
 
         let dir = dir.map(Arc::new);
         let disk = is_persistent.then_some(disk);
-        Ok(StoreData { ident, engine, log, log_writer, snapshots, dir, disk, log_bytes_max })
+        Ok(StoreData { ident, engine, log, log_writer, snapshots, dir, disk, keys, log_bytes_max })
+    }
+
+    /// Returns the task that completes a key rotation, if the store is encrypted.
+    pub(crate) fn key_rotation(&self) -> Option<KeyRotation> {
+        let keys = self.keys.clone()?;
+        Some(KeyRotation::new(keys, self.engine.clone(), self.log.clone(), self.snapshots.clone()))
     }
 }
 
@@ -184,7 +197,8 @@ fn create_dir_error(path: &Path, error: std::io::Error) -> raftstore::Error {
     })
 }
 
-/// Opens the engine and loads the store's identity, creating the identity if the store is new.
+/// Opens the engine and loads the store's identity, creating the identity if the store is new. Also
+/// returns the data directory and its keys, unless the store is in memory.
 async fn open_engine(
     config: &Arc<Config>,
     process: &Process,
@@ -192,7 +206,7 @@ async fn open_engine(
     cluster: &ClusterState,
     memory: &StoreMemory,
     disk: &Arc<Disk>,
-) -> Result<(Arc<dyn Engine>, StoreIdent, Option<DataDir>), StartError> {
+) -> Result<(Arc<dyn Engine>, StoreIdent, Option<(DataDir, DirKeys)>), StartError> {
     let path = disk.dir.clone();
     let kind = match config.storage.engine {
         EngineKind::Memory => Kind::Memory,
@@ -218,12 +232,16 @@ async fn open_engine(
     let fs = process.fs.clone();
     let engine_path = path.join("engine");
     let disk = Arc::clone(disk);
-    let (locked, engine) = blocking(move || {
-        let locked = LockedDir::lock(fs, &path)?;
+    let masters = config.master_keys()?;
+    let (locked, keys, engine) = blocking(move || {
+        let mut locked = LockedDir::lock_with_keys(fs, &path, &masters)?;
         if let Err(error) = disk.prepare_start() {
             tracing::warn!(%error, "failed to release reserved disk space");
         }
-        Ok::<_, StartError>((locked, engine::open(kind, &engine_path, &options)?))
+
+        let keys = locked.open_keys()?;
+        let options = engine::Options { keyring: keys.keyring().clone(), ..options };
+        Ok::<_, StartError>((locked, keys, engine::open(kind, &engine_path, &options)?))
     })
     .await?;
 
@@ -241,7 +259,7 @@ async fn open_engine(
             Ok::<_, engine::Error>(dir)
         })
         .await?;
-        return Ok((engine, ident, Some(dir)));
+        return Ok((engine, ident, Some((dir, keys))));
     }
 
     // An existing directory must match the engine, the cluster and its API mode.
@@ -258,7 +276,7 @@ async fn open_engine(
         );
         return Err(StartError::new(Code::Corrupt, message));
     };
-    Ok((engine, found.ident, Some(dir)))
+    Ok((engine, found.ident, Some((dir, keys))))
 }
 
 /// Allocates an identity for a new store and persists the identity in the empty engine. The

@@ -20,6 +20,7 @@ use super::disk::Disk;
 use crate::{
     scheduler_client::{SchedulerClient, heartbeats::Heartbeats},
     transport::{Counter, Counters},
+    workers::key_rotation::StaleKeyBytes,
 };
 
 /// The interval between samples, and between probes.
@@ -30,19 +31,32 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The health of a store. Clones share the state.
 #[derive(Clone, Debug)]
-pub(super) struct Health(Arc<Mutex<HealthMonitor>>);
+pub(super) struct Health {
+    monitor: Arc<Mutex<HealthMonitor>>,
+    /// `None` if the store is not encrypted.
+    stale_key_bytes: Option<StaleKeyBytes>,
+}
 
 impl Health {
-    pub(super) fn new(now: Duration, raft_tick: Duration) -> Health {
-        Health(Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick))))
+    pub(super) fn new(
+        now: Duration,
+        raft_tick: Duration,
+        stale_key_bytes: Option<StaleKeyBytes>,
+    ) -> Health {
+        Health {
+            monitor: Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick))),
+            stale_key_bytes,
+        }
     }
 
     pub(super) fn report(&self) -> HealthReport {
-        self.0.lock().report().clone()
+        let mut report = self.monitor.lock().report().clone();
+        report.stale_key_bytes = self.stale_key_bytes.as_ref().map(StaleKeyBytes::get);
+        report
     }
 
     pub(super) fn set_evicted(&self, is_evicted: bool) {
-        self.0.lock().set_evicted(is_evicted);
+        self.monitor.lock().set_evicted(is_evicted);
     }
 }
 
@@ -82,12 +96,12 @@ impl HealthWatcher {
             ticks.tick().await;
             let now = self.process.clock.monotonic();
             let sample = self.sample(now, &mut fsyncs);
-            let changes = self.health.0.lock().observe(now, sample);
+            let changes = self.health.monitor.lock().observe(now, sample);
             if changes.is_empty() {
                 continue;
             }
 
-            self.storage.raft().avoid_leaders(self.health.0.lock().avoids_leaders());
+            self.storage.raft().avoid_leaders(self.health.monitor.lock().avoids_leaders());
             self.heartbeats.report_store();
             let report = self.health.report();
             for change in changes {
@@ -119,7 +133,7 @@ impl HealthWatcher {
     async fn keep_probing_scheduler(&self) {
         loop {
             if self.scheduler.probe_leader().await {
-                self.health.0.lock().on_scheduler_response(self.process.clock.monotonic());
+                self.health.monitor.lock().on_scheduler_response(self.process.clock.monotonic());
                 tokio::time::sleep(INTERVAL).await;
             } else {
                 tokio::time::sleep(RETRY_INTERVAL).await;

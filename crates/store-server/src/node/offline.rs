@@ -3,6 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use config::StartError;
+use encryption::MasterKeys;
 use engine::data_dir::{self, DataDir, Expected, LockedDir, Owner, Role};
 use raft_log::RaftLog;
 use runtime::{Fs, real::RealFs};
@@ -15,9 +16,9 @@ use super::disk;
 /// on disk I/O.
 ///
 /// # Errors
-/// Returns an error if the directory is locked, is corrupt, has a newer format, or does not belong
-/// to a store.
-pub fn read_store(dir: &Path) -> Result<Survivor, StartError> {
+/// Returns an error if the directory is locked, is corrupt, has a newer format, does not belong to
+/// a store, or is encrypted with none of `masters`.
+pub fn read_store(dir: &Path, masters: &MasterKeys) -> Result<Survivor, StartError> {
     let fs: Arc<dyn Fs> = Arc::new(RealFs::new());
     if data_dir::read_identity(&*fs, dir)?.is_none() {
         let message = format!("{} is not a store data directory", dir.display());
@@ -26,13 +27,18 @@ pub fn read_store(dir: &Path) -> Result<Survivor, StartError> {
 
     let expected =
         Expected { role: Role::Store { engine: None }, cluster_id: None, api_mode: None };
-    let data_dir_lock: DataDir = LockedDir::lock(Arc::clone(&fs), dir)?.open(&expected)?;
+    // Use only the directory's own key, because a newer one would start a rotation.
+    let master = data_dir::master_key_of(&*fs, dir, masters)?;
+    let mut locked = LockedDir::lock_with_keys(Arc::clone(&fs), dir, &master)?;
+    let keyring = locked.open_keys()?.keyring().clone();
+    let data_dir_lock: DataDir = locked.open(&expected)?;
     let Owner::Store { id, engine: kind } = data_dir_lock.identity().owner else {
         unreachable!("opening the directory verified that it belongs to a store")
     };
 
-    let engine = engine::open(kind, &dir.join("engine"), &engine::Options::default())?;
-    let options = raft_log::Options::on_disk(disk::space(dir).0);
+    let options = engine::Options { keyring: keyring.clone(), ..engine::Options::default() };
+    let engine = engine::open(kind, &dir.join("engine"), &options)?;
+    let options = raft_log::Options { keyring, ..raft_log::Options::on_disk(disk::space(dir).0) };
     let (log, _writer) =
         RaftLog::open(fs, &dir.join("raft"), &options).map_err(raftstore::Error::Log)?;
     let inventory = storage::inventory_on_disk(&*engine, &log)?;

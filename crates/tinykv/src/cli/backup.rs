@@ -24,6 +24,7 @@ use backup::{
     S3_SCHEME, Storage, back_up, prune,
 };
 use clap::{Args, Subcommand};
+use encryption::MasterKeys;
 use serde_json::json;
 use types::{ClusterId, Code, parse::ByteSize};
 
@@ -64,9 +65,26 @@ pub(super) struct BackupArgs {
     #[arg(long, value_name = "SIZE")]
     rate: Option<ByteSize>,
     #[command(flatten)]
+    key: KeyFile,
+    #[command(flatten)]
     continuous: follow::FollowArgs,
     #[command(subcommand)]
     action: Option<Action>,
+}
+
+/// The option that names the key of an encrypted repository.
+#[derive(Debug, Args)]
+struct KeyFile {
+    /// Key file of an encrypted repository, from `tinykv key new`. The first backup with a key file
+    /// encrypts a new repository.
+    #[arg(long, global = true, value_name = "FILE", env = "TINYKV_BACKUP_KEY_FILE")]
+    key_file: Option<PathBuf>,
+}
+
+impl KeyFile {
+    fn read(&self) -> Result<MasterKeys, CliError> {
+        self.key_file.as_deref().map_or(Ok(MasterKeys::default()), super::key::read)
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -116,23 +134,32 @@ fn parse_keep(text: &str) -> Result<Duration, String> {
 pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
     let bytes_per_second = args.rate.map(ByteSize::bytes).filter(|&rate| rate > 0);
     let options = BackupOptions { bytes_per_second };
+    let keys = &args.key.read()?;
 
     let text = match (args.action, args.dir) {
         (Some(Action::List { dir, intervals: true }), _) => {
-            return list::print_intervals(global, &existing_repository(&dir)?, "");
+            return list::print_intervals(global, &existing_repository(&dir, keys)?, "");
         }
         (Some(Action::List { dir, .. }), _) => {
-            return list::run(global, &existing_repository(&dir)?);
+            return list::run(global, &existing_repository(&dir, keys)?);
         }
-        (Some(Action::Verify(args)), _) => return verify::run(global, &args),
+        (Some(Action::Verify(args)), _) => return verify::run(global, &args, keys),
         (Some(Action::Prune { dir, keep, forget_cluster }), _) => {
             let forgotten: Vec<ClusterId> = forget_cluster.into_iter().map(ClusterId).collect();
-            prune_backups(global, &dir, keep, &forgotten)?
+            prune_backups(global, &existing_repository(&dir, keys)?, keep, &forgotten)?
         }
         (None, Some(dir)) if args.continuous.follow => {
-            return follow::run(global, &repository(&dir)?, &args.continuous, options);
+            return follow::run(
+                global,
+                &repository_for_backup(&dir, keys)?,
+                &args.continuous,
+                options,
+            );
         }
-        (None, Some(dir)) => show(&create_backup(global, &dir, options)?, global.output),
+        (None, Some(dir)) => {
+            let repository = repository_for_backup(&dir, keys)?;
+            show(&create_backup(global, &repository, options)?, global.output)
+        }
         (None, None) => {
             return Err(CliError::usage("backup requires a directory or s3://BUCKET/PREFIX"));
         }
@@ -143,12 +170,11 @@ pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
 /// Removes the backups that are older than `keep`, and returns the text to print.
 fn prune_backups(
     global: &Global,
-    dir: &Path,
+    repository: &Repository,
     keep: Duration,
     forgotten: &[ClusterId],
 ) -> Result<String, CliError> {
-    let repository = existing_repository(dir)?;
-    let pruned = block_on(async { Ok(prune(&repository, keep, forgotten).await?) })?;
+    let pruned = block_on(async { Ok(prune(repository, keep, forgotten).await?) })?;
 
     for name in &pruned.in_use {
         output::warn(global, &format!("kept backup {name}: a restore or verify is reading it"));
@@ -181,14 +207,13 @@ fn prune_backups(
 
 fn create_backup(
     global: &Global,
-    dir: &Path,
+    repository: &Repository,
     options: BackupOptions,
 ) -> Result<BackupSummary, CliError> {
-    let repository = repository(dir)?;
     block_on(async {
         let client = connect(global).await?;
         let progress = Progress::default();
-        let work = back_up(&client, &repository, &options, &progress);
+        let work = back_up(&client, repository, &options, &progress);
         Ok(with_progress_bar(global, "backup", &progress, work).await?)
     })
 }
@@ -268,8 +293,7 @@ fn keys(number: u64) -> String {
 
 /// Opens a backup repository that should already exist. Returns an error if `dir` is a local path
 /// and no directory exists there.
-fn existing_repository(dir: &Path) -> Result<Repository, CliError> {
-    let repository = repository(dir)?;
+fn existing_repository(dir: &Path, keys: &MasterKeys) -> Result<Repository, CliError> {
     if !dir.to_string_lossy().contains("://") && !dir.is_dir() {
         return Err(CliError::new(
             Code::BackupNotFound,
@@ -281,11 +305,24 @@ fn existing_repository(dir: &Path) -> Result<Repository, CliError> {
         )
         .with_remedy("check the path, or create the first backup with `tinykv backup DIR`"));
     }
-    Ok(repository)
+    repository(dir, keys)
 }
 
-/// Opens the backup repository at `dir`, which is a local directory or an S3 URL.
-fn repository(dir: &Path) -> Result<Repository, CliError> {
+/// Opens the backup repository at `dir` without changing its keys.
+fn repository(dir: &Path, keys: &MasterKeys) -> Result<Repository, CliError> {
+    let opened = block_on(async { Ok(Repository::open(storage(dir)?, keys).await?) })?;
+    Ok(opened.with_storage(storage(dir)?))
+}
+
+/// Opens the backup repository at `dir`, and encrypts it if it is new and there is a key.
+fn repository_for_backup(dir: &Path, keys: &MasterKeys) -> Result<Repository, CliError> {
+    let opened = block_on(async { Ok(Repository::open_for_backup(storage(dir)?, keys).await?) })?;
+    Ok(opened.with_storage(storage(dir)?))
+}
+
+/// Returns the storage at `dir`, which is a local directory or an S3 URL. The connections of an S3
+/// client belong to one async runtime, so each runtime needs its own storage.
+fn storage(dir: &Path) -> Result<Arc<dyn Storage>, CliError> {
     let storage: Arc<dyn Storage> = match dir.to_str().filter(|text| text.contains("://")) {
         None => Arc::new(LocalStorage::new(dir)),
         Some(text) if text.starts_with(S3_SCHEME) => {
@@ -300,7 +337,7 @@ fn repository(dir: &Path) -> Result<Repository, CliError> {
                 .with_remedy("use s3://BUCKET/PREFIX or a directory path"));
         }
     };
-    Ok(Repository::new(storage))
+    Ok(storage)
 }
 
 impl From<backup::Error> for CliError {
@@ -318,6 +355,9 @@ impl From<backup::Error> for CliError {
                          AWS_REGION or AWS_ENDPOINT_URL; then rerun the command",
                     )
             }
+            backup::Error::Key { .. } => CliError::new(error.code(), error.to_string())
+                .with_cause("The key does not match the repository. This is not a sign of damage.")
+                .with_remedy("pass the repository's key file with --key-file, if it has one"),
             backup::Error::Unconditional { .. } => CliError::new(error.code(), error.to_string())
                 .with_cause(
                     "Without conditional writes, a concurrent prune could delete parts of a new \
@@ -371,7 +411,7 @@ mod tests {
         assert!(parse(&["prune", "there"]).is_err(), "prune should require --keep");
         assert!(parse(&["prune", "there", "--keep", "7"]).is_err(), "--keep should require a unit");
         assert!(parse(&["prune", "there", "--keep", "7d"]).is_ok());
-        assert!(repository(Path::new("gs://bucket/there")).is_err());
+        assert!(storage(Path::new("gs://bucket/there")).is_err());
     }
 
     #[test]

@@ -151,7 +151,19 @@ fn probe_node(global: &Global, data: Option<PathBuf>) -> Vec<Finding> {
     findings.push(Finding::passed("settings", "the configuration is valid"));
     findings.push(check_memory(&loaded.config, &Machine::detect()));
     findings.extend(probe_disk(&loaded.config.node.data_dir));
+    findings.extend(check_encryption(&loaded.config));
     findings
+}
+
+/// Checks that the key file decrypts the data directory. Reports nothing if neither is encrypted.
+fn check_encryption(config: &Config) -> Option<Finding> {
+    const CHECK: &str = "encryption";
+    if let Err(error) = server::check_master_keys(config) {
+        let remedy = "set security.encryption.key-file to the key file of this node";
+        return Some(Finding::failed(CHECK, error.to_string(), remedy));
+    }
+    let found = "the key file is valid for the data directory";
+    config.security.encrypts_data().then(|| Finding::passed(CHECK, found))
 }
 
 fn to_text(findings: &[Finding], style: Style) -> String {

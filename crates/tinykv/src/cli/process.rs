@@ -106,6 +106,9 @@ where
 {
     let clock = RealClock::new();
     let start_time = clock.monotonic();
+    if launch.loaded.config.security.redacts_keys() {
+        types::key::redact_keys();
+    }
     let log = logging::install(&launch.loaded.config.log, launch.color).map_err(|error| {
         CliError::new(Code::InvalidSetting, error.to_string())
             .with_remedy("set log.file to a writable path")

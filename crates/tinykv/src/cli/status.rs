@@ -75,6 +75,9 @@ pub(super) struct Status {
     roles_enforced: Option<bool>,
     /// The remedy for each entry of `problems`.
     remedies: Vec<String>,
+    /// The state of encryption at rest, if any node is encrypted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    encryption: Option<health::Encryption>,
     #[serde(flatten)]
     backups: health::Backups,
     #[serde(skip)]
@@ -195,6 +198,7 @@ impl Status {
             certificates: snapshot.tls.entries(),
             roles_enforced: snapshot.tls.enforce_roles(),
             remedies: problems.iter().map(remedy).collect(),
+            encryption: snapshot.faults.encryption.clone(),
             backups: snapshot.backups.clone(),
             findings: problems,
         }

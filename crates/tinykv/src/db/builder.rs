@@ -42,6 +42,15 @@ impl DbBuilder {
         self
     }
 
+    /// Encrypts the database with the keys in `path`, a file from `tinykv key new`. Every later open
+    /// needs the file too. An existing database is encrypted in the background.
+    ///
+    /// Log records can quote user keys, unless the application calls [`redact_keys`](crate::redact_keys).
+    pub fn key_file(mut self, path: impl AsRef<Path>) -> DbBuilder {
+        self.config.security.encryption_key_file = path.as_ref().to_path_buf();
+        self
+    }
+
     /// Modifies the [`Config`] directly, for settings that have no builder method.
     pub fn configure(mut self, change: impl FnOnce(&mut Config)) -> DbBuilder {
         change(&mut self.config);

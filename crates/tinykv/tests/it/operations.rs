@@ -2,6 +2,7 @@
 //! pages, and fail if a page has a command that no procedure runs.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
+mod encryption;
 mod machines;
 mod migration;
 mod page;
@@ -62,9 +63,14 @@ const PROCEDURES: [&[(&str, Procedure)]; 6] = [
         ("Export and import a file", machines::export_and_import),
         ("Restore to a point in time", point_in_time::undo_a_delete),
     ],
-    &[("Handle a full disk", machines::disk_space)],
     &[
-        ("Set up TLS", machines::encryption),
+        ("Encrypt a cluster", encryption::enable),
+        ("Rotate a key", encryption::rotate),
+        ("Encrypt backups", encryption::backups),
+        ("Handle a full disk", machines::disk_space),
+    ],
+    &[
+        ("Set up TLS", machines::set_up_tls),
         ("Copy a cluster", migration::copy_cluster),
         ("Copy a keyspace or a prefix", migration::copy_part),
         ("Copy from a cluster with TLS", migration::copy_with_tls),

@@ -3,7 +3,7 @@
 
 mod backups;
 mod flashback;
-mod ingest;
+pub(crate) mod ingest;
 mod standby;
 
 use client::{Client, wire};

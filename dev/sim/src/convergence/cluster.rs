@@ -73,7 +73,7 @@ pub(crate) enum Event {
     SendStoreHeartbeat(StoreId),
     StreamClosed(StoreId),
     SendRegionHeartbeat(RegionId),
-    StoreHeartbeat(StoreStats),
+    StoreHeartbeat(Box<StoreStats>),
     RegionHeartbeat(Box<RegionInfo>),
     OperatorStep(Box<DispatchedStep>),
     CatchUp(RegionId, PeerId),
@@ -300,7 +300,7 @@ impl Cluster {
                 machine.last_heartbeat = self.now;
                 machine.stream_closed = false;
                 // Heartbeats from tombstone stores are rejected, so ignore errors.
-                let _ = self.call(|core, now| core.store_heartbeat(now, stats));
+                let _ = self.call(|core, now| core.store_heartbeat(now, *stats));
             }
             Event::RegionHeartbeat(report) => self.on_region_heartbeat(*report),
             Event::OperatorStep(step) => self.execute(&step),
@@ -444,7 +444,7 @@ impl Cluster {
             };
             self.report_disk(&mut stats);
             let delay = self.random_delay();
-            self.after(delay, Event::StoreHeartbeat(stats));
+            self.after(delay, Event::StoreHeartbeat(Box::new(stats)));
         }
         self.after(10 * SECOND, Event::SendStoreHeartbeat(id));
     }

@@ -25,14 +25,17 @@ const GROUP: u64 = 1;
 /// The log group that holds the checkpoint as its state. It has no entries.
 const CHECKPOINT: u64 = 2;
 
-/// Log options with small segments, so that a run rotates through many segments.
-const OPTIONS: raft_log::Options = raft_log::Options {
-    segment_bytes: 16 << 10,
-    cache_bytes: 4 << 10,
-    purge_bytes: 64 << 10,
-    spares_max: 1,
-    grow_bytes: 4 << 10,
-};
+/// Returns log options with small segments, so that a run rotates through many segments.
+fn options() -> raft_log::Options {
+    raft_log::Options {
+        segment_bytes: 16 << 10,
+        cache_bytes: 4 << 10,
+        purge_bytes: 64 << 10,
+        spares_max: 1,
+        grow_bytes: 4 << 10,
+        ..raft_log::Options::default()
+    }
+}
 
 /// The byte budget for log maintenance after each fsync.
 const MAINTENANCE_BYTES: u64 = 16 << 10;
@@ -57,7 +60,7 @@ impl DiskLog {
     /// Returns an error if the disk fails or durable data is corrupt.
     pub(crate) fn open(files: &Files, initial_voters: &[u64]) -> Result<(DiskLog, State), String> {
         let fs = Arc::new(files.fs().clone());
-        let opened = RaftLog::open(fs, Path::new("/raft"), &OPTIONS);
+        let opened = RaftLog::open(fs, Path::new("/raft"), &options());
         let (log, writer) = opened.map_err(|error| error.to_string())?;
         let mut disk_log =
             DiskLog { memory: MemStorage::default(), log, writer, requested_index: Cell::new(0) };

@@ -153,9 +153,12 @@ impl Lsm {
     ) -> Lsm {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let stops_after_deletion = Arc::new(AtomicBool::new(false));
-        let recovered = recover(files, &mut model, flipped_bits, |fs| {
+        let recovered = recover(files, &mut model, flipped_bits, |files| {
+            let keyring = files.open_keys(Path::new("/store"))?.keyring().clone();
+            let options = engine::Options { keyring, ..options.engine.clone() };
+            let fs = files.fs().clone();
             let fs = EngineFs { fs, stops_after_deletion: stops_after_deletion.clone() };
-            ManualEngine::open(Arc::new(fs), clock.clone(), Path::new(DIR), &options.engine)
+            ManualEngine::open(Arc::new(fs), clock.clone(), Path::new(DIR), &options)
         });
 
         let manual = recovered.map_err(|violation| violations.record(Err(violation))).ok();
@@ -318,7 +321,7 @@ fn recover(
     files: &mut Files,
     model: &mut Model,
     flipped_bits: usize,
-    open: impl Fn(SimFs) -> engine::Result<ManualEngine>,
+    open: impl Fn(&Files) -> engine::Result<ManualEngine>,
 ) -> Result<ManualEngine, Violation> {
     loop {
         let exits_again = files.rng().chance(RECOVERY_FAULT_PROBABILITY);
@@ -326,7 +329,7 @@ fn recover(
             inject_fault(files, RECOVERY_OPERATIONS);
         }
         let fs = files.fs().clone();
-        let opened = open(fs.clone());
+        let opened = open(files);
         fs.cancel_failures();
 
         if fs.has_failed() {

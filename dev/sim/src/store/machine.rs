@@ -262,6 +262,7 @@ impl Disk for Disks {
     }
 
     fn crash(&mut self) {
+        self.files.maybe_rotate_key();
         match &mut self.engine {
             DiskEngine::Memory(engine) => {
                 self.files.crash();

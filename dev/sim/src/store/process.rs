@@ -111,6 +111,7 @@ pub(super) struct StoreProcess {
     pub(super) storage: Storage,
     driver: Driver,
     futures: Tasks,
+    keys: encryption::DirKeys,
 }
 
 impl StoreProcess {
@@ -126,18 +127,22 @@ impl StoreProcess {
         let fs: Arc<dyn Fs> = Arc::new(disks.files.fs().clone());
         let engine = disks.engine();
 
+        let dir = Path::new("/store");
+        let keys = disks.files.open_keys(dir)?;
         let log_options = raft_log::Options {
             segment_bytes: options.segment_bytes,
             cache_bytes: 16 << 10,
             purge_bytes: options.purge_segments * u64::from(options.segment_bytes),
             spares_max: 1,
             grow_bytes: 4 << 10,
+            keyring: keys.keyring().clone(),
         };
-        let dir = Path::new("/store");
         let (log, log_writer) = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options)?;
-        let snapshots = Snapshots::open(fs, &dir.join("snapshots"), Arc::clone(&engine))?
-            .with_level(ClusterLevel::new(FeatureLevel::NEWEST))
-            .with_stage_bytes_min(options.stage_bytes_min);
+        let keyring = keys.keyring().clone();
+        let snapshots =
+            Snapshots::open_with_keys(fs, &dir.join("snapshots"), Arc::clone(&engine), keyring)?
+                .with_level(ClusterLevel::new(FeatureLevel::NEWEST))
+                .with_stage_bytes_min(options.stage_bytes_min);
 
         let config = StoreConfig { store_id, ..options.store.clone() };
         // Compute the lease duration in the same way as the store's production shell.
@@ -170,6 +175,7 @@ impl StoreProcess {
 
         Ok(StoreProcess {
             store_id,
+            keys,
             store,
             applier: Applier::new(engine, machine),
             log,

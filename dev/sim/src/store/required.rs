@@ -152,6 +152,7 @@ const COUNTS: &[&str] = &[
     "disks_low_on_space",
     "follower_reads",
     "freezes",
+    "key_rotations_completed",
     "kills",
     "long_outages",
     "merges_applied",

@@ -209,7 +209,10 @@ impl Scenario for Cluster {
             world_options.clocks.push(MachineClock::new(0, *pick(rng, &[0, drift]), 0));
         }
 
-        let world = World::new(root, world_options, Harness::new(root, &options, stores));
+        let mut world = World::new(root, world_options, Harness::new(root, &options, stores));
+        if options.sickness.is_none() {
+            world.maybe_encrypt(root, stores + options.schedulers);
+        }
         world.trace.line(0, || format!("{swarm:#?}\n{options:#?}"));
 
         let leader = options.election_max();

@@ -19,6 +19,13 @@ use crate::{
     swarm::SECOND,
     world::{Disk, FreezeScope, MachineId, Time},
 };
+use crate::{
+    rng::{Seed, pick},
+    world::keys::KeyFile,
+};
+
+/// The share of the seeds in safety mode that use encryption at rest.
+const ENCRYPTION_PROBABILITY: f64 = 0.3;
 
 /// How long the TSO window saved in a copy of the scheduler's disk may still cover new timestamps.
 const TSO_WINDOW: Time = 4 * SECOND;
@@ -31,6 +38,24 @@ const CLOCK_JUMP_MS: u64 = 30_000;
 pub(super) type World = crate::world::World<Process>;
 
 impl World {
+    /// Gives the machines key files in a share of the runs. A machine without a key at first enables
+    /// encryption in a later restart.
+    pub(super) fn maybe_encrypt(&mut self, seed: Seed, machines: usize) {
+        let mut rng = seed.stream("encryption");
+        if !rng.chance(ENCRYPTION_PROBABILITY) {
+            return;
+        }
+
+        let empty = KeyFile::new(rng.fork(), *pick(&mut rng, &[0.1, 0.5]));
+        for machine in 0..machines {
+            let key_file = &mut self.disk_mut(machine).files.key_file;
+            *key_file = empty.clone();
+            if rng.chance(0.6) {
+                key_file.rotate();
+            }
+        }
+    }
+
     /// Creates the run's storage engine on the empty disk of a store.
     pub(super) fn create_engine(&mut self, machine: MachineId) {
         if let Some(options) = self.harness.options.lsm.clone() {

@@ -5,11 +5,12 @@
 //! in-flight jobs. Injecting an fsync error or a power cut marks the disk as *faulty*. On a faulty
 //! disk, I/O errors are expected, and a process exit is treated like a power loss.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
+use encryption::DirKeys;
 use runtime::{Fs, Rng, sim::SimFs};
 
-use super::{network::exponential, queue::Time};
+use super::{keys::KeyFile, network::exponential, queue::Time};
 
 /// The latency model of a disk.
 #[derive(Clone, Debug, PartialEq)]
@@ -53,6 +54,8 @@ pub struct Files {
     /// The maximum total size of all files, in bytes.
     capacity: Option<u64>,
     is_faulty: bool,
+    /// The machine's key file. It is stored elsewhere, so it survives the loss of the disk.
+    pub key_file: KeyFile,
 }
 
 impl Files {
@@ -61,12 +64,34 @@ impl Files {
         let stalled_until = 0;
         let capacity = None;
         let is_faulty = false;
-        Files { fs: SimFs::new(), options, rng, stalled_until, capacity, is_faulty }
+        Files {
+            fs: SimFs::new(),
+            options,
+            rng,
+            stalled_until,
+            capacity,
+            is_faulty,
+            key_file: KeyFile::default(),
+        }
     }
 
     /// Returns an empty file system with the same latency model.
     pub fn emptied(&mut self) -> Files {
-        Files::new(self.options.clone(), self.rng.fork())
+        Files {
+            key_file: self.key_file.clone(),
+            ..Files::new(self.options.clone(), self.rng.fork())
+        }
+    }
+
+    /// Opens the data keys of the directory `dir`.
+    pub fn open_keys(&self, dir: &Path) -> engine::Result<DirKeys> {
+        let opened = DirKeys::open(Arc::new(self.fs.clone()), dir, self.key_file.keys());
+        opened.map_err(|error| engine::Error::undecryptable(dir, error))
+    }
+
+    /// Lets the operator add a master key while the machine's process is down.
+    pub fn maybe_rotate_key(&mut self) {
+        self.key_file.maybe_rotate(&mut self.rng);
     }
 
     /// Returns the underlying simulated file system.

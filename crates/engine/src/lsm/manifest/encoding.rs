@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use encryption::KeyId;
 use rustc_hash::FxHashMap;
 use types::{
     Bytes, KeyRange,
@@ -21,6 +22,7 @@ const VERSION: u8 = 2;
 const UNCHANGED_SLICES: u8 = 0;
 const SLICE_OF_LEGACY_SST: u8 = 1;
 const SLICE_OF_SST: u8 = 2;
+const SLICE_OF_ENCRYPTED_SST: u8 = 3;
 
 /// A complete earlier manifest, whose slices a later manifest can refer to by position.
 #[derive(Default)]
@@ -101,13 +103,21 @@ fn encode_legacy_slice(payload: &mut Writer, (table, range): &SliceRecord) {
 fn encode_slice(payload: &mut Writer, slice: &SliceRecord) {
     let (table, _) = slice;
     let properties = table.properties.as_ref().expect("an SST in use must have properties");
-    payload.u8(if properties.is_legacy { SLICE_OF_LEGACY_SST } else { SLICE_OF_SST });
+    let tag = match properties.key_id {
+        _ if properties.is_legacy => SLICE_OF_LEGACY_SST,
+        KeyId::PLAINTEXT => SLICE_OF_SST,
+        _ => SLICE_OF_ENCRYPTED_SST,
+    };
+    payload.u8(tag);
     encode_legacy_slice(payload, slice);
 
     payload.u64(table.seqno_base).bytes(&properties.range.start).bytes(&properties.range.end);
     payload.u64(properties.file_bytes).u64(properties.data_blocks);
     payload.u64(properties.values).u64(properties.tombstones);
     payload.u64(properties.largest_entry).u64(properties.sequence_max);
+    if tag == SLICE_OF_ENCRYPTED_SST {
+        payload.u32(properties.key_id.0).u64(properties.file_id);
+    }
 }
 
 /// Returns a manifest's format, the number of its checkpoint, and its remaining fields.
@@ -152,8 +162,9 @@ fn decode_run(
                 let slices = checkpoint.slices.get(position..end);
                 run.extend_from_slice(slices.ok_or(DecodeError::Invalid("checkpoint position"))?);
             }
-            SLICE_OF_LEGACY_SST => run.push(decode_slice(fields, true)?),
-            SLICE_OF_SST => run.push(decode_slice(fields, false)?),
+            tag @ (SLICE_OF_LEGACY_SST | SLICE_OF_SST | SLICE_OF_ENCRYPTED_SST) => {
+                run.push(decode_slice(fields, tag)?);
+            }
             _ => return Err(DecodeError::NewerKind("an SST")),
         }
     }
@@ -167,11 +178,12 @@ fn decode_legacy_slice(fields: &mut Reader<'_>) -> Result<SliceRecord, DecodeErr
     Ok((table, KeyRange::new(fields.owned()?, fields.owned()?)))
 }
 
-fn decode_slice(fields: &mut Reader<'_>, is_legacy: bool) -> Result<SliceRecord, DecodeError> {
+fn decode_slice(fields: &mut Reader<'_>, tag: u8) -> Result<SliceRecord, DecodeError> {
+    let is_encrypted = tag == SLICE_OF_ENCRYPTED_SST;
     let (mut table, range) = decode_legacy_slice(fields)?;
     table.seqno_base = fields.u64()?;
     table.properties = Some(Arc::new(Properties {
-        is_legacy,
+        is_legacy: tag == SLICE_OF_LEGACY_SST,
         range: KeyRange::new(fields.owned()?, fields.owned()?),
         file_bytes: fields.u64()?,
         data_blocks: fields.u64()?,
@@ -179,6 +191,8 @@ fn decode_slice(fields: &mut Reader<'_>, is_legacy: bool) -> Result<SliceRecord,
         tombstones: fields.u64()?,
         largest_entry: fields.u64()?,
         sequence_max: fields.u64()?,
+        key_id: if is_encrypted { KeyId(fields.u32()?) } else { KeyId::PLAINTEXT },
+        file_id: if is_encrypted { fields.u64()? } else { 0 },
     }));
     Ok((table, range))
 }
@@ -241,6 +255,7 @@ mod tests {
             tombstones: 14,
             largest_entry: 15,
             sequence_max: 16,
+            ..Properties::default()
         });
         let slice = |id| {
             let properties = Some(properties.clone());

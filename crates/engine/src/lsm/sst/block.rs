@@ -1,14 +1,15 @@
-//! Compresses and checksums the blocks of an SST.
+//! Compresses, encrypts and checksums the blocks of an SST.
 //!
 //! ```text
 //! payload | codec u8 | uncompressed length u32 | XXH3 of the preceding bytes u64
 //! ```
 //!
 //! The checksum is seeded with the SST's ID and the block's offset, so it also detects an intact
-//! block in the wrong place.
+//! block in the wrong place. In an encrypted SST, an envelope holds everything before the checksum.
 
 use std::{cell::RefCell, io};
 
+use encryption::{Context, FileKind, KeyId, Keyring};
 use types::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 use zstd::bulk::{Compressor, Decompressor};
@@ -33,6 +34,32 @@ pub(in crate::lsm) enum Codec {
     None = 0,
     Lz4 = 1,
     Zstd = 2,
+}
+
+/// The values that bind a block to its SST.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::lsm) struct Identity {
+    pub(in crate::lsm) id: u64,
+    pub(in crate::lsm) key_id: KeyId,
+    /// A random number. IDs are reused after a crash, and in copies of a directory.
+    pub(in crate::lsm) file_id: u64,
+}
+
+impl Identity {
+    pub(super) fn is_encrypted(self) -> bool {
+        self.key_id != KeyId::PLAINTEXT
+    }
+
+    fn context(self, offset: u64) -> Context {
+        Context::numbered(FileKind::Sst, [self.id, self.file_id, offset])
+    }
+}
+
+/// The reason why a stored block is unreadable.
+pub(super) enum Fault {
+    Corrupt(&'static str),
+    /// The checksum is valid, so the block is not damaged.
+    Undecryptable(encryption::Error),
 }
 
 /// The location of a block, including its trailer.
@@ -67,7 +94,8 @@ impl Handle {
 
 /// Converts the blocks of one SST to their stored form.
 pub(super) struct Packer {
-    sst_id: u64,
+    identity: Identity,
+    keyring: Keyring,
     /// The offset of the next block.
     pub(super) offset: u64,
     zstd: Compressor<'static>,
@@ -76,8 +104,9 @@ pub(super) struct Packer {
 }
 
 impl Packer {
-    pub(super) fn new(sst_id: u64) -> io::Result<Packer> {
-        Ok(Packer { sst_id, offset: 0, zstd: Compressor::new(ZSTD_LEVEL)?, incompressible: 0 })
+    pub(super) fn new(identity: Identity, keyring: Keyring) -> io::Result<Packer> {
+        let zstd = Compressor::new(ZSTD_LEVEL)?;
+        Ok(Packer { identity, keyring, offset: 0, zstd, incompressible: 0 })
     }
 
     /// Tries to compress the next block, even if the previous blocks were incompressible.
@@ -102,7 +131,10 @@ impl Packer {
 
         out.push(codec as u8);
         out.extend(u32::try_from(block.len()).map_err(io::Error::other)?.to_be_bytes());
-        out.extend(checksum(&out[start..], self.sst_id, self.offset).to_be_bytes());
+        if self.identity.is_encrypted() {
+            self.keyring.encrypt_in_place(self.identity.context(self.offset), out, start);
+        }
+        out.extend(checksum(&out[start..], self.identity.id, self.offset).to_be_bytes());
 
         let len = u32::try_from(out.len() - start).map_err(io::Error::other)?;
         let handle = Handle { offset: self.offset, len };
@@ -141,13 +173,28 @@ impl Packer {
     }
 }
 
-/// Verifies and decompresses a stored block. The error names the fault.
-pub(super) fn unpack(mut stored: Vec<u8>, sst_id: u64, offset: u64) -> Result<Bytes, &'static str> {
-    let (rest, expected) = stored.split_last_chunk().ok_or("missing checksum")?;
-    if checksum(rest, sst_id, offset) != u64::from_be_bytes(*expected) {
-        return Err("checksum mismatch");
+/// Verifies, decrypts and decompresses a stored block.
+pub(super) fn unpack(
+    mut stored: Vec<u8>,
+    identity: Identity,
+    keyring: &Keyring,
+    offset: u64,
+) -> Result<Bytes, Fault> {
+    let (rest, expected) = stored.split_last_chunk().ok_or(Fault::Corrupt("missing checksum"))?;
+    if checksum(rest, identity.id, offset) != u64::from_be_bytes(*expected) {
+        return Err(Fault::Corrupt("checksum mismatch"));
     }
-    let (rest, len) = rest.split_last_chunk().ok_or("missing length")?;
+    stored.truncate(rest.len());
+
+    if identity.is_encrypted() {
+        stored = keyring.decrypt(identity.context(offset), stored).map_err(Fault::Undecryptable)?;
+    }
+    decompress(stored).map_err(Fault::Corrupt)
+}
+
+/// Decompresses a block that lacks its checksum. The error names the fault.
+fn decompress(mut stored: Vec<u8>) -> Result<Bytes, &'static str> {
+    let (rest, len) = stored.split_last_chunk().ok_or("missing length")?;
     let (&codec, payload) = rest.split_last().ok_or("missing codec")?;
     let len = u32::from_be_bytes(*len) as usize;
 

@@ -2,13 +2,14 @@
 
 use std::{io, sync::Arc};
 
+use encryption::Keyring;
 use lsm_tree::{ValueType, table::filter::standard_bloom::Builder as Bloom};
 use runtime::File;
 use types::mutant;
 
 use super::{
     MAGIC,
-    block::{Codec, Handle, Packer},
+    block::{Codec, Handle, Identity, Packer},
     filter_hash, filter_shard, sorted,
 };
 use crate::{
@@ -69,10 +70,11 @@ impl OpenBlock {
 }
 
 impl Builder {
-    /// Starts SST `id` in the empty `file`.
+    /// Starts an SST in the empty `file`.
     pub(in crate::lsm) fn new(
         file: Arc<dyn File>,
-        id: u64,
+        identity: Identity,
+        keyring: &Keyring,
         cf: ColumnFamily,
         codec: Codec,
         block_bytes: usize,
@@ -82,7 +84,7 @@ impl Builder {
             cf,
             codec,
             block_bytes,
-            packer: Packer::new(id)?,
+            packer: Packer::new(identity, keyring.clone())?,
             unwritten: Vec::new(),
             encoded: Vec::new(),
             data: OpenBlock::default(),

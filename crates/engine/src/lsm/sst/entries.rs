@@ -156,7 +156,7 @@ struct Readahead {
 impl Readahead {
     fn block(&mut self, sst: &Sst, cache: Option<&BlockCache>, handle: Handle) -> Result<Bytes> {
         let Some(cache) = cache else { return self.read(sst, handle) };
-        cache.get_or_read((sst.id, handle.offset), || self.read(sst, handle))
+        cache.get_or_read((sst.identity.id, handle.offset), || self.read(sst, handle))
     }
 
     fn read(&mut self, sst: &Sst, handle: Handle) -> Result<Bytes> {

@@ -30,8 +30,15 @@ fn sample(count: u64) -> Vec<Entry> {
 
 fn build(entries: &[Entry], codec: Codec, block_bytes: usize) -> Vec<u8> {
     let fs = SimFs::new();
-    let mut builder =
-        Builder::new(fs.open(Path::new(PATH)).unwrap(), 1, CF, codec, block_bytes).unwrap();
+    let mut builder = Builder::new(
+        fs.open(Path::new(PATH)).unwrap(),
+        Identity { id: 1, ..Identity::default() },
+        &encryption::Keyring::default(),
+        CF,
+        codec,
+        block_bytes,
+    )
+    .unwrap();
     let mut sampler = Sampler::default();
     for entry in entries {
         sampler.add(&entry.key.user_key, (!entry.is_tombstone()).then(|| entry.value.len()));
@@ -46,7 +53,13 @@ fn open(id: u64, file: &[u8]) -> Arc<Sst> {
     fs.replace(Path::new(PATH), file).unwrap();
     let options = Options { cache_bytes: 0, index_bytes: 1 << 20, ..Options::default() };
     let caches = Arc::new(Caches::new(Arc::new(fs), &options));
-    Arc::new(Sst::new(id, CF, PATH.into(), file.len() as u64, caches))
+    Arc::new(Sst::new(
+        Identity { id, ..Identity::default() },
+        CF,
+        PATH.into(),
+        file.len() as u64,
+        caches,
+    ))
 }
 
 /// Reads every block, and asserts that no successful read differs from `entries`.

@@ -19,7 +19,7 @@ pub(super) struct Machine {
     pub(super) model: Content,
     pub(super) cf: ColumnFamily,
     manual: ManualEngine,
-    options: Options,
+    pub(super) options: Options,
     clock: Arc<SimClock>,
     rng: Rng,
 }
@@ -78,6 +78,20 @@ impl Machine {
 
     pub(super) fn leave_free(&self, bytes: u64) {
         self.fs.set_capacity(Some(self.fs.used_bytes() + bytes));
+    }
+
+    /// Opens the engine on `fs` and runs its background work, until an I/O operation fails.
+    pub(super) fn try_settle_on(&self, fs: &SimFs) -> Result<()> {
+        let clock = Arc::clone(&self.clock);
+        let manual =
+            ManualEngine::open(Arc::new(fs.clone()), clock, Path::new(DIR), &self.options)?;
+        for _ in 0..100 {
+            for work in [Work::Flush, Work::Compact, Work::DeleteFiles] {
+                manual.step(work)?;
+            }
+            self.clock.advance(Duration::from_secs(10));
+        }
+        Ok(())
     }
 
     fn new_pairs(&mut self, numbers: impl IntoIterator<Item = u64>) -> Content {

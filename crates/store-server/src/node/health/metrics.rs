@@ -11,7 +11,7 @@ use super::Health;
 impl Collector for Health {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let conditions = Condition::ALL.map(|(condition, name)| {
-            (vec![("condition", name.to_owned())], f64::from(self.0.lock().has(condition)))
+            (vec![("condition", name.to_owned())], f64::from(self.monitor.lock().has(condition)))
         });
         gauges(
             &mut encoder,

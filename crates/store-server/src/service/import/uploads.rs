@@ -2,9 +2,12 @@
 //!
 //! An upload is not durable. The files have no name, so a crash leaves nothing behind. If an upload
 //! is missing, the ingest fails and the client uploads the pairs again.
+//!
+//! Each file is encrypted with a key that exists only in memory. The encryption also detects damage.
 
 use std::{collections::HashMap, fs::File, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
 
+use encryption::{Context, FileKind, Keyring};
 use prost::Message;
 use proto::import_sstpb::{Pair, WriteBatch, pair::Op};
 use storage::Error;
@@ -38,6 +41,7 @@ pub(super) struct Uploads {
 #[derive(Debug)]
 pub(super) struct Upload {
     file: Arc<File>,
+    keyring: Keyring,
     chunks: Vec<ChunkLocation>,
     /// The pairs that have not been written to the file yet, and their estimated size.
     pending: WriteBatch,
@@ -52,7 +56,6 @@ pub(super) struct Upload {
 struct ChunkLocation {
     offset: u64,
     len: usize,
-    crc: u32,
 }
 
 impl Uploads {
@@ -72,6 +75,7 @@ impl Uploads {
         let dir = self.dir.clone();
         Ok(Upload {
             file: Arc::new(blocking(move || tempfile::tempfile_in(dir)).await?),
+            keyring: Keyring::ephemeral(),
             chunks: Vec::new(),
             pending: WriteBatch::default(),
             pending_bytes: 0,
@@ -163,9 +167,10 @@ impl Upload {
             return Err(invalid(format!("the upload exceeds {limit} MiB; send smaller uploads")));
         }
 
-        self.chunks.push(ChunkLocation { offset, len: data.len(), crc: crc32c::crc32c(&data) });
+        self.chunks.push(ChunkLocation { offset, len: data.len() + encryption::OVERHEAD_BYTES });
         let file = Arc::clone(&self.file);
-        blocking(move || file.write_all_at(&data, offset)).await
+        let keyring = self.keyring.clone();
+        blocking(move || file.write_all_at(&keyring.encrypt(context(offset), &data), offset)).await
     }
 
     fn chunks_bytes(&self) -> u64 {
@@ -174,20 +179,24 @@ impl Upload {
 
     /// Reads the first chunk that has not been ingested.
     pub(super) async fn next_chunk(&self) -> Result<Option<WriteBatch>, Error> {
-        let Some(&ChunkLocation { offset, len, crc }) = self.chunks.get(self.ingested) else {
+        let Some(&ChunkLocation { offset, len }) = self.chunks.get(self.ingested) else {
             return Ok(None);
         };
         let file = Arc::clone(&self.file);
+        let keyring = self.keyring.clone();
         blocking(move || {
             let mut data = vec![0; len];
             file.read_exact_at(&mut data, offset)?;
-            if crc32c::crc32c(&data) != crc {
-                return Err(io::Error::other("checksum mismatch"));
-            }
+            let data = keyring.decrypt(context(offset), data);
+            let data = data.map_err(|_| io::Error::other("checksum mismatch"))?;
             WriteBatch::decode(Bytes::from(data)).map(Some).map_err(io::Error::other)
         })
         .await
     }
+}
+
+fn context(offset: u64) -> Context {
+    Context::numbered(FileKind::Temporary, [offset])
 }
 
 async fn blocking<T: Send + 'static>(
@@ -232,6 +241,19 @@ mod tests {
             upload.ingested += 1;
         }
         assert_eq!(chunks, [(5, 2), (5, 2), (6, 2)]);
+    }
+
+    #[tokio::test]
+    async fn file_reveals_no_keys() {
+        let mut upload = Uploads::new(None).start().await.unwrap();
+        let pairs = vec![Pair { key: "CANARY".into(), value: "CANARY".into(), op: 0 }];
+        upload.append(WriteBatch { commit_ts: 5, pairs }).await.unwrap();
+        upload.flush().await.unwrap();
+
+        let mut stored = vec![0; upload.chunks[0].len];
+        upload.file.read_exact_at(&mut stored, 0).unwrap();
+        assert!(!stored.windows(6).any(|bytes| bytes == b"CANARY"));
+        assert_eq!(upload.next_chunk().await.unwrap().unwrap().pairs[0].key, "CANARY");
     }
 
     #[tokio::test]

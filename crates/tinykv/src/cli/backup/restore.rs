@@ -77,6 +77,8 @@ pub(in crate::cli) struct RestoreArgs {
     #[arg(long, requires = "overwrite")]
     yes: bool,
     #[command(flatten)]
+    key: super::KeyFile,
+    #[command(flatten)]
     standby: super::standby::StandbyArgs,
 }
 
@@ -88,11 +90,12 @@ enum Source {
 
 /// Runs `tinykv restore`.
 pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliError> {
+    let master_keys = &args.key.read()?;
     if args.standby.is_selected() {
-        return args.standby.run(global, &args.dir, args.cluster);
+        return args.standby.run(global, &args.dir, master_keys, args.cluster);
     }
 
-    let repository = repository(&args.dir)?;
+    let repository = repository(&args.dir, master_keys)?;
     let from = args.prefix.map(|key| key.0).unwrap_or_default();
     let to = args.to.map_or_else(|| from.clone(), |key| key.0);
     let on_conflict = match (args.overwrite, args.only_missing) {

@@ -5,11 +5,13 @@ use std::{
     path::Path,
 };
 
+use backup::Repository;
 use backup::{
     format_time,
     standby::{self, Notice},
 };
 use clap::Args;
+use encryption::MasterKeys;
 use serde_json::json;
 use types::{ClusterId, Code, TimeStamp, standby::Standby};
 
@@ -42,26 +44,32 @@ impl StandbyArgs {
         &self,
         global: &Global,
         dir: &Path,
+        keys: &MasterKeys,
         cluster: Option<u64>,
     ) -> Result<(), CliError> {
         if self.follow {
-            return follow(global, dir, cluster.map(ClusterId));
+            return follow(global, &existing_repository(dir, keys)?, cluster.map(ClusterId));
         }
 
         let report = |notice| show_notice(global, notice);
-        let promoted = block_on(async {
-            let client = connect(global).await?;
-            if self.force {
-                return Ok(standby::force_promote(&client, &report).await?);
-            }
-            Ok(standby::promote(&client, &existing_repository(dir)?, &report).await?)
-        });
+        let promoted = if self.force {
+            block_on(async { Ok(standby::force_promote(&connect(global).await?, &report).await?) })
+        } else {
+            existing_repository(dir, keys).and_then(|repository| {
+                block_on(async {
+                    Ok(standby::promote(&connect(global).await?, &repository, &report).await?)
+                })
+            })
+        };
         show_promotion(global, &promoted.map_err(suggest_force)?)
     }
 }
 
-fn follow(global: &Global, dir: &Path, source: Option<ClusterId>) -> Result<(), CliError> {
-    let repository = existing_repository(dir)?;
+fn follow(
+    global: &Global,
+    repository: &Repository,
+    source: Option<ClusterId>,
+) -> Result<(), CliError> {
     let report = |notice| match notice {
         Notice::Checkpoint(ts) if global.output == Format::Json => {
             // The standby must keep running if the reader of its progress has exited.
@@ -72,7 +80,7 @@ fn follow(global: &Global, dir: &Path, source: Option<ClusterId>) -> Result<(), 
 
     block_on(async {
         let client = connect(global).await?;
-        standby::follow(&client, &repository, source, &report).await.map_err(|error| match error {
+        standby::follow(&client, repository, source, &report).await.map_err(|error| match error {
             backup::Error::NotFound(_) => CliError::from(error)
                 .with_remedy("run `tinykv backup DIR --follow` on the primary cluster first"),
             error => error.into(),

@@ -7,6 +7,7 @@ use std::{
 
 use backup::{Corruption, LogSummary, Progress, VerifySummary, rebuild_heads, verify, verify_logs};
 use clap::Args;
+use encryption::MasterKeys;
 use serde_json::json;
 
 use super::{
@@ -34,8 +35,8 @@ pub(super) struct VerifyArgs {
 }
 
 /// Runs `tinykv backup verify`.
-pub(super) fn run(global: &Global, args: &VerifyArgs) -> Result<(), CliError> {
-    let repository = existing_repository(&args.dir)?;
+pub(super) fn run(global: &Global, args: &VerifyArgs, keys: &MasterKeys) -> Result<(), CliError> {
+    let repository = existing_repository(&args.dir, keys)?;
     let (verified, logs) = block_on(async {
         let newest = repository.find(args.backup.as_deref()).await?;
         let backups = if args.backup.is_some() { vec![newest] } else { repository.names().await? };

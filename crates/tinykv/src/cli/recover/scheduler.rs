@@ -58,12 +58,14 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         config::load(global, Base::Server, Roles { scheduler: true, store: false }, flags)?;
     let data = loaded.config.node.data_dir.clone();
     let replicas = loaded.config.replication.max_replicas;
+    let masters = loaded.config.master_keys().map_err(to_cli_error)?;
 
     let (mut survivors, failures) = block_on(query_stores(global, &args.stores))?;
     for dir in std::iter::once(&data).chain(&args.store_data) {
         for (store_dir, store) in recovery::stores_in(dir).map_err(to_cli_error)? {
             if survivors.iter().all(|survivor| survivor.inventory.store_id != store) {
-                survivors.push(recovery::read_store(&store_dir).map_err(read_store_error)?);
+                survivors
+                    .push(recovery::read_store(&store_dir, &masters).map_err(read_store_error)?);
             }
         }
     }
@@ -94,7 +96,7 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         args.yes,
         &format!("Write the recovered scheduler state to {}/scheduler?", data.display()),
     )?;
-    recovery::write_scheduler(&data, rebuilt, replicas).map_err(to_cli_error)?;
+    recovery::write_scheduler(&data, rebuilt, replicas, &masters).map_err(to_cli_error)?;
     let data = data.display();
     writeln!(
         io::stderr().lock(),

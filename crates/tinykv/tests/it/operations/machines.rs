@@ -312,7 +312,7 @@ pub(super) fn disk_space(_: &Section, site: &mut Site) {
 
 /// Issues certificates for three nodes and an application, and checks that a client without a
 /// certificate is rejected.
-pub(super) fn encryption(section: &Section, site: &mut Site) {
+pub(super) fn set_up_tls(section: &Section, site: &mut Site) {
     while section.untested_commands().any(|command| command.starts_with("tinykv cert")) {
         site.ok(section.command("tinykv cert"));
     }

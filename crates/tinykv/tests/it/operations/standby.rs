@@ -82,7 +82,7 @@ fn in_site(command: &str) -> String {
     command.replace("/mnt/backups", "shared")
 }
 
-fn spawn(site: &Site, command: &str) -> Running {
+pub(super) fn spawn(site: &Site, command: &str) -> Running {
     let text = format!("exec {}", site.map_addresses(&in_site(command)));
     Running(
         site.command("shell", &text).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(),

@@ -11,7 +11,7 @@ use types::{TimeStamp, limits::UPLOADS_MAX};
 use super::{contents, leader_of};
 
 /// Uploads a pair to every store and ingests it at the leader, as TiDB does.
-pub(super) async fn ingest(
+pub(crate) async fn ingest(
     cluster: &Cluster,
     commit_ts: TimeStamp,
     key: &'static str,

@@ -1,0 +1,137 @@
+//! `tinykv key`: creates and rotates the key files that encrypt data directories and backups.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown},
+    path::{Path, PathBuf},
+};
+
+use clap::{Args, Subcommand};
+use encryption::MasterKeys;
+use runtime::{Fs as _, real::RealFs};
+use serde_json::json;
+use types::Code;
+
+use super::{CliError, Format, Global};
+
+/// Arguments for `tinykv key`.
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:\n  \
+    tinykv key new /etc/tinykv/data.key\n  \
+    tinykv start --config security.encryption.key-file=/etc/tinykv/data.key\n  \
+    tinykv backup /mnt/backups --key-file /etc/tinykv/backup.key\n\n\
+    A key file has one 256-bit key per line, in hexadecimal, newest first. Keep a copy in a safe \
+    place: without it, the data is lost.")]
+pub(super) struct KeyArgs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Create a key file with one new key. An existing file is never replaced.
+    New {
+        /// Path of the new file. Only its owner can read it.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+    /// Add a new key at the start of a key file, and keep the older keys.
+    ///
+    /// A node switches to the new key when it restarts, and a repository with its next backup.
+    Rotate {
+        /// Path of the key file.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+    /// Print the fingerprint of each key in a key file, newest first.
+    List {
+        /// Path of the key file.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+}
+
+/// Runs `tinykv key`.
+pub(super) fn run(global: &Global, args: KeyArgs) -> Result<(), CliError> {
+    let (Action::New { file } | Action::Rotate { file } | Action::List { file }) = &args.action;
+    let new_key = MasterKeys::default().with_new_key();
+    let keys = match args.action {
+        Action::New { .. } => {
+            create(file, new_key.to_file().as_bytes()).map_err(|error| write_error(file, error))?;
+            new_key
+        }
+        Action::Rotate { .. } => {
+            let older = read(file)?;
+            prepend(file, &new_key).map_err(|error| write_error(file, error))?;
+            new_key.followed_by(older)
+        }
+        Action::List { .. } => read(file)?,
+    };
+
+    let fingerprints = keys.fingerprints();
+    let mut stdout = io::stdout().lock();
+    match global.output {
+        Format::Json => writeln!(stdout, "{}", json!({ "fingerprints": fingerprints }))?,
+        Format::Table | Format::Plain => writeln!(stdout, "{}", fingerprints.join("\n"))?,
+    }
+    if !matches!(args.action, Action::List { .. }) {
+        let file = file.display();
+        writeln!(io::stderr(), "note: keep a copy of {file}; without it, encrypted data is lost")?;
+    }
+    Ok(())
+}
+
+/// Reads the key file at `path`.
+pub(super) fn read(path: &Path) -> Result<MasterKeys, CliError> {
+    MasterKeys::read(path).map_err(|error| {
+        CliError::new(Code::InvalidSetting, format!("{} {error}", path.display()))
+            .with_cause("A key file has one key per line, as 64 hexadecimal digits.")
+            .with_remedy("check the path and its permissions; `tinykv key new FILE` creates a key")
+    })
+}
+
+/// Durably creates a file that only its owner can read. Fails if the file exists.
+fn create(path: &Path, contents: &[u8]) -> io::Result<File> {
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    if let Err(error) = file.write_all(contents).and_then(|()| file.sync_all()) {
+        fs::remove_file(path)?;
+        return Err(error);
+    }
+    sync_parent(path)?;
+    Ok(file)
+}
+
+/// Atomically adds `key` to a key file. The file keeps its comments, owner and permissions.
+fn prepend(path: &Path, key: &MasterKeys) -> io::Result<()> {
+    let path = path.canonicalize()?;
+    let metadata = path.metadata()?;
+    let older = fs::read_to_string(&path)?;
+    let contents = [key.to_file().as_str(), older.trim_start_matches('\u{feff}')].concat();
+
+    let temporary = path.with_added_extension("new");
+    let file = create(&temporary, contents.as_bytes())?;
+    let replaced = fchown(&file, Some(metadata.uid()), Some(metadata.gid()))
+        .and_then(|()| file.set_permissions(metadata.permissions()))
+        .and_then(|()| fs::rename(&temporary, &path));
+    if let Err(error) = replaced {
+        fs::remove_file(&temporary)?;
+        return Err(error);
+    }
+    sync_parent(&path)
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    RealFs::new().sync_dir(path.parent().unwrap_or(&path))
+}
+
+fn write_error(path: &Path, error: io::Error) -> CliError {
+    let message = format!("cannot write {}: {error}", path.display());
+    if error.kind() == io::ErrorKind::AlreadyExists {
+        return CliError::usage(message)
+            .with_cause("Replacing a key file would make the data that it encrypts unreadable.")
+            .with_remedy("choose another path, or add a key with `tinykv key rotate FILE`");
+    }
+    CliError::new(Code::DiskIo, message).with_remedy("check the directory and its permissions")
+}

@@ -1,0 +1,159 @@
+//! Encryption at rest in embedded clusters and in `Db`. The tests write marked keys and values, and
+//! search all files for the marker. `operations/encryption.rs` does the same with real processes.
+#![cfg(all(feature = "cli", target_os = "linux"))]
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use eventually::eventually_blocking;
+use server::config::Compression;
+use tinykv::{Cluster, Config, Db, Key};
+use types::{Code, KeyRange};
+
+use crate::{
+    processes::{TINYKV, output},
+    tidb::ingest::ingest,
+};
+
+/// The marker fits in one group of a memcomparable key.
+const MARKER: &[u8] = b"CANARY";
+
+/// Returns the contents of all files under `dir`. Skips the files that a node deletes meanwhile.
+pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for path in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else if !path.ends_with("RESERVE") {
+            found.extend(fs::read(&path).map(|contents| (path, contents)));
+        }
+    }
+    found
+}
+
+/// Returns the files under `dir` that contain the marker, as text or in hexadecimal.
+pub(crate) fn marked_files(dir: &Path) -> Vec<PathBuf> {
+    let has_marker = |contents: &[u8]| {
+        let text = String::from_utf8_lossy(contents);
+        ["CANARY", "43414E415259", "43414e415259"].iter().any(|marker| text.contains(marker))
+    };
+    let marked = files(dir).into_iter().filter(|(_, contents)| has_marker(contents));
+    marked.map(|(path, _)| path).collect()
+}
+
+fn new_key(dir: &Path, name: &str) -> PathBuf {
+    assert_eq!(output(TINYKV, dir, &["key", "new", name]).0, 0);
+    dir.join(name)
+}
+
+fn disable_compression(config: &mut Config) {
+    config.storage.compression = Compression::None;
+}
+
+/// Splits, sends snapshots, ingests and crashes, with three schedulers. Returns the names of the
+/// directories in which a file then has the marker.
+async fn marked_dirs_after_workload(data: &Path, key_file: PathBuf) -> Vec<String> {
+    let start = |stores| {
+        let key_file = key_file.clone();
+        let builder = Cluster::builder().data_dir(data).schedulers(3).stores(stores);
+        let builder = builder.configure(disable_compression);
+        builder.configure(|config| config.security.encryption_key_file = key_file).start()
+    };
+
+    let cluster = start(1).await.unwrap();
+    let mut txn = cluster.client().await.unwrap().txn().begin().await.unwrap();
+    for number in 0..100 {
+        txn.put(format!("CANARY{number}"), MARKER.repeat(number)).await.unwrap();
+    }
+    txn.commit().await.unwrap();
+    cluster.faults().split(Key::txn("CANARY5")).await.unwrap();
+    cluster.shutdown().await.unwrap();
+
+    // The new stores receive snapshots.
+    let cluster = start(3).await.unwrap();
+    cluster.wait_for_replication().await.unwrap();
+    let client = cluster.client().await.unwrap();
+    ingest(&cluster, client.timestamp().await.unwrap(), "CANARY-ingested", "CANARY").await;
+    for node in cluster.nodes() {
+        cluster.faults().crash(node).await.unwrap();
+        cluster.faults().restart(node).await.unwrap();
+    }
+
+    let snapshot = client.txn().snapshot(client.timestamp().await.unwrap());
+    assert_eq!(snapshot.scan(KeyRange::all(), 1_000).await.unwrap().len(), 101);
+    let mut marked = marked_files(data);
+    cluster.shutdown().await.unwrap();
+    marked.extend(marked_files(data));
+
+    let components = marked.iter().flat_map(|path| path.strip_prefix(data).unwrap());
+    components.map(|name| name.to_string_lossy().into_owned()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn canary_is_found_only_without_encryption() {
+    let dir = tempfile::tempdir().unwrap();
+    let marked = marked_dirs_after_workload(&dir.path().join("plain"), PathBuf::new()).await;
+    for name in ["scheduler", "store-3", "engine", "MANIFEST", "raft"] {
+        assert!(marked.iter().any(|marked| marked.starts_with(name)), "{name}: {marked:?}");
+    }
+
+    let key_file = new_key(dir.path(), "data.key");
+    let marked = marked_dirs_after_workload(&dir.path().join("encrypted"), key_file).await;
+    assert_eq!(marked, [""; 0]);
+}
+
+#[test]
+fn db_is_encrypted_in_the_background_and_then_needs_its_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    let key_file = new_key(dir.path(), "data.key");
+    let builder = || Db::builder().configure(disable_compression);
+
+    let db = builder().open(&data).unwrap();
+    db.put("CANARY", "CANARY").unwrap();
+    db.close().unwrap();
+    assert!(!marked_files(&data).is_empty());
+
+    let db = builder().key_file(&key_file).open(&data).unwrap();
+    db.put("CANARY2", "CANARY").unwrap();
+    eventually_blocking("all files are encrypted", || marked_files(&data), Vec::is_empty);
+    db.close().unwrap();
+
+    let before = files(&data);
+    let other_key = new_key(dir.path(), "other.key");
+    for (builder, reason) in [
+        (builder(), "no key file is given"),
+        (builder().key_file(other_key), "is encrypted with another key"),
+        (builder().key_file(dir.path().join("missing.key")), "missing.key"),
+        (builder().key_file(data.join("store-1/FORMAT")), "inside the data directory"),
+    ] {
+        let error = builder.open(&data).unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+        assert!(matches!(error.code(), Code::InvalidSetting | Code::EncryptionKey), "{error}");
+    }
+    assert!(files(&data) == before, "a rejected key must change no file");
+
+    let db = builder().key_file(&key_file).open(&data).unwrap();
+    assert_eq!(db.get("CANARY").unwrap().unwrap(), MARKER);
+}
+
+#[test]
+fn key_file_is_private_and_never_replaced() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let dir = tempfile::tempdir().unwrap();
+    let key = |action| output(TINYKV, dir.path(), &["key", action, "k"]);
+    assert_eq!(key("rotate").0, 3);
+
+    let first = key("new").1;
+    let (code, _, stderr) = key("new");
+    assert!(code == 2 && stderr.contains("tinykv key rotate"), "{stderr}");
+
+    let both = key("rotate").1;
+    assert!(both.lines().count() == 2 && both.ends_with(&first), "{both}");
+    assert_eq!(key("list").1, both);
+    assert_eq!(dir.path().join("k").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}
