@@ -64,6 +64,10 @@ tls:
     node: peer
     backup: write
 
+encryption:
+  # Enables encryption at rest. The Secret holds a file from `tinykv key new` as data.key.
+  secretName: ""
+
 backup:
   enabled: false
   schedule: "0 3 * * *"
@@ -74,6 +78,8 @@ backup:
   envSecretName: ""
   # Required with TLS. The Secret holds the job's certificate as ca.crt, tls.crt and tls.key.
   tlsSecretName: ""
+  # Encrypts a new repository. The Secret holds a file from `tinykv key new` as backup.key.
+  keySecretName: ""
   # How long to keep backups. The newest backup is always kept.
   keep: 7d
   # The maximum amount of data that a backup reads per second.

@@ -37,6 +37,7 @@ VALUES = [
     "store.settings.raftstore.split-region-check-tick-interval=1s",
 ]
 TLS_VALUES = ["tls.secretName=node-tls", "tls.roles.app=write", "backup.tlsSecretName=backup-tls"]
+KEY_VALUES = ["encryption.secretName=data-key", "backup.keySecretName=backup-key"]
 
 
 class Load:
@@ -110,17 +111,19 @@ class Release:
 
 
 def create_secrets() -> None:
-    """Issues the certificates with the manual's commands."""
+    """Creates the certificates and keys with the manual's commands."""
     manual = (SOURCE / "docs/operating/kubernetes.md").read_text().replace("\\\n", " ")
     work = engine.volume("desk")
     desk = Container("desk", {}, {"/work": work})
-    for line in re.findall(r"^tinykv cert .*", manual, re.MULTILINE):
+    for line in re.findall(r"^tinykv (?:cert|key) .*", manual, re.MULTILINE):
         desk.exec(f"cd /work && {line}")
 
     for name in ("node", "backup", "app"):
         files = {"ca.crt": "ca.pem", "tls.crt": f"{name}.pem", "tls.key": f"{name}-key.pem"}
         texts = {key: (work / "tls" / file).read_text() for key, file in files.items()}
         write_files(f"{name}-tls", texts)
+    for name in ("data", "backup"):
+        write_files(f"{name}-key", {f"{name}.key": (work / f"{name}.key").read_text()})
 
 
 def install(has_tls: bool) -> tuple[Release, Container]:
@@ -133,7 +136,7 @@ def install(has_tls: bool) -> tuple[Release, Container]:
     for setting, file in (("CA", "ca.crt"), ("CERT", "tls.crt"), ("KEY", "tls.key")):
         env[f"TINYKV_SECURITY__{setting}_PATH"] = f"/tls/{file}"
     app = Container("app", env, {"/tls": engine.SCRATCH / "app-tls"})
-    return Release(VALUES + TLS_VALUES, zones=["a", "b", "c"]), app
+    return Release(VALUES + TLS_VALUES + KEY_VALUES, zones=["a", "b", "c"]), app
 
 
 def check_changes(release: Release, load: Load, checks: Checks) -> None:
@@ -176,6 +179,9 @@ def main(binary: str, *options: str) -> None:
         load = Load(app, api)
         check_changes(release, load, checks)
         load.stop()
+        volumes = [engine.volume(f"data-tinykv-{role}-1") for role in ("scheduler", "store")]
+        is_encrypted = [any(volume.rglob("KEYS")) for volume in volumes]
+        checks.equal("the nodes are encrypted if they have a key", is_encrypted, [has_tls] * 2)
 
         check_failures(release, checks)
         exported = app.exec(f"tinykv export {api} --timeout 1m").splitlines()

@@ -2,6 +2,9 @@
 {{ include "tinykv.container" . }}
 env:
   {{- include "tinykv.clientEnv" . | nindent 2 }}
+  {{- if .Values.backup.keySecretName }}
+  - {name: TINYKV_BACKUP_KEY_FILE, value: /etc/tinykv/key/backup.key}
+  {{- end }}
 {{- with .Values.backup.envSecretName }}
 envFrom:
   - secretRef: {name: {{ quote . }}}
@@ -14,6 +17,9 @@ volumeMounts:
   {{- end }}
   {{- if .Values.tls.secretName }}
   - {name: tls, mountPath: /etc/tinykv/tls, readOnly: true}
+  {{- end }}
+  {{- if .Values.backup.keySecretName }}
+  - {name: key, mountPath: /etc/tinykv/key, readOnly: true}
   {{- end }}
 {{- end }}
 
@@ -62,5 +68,9 @@ spec:
               secret:
                 secretName: {{ required "with TLS, set backup.tlsSecretName" $backup.tlsSecretName | quote }}
                 defaultMode: 0440
+            {{- end }}
+            {{- with $backup.keySecretName }}
+            - name: key
+              secret: {secretName: {{ quote . }}, defaultMode: 0440}
             {{- end }}
 {{- end }}

@@ -72,6 +72,9 @@ spec:
             {{- if $.Values.tls.secretName }}
             - {name: TINYKV_SECURITY__ROLES_PATH, value: /etc/tinykv/roles/roles.toml}
             {{- end }}
+            {{- if $.Values.encryption.secretName }}
+            - {name: TINYKV_SECURITY__ENCRYPTION__KEY_FILE, value: /etc/tinykv/key/data.key}
+            {{- end }}
             {{- if eq $role "scheduler" }}
             - name: TINYKV_NODE__NAME
               value: $(POD_NAME)
@@ -114,14 +117,25 @@ spec:
           resources: {{ toJson $values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tinykv}
-      {{- if $.Values.tls.secretName }}
+            {{- if $.Values.tls.secretName }}
             - {name: tls, mountPath: /etc/tinykv/tls, readOnly: true}
             - {name: roles, mountPath: /etc/tinykv/roles, readOnly: true}
+            {{- end }}
+            {{- if $.Values.encryption.secretName }}
+            - {name: key, mountPath: /etc/tinykv/key, readOnly: true}
+            {{- end }}
+      {{- if or $.Values.tls.secretName $.Values.encryption.secretName }}
       volumes:
+        {{- with $.Values.tls.secretName }}
         - name: tls
-          secret: {secretName: {{ quote $.Values.tls.secretName }}, defaultMode: 0440}
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
         - name: roles
           configMap: {name: {{ $name }}-roles}
+        {{- end }}
+        {{- with $.Values.encryption.secretName }}
+        - name: key
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- end }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:
