@@ -223,12 +223,14 @@ fn seeds(root: &Path, world: World, share: Budget) -> anyhow::Result<Executed> {
 
 /// The names of the benchmark stages that are passed to `tinykv bench gates`. That command checks
 /// the benchmark results against the performance targets.
-const GATES: [&str; 12] = [
+const GATES: [&str; 14] = [
     "gets",
     "puts",
     "txns",
     "sql",
     "tls",
+    "encryption",
+    "serializable",
     "slow-disk",
     "regions",
     "idle",

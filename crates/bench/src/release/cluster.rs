@@ -145,6 +145,14 @@ impl Cluster {
         Ok(CertificateFiles { ca, cert, key })
     }
 
+    /// Generates a key file for use by another local cluster. The file is deleted when this cluster is
+    /// dropped.
+    pub(crate) async fn key_file(&self) -> Result<PathBuf, Error> {
+        let path = self.directory.join("data.key");
+        tinykv(&["key", "new", &path.display().to_string()]).await?;
+        Ok(path)
+    }
+
     /// Starts all stores without waiting for them to become ready. The stores must not already be
     /// running.
     pub(crate) fn start_stores(&mut self) -> Result<(), Error> {

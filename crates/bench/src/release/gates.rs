@@ -55,6 +55,8 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
             Stage::Fairness => fairness::run(&args).await,
             Stage::SlowDisk => stages::slow_disk(&args).await,
             Stage::Tls => costs::tls(&args).await,
+            Stage::Encryption => costs::encryption(&args).await,
+            Stage::Serializable => costs::serializable(&args).await,
             Stage::Backup => costs::backup(&args).await,
             Stage::Changes => changes::run(&args).await,
             Stage::Storage => storage::run(&args).await,

@@ -67,6 +67,10 @@ pub(crate) enum Stage {
     SlowDisk,
     /// Throughput with TLS relative to plaintext.
     Tls,
+    /// Throughput with encryption at rest relative to plaintext.
+    Encryption,
+    /// Throughput of serializable transactions relative to snapshot isolation.
+    Serializable,
     /// Put latency during a 2 GiB backup, and restore throughput.
     Backup,
     /// Latency of a watch, and checkpoint lag and throughput cost of a continuous backup.

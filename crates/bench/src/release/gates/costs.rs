@@ -1,4 +1,4 @@
-//! The stages that measure the overhead of TLS and of backups.
+//! The stages that measure the overhead of TLS, encryption at rest, serializability and backups.
 
 use std::{
     fs,
@@ -33,6 +33,14 @@ use crate::{
     },
 };
 
+/// The workloads on which encryption is compared with plaintext.
+const RAW_WORKLOADS: [(&str, Workload, &str); 4] = [
+    ("gets, 64 clients", Workload::RawGet, "--clients 64"),
+    ("batched gets, 256 clients", Workload::RawGet, "--clients 256 --batch 16"),
+    ("puts, 64 clients", Workload::RawPut, "--clients 64"),
+    ("batched puts, 256 clients", Workload::RawPut, "--clients 256 --batch 16"),
+];
+
 /// Compares two clusters that are identical except that one uses TLS.
 pub(super) async fn tls(args: &GatesArgs) -> Measured {
     let plain = unless_signalled(args.cluster(STORES, &[])).await?;
@@ -40,31 +48,74 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
     let encrypted = unless_signalled(args.cluster_with(STORES, &[], Some(files))).await?;
 
     let mut gates = Vec::new();
-    for (what, workload, line) in [
-        ("gets, 64 clients", Workload::RawGet, "--clients 64"),
-        ("batched gets, 256 clients", Workload::RawGet, "--clients 256 --batch 16"),
-        ("puts, 64 clients", Workload::RawPut, "--clients 64"),
-        ("batched puts, 256 clients", Workload::RawPut, "--clients 256 --batch 16"),
-    ] {
+    for (what, workload, line) in RAW_WORKLOADS {
         let load = args.load(line);
-        let target = async |cluster: &Cluster| {
-            let load = LoadArgs { security: cluster.security().clone(), ..load.clone() };
-            open(TargetName::Tinykv, workload, &load, &cluster.endpoints()).await
-        };
-        let encrypted = unless_signalled(target(&encrypted)).await?;
-        let plain = unless_signalled(target(&plain)).await?;
-
-        let generate = |target: &dyn Target| generator(workload, &load, target);
-        let plan = load.plan(load.warmup);
-        let rounds = compare::run(&*encrypted, &*plain, generate, plan, args.rounds).await?;
-        let comparison = summary(&load, rounds);
-
+        let comparison = compare(args, workload, (&encrypted, &load), (&plain, &load)).await?;
         let what = format!("TLS, {what}: throughput relative to plaintext");
-        let gate = throughput_gate("", &what, Threshold::AtLeast(0.85), &comparison);
-        let note = format!("{}; CPU ratio {:.2}", gate.note, or_nan(comparison.cpu_ratio_median));
-        gates.push(gate.with_note(note));
+        gates.push(cost_gate(&what, 0.85, &comparison));
     }
     Ok(gates)
+}
+
+/// Compares two clusters that are identical except that one is encrypted at rest.
+pub(super) async fn encryption(args: &GatesArgs) -> Measured {
+    let memory = "memory.limit=128MiB";
+    let plain = unless_signalled(args.cluster(STORES, &[memory])).await?;
+    let key_file = format!("security.encryption.key-file={}", plain.key_file().await?.display());
+    let encrypted = unless_signalled(args.cluster(STORES, &[memory, &key_file])).await?;
+
+    // The caches hold plaintext, so only the gets of a larger dataset decrypt anything.
+    let large = format!("--clients 64 --value-size 2048 --keys {}", 100_000 / args.scale_down);
+    let uncached = ("gets of 200 MB, 64 clients", Workload::RawGet, large.as_str());
+
+    let mut gates = Vec::new();
+    for (what, workload, line) in RAW_WORKLOADS.into_iter().chain([uncached]) {
+        let load = args.load(line);
+        let comparison = compare(args, workload, (&encrypted, &load), (&plain, &load)).await?;
+        let what = format!("encryption at rest, {what}: throughput relative to plaintext");
+        gates.push(cost_gate(&what, 0.9, &comparison));
+    }
+    Ok(gates)
+}
+
+/// Compares uncontended transactions that read four keys and write another one.
+pub(super) async fn serializable(args: &GatesArgs) -> Measured {
+    let cluster = unless_signalled(args.cluster(STORES, &[])).await?;
+    let keys = 100_000 / args.scale_down;
+    let line = format!("--clients 64 --keys {keys} --keys-per-txn 5 --writes-per-txn 1");
+    let serializable = (&cluster, &args.load(&format!("{line} --serializable")));
+    let snapshot = (&cluster, &args.load(&line));
+
+    let comparison = compare(args, Workload::TxnMixed, serializable, snapshot).await?;
+    let what = "serializable transactions, 64 clients: throughput relative to snapshot isolation";
+    Ok(vec![cost_gate(what, 0.5, &comparison)])
+}
+
+/// Runs a workload in alternating rounds on two clusters, or with two sets of options.
+async fn compare(
+    args: &GatesArgs,
+    workload: Workload,
+    ours: (&Cluster, &LoadArgs),
+    baseline: (&Cluster, &LoadArgs),
+) -> Result<compare::Comparison, Error> {
+    let target = async |(cluster, load): (&Cluster, &LoadArgs)| {
+        let load = LoadArgs { security: cluster.security().clone(), ..load.clone() };
+        open(TargetName::Tinykv, workload, &load, &cluster.endpoints()).await
+    };
+    let load = ours.1;
+    let ours = unless_signalled(target(ours)).await?;
+    let baseline = unless_signalled(target(baseline)).await?;
+
+    let generate = |target: &dyn Target| generator(workload, load, target);
+    let plan = load.plan(load.warmup);
+    let rounds = compare::run(&*ours, &*baseline, generate, plan, args.rounds).await?;
+    Ok(summary(load, rounds))
+}
+
+fn cost_gate(what: &str, ratio_min: f64, comparison: &compare::Comparison) -> Gate {
+    let gate = throughput_gate("", what, Threshold::AtLeast(ratio_min), comparison);
+    let note = format!("{}; CPU ratio {:.2}", gate.note, or_nan(comparison.cpu_ratio_median));
+    gate.with_note(note)
 }
 
 /// Measures the latency of puts during a backup and the throughput of a restore. Uses a single
