@@ -24,9 +24,9 @@ use crate::{
 /// for update, and waits for other transactions' locks. Snapshot isolation permits write skew, which
 /// a [serializable](TxnClient::begin_serializable) transaction prevents.
 ///
-/// After an error of kind [`Kind::Conflict`](crate::error::Kind::Conflict), retrying in a new
-/// transaction may succeed. After [`Error::Undetermined`], the transaction may have committed.
-/// After any other error, the transaction has not committed.
+/// After an error of kind [`Kind::Conflict`], retrying in a new transaction may succeed. After
+/// [`Error::Undetermined`], the transaction may have committed. After any other error, the
+/// transaction has not committed.
 #[derive(Clone, Debug)]
 pub struct TxnClient {
     client: Client,
