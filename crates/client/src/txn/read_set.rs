@@ -1,6 +1,6 @@
-//! The reads of a serializable transaction, each with a digest of its result.
+//! The reads of a serializable transaction, each with its result or a digest of it.
 //!
-//! A digest covers what the store returned, without the transaction's buffered writes. A scan is
+//! A result is what the store returned, without the transaction's buffered writes. A scan is
 //! recorded as the command that was sent, so repeating it needs no range arithmetic.
 
 use std::collections::BTreeMap;
@@ -14,6 +14,10 @@ use crate::request::{Direction, Pair};
 /// The approximate memory of one recorded read, without its keys.
 const READ_OVERHEAD_BYTES: usize = 128;
 
+/// A set copies values until it has reached this size, and hashes the rest. Copying and comparing
+/// are much faster than hashing.
+const COPY_BYTES_MAX: usize = 64 << 10;
+
 type Digest = [u8; 32];
 
 /// The reads that a commit must repeat.
@@ -25,10 +29,33 @@ pub struct ReadSet {
 }
 
 /// The result of reading one key.
-#[derive(Clone, Copy, Debug)]
-struct KeyRead {
-    digest: Digest,
-    value_len: usize,
+#[derive(Clone, Debug)]
+pub(super) enum KeyRead {
+    Absent,
+    Copied(Bytes),
+    Hashed { digest: Digest, value_len: usize },
+}
+
+impl KeyRead {
+    fn value_len(&self) -> usize {
+        match self {
+            KeyRead::Absent => 0,
+            KeyRead::Copied(value) => value.len(),
+            KeyRead::Hashed { value_len, .. } => *value_len,
+        }
+    }
+
+    /// Returns whether a second read of the key has the same result.
+    fn matches(&self, pair: Option<&Pair>) -> bool {
+        match (self, pair) {
+            (KeyRead::Absent, None) => true,
+            (KeyRead::Absent, Some(_)) | (_, None) => false,
+            (KeyRead::Copied(value), Some(pair)) => {
+                *value == pair.value || mutant!("serializable_hashes_only_keys")
+            }
+            (KeyRead::Hashed { digest: old, .. }, Some(pair)) => digest([pair]) == *old,
+        }
+    }
 }
 
 /// A scan command without its timestamp.
@@ -76,12 +103,20 @@ impl ReadSet {
 
     /// Records a read of `key`. `pair` is `None` if the key does not exist.
     pub(super) fn record_key(&mut self, key: &Bytes, pair: Option<&Pair>) {
-        if !self.keys.contains_key(key) && self.reserve(key.len()) {
-            let value_len = pair.map_or(0, |pair| pair.value.len());
-            // A copy, because the key may share its buffer with a large response.
-            let key = Bytes::copy_from_slice(key);
-            self.keys.insert(key, KeyRead { digest: digest(pair), value_len });
+        if self.keys.contains_key(key) || !self.reserve(key.len()) {
+            return;
         }
+
+        // Copy the key and the value, because they may share their buffer with a large response.
+        let read = match pair {
+            None => KeyRead::Absent,
+            Some(pair) if self.bytes + pair.value.len() <= COPY_BYTES_MAX => {
+                self.bytes += pair.value.len();
+                KeyRead::Copied(Bytes::copy_from_slice(&pair.value))
+            }
+            Some(pair) => KeyRead::Hashed { digest: digest([pair]), value_len: pair.value.len() },
+        };
+        self.keys.insert(Bytes::copy_from_slice(key), read);
     }
 
     /// Accounts for one more read. Returns false if the set is full.
@@ -113,8 +148,8 @@ impl ReadSet {
             && bytes < limits::CLIENT_BATCH_BYTES_MAX
             && let Some((key, read)) = self.keys.pop_first()
         {
-            bytes += key.len() + read.value_len;
-            batch.push((key, read.digest));
+            bytes += key.len() + read.value_len();
+            batch.push((key, read));
         }
         if !batch.is_empty() {
             let keys = batch.iter().map(|(key, _)| key.clone()).collect();
@@ -132,7 +167,7 @@ impl ReadSet {
 /// The result that a repeated read must have.
 #[derive(Debug)]
 pub(super) enum Expected {
-    Keys(Vec<(Bytes, Digest)>),
+    Keys(Vec<(Bytes, KeyRead)>),
     Scan { start: Bytes, digest: Digest },
 }
 
@@ -144,7 +179,7 @@ impl Expected {
             Expected::Keys(keys) => {
                 let found = by_key(pairs);
                 let changed =
-                    keys.iter().find(|(key, old)| digest(found.get(key).copied()) != *old);
+                    keys.iter().find(|(key, read)| !read.matches(found.get(key).copied()));
                 changed.map(|(key, _)| key)
             }
             Expected::Scan { start, digest: old } => (digest(pairs) != *old).then_some(start),

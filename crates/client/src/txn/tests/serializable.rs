@@ -104,6 +104,32 @@ fn commit_fails_only_if_the_result_of_a_read_has_changed() {
 }
 
 #[test]
+fn values_that_are_too_large_to_copy_are_validated() {
+    let write_large = |cluster: &mut MockCluster, last_byte: u8| {
+        let mut value = vec![0; 100_000];
+        value.push(last_byte);
+        let mut txn = begin(cluster, Locking::Optimistic, CommitMode::OnePhase);
+        txn.put("m".into(), value.into());
+        must_commit(cluster, &txn);
+    };
+
+    for (last_byte, must_conflict) in [(1, false), (2, true)] {
+        let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
+        write_large(&mut cluster, 1);
+        let mut txn = begin_serializable(&mut cluster);
+        read_key(&mut cluster, &txn, "m");
+        txn.put("a".into(), "mine".into());
+        write_large(&mut cluster, last_byte);
+
+        match commit_serializable(&mut cluster, &txn) {
+            Ok(_) => assert!(!must_conflict),
+            Err(Error::WriteConflict { key, .. }) => assert!(must_conflict && key == "m"),
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+#[test]
 fn only_reads_without_a_lock_need_validation() {
     let requests = |reads: &[&'static str], writes: &[&'static str]| {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
