@@ -9,15 +9,17 @@
 //! must fail with the file and offset. One exception is allowed and counted: corruption in the last
 //! write group looks like a torn write, so that group is lost.
 //!
-//! `RAFT_LOG_STATES` sets the number of states. CI uses 200,000.
+//! Half of the logs are encrypted. `RAFT_LOG_STATES` sets the number of states. CI uses 200,000.
 
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
     env,
     ops::Range,
     path::{Path, PathBuf},
 };
 
+use encryption::Keyring;
 use raft_log::{Error, Options, RaftLog, RaftLogWriter};
 use runtime::{Fs, Rng, sim::SimFs};
 
@@ -32,6 +34,17 @@ fn states(percent: u64) -> u64 {
     states * percent / 100
 }
 
+thread_local! {
+    /// The keyring of the current seed.
+    static KEYRING: RefCell<Keyring> = RefCell::default();
+}
+
+/// Enables encryption for every second seed, and returns the seed's generator.
+fn start_seed(seed: u64) -> Rng {
+    KEYRING.set(if seed.is_multiple_of(2) { Keyring::ephemeral() } else { Keyring::default() });
+    Rng::new(seed)
+}
+
 fn tiny() -> Options {
     Options {
         segment_bytes: 1024,
@@ -39,7 +52,7 @@ fn tiny() -> Options {
         purge_bytes: 4096,
         spares_max: 1,
         grow_bytes: 192,
-        ..Options::default()
+        keyring: KEYRING.with_borrow(Keyring::clone),
     }
 }
 
@@ -63,7 +76,8 @@ fn files(fs: &SimFs) -> Files {
 /// Returns the path and write group ranges of the active segment. The active segment is the last
 /// segment that contains a write group.
 fn active_segment(files: &Files) -> (&Path, Vec<Range<usize>>) {
-    let segment_files = files.iter().rev().filter(|(path, _)| path.extension().unwrap() == "log");
+    let segment_files =
+        files.iter().rev().filter(|(path, _)| path.extension() == Some("log".as_ref()));
     segment_files
         .map(|(path, bytes)| (path.as_path(), groups(path, bytes)))
         .find(|(_, groups)| !groups.is_empty())
@@ -134,7 +148,7 @@ fn torn_write_group_is_recovered_atomically() {
     let mut seed = 0;
     while counts.states < target {
         seed += 1;
-        let rng = &mut Rng::new(seed);
+        let rng = &mut start_seed(seed);
         let mut run = Run::new(SimFs::new());
 
         // Vary the number of earlier appends, so that the torn write hits different kinds of
@@ -235,7 +249,7 @@ fn check_torn_writes(
 
 fn used_spare(fs: &SimFs) -> Option<PathBuf> {
     let mut spares = fs.list(dir()).unwrap();
-    spares.retain(|path| path.extension().unwrap() == "spare");
+    spares.retain(|path| path.extension() == Some("spare".as_ref()));
     spares.pop()
 }
 
@@ -246,7 +260,7 @@ fn corruption_is_detected_or_harmless() {
     let mut seed = 0;
     while counts.states < target {
         seed += 1;
-        let rng = &mut Rng::new(seed);
+        let rng = &mut start_seed(seed);
         let mut run = Run::new(SimFs::new());
         for step in 0..rng.range(2..20) {
             run.append(rng, short_len);
@@ -276,7 +290,7 @@ fn check_bit_flips(fs: &SimFs, history: &[Model], counts: &mut Counts) {
     let files = files(fs);
     let (last_path, last_groups) = active_segment(&files);
     let last_group = last_groups.last().unwrap().clone();
-    for (path, bytes) in files.iter().filter(|(path, _)| path.extension().unwrap() == "log") {
+    for (path, bytes) in files.iter().filter(|(path, _)| path.extension() == Some("log".as_ref())) {
         let all_bits = if path == last_path { 0..last_group.end } else { 0..0 };
         let should_flip = |bit: &usize| all_bits.contains(&(bit / 8)) || bit / 8 % 8 == bit % 8;
         for bit in (0..bytes.len() * 8).filter(should_flip) {
@@ -397,7 +411,7 @@ fn log_survives_power_loss_at_every_operation() {
     let mut rewritten_bytes = 0;
     while counts.states < target {
         seed += 1;
-        let rng = &mut Rng::new(seed);
+        let rng = &mut start_seed(seed);
         let script = Script::random(rng);
 
         for operations in 0.. {

@@ -242,3 +242,30 @@ fn crash_leaves_a_complete_snapshot_or_none() {
         }
     }
 }
+
+#[test]
+fn encrypted_file_reveals_no_pairs_and_is_installed_after_a_restart() {
+    let sender = sender(100, 1000);
+    put(&sender, Cf::Default, "m", "CANARY");
+    let (descriptor, bytes) = encode(&sender);
+
+    for keyring in [Keyring::default(), Keyring::ephemeral()] {
+        let fs = SimFs::new();
+        let open = || {
+            let engine = Arc::new(MemoryEngine::new());
+            Snapshots::open_with_keys(Arc::new(fs.clone()), Path::new(DIR), engine, keyring.clone())
+        };
+        let receiver = open().unwrap();
+        let mut receiving = receiver.receive(&descriptor).unwrap();
+        receiving.write(&bytes).unwrap();
+        receiving.finish().unwrap();
+
+        let file = fs.read(&fs.list(Path::new(DIR)).unwrap()[0]).unwrap().unwrap();
+        let has_marker = file.windows(6).any(|bytes| bytes == b"CANARY");
+        assert_eq!(has_marker, !keyring.is_enabled());
+
+        let restarted = open().unwrap();
+        install(&restarted, &descriptor);
+        assert!(pairs(&restarted) == pairs(&sender));
+    }
+}

@@ -261,13 +261,16 @@ mod tests {
         let mut upload = Uploads::new(None).start().await.unwrap();
         upload.append(batch(5, 0..3, 4)).await.unwrap();
         upload.flush().await.unwrap();
-        let data = batch(5, 0..3, 4).encode_to_vec();
-        for (offset, byte) in (0..).zip(data) {
+        let mut stored = vec![0; upload.chunks[0].len];
+        upload.file.read_exact_at(&mut stored, 0).unwrap();
+
+        for (offset, byte) in (0..).zip(stored) {
             upload.file.write_all_at(&[!byte], offset).unwrap();
             let error = upload.next_chunk().await.unwrap_err();
             assert!(error.to_string().contains("checksum mismatch"), "{error}");
             upload.file.write_all_at(&[byte], offset).unwrap();
         }
+        upload.next_chunk().await.unwrap();
     }
 
     #[tokio::test]
