@@ -3,8 +3,8 @@
 //!
 //! Without a time limit, every suite runs at full length. With a limit, suites are shortened to
 //! fit, for example by running fewer seeds. Some suites cannot be shortened and always run in full.
-//! The budget is recomputed before each suite, so a slow machine runs fewer tests instead of
-//! exceeding the limit.
+//! The budget is recomputed before each suite, so a slow machine runs fewer tests. No suite drops
+//! below its minimum, even if the soak run then exceeds the limit.
 
 use std::{path::Path, time::Duration};
 
@@ -44,6 +44,8 @@ struct Suite {
     /// The number of rounds, kills or seeds in a full-length run of the suite. A value of 1 means
     /// that the suite cannot be shortened.
     full: u64,
+    /// The number of rounds, kills or seeds below which the suite is never shortened.
+    min: u64,
     /// The approximate duration of a full-length run, on a machine with two CPU cores.
     minutes: u64,
     run: Runner,
@@ -53,7 +55,11 @@ type Runner = fn(&Path, Budget) -> anyhow::Result<Executed>;
 
 impl Suite {
     const fn new(name: &'static str, full: u64, minutes: u64, run: Runner) -> Suite {
-        Suite { name, full, minutes, run }
+        Suite { name, full, min: 1, minutes, run }
+    }
+
+    const fn at_least(self, min: u64) -> Suite {
+        Suite { min, ..self }
     }
 }
 
@@ -62,7 +68,7 @@ impl Suite {
 struct Budget {
     /// The number of rounds, kills or seeds to run.
     amount: u64,
-    /// The suite's time limit in minutes, or `None` if the soak run has no time limit.
+    /// The suite's time limit in minutes, or `None` if it has none.
     minutes: Option<f64>,
     /// The first simulator seed.
     from: u64,
@@ -90,26 +96,34 @@ const SUITES: &[Suite] = &[
     Suite::new("juicefs", 1, 2, |root, _| clients::juicefs(root)),
     Suite::new("bank", 1, 2, |root, _| bank::run(root)),
     Suite::new("go-clients", 1, 1, |root, _| go_clients::run(root)),
-    Suite::new("kill", 200, 8, |root, share| store(root, Scenario::Kill, Engine::Default, share)),
+    Suite::new("kill", 200, 8, |root, share| store(root, Scenario::Kill, Engine::Default, share))
+        .at_least(20),
     Suite::new("kill-rocksdb", 200, 8, |root, share| {
         store(root, Scenario::Kill, Engine::RocksDb, share)
-    }),
-    Suite::new("pause", 100, 5, |root, share| store(root, Scenario::Pause, Engine::Default, share)),
+    })
+    .at_least(20),
+    Suite::new("pause", 100, 5, |root, share| store(root, Scenario::Pause, Engine::Default, share))
+        .at_least(10),
     Suite::new("power-cut", 100, 5, |root, share| {
         store(root, Scenario::PowerCut, Engine::Default, share)
-    }),
+    })
+    .at_least(20),
     Suite::new("power-cut-rocksdb", 100, 5, |root, share| {
         store(root, Scenario::PowerCut, Engine::RocksDb, share)
-    }),
+    })
+    .at_least(20),
     Suite::new("disk-full", 100, 12, |root, share| {
         store(root, Scenario::DiskFull, Engine::Default, share)
-    }),
+    })
+    .at_least(6),
     Suite::new("chaos-cluster", 1000, 115, |root, share| {
         faults::cluster(root, Harness::Release, share.amount)
-    }),
+    })
+    .at_least(faults::CLUSTER_KILLS_MIN),
     Suite::new("chaos-schedulers", 100, 36, |root, share| {
         faults::schedulers(root, Harness::Release, share.amount, SCHEDULER_FAULT_INTERVAL)
-    }),
+    })
+    .at_least(3),
     Suite::new("chaos-sick-stores", 28, 40, |root, share| faults::sick_stores(root, share.amount)),
     Suite::new("upgrade", 30, 15, |root, share| {
         faults::upgrade(root, Harness::Release, programs::PREVIOUS_RELEASE, share.amount)
@@ -119,13 +133,15 @@ const SUITES: &[Suite] = &[
     }),
     Suite::new("emptied-regions", 1, 5, |root, _| faults::emptied_regions(root)),
     Suite::new("gates", GATES.len() as u64, 60, gates),
-    Suite::new("sim", 100_000, 36, |root, share| seeds(root, World::Group, share)),
-    Suite::new("sim-etcd", 10_000, 3, |root, share| seeds(root, World::Etcd, share)),
-    Suite::new("sim-feed", 5_000, 10, |root, share| seeds(root, World::Feeds, share)),
+    Suite::new("sim", 100_000, 36, |root, share| seeds(root, World::Group, share)).at_least(500),
+    Suite::new("sim-etcd", 10_000, 3, |root, share| seeds(root, World::Etcd, share)).at_least(150),
+    Suite::new("sim-feed", 5_000, 10, |root, share| seeds(root, World::Feeds, share)).at_least(150),
     Suite::new("sim-serializable", 5_000, 10, |root, share| {
         seeds(root, World::Serializable, share)
-    }),
-    Suite::new("sim-store", 20_000, 100, |root, share| seeds(root, World::Stores, share)),
+    })
+    .at_least(150),
+    Suite::new("sim-store", 20_000, 100, |root, share| seeds(root, World::Stores, share))
+        .at_least(150),
 ];
 
 /// Runs the suites selected by `args`.
@@ -184,7 +200,7 @@ const SIM_PREFIX: &str = "sim";
 /// First reserves time for the suites that cannot be shortened. Then shortens all other suites by
 /// the same factor, so that they fit in the rest of the time.
 fn allocate_budget(suites: &[&Suite], remaining: Option<f64>, from: u64) -> Budget {
-    let Suite { full, minutes, .. } = *suites[0];
+    let Suite { full, min, minutes, .. } = *suites[0];
     let Some(remaining) = remaining else { return Budget { amount: full, minutes: None, from } };
     let sum = |is_fixed: bool| {
         let matching = suites.iter().filter(|suite| (suite.full == 1) == is_fixed);
@@ -194,9 +210,11 @@ fn allocate_budget(suites: &[&Suite], remaining: Option<f64>, from: u64) -> Budg
     // A suite that cannot be shortened always runs in full. If all remaining suites are of this
     // kind, the line above divides by zero, but its result is ignored here.
     let fraction = if full == 1 { 1.0 } else { fraction };
-    let amount = ((full as f64 * fraction) as u64).max(1);
-    // Allow at least one minute, because a suite with no time at all would run nothing.
-    Budget { amount, minutes: Some((minutes as f64 * fraction).max(1.0)), from }
+    let amount = ((full as f64 * fraction) as u64).max(min);
+    // Allow at least one minute, because a suite with no time at all would run nothing. A suite at
+    // its minimum has no time limit.
+    let minutes = (amount > min).then(|| (minutes as f64 * fraction).max(1.0));
+    Budget { amount, minutes, from }
 }
 
 /// Builds all binaries that the other suites need.
@@ -274,7 +292,7 @@ mod tests {
     use super::*;
 
     const fn suite(full: u64, minutes: u64) -> Suite {
-        Suite { name: "", full, minutes, run: |_, _| Ok(Executed::new(1, "")) }
+        Suite::new("", full, minutes, |_, _| Ok(Executed::new(1, "")))
     }
 
     #[test]
@@ -303,5 +321,13 @@ mod tests {
         );
         assert_eq!(amount(&[&seeds], 600.0), 50_000, "a suite should not exceed its full length");
         assert_eq!(amount(&[&kills, &seeds], -3.0), 1, "every suite should run at least once");
+    }
+
+    #[test]
+    fn suites_run_their_minimum_when_no_time_is_left() {
+        let kills = suite(1000, 100).at_least(8);
+        let minimum = Budget { amount: 8, minutes: None, from: 1 };
+        assert_eq!(allocate_budget(&[&kills], Some(-3.0), 1), minimum);
+        assert_eq!(allocate_budget(&[&kills], Some(50.0), 1).amount, 500);
     }
 }

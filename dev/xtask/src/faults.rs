@@ -86,6 +86,10 @@ struct ClusterReport {
     nemeses: BTreeMap<String, u64>,
 }
 
+/// The smallest number of store kills with which [`cluster`] passes. The harness derives the counts
+/// of all other faults from this number. With fewer kills, it would never kill all stores at once.
+pub(crate) const CLUSTER_KILLS_MIN: u64 = 8;
+
 /// Runs a cluster under load and injects every type of fault. `kills` is the number of store kills,
 /// and the other faults scale with that number. Fails if any fault type was neither injected nor
 /// reported as skipped.

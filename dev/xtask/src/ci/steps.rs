@@ -122,10 +122,6 @@ const SEEDS_MINUTES: Option<f64> = Some(4.0);
 /// selection, so the sample varies between commits.
 const STORE_MUTANTS: u64 = 8;
 
-/// The number of store kills in the `chaos-cluster` step. The harness derives the counts of all
-/// other faults from this number. With fewer than 8 kills, it would never kill all stores at once.
-const CLUSTER_KILLS: u64 = 8;
-
 /// The number of faults injected into the scheduler leader in the `chaos-cluster` step. The harness
 /// cycles through three fault types, so the leader is killed twice, paused once and partitioned
 /// once. Any value of 3 or more covers all three types.
@@ -151,7 +147,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("release", "release build of tinykv", 6, checks::release),
     Step::always("package", "build, install and smoke-test the packages", 1, smoke_test::run),
     Step::always("chaos-cluster", "all fault types against a real cluster", 3, |root| {
-        let stores = faults::cluster(root, Harness::Debug, CLUSTER_KILLS)?;
+        let stores = faults::cluster(root, Harness::Debug, faults::CLUSTER_KILLS_MIN)?;
         let schedulers =
             faults::schedulers(root, Harness::Debug, SCHEDULER_FAULTS, SCHEDULER_FAULT_INTERVAL)?;
         Ok(Executed { description: format!("{}; {schedulers}", stores.description), ..stores })
