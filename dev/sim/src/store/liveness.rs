@@ -4,12 +4,12 @@
 //! heals until the checks have passed. The idea is that of TigerBeetle's liveness mode.
 //!
 //! The clients work in rounds, each of which writes and reads a key in every region. The checks
-//! look at responses, files and the driver's queues, and ignore the stores' health reports.
+//! use responses, files, Raft state and the driver's queues, and ignore the stores' health reports.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use runtime::Rng;
-use types::Bytes;
+use types::{Bytes, RegionId};
 
 use super::{clients::Clients, sickness::SPACE_LIMITS, txn::Txns, world::World};
 use crate::{
@@ -74,6 +74,16 @@ pub(super) struct Liveness {
     unsettled_at: Time,
     /// The start of the round of transactions, which runs once the cluster has settled.
     txns_started_at: Option<Time>,
+    /// The time at which a check first saw each leader wait for its hung disk.
+    stalled_since: BTreeMap<StalledLeader, Time>,
+}
+
+/// A leader that has entries after the index `persisted`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct StalledLeader {
+    region: RegionId,
+    term: u64,
+    persisted: u64,
 }
 
 impl Liveness {
@@ -99,6 +109,7 @@ impl Liveness {
             round_started_at: now,
             unsettled_at: now,
             txns_started_at: None,
+            stalled_since: BTreeMap::new(),
         }
     }
 
@@ -115,6 +126,11 @@ impl Liveness {
         self.refill_disks(world);
         for machine in 0..world.harness.stores.len() {
             self.check_resources(world, machine)?;
+        }
+        if self.sickness == Sickness::HungDisk {
+            for machine in self.sick.clone() {
+                self.check_stalled_leaders(world, machine)?;
+            }
         }
         self.check_requests(world, clients, txns)?;
         if let Some((property, details)) = self.find_unsettled(world, clients.names()) {
@@ -221,6 +237,34 @@ impl Liveness {
                     engine.disk_bytes, engine.tables
                 );
                 return Err(self.violation(world, property, &details));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a leader steps down by itself if it cannot persist its entries. The store's
+    /// health checks move the leader too, but only after several seconds without service.
+    fn check_stalled_leaders(&mut self, world: &World, machine: MachineId) -> Verdict {
+        let Some(process) = world.store(machine) else { return Ok(()) };
+
+        // Raft needs up to two checks of its quorum. The rest allows for clock drift and batching.
+        let timeout = world.harness.options.election_max() * 3 / 2;
+
+        for region in process.store.regions().map(|region| region.id) {
+            let Some(status) = process.store.raft_status(region) else { continue };
+            if status.role != raft::RoleKind::Leader || status.persisted >= status.last_index {
+                continue;
+            }
+
+            let leader = StalledLeader { region, term: status.term, persisted: status.persisted };
+            let since = *self.stalled_since.entry(leader).or_insert(world.now());
+            if world.now() > since + timeout {
+                let details = format!(
+                    "m{machine} leads region {region}, and has not persisted entry {} for {} ms",
+                    status.persisted + 1,
+                    (world.now() - since) / 1_000
+                );
+                return Err(self.violation(world, "stalled leaders step down", &details));
             }
         }
         Ok(())

@@ -77,6 +77,7 @@ pub const LIVENESS_MUTANTS: &[(&str, Sickness)] = &[
     ("apply_backlog_is_unbounded", Sickness::SlowEngine),
     ("corrupt_replica_is_not_rebuilt", Sickness::Corrupt),
     ("sick_store_keeps_leaders", Sickness::CutScheduler),
+    ("leader_ignores_disk_stall", Sickness::HungDisk),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

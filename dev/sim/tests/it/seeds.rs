@@ -107,6 +107,7 @@ fn liveness_mode_catches_all_its_mutants() {
         "the apply queue is bounded",
         "corrupt replicas are rebuilt",
         "sick stores lose their leaders",
+        "stalled leaders step down",
     ];
     assert_eq!(properties, expected.map(Some), "{results:#?}");
 }
