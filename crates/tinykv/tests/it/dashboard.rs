@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use client::shell::http;
-use eventually::eventually;
+use eventually::{WithDeadline, eventually};
 use serde_json::Value;
 use tinykv::Cluster;
 use types::ApiMode;
@@ -91,16 +91,14 @@ async fn transactions_page_shows_locks_waits_and_barriers() {
     let mut waiter = txns.begin_pessimistic().await.unwrap();
     waiter.lock_keys(["other"]).await.unwrap();
     let edge = format!("{} waits for {holder_ts} at the key contended", waiter.start_ts());
-    let wait = async {
-        while waiter.lock_keys(["contended"]).await.is_err() {}
-        panic!("the waiter got a lock that another transaction holds");
+    // The request must complete. A store may grant a cancelled request, and that lock would remain.
+    let wait = async { while waiter.lock_keys(["contended"]).await.is_err() {} };
+    let release = async {
+        page_with(scheduler, "/transactions", &[&edge]).await;
+        holder.rollback();
     };
-    let texts = [edge.as_str()];
-    tokio::select! {
-        () = wait => {}
-        _ = page_with(scheduler, "/transactions", &texts) => {}
-    }
-    holder.rollback();
+    tokio::join!(wait.with_deadline(), release);
+
     waiter.rollback();
     page_where(scheduler, "/transactions", |page| !page.contains("contended")).await;
     cluster.shutdown().await.unwrap();
