@@ -30,6 +30,7 @@ mod compression;
 mod iter;
 mod size;
 mod space_limit;
+mod staging;
 mod wal;
 
 use std::{
@@ -66,9 +67,6 @@ const WAL_BYTES_MAX: u64 = 512 << 20;
 
 /// The maximum number of open SST files, however high the open-file limit is.
 const OPEN_FILES_MAX: i32 = 800;
-
-/// The subdirectory in which a bulk load stages SSTs before ingesting them.
-const STAGING_DIR: &str = "loading";
 
 /// The target size of the SSTs that a bulk load creates.
 const STAGED_SST_BYTES: u64 = 64 << 20;
@@ -202,7 +200,7 @@ impl RocksEngine {
 
         while pairs.peek().is_some() {
             let number = self.next_staged_number.fetch_add(1, Ordering::Relaxed);
-            let path = core.path.join(STAGING_DIR).join(format!("{number}.sst"));
+            let path = staging::sst_path(&core.path, number);
             let mut table = SstFileWriter::create(&options);
             table.open(&path).map_err(failed)?;
 
@@ -436,7 +434,15 @@ impl EventListener for Listener {
         self.space_limit.update();
     }
 
-    fn on_background_error(&self, _reason: DBBackgroundErrorReason, status: MutableStatus) {
+    fn on_background_error(&self, reason: DBBackgroundErrorReason, status: MutableStatus) {
+        // Save the SSTs first, because the process may exit as soon as the engine is poisoned.
+        if reason == DBBackgroundErrorReason::KManifestWrite
+            && let Err(error) = staging::save_ingested(&self.path)
+        {
+            let dir = self.path.display();
+            tracing::error!(%dir, %error, "cannot save the SSTs of a failed ingestion");
+        }
+
         if let Err(error) = status.result() {
             self.poison.set(convert_error("background work", &self.path, error));
         }
@@ -459,15 +465,8 @@ impl Core {
             poison: poison.clone(),
         });
 
-        let staging_dir = dir.join(STAGING_DIR);
-        // Empty the staging directory. A crash during a bulk load may have left SSTs there that
-        // were never ingested.
-        let emptied = match fs::remove_dir_all(&staging_dir) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-            _ => fs::create_dir_all(&staging_dir),
-        };
-        emptied.map_err(|source| Error::Io {
-            operation: "staging directory creation",
+        staging::prepare(dir).map_err(|source| Error::Io {
+            operation: "staging directory recovery",
             path: dir.to_owned(),
             source: Arc::new(source),
         })?;

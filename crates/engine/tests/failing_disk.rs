@@ -220,7 +220,12 @@ mod lsm {
 #[test]
 fn rocksdb_survives_crash() {
     let open: Open = |dir| engine::open(Kind::RocksDb, dir, &Options::default());
-    for work in [flush_and_compact, ingest_and_delete] {
-        Scenario { step: 3, ..Scenario::new(open, work) }.check();
-    }
+    Scenario { step: 3, ..Scenario::new(open, flush_and_compact) }.check();
+}
+
+#[cfg(feature = "rocksdb")]
+#[test]
+fn rocksdb_ingestion_survives_crash() {
+    let open: Open = |dir| engine::open(Kind::RocksDb, dir, &Options::default());
+    Scenario::new(open, ingest_and_delete).check();
 }

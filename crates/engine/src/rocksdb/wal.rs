@@ -95,7 +95,7 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
 }
 
 /// Returns the numbered files in `dir` that have the given extension, sorted by number.
-fn files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+pub(super) fn files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
