@@ -9,11 +9,12 @@
 //! RocksDB deletes the SST as unused.
 
 use std::{
-    fs::{self, File},
-    io,
+    fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
+
+use runtime::{Fs, real::RealFs};
 
 use super::wal::files;
 
@@ -43,7 +44,7 @@ pub(super) fn save_ingested(dir: &Path) -> io::Result<()> {
             link_into(&sst, &staging_dir, SAVED_EXTENSION)?;
         }
     }
-    File::open(staging_dir)?.sync_all()
+    RealFs::new().sync_dir(&staging_dir)
 }
 
 /// Restores the saved SSTs, and then empties the staging directory. An interrupted bulk load may
@@ -57,7 +58,7 @@ pub(super) fn prepare(dir: &Path) -> io::Result<()> {
         link_into(path, dir, "sst")?;
     }
     if !saved.is_empty() {
-        File::open(dir)?.sync_all()?;
+        RealFs::new().sync_dir(dir)?;
     }
 
     match fs::remove_dir_all(&staging_dir) {
