@@ -77,8 +77,15 @@ pub(crate) fn test_scaled(root: &Path, times: u64) -> anyhow::Result<Executed> {
     Ok(Executed::new(tests_passed(&output)?, format!("tests{suffix}")))
 }
 
-/// Runs the engine conformance tests and the fsync failure tests on RocksDB.
+/// Lints the `rocksdb` feature, and runs the engine conformance tests and the fsync failure tests on
+/// RocksDB.
 pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
+    // Use the release profile, because RocksDB is only compiled there.
+    let mut clippy = cargo(root, BUILD_TIMEOUT);
+    clippy.args(["clippy", "--release", "--all-targets", "--features", "rocksdb"]);
+    clippy.args(["-p", "engine", "-p", "storage", "-p", "config", "--", "-D", "warnings"]);
+    stream(&mut clippy)?;
+
     let contract = ["-p", "engine", "--features", "rocksdb,testing"].as_slice();
     let store = ["-p", "storage", "--features", "rocksdb", "--test", "it", "on_rocksdb"].as_slice();
     let mut passed = 0;

@@ -1,13 +1,11 @@
 //! `cargo xtask ci`: runs the CI steps. *Mandatory steps* run every time. *Long steps* are slow, so
-//! each CI run includes only some of them (see `ci/selection.rs`).
+//! a run starts at the long step that the git tree hash selects, and continues until its time is up.
 //!
 //! Each step prints its duration and a count, such as the number of tests that it ran. A count of
 //! zero fails the step, unless the step was skipped. A step is skipped if the machine lacks a
 //! prerequisite, such as root privileges or loop devices. The summary lists every step that was
 //! skipped or omitted, with the reason.
 
-mod selection;
-mod stamps;
 mod steps;
 
 use std::{path::Path, sync::mpsc, thread, time::Duration};
@@ -15,14 +13,10 @@ use std::{path::Path, sync::mpsc, thread, time::Duration};
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
 
-use self::{
-    stamps::Stamps,
-    steps::{STEPS, Step, TEST, Trigger},
-};
+use self::steps::{STEPS, Step, TEST, Trigger};
 use crate::{
     programs,
-    run::{Executed, cache, now},
-    sources::{FileHashes, seed},
+    run::{Executed, now, seed},
 };
 
 /// Arguments of `cargo xtask ci`.
@@ -31,8 +25,7 @@ pub(crate) struct CiArgs {
     /// Skip `cargo test --workspace`, for example because it has already been run.
     #[arg(long)]
     no_test: bool,
-    /// Run only this step, even if its sources are unchanged. The time limit does not apply. May be
-    /// repeated.
+    /// Run only this step. The time limit does not apply. May be repeated.
     #[arg(long, value_name = "STEP")]
     only: Vec<String>,
     /// List the steps, showing how long each one takes, when it runs and what it does.
@@ -53,7 +46,7 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
         for Step { name, description, minutes, trigger, .. } in STEPS {
             let when = match trigger {
                 Trigger::EveryRun | Trigger::Background => "every run",
-                Trigger::WhenChanged(_) => "when changed",
+                Trigger::InRotation => "in rotation",
             };
             println!("{name:18} {minutes:2} min  {when:12}  {description}");
         }
@@ -70,16 +63,14 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
         root,
         keep_going: args.keep_going,
         begin: now(),
-        stamps: Stamps::new(cache("stamps")?),
-        contents: FileHashes::read(root)?,
         summary: Vec::new(),
         passed: 0,
         failed: 0,
     };
     if args.only.is_empty() {
-        let always = STEPS.iter().filter(|step| step.sources().is_none());
+        let always = STEPS.iter().filter(|step| !step.is_long());
         run.all(always.filter(|step| !(args.no_test && step.name == TEST)))?;
-        run.long_steps(Duration::from_secs(60 * args.minutes))?;
+        run.long_steps(Duration::from_secs(60 * args.minutes));
     } else {
         run.all(STEPS.iter().filter(|step| args.only.iter().any(|name| name == step.name)))?;
     }
@@ -93,8 +84,6 @@ struct Run<'a> {
     root: &'a Path,
     keep_going: bool,
     begin: Duration,
-    stamps: Stamps,
-    contents: FileHashes,
     summary: Vec<String>,
     passed: u32,
     failed: u32,
@@ -123,102 +112,76 @@ impl Run<'_> {
                 if step.is_background() {
                     queue.send(step).ok().context("a background step panicked")?;
                 } else {
-                    self.step(step)?;
+                    self.record(step, execute(root, step));
                 }
             }
 
             drop(queue);
             let outcomes = background.join().map_err(|_| anyhow!("a background step panicked"))?;
             for (step, outcome) in outcomes {
-                self.record(step, outcome)?;
+                self.record(step, outcome);
             }
             Ok(())
         })
     }
 
-    /// Runs the long steps that [`selection::should_run`] selects. `limit` is the time limit for
-    /// the whole CI run.
-    fn long_steps(&mut self, limit: Duration) -> anyhow::Result<()> {
-        let candidates: Vec<&Step> = STEPS.iter().filter(|step| step.sources().is_some()).collect();
-        let mut turn_taken = false;
-        for index in selection::queue(candidates.len(), seed(self.root)) {
+    /// Runs the long steps that fit in `limit`, which is the time limit for the whole CI run.
+    fn long_steps(&mut self, limit: Duration) {
+        for step in rotation(seed(self.root)) {
             if self.should_stop() {
                 break;
             }
 
-            let candidate = candidates[index];
-            let hash = self.hash(candidate)?.unwrap_or_default();
-            let status = self.stamps.status(candidate.name, hash)?;
-            let remaining = limit.saturating_sub(now() - self.begin);
-            // `spare` is the time limit for building RocksDB, in case the step needs RocksDB. The
-            // limit is the remaining time minus the step's estimated duration. The minimum is one
-            // minute, because even a cached build takes some time.
-            let spare = remaining.saturating_sub(Duration::from_mins(candidate.minutes));
-            let spare = spare.max(Duration::from_mins(1));
-
-            match selection::should_run(
-                status,
-                candidate.minutes,
-                remaining.as_secs() / 60,
-                turn_taken,
-            ) {
-                // Skip the step only if the RocksDB build timed out. If the build failed, run the
-                // step anyway, so that the step reports the build error.
-                Ok(())
-                    if candidate.needs_rocksdb()
-                        && matches!(programs::compile_rocksdb(self.root, spare), Ok(false)) =>
-                {
-                    let reason =
-                        "the RocksDB build did not finish in time; the next run resumes it";
-                    self.summary.push(format!("SKIPPED  {:18} {reason}", candidate.name));
-                }
-                Ok(()) => turn_taken |= self.step(candidate)?,
-                Err(reason) => {
-                    self.summary.push(format!("omitted  {:18} {reason}", candidate.name))
-                }
+            let remaining = limit.saturating_sub(now().saturating_sub(self.begin));
+            let spare = remaining.saturating_sub(Duration::from_mins(step.minutes));
+            if spare.as_secs() == 0 {
+                self.summary.push(format!(
+                    "omitted  {:18} needs about {} min, but only {} min remain",
+                    step.name,
+                    step.minutes,
+                    remaining.as_secs() / 60
+                ));
+                continue;
             }
+
+            // Skip the step only if the RocksDB build timed out. If the build failed, run the step
+            // anyway, so that the step reports the build error.
+            if step.needs_rocksdb()
+                && matches!(programs::compile_rocksdb(self.root, spare), Ok(false))
+            {
+                let reason = "the RocksDB build did not finish in time; the next run resumes it";
+                self.summary.push(format!("SKIPPED  {:18} {reason}", step.name));
+                continue;
+            }
+
+            self.record(step, execute(self.root, step));
         }
-        Ok(())
     }
 
-    /// Returns the hash of the source files that `step` depends on. Returns `None` for a mandatory
-    /// step, because mandatory steps do not list their sources.
-    fn hash(&self, step: &Step) -> anyhow::Result<Option<u64>> {
-        step.sources().map(|sources| self.contents.hash(self.root, sources)).transpose()
-    }
-
-    /// Runs a step and records its result. Returns true if the step passed and no part of it was
-    /// skipped.
-    fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
-        self.record(step, execute(self.root, step))
-    }
-
-    /// Records the outcome of a step. Returns true if the step passed and no part of it was skipped.
-    fn record(
-        &mut self,
-        step: &Step,
-        Outcome { result, seconds }: Outcome,
-    ) -> anyhow::Result<bool> {
+    /// Records the outcome of a step.
+    fn record(&mut self, step: &Step, Outcome { result, seconds }: Outcome) {
         let name = step.name;
         match result {
             Ok(executed) => {
                 println!("=== {name}: executed {executed} in {seconds:.1} s");
                 self.passed += 1;
                 self.summary.push(format!("ok       {name:18} {seconds:8.1} s  {executed}"));
-                let is_complete = executed.skipped.is_none();
-                if is_complete && let Some(hash) = self.hash(step)? {
-                    self.stamps.passed(name, hash)?;
-                }
-                Ok(is_complete)
             }
             Err(error) => {
                 println!("=== {name}: FAILED after {seconds:.1} s: {error:#}");
                 self.failed += 1;
                 self.summary.push(format!("FAILED   {name:18} {seconds:8.1} s  {error:#}"));
-                Ok(false)
             }
         }
     }
+}
+
+/// Returns all long steps, starting at the one that the git tree hash `tree` selects.
+fn rotation(tree: u64) -> Vec<&'static Step> {
+    let mut steps: Vec<&Step> = STEPS.iter().filter(|step| step.is_long()).collect();
+    let first = tree % steps.len() as u64;
+    steps.rotate_left(first as usize);
+    steps
 }
 
 /// The result and the duration of a step.
@@ -246,5 +209,20 @@ fn lower_priority() {
         && let Err(error) = rustix::process::setpriority_process(None, 19)
     {
         println!("cannot lower the priority of the background steps: {error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_long_step_comes_first_for_some_tree() {
+        let long: Vec<&Step> = STEPS.iter().filter(|step| step.is_long()).collect();
+        for (tree, step) in (0..).zip(&long) {
+            let order = rotation(tree);
+            assert_eq!(order[0].name, step.name);
+            assert_eq!(order.len(), long.len());
+        }
     }
 }

@@ -8,8 +8,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
     programs::{self, Engine, Harness},
-    run::{Executed, stream, with_timeout},
-    sources::seed,
+    run::{Executed, seed, stream, with_timeout},
 };
 
 /// The type of fault to inject repeatedly into a single store.

@@ -28,7 +28,6 @@ mod package;
 mod programs;
 mod run;
 mod simulator;
-mod sources;
 mod tidy;
 
 use std::{path::PathBuf, process::ExitCode};

@@ -8,8 +8,7 @@ use serde::Deserialize;
 
 use crate::{
     programs::{self, BUILD_TIMEOUT, Harness},
-    run::{Executed, stream, with_timeout},
-    sources::seed,
+    run::{Executed, seed, stream, with_timeout},
 };
 
 /// The system to simulate.

@@ -8,9 +8,8 @@ use crate::{
     go_clients, lint, macos,
     package::smoke_test,
     programs::{Engine, Harness},
-    run::Executed,
+    run::{Executed, seed},
     simulator::{self, Seeds, World},
-    sources::{Sources, seed},
     tidy,
 };
 
@@ -20,8 +19,8 @@ pub(crate) struct Step {
     pub name: &'static str,
     /// A short description of the step.
     pub description: &'static str,
-    /// The step's approximate duration on a machine with two CPU cores, assuming that all external
-    /// dependencies are already compiled.
+    /// The step's approximate duration on a machine with two CPU cores. The duration of a long step
+    /// includes the builds that no mandatory step needs, except for RocksDB's C++ code.
     pub minutes: u64,
     /// The condition under which the step runs.
     pub trigger: Trigger,
@@ -36,9 +35,8 @@ pub(crate) enum Trigger {
     /// The step runs in every CI run, at a low priority and beside the steps that follow it. It must
     /// only compile, and must not use a build directory that those steps need.
     Background,
-    /// The step is a long step. It runs if its sources have changed since it last passed, and if
-    /// there is enough time. Each CI run also picks one long step to run regardless of changes.
-    WhenChanged(Sources),
+    /// The step is a long step. It runs if enough time is left when its turn comes.
+    InRotation,
 }
 
 impl Step {
@@ -59,18 +57,14 @@ impl Step {
         name: &'static str,
         description: &'static str,
         minutes: u64,
-        sources: Sources,
         run: fn(&Path) -> anyhow::Result<Executed>,
     ) -> Step {
-        Step { name, description, minutes, trigger: Trigger::WhenChanged(sources), run }
+        Step { name, description, minutes, trigger: Trigger::InRotation, run }
     }
 
-    /// Returns the sources whose changes trigger this step, or `None` for a step that always runs.
-    pub(crate) fn sources(&self) -> Option<Sources> {
-        match self.trigger {
-            Trigger::EveryRun | Trigger::Background => None,
-            Trigger::WhenChanged(sources) => Some(sources),
-        }
+    /// Returns true if the step runs only when there is time for it.
+    pub(crate) fn is_long(&self) -> bool {
+        matches!(self.trigger, Trigger::InRotation)
     }
 
     /// Returns true if the step runs beside the steps that follow it.
@@ -86,24 +80,6 @@ impl Step {
 
 /// The name of the step that `--no-test` skips.
 pub(crate) const TEST: &str = "test";
-
-const GROUPS: Sources = Sources { crates: &["raft", "check"], files: &["dev/sim/"] };
-
-const STORES: Sources = Sources {
-    crates: &["raftstore", "storage", "store-control", "txn", "scheduler", "client", "check"],
-    files: &["dev/sim/"],
-};
-
-const PROCESSES: Sources = Sources { crates: &["tinykv", "chaos"], files: &[] };
-
-const ALL_TESTS: Sources = Sources { crates: &["tinykv"], files: &["crates/", "dev/"] };
-
-const ON_ENGINE: Sources =
-    Sources { crates: &["storage"], files: &["crates/engine/tests/", "crates/storage/tests/"] };
-
-/// The inputs of the RocksDB fault injection steps: the `chaos` harness, and the crates that write
-/// to the storage engine.
-const ON_ROCKSDB: Sources = Sources { crates: &["storage", "scheduler", "chaos"], files: &[] };
 
 /// The number of seeds that the Raft group simulation runs in CI. The first seed is derived from
 /// the git tree hash, so each change is tested with new seeds. The soak run ([`crate::campaign`])
@@ -130,13 +106,11 @@ const SCHEDULER_FAULTS: u64 = 4;
 /// The time between two faults on the scheduler leader in the `chaos-cluster` step.
 const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(6);
 
-/// All CI steps. The mandatory steps run in the order listed here, which is chosen to report
-/// failures as early as possible.
+/// All CI steps. The mandatory steps run in the order listed here.
 pub(crate) const STEPS: &[Step] = &[
     Step::always("tidy", "repository conventions", 1, tidy::run),
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
     Step::always("lint", "linters and type checkers for Python, JavaScript and Go", 1, lint::run),
-    Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
     Step::always("sim", "simulate a Raft group with all fault types enabled", 1, |root| {
         seeds(root, World::Group, GROUP_SEEDS)
@@ -153,51 +127,50 @@ pub(crate) const STEPS: &[Step] = &[
         Ok(Executed { description: format!("{}; {schedulers}", stores.description), ..stores })
     }),
     // The client tests mostly wait, and need only the release build.
+    Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy).in_background(),
     Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc).in_background(),
-    Step::always("macos", "type-check tinykv for macOS", 1, macos::check_product).in_background(),
     Step::always("clients", "third-party TiKV clients", 4, clients::run),
     Step::always("dashboard", "the dashboard in headless Chromium", 1, browser::run),
     Step::always("s3", "backup and restore with a mock S3 server", 1, clients::s3),
-    Step::always("juicefs", "JuiceFS while stores are killed", 2, clients::juicefs),
-    Step::always("bank", "bank test with Go and Java clients while nodes are killed", 2, bank::run),
     Step::always("go-clients", "etcd's client, and pipelined transactions", 1, go_clients::run),
-    Step::long("macos-tests", "type-check all tests for macOS", 3, ALL_TESTS, macos::check_tests),
-    Step::long("mutants", "Raft mutants that the simulator must catch", 5, GROUPS, |root| {
+    Step::long("juicefs", "JuiceFS while stores are killed", 2, clients::juicefs),
+    Step::long("bank", "bank test with Go and Java clients while nodes are killed", 4, bank::run),
+    Step::long("macos", "type-check tinykv for macOS", 5, macos::check_product),
+    Step::long("macos-tests", "type-check all tests for macOS", 7, macos::check_tests),
+    Step::long("mutants", "Raft mutants that the simulator must catch", 12, |root| {
         simulator::mutants(root, World::Group, None)
     }),
     Step::long(
         "mutants-store",
         "a sample of store mutants that the simulator must catch",
-        7,
-        STORES,
+        16,
         |root| simulator::mutants(root, World::Stores, Some(STORE_MUTANTS)),
     ),
-    Step::long("kill", "kill -9 of a store under load", 1, PROCESSES, |root| {
+    Step::long("kill", "kill -9 of a store under load", 1, |root| {
         store(root, Scenario::Kill, Engine::Default, 20)
     }),
-    Step::long("pause", "SIGSTOP and SIGCONT under load", 1, PROCESSES, |root| {
+    Step::long("pause", "SIGSTOP and SIGCONT under load", 1, |root| {
         store(root, Scenario::Pause, Engine::Default, 10)
     }),
-    Step::long("power-cut", "power cuts under load", 1, PROCESSES, |root| {
+    Step::long("power-cut", "power cuts under load", 1, |root| {
         store(root, Scenario::PowerCut, Engine::Default, 20)
     }),
-    Step::long("disk-full", "full and nearly full disks", 1, PROCESSES, |root| {
+    Step::long("disk-full", "full and nearly full disks", 1, |root| {
         store(root, Scenario::DiskFull, Engine::Default, 6)
     }),
-    Step::long("chaos-long", "chaos-cluster with 30 kills", 4, PROCESSES, |root| {
+    Step::long("chaos-long", "chaos-cluster with 30 kills", 4, |root| {
         faults::cluster(root, Harness::Debug, 30)
     }),
     Step::long(
         "rocksdb",
-        "engine conformance and fsync failures on RocksDB",
-        4,
-        ON_ENGINE,
+        "clippy, engine conformance and fsync failures on RocksDB",
+        14,
         checks::rocksdb,
     ),
-    Step::long("kill-rocksdb", "kill -9 under load, on RocksDB", 7, ON_ROCKSDB, |root| {
+    Step::long("kill-rocksdb", "kill -9 under load, on RocksDB", 14, |root| {
         store(root, Scenario::Kill, Engine::RocksDb, 20)
     }),
-    Step::long("power-cut-rocksdb", "power cuts under load, on RocksDB", 7, ON_ROCKSDB, |root| {
+    Step::long("power-cut-rocksdb", "power cuts under load, on RocksDB", 14, |root| {
         store(root, Scenario::PowerCut, Engine::RocksDb, 20)
     }),
 ];
