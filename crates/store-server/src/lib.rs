@@ -5,7 +5,6 @@
 //! | `node` | Opens the data directory, and starts and stops all other components |
 //! | `service` | The gRPC services and the HTTP status server |
 //! | `kv` | One handler per key-value RPC, shared by the services |
-//! | `transport` | Raft messages and snapshots between stores |
 //! | `scheduler_client` | Registration, heartbeats and operators |
 //! | `workers` | Background tasks |
 #![forbid(unsafe_code)]
@@ -14,7 +13,6 @@ mod kv;
 mod node;
 mod scheduler_client;
 mod service;
-mod transport;
 mod workers;
 
 pub use node::{Replica, StoreMemory, StoreNode, offline::read_store};

@@ -36,6 +36,7 @@ use rpc::{
 use runtime::Rng;
 use storage::{RaftHandle, Replication, Storage, StorageOptions};
 use tokio::{net::TcpListener, sync::Notify, task::JoinSet};
+use transport::StoreTransport;
 use types::{ApiMode, ClusterLevel, Code, StoreId};
 
 use crate::{
@@ -52,7 +53,6 @@ use crate::{
         unreported::Unreported,
     },
     service::{mux::StoreGate, presence::PresenceService},
-    transport::{self, StoreTransport},
     workers::{
         engine_upgrade, expiry, key_rotation::KeyRotation, mvcc_gc, scrub, seen_ts,
         throttle::Throttle,
@@ -147,10 +147,8 @@ impl StoreNode {
         let config = &live.current();
         let level = registrar.level();
         data.snapshots = data.snapshots.with_level(level.clone());
-        let options = transport::Options {
-            snapshot_bytes_per_second: config.server.snap_io_max_bytes_per_sec.0,
-            ..transport::Options::for_memory(bytes(config.memory.messages()))
-        };
+        let mut options = transport::Options::for_memory(bytes(config.memory.messages()));
+        options.snapshot_bytes_per_second = config.server.snap_io_max_bytes_per_sec.0;
         let incarnation = registrar.incarnation();
         let addresses = Arc::new(scheduler.clone());
         let (transport, transport_service) = StoreTransport::new(

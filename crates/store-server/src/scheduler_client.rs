@@ -40,6 +40,7 @@ use scheduler::SplitIds;
 use storage::{KeyModePinner, PinKeyModeFuture, TimestampFuture, TimestampOracle};
 use tls::Security;
 use tonic::{Status, codegen::BoxStream};
+use transport::{AddressError, Addresses};
 use types::{
     ApiMode, ClusterId, Code, FeatureLevel, HealthReport, KeyMode, PeerId, Region, RegionId, Seen,
     StoreId, TimeStamp,
@@ -47,7 +48,7 @@ use types::{
     timestamp::LOGICAL_BITS,
 };
 
-use crate::{transport::Addresses, workers::throttle::allow_blocking};
+use crate::workers::throttle::allow_blocking;
 
 /// The timeout for one scheduler request.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -568,9 +569,12 @@ fn api_mode(mode: i32) -> Result<ApiMode> {
 }
 
 impl Addresses for SchedulerClient {
-    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String>> {
+    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, AddressError>> {
         let scheduler = self.clone();
-        Box::pin(async move { scheduler.store_address(store).await })
+        Box::pin(async move {
+            let address = scheduler.store_address(store).await;
+            address.map_err(|error| AddressError::new(error.code, error.message))
+        })
     }
 
     fn security(&self) -> Security {

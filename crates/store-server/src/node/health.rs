@@ -13,13 +13,13 @@ use rpc::{net::listen, process::Process, timer};
 use runtime::LogLimiter;
 use storage::Storage;
 use store_control::{HealthMonitor, Sample};
+use transport::{Counter, Counters};
 use types::{HealthReport, Histogram, sync::Mutex};
 
 use self::log::HealthLog;
 use super::disk::Disk;
 use crate::{
     scheduler_client::{SchedulerClient, heartbeats::Heartbeats},
-    transport::{Counter, Counters},
     workers::key_rotation::StaleKeyBytes,
 };
 

@@ -12,12 +12,10 @@ use engine::{ColumnFamily, Engine, TableStatistics};
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
 use rpc::monitoring::metrics::{Scale, counter, gauge, gauges, histograms};
 use storage::Storage;
+use transport::{COUNTERS, Counter, Counters};
 
 use super::disk;
-use crate::{
-    kv::reads::Reads,
-    transport::{COUNTERS, Counter, Counters},
-};
+use crate::kv::reads::Reads;
 
 /// Exports a store's health metrics under TiKV's names.
 #[derive(Debug)]

@@ -25,6 +25,7 @@ use rpc::{
 };
 use storage::Storage;
 use tokio::task::JoinSet;
+use transport::{Receiver, StoreTransport};
 use types::{ClusterLevel, limits};
 
 use super::Context;
@@ -39,7 +40,6 @@ use crate::{
         raw_export::RawExportService, recovery::RecoveryService, status, tikv::TikvService,
         tinykv::TinyKvService, txn_export::TxnExportService, verify::VerifyService,
     },
-    transport::{Receiver, StoreTransport},
     workers::deadlock_detector::DeadlockDetector,
 };
 

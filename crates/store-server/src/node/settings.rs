@@ -7,13 +7,13 @@ use raftstore::{SplitConfig, StoreConfig, split_check::SplitLimits, traffic::Loa
 use rpc::process::Process;
 use runtime::Pool;
 use storage::{LockDurability, LockPolicy, Storage};
+use transport::StoreTransport;
 use types::{Code, FeatureLevel, StoreId};
 
 use super::Context;
 use crate::{
     kv::{latency::RpcLatency, reads::Reads},
     scheduler_client::settings::SettingsSync,
-    transport::StoreTransport,
 };
 
 /// A cluster that is created at this level or above keeps pessimistic locks in memory by default.

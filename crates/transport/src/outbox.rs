@@ -25,7 +25,7 @@ use raftstore::{StoreMessage, message::MessageBody as StoreBody};
 use tokio::sync::Notify;
 use types::{PeerId, RegionId, StoreId, limits, sync::Mutex};
 
-use super::{
+use crate::{
     counters::{Counter, Counters},
     link, wire,
 };
@@ -34,11 +34,11 @@ use super::{
 const SMALL_APPEND_BYTES_MAX: usize = 64 << 10;
 
 /// The remote peers whose messages were dropped.
-pub(super) type UnreachablePeers = BTreeSet<(RegionId, PeerId)>;
+pub(crate) type UnreachablePeers = BTreeSet<(RegionId, PeerId)>;
 
 /// The outgoing messages for one store. Shared by the senders and the connection task.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     store: StoreId,
     /// The maximum size of a lane in bytes. An empty lane accepts a single message of any size.
     bytes_max: usize,
@@ -72,7 +72,7 @@ struct State {
 }
 
 /// The capacity that message buffers retain when they are shrunk, to avoid reallocating.
-pub(super) const RETAINED_CAPACITY: usize = 256;
+pub(crate) const RETAINED_CAPACITY: usize = 256;
 
 #[derive(Debug, Default)]
 struct Lane {
@@ -164,20 +164,20 @@ impl State {
 }
 
 impl Outbox {
-    pub(super) fn new(store: StoreId, bytes_max: usize) -> Outbox {
+    pub(crate) fn new(store: StoreId, bytes_max: usize) -> Outbox {
         let unreachable = Notify::new();
         let alive = Notify::new();
         Outbox { store, bytes_max, state: Mutex::default(), unreachable, alive }
     }
 
     /// Returns the destination store.
-    pub(super) fn store(&self) -> StoreId {
+    pub(crate) fn store(&self) -> StoreId {
         self.store
     }
 
     /// Queues `messages`. Drops a message if it is invalid, its lane is full or the outbox is
     /// closed. Never blocks. The caller must then call [`Outbox::wake`].
-    pub(super) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
+    pub(crate) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
         let mut disconnected = 0;
         let mut full = 0;
         let mut invalid = 0;
@@ -212,7 +212,7 @@ impl Outbox {
     }
 
     /// Wakes the connection task if any message is queued.
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         let mut state = self.state.lock();
         let waker = if state.is_empty() { None } else { state.waker.take() };
         drop(state);
@@ -222,37 +222,37 @@ impl Outbox {
     }
 
     /// Returns the link that sends this outbox's messages, if there is one.
-    pub(super) fn link(&self) -> Option<Arc<link::Sender>> {
+    pub(crate) fn link(&self) -> Option<Arc<link::Sender>> {
         self.state.lock().link.upgrade()
     }
 
-    pub(super) fn set_link(&self, link: &Arc<link::Sender>) {
+    pub(crate) fn set_link(&self, link: &Arc<link::Sender>) {
         self.state.lock().link = Arc::downgrade(link);
     }
 
     /// Moves a batch of control messages and all small appends to `batch`.
-    pub(super) fn take_urgent(&self, batch: &mut Vec<StoreMessage>) {
+    pub(crate) fn take_urgent(&self, batch: &mut Vec<StoreMessage>) {
         self.state.lock().take_urgent(batch);
     }
 
     /// Moves a batch of bulk appends to `batch`. The caller must then take and send the urgent
     /// messages first, and call [`Outbox::finish_bulk`] once nothing can overtake the batch.
-    pub(super) fn take_bulk(&self, batch: &mut Vec<StoreMessage>) {
+    pub(crate) fn take_bulk(&self, batch: &mut Vec<StoreMessage>) {
         self.state.lock().take_bulk(batch);
     }
 
-    pub(super) fn finish_bulk(&self) {
+    pub(crate) fn finish_bulk(&self) {
         self.state.lock().finish_bulk();
     }
 
     /// Starts accepting messages.
-    pub(super) fn open(&self) {
+    pub(crate) fn open(&self) {
         self.state.lock().is_open = true;
     }
 
     /// Drops all queued messages and ends the current stream. New messages are dropped until the
     /// outbox is reopened.
-    pub(super) fn close(&self, counters: &Counters) {
+    pub(crate) fn close(&self, counters: &Counters) {
         let mut state = self.state.lock();
         let State { control, small, bulk, unreachable, .. } = &mut *state;
         let mut dropped = 0;
@@ -278,12 +278,12 @@ impl Outbox {
 
     /// Returns the ID of the current stream. Only this stream may dequeue messages, until the next
     /// [`Outbox::close`].
-    pub(super) fn stream(&self) -> u64 {
+    pub(crate) fn stream(&self) -> u64 {
         self.state.lock().stream
     }
 
     /// Waits until a message is queued.
-    pub(super) async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         std::future::poll_fn(|cx| {
             let mut state = self.state.lock();
             if !state.is_empty() {
@@ -297,7 +297,7 @@ impl Outbox {
 
     /// Moves the next batch into `batch`, which must be empty. Returns false if the stream has
     /// ended.
-    pub(super) fn poll_batch(
+    pub(crate) fn poll_batch(
         &self,
         stream: u64,
         batch: &mut Vec<StoreMessage>,
@@ -319,22 +319,22 @@ impl Outbox {
     }
 
     /// Waits until there are dropped messages to report. May wake spuriously.
-    pub(super) async fn wait_for_unreachable(&self) {
+    pub(crate) async fn wait_for_unreachable(&self) {
         self.unreachable.notified().await;
     }
 
     /// Returns the distinct peers whose messages were dropped since the last call.
-    pub(super) fn take_unreachable(&self) -> UnreachablePeers {
+    pub(crate) fn take_unreachable(&self) -> UnreachablePeers {
         std::mem::take(&mut self.state.lock().unreachable)
     }
 
     /// Signals that the remote store is alive, which ends any reconnect backoff.
-    pub(super) fn notify_alive(&self) {
+    pub(crate) fn notify_alive(&self) {
         self.alive.notify_waiters();
     }
 
     /// Waits until the remote store is seen to be alive.
-    pub(super) async fn wait_until_alive(&self) {
+    pub(crate) async fn wait_until_alive(&self) {
         self.alive.notified().await;
     }
 }
@@ -372,7 +372,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::transport::tests::messages::{append, commit, heartbeat, vote};
+    use crate::tests::messages::{append, commit, heartbeat, vote};
 
     const OTHER: StoreId = StoreId(2);
 

@@ -10,12 +10,13 @@
 //!      └── send_snapshot ──────────────► snapshots: data parts ──► fsynced SSTs ─────── deliver ───┘
 //! ```
 //!
-//! A stream is a [link], or a gRPC call if the other store does not accept a link.
+//! A stream is a link (`link.rs`), or a gRPC call if the other store does not accept a link.
 //!
 //! The transport is lossy. A message is dropped and counted if a queue is full on either side or
 //! the destination is unreachable, and Raft retransmits what it needs. However, a message must
 //! never arrive corrupted or at the wrong store. Payloads therefore have checksums, and each stream
 //! starts with the cluster ID and both store IDs.
+#![forbid(unsafe_code)]
 
 mod connect;
 mod counters;
@@ -25,7 +26,7 @@ mod outbox;
 mod receive;
 mod snapshot_log;
 mod snapshots;
-pub(crate) mod wire;
+mod wire;
 
 #[cfg(test)]
 mod tests;
@@ -47,24 +48,22 @@ use snapshot_log::SnapshotLog;
 use snapshots::Throttle;
 use tls::Security;
 use tokio::{runtime::Handle, sync::watch};
-use types::{ClusterId, ClusterLevel, StoreId, limits, sync::RwLock};
+use types::{ClusterId, ClusterLevel, Code, StoreId, limits, sync::RwLock};
 
-use crate::scheduler_client::SchedulerError;
-
-pub(crate) use counters::{COUNTERS, Counter, Counters};
-pub(crate) use receive::Receiver;
+pub use counters::{COUNTERS, Counter, Counters};
+pub use receive::Receiver;
 
 /// The maximum number of stores to which one `send` writes itself. The connection tasks write to
 /// the other stores, so that a large cluster does not keep the Raft thread in system calls.
 const INLINE_STORES_MAX: usize = 4;
 
 /// Resolves store IDs to addresses.
-pub(crate) trait Addresses: fmt::Debug + Send + Sync + 'static {
+pub trait Addresses: fmt::Debug + Send + Sync + 'static {
     /// Returns the current `host:port` address of a store.
     ///
     /// # Errors
     /// Returns an error if the store is unknown or removed, or if the scheduler is unavailable.
-    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, SchedulerError>>;
+    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, AddressError>>;
 
     /// Returns the TLS settings for connections to stores.
     fn security(&self) -> Security {
@@ -72,19 +71,36 @@ pub(crate) trait Addresses: fmt::Debug + Send + Sync + 'static {
     }
 }
 
+/// A failed lookup of a store's address.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct AddressError {
+    code: Code,
+    message: String,
+}
+
+impl AddressError {
+    /// Creates an error. If `code` means that the scheduler is unavailable, the transport tries the
+    /// store's last known address.
+    pub fn new(code: Code, message: impl Into<String>) -> AddressError {
+        AddressError { code, message: message.into() }
+    }
+}
+
 /// Transport options.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Options {
+#[non_exhaustive]
+pub struct Options {
     /// The rate limit for all outgoing snapshots, in bytes per second. 0 means unlimited.
-    pub(crate) snapshot_bytes_per_second: u64,
+    pub snapshot_bytes_per_second: u64,
     /// The maximum size in bytes of each lane of an outbox. An empty lane accepts a single message
     /// of any size.
-    pub(crate) queue_bytes_max: usize,
+    pub queue_bytes_max: usize,
 }
 
 impl Options {
     /// Returns the options for a store with a memory budget of `bytes` for Raft messages.
-    pub(crate) fn for_memory(bytes: usize) -> Options {
+    pub fn for_memory(bytes: usize) -> Options {
         let queue_bytes_max = bytes.min(limits::TRANSPORT_BYTES_WAITING_MAX);
         Options { snapshot_bytes_per_second: 0, queue_bytes_max }
     }
@@ -99,7 +115,7 @@ impl Default for Options {
 /// A store's transport to all other stores. Dropping the transport or calling
 /// [`StoreTransport::stop`] ends all of its tasks and streams.
 #[derive(Debug)]
-pub(crate) struct StoreTransport {
+pub struct StoreTransport {
     shared: Arc<Shared>,
     receiver: Receiver,
     runtime: Handle,
@@ -151,7 +167,7 @@ impl StoreTransport {
     /// The cluster's feature `level` selects the protocol version, and `incarnation` identifies
     /// this process to other stores. Must be called on the Tokio runtime that should run the
     /// transport's tasks.
-    pub(crate) fn new(
+    pub fn new(
         cluster: ClusterId,
         store_id: StoreId,
         level: ClusterLevel,
@@ -181,12 +197,12 @@ impl StoreTransport {
     }
 
     /// Serves the links that arrive at a port.
-    pub(crate) fn accept_links(&self, links: &Links) {
+    pub fn accept_links(&self, links: &Links) {
         links.set(Box::new(self.receiver.clone())).expect("a port should have one transport");
     }
 
     /// Starts delivering messages to `inbox` and storing received snapshots in `snapshots`.
-    pub(crate) fn start(&self, inbox: Arc<dyn Inbox>, snapshots: Snapshots) {
+    pub fn start(&self, inbox: Arc<dyn Inbox>, snapshots: Snapshots) {
         self.shared.lifecycle.send_modify(|lifecycle| {
             if matches!(lifecycle, Lifecycle::Starting) {
                 *lifecycle = Lifecycle::Running(Arc::new(Running { inbox, snapshots }));
@@ -199,17 +215,17 @@ impl StoreTransport {
     /// Other stores never close their streams, so shutdown would hang without this call. Wait for
     /// in-flight writes to finish first, because they need the followers' responses that arrive on
     /// these streams.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.shared.lifecycle.send_replace(Lifecycle::Stopped);
     }
 
     /// Changes the rate limit of outgoing snapshots, including those in flight.
-    pub(crate) fn set_snapshot_rate(&self, bytes_per_second: u64) {
+    pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
         self.shared.snapshot_throttle.set_rate(bytes_per_second);
     }
 
     /// Returns the transport's counters.
-    pub(crate) fn counters(&self) -> Arc<Counters> {
+    pub fn counters(&self) -> Arc<Counters> {
         self.shared.counters.clone()
     }
 

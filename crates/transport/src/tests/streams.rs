@@ -10,7 +10,7 @@ use super::{
     messages::{SENDER, append, commit, heartbeat, numbered},
     node::{AddressBook, CLUSTER, Node, TestSnapshot, numbers},
 };
-use crate::transport::{Counter, Options, wire};
+use crate::{Counter, Options, wire};
 
 const OTHER: StoreId = StoreId(2);
 

@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 use types::{StoreId, limits};
 
-use super::{
+use crate::{
     Shared,
     counters::Counter,
     handshake::{RejectionLog, RemoteStore},
@@ -31,7 +31,7 @@ use super::{
 
 /// Receives messages and snapshots from other stores. Clones share the same state.
 #[derive(Clone, Debug)]
-pub(crate) struct Receiver {
+pub struct Receiver {
     shared: Arc<Shared>,
     rejections: Arc<RejectionLog>,
     /// Limits the number of snapshots that are received concurrently.
@@ -39,7 +39,7 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
-    pub(super) fn new(shared: Arc<Shared>) -> Receiver {
+    pub(crate) fn new(shared: Arc<Shared>) -> Receiver {
         let snapshot_permits = Arc::new(Semaphore::new(limits::SNAPSHOT_RECEIVES_MAX));
         Receiver { shared, rejections: Arc::default(), snapshot_permits }
     }
@@ -145,7 +145,7 @@ fn log_rejection(sender: u64, status: &Status) {
 ///
 /// # Errors
 /// Returns `Invalid` if the source or the destination store is wrong.
-pub(super) fn check_stores(
+pub(crate) fn check_stores(
     shared: &Shared,
     from: StoreId,
     message: &StoreMessage,
@@ -158,7 +158,7 @@ pub(super) fn check_stores(
 }
 
 /// Counts a wire error and converts it to the status that ends the stream.
-pub(super) fn reject(shared: &Shared, error: &WireError) -> Status {
+pub(crate) fn reject(shared: &Shared, error: &WireError) -> Status {
     match error {
         WireError::Checksum { .. } => {
             shared.counters.add(Counter::Corrupt, 1);

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code as GrpcCode, Status, transport::Channel};
 use types::{Code, StoreId, limits};
 
-use super::{
+use crate::{
     Addresses, Shared,
     counters::{Counter, Counters},
     link,
@@ -39,7 +39,7 @@ use super::{
 
 /// The connection to one store, which is re-established whenever it fails.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     shared: Arc<Shared>,
     addresses: Arc<dyn Addresses>,
     outbox: Arc<Outbox>,
@@ -62,7 +62,7 @@ enum Disconnect {
 }
 
 impl Connection {
-    pub(super) fn new(
+    pub(crate) fn new(
         shared: Arc<Shared>,
         addresses: Arc<dyn Addresses>,
         outbox: Arc<Outbox>,
@@ -80,7 +80,7 @@ impl Connection {
     }
 
     /// Sends messages until the transport stops.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let shared = self.shared.clone();
         let outbox = self.outbox.clone();
         let stopped = pin!(shared.stopped());
@@ -206,7 +206,7 @@ impl Connection {
 /// # Errors
 /// Returns a description of the failure if the address is invalid, or if connecting fails or times
 /// out.
-pub(super) async fn dial(address: &str, security: &Security) -> Result<Channel, String> {
+pub(crate) async fn dial(address: &str, security: &Security) -> Result<Channel, String> {
     let target = Dialer::to(address, limits::TRANSPORT_DIAL_TIMEOUT, security)
         .map_err(|error| error.to_string())?
         .with(|endpoint| {
@@ -299,7 +299,7 @@ impl Backoff {
 ///
 /// # Errors
 /// Returns a description of the failure if the address cannot be resolved or connecting fails.
-pub(super) async fn dial_store(
+pub(crate) async fn dial_store(
     addresses: &dyn Addresses,
     store: StoreId,
 ) -> Result<Channel, String> {

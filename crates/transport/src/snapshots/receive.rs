@@ -17,7 +17,7 @@ use tonic::{Status, Streaming};
 use types::limits;
 
 use super::{PARTS_QUEUED_MAX, spawn_worker};
-use crate::transport::{
+use crate::{
     Running, Shared,
     counters::Counter,
     handshake::RemoteStore,
@@ -38,7 +38,7 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// Returns an error if the snapshot is rejected or corrupt, if the stream stalls or ends early, or
 /// if the raftstore's queue is full. The snapshot's data is then deleted.
-pub(in crate::transport) async fn receive(
+pub(crate) async fn receive(
     shared: &Arc<Shared>,
     permits: &Arc<Semaphore>,
     record_handshake: impl Fn(u64, Result<RemoteStore, Status>) -> Result<RemoteStore, Status>,

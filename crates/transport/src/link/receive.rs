@@ -23,31 +23,31 @@ const HELLO_BYTES_MAX: usize = 1 << 10;
 const KEEPALIVE_TIME: Duration = Duration::from_secs(20);
 
 /// Reads verified batches from a link.
-pub(in crate::transport) struct Receiver {
+pub(crate) struct Receiver {
     stream: BufReader<BufReader<Stream>>,
     /// The chunks of the current bulk batch.
     bulk: Vec<u8>,
 }
 
 impl Receiver {
-    pub(in crate::transport) fn new(stream: BufReader<Stream>) -> Receiver {
+    pub(crate) fn new(stream: BufReader<Stream>) -> Receiver {
         Receiver { stream: BufReader::with_capacity(READ_BUFFER_BYTES, stream), bulk: Vec::new() }
     }
 
     /// Reads the preface and the hello.
-    pub(in crate::transport) async fn hello(&mut self) -> Result<StreamHello, Error> {
+    pub(crate) async fn hello(&mut self) -> Result<StreamHello, Error> {
         timeout(limits::HANDSHAKE_TIMEOUT, self.read_hello()).await.map_err(io::Error::from)?
     }
 
     /// Tells the sender to start.
-    pub(in crate::transport) async fn accept(&mut self) -> io::Result<()> {
+    pub(crate) async fn accept(&mut self) -> io::Result<()> {
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
         SockRef::from(self.stream.get_ref().get_ref().socket()).set_tcp_keepalive(&keepalive)?;
         self.write(PREFACE).await
     }
 
     /// Returns the payload of the next batch, and responds to the pings before it.
-    pub(in crate::transport) async fn batch(&mut self) -> Result<Bytes, Error> {
+    pub(crate) async fn batch(&mut self) -> Result<Bytes, Error> {
         loop {
             let header = self.read_header(limits::MESSAGE_BYTES_MAX).await?;
             if header.bulk_len > 0 {

@@ -20,7 +20,7 @@ use tonic::Status;
 use types::{FeatureLevel, PeerId, RegionId, limits, sync::Mutex};
 
 use super::{PARTS_QUEUED_MAX, spawn_worker};
-use crate::transport::{Addresses, Shared, connect::dial_store, counters::Counter, wire};
+use crate::{Addresses, Shared, connect::dial_store, counters::Counter, wire};
 
 /// How long the receiver may take to make a snapshot durable. This takes several fsyncs, during
 /// which the sender no longer pins any data.
@@ -35,7 +35,7 @@ const PARTS_PER_SECOND_MIN: u64 = 16;
 
 /// The rate limit that all outgoing snapshots of a store share.
 #[derive(Debug)]
-pub(in crate::transport) struct Throttle {
+pub(crate) struct Throttle {
     limiter: Mutex<RateLimiter>,
     started_at: Instant,
     bytes_per_second: watch::Sender<u64>,
@@ -43,7 +43,7 @@ pub(in crate::transport) struct Throttle {
 
 impl Throttle {
     /// Creates a rate limit. 0 means no limit.
-    pub(in crate::transport) fn new(bytes_per_second: u64) -> Throttle {
+    pub(crate) fn new(bytes_per_second: u64) -> Throttle {
         Throttle {
             limiter: Mutex::new(RateLimiter::new(bytes_per_second).with_burst(BURST)),
             started_at: Instant::now(),
@@ -52,7 +52,7 @@ impl Throttle {
     }
 
     /// Changes the limit, and ends the waits that the old limit has caused.
-    pub(in crate::transport) fn set_rate(&self, bytes_per_second: u64) {
+    pub(crate) fn set_rate(&self, bytes_per_second: u64) {
         let mut limiter = self.limiter.lock();
         if *self.bytes_per_second.borrow() != bytes_per_second {
             *limiter = RateLimiter::new(bytes_per_second).with_burst(BURST);
@@ -104,7 +104,7 @@ impl Drop for Outcome {
 }
 
 /// Sends a snapshot and reports success or failure to the raftstore.
-pub(in crate::transport) async fn send(
+pub(crate) async fn send(
     shared: Arc<Shared>,
     addresses: Arc<dyn Addresses>,
     message: Box<StoreMessage>,

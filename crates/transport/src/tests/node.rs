@@ -44,10 +44,7 @@ use types::{
 };
 
 use super::messages::{SENDER, peer, raft};
-use crate::{
-    scheduler_client::SchedulerError,
-    transport::{Addresses, Counter, Options, StoreTransport, connect, wire},
-};
+use crate::{AddressError, Addresses, Counter, Options, StoreTransport, connect, wire};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
 /// The store that accepts no links, like an earlier release.
@@ -76,11 +73,11 @@ impl AddressBook {
 }
 
 impl Addresses for AddressBook {
-    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, SchedulerError>> {
+    fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, AddressError>> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let found = self.addresses.lock().get(&store).cloned();
         let unknown =
-            || SchedulerError::new(Code::SchedulerUnreachable, "no address registered for store");
+            || AddressError::new(Code::SchedulerUnreachable, "no address registered for store");
         Box::pin(std::future::ready(found.ok_or_else(unknown)))
     }
 }

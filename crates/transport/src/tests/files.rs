@@ -16,7 +16,7 @@ use super::{
     messages::{SENDER, peer},
     node::{AddressBook, CLUSTER, Node, TestSnapshot},
 };
-use crate::transport::{Counter, Options, wire};
+use crate::{Counter, Options, wire};
 
 const OTHER: StoreId = StoreId(2);
 

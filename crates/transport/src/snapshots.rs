@@ -17,8 +17,8 @@ mod send;
 
 use std::io;
 
-pub(super) use receive::receive;
-pub(super) use send::{Throttle, send};
+pub(crate) use receive::receive;
+pub(crate) use send::{Throttle, send};
 
 /// The number of parts that can wait between a transfer's thread and its task.
 const PARTS_QUEUED_MAX: usize = 2;

@@ -24,13 +24,13 @@ use tokio::{
 use types::{limits, sync::Mutex};
 
 use super::{PREFACE, put_frame};
-use crate::transport::{Counters, outbox::Outbox, wire};
+use crate::{Counters, outbox::Outbox, wire};
 
 /// The size of a chunk of a bulk batch. It takes 1 ms at 1 Gbit/s.
 const CHUNK_BYTES: usize = 128 << 10;
 
 /// Opens a link. Returns `None` if the address is reachable, but does not accept the link.
-pub(in crate::transport) async fn open(
+pub(crate) async fn open(
     address: &str,
     security: &Security,
     hello: &StreamHello,
@@ -73,7 +73,7 @@ async fn handshake(stream: &mut Stream, hello: &StreamHello) -> io::Result<()> {
 
 /// Writes the messages of an outbox to a link. The connection task and the Raft thread share it.
 #[derive(Debug)]
-pub(in crate::transport) struct Sender {
+pub(crate) struct Sender {
     outbox: Arc<Outbox>,
     counters: Arc<Counters>,
     /// Held only during non-blocking calls.
@@ -84,7 +84,7 @@ pub(in crate::transport) struct Sender {
 
 impl Sender {
     /// Sends messages until the link fails.
-    pub(in crate::transport) async fn run(
+    pub(crate) async fn run(
         stream: Stream,
         outbox: Arc<Outbox>,
         counters: Arc<Counters>,
@@ -102,7 +102,7 @@ impl Sender {
     }
 
     /// Writes the urgent messages on the calling thread, unless the link is busy. Never blocks.
-    pub(in crate::transport) fn send_inline(&self) {
+    pub(crate) fn send_inline(&self) {
         // With unflushed frames, the task may be waiting for the socket. A write would then replace
         // its waker.
         let socket = self.socket.try_lock().filter(|socket| socket.frames.is_empty());

@@ -6,7 +6,7 @@ use raft::{ConfState, EntryKind, RejectHint, Snapshot, SnapshotMeta};
 use types::limits;
 
 use super::*;
-use crate::transport::tests::messages::{append, heartbeat};
+use crate::tests::messages::{append, heartbeat};
 
 fn bytes() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..40).prop_map(Bytes::from)

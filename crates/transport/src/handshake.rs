@@ -18,7 +18,7 @@ use proto::internal::StreamHello;
 use tonic::Status;
 use types::{ClusterId, StoreId, sync::Mutex};
 
-use super::{Shared, wire};
+use crate::{Shared, wire};
 
 /// The maximum number of senders to track. For any further senders, rejections are not logged and
 /// incarnations are not compared.
@@ -26,8 +26,8 @@ const TRACKED_SENDERS_MAX: usize = 1000;
 
 /// The store process at the sending end of a stream.
 #[derive(Debug)]
-pub(super) struct RemoteStore {
-    pub(super) store: StoreId,
+pub(crate) struct RemoteStore {
+    pub(crate) store: StoreId,
     incarnation: u64,
     /// The newest incarnation of the sending store that has connected so far.
     latest: Arc<AtomicU64>,
@@ -38,7 +38,7 @@ impl RemoteStore {
     ///
     /// # Errors
     /// Returns FAILED_PRECONDITION if this sender has been superseded.
-    pub(super) fn check(&self) -> Result<(), Status> {
+    pub(crate) fn check(&self) -> Result<(), Status> {
         if self.latest.load(Ordering::Relaxed) <= self.incarnation {
             return Ok(());
         }
@@ -49,7 +49,7 @@ impl RemoteStore {
 
 /// The newest known incarnation of each sending store.
 #[derive(Debug, Default)]
-pub(super) struct RemoteStores(Mutex<BTreeMap<StoreId, Arc<AtomicU64>>>);
+pub(crate) struct RemoteStores(Mutex<BTreeMap<StoreId, Arc<AtomicU64>>>);
 
 impl RemoteStores {
     fn register(&self, store: StoreId, incarnation: u64) -> RemoteStore {
@@ -71,7 +71,7 @@ impl RemoteStores {
 
 impl Shared {
     /// Builds the hello for a stream to the store `to`.
-    pub(super) fn hello(&self, to: StoreId) -> StreamHello {
+    pub(crate) fn hello(&self, to: StoreId) -> StreamHello {
         StreamHello {
             version: wire::version(self.level.get()),
             cluster_id: self.cluster.0,
@@ -87,7 +87,7 @@ impl Shared {
     /// Returns INVALID_ARGUMENT if the hello is missing. Returns FAILED_PRECONDITION if the
     /// protocol version, cluster or destination store does not match, if the sender's store ID is
     /// invalid, or if the sender has been superseded by a newer incarnation.
-    pub(super) fn check_hello(&self, hello: Option<StreamHello>) -> Result<RemoteStore, Status> {
+    pub(crate) fn check_hello(&self, hello: Option<StreamHello>) -> Result<RemoteStore, Status> {
         let Some(hello) = hello else {
             return Err(Status::invalid_argument("stream does not start with a hello"));
         };
@@ -122,11 +122,11 @@ impl Shared {
 
 /// The last logged rejection of each sender, used to suppress duplicate log messages.
 #[derive(Debug, Default)]
-pub(super) struct RejectionLog(Mutex<BTreeMap<u64, String>>);
+pub(crate) struct RejectionLog(Mutex<BTreeMap<u64, String>>);
 
 impl RejectionLog {
     /// Records a rejection of `sender`, and returns true if it should be logged.
-    pub(super) fn is_new(&self, sender: u64, problem: &str) -> bool {
+    pub(crate) fn is_new(&self, sender: u64, problem: &str) -> bool {
         let mut known = self.0.lock();
         let has_capacity = known.len() < TRACKED_SENDERS_MAX;
         match known.get_mut(&sender) {
@@ -145,7 +145,7 @@ impl RejectionLog {
 
     /// Clears the last rejection of `sender` after a successful handshake, so that the sender's
     /// next rejection is logged.
-    pub(super) fn clear(&self, sender: u64) {
+    pub(crate) fn clear(&self, sender: u64) {
         self.0.lock().remove(&sender);
     }
 }

@@ -34,15 +34,15 @@ use types::{
     TimeStamp,
 };
 
-use super::{Counter, Counters, outbox::RETAINED_CAPACITY};
+use crate::{Counter, Counters, outbox::RETAINED_CAPACITY};
 
-pub(super) use rpc::convert::raft_message::WireError;
+pub(crate) use rpc::convert::raft_message::WireError;
 
 /// The supported protocol versions. Streams with any other version are rejected.
-pub(super) const VERSIONS: RangeInclusive<u32> = 2..=3;
+pub(crate) const VERSIONS: RangeInclusive<u32> = 2..=3;
 
 /// Returns the protocol version to use in a cluster at feature level `level`.
-pub(super) fn version(level: FeatureLevel) -> u32 {
+pub(crate) fn version(level: FeatureLevel) -> u32 {
     match level {
         FeatureLevel::FIRST => 2,
         _ => 3,
@@ -50,7 +50,7 @@ pub(super) fn version(level: FeatureLevel) -> u32 {
 }
 
 /// An upper bound on the size of a batch, excluding its largest message.
-pub(super) const BATCH_OVERHEAD: usize = 3 * types::limits::TRANSPORT_BATCH_BYTES;
+pub(crate) const BATCH_OVERHEAD: usize = 3 * types::limits::TRANSPORT_BATCH_BYTES;
 
 /// Entries are always copied out of a payload that is smaller than this size. A connection's read
 /// buffer is at least 8 KiB, so a slice of a smaller payload would keep unrelated bytes alive.
@@ -59,7 +59,7 @@ const ZERO_COPY_PAYLOAD_MIN: usize = 8 << 10;
 type Result<T, E = WireError> = std::result::Result<T, E>;
 
 /// Verifies `bytes` against the CRC32C checksum that the sender computed.
-pub(super) fn check(bytes: &[u8], sent: u32) -> Result<()> {
+pub(crate) fn check(bytes: &[u8], sent: u32) -> Result<()> {
     match crc32c::crc32c(bytes) {
         computed if computed == sent => Ok(()),
         computed => Err(WireError::Checksum { sent, computed }),
@@ -71,7 +71,7 @@ const PEER_BYTES: usize = 40;
 
 /// Returns the size of a message for queue accounting. The result is an upper bound on the encoded
 /// size, and approximates the size in memory.
-pub(super) fn weight(message: &StoreMessage) -> usize {
+pub(crate) fn weight(message: &StoreMessage) -> usize {
     const FIXED: usize = 256;
     const HIBERNATED: usize = 64;
     const RESOLVED: usize = 48;
@@ -114,12 +114,12 @@ fn range_bytes(range: &KeyRange) -> usize {
 }
 
 /// Encodes a message and appends it to `payload`.
-pub(super) fn put(message: StoreMessage, payload: &mut Vec<u8>) {
+pub(crate) fn put(message: StoreMessage, payload: &mut Vec<u8>) {
     to_wire(message).encode_length_delimited(payload).expect("encoding into a Vec cannot fail");
 }
 
 /// Moves `messages` to the end of `payload`, and counts them as a sent batch.
-pub(super) fn put_batch(
+pub(crate) fn put_batch(
     messages: &mut Vec<StoreMessage>,
     payload: &mut Vec<u8>,
     counters: &Counters,
@@ -140,7 +140,7 @@ pub(super) fn put_batch(
 ///
 /// # Errors
 /// Returns an error if any message is invalid. The whole payload must then be discarded.
-pub(super) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
+pub(crate) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
     let bytes = payload.len();
     let mut messages = Vec::new();
     while !payload.is_empty() {
@@ -177,11 +177,11 @@ fn entries(messages: &mut [StoreMessage]) -> impl Iterator<Item = &mut Entry> {
 ///
 /// # Errors
 /// Returns an error if the message is invalid.
-pub(super) fn message(bytes: Bytes) -> Result<StoreMessage> {
+pub(crate) fn message(bytes: Bytes) -> Result<StoreMessage> {
     from_wire(wire::StoreMessage::decode(bytes)?)
 }
 
-pub(super) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
+pub(crate) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
     let StoreMessage { region_id, from, to, epoch, body } = message;
     let body = match body {
         StoreBody::Raft { message, range } => {

@@ -10,7 +10,7 @@ use super::{
     messages::{SENDER, append, commit, vote},
     node::{AddressBook, GRPC_ONLY, Node},
 };
-use crate::transport::{Counter, link, wire};
+use crate::{Counter, link, wire};
 
 const OTHER: StoreId = StoreId(2);
 
@@ -117,7 +117,7 @@ async fn invalid_frame_closes_the_link_and_is_not_delivered() {
 async fn link_fails_if_the_receiver_stops_responding() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let outbox = crate::transport::outbox::Outbox::new(OTHER, 1);
+    let outbox = crate::outbox::Outbox::new(OTHER, 1);
 
     tokio::time::pause();
     let Err(error) =

@@ -19,10 +19,10 @@ use std::io;
 
 use rpc::net::links::FIRST_BYTE;
 
-use super::wire::WireError;
+use crate::wire::WireError;
 
-pub(super) use receive::Receiver;
-pub(super) use send::{Sender, open};
+pub(crate) use receive::Receiver;
+pub(crate) use send::{Sender, open};
 
 /// The start of a link. It is as long as the preface of HTTP/2 and ends with an empty line, so that
 /// an HTTP server rejects it without waiting for more.
@@ -33,7 +33,7 @@ const HEADER_BYTES: usize = 12;
 
 /// The reason that an incoming link ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
+pub(crate) enum Error {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -64,7 +64,7 @@ impl Header {
 }
 
 /// Appends a frame to `out`. `put_payload` appends its payload.
-pub(super) fn put_frame(out: &mut Vec<u8>, bulk_len: u32, put_payload: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_frame(out: &mut Vec<u8>, bulk_len: u32, put_payload: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.resize(start + HEADER_BYTES, 0);
     put_payload(out);

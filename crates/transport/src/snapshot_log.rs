@@ -9,7 +9,7 @@ use types::sync::Mutex;
 
 /// The snapshot log of one store, with a rate limit for each message.
 #[derive(Debug)]
-pub(super) struct SnapshotLog {
+pub(crate) struct SnapshotLog {
     started_at: Instant,
     sent: Mutex<LogLimiter>,
     send_failed: Mutex<LogLimiter>,
@@ -18,7 +18,7 @@ pub(super) struct SnapshotLog {
 }
 
 impl SnapshotLog {
-    pub(super) fn new() -> SnapshotLog {
+    pub(crate) fn new() -> SnapshotLog {
         SnapshotLog {
             started_at: Instant::now(),
             sent: Mutex::default(),
@@ -28,7 +28,7 @@ impl SnapshotLog {
         }
     }
 
-    pub(super) fn on_sent(&self, message: &StoreMessage, snapshot: &Descriptor) {
+    pub(crate) fn on_sent(&self, message: &StoreMessage, snapshot: &Descriptor) {
         let Some(suppressed) = self.admit(&self.sent) else { return };
         tracing::info!(
             store = message.from.store_id.0,
@@ -44,7 +44,7 @@ impl SnapshotLog {
         );
     }
 
-    pub(super) fn on_send_failed(
+    pub(crate) fn on_send_failed(
         &self,
         message: &StoreMessage,
         snapshot: &Descriptor,
@@ -64,7 +64,7 @@ impl SnapshotLog {
         );
     }
 
-    pub(super) fn on_received(&self, message: &StoreMessage, snapshot: &Descriptor) {
+    pub(crate) fn on_received(&self, message: &StoreMessage, snapshot: &Descriptor) {
         let Some(suppressed) = self.admit(&self.received) else { return };
         tracing::info!(
             store = message.to.store_id.0,
@@ -80,7 +80,7 @@ impl SnapshotLog {
         );
     }
 
-    pub(super) fn on_receive_failed(
+    pub(crate) fn on_receive_failed(
         &self,
         message: &StoreMessage,
         snapshot: &Descriptor,

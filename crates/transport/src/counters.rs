@@ -1,10 +1,11 @@
-//! Transport counters, which `node/metrics.rs` exports.
+//! Transport counters, which `store-server/node/metrics.rs` exports.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Identifies one transport counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Counter {
+#[non_exhaustive]
+pub enum Counter {
     /// Messages handed to a connection.
     Sent,
     /// Message batches sent.
@@ -47,11 +48,11 @@ pub(crate) enum Counter {
 }
 
 /// The number of [`Counter`] variants.
-pub(crate) const COUNTERS: usize = Counter::SnapshotBytesReceived as usize + 1;
+pub const COUNTERS: usize = Counter::SnapshotBytesReceived as usize + 1;
 
 /// The current value of each [`Counter`].
 #[derive(Debug, Default)]
-pub(crate) struct Counters([AtomicU64; COUNTERS]);
+pub struct Counters([AtomicU64; COUNTERS]);
 
 impl Counters {
     /// Adds `count` to a counter.
@@ -62,7 +63,7 @@ impl Counters {
     }
 
     /// Returns a counter's current value.
-    pub(crate) fn get(&self, counter: Counter) -> u64 {
+    pub fn get(&self, counter: Counter) -> u64 {
         self.0[counter as usize].load(Ordering::Relaxed)
     }
 }
