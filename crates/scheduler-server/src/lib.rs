@@ -10,10 +10,10 @@
 //! | `members` | Raft transport between scheduler members, and joining a group |
 //! | `monitoring` | cluster metrics and logging of store state changes |
 //! | [`recovery`] | recovery from quorum loss or a lost scheduler |
+//! | [`web`] | the interface for the dashboard and the JSON API |
 #![forbid(unsafe_code)]
 
 mod dashboard_api;
-mod data_api;
 mod gc;
 mod http_api;
 mod members;
@@ -22,5 +22,6 @@ mod node;
 pub mod recovery;
 mod service;
 mod settings;
+pub mod web;
 
 pub use node::{MemberView, RegionsView, SchedulerNode};

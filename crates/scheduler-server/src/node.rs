@@ -38,7 +38,7 @@ use tokio::task::JoinSet;
 use types::{StoreId, limits};
 
 use crate::{
-    dashboard_api, data_api,
+    dashboard_api,
     gc::Collector,
     http_api,
     members::{self, Forwarder, LocalMember, MembersService, join::JoiningService},
@@ -54,6 +54,7 @@ use crate::{
         resource_groups::ResourceGroupService,
     },
     settings::Settings,
+    web::Mount,
 };
 
 pub use view::{MemberView, RegionsView};
@@ -70,7 +71,7 @@ pub struct SchedulerNode {
 
 impl SchedulerNode {
     /// Starts the `nth` scheduler member of this process, counting from 0, and spawns its
-    /// background tasks on `tasks`.
+    /// background tasks on `tasks`. Its port also serves the routes that `mount` returns.
     ///
     /// No socket is opened if the configured address is empty. In a group of several members, this
     /// member may be a follower or may still be waiting for a quorum when this function returns.
@@ -78,9 +79,10 @@ impl SchedulerNode {
         config: &Arc<Config>,
         nth: usize,
         process: &Process,
+        mount: Mount,
         tasks: &mut JoinSet<()>,
     ) -> Result<SchedulerNode, StartError> {
-        SchedulerNode::start_on(&SimFs::new(), config, nth, process, tasks).await
+        SchedulerNode::start_on(&SimFs::new(), config, nth, process, mount, tasks).await
     }
 
     /// Like [`SchedulerNode::start`], but an in-memory member keeps its data in `memory`. A member
@@ -90,6 +92,7 @@ impl SchedulerNode {
         config: &Arc<Config>,
         nth: usize,
         process: &Process,
+        mount: Mount,
         tasks: &mut JoinSet<()>,
     ) -> Result<SchedulerNode, StartError> {
         // Open the port first, because other schedulers probe it while they form the group.
@@ -154,7 +157,7 @@ impl SchedulerNode {
             build_services(&pd, &placement, &local_member, collector, guard, process, tasks);
         if addr.is_some() {
             let dashboard = dashboard_api::start(config, &pd, &local_member, process, tasks);
-            let web = dashboard.merge(data_api::router(config, &pd, process));
+            let web = dashboard.merge(mount(config, &pd, process, tasks));
             services.http = http_api::explain_unsupported(services.http.merge(web));
         }
         gate.open(services);

@@ -10,6 +10,7 @@
 
 mod keys;
 mod server;
+mod web;
 
 pub use config::{self, Config, Roles, StartError, StopCause};
 pub use keys::check_master_keys;

@@ -23,6 +23,8 @@ use tls::Security;
 use tokio::{sync::watch, task::JoinSet};
 use types::{ClusterId, Code, StoreId};
 
+use crate::web;
+
 /// The cluster ID and listening addresses of a started server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ready {
@@ -318,12 +320,12 @@ async fn start_schedulers(
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> Result<Vec<SchedulerNode>, StartError> {
-    let first = SchedulerNode::start(config, 0, process, tasks).await?;
+    let first = SchedulerNode::start(config, 0, process, web::mount, tasks).await?;
     let address = first.address().to_owned();
     let mut schedulers = vec![first];
     for nth in 1..config.node.schedulers {
         let config = Arc::new(config.of_scheduler(nth, &address));
-        schedulers.push(SchedulerNode::start(&config, nth, process, tasks).await?);
+        schedulers.push(SchedulerNode::start(&config, nth, process, web::mount, tasks).await?);
     }
 
     for scheduler in &schedulers {

@@ -37,12 +37,12 @@ use types::ClusterId;
 
 pub(crate) use barriers::is_owner_record;
 pub(crate) use lookups::ALLOW_FOLLOWER;
-pub(crate) use members::Member;
+pub use members::Member;
 pub(crate) use messages::check_address;
 
 /// Implements `pdpb.PD`.
 #[derive(Clone, Debug)]
-pub(crate) struct PdService {
+pub struct PdService {
     scheduler: SchedulerHandle,
     cluster_id: ClusterId,
     member: Member,
@@ -122,11 +122,12 @@ impl PdService {
     }
 
     /// Returns the scheduler handle, for use by the other services.
-    pub(crate) fn scheduler(&self) -> &SchedulerHandle {
+    pub fn scheduler(&self) -> &SchedulerHandle {
         &self.scheduler
     }
 
-    pub(crate) fn cluster_id(&self) -> ClusterId {
+    /// Returns the ID of this member's cluster.
+    pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
 
@@ -135,7 +136,8 @@ impl PdService {
         ClusterConfig { max_peer_count: self.max_replicas }
     }
 
-    pub(crate) fn member(&self) -> &Member {
+    /// Returns this member's identity.
+    pub fn member(&self) -> &Member {
         &self.member
     }
 

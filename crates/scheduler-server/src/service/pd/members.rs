@@ -24,13 +24,15 @@ pub(super) type LeaderChannel = Arc<Mutex<Option<(String, Channel)>>>;
 
 /// A scheduler member as reported to clients.
 #[derive(Clone, Debug)]
-pub(crate) struct Member {
-    pub(crate) name: String,
-    pub(crate) id: u64,
+pub struct Member {
+    /// The member's `node.name`.
+    pub name: String,
+    /// The member's ID in the scheduler's Raft group.
+    pub id: u64,
     /// The `host:port` that clients connect to.
-    pub(crate) client_address: String,
+    pub client_address: String,
     /// True if the member is not a voter yet, or its promotion is not confirmed yet.
-    pub(crate) is_learner: bool,
+    pub is_learner: bool,
 }
 
 /// All scheduler members, and the leader if one is known.
@@ -116,7 +118,7 @@ impl PdService {
 
     /// Returns the members and the leader according to this member's local state. Names and
     /// addresses come from the replicated member list, so every member reports the same values.
-    pub(crate) fn members(&self) -> Result<Members, Status> {
+    pub fn members(&self) -> Result<Members, Status> {
         let known = self.scheduler.inspect(|core| {
             let voters = core.confirmed_voters();
             let members = core.state().members().values().map(|member| Member {

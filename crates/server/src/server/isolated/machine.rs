@@ -142,8 +142,14 @@ impl Machine {
         let mut stores = Vec::new();
         match &self.role {
             Role::Scheduler(memory) => {
-                let member =
-                    SchedulerNode::start_on(memory, &config, self.nth, &process, &mut tasks);
+                let member = SchedulerNode::start_on(
+                    memory,
+                    &config,
+                    self.nth,
+                    &process,
+                    crate::web::mount,
+                    &mut tasks,
+                );
                 schedulers.push(member.await?);
             }
             Role::Store(memory, link) => {

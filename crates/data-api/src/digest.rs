@@ -11,22 +11,22 @@ const HASH_BYTES: usize = 16;
 
 /// Identifies the contents of a range, regardless of the direction in which it was scanned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Digest {
+pub(crate) struct Digest {
     /// Whether the digest covers only the keys.
-    pub(super) keys_only: bool,
+    pub(crate) keys_only: bool,
     hash: [u8; HASH_BYTES],
 }
 
 /// Computes a [`Digest`] without keeping the pairs.
 #[derive(Debug, Default)]
-pub(super) struct DigestBuilder(Vec<[u8; 32]>);
+pub(crate) struct DigestBuilder(Vec<[u8; 32]>);
 
 impl DigestBuilder {
-    pub(super) fn push(&mut self, pair: &Pair) {
+    pub(crate) fn push(&mut self, pair: &Pair) {
         self.0.push(client::txn::digest([pair]));
     }
 
-    pub(super) fn finish(mut self, direction: Direction, keys_only: bool) -> Digest {
+    pub(crate) fn finish(mut self, direction: Direction, keys_only: bool) -> Digest {
         if direction == Direction::Reverse {
             self.0.reverse();
         }

@@ -24,12 +24,12 @@ use tokio::{
 };
 use types::{ApiMode, Bytes, Code, KeyMode, limits, parse::Address, sync::Mutex};
 
-use super::{
+use crate::{
+    Host,
     error::{self, Failure, Result},
     latches::{Latched, Latches},
     request::Context,
 };
-use crate::service::pd::PdService;
 
 /// The pause before another attempt while the cluster is unavailable. An election takes about
 /// twenty times as long.
@@ -48,8 +48,8 @@ const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 
 /// The API's connection to the cluster. It is opened by the first request.
 #[derive(Debug)]
-pub(super) struct Cluster {
-    pd: PdService,
+pub(crate) struct Cluster {
+    host: Box<dyn Host>,
     listen_addr: String,
     security: Security,
     client: OnceCell<Client>,
@@ -68,10 +68,10 @@ struct Queues {
 
 /// The keys that one attempt at a request operates on.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(crate) struct Target {
     client: Client,
-    pub(super) api_mode: ApiMode,
-    pub(super) key_mode: KeyMode,
+    pub(crate) api_mode: ApiMode,
+    pub(crate) key_mode: KeyMode,
     /// Whether a write would pin the key mode.
     is_unpinned: bool,
     queues: Arc<Queues>,
@@ -81,9 +81,9 @@ pub(super) struct Target {
 }
 
 impl Cluster {
-    pub(super) fn new(config: &Config, pd: &PdService, process: &Process) -> Cluster {
+    pub(crate) fn new(config: &Config, host: Box<dyn Host>, process: &Process) -> Cluster {
         Cluster {
-            pd: pd.clone(),
+            host,
             listen_addr: config.scheduler.addr.clone(),
             security: process.access.security.clone(),
             client: OnceCell::new(),
@@ -97,7 +97,7 @@ impl Cluster {
 
     /// Runs `attempt` until it succeeds, fails for good, or `deadline` passes. An attempt is
     /// repeated only after an error that proves that it had no effect.
-    pub(super) async fn run<T, F: Future<Output = Result<T, Failure>>>(
+    pub(crate) async fn run<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         context: &Context,
         deadline: Instant,
@@ -170,7 +170,7 @@ impl Cluster {
         // The cached key mode is stale once this member has applied a release.
         let cached = *self.state.lock();
         if let Some(state) = cached
-            && (state.api_mode != ApiMode::V1 || state.key_mode == self.local_key_mode())
+            && (state.api_mode != ApiMode::V1 || state.key_mode == self.host.key_mode())
         {
             return Ok(state);
         }
@@ -182,25 +182,18 @@ impl Cluster {
         Ok(state)
     }
 
-    /// Returns this member's copy of the key mode, if it has one.
-    fn local_key_mode(&self) -> Option<KeyMode> {
-        let mode = self.pd.scheduler().inspect(|member| member.state().key_mode().ok()?.value);
-        mode.ok()?
-    }
-
     async fn connect(&self) -> client::Result<Client> {
-        let own = &self.pd.member().client_address;
-        let members = self.pd.members().map(|(members, _)| members).unwrap_or_default();
+        let own = self.host.address();
         // The advertised address may be unreachable from this host, and the certificate may not
         // cover the listen address. The client uses the first address that works.
-        let endpoints = [own.clone()]
+        let endpoints = [own.to_owned()]
             .into_iter()
-            .chain(members.into_iter().map(|member| member.client_address))
+            .chain(self.host.member_addresses())
             .chain(local_address(&self.listen_addr, own));
 
         let options = client::Options { connections_per_store: 2, ..client::Options::default() };
         let client = Client::with_security(endpoints, options, self.security.clone()).await?;
-        if client.cluster_id() != self.pd.cluster_id() {
+        if client.cluster_id() != self.host.cluster_id() {
             let message = format!("a member's address belongs to cluster {}", client.cluster_id());
             return Err(client::Error::refused(Code::ClusterMismatch, message));
         }
@@ -214,7 +207,7 @@ impl Cluster {
 
 impl Target {
     /// Returns the key mode if it has been pinned since this attempt began.
-    pub(super) async fn newly_pinned(&self) -> Option<KeyMode> {
+    pub(crate) async fn newly_pinned(&self) -> Option<KeyMode> {
         if !self.is_unpinned {
             return None;
         }
@@ -226,22 +219,22 @@ impl Target {
     }
 
     /// Returns a raw client whose operations end at the request's deadline.
-    pub(super) fn raw(&self) -> RawClient {
+    pub(crate) fn raw(&self) -> RawClient {
         self.client.raw().with_timeout(self.remaining())
     }
 
     /// Returns a transactional client whose operations each take at most the remaining time.
-    pub(super) fn txn(&self) -> TxnClient {
+    pub(crate) fn txn(&self) -> TxnClient {
         self.client.txn().with_timeout(self.remaining())
     }
 
     /// Opens a watch. The request's deadline applies only to the opening.
-    pub(super) async fn watch(self, options: WatchOptions) -> Result<Watch, Failure> {
+    pub(crate) async fn watch(self, options: WatchOptions) -> Result<Watch, Failure> {
         self.read(self.client.watch(options)).await
     }
 
     /// Awaits `step`, which must not write, but no longer than the request's deadline allows.
-    pub(super) async fn read<T>(
+    pub(crate) async fn read<T>(
         &self,
         step: impl Future<Output = client::Result<T>>,
     ) -> Result<T, Failure> {
@@ -250,7 +243,7 @@ impl Target {
     }
 
     /// Like [`Target::read`], for a `step` that returns up to `count` values of unknown size.
-    pub(super) async fn read_values<T>(
+    pub(crate) async fn read_values<T>(
         &self,
         count: usize,
         step: impl Future<Output = client::Result<T>>,
@@ -268,7 +261,7 @@ impl Target {
     }
 
     /// Waits for this scheduler's earlier transactions that use one of `keys`.
-    pub(super) async fn latch(&self, keys: Vec<&Bytes>) -> Result<Latched<'_>> {
+    pub(crate) async fn latch(&self, keys: Vec<&Bytes>) -> Result<Latched<'_>> {
         let latched = self.queues.latches.acquire(self.client.txn_layout().keyspace(), keys);
         let latched = timeout_at(self.deadline, latched).await;
         latched.map_err(|_| error::busy("timed out while waiting for earlier writes of these keys"))

@@ -13,20 +13,20 @@ use rpc::{
 use serde::{Deserialize, de::DeserializeOwned};
 use types::{Bytes, KeyMode, KeyRange, limits};
 
-use super::{
+use crate::{
     encoding::check_key,
     error::{self, Result},
 };
 
 /// The options of a request, and its sender.
 #[derive(Debug)]
-pub(super) struct Context {
-    pub(super) keyspace: Option<String>,
+pub(crate) struct Context {
+    pub(crate) keyspace: Option<String>,
     /// The key mode that the request names, if any.
-    pub(super) mode: Option<KeyMode>,
+    pub(crate) mode: Option<KeyMode>,
     /// The TTL of a PUT.
-    pub(super) ttl: Option<Duration>,
-    pub(super) timeout: Duration,
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) timeout: Duration,
     caller: Option<Caller>,
     /// The caller's key prefix. It applies to user keys, and thus in every keyspace.
     scope: Option<KeyScope>,
@@ -59,7 +59,7 @@ impl<S: Sync> FromRequestParts<S> for Context {
 impl Context {
     /// Builds the context of a request that has its operation's fields in the query. Also returns
     /// the part of the query with those fields.
-    pub(super) fn with_fields(request: &Parts) -> Result<(Context, String)> {
+    pub(crate) fn with_fields(request: &Parts) -> Result<(Context, String)> {
         let is_option = |pair: &&str| {
             matches!(pair.split('=').next(), Some("keyspace" | "mode" | "ttl" | "timeout_ms"))
         };
@@ -107,12 +107,12 @@ impl Context {
     }
 
     /// Reads the caller's key prefix again, for a request that outlives a change of the roles.
-    pub(super) fn reload_scope(&mut self) {
+    pub(crate) fn reload_scope(&mut self) {
         self.scope = self.caller.as_ref().and_then(user_key_scope);
     }
 
     /// Checks that the caller has `role` for all of `keys`.
-    pub(super) fn authorize<'a>(
+    pub(crate) fn authorize<'a>(
         &self,
         role: Role,
         keys: impl IntoIterator<Item = &'a Bytes>,
@@ -121,7 +121,7 @@ impl Context {
     }
 
     /// Checks that the caller may read all of `range`.
-    pub(super) fn authorize_scan(&self, range: &KeyRange) -> Result<()> {
+    pub(crate) fn authorize_scan(&self, range: &KeyRange) -> Result<()> {
         self.check(Role::Read, |scope| scope.contains_range(&range.start, &range.end))
     }
 
@@ -140,7 +140,7 @@ impl Context {
 
     /// Converts an error of the cluster. A caller with a key prefix gets only the catalogue's
     /// title, because the message may name another transaction's primary key.
-    pub(super) fn problem(&self, error: &client::Error) -> Problem {
+    pub(crate) fn problem(&self, error: &client::Error) -> Problem {
         let detail = match self.scope {
             Some(_) => error.code().entry().title.to_owned(),
             None => error.to_string(),
@@ -154,7 +154,7 @@ fn user_key_scope(caller: &Caller) -> Option<KeyScope> {
 }
 
 /// Parses the query of a URL.
-pub(super) fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T> {
+pub(crate) fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T> {
     // The parser would silently replace invalid bytes.
     if percent_decode_str(query).decode_utf8().is_err() {
         return Err(error::invalid("invalid query: a parameter is not UTF-8")
@@ -187,7 +187,7 @@ fn check_headers(request: &Parts) -> Result<()> {
 
 /// Returns the key in `/api/v1/kv/KEY`. Only percent-encoding has a meaning in the key, so `+`,
 /// `//` and `..` stand for themselves.
-pub(super) fn key_in_path(uri: &Uri) -> Result<Bytes> {
+pub(crate) fn key_in_path(uri: &Uri) -> Result<Bytes> {
     let encoded = uri.path().strip_prefix("/api/v1/kv/").unwrap_or_default();
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     if !encoded.split('%').skip(1).all(is_escape) {

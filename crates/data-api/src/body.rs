@@ -12,7 +12,7 @@ use serde::{
 };
 use types::{Bytes, KeyRange, key, limits};
 
-use super::{
+use crate::{
     encoding::Encoding,
     error::{self, Result},
     request::parse_query,
@@ -25,21 +25,21 @@ const SCAN_LIMIT_DEFAULT: f64 = 100.0;
 
 /// A compare-and-swap. `None` stands for a key that does not exist.
 #[derive(Debug)]
-pub(super) struct Cas {
-    pub(super) key: Bytes,
-    pub(super) expected: Option<Bytes>,
-    pub(super) value: Option<Bytes>,
-    pub(super) ttl: Option<Duration>,
-    pub(super) encoding: Encoding,
+pub(crate) struct Cas {
+    pub(crate) key: Bytes,
+    pub(crate) expected: Option<Bytes>,
+    pub(crate) value: Option<Bytes>,
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) encoding: Encoding,
 }
 
 /// Parses the body of a scan. An empty body scans all keys.
-pub(super) fn scan(body: &[u8]) -> Result<Scan> {
+pub(crate) fn scan(body: &[u8]) -> Result<Scan> {
     to_scan(parse(if body.is_empty() { b"{}" } else { body })?)
 }
 
 /// Parses a scan whose fields are query parameters.
-pub(super) fn scan_in_query(query: &str) -> Result<Scan> {
+pub(crate) fn scan_in_query(query: &str) -> Result<Scan> {
     let mut fields: ScanBody = parse_query(query)?;
     // A cursor is base64, so a space in it is a `+` that the caller has not escaped.
     fields.cursor = fields.cursor.map(|cursor| cursor.replace(' ', "+"));
@@ -66,7 +66,7 @@ fn to_range(encoding: Encoding, prefix: String, start: String, end: String) -> R
     Ok(range.intersect(&KeyRange::new(prefix.clone(), key::prefix_end(&prefix))))
 }
 
-pub(super) fn cas(body: &[u8]) -> Result<Cas> {
+pub(crate) fn cas(body: &[u8]) -> Result<Cas> {
     let CasBody { key, expected, value, ttl, encoding } = parse(body)?;
     let ttl = ttl.map(|ttl| count("ttl", ttl, u32::MAX as usize)).transpose()?;
     Ok(Cas {
@@ -78,7 +78,7 @@ pub(super) fn cas(body: &[u8]) -> Result<Cas> {
     })
 }
 
-pub(super) fn txn(body: &[u8]) -> Result<Txn> {
+pub(crate) fn txn(body: &[u8]) -> Result<Txn> {
     let TxnBody { compare, success, failure, encoding } = parse(body)?;
 
     let comparison = |Object(fields)| to_comparison(fields, encoding);

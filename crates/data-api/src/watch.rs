@@ -22,7 +22,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use types::{Bytes, KeyRange};
 
-use super::{
+use crate::{
     Api,
     admission::Ticket,
     encoding::Encoding,
@@ -31,7 +31,7 @@ use super::{
 };
 
 /// The maximum number of watches on one scheduler. Together they poll 1,280 times per second.
-pub(super) const WATCHES_MAX: usize = 128;
+pub(crate) const WATCHES_MAX: usize = 128;
 
 /// The sort buffer of one watch. It holds the changes of one poll at 10 MiB/s.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -81,7 +81,7 @@ enum Ended {
     ClientLost,
 }
 
-pub(super) async fn open(State(api): State<Arc<Api>>, request: Request) -> Result<Response> {
+pub(crate) async fn open(State(api): State<Arc<Api>>, request: Request) -> Result<Response> {
     if request.body().size_hint().lower() > 0 {
         return Err(
             error::invalid("a watch takes no body").with_remedy("pass the fields in the URL")

@@ -5,13 +5,13 @@ use http::StatusCode;
 use rpc::net::web_guard::Problem;
 use types::Code;
 
-pub(super) type Result<T, E = Problem> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = Problem> = std::result::Result<T, E>;
 
 const RETRY_OR_DIAGNOSE: &str = "retry, increase timeout_ms, or run `tinykv status`";
 
 /// The failure of one attempt at an operation.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The cluster failed. Another attempt may be possible.
     Cluster(client::Error),
     /// The API rejects the request.
@@ -31,7 +31,7 @@ impl From<Problem> for Failure {
 }
 
 /// Returns the problem for a malformed request. Truncates `detail`, which may quote the request.
-pub(super) fn invalid(detail: impl Into<String>) -> Problem {
+pub(crate) fn invalid(detail: impl Into<String>) -> Problem {
     const DETAIL_BYTES_MAX: usize = 512;
     let detail: String = detail.into();
     let detail = &detail[..detail.floor_char_boundary(DETAIL_BYTES_MAX)];
@@ -41,20 +41,20 @@ pub(super) fn invalid(detail: impl Into<String>) -> Problem {
 }
 
 /// Returns the problem for a part of a request that exceeds `limit` bytes.
-pub(super) fn too_large(code: Code, what: &str, limit: usize) -> Problem {
+pub(crate) fn too_large(code: Code, what: &str, limit: usize) -> Problem {
     let detail = format!("{what} is too large: the limit is {limit} bytes");
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, code, detail)
 }
 
 /// Returns the problem for a request that was not executed because the API is overloaded.
-pub(super) fn busy(detail: &str) -> Problem {
+pub(crate) fn busy(detail: &str) -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, Code::ServerIsBusy, detail)
         .with_cause("This scheduler limits the memory and the concurrency of JSON API requests.")
         .with_remedy("retry later, send fewer requests at once, or use another scheduler")
 }
 
 /// Converts an error of the cluster. `detail` replaces the error's own message.
-pub(super) fn from_cluster(error: &client::Error, detail: String) -> Problem {
+pub(crate) fn from_cluster(error: &client::Error, detail: String) -> Problem {
     let code = error.code();
     let problem = |status| Problem::new(status, code, detail);
     match (error.kind(), code) {

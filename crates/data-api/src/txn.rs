@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use types::{Bytes, Code, KeyRange, limits};
 
-use super::{
+use crate::{
     admission::Reservation,
     cluster::Target,
     digest::Digest,
@@ -25,17 +25,17 @@ use super::{
 
 /// A conditional transaction.
 #[derive(Debug, Default)]
-pub(super) struct Txn {
-    pub(super) compare: Vec<Comparison>,
+pub(crate) struct Txn {
+    pub(crate) compare: Vec<Comparison>,
     /// The operations to run if all comparisons hold.
-    pub(super) success: Vec<Op>,
-    pub(super) failure: Vec<Op>,
-    pub(super) encoding: Encoding,
+    pub(crate) success: Vec<Op>,
+    pub(crate) failure: Vec<Op>,
+    pub(crate) encoding: Encoding,
 }
 
 /// A condition of a transaction.
 #[derive(Debug)]
-pub(super) enum Comparison {
+pub(crate) enum Comparison {
     /// Compares the value of a key. `None` stands for a key that does not exist.
     Value { key: Bytes, relation: Relation, value: Option<Bytes> },
     /// Holds if the range has the digest.
@@ -45,7 +45,7 @@ pub(super) enum Comparison {
 /// How the stored value must relate to the given value. Values are ordered by their bytes.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Relation {
+pub(crate) enum Relation {
     #[default]
     Equal,
     NotEqual,
@@ -55,7 +55,7 @@ pub(super) enum Relation {
 
 /// An operation in a branch. It sees the earlier operations of the branch.
 #[derive(Debug)]
-pub(super) enum Op {
+pub(crate) enum Op {
     Get(Bytes),
     Put(Bytes, Bytes),
     Delete(Bytes),
@@ -63,15 +63,15 @@ pub(super) enum Op {
 
 /// The result of a committed transaction.
 #[derive(Debug)]
-pub(super) struct Outcome {
-    pub(super) has_succeeded: bool,
+pub(crate) struct Outcome {
+    pub(crate) has_succeeded: bool,
     /// The value that each `Get` of the branch has read, in order.
-    pub(super) values: Vec<Option<Bytes>>,
+    pub(crate) values: Vec<Option<Bytes>>,
 }
 
 impl Txn {
     /// Returns the keys of the comparisons and of both branches.
-    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let compared = self.compare.iter().filter_map(|comparison| match comparison {
             Comparison::Value { key, .. } => Some(key),
             Comparison::Range { .. } => None,
@@ -80,7 +80,7 @@ impl Txn {
     }
 
     /// Returns the ranges of the comparisons.
-    pub(super) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
         self.compare.iter().filter_map(|comparison| match comparison {
             Comparison::Value { .. } => None,
             Comparison::Range { range, .. } => Some(range),
@@ -88,12 +88,12 @@ impl Txn {
     }
 
     /// Returns whether either branch writes.
-    pub(super) fn may_write(&self) -> bool {
+    pub(crate) fn may_write(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|op| !matches!(op, Op::Get(_)))
     }
 
     /// Makes one attempt. Reserves the memory of the response before it commits.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &self,
         target: &Target,
         memory: &mut Reservation,
@@ -173,7 +173,7 @@ impl Txn {
     }
 
     /// Builds the response, with one result for each operation that ran.
-    pub(super) fn response(&self, outcome: Outcome) -> Map<String, Value> {
+    pub(crate) fn response(&self, outcome: Outcome) -> Map<String, Value> {
         let mut values = outcome.values.into_iter();
         let results = self.branch(outcome.has_succeeded).iter().map(|op| match op {
             Op::Put(..) => json!({ "put": {} }),

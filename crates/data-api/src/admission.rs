@@ -16,11 +16,11 @@ use tokio::{
 };
 use types::{Bytes, Code, limits};
 
-use super::error::{self, Result};
+use crate::error::{self, Result};
 
 /// The limits that all requests share.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     requests: Arc<Semaphore>,
     executing: Semaphore,
     memory: Arc<Semaphore>,
@@ -28,26 +28,26 @@ pub(super) struct Admission {
 
 /// An admitted request. Dropping the ticket frees the request's slot and the memory of its body.
 #[derive(Debug)]
-pub(super) struct Ticket {
+pub(crate) struct Ticket {
     _slot: OwnedSemaphorePermit,
     memory: Reservation,
 }
 
 /// A share of the memory quota, which is released on drop.
 #[derive(Debug)]
-pub(super) struct Reservation {
+pub(crate) struct Reservation {
     quota: Arc<Semaphore>,
     bytes: usize,
     permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Admission {
-    pub(super) fn new() -> Admission {
+    pub(crate) fn new() -> Admission {
         Admission::with_slots(limits::HTTP_REQUESTS_MAX)
     }
 
     /// Creates limits that admit `slots` requests at a time.
-    pub(super) fn with_slots(slots: usize) -> Admission {
+    pub(crate) fn with_slots(slots: usize) -> Admission {
         Admission {
             requests: Arc::new(Semaphore::new(slots)),
             executing: Semaphore::new(limits::HTTP_EXECUTING_MAX),
@@ -55,7 +55,7 @@ impl Admission {
         }
     }
 
-    pub(super) fn admit(&self) -> Result<Ticket> {
+    pub(crate) fn admit(&self) -> Result<Ticket> {
         match Arc::clone(&self.requests).try_acquire_owned() {
             Ok(slot) => Ok(Ticket { _slot: slot, memory: self.reservation() }),
             Err(_) => Err(error::busy("too many requests are in flight")),
@@ -63,13 +63,13 @@ impl Admission {
     }
 
     /// Waits until the request may use the cluster.
-    pub(super) async fn wait_for_turn(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
+    pub(crate) async fn wait_for_turn(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
         let permit = timeout_at(deadline, self.executing.acquire()).await.ok().and_then(Result::ok);
         permit.ok_or_else(|| error::busy("timed out while waiting for earlier requests"))
     }
 
     /// Returns an empty reservation.
-    pub(super) fn reservation(&self) -> Reservation {
+    pub(crate) fn reservation(&self) -> Reservation {
         Reservation { quota: Arc::clone(&self.memory), bytes: 0, permit: None }
     }
 }
@@ -77,7 +77,7 @@ impl Admission {
 impl Ticket {
     /// Reads the body of `request`. Waits up to `max_wait` for memory. Fails with `too_large` if
     /// the body exceeds `limit` bytes.
-    pub(super) async fn read_body(
+    pub(crate) async fn read_body(
         &mut self,
         request: Request,
         max_wait: Duration,
@@ -135,7 +135,7 @@ impl Ticket {
 
 impl Reservation {
     /// Reserves `bytes` more, or fails immediately.
-    pub(super) fn grow(&mut self, bytes: usize) -> Result<()> {
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
         let missing = self.missing(bytes);
         if missing > 0 {
             let more = Arc::clone(&self.quota).try_acquire_many_owned(missing);
@@ -150,7 +150,7 @@ impl Reservation {
     }
 
     /// Replaces this reservation with one of `bytes`, and waits up to `max_wait` for them.
-    pub(super) async fn wait_for(&mut self, bytes: usize, max_wait: Duration) -> Result<()> {
+    pub(crate) async fn wait_for(&mut self, bytes: usize, max_wait: Duration) -> Result<()> {
         self.clear();
         let missing = self.missing(bytes);
         if missing > 0 {
@@ -171,7 +171,7 @@ impl Reservation {
     }
 
     /// Returns the total size that has been reserved.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
@@ -181,7 +181,7 @@ impl Reservation {
     }
 
     /// Returns a response body that holds this reservation until `content` has been sent.
-    pub(super) fn into_body(self, content: Bytes) -> Body {
+    pub(crate) fn into_body(self, content: Bytes) -> Body {
         struct Reserved {
             content: Bytes,
             _memory: Reservation,
@@ -216,7 +216,7 @@ mod tests {
     use futures_util::stream;
 
     use super::*;
-    use crate::data_api::encoding::value_too_large;
+    use crate::encoding::value_too_large;
 
     fn status<T>(result: Result<T>) -> u16 {
         result.map_or_else(|problem| problem.into_response().status().as_u16(), |_| 200)

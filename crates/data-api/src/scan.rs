@@ -7,7 +7,7 @@ use client::{Direction, Pair, Snapshot, Transaction};
 use serde_json::{Map, Value};
 use types::{Bytes, KeyMode, KeyRange, limits};
 
-use super::{
+use crate::{
     admission::Reservation,
     cluster::Target,
     digest::{Digest, DigestBuilder},
@@ -17,15 +17,15 @@ use super::{
 
 /// A request for one page.
 #[derive(Debug)]
-pub(super) struct Scan {
+pub(crate) struct Scan {
     /// The range of the whole scan.
-    pub(super) range: KeyRange,
+    pub(crate) range: KeyRange,
     /// The last key of the previous page.
-    pub(super) after: Option<Bytes>,
-    pub(super) limit: usize,
-    pub(super) direction: Direction,
-    pub(super) keys_only: bool,
-    pub(super) encoding: Encoding,
+    pub(crate) after: Option<Bytes>,
+    pub(crate) limit: usize,
+    pub(crate) direction: Direction,
+    pub(crate) keys_only: bool,
+    pub(crate) encoding: Encoding,
 }
 
 /// The data that a scan reads.
@@ -45,7 +45,7 @@ enum PageEnd {
 
 impl Scan {
     /// Reads the page and returns the response. Transactional keys are read at one timestamp.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &self,
         target: &Target,
         memory: &mut Reservation,
@@ -90,7 +90,7 @@ impl Scan {
     }
 
     /// Returns whether `range` has `digest` in `txn`. A range that exceeds a page has no digest.
-    pub(super) async fn has_digest(
+    pub(crate) async fn has_digest(
         target: &Target,
         txn: &Transaction,
         range: KeyRange,

@@ -17,6 +17,7 @@
 //! | `latches.rs` | the queue of the transactions that share a key |
 //! | `watch.rs` | watches, as server-sent events |
 //! | `error.rs` | the HTTP status of each error |
+#![forbid(unsafe_code)]
 
 mod admission;
 mod body;
@@ -31,7 +32,7 @@ mod scan;
 mod txn;
 mod watch;
 
-use std::sync::Arc;
+use std::{fmt::Debug, sync::Arc};
 
 use axum::{
     Router,
@@ -49,13 +50,28 @@ use rpc::{
     },
     process::Process,
 };
-use types::Code;
+use types::{ClusterId, Code, KeyMode};
 
-use crate::service::pd::PdService;
 use admission::Admission;
 use cluster::Cluster;
 
-const OPENAPI: &str = include_str!("data_api/openapi.json");
+const OPENAPI: &str = include_str!("openapi.json");
+
+/// The scheduler member that serves the API. The methods read the member's local state, which may
+/// be stale, and never wait for another node.
+pub trait Host: Debug + Send + Sync {
+    /// Returns the ID of the member's cluster.
+    fn cluster_id(&self) -> ClusterId;
+
+    /// Returns the address that the member advertises.
+    fn address(&self) -> &str;
+
+    /// Returns the advertised addresses of all members, or none if the member has failed.
+    fn member_addresses(&self) -> Vec<String>;
+
+    /// Returns the pinned key mode, if the member knows one.
+    fn key_mode(&self) -> Option<KeyMode>;
+}
 
 /// The state that all requests share.
 #[derive(Debug)]
@@ -68,9 +84,10 @@ struct Api {
 }
 
 /// Builds the routes of the API.
-pub(crate) fn router(config: &Arc<Config>, pd: &PdService, process: &Process) -> Router {
+pub fn router(config: &Config, host: Box<dyn Host>, process: &Process) -> Router {
+    let address = host.address().to_owned();
     let routes = if config.http.data_api {
-        let cluster = Cluster::new(config, pd, process);
+        let cluster = Cluster::new(config, host, process);
         routes().with_state(Arc::new(Api {
             admission: Admission::new(),
             watches: Admission::with_slots(watch::WATCHES_MAX),
@@ -80,7 +97,7 @@ pub(crate) fn router(config: &Arc<Config>, pd: &PdService, process: &Process) ->
     } else {
         Router::new().route("/api/v1/{*unknown}", any(disabled))
     };
-    let routes = web_guard::protect(routes, config, &pd.member().client_address);
+    let routes = web_guard::protect(routes, config, &address);
     routes.route_layer(middleware::map_response(restrict_browsers))
 }
 

@@ -5,12 +5,12 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use types::{Bytes, Code, limits};
 
-use super::error::{self, Result};
+use crate::error::{self, Result};
 
 /// The encoding of all keys and values in a request and in its response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Encoding {
+pub(crate) enum Encoding {
     /// A string stands for its UTF-8 bytes.
     #[default]
     Utf8,
@@ -19,11 +19,11 @@ pub(super) enum Encoding {
 }
 
 impl Encoding {
-    pub(super) fn key(self, text: String) -> Result<Bytes> {
+    pub(crate) fn key(self, text: String) -> Result<Bytes> {
         check_key(self.decode("key", text)?)
     }
 
-    pub(super) fn value(self, text: String) -> Result<Bytes> {
+    pub(crate) fn value(self, text: String) -> Result<Bytes> {
         let value = self.decode("value", text)?;
         if value.len() > limits::VALUE_BYTES_MAX {
             return Err(value_too_large());
@@ -31,12 +31,12 @@ impl Encoding {
         Ok(value)
     }
 
-    pub(super) fn optional_value(self, text: Option<String>) -> Result<Option<Bytes>> {
+    pub(crate) fn optional_value(self, text: Option<String>) -> Result<Option<Bytes>> {
         text.map(|text| self.value(text)).transpose()
     }
 
     /// Decodes a bound of a scan. `name` is its field.
-    pub(super) fn bound(self, name: &str, text: String) -> Result<Bytes> {
+    pub(crate) fn bound(self, name: &str, text: String) -> Result<Bytes> {
         let bound = self.decode(name, text)?;
         if bound.len() > limits::BOUND_BYTES_MAX {
             return Err(error::too_large(Code::KeyTooLarge, name, limits::BOUND_BYTES_MAX));
@@ -56,7 +56,7 @@ impl Encoding {
 
     /// Sets the field `name` of `object` to `bytes`, or to null. If this encoding cannot represent
     /// the bytes, sets `NAME_base64` instead.
-    pub(super) fn set(self, object: &mut Map<String, Value>, name: &str, bytes: Option<&[u8]>) {
+    pub(crate) fn set(self, object: &mut Map<String, Value>, name: &str, bytes: Option<&[u8]>) {
         let (name, value) = match (self, bytes.map(|bytes| (bytes, str::from_utf8(bytes)))) {
             (_, None) => (name.to_owned(), Value::Null),
             (Encoding::Utf8, Some((_, Ok(text)))) => (name.to_owned(), text.into()),
@@ -72,7 +72,7 @@ impl Encoding {
 
     /// Estimates the memory that `bytes` take while a response is built: once as a JSON value, and
     /// once serialized. JSON escapes a control character with up to six bytes.
-    pub(super) fn memory(self, bytes: &[u8]) -> usize {
+    pub(crate) fn memory(self, bytes: &[u8]) -> usize {
         const FIELD_BYTES: usize = 256;
         let escaped = match self {
             Encoding::Utf8 => bytes.iter().filter(|byte| **byte < b' ').count(),
@@ -83,7 +83,7 @@ impl Encoding {
 }
 
 /// Returns `key` if its size is valid.
-pub(super) fn check_key(key: Bytes) -> Result<Bytes> {
+pub(crate) fn check_key(key: Bytes) -> Result<Bytes> {
     match key.len() {
         0 => Err(error::invalid("key is empty")),
         1..=limits::KEY_BYTES_MAX => Ok(key),
@@ -91,6 +91,6 @@ pub(super) fn check_key(key: Bytes) -> Result<Bytes> {
     }
 }
 
-pub(super) fn value_too_large() -> rpc::net::web_guard::Problem {
+pub(crate) fn value_too_large() -> rpc::net::web_guard::Problem {
     error::too_large(Code::ValueTooLarge, "value", limits::VALUE_BYTES_MAX)
 }

@@ -17,7 +17,7 @@ type Latch = Arc<tokio::sync::Mutex<()>>;
 
 /// The latches that are held or awaited, by the hash of their keyspace and key.
 #[derive(Debug, Default)]
-pub(super) struct Latches {
+pub(crate) struct Latches {
     hasher: RandomState,
     /// Each latch, with the number of transactions that need it.
     in_use: Mutex<HashMap<u64, (Latch, usize)>>,
@@ -25,7 +25,7 @@ pub(super) struct Latches {
 
 /// The latches of one transaction, which are released on drop.
 #[derive(Debug)]
-pub(super) struct Latched<'a> {
+pub(crate) struct Latched<'a> {
     latches: &'a Latches,
     hashes: BTreeSet<u64>,
     guards: Vec<OwnedMutexGuard<()>>,
@@ -34,7 +34,7 @@ pub(super) struct Latched<'a> {
 impl Latches {
     /// Waits for the latches of `keys`. All callers acquire latches in the same order, so they
     /// cannot deadlock.
-    pub(super) async fn acquire(&self, keyspace: Option<u32>, keys: Vec<&Bytes>) -> Latched<'_> {
+    pub(crate) async fn acquire(&self, keyspace: Option<u32>, keys: Vec<&Bytes>) -> Latched<'_> {
         let hashes = keys.into_iter().map(|key| self.hasher.hash_one((keyspace, key))).collect();
         let mut latched = Latched { latches: self, hashes, guards: Vec::new() };
         let register = |hash: &u64| {

@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 use tokio::time::Instant;
 use types::{ApiMode, Bytes, Code, KeyMode, key, limits};
 
-use super::{
+use crate::{
     Api,
     admission::{Reservation, Ticket},
     body::{self, Cas},
@@ -39,7 +39,7 @@ const PINNED: HeaderName = HeaderName::from_static("tinykv-key-mode-pinned");
 /// delay timestamp requests. It takes about a millisecond at this size.
 const HEAVY_BYTES: usize = 512 << 10;
 
-pub(super) async fn get(
+pub(crate) async fn get(
     State(api): State<Arc<Api>>,
     context: Context,
     uri: Uri,
@@ -50,7 +50,7 @@ pub(super) async fn get(
     execute(api, context, ticket, Operation::Get(key)).await
 }
 
-pub(super) async fn put(
+pub(crate) async fn put(
     State(api): State<Arc<Api>>,
     context: Context,
     request: Request,
@@ -64,7 +64,7 @@ pub(super) async fn put(
     execute(api, context, ticket, Operation::Put(key, value)).await
 }
 
-pub(super) async fn delete(
+pub(crate) async fn delete(
     State(api): State<Arc<Api>>,
     context: Context,
     uri: Uri,
@@ -75,7 +75,7 @@ pub(super) async fn delete(
     execute(api, context, ticket, Operation::Delete(key)).await
 }
 
-pub(super) async fn scan(
+pub(crate) async fn scan(
     State(api): State<Arc<Api>>,
     context: Context,
     request: Request,
@@ -85,7 +85,7 @@ pub(super) async fn scan(
     execute(api, context, ticket, Operation::Scan(scan)).await
 }
 
-pub(super) async fn scan_by_query(
+pub(crate) async fn scan_by_query(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response> {
@@ -102,7 +102,7 @@ pub(super) async fn scan_by_query(
     execute(api, context, ticket, Operation::Scan(scan)).await
 }
 
-pub(super) async fn cas(
+pub(crate) async fn cas(
     State(api): State<Arc<Api>>,
     context: Context,
     request: Request,
@@ -113,7 +113,7 @@ pub(super) async fn cas(
     execute(api, context, ticket, Operation::Cas(cas)).await
 }
 
-pub(super) async fn txn(
+pub(crate) async fn txn(
     State(api): State<Arc<Api>>,
     context: Context,
     request: Request,
@@ -151,7 +151,7 @@ enum Operation {
     Get(Bytes),
     Put(Bytes, Bytes),
     Delete(Bytes),
-    Scan(super::scan::Scan),
+    Scan(crate::scan::Scan),
     Cas(Cas),
     Txn(Txn),
 }

@@ -1,0 +1,49 @@
+//! Mounts the web applications on a scheduler's port.
+
+use std::sync::Arc;
+
+use axum::Router;
+use config::Config;
+use rpc::process::Process;
+use scheduler_server::web::PdService;
+use tokio::task::JoinSet;
+use types::{ClusterId, KeyMode};
+
+/// Builds the routes that a scheduler serves in addition to PD's API.
+pub(crate) fn mount(
+    config: &Arc<Config>,
+    pd: &PdService,
+    process: &Process,
+    _tasks: &mut JoinSet<()>,
+) -> Router {
+    data_api::router(config, Box::new(ApiHost(pd.clone())), process)
+}
+
+/// Gives the JSON API access to the local scheduler member.
+#[derive(Debug)]
+struct ApiHost(PdService);
+
+impl data_api::Host for ApiHost {
+    fn cluster_id(&self) -> ClusterId {
+        self.0.cluster_id()
+    }
+
+    fn address(&self) -> &str {
+        &self.0.member().client_address
+    }
+
+    fn member_addresses(&self) -> Vec<String> {
+        match self.0.members() {
+            Ok((members, _)) => members.into_iter().map(|member| member.client_address).collect(),
+            Err(error) => {
+                tracing::debug!(%error, "cannot list the scheduler members");
+                Vec::new()
+            }
+        }
+    }
+
+    fn key_mode(&self) -> Option<KeyMode> {
+        let mode = self.0.scheduler().inspect(|member| member.state().key_mode().ok()?.value);
+        mode.ok()?
+    }
+}
