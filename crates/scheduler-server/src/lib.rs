@@ -13,7 +13,6 @@
 //! | [`web`] | the interface for the dashboard and the JSON API |
 #![forbid(unsafe_code)]
 
-mod dashboard_api;
 mod gc;
 mod http_api;
 mod members;

@@ -49,14 +49,14 @@ const VERSION: u32 = 1;
 /// Maximum size of a gRPC message from another scheduler member. The limit is high because one Raft
 /// log entry can be large: all changes made while the previous disk write was in progress are
 /// batched into a single entry.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
+pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Size of one snapshot chunk, in bytes.
 const SNAPSHOT_CHUNK_BYTES: usize = 512 << 10;
 
 /// Timeout for connecting to a member. If the timeout expires, the member is treated as
 /// unreachable.
-pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Outgoing Raft messages, queued for [`run_sender`].
 pub(crate) type Queue = mpsc::Receiver<Vec<raft::Message>>;

@@ -38,7 +38,6 @@ use tokio::task::JoinSet;
 use types::{StoreId, limits};
 
 use crate::{
-    dashboard_api,
     gc::Collector,
     http_api,
     members::{self, Forwarder, LocalMember, MembersService, join::JoiningService},
@@ -156,8 +155,7 @@ impl SchedulerNode {
         let mut services =
             build_services(&pd, &placement, &local_member, collector, guard, process, tasks);
         if addr.is_some() {
-            let dashboard = dashboard_api::start(config, &pd, &local_member, process, tasks);
-            let web = dashboard.merge(mount(config, &pd, process, tasks));
+            let web = mount(config, &pd, process, tasks);
             services.http = http_api::explain_unsupported(services.http.merge(web));
         }
         gate.open(services);

@@ -8,7 +8,18 @@ use config::Config;
 use rpc::process::Process;
 use tokio::task::JoinSet;
 
-pub use crate::service::pd::{Member, PdService};
+pub use crate::{
+    members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
+    monitoring::{
+        backups::progress as backup_progress,
+        store_states::{StoreEvent, StoreWatcher},
+    },
+    service::pd::{Member, PdService, status},
+};
+
+/// The gRPC service through which the members' dashboards call each other. It is the only gRPC
+/// service whose calls reach the mounted routes.
+pub const CONSOLE_SERVICE: &str = "tinykv.internal.Console";
 
 /// Builds the routes of the web applications, and spawns their background tasks. A member calls it
 /// once before it serves requests, and only if it has a port.

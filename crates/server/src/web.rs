@@ -1,4 +1,4 @@
-//! Mounts the web applications on a scheduler's port.
+//! Mounts the dashboard and the JSON API on a scheduler's port.
 
 use std::sync::Arc;
 
@@ -14,9 +14,10 @@ pub(crate) fn mount(
     config: &Arc<Config>,
     pd: &PdService,
     process: &Process,
-    _tasks: &mut JoinSet<()>,
+    tasks: &mut JoinSet<()>,
 ) -> Router {
-    data_api::router(config, Box::new(ApiHost(pd.clone())), process)
+    let dashboard = dashboard_server::start(config, pd, process, tasks);
+    dashboard.merge(data_api::router(config, Box::new(ApiHost(pd.clone())), process))
 }
 
 /// Gives the JSON API access to the local scheduler member.

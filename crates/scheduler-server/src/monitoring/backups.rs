@@ -5,7 +5,7 @@ use scheduler::Scheduler;
 use types::TimeStamp;
 
 /// Returns the progress, with ages relative to the Unix time `now_ms`.
-pub(crate) fn progress(scheduler: &Scheduler, now_ms: u64) -> Backups {
+pub fn progress(scheduler: &Scheduler, now_ms: u64) -> Backups {
     let age_seconds = |ts: TimeStamp| now_ms.saturating_sub(ts.physical_ms()) / 1000;
     let backups = scheduler.backup_checkpoints().map(|(id, checkpoint_ts)| BackupProgress {
         name: String::from_utf8_lossy(id).into_owned(),

@@ -31,21 +31,30 @@ pub(crate) enum Liveness {
 
 /// A change in a store's state or liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StoreEvent {
+pub enum StoreEvent {
+    /// The store has registered for the first time.
     Joined,
+    /// The store has stopped sending heartbeats.
     Disconnected,
+    /// The store has been disconnected for so long that the scheduler replaces its replicas.
     Down,
+    /// The store sends heartbeats again.
     Reconnected,
+    /// The scheduler has started to move all replicas off the store.
     Decommissioning,
+    /// The store is back in service before its decommissioning has finished.
     DecommissionCancelled,
+    /// The store has become a tombstone.
     Removed,
+    /// The store has a new fault.
     FaultStarted(Fault),
+    /// The store has recovered from a fault.
     FaultEnded(Fault),
 }
 
 /// Detects store state changes by comparing each poll with the previous poll.
 #[derive(Debug, Default)]
-pub(crate) struct StoreWatcher {
+pub struct StoreWatcher {
     /// The time of the first poll, or `None` before that poll. For a store that has not sent a
     /// heartbeat yet, the heartbeat age is measured from this time.
     started_at: Option<Duration>,
@@ -58,7 +67,7 @@ pub(crate) struct StoreWatcher {
 impl StoreWatcher {
     /// Records the current state of `stores`, and returns the changes since the previous call. The
     /// first call returns only faults.
-    pub(crate) fn poll(
+    pub fn poll(
         &mut self,
         stores: &[StoreInfo],
         config: &ScheduleConfig,
@@ -106,7 +115,7 @@ impl StoreWatcher {
     }
 
     /// Records the regions that have no intact replica, and returns those that are new.
-    pub(crate) fn poll_corrupt_regions(&mut self, regions: BTreeSet<RegionId>) -> Vec<RegionId> {
+    pub fn poll_corrupt_regions(&mut self, regions: BTreeSet<RegionId>) -> Vec<RegionId> {
         let before = std::mem::replace(&mut self.corrupt_regions, regions);
         self.corrupt_regions.difference(&before).copied().collect()
     }

@@ -38,8 +38,8 @@ use super::{
     regions_recovery::RegionsRecoveryService, resource_groups::ResourceGroupService,
 };
 use crate::{
-    dashboard_api,
     members::{Forwarder, MembersService, join::JoiningService},
+    web,
 };
 
 /// The services on a scheduler's port. gRPC requests are routed by path, and all other requests go
@@ -119,7 +119,7 @@ impl SchedulerMux {
             "tinykv.internal.RegionsRecovery" => Either::Left(self.recovery.clone().call(request)),
             "tinykv.internal.Members" => Either::Left(self.members.clone().call(request)),
             "grpc.health.v1.Health" => Either::Left(self.health.clone().call(request)),
-            dashboard_api::SERVICE => Either::Left(serve_http(self.http.clone(), request)),
+            web::CONSOLE_SERVICE => Either::Left(serve_http(self.http.clone(), request)),
             _ if is_grpc(&request) => Either::Right(ready(Ok(unimplemented_service(&request)))),
             _ => Either::Left(serve_http(self.http.clone(), request)),
         }

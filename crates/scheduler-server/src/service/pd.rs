@@ -60,7 +60,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Converts a scheduler error to a gRPC status. As in PD, most errors become UNKNOWN with a
 /// message. The tinykv error code is appended to the message.
-pub(crate) fn status(error: Error) -> Status {
+pub fn status(error: Error) -> Status {
     match error.class() {
         types::ErrorClass::Fatal => {
             Status::unavailable(rpc::convert::with_remedy(&error.to_string(), error.code()))
@@ -98,7 +98,8 @@ fn reject_br(header: Option<&pdpb::RequestHeader>) -> Result<(), Status> {
 }
 
 impl PdService {
-    pub(crate) fn new(
+    /// Creates the service of `member`. A new cluster gets `max_replicas` replicas per region.
+    pub fn new(
         scheduler: SchedulerHandle,
         cluster_id: ClusterId,
         member: Member,
@@ -132,7 +133,7 @@ impl PdService {
     }
 
     /// Returns the configuration that a new cluster is bootstrapped with.
-    pub(crate) fn initial_config(&self) -> ClusterConfig {
+    pub fn initial_config(&self) -> ClusterConfig {
         ClusterConfig { max_peer_count: self.max_replicas }
     }
 
@@ -146,7 +147,7 @@ impl PdService {
     }
 
     /// Returns the TLS settings for connecting to stores and other members.
-    pub(crate) fn security(&self) -> &Security {
+    pub fn security(&self) -> &Security {
         &self.security
     }
 
@@ -180,7 +181,7 @@ impl PdService {
     }
 
     /// Rejects a request that is addressed to another cluster.
-    pub(crate) fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
+    pub fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
         if cluster_id == self.cluster_id.0 {
             return Ok(());
         }

@@ -6,17 +6,16 @@ use proto::internal::{
     console_event::{Severity, Topic},
 };
 use scheduler::{Event, OperatorInfo, Status, StoreState};
+use scheduler_server::web::StoreEvent;
 use types::{RegionId, StoreId};
 
-use crate::monitoring::store_states::StoreEvent;
-
 /// Creates an event without a time and an ID.
-pub(super) fn new(topic: Topic, severity: Severity, message: String) -> ConsoleEvent {
+pub(crate) fn new(topic: Topic, severity: Severity, message: String) -> ConsoleEvent {
     ConsoleEvent { topic: topic.into(), severity: severity.into(), message, ..Default::default() }
 }
 
 /// Describes an event of the scheduler core.
-pub(super) fn event(event: &Event, keys: &KeyFormat) -> ConsoleEvent {
+pub(crate) fn event(event: &Event, keys: &KeyFormat) -> ConsoleEvent {
     use Severity::{Good, Neutral};
     let region = |id: &RegionId, message| ConsoleEvent {
         region_id: id.0,
@@ -66,7 +65,7 @@ pub(super) fn event(event: &Event, keys: &KeyFormat) -> ConsoleEvent {
 
 /// Describes a change of a store's liveness or faults. Returns `None` for the other changes, because
 /// the scheduler core reports them.
-pub(super) fn store_change(id: StoreId, event: StoreEvent) -> Option<ConsoleEvent> {
+pub(crate) fn store_change(id: StoreId, event: StoreEvent) -> Option<ConsoleEvent> {
     let (severity, change) = match event {
         StoreEvent::Disconnected => (Severity::Warning, "disconnected".to_owned()),
         StoreEvent::Down => (
@@ -89,7 +88,7 @@ pub(super) fn store_change(id: StoreId, event: StoreEvent) -> Option<ConsoleEven
 }
 
 /// Describes that all replicas of a region are corrupt.
-pub(super) fn corrupt_region(id: RegionId) -> ConsoleEvent {
+pub(crate) fn corrupt_region(id: RegionId) -> ConsoleEvent {
     let message = format!("region {id} has no intact replica");
     ConsoleEvent { region_id: id.0, ..new(Topic::Region, Severity::Critical, message) }
 }

@@ -7,12 +7,12 @@ use eventually::eventually;
 use rpc::net::{acceptor::Access, listen::Phase};
 use runtime::{Rng, sim::SimFs};
 use scheduler::{LogPosition, RegionInfo, Response, Scheduler, SchedulerHandle, Store};
+use scheduler_server::web::Member;
 use types::{
     ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionEpoch, RegionId, StoreId,
 };
 
 use super::*;
-use crate::service::pd::Member;
 
 /// A scheduler with one store. The store accepts connections but never responds, like a paused
 /// process. The scheduler's own HTTP API behaves in the same way.

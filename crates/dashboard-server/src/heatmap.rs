@@ -27,7 +27,7 @@ const METRICS: usize = 4;
 
 /// The columns of the last hour.
 #[derive(Debug, Default)]
-pub(super) struct Columns {
+pub(crate) struct Columns {
     /// The columns by time, each with its sequence number.
     by_time: BTreeMap<u64, (u64, Arc<HeatColumn>)>,
     /// The number of columns that were ever inserted.
@@ -36,16 +36,16 @@ pub(super) struct Columns {
 
 /// One metric of all columns, on common rows.
 #[derive(Debug)]
-pub(super) struct Grid {
+pub(crate) struct Grid {
     /// The start key of each row.
-    pub(super) starts: Vec<Bytes>,
+    pub(crate) starts: Vec<Bytes>,
     /// The rates, by column and then by row.
-    pub(super) columns: Vec<Vec<u64>>,
+    pub(crate) columns: Vec<Vec<u64>>,
 }
 
 impl Columns {
     /// Adds a column, unless it is a duplicate or malformed. Drops the columns that have expired.
-    pub(super) fn insert(&mut self, mut column: HeatColumn, now_ms: u64) {
+    pub(crate) fn insert(&mut self, mut column: HeatColumn, now_ms: u64) {
         let HeatColumn { at_ms, starts, rates } = &column;
         let is_valid = starts.first().is_some_and(Bytes::is_empty)
             && starts.is_sorted_by(|left, right| left < right)
@@ -67,12 +67,12 @@ impl Columns {
     }
 
     /// Returns all columns, oldest first.
-    pub(super) fn all(&self) -> Vec<Arc<HeatColumn>> {
+    pub(crate) fn all(&self) -> Vec<Arc<HeatColumn>> {
         self.by_time.values().map(|(_, column)| Arc::clone(column)).collect()
     }
 
     /// Returns up to `limit` columns that were inserted after `sequence`, and advances `sequence`.
-    pub(super) fn after(&self, sequence: &mut u64, limit: usize) -> Vec<HeatColumn> {
+    pub(crate) fn after(&self, sequence: &mut u64, limit: usize) -> Vec<HeatColumn> {
         let mut newer: Vec<_> = self.by_time.values().filter(|(nth, _)| *sequence < *nth).collect();
         newer.sort_unstable_by_key(|(nth, _)| *nth);
         newer.truncate(limit);
@@ -82,7 +82,7 @@ impl Columns {
 }
 
 /// Builds a column from the regions that have traffic, which may be in any order.
-pub(super) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
+pub(crate) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
     // Divide the key space at the bounds of the active regions, and sum the rates of ranges with
     // the same start.
     let mut ranges = vec![(Bytes::new(), [0.0; METRICS])];
@@ -132,7 +132,7 @@ pub(super) fn column(at_ms: u64, active: &[(KeyRange, Traffic)]) -> HeatColumn {
 ///
 /// The traffic of a range that covers several rows is divided among those that hold data. An empty
 /// region therefore inherits no traffic from the time before its split.
-pub(super) fn render(columns: &[Arc<HeatColumn>], metric: Metric, regions: &[Region]) -> Grid {
+pub(crate) fn render(columns: &[Arc<HeatColumn>], metric: Metric, regions: &[Region]) -> Grid {
     let step = regions.len().div_ceil(ROWS_MAX).max(1);
     let mut keys: Vec<Bytes> =
         regions.iter().step_by(step).map(|region| truncate_key(&region.start)).collect();

@@ -11,29 +11,29 @@ use proto::internal::{
 };
 use rpc::monitoring::{health::node_security, usage::UsageMeter};
 use scheduler::{LogPosition, Now, Scheduler, StoreFilter, StoreInfo};
+use scheduler_server::web::{PdService, status};
 use tonic::{Request, Response, Status};
 use types::{Bytes, FeatureLevel, KeyRange, Peer};
 
-use super::recorder::Recorder;
-use crate::service::pd::{PdService, status};
+use crate::recorder::Recorder;
 
 /// The number of regions that are read while the scheduler's lock is held once. Timestamp requests
 /// can run between two batches.
-pub(super) const BATCH_REGIONS: usize = 1024;
+pub(crate) const BATCH_REGIONS: usize = 1024;
 
 /// Implements `tinykv.internal.Console`.
 #[derive(Clone, Debug)]
-pub(super) struct ConsoleService {
-    pub(super) pd: PdService,
+pub(crate) struct ConsoleService {
+    pub(crate) pd: PdService,
     /// This member's records, or `None` if its dashboard is off.
-    pub(super) recorder: Option<Recorder>,
-    pub(super) usage: UsageMeter,
+    pub(crate) recorder: Option<Recorder>,
+    pub(crate) usage: UsageMeter,
 }
 
 impl ConsoleService {
     /// Returns the regions from `start` according to this member, even if it is a follower. A
     /// follower has no statistics.
-    pub(super) fn local_regions(&self, start: Bytes) -> Result<RegionPage, Status> {
+    pub(crate) fn local_regions(&self, start: Bytes) -> Result<RegionPage, Status> {
         let range = KeyRange { start, end: Bytes::new() };
         let batch = self.pd.scheduler().inspect(|member| {
             let scheduler = member.state();

@@ -21,7 +21,7 @@ use runtime::Clock;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use super::{
+use crate::{
     compute_view,
     nodes::{NO_RESPONSE, Nodes},
     offload,
@@ -49,7 +49,7 @@ struct Diagnostics {
     report_permit: Mutex<()>,
 }
 
-pub(super) fn router(config: &Arc<Config>, local: ConsoleService, process: &Process) -> Router {
+pub(crate) fn router(config: &Arc<Config>, local: ConsoleService, process: &Process) -> Router {
     let address = local.pd.member().client_address.clone();
     let diagnostics = Diagnostics {
         config: Arc::clone(config),

@@ -20,65 +20,60 @@ use proto::internal::{
 };
 use rpc::monitoring::health::node_security;
 use scheduler::{Scheduler, Store, StoreFilter, StoreState};
+use scheduler_server::web::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX, Member, PdService, backup_progress};
 use tonic::{Code, Response, Status, body::Body, transport::Channel};
 use tower::ServiceExt as _;
 use types::{FeatureLevel, ReplicaOverrides, StoreId, sync::Mutex};
 
-use crate::{
-    members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
-    monitoring::backups,
-    service::pd::{Member, PdService},
-};
-
 /// The time limit for one call. It leaves a page enough time to respond within two seconds.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(1200);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// The reason for a call that timed out.
-pub(super) const NO_RESPONSE: &str = "does not respond";
+pub(crate) const NO_RESPONSE: &str = "does not respond";
 
 /// The reason why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The node responded, but runs a release that does not have the method.
     TooOld,
     /// The node is unreachable or returned an error.
     Failed(String),
 }
 
-pub(super) type Called<T> = Result<T, Failure>;
+pub(crate) type Called<T> = Result<T, Failure>;
 
 /// The replicated state of the cluster, except for regions and keyspaces.
 #[derive(Debug)]
-pub(super) struct Topology {
-    pub(super) members: Vec<Member>,
-    pub(super) leader: Option<Member>,
+pub(crate) struct Topology {
+    pub(crate) members: Vec<Member>,
+    pub(crate) leader: Option<Member>,
     /// All stores, including tombstones.
-    pub(super) stores: Vec<Store>,
-    pub(super) state: ClusterState,
-    pub(super) replicas: usize,
-    pub(super) replica_overrides: ReplicaOverrides,
-    pub(super) level: FeatureLevel,
+    pub(crate) stores: Vec<Store>,
+    pub(crate) state: ClusterState,
+    pub(crate) replicas: usize,
+    pub(crate) replica_overrides: ReplicaOverrides,
+    pub(crate) level: FeatureLevel,
     /// The number of regions, or `None` if no store has bootstrapped the cluster.
-    pub(super) regions: Option<u64>,
+    pub(crate) regions: Option<u64>,
 }
 
 impl Topology {
     /// Returns the stores that are not tombstones.
-    pub(super) fn live_stores(&self) -> impl Iterator<Item = &Store> {
+    pub(crate) fn live_stores(&self) -> impl Iterator<Item = &Store> {
         self.stores.iter().filter(|store| store.state != StoreState::Tombstone)
     }
 }
 
 /// The connections from this member to the nodes of its cluster.
-pub(super) struct Nodes {
-    pub(super) pd: PdService,
+pub(crate) struct Nodes {
+    pub(crate) pd: PdService,
     /// The address at which this member reaches its own HTTP API.
     own_address: String,
     channels: Mutex<HashMap<String, Channel>>,
 }
 
 impl Nodes {
-    pub(super) fn new(pd: PdService, config: &Config) -> Nodes {
+    pub(crate) fn new(pd: PdService, config: &Config) -> Nodes {
         // The advertised address may be unreachable from this host. With TLS, it is the only
         // address that the certificate is known to cover.
         let listen_addr = config.scheduler.addr.parse::<SocketAddr>().ok();
@@ -94,16 +89,16 @@ impl Nodes {
         Nodes { pd, own_address, channels: Mutex::default() }
     }
 
-    pub(super) fn cluster_id(&self) -> u64 {
+    pub(crate) fn cluster_id(&self) -> u64 {
         self.pd.cluster_id().0
     }
 
-    pub(super) fn is_local(&self, member: &Member) -> bool {
+    pub(crate) fn is_local(&self, member: &Member) -> bool {
         member.id == self.pd.member().id
     }
 
     /// Reads the replicated state. Returns `None` if the scheduler has failed.
-    pub(super) fn topology(&self) -> Option<Topology> {
+    pub(crate) fn topology(&self) -> Option<Topology> {
         let (members, leader) = self.pd.members().ok()?;
         let topology = self.pd.scheduler().inspect(|member| {
             let scheduler = member.state();
@@ -124,7 +119,7 @@ impl Nodes {
     }
 
     /// Returns the format of the cluster's keys, or `None` if the scheduler has failed.
-    pub(super) fn key_format(&self) -> Option<KeyFormat> {
+    pub(crate) fn key_format(&self) -> Option<KeyFormat> {
         let read = self.pd.scheduler().inspect(|member| {
             (cluster_state(member.state()), member.state().all_keyspaces(0, 0).value)
         });
@@ -134,12 +129,12 @@ impl Nodes {
     }
 
     /// Returns the progress of backups and of a standby, or `None` if the scheduler has failed.
-    pub(super) fn backups(&self, now_ms: u64) -> Option<health::Backups> {
-        self.pd.scheduler().inspect(|member| backups::progress(member.state(), now_ms)).ok()
+    pub(crate) fn backups(&self, now_ms: u64) -> Option<health::Backups> {
+        self.pd.scheduler().inspect(|member| backup_progress(member.state(), now_ms)).ok()
     }
 
     /// Probes all stores concurrently, except for tombstones.
-    pub(super) async fn probe_stores(
+    pub(crate) async fn probe_stores(
         &self,
         topology: &Topology,
         request: ProbeRequest,
@@ -155,7 +150,7 @@ impl Nodes {
     }
 
     /// Probes all scheduler members concurrently, in detail.
-    pub(super) async fn probe_members(
+    pub(crate) async fn probe_members(
         &self,
         topology: &Topology,
     ) -> BTreeMap<u64, Called<NodeSecurity>> {
@@ -173,7 +168,7 @@ impl Nodes {
     }
 
     /// Returns the resource usage of the other members that respond.
-    pub(super) async fn member_usage(&self, topology: &Topology) -> BTreeMap<u64, NodeUsage> {
+    pub(crate) async fn member_usage(&self, topology: &Topology) -> BTreeMap<u64, NodeUsage> {
         let mut calls = Vec::new();
         for member in topology.members.iter().filter(|member| !self.is_local(member)) {
             let request = ProbeRequest {
@@ -188,7 +183,7 @@ impl Nodes {
     }
 
     /// Fetches the state of GC from the leader's HTTP API, as `tinykv gc status` does.
-    pub(super) async fn gc_state(
+    pub(crate) async fn gc_state(
         &self,
         topology: &Topology,
         now_ms: u64,
@@ -201,7 +196,7 @@ impl Nodes {
 
     /// Fetches the nodes' faults, as `tinykv status` does. Returns `None` if the leader does not
     /// respond or runs an older version.
-    pub(super) async fn faults(&self, topology: &Topology) -> Option<Faults> {
+    pub(crate) async fn faults(&self, topology: &Topology) -> Option<Faults> {
         serde_json::from_value(self.get_from_leader(topology, "/pd/api/v1/faults").await.ok()?).ok()
     }
 
@@ -234,17 +229,17 @@ impl Nodes {
         fetched.unwrap_or_else(|_| Err(format!("the scheduler leader {NO_RESPONSE}")))
     }
 
-    pub(super) fn store(&self, store: &Store) -> Result<StoreMonitorClient<Channel>, Status> {
+    pub(crate) fn store(&self, store: &Store) -> Result<StoreMonitorClient<Channel>, Status> {
         Ok(StoreMonitorClient::new(self.channel(&store.address)?))
     }
 
-    pub(super) fn member(&self, member: &Member) -> Result<ConsoleClient<Channel>, Status> {
+    pub(crate) fn member(&self, member: &Member) -> Result<ConsoleClient<Channel>, Status> {
         let client = ConsoleClient::new(self.channel(&member.client_address)?);
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     /// Closes the connections to addresses that are no longer part of the cluster.
-    pub(super) fn close_unused(&self, topology: &Topology) {
+    pub(crate) fn close_unused(&self, topology: &Topology) {
         self.channels.lock().retain(|address, _| {
             *address == self.own_address
                 || topology.live_stores().any(|store| store.address == *address)
@@ -266,7 +261,7 @@ impl Nodes {
 }
 
 /// Awaits an RPC for at most [`CALL_TIMEOUT`].
-pub(super) async fn call<T>(rpc: impl Future<Output = Result<Response<T>, Status>>) -> Called<T> {
+pub(crate) async fn call<T>(rpc: impl Future<Output = Result<Response<T>, Status>>) -> Called<T> {
     match tokio::time::timeout(CALL_TIMEOUT, rpc).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Failure::TooOld),

@@ -12,11 +12,11 @@ const PERIODS_MAX: u64 = 720;
 
 /// The rollups of the last day, by the number of their period since the Unix epoch.
 #[derive(Debug, Default)]
-pub(super) struct Rollups(BTreeMap<u64, TrafficSample>);
+pub(crate) struct Rollups(BTreeMap<u64, TrafficSample>);
 
 impl Rollups {
     /// Rolls up the `samples` of the last complete period, and drops the expired rollups.
-    pub(super) fn advance(&mut self, now_ms: u64, samples: &VecDeque<TrafficSample>) {
+    pub(crate) fn advance(&mut self, now_ms: u64, samples: &VecDeque<TrafficSample>) {
         let Some(last) = (now_ms / PERIOD_MS).checked_sub(1) else { return };
         self.0.retain(|period, _| *period <= last && last - period < PERIODS_MAX);
         if self.0.contains_key(&last) {
@@ -29,14 +29,14 @@ impl Rollups {
     }
 
     /// Adds another member's rollups for the periods that have none.
-    pub(super) fn backfill(&mut self, rollups: Vec<TrafficSample>) {
+    pub(crate) fn backfill(&mut self, rollups: Vec<TrafficSample>) {
         for rollup in rollups {
             self.0.entry(rollup.at_ms / PERIOD_MS).or_insert(rollup);
         }
     }
 
     /// Returns the rollups, oldest first.
-    pub(super) fn samples(&self) -> impl Iterator<Item = &TrafficSample> {
+    pub(crate) fn samples(&self) -> impl Iterator<Item = &TrafficSample> {
         self.0.values()
     }
 }

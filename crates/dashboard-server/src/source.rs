@@ -9,25 +9,25 @@ use dashboard::model::{self, Metric, Problem, Severity, Source, Topic};
 use proto::internal::{ConsoleEvent, TrafficSample, console_event};
 use runtime::Clock;
 use scheduler::Scheduler;
+use scheduler_server::web::PdService;
 use types::{ApiMode, Bytes, KeyMode, StoreId, parse};
 
-use super::{
+use crate::{
     cache::Cache,
     history::History,
     recorder::Recorder,
     view::{View, problem},
 };
-use crate::service::pd::PdService;
 
 /// The data behind one member's dashboard.
-pub(super) struct ClusterSource {
-    pub(super) config: Arc<Config>,
-    pub(super) pd: PdService,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) recorder: Recorder,
-    pub(super) view: Arc<Cache<View>>,
-    pub(super) transactions: Cache<model::Transactions>,
-    pub(super) heatmaps: Vec<(Metric, Cache<model::Heatmap>)>,
+pub(crate) struct ClusterSource {
+    pub(crate) config: Arc<Config>,
+    pub(crate) pd: PdService,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) recorder: Recorder,
+    pub(crate) view: Arc<Cache<View>>,
+    pub(crate) transactions: Cache<model::Transactions>,
+    pub(crate) heatmaps: Vec<(Metric, Cache<model::Heatmap>)>,
 }
 
 fn not_ready() -> Problem {
@@ -214,7 +214,7 @@ fn add_load(nodes: &mut model::Nodes, history: &History) {
 }
 
 /// Rearranges the samples into one series for each metric and node.
-pub(super) fn node_history(samples: &[&TrafficSample]) -> model::NodeHistory {
+pub(crate) fn node_history(samples: &[&TrafficSample]) -> model::NodeHistory {
     let mut history = model::NodeHistory::default();
     for (index, sample) in samples.iter().enumerate() {
         history.times_ms.push(sample.at_ms);
@@ -240,7 +240,7 @@ pub(super) fn node_history(samples: &[&TrafficSample]) -> model::NodeHistory {
     history
 }
 
-pub(super) fn sample(sample: &TrafficSample) -> model::Sample {
+pub(crate) fn sample(sample: &TrafficSample) -> model::Sample {
     model::Sample {
         at_ms: sample.at_ms,
         reads: sample.reads,

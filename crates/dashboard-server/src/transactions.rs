@@ -12,7 +12,7 @@ use health::{
 use proto::internal::{ListTransactionsRequest, LockHolder, StoreTransactions};
 use types::{StoreId, TimeStamp};
 
-use super::{
+use crate::{
     nodes::{Called, Failure, Nodes, call},
     view::problem,
 };
@@ -24,7 +24,7 @@ const WAITS_MAX: usize = 200;
 const BACKUP_PREFIX: &str = "tinykv-backup-";
 
 /// Asks all stores and the scheduler leader. Returns `None` if the scheduler has failed.
-pub(super) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transactions> {
+pub(crate) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transactions> {
     let topology = nodes.topology()?;
     let keys = nodes.key_format()?;
 

@@ -28,13 +28,13 @@ const RECENT: Duration = Duration::from_millis(2500);
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// The side of a cache that requests use.
-pub(super) struct Cache<T> {
+pub(crate) struct Cache<T> {
     entry: watch::Receiver<Option<Entry<T>>>,
     demand: Arc<Notify>,
 }
 
 /// The side of a cache that computes the value.
-pub(super) struct Worker<T> {
+pub(crate) struct Worker<T> {
     entry: watch::Sender<Option<Entry<T>>>,
     demand: Arc<Notify>,
 }
@@ -52,7 +52,7 @@ impl<T> Entry<T> {
 }
 
 /// Creates an empty cache and its worker.
-pub(super) fn new<T>() -> (Cache<T>, Worker<T>) {
+pub(crate) fn new<T>() -> (Cache<T>, Worker<T>) {
     let (sender, receiver) = watch::channel(None);
     let demand = Arc::<Notify>::default();
     (Cache { entry: receiver, demand: Arc::clone(&demand) }, Worker { entry: sender, demand })
@@ -61,7 +61,7 @@ pub(super) fn new<T>() -> (Cache<T>, Worker<T>) {
 impl<T> Cache<T> {
     /// Returns a fresh value, or the previous value if the worker takes too long or has stopped.
     /// Returns `None` if there is neither.
-    pub(super) async fn get(&self) -> Option<Arc<T>> {
+    pub(crate) async fn get(&self) -> Option<Arc<T>> {
         let mut receiver = self.entry.clone();
         let wait = match &*receiver.borrow_and_update() {
             Some(entry) if entry.is_fresh() => return Some(Arc::clone(&entry.value)),
@@ -80,7 +80,7 @@ impl<T> Worker<T> {
     /// Computes the value whenever a request needs it, and never returns. `compute` returns the
     /// value and its cost, which should exclude the time spent waiting for unresponsive nodes. If
     /// `compute` returns `None`, the previous value stays.
-    pub(super) async fn run<F>(self, compute: impl Fn() -> F)
+    pub(crate) async fn run<F>(self, compute: impl Fn() -> F)
     where
         F: Future<Output = Option<(T, Duration)>>,
     {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use proto::internal::{NodeSample, NodeUsage, StoreProbe, TrafficSample};
 use types::StoreId;
 
-use super::rollups::Rollups;
+use crate::rollups::Rollups;
 
 /// How long samples are kept.
 const SPAN_MS: u64 = 3_600_000;
@@ -27,31 +27,31 @@ const YOUNG_MS: u64 = 15_000;
 
 /// The samples of the last hour, and the recent probes of each store.
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(crate) struct History {
     samples: VecDeque<TrafficSample>,
     /// The probes since each store last started, oldest first.
     probes: BTreeMap<StoreId, VecDeque<StoreProbe>>,
     loads: BTreeMap<StoreId, StoreLoad>,
     /// The usage of the scheduler members that responded in the last round.
     members: BTreeMap<u64, NodeUsage>,
-    pub(super) rollups: Rollups,
+    pub(crate) rollups: Rollups,
     previous_ms: u64,
 }
 
 /// The recent load of one store.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct StoreLoad {
+pub(crate) struct StoreLoad {
     /// Requests per second in the last interval.
-    pub(super) requests: f64,
+    pub(crate) requests: f64,
     /// The 99th percentile of the fsyncs of the last minute, or `None` if there were none.
-    pub(super) fsync_p99_ms: Option<f64>,
-    pub(super) uptime_ms: u64,
+    pub(crate) fsync_p99_ms: Option<f64>,
+    pub(crate) uptime_ms: u64,
 }
 
 impl History {
     /// Adds one round of probes. `probes` lists every store, with `None` if the store did not
     /// respond. Adds no sample if the stores that responded have no earlier probe to compare with.
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         at_ms: u64,
         probes: BTreeMap<StoreId, Option<StoreProbe>>,
@@ -119,7 +119,7 @@ impl History {
     }
 
     /// Adds those of another member's samples that cover times without local samples.
-    pub(super) fn backfill(&mut self, samples: Vec<TrafficSample>) {
+    pub(crate) fn backfill(&mut self, samples: Vec<TrafficSample>) {
         let local: Vec<u64> = self.samples.iter().map(|sample| sample.at_ms).collect();
         let is_missing = |sample: &TrafficSample| {
             let next = local.partition_point(|at_ms| at_ms + GAP_MS <= sample.at_ms);
@@ -131,13 +131,13 @@ impl History {
     }
 
     /// Returns the samples, oldest first.
-    pub(super) fn samples(&self) -> impl Iterator<Item = &TrafficSample> {
+    pub(crate) fn samples(&self) -> impl Iterator<Item = &TrafficSample> {
         self.samples.iter()
     }
 
     /// Returns the samples of the last `span_ms`, oldest first. Beyond an hour, rollups replace the
     /// samples that they cover.
-    pub(super) fn last(&self, span_ms: u64, now_ms: u64) -> Vec<&TrafficSample> {
+    pub(crate) fn last(&self, span_ms: u64, now_ms: u64) -> Vec<&TrafficSample> {
         let mut samples: Vec<_> = self.rollups.samples().filter(|_| span_ms > SPAN_MS).collect();
         let covered_ms = samples.last().map_or(0, |rollup| rollup.at_ms);
         samples.extend(self.samples().filter(|sample| sample.at_ms > covered_ms));
@@ -146,17 +146,17 @@ impl History {
     }
 
     /// Returns a member's uptime, or `None` if the member did not respond in the last round.
-    pub(super) fn member_uptime_ms(&self, member: u64) -> Option<u64> {
+    pub(crate) fn member_uptime_ms(&self, member: u64) -> Option<u64> {
         self.members.get(&member).map(|usage| usage.uptime_ms)
     }
 
     /// Returns the nodes of the latest sample.
-    pub(super) fn latest_nodes(&self) -> &[NodeSample] {
+    pub(crate) fn latest_nodes(&self) -> &[NodeSample] {
         self.samples.back().map_or(&[], |sample| &sample.nodes)
     }
 
     /// Returns a store's load, or `None` if the store did not respond in the last round.
-    pub(super) fn load(&self, store: StoreId) -> Option<StoreLoad> {
+    pub(crate) fn load(&self, store: StoreId) -> Option<StoreLoad> {
         self.loads.get(&store).copied()
     }
 }

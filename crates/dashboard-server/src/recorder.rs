@@ -21,13 +21,14 @@ use proto::internal::{
 use rpc::monitoring::usage::UsageMeter;
 use runtime::{Clock, Rng};
 use scheduler::{Event, Events, StoreFilter};
+use scheduler_server::web::StoreWatcher;
 use tokio::time::sleep;
 use types::{
     RegionId,
     sync::{Mutex, MutexGuard},
 };
 
-use super::{
+use crate::{
     describe,
     heatmap::{self, Columns},
     history::History,
@@ -35,7 +36,6 @@ use super::{
     service::BATCH_REGIONS,
     timeline::Timeline,
 };
-use crate::monitoring::store_states::StoreWatcher;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -59,7 +59,7 @@ const SYNC_COLUMNS_MAX: usize = 32;
 
 /// What this member has recorded. Clones share the records.
 #[derive(Clone, Debug)]
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     records: Arc<Mutex<Records>>,
     clock: Arc<dyn Clock>,
     /// Identifies this process. It is never 0.
@@ -67,10 +67,10 @@ pub(super) struct Recorder {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Records {
-    pub(super) history: History,
-    pub(super) columns: Columns,
-    pub(super) timeline: Timeline,
+pub(crate) struct Records {
+    pub(crate) history: History,
+    pub(crate) columns: Columns,
+    pub(crate) timeline: Timeline,
     /// The number of events that this member created.
     created: u64,
     /// The time of the last event that this member created.
@@ -78,17 +78,17 @@ pub(super) struct Records {
 }
 
 impl Recorder {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> Recorder {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Recorder {
         let start_nonce = Rng::from_entropy().range(1..=u64::MAX / 2);
         Recorder { records: Arc::default(), clock, start_nonce }
     }
 
-    pub(super) fn records(&self) -> MutexGuard<'_, Records> {
+    pub(crate) fn records(&self) -> MutexGuard<'_, Records> {
         self.records.lock()
     }
 
     /// Returns the records after `cursor`, for another member.
-    pub(super) fn sync(&self, mut cursor: SyncCursor) -> SyncResponse {
+    pub(crate) fn sync(&self, mut cursor: SyncCursor) -> SyncResponse {
         let records = self.records();
         let start_nonce = self.start_nonce;
         let mut response = SyncResponse::default();
@@ -104,7 +104,7 @@ impl Recorder {
     }
 
     /// Records until the future is dropped or the scheduler fails.
-    pub(super) async fn run(&self, nodes: &Nodes) {
+    pub(crate) async fn run(&self, nodes: &Nodes) {
         tokio::join!(
             self.sample_nodes(nodes),
             self.sample_regions(nodes),

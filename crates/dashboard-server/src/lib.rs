@@ -12,6 +12,7 @@
 //! | `nodes`, `service` | calls to other nodes, and calls from other members |
 //!
 //! Invariant: a page never waits for a node directly. Nothing here changes the cluster's state.
+#![forbid(unsafe_code)]
 
 mod cache;
 mod describe;
@@ -42,9 +43,9 @@ use rpc::{
     net::{listen, web_guard},
     process::Process,
 };
+use scheduler_server::web::{CONSOLE_SERVICE, PdService};
 use tokio::{task::JoinSet, time::Instant};
 
-use crate::{members::LocalMember, service::pd::PdService};
 use cache::Cache;
 use nodes::Nodes;
 use recorder::Recorder;
@@ -52,18 +53,14 @@ use service::ConsoleService;
 use source::ClusterSource;
 use view::View;
 
-/// The name of the gRPC service that the router of [`start`] serves.
-pub(crate) const SERVICE: &str = "tinykv.internal.Console";
-
 const DISABLED: &str = "The dashboard is disabled. To enable it, set http.dashboard = true \
                         and restart the scheduler.\n";
 
 /// Spawns the collecting tasks on `tasks`, and builds the routes of the dashboard and of
-/// [`SERVICE`].
-pub(crate) fn start(
+/// [`CONSOLE_SERVICE`].
+pub fn start(
     config: &Arc<Config>,
     pd: &PdService,
-    _member: &LocalMember,
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> Router {
@@ -83,7 +80,7 @@ pub(crate) fn start(
     let local = ConsoleService { pd: pd.clone(), recorder, usage };
     let diagnostics = diagnostics::router(config, local.clone(), process);
     let service = ConsoleServer::new(local);
-    let service = Router::new().route_service(&format!("/{SERVICE}/{{method}}"), service);
+    let service = Router::new().route_service(&format!("/{CONSOLE_SERVICE}/{{method}}"), service);
     service.merge(diagnostics).merge(web_guard::protect(pages, config, &pd.member().client_address))
 }
 

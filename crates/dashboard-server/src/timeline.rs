@@ -7,7 +7,7 @@ use proto::internal::{ConsoleEvent, console_event::Topic};
 
 /// The recent events that this member recorded or copied from other members.
 #[derive(Debug, Default)]
-pub(super) struct Timeline {
+pub(crate) struct Timeline {
     /// The events of each topic by time and ID, each with its sequence number.
     topics: BTreeMap<Topic, BTreeMap<(u64, u64), Entry>>,
     /// The number of events that were ever inserted.
@@ -19,7 +19,7 @@ type Entry = (u64, ConsoleEvent);
 impl Timeline {
     /// Adds an event, unless it is a duplicate. If its topic is full, drops the topic's oldest
     /// event.
-    pub(super) fn insert(&mut self, event: ConsoleEvent) {
+    pub(crate) fn insert(&mut self, event: ConsoleEvent) {
         let capacity = match event.topic() {
             Topic::Operator | Topic::Region => 1000,
             Topic::Store | Topic::Scheduler => 500,
@@ -35,14 +35,14 @@ impl Timeline {
     }
 
     /// Returns all events, newest first.
-    pub(super) fn newest_first(&self) -> Vec<&ConsoleEvent> {
+    pub(crate) fn newest_first(&self) -> Vec<&ConsoleEvent> {
         let mut events: Vec<_> = self.entries().map(|(_, event)| event).collect();
         events.sort_by_key(|event| std::cmp::Reverse((event.at_ms, event.id)));
         events
     }
 
     /// Returns up to `limit` events that were inserted after `sequence`, and advances `sequence`.
-    pub(super) fn after(&self, sequence: &mut u64, limit: usize) -> Vec<ConsoleEvent> {
+    pub(crate) fn after(&self, sequence: &mut u64, limit: usize) -> Vec<ConsoleEvent> {
         if self.sequence <= *sequence {
             return Vec::new();
         }

@@ -11,36 +11,36 @@ use proto::internal::{
     GetReportRequest, LeaderReport, ListRegionsRequest, NodeSecurity, ProbeRequest, RegionPage,
     ReportedRegion, StoreProbe, console_server::Console as _,
 };
+use scheduler_server::web::Member;
 use tokio::time::Instant;
 use tonic::{Request, Response};
 use types::{Bytes, StoreId};
 
-use super::{
+use crate::{
     nodes::{Called, Failure, Nodes, Topology, call},
     service::{BATCH_REGIONS, ConsoleService},
 };
-use crate::service::pd::Member;
 
 /// Everything that the health of the cluster depends on.
 #[derive(Debug)]
-pub(super) struct Facts {
-    pub(super) now_ms: u64,
-    pub(super) cluster_id: u64,
-    pub(super) topology: Topology,
-    pub(super) keys: KeyFormat,
-    pub(super) report: Called<LeaderReport>,
+pub(crate) struct Facts {
+    pub(crate) now_ms: u64,
+    pub(crate) cluster_id: u64,
+    pub(crate) topology: Topology,
+    pub(crate) keys: KeyFormat,
+    pub(crate) report: Called<LeaderReport>,
     /// All regions in key order.
-    pub(super) regions: Vec<ReportedRegion>,
-    pub(super) stores: BTreeMap<StoreId, Called<StoreProbe>>,
-    pub(super) members: BTreeMap<u64, Called<NodeSecurity>>,
-    pub(super) gc: Result<GcState, String>,
-    pub(super) faults: Faults,
-    pub(super) backups: health::Backups,
+    pub(crate) regions: Vec<ReportedRegion>,
+    pub(crate) stores: BTreeMap<StoreId, Called<StoreProbe>>,
+    pub(crate) members: BTreeMap<u64, Called<NodeSecurity>>,
+    pub(crate) gc: Result<GcState, String>,
+    pub(crate) faults: Faults,
+    pub(crate) backups: health::Backups,
 }
 
 /// Returns the facts, and the time that listing the regions took. Returns `None` if the scheduler
 /// has failed.
-pub(super) async fn gather(
+pub(crate) async fn gather(
     nodes: &Nodes,
     local: &ConsoleService,
     now_ms: u64,

@@ -14,30 +14,30 @@ use proto::internal::{LeaderReport, NodeSecurity, ReportedRegion, ReportedStore}
 use tls::{Kind, Report, Urgency};
 use types::{FeatureLevel, KeyMode, Peer, PeerRole, StoreId, parse::Address};
 
-use super::{
+use crate::{
     facts::Facts,
     nodes::{Called, Failure},
 };
 
 /// The state of the cluster at one time, as the pages show it.
-pub(super) struct View {
-    pub(super) problems: Vec<Problem>,
-    pub(super) notes: Vec<Problem>,
-    pub(super) totals: Option<model::Totals>,
+pub(crate) struct View {
+    pub(crate) problems: Vec<Problem>,
+    pub(crate) notes: Vec<Problem>,
+    pub(crate) totals: Option<model::Totals>,
     /// The nodes, without the stores' load.
-    pub(super) nodes: model::Nodes,
-    pub(super) regions: Arc<model::Regions>,
-    pub(super) operators: model::Result<Vec<model::Operator>>,
+    pub(crate) nodes: model::Nodes,
+    pub(crate) regions: Arc<model::Regions>,
+    pub(crate) operators: model::Result<Vec<model::Operator>>,
 }
 
 /// Creates a problem with a remedy.
-pub(super) fn problem(message: impl Into<String>, remedy: &str) -> Problem {
+pub(crate) fn problem(message: impl Into<String>, remedy: &str) -> Problem {
     Problem { message: message.into(), remedy: Some(remedy.to_owned()) }
 }
 
 impl View {
     /// Evaluates `facts`. The time that this takes grows with the number of regions.
-    pub(super) fn new(mut facts: Facts) -> View {
+    pub(crate) fn new(mut facts: Facts) -> View {
         let (infos, mut regions): (Vec<_>, Vec<_>) =
             std::mem::take(&mut facts.regions).into_iter().map(region).unzip();
         let snapshot = snapshot(&facts, infos);
