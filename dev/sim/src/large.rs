@@ -400,7 +400,7 @@ impl Cluster {
 }
 
 /// Returns the resident set size of this process, or 0 if it is unavailable.
-pub(crate) fn resident_bytes() -> u64 {
+fn resident_bytes() -> u64 {
     let pages = fs::read_to_string("/proc/self/statm")
         .ok()
         .and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok());

@@ -11,7 +11,6 @@
 //! See docs/internals/simulator.md for how to run the simulator and which properties it checks.
 #![forbid(unsafe_code)]
 
-pub mod bench_raft;
 pub mod checker;
 pub mod convergence;
 mod counts;

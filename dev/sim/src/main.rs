@@ -4,14 +4,11 @@
 
 mod cli;
 
-use std::process::{self, ExitCode};
+use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand};
 use cli::Output;
-#[cfg(not(feature = "marks"))]
-use comfy_table::{Table, presets};
 use sim::{
-    bench_raft::{Kind, measure_idle},
     convergence::Clusters,
     etcd::Etcd,
     raft::RaftGroup,
@@ -61,15 +58,6 @@ enum Command {
         #[command(subcommand)]
         command: cli::Command,
     },
-    /// Benchmarks the Raft core against raft-rs 0.7.
-    BenchRaft {
-        /// Number of rounds. Results are medians over the rounds.
-        #[arg(long, default_value_t = 7)]
-        rounds: usize,
-        /// Output format.
-        #[arg(short, long, default_value = "table")]
-        output: Output,
-    },
     /// Measures the resource usage and failover time of a three-member scheduler group in a large
     /// cluster.
     BenchSchedulers {
@@ -83,20 +71,6 @@ enum Command {
         #[arg(short, long, default_value = "table")]
         output: Output,
     },
-    /// Measures idle Raft groups in this process. Used internally by `bench-raft`.
-    #[command(hide = true)]
-    BenchIdle {
-        /// The Raft implementation to measure.
-        kind: Implementation,
-        /// Number of Raft groups.
-        groups: usize,
-    },
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Implementation {
-    Ours,
-    RaftRs,
 }
 
 fn main() -> ExitCode {
@@ -107,29 +81,11 @@ fn main() -> ExitCode {
         Command::Serializable { command } => command.execute::<Serializable>(),
         Command::Scheduler { command } => command.execute::<Clusters>(),
         Command::Etcd { command } => command.execute::<Etcd>(),
-        Command::BenchRaft { rounds, output } => bench_raft(rounds, output),
         Command::BenchSchedulers { stores, regions, output } => {
             bench_schedulers(stores, regions, output)
         }
-        Command::BenchIdle { kind, groups } => {
-            let result = measure_idle(to_kind(kind), groups);
-            println!("{}", serde_json::json!(result));
-            true
-        }
     };
     if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn to_kind(kind: Implementation) -> Kind {
-    match kind {
-        Implementation::Ours => Kind::Ours,
-        Implementation::RaftRs => Kind::RaftRs,
-    }
-}
-
-#[cfg(feature = "marks")]
-fn bench_raft(rounds: usize, output: Output) -> bool {
-    run_without_probes(&["bench-raft", "--rounds", &rounds.to_string()], output)
 }
 
 #[cfg(feature = "marks")]
@@ -145,7 +101,7 @@ fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
 fn run_without_probes(command: &[&str], output: Output) -> bool {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let output = if output == Output::Json { "json" } else { "table" };
-    let status = process::Command::new(cargo)
+    let status = std::process::Command::new(cargo)
         .args(["run", "-q", "--release", "-p", "sim", "--no-default-features", "--"])
         .args(command)
         .args(["-o", output])
@@ -156,58 +112,6 @@ fn run_without_probes(command: &[&str], output: Output) -> bool {
             eprintln!("cannot run cargo to rebuild sim without the `marks` feature: {error}");
             false
         }
-    }
-}
-
-/// Runs the Raft benchmark and prints the results.
-#[cfg(not(feature = "marks"))]
-fn bench_raft(rounds: usize, output: Output) -> bool {
-    let result =
-        sim::bench_raft::compare(rounds, |kind, groups| match idle_in_child(kind, groups) {
-            Ok(result) => result,
-            Err(error) => panic!("idle group benchmark failed: {error}"),
-        });
-    match output {
-        Output::Json => println!("{:#}", serde_json::json!(result)),
-        Output::Table => print_comparison(&result),
-    }
-    true
-}
-
-#[cfg(not(feature = "marks"))]
-fn print_comparison(result: &sim::bench_raft::Comparison) {
-    let mut table = Table::new();
-    table.load_style(presets::ASCII_MARKDOWN).set_header([
-        "variant",
-        "batch",
-        "proposals/s",
-        "messages/proposal",
-    ]);
-    for speed in &result.proposals_per_second {
-        table.add_row([
-            speed.name.clone(),
-            speed.batch.to_string(),
-            format!("{:.0}", speed.proposals),
-            format!("{:.3}", speed.messages),
-        ]);
-    }
-    println!("{table}\n");
-
-    println!("batch 1, relative to raft-rs with batch_append:  {:.2}", result.batch1_ratio);
-    println!("batch 64, relative to default raft-rs:           {:.2}", result.batch64_ratio);
-    println!("batch 64, relative to raft-rs with batch_append: {:.2}", result.batch64_append_ratio);
-
-    for idle in &result.idle {
-        println!(
-            "{} idle groups: {:.0} ns per group per tick (raft-rs {:.0}, ratio {:.2}), \
-             {:.0} bytes per peer (raft-rs {:.0})",
-            idle.groups,
-            idle.ours.nanoseconds,
-            idle.theirs.nanoseconds,
-            idle.time_ratio,
-            idle.ours.bytes,
-            idle.theirs.bytes
-        );
     }
 }
 
@@ -228,21 +132,4 @@ fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
         }
     }
     true
-}
-
-/// Runs the idle benchmark in a child process, so that the measured memory usage covers only the
-/// Raft groups.
-#[cfg(not(feature = "marks"))]
-fn idle_in_child(
-    kind: Kind,
-    groups: usize,
-) -> Result<sim::bench_raft::IdleResult, Box<dyn std::error::Error>> {
-    let kind = match kind {
-        Kind::Ours => "ours",
-        Kind::RaftRs => "raft-rs",
-    };
-    let output = process::Command::new(std::env::current_exe()?)
-        .args(["bench-idle", kind, &groups.to_string()])
-        .output()?;
-    Ok(serde_json::from_slice(&output.stdout)?)
 }

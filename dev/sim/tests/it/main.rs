@@ -1,5 +1,3 @@
-//! The simulator's integration tests, built as one binary. They run a few seeds of each simulation,
-//! and Raft groups that mix our core with raft-rs.
+//! The simulator's integration tests, built as one binary. They run a few seeds of each simulation.
 
-mod mixed;
 mod seeds;

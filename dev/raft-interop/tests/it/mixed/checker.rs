@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::{ConfState, Entry, EntryKind, HardState, SnapshotMeta};
-use sim::hash::{fingerprint, mix};
+use raft_interop::hash::{fingerprint, mix};
 
 use super::node::{Kind, View, number_of};
 

@@ -4,13 +4,12 @@ use runtime::{Clock, real::RealClock};
 use serde::{Deserialize, Serialize};
 
 use super::{ours::Ours, theirs::Theirs};
-use crate::large::resident_bytes;
 
 /// The number of ticks to measure.
 const TICKS: usize = 60;
 
 /// The Raft implementation to measure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
     /// The tinykv Raft core.
     Ours,
@@ -54,4 +53,12 @@ fn measure_with<G>(groups: usize, new: impl Fn() -> G, tick: impl Fn(&mut G)) ->
     }
     let elapsed = clock.monotonic().as_secs_f64();
     IdleResult { nanoseconds: elapsed * 1e9 / (groups * TICKS) as f64, bytes }
+}
+
+/// Returns the resident set size of this process, or 0 if it is unavailable.
+fn resident_bytes() -> u64 {
+    let pages = std::fs::read_to_string("/proc/self/statm")
+        .ok()
+        .and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok());
+    pages.unwrap_or(0) * 4096
 }

@@ -7,11 +7,11 @@ use std::{
 };
 
 use raft::{ConfChange, ConfState, EntryKind};
-use runtime::Rng;
-use sim::{
+use raft_interop::{
     hash::{fingerprint, mix},
     rng::{Seed, pick},
 };
+use runtime::Rng;
 
 use super::{
     checker::{Checker, Coverage, state_after},

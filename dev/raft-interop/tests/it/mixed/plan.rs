@@ -1,7 +1,7 @@
 //! Test scenarios, and the parameters that each seed derives from a scenario.
 
+use raft_interop::rng::pick;
 use runtime::Rng;
-use sim::rng::pick;
 
 use super::node::{Kind, Settings};
 

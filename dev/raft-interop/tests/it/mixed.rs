@@ -79,7 +79,10 @@ impl Drop for ReplayHint {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let ReplayHint { name, seed } = self;
-            eprintln!("failed: RAFT_MIXED_SEED={seed} cargo test -p sim --test it mixed::{name}");
+            eprintln!(
+                "failed: RAFT_MIXED_SEED={seed} cargo test \
+                 --manifest-path dev/raft-interop/Cargo.toml mixed::{name}"
+            );
         }
     }
 }

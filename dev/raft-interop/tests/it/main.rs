@@ -1,0 +1,3 @@
+//! The interoperability tests, built as one binary.
+
+mod mixed;
