@@ -8,6 +8,10 @@
 //! TiKV and MyRocks use the same format. Transactional keys and all API V2 keys are stored in this
 //! format. In clusters that hold these keys, region bounds always consist of complete groups.
 
+mod range_set;
+
+pub use range_set::RangeSet;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::Bytes;
@@ -39,6 +43,12 @@ impl KeyRange {
         KeyRange::default()
     }
 
+    /// Returns the range that contains only `key`.
+    pub fn point(key: &[u8]) -> KeyRange {
+        let end = successor(key);
+        KeyRange { start: end.slice(..key.len()), end }
+    }
+
     /// Returns true if the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         &self.start[..] <= key && (self.end.is_empty() || key < &self.end[..])
@@ -53,6 +63,18 @@ impl KeyRange {
     pub fn covers(&self, other: &KeyRange) -> bool {
         self.start <= other.start
             && (self.end.is_empty() || (!other.end.is_empty() && other.end <= self.end))
+    }
+
+    /// Returns true if the two ranges share a key.
+    pub fn overlaps(&self, other: &KeyRange) -> bool {
+        let start = (&self.start).max(&other.start);
+        self.contains(start) && other.contains(start)
+    }
+
+    /// Returns the non-empty parts of the range that none of `holes` covers, in key order.
+    pub fn subtract(&self, mut holes: Vec<KeyRange>) -> Vec<KeyRange> {
+        holes.retain(|hole| hole.overlaps(self));
+        RangeSet::from_iter(holes).gaps(self)
     }
 
     /// Returns the intersection of the two ranges. If they are disjoint, the result has
@@ -139,6 +161,11 @@ pub fn encoded_prefix_len(encoded: &[u8]) -> Option<usize> {
 /// Like [`decode`], but returns `None` if any bytes follow the key.
 pub fn decode_exact(encoded: &[u8]) -> Option<Vec<u8>> {
     decode(encoded).filter(|(_, read)| *read == encoded.len()).map(|(key, _)| key)
+}
+
+/// Returns the smallest key that is greater than `key`.
+pub fn successor(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
 }
 
 /// Returns the smallest key that is greater than all keys with `prefix`. If no such key exists,
@@ -261,6 +288,24 @@ mod tests {
             None,
             "trailing bytes should be rejected"
         );
+    }
+
+    #[test]
+    fn point_range_ends_at_the_successor() {
+        assert_eq!(KeyRange::point(b"a"), KeyRange::new("a", "a\0"));
+        assert_eq!(KeyRange::point(b""), KeyRange::new("", "\0"));
+        assert_eq!(successor(b"\xff"), b"\xff\0"[..]);
+    }
+
+    #[test]
+    fn ranges_overlap_if_their_intersection_has_keys() {
+        let bounds = ["", "a", "b", "c", "d"];
+        let ranges = bounds.map(|start| bounds.map(|end| KeyRange::new(start, end))).concat();
+        for a in &ranges {
+            for b in &ranges {
+                assert_eq!(a.overlaps(b), !a.intersect(b).is_empty(), "{a:?} and {b:?}");
+            }
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@
 #![forbid(unsafe_code)]
 
 pub mod api;
+pub mod barrier;
 pub mod catalogue;
 pub mod cf;
 pub mod changes;
@@ -25,6 +26,7 @@ pub mod codec;
 pub mod context;
 pub mod error;
 pub mod health;
+pub mod hex;
 pub mod histogram;
 pub mod ids;
 pub mod incarnation;

@@ -94,4 +94,54 @@ impl Region {
     pub fn peer_on(&self, store_id: StoreId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.store_id == store_id)
     }
+
+    /// Returns true if the live peers form a quorum.
+    ///
+    /// A joint configuration needs a majority of both the old and the new voters. Learners do not
+    /// count, and a region without voters has no quorum.
+    pub fn has_quorum(&self, is_live: impl Fn(&Peer) -> bool) -> bool {
+        has_quorum(&self.peers, &is_live)
+    }
+}
+
+/// Like [`Region::has_quorum`], for a list of peers.
+pub fn has_quorum(peers: &[Peer], is_live: &dyn Fn(&Peer) -> bool) -> bool {
+    // The new voters include the incoming ones, and the old voters the demoting ones. Outside a
+    // joint configuration, the two sets are equal.
+    [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().all(|role| {
+        let voters = peers.iter().filter(|peer| peer.role == PeerRole::Voter || peer.role == role);
+        let live = voters.clone().filter(|peer| is_live(peer)).count();
+        live > voters.count() / 2
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{PeerRole::*, *};
+
+    /// Returns whether the `live` stores are a quorum. The peers are on the stores 1, 2 and so on.
+    fn is_quorum(roles: &[PeerRole], live: &[u64]) -> bool {
+        let mut region = Region::default();
+        for (id, &role) in (1..).zip(roles) {
+            region.peers.push(Peer { id: PeerId(id), store_id: StoreId(id), role });
+        }
+        region.has_quorum(|peer| live.contains(&peer.store_id.0))
+    }
+
+    #[test]
+    fn quorum_is_a_majority_of_voters() {
+        assert!(is_quorum(&[Voter, Voter, Voter, Learner], &[1, 2]));
+        assert!(!is_quorum(&[Voter, Voter, Voter, Learner], &[1, 4]));
+        assert!(!is_quorum(&[Voter, Voter], &[1]));
+        assert!(!is_quorum(&[Learner], &[1]));
+    }
+
+    #[test]
+    fn joint_configuration_needs_both_majorities() {
+        let joint = [Voter, Voter, DemotingVoter, IncomingVoter];
+        assert!(is_quorum(&joint, &[1, 2]));
+        assert!(is_quorum(&joint, &[1, 3, 4]));
+        assert!(!is_quorum(&joint, &[1, 3]));
+        assert!(!is_quorum(&joint, &[1, 4]));
+    }
 }
