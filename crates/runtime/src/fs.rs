@@ -140,6 +140,13 @@ pub fn is_out_of_descriptors(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }
 
+/// Returns true if [`Fs::sync_dir`] has failed because the process cannot read the directory, or
+/// because the file system has no fsync for directories. Neither means that a write was lost.
+pub fn is_dir_sync_unavailable(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    matches!(error.kind(), PermissionDenied | InvalidInput | Unsupported)
+}
+
 /// Returns true if a read has failed on a bad sector, or on a checksum of the file system.
 pub fn is_media_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG))

@@ -6,6 +6,7 @@
 //! environment. [`real`] has the OS implementations. [`sim`] has a manually driven clock and a file
 //! system that loses unsynced data in a crash.
 
+mod backoff;
 pub mod clock;
 pub mod fs;
 mod log_limiter;
@@ -22,6 +23,7 @@ pub mod task;
 pub mod testing;
 pub mod wait;
 
+pub use backoff::Backoff;
 pub use clock::Clock;
 pub use fs::{File, Fs};
 pub use log_limiter::LogLimiter;

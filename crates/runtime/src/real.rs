@@ -5,6 +5,8 @@
 
 mod clock;
 mod fs;
+mod replace;
 
 pub use clock::RealClock;
 pub use fs::{RealFs, disk_space};
+pub use replace::{Access, replace_file};
