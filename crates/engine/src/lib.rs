@@ -38,8 +38,6 @@ mod batch;
 mod cf_trees;
 #[cfg(feature = "testing")]
 pub mod contract;
-pub mod data_dir;
-mod error;
 #[cfg(feature = "fjall")]
 mod fjall;
 mod load;
@@ -55,7 +53,6 @@ mod middle;
 mod mutants;
 mod newest;
 mod open;
-mod poison;
 mod ranges;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
@@ -70,7 +67,7 @@ mod tree;
 mod write_buffer;
 
 pub use batch::{Op, WriteBatch};
-pub use error::{Error, Result, is_disk_full};
+pub use disk::{Error, Format, KEY_BYTES_MAX, Kind, Poison, Result, data_dir, is_disk_full};
 pub use load::Pairs;
 #[cfg(feature = "fjall")]
 pub use manual::{ManualEngine, Work};
@@ -79,15 +76,10 @@ pub use metered::Meter;
 #[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
 pub use newest::{past_versions, versioned};
-pub use open::{Compression, Format, Kind, Options, open};
-pub use poison::Poison;
+pub use open::{Compression, Options, finalize_upgrade, open};
 use types::{Bytes, Cf, KeyRange};
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
-
-/// The maximum key length that an engine accepts. The limit on user keys is much lower (see
-/// `types::limits`).
-pub const KEY_BYTES_MAX: usize = u16::MAX as usize;
 
 /// The length in bytes of the version number that is appended to a key to form a versioned key. See
 /// [`Snapshot::newest`].
@@ -115,6 +107,15 @@ enum Direction {
 /// Returns the smallest key greater than `key`.
 fn successor(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
+}
+
+/// Returns `fallback` if an optional read has hit corrupt data, which the engine has logged.
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+fn or_if_corrupt<T>(read: Result<T>, fallback: T) -> Result<T> {
+    match read {
+        Err(Error::CorruptData { .. }) => Ok(fallback),
+        read => read,
+    }
 }
 
 /// A column family of an engine. Three hold user data and one holds the store's metadata.

@@ -29,13 +29,11 @@ use types::{Bytes, KeyRange};
 
 use self::corruption::Corruption;
 use crate::{
-    ColumnFamily, Direction, Engine, Error, Iter, Op, Progress, Result, Snapshot, Statistics,
-    WriteBatch,
+    ColumnFamily, Direction, Engine, Error, Iter, Op, Poison, Progress, Result, Snapshot,
+    Statistics, WriteBatch,
     batch::owned,
     cf_trees::CfTrees,
-    newest,
-    poison::Poison,
-    ranges,
+    newest, ranges,
     row_cache::RowCache,
     successor,
     tree::{Cursor, Entry},

@@ -57,8 +57,8 @@ use types::{Bytes, KeyRange};
 
 use self::{compression::CompressionPolicy, iter::RocksIter, space_limit::SpaceLimit};
 use crate::{
-    ColumnFamily, Engine, Error, Format, Iter, Op, Options, Pairs, Result, Snapshot, Statistics,
-    WriteBatch, load, poison::Poison, successor,
+    ColumnFamily, Engine, Error, Format, Iter, Op, Options, Pairs, Poison, Result, Snapshot,
+    Statistics, WriteBatch, load, successor,
 };
 
 /// The limit on the total size of the WAL files. Above this limit, RocksDB flushes the memtables

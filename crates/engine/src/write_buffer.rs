@@ -47,8 +47,8 @@ use self::{
 };
 use crate::{
     ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, Poison, Progress, Result, Scrubbed,
-    Snapshot, Stager, Stalls, Statistics, WriteBatch, batch::owned, error::or_if_corrupt, load,
-    open::Environment, ranges, row_cache::RowCache, tree::Tree,
+    Snapshot, Stager, Stalls, Statistics, WriteBatch, batch::owned, load, open::Environment,
+    or_if_corrupt, ranges, row_cache::RowCache, tree::Tree,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the

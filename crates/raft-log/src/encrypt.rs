@@ -53,8 +53,8 @@ pub(crate) fn decrypt(
     file: &SegmentFile,
     region: u64,
     entry: &mut LogEntry,
-) -> engine::Result<()> {
-    let failed = |error| engine::Error::undecryptable(&file.path, error);
+) -> disk::Result<()> {
+    let failed = |error| disk::Error::undecryptable(&file.path, error);
     if entry.kind & ENCRYPTED == 0 {
         return keyring.check(KeyId::PLAINTEXT).map_err(failed);
     }
@@ -75,7 +75,7 @@ pub(crate) fn last_stale_segment(
     fs: &dyn Fs,
     dir: &Path,
     keyring: &Keyring,
-) -> engine::Result<Option<u64>> {
+) -> disk::Result<Option<u64>> {
     let path = dir.join(KEY_FILE);
     let file = fs.read(&path).map_err(|error| io_error("read of a raft log file", &path, error))?;
 
@@ -83,7 +83,7 @@ pub(crate) fn last_stale_segment(
     let recorded = file.and_then(|file| decode(&file).ok());
     let (key_id, last_stale) = recorded.unwrap_or((KeyId::PLAINTEXT, 0));
     if key_id > keyring.key_id() {
-        keyring.check(key_id).map_err(|error| engine::Error::undecryptable(dir, error))?;
+        keyring.check(key_id).map_err(|error| disk::Error::undecryptable(dir, error))?;
     }
     Ok((key_id == keyring.key_id()).then_some(last_stale))
 }
@@ -94,7 +94,7 @@ pub(crate) fn start_using_key(
     dir: &Path,
     keyring: &Keyring,
     last_stale: u64,
-) -> engine::Result<()> {
+) -> disk::Result<()> {
     let mut record = Vec::new();
     let payload = Writer::new().u32(keyring.key_id().0).u64(last_stale).finish();
     codec::put_record(&mut record, KEY_RECORD_VERSION, &payload);

@@ -51,5 +51,5 @@ pub enum Error {
     /// The log could not be opened or is poisoned. The cause is an I/O error, corruption, or an
     /// earlier failure.
     #[error(transparent)]
-    Failed(#[from] engine::Error),
+    Failed(#[from] disk::Error),
 }

@@ -6,8 +6,8 @@ use std::{
     sync::Arc,
 };
 
+use disk::Poison;
 use encryption::Keyring;
-use engine::Poison;
 use runtime::Fs;
 use types::{Bytes, sync::Mutex};
 
@@ -64,18 +64,18 @@ impl Shared {
         Arc::new(Shared { fs, dir, options, poison: Poison::default(), state: Mutex::new(state) })
     }
 
-    pub(crate) fn open_file(&self, path: PathBuf) -> engine::Result<SegmentFile> {
+    pub(crate) fn open_file(&self, path: PathBuf) -> disk::Result<SegmentFile> {
         SegmentFile::open(&*self.fs, path)
     }
 
     /// Updates the recorded size of a segment's file after the file has grown.
-    pub(crate) fn record_len(&self, ordinal: Ordinal, file: &SegmentFile) -> engine::Result<()> {
+    pub(crate) fn record_len(&self, ordinal: Ordinal, file: &SegmentFile) -> disk::Result<()> {
         let len = file.len()?;
         self.state.lock().index.segments.set_file_bytes(ordinal, len);
         Ok(())
     }
 
-    pub(crate) fn sync_dir(&self) -> engine::Result<()> {
+    pub(crate) fn sync_dir(&self) -> disk::Result<()> {
         let synced = self.fs.sync_dir(&self.dir);
         synced.map_err(|error| io_error("fsync of the raft log directory", &self.dir, error))
     }
@@ -376,7 +376,7 @@ impl Read {
         keyring: &Keyring,
         region: u64,
         entries: &mut [LogEntry],
-    ) -> engine::Result<()> {
+    ) -> disk::Result<()> {
         let start = u64::from(self.locations[0].offset);
         let last = self.locations.last().expect("read should cover at least one entry");
         let mut bytes = vec![0; (end_offset(last) - start) as usize];
@@ -399,7 +399,7 @@ pub(crate) fn verify(
     region: u64,
     entry: &LogEntry,
     location: &Location,
-) -> engine::Result<()> {
+) -> disk::Result<()> {
     let LogEntry { term, index, kind, data } = entry;
     if format::entry_crc(region, *index, *term, *kind, data) == location.crc {
         return Ok(());

@@ -234,7 +234,7 @@ impl RaftLogWriter {
     }
 
     /// Ends a stale active segment, by writing a group to the next one.
-    fn rotate(&mut self) -> engine::Result<()> {
+    fn rotate(&mut self) -> disk::Result<()> {
         {
             let state = &mut *self.shared.state.lock();
             if state.pending.is_empty() {
@@ -246,7 +246,7 @@ impl RaftLogWriter {
 
     /// Durably records the name of the oldest live segment, so that all earlier segments can be
     /// freed.
-    fn mark_obsolete(&mut self) -> engine::Result<()> {
+    fn mark_obsolete(&mut self) -> disk::Result<()> {
         {
             let mut state = self.shared.state.lock();
             let state = &mut *state;
@@ -263,7 +263,7 @@ impl RaftLogWriter {
     }
 
     /// Recycles or deletes the oldest segment, which must be obsolete.
-    fn free_oldest(&mut self) -> engine::Result<()> {
+    fn free_oldest(&mut self) -> disk::Result<()> {
         let (freed, last_stale) = {
             let mut state = self.shared.state.lock();
             (state.index.segments.pop_front(), state.last_stale)
@@ -312,7 +312,7 @@ impl RaftLogWriter {
     }
 
     /// Zero-fills up to `budget_bytes` of a spare, creating the file if none is in progress.
-    fn preallocate(&mut self, budget_bytes: u64) -> engine::Result<()> {
+    fn preallocate(&mut self, budget_bytes: u64) -> disk::Result<()> {
         let shared = self.shared.clone();
         let (file, written) = match self.spares.preparing.take() {
             Some(preparing) => preparing,
@@ -345,7 +345,7 @@ impl RaftLogWriter {
         Ok(())
     }
 
-    fn delete_spare(&mut self) -> engine::Result<()> {
+    fn delete_spare(&mut self) -> disk::Result<()> {
         let preparing = self.spares.preparing.take().map(|(file, _)| file.path);
         if let Some(path) = preparing.or_else(|| self.spares.ready.pop()) {
             remove(&self.shared, &path)?;
@@ -363,7 +363,7 @@ impl RaftLogWriter {
     }
 
     /// Rewrites a chunk of the oldest segment's live data to the end of the log.
-    fn rewrite(&mut self, budget_bytes: u64) -> engine::Result<()> {
+    fn rewrite(&mut self, budget_bytes: u64) -> disk::Result<()> {
         let chunk_max = u64::from(self.shared.options.segment_bytes) / 4;
         let budget = budget_bytes.clamp(REWRITE_BYTES_MIN.min(chunk_max), chunk_max);
 
@@ -380,7 +380,7 @@ impl RaftLogWriter {
         for (region, entries) in selected {
             let entries =
                 entries.into_iter().map(|entry| read_entry(&file, region, entry, new_key));
-            read.push((region, entries.collect::<engine::Result<Vec<Rewrite>>>()?));
+            read.push((region, entries.collect::<disk::Result<Vec<Rewrite>>>()?));
         }
 
         // Drop this file handle. An extra handle would count as a reader and prevent the segment
@@ -474,7 +474,7 @@ fn read_entry(
     region: u64,
     (index, location): (u64, Location),
     new_key: Option<&Keyring>,
-) -> engine::Result<Rewrite> {
+) -> disk::Result<Rewrite> {
     let mut bytes = vec![0; BLOB_ENTRY_BYTES + location.len as usize];
     file.read(&mut bytes, u64::from(location.offset))?;
     let data = Bytes::from(bytes);
@@ -493,7 +493,7 @@ fn read_entry(
     Ok(Rewrite { index, location, stored })
 }
 
-fn remove(shared: &Shared, path: &Path) -> engine::Result<()> {
+fn remove(shared: &Shared, path: &Path) -> disk::Result<()> {
     let removed = shared.fs.remove(path);
     removed.map_err(|error| io_error("removal of a raft log file", path, error))
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use engine::Error;
+use disk::Error;
 use runtime::Fs;
 
 use crate::{
@@ -63,7 +63,7 @@ pub(crate) fn open(
     Ok((RaftLog::new(shared), writer))
 }
 
-fn check_options(options: &Options, dir: &Path) -> engine::Result<()> {
+fn check_options(options: &Options, dir: &Path) -> disk::Result<()> {
     let segment_bytes = options.segment_bytes;
     if segment_bytes < SEGMENT_BYTES_MIN || u64::from(segment_bytes) > BATCH_BYTES_MAX {
         let detail = format!(
@@ -83,7 +83,7 @@ struct Files {
 }
 
 impl Files {
-    fn list(fs: &dyn Fs, dir: &Path) -> engine::Result<Files> {
+    fn list(fs: &dyn Fs, dir: &Path) -> disk::Result<Files> {
         let paths = fs
             .list(dir)
             .map_err(|error| io_error("listing of the raft log directory", dir, error))?;
@@ -119,7 +119,7 @@ struct Recovery<'a> {
 }
 
 impl<'a> Recovery<'a> {
-    fn new(fs: &'a dyn Fs, dir: &'a Path, files: &Files) -> engine::Result<Recovery<'a>> {
+    fn new(fs: &'a dyn Fs, dir: &'a Path, files: &Files) -> disk::Result<Recovery<'a>> {
         let mut segments = Vec::with_capacity(files.segments.len());
         for (position, &name) in files.segments.iter().enumerate() {
             let file = SegmentFile::open(fs, dir.join(format::segment_file_name(name)))?;
@@ -131,7 +131,7 @@ impl<'a> Recovery<'a> {
 
     /// Finds the last write group by searching the segments backwards. That group records the
     /// oldest live segment. All earlier segments are moved to `obsolete`.
-    fn find_live_segments(&mut self) -> engine::Result<()> {
+    fn find_live_segments(&mut self) -> disk::Result<()> {
         // The newest write group records the name of the oldest live segment.
         let mut oldest = None;
         for segment in self.segments.iter_mut().rev() {
@@ -178,7 +178,7 @@ impl<'a> Recovery<'a> {
         Error::Corrupt { path: self.dir.to_owned(), detail }
     }
 
-    fn replay(&mut self) -> engine::Result<BTreeMap<u64, Region>> {
+    fn replay(&mut self) -> disk::Result<BTreeMap<u64, Region>> {
         let mut replay = Replay::default();
         for (ordinal, segment) in (0..).zip(&mut self.segments) {
             let read;
@@ -212,7 +212,7 @@ impl<'a> Recovery<'a> {
     /// Another fsync is not guaranteed to flush those pages, so the data must be written again.
     /// Only the last write group is rewritten, because each earlier group was fsynced before the
     /// next one was written.
-    fn make_durable(&self, options: &Options) -> engine::Result<()> {
+    fn make_durable(&self, options: &Options) -> disk::Result<()> {
         let Some(RecoveredSegment { file, contents: Some(contents), .. }) = self.segments.last()
         else {
             // The log is new. Fsync the parent directory so that the log directory survives a
@@ -261,7 +261,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Deletes obsolete segments that were left behind by a crash.
-    fn remove_obsolete(&mut self) -> engine::Result<()> {
+    fn remove_obsolete(&mut self) -> disk::Result<()> {
         for SegmentFile { path, .. } in self.obsolete.drain(..) {
             let removed = self.fs.remove(&path);
             removed.map_err(|error| io_error("removal of a raft log segment", &path, error))?;
@@ -273,7 +273,7 @@ impl<'a> Recovery<'a> {
         self,
         regions: BTreeMap<u64, Region>,
         options: &Options,
-    ) -> engine::Result<(State, Option<OpenSegment>)> {
+    ) -> disk::Result<(State, Option<OpenSegment>)> {
         let oldest = self.segments.first().map_or(1, |first| first.name);
         let mut segments = Segments::default();
         let mut end = AppendPosition { next_number: 1, tail: None, open: None };
@@ -354,12 +354,7 @@ impl AppendPosition {
 }
 
 /// Keeps up to `spares_max` spare files of the configured size and deletes the rest.
-fn keep_spares(
-    fs: &dyn Fs,
-    dir: &Path,
-    files: &Files,
-    options: &Options,
-) -> engine::Result<Spares> {
+fn keep_spares(fs: &dyn Fs, dir: &Path, files: &Files, options: &Options) -> disk::Result<Spares> {
     let mut ready = Vec::new();
     for &number in &files.spares {
         let spare = SegmentFile::open(fs, dir.join(format::spare_file_name(number)))?;

@@ -6,7 +6,7 @@
 //! as corrupt. The same applies if the next segment starts with a later group number. If nothing
 //! follows it, the invalid group is treated as a torn write.
 
-use engine::{Error, Result};
+use disk::{Error, Result};
 use types::codec::{DecodeError, Reader};
 
 use crate::{

@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use engine::{Error, is_disk_full};
+use disk::{Error, is_disk_full};
 use runtime::{File, Fs};
 use rustc_hash::FxHashMap;
 
@@ -60,19 +60,19 @@ pub(crate) struct SegmentFile {
 
 impl SegmentFile {
     /// Opens the file, creating it if it does not exist.
-    pub(crate) fn open(fs: &dyn Fs, path: PathBuf) -> engine::Result<SegmentFile> {
+    pub(crate) fn open(fs: &dyn Fs, path: PathBuf) -> disk::Result<SegmentFile> {
         match fs.open(&path) {
             Ok(file) => Ok(SegmentFile { path, file }),
             Err(error) => Err(io_error("opening of a raft log file", &path, error)),
         }
     }
 
-    pub(crate) fn read(&self, bytes: &mut [u8], offset: u64) -> engine::Result<()> {
+    pub(crate) fn read(&self, bytes: &mut [u8], offset: u64) -> disk::Result<()> {
         let read = self.file.read_exact_at(bytes, offset);
         read.map_err(|error| io_error("read of a raft log file", &self.path, error))
     }
 
-    pub(crate) fn write(&self, bytes: &[u8], offset: u64) -> engine::Result<()> {
+    pub(crate) fn write(&self, bytes: &[u8], offset: u64) -> disk::Result<()> {
         let written = self.file.write_all_at(bytes, offset);
         written.map_err(|error| io_error("write of the raft log", &self.path, error))
     }
@@ -87,7 +87,7 @@ impl SegmentFile {
     }
 
     /// Fills the byte range `start..end` with zeros.
-    pub(crate) fn write_zeros(&self, start: u64, end: u64) -> engine::Result<()> {
+    pub(crate) fn write_zeros(&self, start: u64, end: u64) -> disk::Result<()> {
         let mut at = start;
         while at < end {
             let chunk_len = (end - at).min(ZEROS.len() as u64);
@@ -97,12 +97,12 @@ impl SegmentFile {
         Ok(())
     }
 
-    pub(crate) fn sync(&self) -> engine::Result<()> {
+    pub(crate) fn sync(&self) -> disk::Result<()> {
         let synced = self.file.sync();
         synced.map_err(|error| io_error("fsync of the raft log", &self.path, error))
     }
 
-    pub(crate) fn len(&self) -> engine::Result<u64> {
+    pub(crate) fn len(&self) -> disk::Result<u64> {
         let len = self.file.len();
         len.map_err(|error| io_error("stat of a raft log file", &self.path, error))
     }

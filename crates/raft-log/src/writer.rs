@@ -94,7 +94,7 @@ impl RaftLogWriter {
     }
 
     /// Writes and fsyncs the pending write groups. On failure, the caller must poison the log.
-    pub(crate) fn write_pending(&mut self) -> engine::Result<Ticket> {
+    pub(crate) fn write_pending(&mut self) -> disk::Result<Ticket> {
         let (ticket, oldest, payload_bytes) = {
             let mut state = self.shared.state.lock();
             self.unwritten.extend(state.pending.take());
@@ -131,7 +131,7 @@ impl RaftLogWriter {
     }
 
     /// Writes and fsyncs one group. Returns false if the disk has no space for it.
-    fn write_group(&mut self, group: &WriteGroup, oldest: u64) -> engine::Result<bool> {
+    fn write_group(&mut self, group: &WriteGroup, oldest: u64) -> disk::Result<bool> {
         let is_new_segment = self.open.as_ref().is_none_or(|open| open.ordinal != group.segment);
         if is_new_segment && !self.rotate_segment(group)? {
             return Ok(false);
@@ -213,7 +213,7 @@ impl RaftLogWriter {
 
     /// Rotates to the segment that `group` belongs to. Reuses a spare if one is available. Without
     /// a spare, creates a file that grows on demand. Returns false if the disk has no space for it.
-    fn rotate_segment(&mut self, group: &WriteGroup) -> engine::Result<bool> {
+    fn rotate_segment(&mut self, group: &WriteGroup) -> disk::Result<bool> {
         self.full.extend(self.open.take());
         while self.full.len() > FULL_SEGMENTS_MAX {
             self.seal_oldest_full()?;
@@ -260,7 +260,7 @@ impl RaftLogWriter {
     }
 
     /// Seals the oldest full segment by writing its footer.
-    pub(crate) fn seal_oldest_full(&mut self) -> engine::Result<()> {
+    pub(crate) fn seal_oldest_full(&mut self) -> disk::Result<()> {
         let Some(full) = self.full.pop_front() else { return Ok(()) };
         let OpenSegment {
             ordinal, name, capacity, file, end, last_number, footer: mut bytes, ..

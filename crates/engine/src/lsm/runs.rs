@@ -15,7 +15,7 @@ use super::{
     table::{Entry, ScanOptions},
 };
 use crate::{
-    ColumnFamily, Direction, Result, TableStatistics, error::or_if_corrupt, middle::Chunk, newest,
+    ColumnFamily, Direction, Result, TableStatistics, middle::Chunk, newest, or_if_corrupt,
     ranges::subtract, successor,
 };
 

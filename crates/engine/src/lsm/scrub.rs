@@ -11,7 +11,7 @@ use types::{
 };
 
 use super::{Core, damage::TableKey, metadata, run::Slice, table::ScanOptions};
-use crate::{ColumnFamily, Result, Scrubbed, error::or_if_corrupt, ranges::subtract, successor};
+use crate::{ColumnFamily, Result, Scrubbed, or_if_corrupt, ranges::subtract, successor};
 
 const FILE: &str = "SCRUB";
 const RECORD_VERSION: u8 = 1;

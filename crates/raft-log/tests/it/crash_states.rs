@@ -315,7 +315,7 @@ fn check_corrupted_state(
         panic!("history should have at least two states")
     };
     let assert_corruption = |error: &Error| match error {
-        Error::Failed(engine::Error::Corrupt { path: reported_path, detail }) => {
+        Error::Failed(disk::Error::Corrupt { path: reported_path, detail }) => {
             assert!(
                 reported_path == path && detail.starts_with("at offset "),
                 "bit {bit}: {error}"

@@ -33,7 +33,7 @@ fn segments(fs: &SimFs) -> Vec<PathBuf> {
 }
 
 fn is_poisoned<T>(result: Result<T, Error>) -> bool {
-    matches!(result, Err(Error::Failed(engine::Error::Poisoned { .. })))
+    matches!(result, Err(Error::Failed(disk::Error::Poisoned { .. })))
 }
 
 #[test]
@@ -344,7 +344,7 @@ fn newer_format_version_is_rejected() {
     fs.open(path).unwrap().write_all_at(&frame, 0).unwrap();
     let error = open(&fs, &small()).unwrap_err();
     assert!(
-        matches!(error, Error::Failed(engine::Error::NewerFormat { found: 2, supported: 1, .. })),
+        matches!(error, Error::Failed(disk::Error::NewerFormat { found: 2, supported: 1, .. })),
         "{error}"
     );
 }

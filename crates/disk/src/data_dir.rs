@@ -18,21 +18,24 @@ use std::{
 };
 
 use encryption::{DirKeys, MasterKeys};
-use runtime::{Fs, fs::FileLock};
+use runtime::{
+    Fs,
+    fs::{FileLock, is_dir_sync_unavailable},
+};
 use types::{
     ApiMode, ClusterId, StoreId,
     codec::{self, DecodeError, Reader, Writer},
     sync::Mutex,
 };
 
-use crate::{Engine, Error, Format, Kind, Result};
+use crate::{Error, Format, Kind, Result};
 
 /// The newest data directory format version that this binary supports.
 ///
 /// - 1: a store has no Raft log and syncs its engine on every write.
 /// - 2: each region has a Raft log. Nothing else differs.
 /// - 3: the default engine has its own manifest instead of fjall's. Only stores with that engine
-///   use this version, and only from feature level 4 ([`DataDir::finalize_upgrade`]).
+///   use this version, and only from feature level 4 ([`DataDir::raise_format`]).
 /// - 4: a store's engine may have compressed SSTs. Stores use this version from feature level 6.
 /// - 5: the directory is encrypted. Stores and schedulers use this version once they have a key.
 pub const FORMAT_VERSION: u32 = 5;
@@ -420,14 +423,12 @@ impl DataDir {
         Ok(())
     }
 
-    /// Raises a store's directory and its `engine` to `format`. Never lowers either of them.
-    ///
-    /// `FORMAT` changes first, so that an earlier release reports a newer format instead of a
-    /// corrupt engine. After a crash between the two steps, this method must be called again.
+    /// Durably raises the version in `FORMAT`, so that the store's engine may start to write
+    /// `format`. Never lowers the version.
     ///
     /// # Errors
-    /// Returns an error if `FORMAT` cannot be written or the engine fails.
-    pub fn finalize_upgrade(&self, fs: &dyn Fs, engine: &dyn Engine, format: Format) -> Result<()> {
+    /// Returns `Io` if `FORMAT` cannot be written.
+    pub fn raise_format(&self, fs: &dyn Fs, format: Format) -> Result<()> {
         let required = match (format, self.identity.owner) {
             (Format::Compressed, _) => 4,
             (Format::Slices, Owner::Store { engine: Kind::Lsm, .. }) => 3,
@@ -439,7 +440,7 @@ impl DataDir {
             write_format(fs, &self.path, required, &self.identity)?;
             *version = required;
         }
-        engine.finalize_upgrade(format)
+        Ok(())
     }
 }
 
@@ -550,8 +551,6 @@ fn is_leftover(name: &str) -> bool {
 /// The fsyncs are needed even if this process created no directory entries. An earlier process may
 /// have created an entry and then crashed before making the entry durable.
 fn sync_dirs(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
-    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
-
     fs.sync_dir(path)?;
     if !is_new {
         return Ok(());
@@ -561,9 +560,7 @@ fn sync_dirs(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
         match fs.sync_dir(ancestor) {
             // Stop at an ancestor that cannot be fsynced, for example for lack of permission.
             // tinykv is assumed not to have created any entry in such a directory.
-            Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput | Unsupported) => {
-                break;
-            }
+            Err(error) if is_dir_sync_unavailable(&error) => break,
             synced => synced?,
         }
     }
@@ -788,7 +785,7 @@ mod tests {
             let stored = || fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap();
             let created = create(&fs, identity).unwrap();
             for (format, version) in formats.into_iter().zip(versions) {
-                created.finalize_upgrade(&*fs, &crate::MemoryEngine::new(), format).unwrap();
+                created.raise_format(&*fs, format).unwrap();
                 assert_eq!(stored(), encode(version, &identity));
             }
 
@@ -800,18 +797,17 @@ mod tests {
 
     #[test]
     fn interrupted_upgrade_can_be_retried() {
-        let engine = crate::MemoryEngine::new();
         for operations in 0.. {
             let (sim, fs) = sim();
             sim.cut_power_after(operations);
             let Ok(created) = create(&fs, STORE) else { continue };
-            let is_upgraded = created.finalize_upgrade(&*fs, &engine, Format::Compressed).is_ok();
+            let is_upgraded = created.raise_format(&*fs, Format::Compressed).is_ok();
 
             for seed in 0..20 {
                 let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
                 let reopened = open(&fs, &ANY_STORE).unwrap();
                 assert!(!is_upgraded || *reopened.version.lock() == 4);
-                reopened.finalize_upgrade(&*fs, &engine, Format::Compressed).unwrap();
+                reopened.raise_format(&*fs, Format::Compressed).unwrap();
                 assert_eq!(fs.read(&dir().join(FORMAT_FILE)).unwrap().unwrap(), encode(4, &STORE));
             }
             if is_upgraded {

@@ -1,4 +1,4 @@
-//! Errors from engines and data directories.
+//! Errors from engines, logs and data directories.
 
 use std::{
     io,
@@ -10,10 +10,10 @@ use types::{Code, ErrorClass, codec::DecodeError};
 
 use crate::{KEY_BYTES_MAX, Kind};
 
-/// The result of an engine call.
+/// The result of a call to local storage.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error from an engine or a data directory.
+/// An error from an engine, a log or a data directory.
 ///
 /// It implements `Clone` because a poisoned engine reports its first failure to every later caller.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -37,7 +37,7 @@ pub enum Error {
         detail: String,
     },
     /// Some user data is unreadable. The engine keeps working, and lists the affected keys in
-    /// [`Engine::corrupt_ranges`](crate::Engine::corrupt_ranges).
+    /// `Engine::corrupt_ranges`.
     #[error("{} is corrupt: {detail}", path.display())]
     CorruptData {
         /// The corrupt SST.
@@ -122,7 +122,7 @@ pub enum Error {
         /// The length of the key in bytes.
         len: usize,
     },
-    /// A read was interrupted because it exceeded a limit of its [`Meter`](crate::Meter) or would
+    /// A read was interrupted because it exceeded a limit of its `engine::Meter` or would
     /// have had to skip a long run of tombstones. The engine is not poisoned.
     #[error("the read was interrupted")]
     Interrupted,
@@ -149,15 +149,6 @@ pub enum Error {
 /// disk.
 pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-/// Returns `fallback` if an optional read has hit corrupt data, which the engine has logged.
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
-pub(crate) fn or_if_corrupt<T>(read: Result<T>, fallback: T) -> Result<T> {
-    match read {
-        Err(Error::CorruptData { .. }) => Ok(fallback),
-        read => read,
-    }
 }
 
 impl Error {

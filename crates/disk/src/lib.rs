@@ -1,0 +1,15 @@
+//! The parts of local storage that the engine, the Raft log and the scheduler share.
+//!
+//! - [`data_dir`] locks a data directory, and records its owner and format version.
+//! - [`Error`] describes a failure of any file in that directory.
+//! - [`Poison`] stops a writer after its first failure.
+#![forbid(unsafe_code)]
+
+pub mod data_dir;
+mod error;
+mod format;
+mod poison;
+
+pub use error::{Error, Result, is_disk_full};
+pub use format::{Format, KEY_BYTES_MAX, Kind};
+pub use poison::Poison;
