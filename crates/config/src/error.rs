@@ -58,18 +58,6 @@ impl From<scheduler::Error> for StartError {
     }
 }
 
-impl From<raftstore::Error> for StartError {
-    fn from(error: raftstore::Error) -> StartError {
-        StartError::new(error.code(), error.to_string())
-    }
-}
-
-impl From<storage::Error> for StartError {
-    fn from(error: storage::Error) -> StartError {
-        StartError::new(error.code(), error.to_string())
-    }
-}
-
 /// The reason why a running process shut itself down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StopCause {

@@ -273,16 +273,6 @@ mod tests {
     }
 
     #[test]
-    fn merge_barriers_are_the_initial_region_boundaries() {
-        for api in [types::ApiMode::V1, types::ApiMode::V1Ttl, types::ApiMode::V2] {
-            let initial = storage::identity::bootstrap_ranges(api);
-            for range in &storage::identity::bootstrap_ranges(types::ApiMode::V2)[1..] {
-                assert_eq!(scheduler::is_merge_barrier(api, &range.start), initial.contains(range));
-            }
-        }
-    }
-
-    #[test]
     fn zero_resets_setting_to_default() {
         let mut schedule = ScheduleConfig::default();
         change(&mut schedule, json!({ "max-store-down-time": "300", "low-space-ratio": 0.5 }))

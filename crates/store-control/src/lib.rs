@@ -6,6 +6,8 @@ mod disk;
 mod health;
 pub mod operator;
 mod registration;
+#[cfg(test)]
+mod tests;
 
 pub use disk::{Reserve, SpaceLimits, log_bytes_max};
 pub use health::{Change, Condition, HealthMonitor, Sample};
