@@ -254,11 +254,12 @@ impl RegionCounts {
         let replicas = overrides.replicas(&info.region.range, *replicas);
 
         let is_down = |peer: &Peer| info.down_peers.iter().any(|(down, _)| down.id == peer.id);
+        let is_live = |peer: &Peer| connected.contains(&peer.store_id) && !is_down(peer);
         let mut voters = 0;
         let mut live_voters = 0;
         for peer in info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner) {
             voters += 1;
-            live_voters += usize::from(connected.contains(&peer.store_id) && !is_down(peer));
+            live_voters += usize::from(is_live(peer));
         }
         let has_leader = info.leader.is_some_and(|leader| connected.contains(&leader.store_id));
 
@@ -277,7 +278,7 @@ impl RegionCounts {
             ),
             (&mut self.empty, info.approximate_size <= REGION_WEIGHT_MIN),
             (&mut self.leaderless, !has_leader),
-            (&mut self.without_quorum, 2 * live_voters <= voters),
+            (&mut self.without_quorum, !info.region.has_quorum(is_live)),
         ] {
             *counter += u64::from(applies);
         }
@@ -402,5 +403,28 @@ mod tests {
             ..RegionCounts::default()
         };
         assert_eq!(regions, expected);
+    }
+
+    #[test]
+    fn joint_configuration_needs_a_majority_of_both_voter_sets() {
+        // The voters change from {1, 2, 3} to {1, 2, 4}.
+        let roles =
+            [PeerRole::Voter, PeerRole::Voter, PeerRole::DemotingVoter, PeerRole::IncomingVoter];
+        let mut info = RegionInfo::default();
+        for (id, role) in (1..).zip(roles) {
+            info.region.peers.push(Peer { id: PeerId(id), store_id: StoreId(id), role });
+        }
+
+        for (connected, without_quorum) in [([1, 2], 0), ([1, 3], 1), ([1, 4], 1), ([3, 4], 1)] {
+            let stores = StoreSummary {
+                replicas: 3,
+                overrides: ReplicaOverrides::default(),
+                connected: connected.map(StoreId).into(),
+                offline: BTreeSet::new(),
+            };
+            let mut regions = RegionCounts::default();
+            regions.count(&info, &stores);
+            assert_eq!(regions.without_quorum, without_quorum, "{connected:?}");
+        }
     }
 }
