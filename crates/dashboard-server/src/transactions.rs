@@ -10,7 +10,7 @@ use health::{
     gc::{Barrier, GcState, Holder},
 };
 use proto::internal::{ListTransactionsRequest, LockHolder, StoreTransactions};
-use types::{StoreId, TimeStamp};
+use types::{StoreId, TimeStamp, barrier::BarrierName};
 
 use crate::{
     nodes::{Called, Failure, Nodes, call},
@@ -19,9 +19,6 @@ use crate::{
 
 const HOLDERS_MAX: usize = 100;
 const WAITS_MAX: usize = 200;
-
-/// The name prefix of the barriers that `tinykv backup` sets.
-const BACKUP_PREFIX: &str = "tinykv-backup-";
 
 /// Asks all stores and the scheduler leader. Returns `None` if the scheduler has failed.
 pub(crate) async fn gather(nodes: &Nodes, now_ms: u64) -> Option<model::Transactions> {
@@ -128,7 +125,7 @@ fn add_safe_points(transactions: &mut model::Transactions, gc: &GcState, now_ms:
         let Barrier { name, safe_point, expires_in_seconds, .. } = holder.barrier();
         let kind = match holder {
             Holder::Transaction(_) => "open transactions",
-            Holder::Barrier(_) if name.starts_with(BACKUP_PREFIX) => "backup",
+            Holder::Barrier(_) if BarrierName::parse(name.as_bytes()).is_backup() => "backup",
             Holder::Barrier(_) => "GC barrier",
         };
         // Another collector's target is unknown, but the txn safe point stops exactly at a barrier.

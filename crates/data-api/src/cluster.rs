@@ -16,7 +16,7 @@ use client::{Client, ClusterState, Kind, RawClient, TxnClient, Watch, WatchOptio
 use config::Config;
 use http::StatusCode;
 use rpc::{net::web_guard::Problem, process::Process};
-use runtime::Rng;
+use runtime::{Backoff, Rng};
 use tls::Security;
 use tokio::{
     sync::{OnceCell, Semaphore},
@@ -36,7 +36,7 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The initial bound of the pause after a conflict. It doubles up to [`RETRY_PAUSE`].
-const CONFLICT_PAUSE_MIN: Duration = Duration::from_millis(2);
+const CONFLICT_PAUSE_MIN: Duration = Duration::from_millis(4);
 
 /// The time that a write gets even if its request has almost timed out. With less time, an overload
 /// would turn many writes into writes with an unknown outcome.
@@ -103,7 +103,7 @@ impl Cluster {
         deadline: Instant,
         attempt: impl Fn(Target) -> F,
     ) -> Result<T> {
-        let mut conflict_pause = CONFLICT_PAUSE_MIN;
+        let mut backoff = Backoff::new(CONFLICT_PAUSE_MIN, RETRY_PAUSE);
         let mut first_error = None;
         loop {
             let result = match until(deadline, self.target(context, deadline)).await {
@@ -118,9 +118,8 @@ impl Cluster {
 
             let pause = match error.kind() {
                 Kind::Conflict => {
-                    conflict_pause = (2 * conflict_pause).min(RETRY_PAUSE);
                     // The jitter keeps the losers from colliding again.
-                    conflict_pause.mul_f64(Rng::from_entropy().f64())
+                    backoff.next_delay().mul_f64(Rng::from_entropy().f64())
                 }
                 Kind::Unavailable => RETRY_PAUSE,
                 // Another client has just pinned the other key mode.
@@ -137,6 +136,7 @@ impl Cluster {
             if Instant::now() + pause >= deadline {
                 return Err(context.problem(first_error));
             }
+            tracing::debug!(code = %first_error.code(), ?pause, "retrying a JSON API request");
             sleep(pause).await;
         }
     }

@@ -5,7 +5,7 @@
 
 use client::{Direction, Pair, Snapshot, Transaction};
 use serde_json::{Map, Value};
-use types::{Bytes, KeyMode, KeyRange, limits};
+use types::{Bytes, KeyMode, KeyRange, key::successor, limits};
 
 use crate::{
     admission::Reservation,
@@ -166,9 +166,7 @@ impl Scan {
     ) -> Result<Vec<Pair>, Failure> {
         let rest = match (after, self.direction) {
             (None, _) => KeyRange::all(),
-            (Some(key), Direction::Forward) => {
-                KeyRange::new([key, &[0][..]].concat(), Bytes::new())
-            }
+            (Some(key), Direction::Forward) => KeyRange::new(successor(key), Bytes::new()),
             // An empty end would be unbounded.
             (Some(key), Direction::Reverse) if key.is_empty() => return Ok(Vec::new()),
             (Some(key), Direction::Reverse) => KeyRange::new(Bytes::new(), key.clone()),

@@ -1,7 +1,7 @@
 //! Checks the master keys against a data directory, before any node of the process starts.
 
 use config::{Config, StartError};
-use engine::data_dir;
+use disk::data_dir;
 use runtime::{Fs as _, real::RealFs};
 
 /// Checks that the configured keys decrypt every store and scheduler in the data directory. Changes no
@@ -22,7 +22,7 @@ pub fn check_master_keys(config: &Config) -> Result<(), StartError> {
         let number = name.strip_prefix("store-").or(name.strip_prefix("scheduler-"));
         let is_node = name == "scheduler" || number.is_some_and(|n| n.parse::<usize>().is_ok());
         if is_node
-            && let Err(error @ engine::Error::Undecryptable { .. }) =
+            && let Err(error @ disk::Error::Undecryptable { .. }) =
                 data_dir::master_key_of(&fs, &dir, &masters)
         {
             return Err(error.into());

@@ -8,15 +8,13 @@ use axum::{
 };
 use scheduler::{GcState, ServiceSafePoint};
 use serde_json::{Value, json};
+use types::barrier::BarrierName;
 
 use super::{ApiResult, call_core, success};
 use crate::{
     gc::{self, Collector, LastRound, Outcome},
-    service::pd::{PdService, is_owner_record},
+    service::pd::{PdService, is_hidden_barrier},
 };
-
-/// The service ID under which the txn safe point appears in the list of service safe points.
-const GC_WORKER: &str = "gc_worker";
 
 /// Returns the GC safe point, the txn safe point and the service safe points. The txn safe point
 /// cannot advance past any service safe point.
@@ -80,11 +78,9 @@ impl Scope {
             service_json(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
         };
 
-        let listed = barriers.iter().filter(|barrier| {
-            !is_owner_record(barrier) && !ServiceSafePoint::is_internal(&barrier.service)
-        });
+        let listed = barriers.iter().filter(|barrier| !is_hidden_barrier(barrier.name()));
         let mut services: Vec<Value> = listed.map(barrier).collect();
-        services.push(service_json(GC_WORKER, i64::MAX, txn_safe_point.0));
+        services.push(service_json(&BarrierName::GcWorker.to_string(), i64::MAX, txn_safe_point.0));
         let clients = barriers.iter().filter(|barrier| barrier.is_client_barrier());
 
         json!({

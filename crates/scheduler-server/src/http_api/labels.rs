@@ -16,11 +16,9 @@ use axum::{
 use scheduler::{Label, LabelRule, LabelTtl};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use types::{KeyRange, parse};
+use types::{KeyRange, hex, parse};
 
-use super::{
-    ApiError, ApiResult, call_core, parse_body, placement_rules::hex, regions::from_hex, success,
-};
+use super::{ApiError, ApiResult, call_core, parse_body, regions::from_hex, success};
 use crate::service::pd::PdService;
 
 /// The only rule type.
@@ -159,8 +157,7 @@ impl LabelRequest {
 }
 
 fn rule_json(rule: &LabelRule) -> Value {
-    let range =
-        |range: &KeyRange| json!({ "start_key": hex(&range.start), "end_key": hex(&range.end) });
+    let range = |range: &KeyRange| json!({ "start_key": hex::lower(&range.start), "end_key": hex::lower(&range.end) });
     let label = |Label { key, value, ttl }: &Label| match *ttl {
         None => json!({ "key": key, "value": value }),
         Some(LabelTtl { start, seconds }) => {

@@ -15,7 +15,7 @@ use axum::{
 use scheduler::{DEFAULT_RULE_GROUP, PlacementRule, Response, RuleBundle, RuleGroup, Scheduler};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use types::KeyRange;
+use types::{KeyRange, hex};
 
 use super::{ApiError, ApiResult, call_core, parse_body, regions::from_hex, success};
 use crate::service::pd::PdService;
@@ -112,7 +112,7 @@ async fn replica_counts(State(pd): State<PdService>) -> ApiResult {
     let (overrides, config) = read.await?;
     let segments = overrides.0.iter().map(|segment| {
         let count = segment.replicas(config.max_peer_count as usize);
-        json!({ "start_key": hex(&segment.start), "count": count })
+        json!({ "start_key": hex::lower(&segment.start), "count": count })
     });
     Ok(Json(segments.collect()))
 }
@@ -387,21 +387,17 @@ impl Listing {
     }
 }
 
+/// Describes a rule. As in PD, its keys are in lowercase hex, unlike those of a region.
 fn rule_json(group: &str, rule: &PlacementRule) -> Value {
     json!({
         "group_id": group,
         "id": rule.id,
         "index": rule.index,
         "override": rule.overrides,
-        "start_key": hex(&rule.range.start),
-        "end_key": hex(&rule.range.end),
+        "start_key": hex::lower(&rule.range.start),
+        "end_key": hex::lower(&rule.range.end),
         "role": "voter",
         "is_witness": false,
         "count": rule.count,
     })
-}
-
-/// Encodes a key in lowercase hex, as PD does in rules.
-pub(super) fn hex(key: &[u8]) -> String {
-    key.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -11,11 +11,11 @@ use axum::{
 use client::KeyLayout;
 use scheduler::Response;
 use serde_json::json;
-use types::{Bytes, KeyMode, KeyRange, RegionId};
+use types::{Bytes, KeyMode, KeyRange, RegionId, hex};
 
 use super::{
     ApiError, ApiResult, call_core,
-    regions::{ListResult, Listed, hex, parse_limit, scan, serialize_regions, with_traffic},
+    regions::{ListResult, Listed, parse_limit, scan, serialize_regions, with_traffic},
 };
 use crate::service::pd::PdService;
 
@@ -90,7 +90,9 @@ async fn in_keyspace(
 async fn range_holes(State(pd): State<PdService>) -> ApiResult {
     let regions = scan(&pd, KeyRange::all(), usize::MAX, |_, _| true).await?;
     let holes = holes(regions.iter().map(|(info, _)| &info.region.range));
-    Ok(Json(holes.iter().map(|hole| json!([hex(&hole.start), hex(&hole.end)])).collect()))
+    Ok(Json(
+        holes.iter().map(|hole| json!([hex::upper(&hole.start), hex::upper(&hole.end)])).collect(),
+    ))
 }
 
 /// Returns the parts of the key space that the sorted `ranges` do not cover.

@@ -10,7 +10,7 @@ use axum::{
 use proto::metapb;
 use scheduler::{Direction, RegionInfo, ReplicationState, Scheduler, StoreState, Traffic};
 use serde_json::{Value, json};
-use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, parse};
+use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, hex, parse};
 
 use super::{ApiError, ApiResult, call_core};
 use crate::service::pd::PdService;
@@ -226,8 +226,8 @@ fn region_json((info, traffic): &Listed) -> Value {
 
     json!({
         "id": region.id.0,
-        "start_key": hex(&region.range.start),
-        "end_key": hex(&region.range.end),
+        "start_key": hex::upper(&region.range.start),
+        "end_key": hex::upper(&region.range.end),
         "epoch": { "conf_ver": region.epoch.conf_ver, "version": region.epoch.version },
         "peers": region.peers.iter().map(peer_json).collect::<Vec<_>>(),
         "leader": leader.as_ref().map_or(json!({}), peer_json),
@@ -255,10 +255,6 @@ fn peer_json(peer: &Peer) -> Value {
         "role_name": role.as_str_name(),
         "is_learner": peer.role == PeerRole::Learner,
     })
-}
-
-pub(super) fn hex(key: &[u8]) -> String {
-    key.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
 /// Parses the `limit` parameter. A zero or negative limit means no limit.
@@ -328,7 +324,7 @@ mod tests {
 
     #[test]
     fn key_encoding_matches_pd() {
-        assert_eq!(hex(b"r\x00\xff"), "7200FF");
+        assert_eq!(hex::upper(b"r\x00\xff"), "7200FF");
         let key = |key: &[u8], query| stored_key(key.to_vec(), query).map_err(|error| error.1);
         assert_eq!(key(b"7200fF", "limit=1&format=hex").as_deref(), Ok(&b"r\x00\xff"[..]));
         assert_eq!(key(b"\xff", "format=").as_deref(), Ok(&b"\xff"[..]));

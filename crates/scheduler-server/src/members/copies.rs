@@ -33,7 +33,7 @@ pub(crate) async fn claim_address(
     security: &Security,
 ) -> Result<(), StartError> {
     let path = dir.join(ADDRESS_FILE);
-    let io_error = |operation, path: &Path, source| engine::Error::Io {
+    let io_error = |operation, path: &Path, source| disk::Error::Io {
         operation,
         path: path.to_owned(),
         source: Arc::new(source),

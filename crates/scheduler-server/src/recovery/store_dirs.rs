@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use config::StartError;
-use engine::data_dir::{self, Owner};
+use disk::data_dir::{self, Owner};
 use runtime::{Fs, real::RealFs};
 use types::StoreId;
 

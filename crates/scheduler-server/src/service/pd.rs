@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::ClusterId;
 
-pub(crate) use barriers::is_owner_record;
+pub(crate) use barriers::is_hidden_barrier;
 pub(crate) use lookups::ALLOW_FOLLOWER;
 pub use members::Member;
 pub(crate) use messages::check_address;

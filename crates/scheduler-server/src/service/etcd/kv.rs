@@ -14,7 +14,7 @@ use rpc::auth::Role;
 use scheduler::etcd::{Keys, Op, Range, Rejection, SafePointKey, Txn};
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, transport::Channel};
-use types::TimeStamp;
+use types::{TimeStamp, barrier::BarrierName};
 
 use super::{
     EtcdService, RpcResult,
@@ -205,7 +205,7 @@ impl EtcdService {
         } else {
             let update = pdpb::UpdateServiceGcSafePointRequest {
                 header: self.pd.request_header(),
-                service_id: "gc_worker".into(),
+                service_id: BarrierName::GcWorker.to_bytes(),
                 ttl: i64::MAX,
                 safe_point,
             };

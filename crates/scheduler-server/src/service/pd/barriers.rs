@@ -16,29 +16,22 @@ use proto::internal::{HoldVersionsRequest, HoldVersionsResponse};
 use rpc::{auth::Role, net::acceptor::Caller};
 use scheduler::{Error, Now, Response, Scheduler, ServiceSafePoint};
 use tonic::{Request, Status};
-use types::{Code, TimeStamp, limits::SERVICE_ID_BYTES_MAX};
+use types::{Code, TimeStamp, barrier::BarrierName, limits::SERVICE_ID_BYTES_MAX};
 
 use super::{PdService, status};
-
-/// The service ID under which older clients advance the txn safe point.
-pub(super) const GC_WORKER: &[u8] = b"gc_worker";
-
-/// The ID prefix of owner records. An owner record is an auxiliary GC barrier that stores the owner
-/// of a real barrier. Its full ID is this prefix, a hash of the real barrier's ID, a slash, and the
-/// owner's name.
-const OWNER_RECORD: &str = "tinykv-owner/";
-
-/// The ID prefix of the GC barriers that are created by backups.
-const BACKUP: &[u8] = ServiceSafePoint::BACKUP_PREFIX.as_bytes();
 
 /// The maximum age of the client barrier of a caller that may not set ordinary barriers. Such a
 /// caller can delay GC by this much, but cannot stop it.
 const RESTRICTED_AGE_MAX: Duration = Duration::from_secs(48 * 3600);
 
-/// Returns true if `barrier` is an owner record, which exists only to store the owner of another
-/// barrier. Owner records are hidden from the barrier lists that clients see.
-pub(crate) fn is_owner_record(barrier: &ServiceSafePoint) -> bool {
-    barrier.service.starts_with(OWNER_RECORD.as_bytes())
+/// Returns true if the scheduler keeps the barrier `name` for its own bookkeeping. Such a barrier is
+/// hidden from the barrier lists that clients see, and only an admin may change it.
+pub(crate) fn is_hidden_barrier(name: BarrierName<'_>) -> bool {
+    name.is_internal() || matches!(name, BarrierName::Owner(_))
+}
+
+fn is_owner_record(barrier: &ServiceSafePoint) -> bool {
+    matches!(barrier.name(), BarrierName::Owner(_))
 }
 
 /// Returns the authenticated client that sent `request`, or `None` if role-based authorization does
@@ -50,7 +43,8 @@ pub(super) fn caller_of<Q>(request: &Request<Q>) -> Option<Caller> {
 /// Returns the ID of the owner record for the barrier `id`, up to but not including the owner's
 /// name.
 fn record_prefix(id: &[u8]) -> Vec<u8> {
-    format!("{OWNER_RECORD}{:016x}/", txn::deadlock::key_hash(id)).into_bytes()
+    let hash = format!("{:016x}/", txn::deadlock::key_hash(id));
+    BarrierName::Owner(hash.as_bytes()).to_bytes().into()
 }
 
 /// A request to set the GC barrier `id` to the timestamp `at`. A zero or negative TTL removes the
@@ -162,7 +156,7 @@ impl BarrierChange<'_> {
             // The barrier was created before authorization was enabled, so its owner is unknown.
             // Allow the change, because the caller may be the service that created the barrier. The
             // exception is a backup's barrier, which stays protected.
-            None => self.id.starts_with(BACKUP).then(|| "a backup".into()),
+            None => BarrierName::parse(self.id).is_backup().then(|| "a backup".into()),
         };
 
         match owner {
@@ -194,10 +188,8 @@ impl BarrierChange<'_> {
             )));
         }
 
-        let is_reserved = self.id == GC_WORKER
-            || self.id.starts_with(OWNER_RECORD.as_bytes())
-            || ServiceSafePoint::is_internal(self.id);
-        if is_reserved {
+        let name = BarrierName::parse(self.id);
+        if name == BarrierName::GcWorker || is_hidden_barrier(name) {
             caller.check(Role::Admin)?;
         }
         Ok(())
@@ -216,7 +208,7 @@ impl BarrierChange<'_> {
         let after = scheduler.gc_state(now)?.value.barriers;
         let record = match self.find(before) {
             Some((_, Some(record))) => Some(record.service.to_vec()),
-            Some((_, None)) if self.id.starts_with(BACKUP) => None,
+            Some((_, None)) if BarrierName::parse(self.id).is_backup() => None,
             _ => self.caller_record(),
         };
 

@@ -19,11 +19,11 @@ use scheduler::{
     BarrierScope, Error, GcState, Now, Response, SafePointAdvance, Scheduler, ServiceSafePoint,
 };
 use tonic::{Request, Status};
-use types::{TimeStamp, safe_points::KEYSPACE_ID_MAX};
+use types::{TimeStamp, barrier::BarrierName, safe_points::KEYSPACE_ID_MAX};
 
 use super::{
     PdService,
-    barriers::{BarrierChange, GC_WORKER, caller_of, is_owner_record},
+    barriers::{BarrierChange, caller_of, is_hidden_barrier},
     status,
 };
 
@@ -105,13 +105,11 @@ impl PdService {
             .await?;
 
         let blocker_description = blocker.map(|blocker| {
-            let name = String::from_utf8_lossy(&blocker.service).into_owned();
-            match name.strip_prefix(ServiceSafePoint::TIDB_PREFIX) {
-                Some(server) => {
-                    format!("open transaction of TiDB server {server:?} at {}", blocker.safe_point)
-                }
-                None => format!("barrier {name:?} at {}", blocker.safe_point),
-            }
+            let (kind, name) = match blocker.name() {
+                BarrierName::TidbServer(server) => ("open transaction of TiDB server", server),
+                _ => ("barrier", &blocker.service[..]),
+            };
+            format!("{kind} {:?} at {}", String::from_utf8_lossy(name), blocker.safe_point)
         });
         Ok(pdpb::AdvanceTxnSafePointResponse {
             header,
@@ -237,13 +235,14 @@ impl PdService {
         let id = &request.service_id[..];
         let at = TimeStamp(request.safe_point);
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl, at };
+        let is_gc_worker = BarrierName::parse(id) == BarrierName::GcWorker;
         // Reject a future timestamp only from the GC worker, whose request advances the txn safe
         // point irreversibly. Any other service merely sets a barrier, and a barrier in the future
         // has no effect on GC.
-        let checked = if id == GC_WORKER { self.check_not_future(at).await } else { Ok(()) };
+        let checked = if is_gc_worker { self.check_not_future(at).await } else { Ok(()) };
         let smallest = self.change_barrier(change, |scheduler, now, ttl| {
             checked?;
-            if id == GC_WORKER {
+            if is_gc_worker {
                 record_collector(scheduler, now, &request.header);
             }
             scheduler.update_service_safe_point(now, id, ttl, at)
@@ -373,22 +372,19 @@ fn scope(id: u32) -> Option<pdpb::KeyspaceScope> {
 }
 
 fn state_to_proto(scheduler: &Scheduler, state: GcState, omit_barriers: bool) -> pdpb::GcState {
-    let listed = state.barriers.iter().filter(|barrier| {
-        !omit_barriers
-            && !is_owner_record(barrier)
-            && !ServiceSafePoint::is_internal(&barrier.service)
-    });
+    let listed = state
+        .barriers
+        .iter()
+        .filter(|barrier| !omit_barriers && !is_hidden_barrier(barrier.name()));
     let barriers = listed.filter_map(|barrier| {
-        let id = String::from_utf8_lossy(&barrier.service);
-        let name = match scheduler.barrier_scope(&barrier.service) {
-            // The stored ID has the form `PREFIX/KEYSPACE/NAME`.
-            BarrierScope::Keyspace(_) => id.splitn(3, '/').nth(2)?,
-            _ if state.keyspace.is_some() || id.starts_with(ServiceSafePoint::GLOBAL_PREFIX) => {
-                return None;
-            }
-            _ => &id,
+        let name = match (scheduler.barrier_scope(&barrier.service), barrier.name()) {
+            (BarrierScope::Keyspace(_), BarrierName::Keyspace { name, .. }) => name,
+            // The response lists global barriers separately.
+            (_, BarrierName::Global(_)) => return None,
+            _ if state.keyspace.is_some() => return None,
+            _ => &barrier.service[..],
         };
-        Some(barrier_to_proto(name.to_owned(), barrier))
+        Some(barrier_to_proto(String::from_utf8_lossy(name).into_owned(), barrier))
     });
 
     pdpb::GcState {
@@ -410,7 +406,7 @@ fn barrier_to_proto(barrier_id: String, barrier: &ServiceSafePoint) -> pdpb::GcB
 fn global_barrier_id(name: &str) -> Result<String, Error> {
     match name {
         "" => Err(Error::Invalid { detail: "GC barrier id is empty".to_owned() }),
-        _ => Ok(format!("{}{name}", ServiceSafePoint::GLOBAL_PREFIX)),
+        _ => Ok(BarrierName::Global(name.as_bytes()).to_string()),
     }
 }
 
@@ -420,7 +416,7 @@ fn global_barriers(state: &GcState) -> Vec<pdpb::GlobalGcBarrierInfo> {
 
 /// Returns `None` unless `barrier` was set with `SetGlobalGCBarrier`.
 fn global_barrier_to_proto(barrier: &ServiceSafePoint) -> Option<pdpb::GlobalGcBarrierInfo> {
-    let name = barrier.service.strip_prefix(ServiceSafePoint::GLOBAL_PREFIX.as_bytes())?;
+    let BarrierName::Global(name) = barrier.name() else { return None };
     Some(pdpb::GlobalGcBarrierInfo {
         barrier_id: String::from_utf8_lossy(name).into_owned(),
         barrier_ts: barrier.safe_point.0,

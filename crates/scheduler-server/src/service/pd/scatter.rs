@@ -9,7 +9,7 @@ use types::{KeyRange, RegionId};
 use super::{
     PdService,
     barriers::caller_of,
-    splits::{RETRIES_MAX, RETRY_BACKOFF, percentage},
+    splits::{RETRIES_MAX, percentage, retry_backoff},
     status,
 };
 
@@ -67,7 +67,7 @@ impl PdService {
         group: &str,
         retries: u64,
     ) -> Result<Vec<(RegionId, Error)>, Error> {
-        let (mut interval, max_interval) = RETRY_BACKOFF;
+        let mut backoff = retry_backoff();
         let mut retries = if retries == 0 { DEFAULT_RETRIES } else { retries.min(RETRIES_MAX) };
         let mut pending = regions.to_vec();
         let mut failed = Vec::new();
@@ -90,8 +90,7 @@ impl PdService {
                 return Ok(failed);
             }
             retries -= 1;
-            tokio::time::sleep(interval).await;
-            interval = (2 * interval).min(max_interval);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }

@@ -8,6 +8,7 @@ use std::{
 
 use proto::pdpb;
 use rpc::{convert, net::acceptor::Caller};
+use runtime::Backoff;
 use scheduler::{Change, Error, LogPosition, Scheduler};
 use tonic::{Request, Status};
 use types::{Bytes, RegionId, limits::SPLIT_REGIONS_MAX};
@@ -17,10 +18,6 @@ use super::{PdService, barriers::caller_of, messages::split_ids_to_proto, status
 /// Maximum number of times that a client's split request is retried. A higher retry limit in the
 /// request is reduced to this value.
 pub(super) const RETRIES_MAX: u64 = 30;
-
-/// The initial and the maximum delay between retries of a client's split request.
-pub(super) const RETRY_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(50), Duration::from_secs(1));
 
 /// The progress of a client's split request.
 #[derive(Debug, Default)]
@@ -172,7 +169,7 @@ impl PdService {
     /// is 0. Splits that are still in progress continue after this function returns.
     async fn split_at(&self, keys: Vec<Bytes>, retries: u64) -> Result<SplitProgress, Error> {
         let keys: BTreeSet<Bytes> = keys.into_iter().filter(|key| !key.is_empty()).collect();
-        let (mut interval, max_interval) = RETRY_BACKOFF;
+        let mut backoff = retry_backoff();
         let mut attempts_left =
             1 + if retries == 0 { RETRIES_MAX } else { retries.min(RETRIES_MAX) };
 
@@ -183,10 +180,14 @@ impl PdService {
             if progress.missing == 0 || attempts_left == 0 {
                 return Ok(progress);
             }
-            tokio::time::sleep(interval).await;
-            interval = (2 * interval).min(max_interval);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
+}
+
+/// Returns the delays between the retries of a split or a scatter that a client has requested.
+pub(super) fn retry_backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(1))
 }
 
 /// Checks which keys are already region start keys, and creates split operators for the remaining
