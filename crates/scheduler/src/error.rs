@@ -244,7 +244,7 @@ pub enum Error {
     #[error("the scheduler stopped after a storage error: {cause}")]
     Poisoned {
         /// The original storage error.
-        cause: Arc<engine::Error>,
+        cause: Arc<disk::Error>,
     },
     /// A request panicked and may have left the state inconsistent. The scheduler must be
     /// restarted.
@@ -252,7 +252,7 @@ pub enum Error {
     Panicked,
     /// The persistent state could not be opened or read.
     #[error(transparent)]
-    Storage(#[from] engine::Error),
+    Storage(#[from] disk::Error),
 }
 
 /// Formats store IDs and addresses as a comma-separated list for an error message.
@@ -263,7 +263,8 @@ fn format_stores(stores: &[(StoreId, String)]) -> String {
 }
 
 impl Error {
-    pub(crate) fn invalid(detail: impl Into<String>) -> Error {
+    /// Returns an `Invalid` error with the given description.
+    pub fn invalid(detail: impl Into<String>) -> Error {
         Error::Invalid { detail: detail.into() }
     }
 

@@ -144,18 +144,18 @@ impl Scheduler {
     }
 
     /// Starts queuing operator events for the shell's log.
-    pub(crate) fn enable_operator_log(&mut self) {
+    pub fn enable_operator_log(&mut self) {
         self.placement.operators.recorder.unlogged.get_or_insert_default();
     }
 
     /// Takes the operator events that were queued for the log since the previous call.
-    pub(crate) fn take_unlogged_events(&mut self) -> Events {
+    pub fn take_unlogged_events(&mut self) -> Events {
         let unlogged = self.placement.operators.recorder.unlogged.as_mut();
         unlogged.map(std::mem::take).unwrap_or_default()
     }
 
     /// Takes over the events of a deposed leader's state, so that its reload does not lose them.
-    pub(crate) fn inherit_events(&mut self, deposed: Scheduler) {
+    pub fn inherit_events(&mut self, deposed: Scheduler) {
         let now = deposed.placement.now();
         let Recorder { queue, unlogged, .. } = deposed.placement.operators.abandon(now);
         self.placement.operators.recorder.queue = queue;

@@ -158,7 +158,7 @@ impl Scheduler {
 
     /// Returns `Recovering` while the stores may still report IDs or timestamps that the log does
     /// not cover.
-    pub(crate) fn check_recovered(&self) -> Result<()> {
+    pub fn check_recovered(&self) -> Result<()> {
         match self.id_tso_recovery.phase {
             Phase::Waiting(_) => {
                 Err(Error::Recovering { retry_after: LogPosition(self.position().0 + 1) })

@@ -85,7 +85,7 @@ impl Scheduler {
 
     /// Raises the cluster's feature level without checking that the stores support it. The level is
     /// capped at the highest one that this scheduler supports, and is never lowered.
-    pub(crate) fn advance_level(&mut self, level: FeatureLevel) {
+    pub fn advance_level(&mut self, level: FeatureLevel) {
         let level = level.min(FeatureLevel::NEWEST);
         if self.cluster.level < level {
             self.commit(Record::LevelRaised(level));

@@ -4,8 +4,8 @@
 //! # Durability
 //!
 //! The persistent state is the result of applying a sequence of [`Record`]s to an empty state. A
-//! request changes that state only by appending records. The records are written to a log
-//! ([`storage`]), which is replayed on restart.
+//! request changes that state only by appending records. The records are written to a log, which
+//! is replayed on restart.
 //!
 //! A client must never see state that a crash could roll back. Every response therefore carries the
 //! log position that it depends on ([`Response::after`]), and is held until the log is durable up
@@ -48,11 +48,8 @@
 //!
 //! [`Scheduler`] is a pure state machine (a core) with no clock, threads, system randomness or I/O.
 //! The caller passes the time with each request ([`Now`]) and collects new records with
-//! [`Scheduler::take_outbox`]. [`group::Replicated`] is a second core, which wraps `Scheduler` and
-//! replicates its records. With several scheduler members the log is a Raft log, and "durable"
-//! means "persisted on a quorum". [`SchedulerHandle`] is the I/O driver (the shell). It holds the
-//! core behind a mutex, runs a thread that writes and fsyncs the log in batches, and returns
-//! futures for responses that have to wait.
+//! [`Scheduler::take_outbox`]. The crate `scheduler-group` writes these records to disk and
+//! replicates them. It also has the I/O driver (the shell).
 #![forbid(unsafe_code)]
 
 mod balance;
@@ -65,7 +62,6 @@ mod events;
 mod eviction;
 mod filter;
 mod gc_state;
-pub mod group;
 mod id_alloc;
 mod id_tso_recovery;
 mod join;
@@ -73,6 +69,7 @@ mod key_mode;
 mod keyspace;
 mod last_backup;
 mod level;
+mod member;
 mod merge;
 mod metadata;
 #[cfg(feature = "mutants")]
@@ -86,10 +83,8 @@ mod region_label;
 mod safe_point;
 mod scatter;
 mod scheduler;
-mod shell;
 mod split;
 mod standby;
-pub mod storage;
 mod store_health;
 mod store_labels;
 mod store_lifecycle;
@@ -109,13 +104,13 @@ pub use error::{Error, Result};
 pub use events::{Event, Events};
 pub use filter::FilterReason;
 pub use gc_state::{BarrierScope, GcState, KeyspaceGc, SafePointAdvance};
-pub use group::Member;
 pub use id_alloc::IdBatch;
 pub use id_tso_recovery::RecoveryOutcome;
 pub use join::{JoinOutcome, JoinRequest, ProbeResult, Responder};
 pub use key_mode::{KeyModeRelease, ReleaseStep};
 pub use keyspace::Keyspace;
 pub use level::Levels;
+pub use member::Member;
 pub use metadata::MetadataChange;
 #[cfg(feature = "mutants")]
 pub use mutants::{MUTANTS, MUTANTS_WITH_STORES};
@@ -128,7 +123,6 @@ pub use record::Record;
 pub use region_label::{Label, LabelRule, LabelTtl};
 pub use safe_point::ServiceSafePoint;
 pub use scheduler::Scheduler;
-pub use shell::{Leadership, Options, SchedulerHandle, Transport, create, create_joining, exists};
 pub use split::SplitIds;
 pub use standby::STANDBY_LEASE;
 pub use tso::Correction;

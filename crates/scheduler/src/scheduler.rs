@@ -248,7 +248,7 @@ impl Scheduler {
     }
 
     /// Returns whether a member has been removed from the scheduler group, or is being removed.
-    pub(crate) fn is_member_removed(&self, id: u64) -> bool {
+    pub fn is_member_removed(&self, id: u64) -> bool {
         self.removed_members.contains(&id)
     }
 
@@ -706,7 +706,8 @@ impl Scheduler {
         origin_ms.saturating_add(u64::try_from(elapsed_ms).unwrap_or(u64::MAX)) / 1000
     }
 
-    pub(crate) fn cluster_response<T>(&self, value: T) -> Response<T> {
+    /// Returns a response that depends on the last change to the stores, settings or members.
+    pub fn cluster_response<T>(&self, value: T) -> Response<T> {
         Response { value, after: self.depends_on.cluster }
     }
 
@@ -719,7 +720,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns a description of the problem if the record is inconsistent with the state.
-    pub(crate) fn apply_committed(&mut self, record: &Record, now: Now) -> Result<(), String> {
+    pub fn apply_committed(&mut self, record: &Record, now: Now) -> Result<(), String> {
         self.apply(record)?;
         self.position.0 += 1;
         if let Record::TsoWindow { end_ms } = record {
@@ -730,7 +731,7 @@ impl Scheduler {
 
     /// Prepares this scheduler to serve as the leader. Skips the rest of the ID and TSO windows,
     /// since the previous leader may have allocated from them.
-    pub(crate) fn become_leader(&mut self) {
+    pub fn become_leader(&mut self) {
         self.etcd.become_leader();
         for known in self.cluster.stores.values_mut() {
             known.token_poll = None;
@@ -743,6 +744,14 @@ impl Scheduler {
             self.ids.restart();
         }
         self.oracle.restart();
+    }
+
+    /// Applies a `MemberPut` or `MemberRemoved` record and queues it in the outbox. The caller keeps
+    /// the members in step with its Raft configuration.
+    pub fn commit_membership(&mut self, record: Record) {
+        let is_membership = matches!(record, Record::MemberPut(_) | Record::MemberRemoved { .. });
+        assert!(is_membership, "other records must come from a validated request");
+        self.commit(record);
     }
 
     /// Applies a record and queues it in the outbox to be written to the log.

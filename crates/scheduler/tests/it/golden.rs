@@ -804,7 +804,7 @@ fn format_record(record: &Record) -> String {
 fn golden_scripts() {
     let dirs = fs::read_dir("tests/golden").unwrap().map(|dir| dir.unwrap().path());
     let mut scripts = 0;
-    let with_own_runner = ["etcd", "group", "placement"];
+    let with_own_runner = ["etcd", "placement"];
 
     for dir in dirs.filter(|dir| !with_own_runner.iter().any(|name| dir.ends_with(name))) {
         for script in fs::read_dir(dir).unwrap() {

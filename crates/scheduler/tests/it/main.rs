@@ -1,12 +1,10 @@
 //! The scheduler's integration tests, built as one binary. They comprise the tests from PingCAP's
-//! TinyKV course, golden scripts, and randomized request and crash tests.
+//! TinyKV course, golden scripts, and randomized request tests.
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod arbitrary;
-mod crash;
 mod etcd;
 mod golden;
-mod group;
 mod maintenance;
 mod model;
 mod placement;

@@ -20,11 +20,11 @@ use runtime::{
     sim::{SimClock, SimFs},
 };
 use scheduler::{
-    Change, ChangeStyle, ClusterConfig, Error, Instruction, Now, OperatorInfo, Options, RegionInfo,
-    ScheduleConfig, Scheduler, SchedulerHandle, Step, Store, StoreFilter, StoreRegions, StoreState,
-    StoreStats,
+    Change, ChangeStyle, ClusterConfig, Error, Instruction, Now, OperatorInfo, RegionInfo,
+    ScheduleConfig, Scheduler, Step, Store, StoreFilter, StoreRegions, StoreState, StoreStats,
     testing::{self, Decision, LoadOverride},
 };
+use scheduler_group::{Options, SchedulerHandle};
 use types::{
     ApiMode, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
 };

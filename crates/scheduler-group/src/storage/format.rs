@@ -3,9 +3,10 @@
 
 use std::path::Path;
 
+use disk::{Error, Result};
 use encryption::{Context, ENCRYPTED, FileKind, KeyId, Keyring};
-use engine::{Error, Result};
 use raft::{Entry, EntryKind, HardState, NUMBER_MAX, SnapshotMeta};
+use scheduler::{LogPosition, Record};
 use types::{
     Bytes,
     codec::{self, DecodeError, Reader, Writer},
@@ -13,7 +14,6 @@ use types::{
 };
 
 use super::{Batch, Write};
-use crate::{LogPosition, Record};
 
 /// The format of a member's files. The discriminant is stored as the version byte of every
 /// checksummed frame.

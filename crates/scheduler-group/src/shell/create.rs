@@ -2,13 +2,14 @@
 
 use std::{path::Path, sync::Arc};
 
+use disk::data_dir::{self, DataDir, Identity, LockedDir, Owner};
 use encryption::{DirKeys, Keyring, MasterKeys};
-use engine::data_dir::{self, DataDir, Identity, LockedDir, Owner};
 use runtime::Fs;
+use scheduler::{Result, Scheduler};
 use types::{ApiMode, ClusterId, limits::SCHEDULER_LOG_BYTES};
 
 use super::{Options, recover};
-use crate::{Result, Scheduler, storage::Storage};
+use crate::storage::Storage;
 
 /// Returns whether `dir` contains a scheduler's data. A directory whose creation was interrupted
 /// just before writing `FORMAT` also counts.
@@ -44,7 +45,7 @@ pub fn create(
 
     // Reading existing data must not start a rotation.
     let keys = DirKeys::read(&*fs, dir, masters);
-    let keys = keys.map_err(|error| engine::Error::undecryptable(dir, error))?;
+    let keys = keys.map_err(|error| disk::Error::undecryptable(dir, error))?;
     let keyring = keys.map(|set| set.keyring()).unwrap_or_default();
     let existing =
         recover(fs, dir, SCHEDULER_LOG_BYTES, &keyring).map(|(existing, _)| existing.scheduler);
@@ -67,11 +68,11 @@ pub fn create(
         Err(error) => format!("unreadable scheduler data ({error})"),
     };
     let detail = format!("already contains {contents}: move it away first");
-    Err(engine::Error::Mismatch { path: dir.to_owned(), detail }.into())
+    Err(disk::Error::Mismatch { path: dir.to_owned(), detail }.into())
 }
 
 /// Prepares `dir` for a member that was added to a group with
-/// [`Replicated::add_member`](crate::group::Replicated::add_member). The member will receive its
+/// [`Replicated::add_member`](crate::Replicated::add_member). The member will receive its
 /// state as a snapshot from the leader.
 ///
 /// # Errors
@@ -87,7 +88,7 @@ pub fn create_joining(
     let locked = LockedDir::lock_with_keys(Arc::clone(&fs), dir, masters)?;
     if locked.is_new() && Storage::is_initialized(&*fs, dir)? {
         let detail = "already contains scheduler data: move it away first".to_owned();
-        return Err(engine::Error::Mismatch { path: dir.to_owned(), detail }.into());
+        return Err(disk::Error::Mismatch { path: dir.to_owned(), detail }.into());
     }
 
     let scheduler = Scheduler::new(cluster_id, api_mode);

@@ -3,9 +3,9 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use runtime::{Fs, Rng, sim::SimFs};
-use scheduler::{
-    Member, Now, Record, ScheduleConfig, Scheduler,
-    group::{PersistedState, Replicated, Settings, Task},
+use scheduler::{Member, Now, Record, ScheduleConfig, Scheduler};
+use scheduler_group::{
+    PersistedState, Replicated, Settings, Task,
     storage::{Recovered, Storage},
 };
 use types::{ApiMode, ClusterId};

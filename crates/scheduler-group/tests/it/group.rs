@@ -3,8 +3,8 @@
 //!
 //! Each file under `tests/golden/group` tests one property, which is stated on the file's first
 //! line. To regenerate the expected output, run
-//! `UPDATE_GOLDENFILES=1 cargo test -p scheduler --test it group::`. Commit only differences that
-//! you can explain.
+//! `UPDATE_GOLDENFILES=1 cargo test -p scheduler-group --test it group::`. Commit only differences
+//! that you can explain.
 //!
 //! Members are numbered from 1. After each command, the runner delivers messages and performs disk
 //! writes until the group is idle. A script can block messages with `partition` and disk writes
@@ -22,7 +22,8 @@ use std::{
 
 use goldenscript::{Context, Runner};
 use runtime::Rng;
-use scheduler::{LogPosition, Member, Now, Response, Scheduler, Store, group::Replicated};
+use scheduler::{LogPosition, Member, Now, Response, Scheduler, Store};
+use scheduler_group::Replicated;
 use types::{ApiMode, StoreId, TimeStamp, limits};
 
 use machine::{Machine, START_MS};

@@ -27,17 +27,18 @@ use std::{
     time::Duration,
 };
 
+use disk::data_dir::{DataDir, Owner};
 use encryption::{Keyring, MasterKeys};
-use engine::data_dir::{DataDir, Owner};
 use runtime::{Clock, Fs, Rng, task};
+use scheduler::{
+    DispatchedStep, Error, Events, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
+    ScheduleConfig, Scheduler, etcd::Revision,
+};
 use tokio::sync::watch;
 use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES, sync::Mutex};
 
 use crate::{
-    DispatchedStep, Error, Events, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
-    ScheduleConfig, Scheduler,
-    etcd::Revision,
-    group::{ApplySettings, PersistedState, Replicated, Settings},
+    ApplySettings, PersistedState, Replicated, Settings,
     storage::{Recovered, Storage},
 };
 pub use create::{create, create_joining, exists};
@@ -169,7 +170,7 @@ impl Directory {
     /// Updates the API mode in `FORMAT` after a snapshot with `api_mode` has become durable. The
     /// mode only ever changes from v1 to another mode, never back. A member that joined after the
     /// mode was chosen may still receive an older snapshot that says v1.
-    fn update_api_mode(&mut self, api_mode: ApiMode) -> engine::Result<()> {
+    fn update_api_mode(&mut self, api_mode: ApiMode) -> disk::Result<()> {
         if self.data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
             self.data_dir.set_api_mode(&*self.fs, api_mode)
         } else {
@@ -235,7 +236,7 @@ impl SchedulerHandle {
         let log_writer = task::spawn("scheduler-log", move || {
             log_writer::run(&writer_shared, storage, &mut directory)
         });
-        let log_writer = log_writer.map_err(|error| engine::Error::Io {
+        let log_writer = log_writer.map_err(|error| disk::Error::Io {
             operation: "thread spawn",
             path: dir.to_owned(),
             source: Arc::new(error),
@@ -713,7 +714,7 @@ fn recover(
 
 /// Rebuilds the scheduler state from the records recovered from `dir`.
 fn rebuild_state(dir: &Path, recovered: Recovered) -> Result<(PersistedState, Storage)> {
-    let corrupt = |detail: String| engine::Error::Corrupt { path: dir.to_owned(), detail };
+    let corrupt = |detail: String| disk::Error::Corrupt { path: dir.to_owned(), detail };
     let Recovered { storage, records, position, group, .. } = recovered;
     let scheduler = Scheduler::recover(records, position).map_err(corrupt)?;
     Ok((PersistedState { scheduler, group }, storage))

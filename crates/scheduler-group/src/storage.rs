@@ -30,13 +30,13 @@ use std::{
     sync::Arc,
 };
 
+use disk::{Error, Result};
 use encryption::{Context, FileKind, Keyring};
-use engine::{Error, Result};
 use raft::{Entry, HardState, SnapshotMeta};
 use runtime::{File, Fs};
+use scheduler::{LogPosition, Record};
 use types::codec::Writer;
 
-use crate::{LogPosition, Record};
 use format::{FileFormat, Replayed, Snapshot};
 pub(crate) use format::{decode_records, decode_state, encode_state};
 

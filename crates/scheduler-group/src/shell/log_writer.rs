@@ -8,8 +8,10 @@
 
 use std::sync::Arc;
 
+use scheduler::{Error, Result};
+
 use super::{Directory, LockedState, Shared, rebuild_state};
-use crate::{Error, Result, group::Task, storage::Storage};
+use crate::{Task, storage::Storage};
 
 /// Runs until the scheduler has shut down and all pending records are written, or until an error
 /// occurs.
@@ -88,6 +90,6 @@ fn next(shared: &Shared) -> Result<Next> {
     }
 }
 
-fn poisoned(cause: engine::Error) -> Error {
+fn poisoned(cause: disk::Error) -> Error {
     Error::Poisoned { cause: Arc::new(cause) }
 }

@@ -2,13 +2,14 @@
 
 use std::{path::Path, sync::Arc};
 
+use disk::data_dir::{DataDir, Expected, LockedDir, Role};
 use encryption::Keyring;
-use engine::data_dir::{DataDir, Expected, LockedDir, Role};
 use runtime::{Clock, Fs, Rng};
+use scheduler::{Error, Result, Scheduler};
 use types::{ApiMode, ClusterId};
 
 use super::{Options, create, recover};
-use crate::{Error, Result, Scheduler, group::PersistedState, storage::Storage};
+use crate::{PersistedState, storage::Storage};
 
 /// A locked data directory and its contents.
 pub(super) struct Opened {
@@ -31,7 +32,7 @@ pub(super) fn open_directory(
     let opened = open_locked(fs, clock, locked, keys.keyring(), options)?;
 
     // Opening the log has rewritten all files with the newest key.
-    keys.retire_old_keys().map_err(|error| engine::Error::undecryptable(dir, error))?;
+    keys.retire_old_keys().map_err(|error| disk::Error::undecryptable(dir, error))?;
     Ok(opened)
 }
 
@@ -93,7 +94,7 @@ fn open_existing(
             identity.cluster_id,
             identity.api_mode
         );
-        return Err(engine::Error::Corrupt { path: dir.to_owned(), detail }.into());
+        return Err(disk::Error::Corrupt { path: dir.to_owned(), detail }.into());
     }
     if was_interrupted {
         data_dir.set_api_mode(&**fs, state.api_mode())?;
@@ -127,7 +128,7 @@ fn open_without_format(
              join again";
         let path = dir.to_owned();
         let detail = detail.to_owned();
-        return Err(engine::Error::Mismatch { path, detail }.into());
+        return Err(disk::Error::Mismatch { path, detail }.into());
     }
 
     let identity = create::identity(&persisted.scheduler, options.member.id);

@@ -2,16 +2,14 @@
 //! committed entries.
 
 use raft::{ConfChange, Entry, EntryKind, Ready, RoleKind, Snapshot};
+use scheduler::{Error, Now, Record, Result, Scheduler};
 use types::{
     codec::DecodeError,
     marks::{mutant, sometimes},
 };
 
-use super::{Replicated, Role, disk::Installed};
-use crate::{
-    Error, Now, Record, Result, Scheduler,
-    storage::{decode_records, decode_state},
-};
+use super::{Replicated, Role, task::Installed};
+use crate::storage::{decode_records, decode_state};
 
 impl Replicated {
     /// Processes `Ready`s until the node has to wait for the disk or for other members.
@@ -145,7 +143,7 @@ impl Replicated {
 
 /// Converts a failure to decode a Raft entry or snapshot into a storage error.
 fn decode_error(error: &DecodeError) -> Error {
-    engine::Error::unreadable("the scheduler's Raft log", error.to_string(), error).into()
+    disk::Error::unreadable("the scheduler's Raft log", error.to_string(), error).into()
 }
 
 fn inconsistent(detail: String) -> Error {

@@ -8,7 +8,7 @@ use raft::{
 
 use crate::storage::{GroupLog, Write};
 
-/// The Raft node's log storage. `disk.rs` persists the same data to the member's files.
+/// The Raft node's log storage. `task.rs` persists the same data to the member's files.
 #[derive(Debug)]
 pub(super) struct Log {
     entries: MemStorage,

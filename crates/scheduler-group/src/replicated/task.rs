@@ -19,6 +19,7 @@
 //! only committed records and can be snapshotted immediately.
 
 use raft::{Entry, Message, Ready, Snapshot, SnapshotMeta};
+use scheduler::{LogPosition, Now, Record, Result};
 use types::{
     ApiMode, Bytes,
     limits::{SCHEDULER_ELECTION_TICKS, SCHEDULER_LOG_BYTES_KEPT},
@@ -26,10 +27,7 @@ use types::{
 };
 
 use super::Replicated;
-use crate::{
-    LogPosition, Now, Record, Result,
-    storage::{Batch, Storage, Write, encode_state},
-};
+use crate::storage::{Batch, Storage, Write, encode_state};
 
 /// A disk write for the shell to perform.
 #[derive(Debug)]
@@ -77,7 +75,7 @@ impl Task {
     ///
     /// # Errors
     /// Returns the same errors as [`Storage::append`].
-    pub fn perform(self, storage: &mut Storage) -> engine::Result<TaskResult> {
+    pub fn perform(self, storage: &mut Storage) -> disk::Result<TaskResult> {
         let state = match self {
             Task::Append(batch) => return storage.append(batch).map(|()| TaskResult::default()),
             Task::Write(write) => return storage.write(&write).map(|()| TaskResult::default()),

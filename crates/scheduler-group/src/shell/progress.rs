@@ -10,10 +10,9 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
+use scheduler::{Error, LogPosition, Result};
 use tokio::sync::{oneshot, watch};
 use types::sync::Mutex;
-
-use crate::{Error, LogPosition, Result};
 
 /// The durable log position and its waiters.
 #[derive(Debug)]

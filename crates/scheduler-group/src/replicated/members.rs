@@ -21,30 +21,14 @@
 //! context.
 
 use raft::{ConfChange, ConfChangeKind, ConfChangeSingle, PeerStatus, ProgressKind, ProposeError};
+use scheduler::{Error, Member, Now, Record, Response, Result};
 use types::{
-    FeatureLevel,
     limits::SCHEDULER_ELECTION_TICKS,
     marks::{mutant, sometimes},
 };
 
 use super::{Replicated, Role};
-use crate::{Error, Now, Record, Response, Result, storage::Batch};
-
-/// The identity and address of a scheduler member.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
-    /// The member ID. It is never reused after the member is removed.
-    pub id: u64,
-    /// The member's unique name.
-    pub name: String,
-    /// The `host:port` address that clients and other members connect to.
-    pub address: String,
-}
-
-impl Member {
-    /// The feature level required to run more than one scheduler member.
-    pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(3);
-}
+use crate::storage::Batch;
 
 /// A committed conf change that promotes a learner to voter.
 #[derive(Clone, Copy, Debug)]
@@ -149,7 +133,7 @@ impl Replicated {
         let id = member.id;
         let has_changed = self.scheduler.members().get(&id) != Some(&member);
         if has_changed && !self.is_standalone && self.node.conf().contains(id) {
-            self.scheduler.commit(Record::MemberPut(member));
+            self.scheduler.commit_membership(Record::MemberPut(member));
             self.drain_outbox();
         }
         Ok(self.scheduler.cluster_response(()))
@@ -391,7 +375,7 @@ impl Replicated {
         };
 
         if let Some(record) = record {
-            self.scheduler.commit(record);
+            self.scheduler.commit_membership(record);
             // The record has already been proposed in the conf change's context.
             drop(self.scheduler.take_outbox());
         }

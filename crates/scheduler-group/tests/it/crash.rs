@@ -9,10 +9,8 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use runtime::{Fs, Rng, sim::SimFs};
-use scheduler::{
-    ClusterConfig, LogPosition, Now, RegionInfo, Response, Scheduler, Store,
-    storage::{Batch, Recovered, Storage},
-};
+use scheduler::{ClusterConfig, LogPosition, Now, RegionInfo, Response, Scheduler, Store};
+use scheduler_group::storage::{Batch, Recovered, Storage};
 use types::{
     ApiMode, ClusterId, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
     StoreId, TimeStamp,

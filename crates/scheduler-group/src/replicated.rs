@@ -38,35 +38,34 @@
 //! A standalone scheduler is a group of one and uses the same code path. Its log uses the format of
 //! the first release, which has no Raft terms. No other member can have a conflicting term, so the
 //! term is reset at every start without a disk write. When a second member is added, the log is
-//! converted to a Raft log by writing a snapshot (see `disk.rs`).
+//! converted to a Raft log by writing a snapshot (see `task.rs`).
 
-mod disk;
 mod leadership;
 mod log;
 mod members;
 mod ready;
+mod task;
 mod time;
 
 use std::{collections::VecDeque, time::Duration};
 
 use raft::{ConfState, Config, HardState, Message, Node, SnapshotMeta, SnapshotStatus};
 use runtime::Rng;
+use scheduler::{
+    Error, Events, LogPosition, Member, Now, Record, RecoveryOutcome, Response, Result,
+    ScheduleConfig, Scheduler,
+};
 use types::{
     ClusterId,
     limits::{SCHEDULER_ELECTION_TICKS, SCHEDULER_LOG_BYTES_WAITING_MAX},
 };
 
-use crate::{
-    Error, Events, LogPosition, Now, Record, RecoveryOutcome, Response, Result, ScheduleConfig,
-    Scheduler,
-    storage::{Batch, GroupLog},
-};
-use disk::{Checkpoint, CheckpointReasons, InFlight, Unpersisted};
-pub use disk::{SnapshotTask, Task, TaskResult};
+use crate::storage::{Batch, GroupLog};
 pub use leadership::ApplySettings;
 use log::Log;
-pub use members::Member;
 use members::Promotion;
+use task::{Checkpoint, CheckpointReasons, InFlight, Unpersisted};
+pub use task::{SnapshotTask, Task, TaskResult};
 use time::Ticks;
 
 /// The startup configuration of a scheduler member.

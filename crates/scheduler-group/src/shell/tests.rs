@@ -13,10 +13,10 @@ use std::{
 
 use eventually::eventually_blocking;
 use runtime::sim::{SimClock, SimFs};
+use scheduler::{ClusterConfig, Instruction, Record, RegionInfo, Store, StoreFilter, StoreStats};
 use types::{KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
 use super::*;
-use crate::{ClusterConfig, Instruction, Record, RegionInfo, Store, StoreFilter, StoreStats};
 
 const START: Duration = Duration::from_secs(1_000_000);
 
@@ -341,7 +341,7 @@ fn open_rejects_locked_directory_and_api_mode_mismatch() {
     let env = TestEnv::new();
     let handle = env.open();
     let locked = env.open_with(options()).unwrap_err();
-    assert!(matches!(locked, Error::Storage(engine::Error::Locked { .. })), "{locked}");
+    assert!(matches!(locked, Error::Storage(disk::Error::Locked { .. })), "{locked}");
     drop(handle);
     let mismatch = env.open_with(Options::new(ApiMode::V2, Rng::new(1))).unwrap_err();
     assert!(

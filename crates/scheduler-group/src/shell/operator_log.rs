@@ -10,9 +10,11 @@ use std::{
 };
 
 use runtime::LogLimiter;
+use scheduler::{Event, Events, OperatorInfo, Status, Step};
 use tracing::{info, warn};
 
-use crate::{Event, Events, OperatorInfo, Status, Step};
+/// The JSON log format prints the target, and log pipelines select the operator log by it.
+const TARGET: &str = "scheduler::shell::operator_log";
 
 /// The rate limits of the operator log.
 #[derive(Default)]
@@ -36,7 +38,7 @@ impl OperatorLog {
             && let Some(suppressed) = self.overflow_limiter.admit(now)
         {
             let suppressed = (suppressed > 0).then_some(suppressed);
-            info!(dropped, suppressed, "too many operator events to log");
+            info!(target: TARGET, dropped, suppressed, "too many operator events to log");
         }
     }
 }
@@ -53,18 +55,36 @@ fn log_operator(info: &OperatorInfo, at: Duration, suppressed: u64) {
     match info.status {
         Status::Running => {
             let steps: Vec<String> = info.steps.iter().map(Step::to_string).collect();
-            info!(region, operator, steps = steps.join("; "), suppressed, "operator started");
+            info!(
+                target: TARGET,
+                region, operator, steps = steps.join("; "), suppressed,
+                "operator started"
+            );
         }
-        Status::Success => info!(region, operator, elapsed_ms, suppressed, "operator finished"),
+        Status::Success => {
+            info!(target: TARGET, region, operator, elapsed_ms, suppressed, "operator finished");
+        }
         Status::Timeout => {
-            warn!(region, operator, elapsed_ms, step, suppressed, "operator timed out");
+            warn!(
+                target: TARGET,
+                region, operator, elapsed_ms, step, suppressed,
+                "operator timed out"
+            );
         }
         Status::Canceled(reason) => {
-            info!(region, operator, elapsed_ms, step, reason, suppressed, "operator cancelled");
+            info!(
+                target: TARGET,
+                region, operator, elapsed_ms, step, reason, suppressed,
+                "operator cancelled"
+            );
         }
         Status::Replaced => {
             let reason = "an operator with a higher priority started";
-            info!(region, operator, elapsed_ms, step, reason, suppressed, "operator replaced");
+            info!(
+                target: TARGET,
+                region, operator, elapsed_ms, step, reason, suppressed,
+                "operator replaced"
+            );
         }
     }
 }

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use scheduler::{Now, Result, ScheduleConfig};
+
 use super::{PersistedState, ProcessState, Replicated, Role};
-use crate::{Now, Result, ScheduleConfig, storage::Batch};
+use crate::storage::Batch;
 
 /// A function that applies the persisted settings, a map from name to value, to a scheduling
 /// configuration.
