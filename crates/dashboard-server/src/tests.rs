@@ -6,7 +6,8 @@ use dashboard::model::Source as _;
 use eventually::eventually;
 use rpc::net::{acceptor::Access, listen::Phase};
 use runtime::{Rng, sim::SimFs};
-use scheduler::{LogPosition, RegionInfo, Response, Scheduler, SchedulerHandle, Store};
+use scheduler::{LogPosition, RegionInfo, Response, Scheduler, Store};
+use scheduler_group::SchedulerHandle;
 use scheduler_server::web::Member;
 use types::{
     ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionEpoch, RegionId, StoreId,
@@ -31,7 +32,7 @@ impl Fixture {
         let mut config = Config::default();
         config.scheduler.addr.clone_from(&address);
 
-        let options = scheduler::Options::new(api_mode, Rng::new(1));
+        let options = scheduler_group::Options::new(api_mode, Rng::new(1));
         let fs = Arc::new(SimFs::new());
         let clock = Arc::clone(&process.clock);
         let handle = SchedulerHandle::open(fs, clock, Path::new("/s"), options).unwrap();

@@ -14,7 +14,8 @@ use std::{
 use client::{Client, GcRound, shell::gc::LIFE_TIME_MIN};
 use config::Config;
 use rpc::{net::listen, process::Process};
-use scheduler::{Response, SchedulerHandle};
+use scheduler::Response;
+use scheduler_group::SchedulerHandle;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},

@@ -33,7 +33,7 @@ use std::{
 use config::ApiModeSource;
 use proto::internal::MemberHello;
 use rpc::process::Process;
-use scheduler::{SchedulerHandle, Transport};
+use scheduler_group::{SchedulerHandle, Transport};
 use tls::Security;
 use tokio::sync::mpsc;
 use types::sync::Mutex;
@@ -126,7 +126,7 @@ impl LocalMember {
     /// Returns a member's address. An address that the member advertised directly takes precedence
     /// over the address in the replicated member list.
     fn address_of(&self, member: u64) -> Option<String> {
-        let known = |core: &scheduler::group::Replicated| {
+        let known = |core: &scheduler_group::Replicated| {
             core.state().members().get(&member).map(|member| member.address.clone())
         };
         let advertised = self.advertised.lock().get(&member).cloned();
@@ -173,7 +173,7 @@ impl LocalMember {
     /// not in that list, the advertised address is kept because it is the only one known.
     fn forget_address(&self, member: u64, address: &str) {
         let is_known =
-            |core: &scheduler::group::Replicated| core.state().members().contains_key(&member);
+            |core: &scheduler_group::Replicated| core.state().members().contains_key(&member);
         if self.scheduler.inspect(is_known).unwrap_or_default() {
             // Remove the entry only if it still holds the failed address. The member may have
             // advertised a new address during the connection attempt.

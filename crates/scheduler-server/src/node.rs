@@ -33,7 +33,8 @@ use rpc::{
     process::{Process, blocking},
 };
 use runtime::{Fs, Rng, sim::SimFs};
-use scheduler::{Error, Leadership, RecoveryOutcome, SchedulerHandle, Transport};
+use scheduler::{Error, RecoveryOutcome};
+use scheduler_group::{Leadership, SchedulerHandle, Transport};
 use tokio::task::JoinSet;
 use types::{StoreId, limits};
 
@@ -303,7 +304,7 @@ async fn open_scheduler(
     address: &str,
     transport: Transport,
 ) -> Result<SchedulerHandle, StartError> {
-    let mut options = scheduler::Options::new(config.storage.api, Rng::from_entropy());
+    let mut options = scheduler_group::Options::new(config.storage.api, Rng::from_entropy());
     config.apply_placement(&mut options.schedule);
     options.member.name = config.node.name.clone();
     options.member.address = address.to_owned();

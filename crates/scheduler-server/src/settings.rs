@@ -13,7 +13,8 @@ use rpc::{
     process::Process,
     timer,
 };
-use scheduler::{ClusterConfig, Error, Response, Result, Scheduler, SchedulerHandle, StoreFilter};
+use scheduler::{ClusterConfig, Error, Response, Result, Scheduler, StoreFilter};
+use scheduler_group::SchedulerHandle;
 use tokio::time::Instant;
 use types::{StoreId, sync::Mutex};
 

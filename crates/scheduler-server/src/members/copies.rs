@@ -11,7 +11,7 @@ use std::{path::Path, sync::Arc};
 use config::StartError;
 use rpc::process::blocking;
 use runtime::Fs;
-use scheduler::SchedulerHandle;
+use scheduler_group::SchedulerHandle;
 use tls::Security;
 use types::Code;
 

@@ -91,7 +91,7 @@ impl Members for JoiningService {
 /// Fails if `dir` cannot be read.
 pub(crate) fn must_join(config: &Config, fs: &dyn Fs, dir: &Path) -> Result<bool, StartError> {
     let has_other_members = !config.scheduler.join.is_empty() || initial_members(config).len() > 1;
-    Ok(has_other_members && !scheduler::exists(fs, dir)?)
+    Ok(has_other_members && !scheduler_group::exists(fs, dir)?)
 }
 
 /// Joins the cluster, retrying until the leader adds this member, and then initialises `dir` for
@@ -120,7 +120,7 @@ pub(crate) async fn join_unless_bootstrapping(
     let dir = dir.to_owned();
     let masters = config.master_keys()?;
     blocking(move || {
-        scheduler::create_joining(fs, &dir, cluster_id, api_mode, member_id, &masters)
+        scheduler_group::create_joining(fs, &dir, cluster_id, api_mode, member_id, &masters)
     })
     .await?;
     tracing::info!(member = member_id, %cluster_id, "joined the scheduler group");

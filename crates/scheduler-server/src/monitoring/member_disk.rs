@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rpc::{net::listen, process::Process};
-use scheduler::SchedulerHandle;
+use scheduler_group::SchedulerHandle;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -10,9 +10,9 @@ use futures_util::FutureExt;
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
 use rpc::monitoring::metrics::gauges;
 use scheduler::{
-    Fault, LogPosition, Now, RegionInfo, Response, Scheduler, SchedulerHandle, StoreFilter,
-    StoreInfo, StoreState,
+    Fault, LogPosition, Now, RegionInfo, Response, Scheduler, StoreFilter, StoreInfo, StoreState,
 };
+use scheduler_group::SchedulerHandle;
 use types::{KeyRange, Peer, PeerRole, ReplicaOverrides, StoreId, limits::REGION_WEIGHT_MIN};
 
 use super::store_states::{Liveness, store_liveness};

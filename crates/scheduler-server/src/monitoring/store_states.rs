@@ -10,9 +10,9 @@ use std::{
 
 use rpc::{net::listen, process::Process};
 use scheduler::{
-    Error, Fault, LogPosition, Response, ScheduleConfig, SchedulerHandle, StoreFilter, StoreInfo,
-    StoreState,
+    Error, Fault, LogPosition, Response, ScheduleConfig, StoreFilter, StoreInfo, StoreState,
 };
+use scheduler_group::SchedulerHandle;
 use tokio::time::MissedTickBehavior;
 use types::{RegionId, StoreId};
 

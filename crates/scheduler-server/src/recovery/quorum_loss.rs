@@ -21,9 +21,10 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use rpc::{net::listen, process::Process};
 use runtime::Clock;
 use scheduler::{
-    Error, LogPosition, Response, SchedulerHandle, StoreFilter,
+    Error, LogPosition, Response, StoreFilter,
     recovery::{EmptyRegion, ForceLeader, RegionsPlan, plan_regions},
 };
+use scheduler_group::SchedulerHandle;
 use tls::Security;
 use tokio::sync::Notify;
 use types::{

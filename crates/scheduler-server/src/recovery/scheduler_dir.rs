@@ -30,7 +30,7 @@ pub fn write_scheduler(
     let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
     let max_peer_count = u32::try_from(replicas).unwrap_or(u32::MAX);
     let scheduler = rebuilt.into_scheduler(now, ClusterConfig { max_peer_count });
-    Ok(scheduler::create(fs, &data.join("scheduler"), &scheduler, masters)?)
+    Ok(scheduler_group::create(fs, &data.join("scheduler"), &scheduler, masters)?)
 }
 
 /// Checks whether the data directory `data` contains a store but no scheduler directory. If so,
@@ -42,7 +42,7 @@ pub(crate) fn find_orphan(
     fs: &dyn Fs,
     data: &Path,
 ) -> Result<Option<(StoreId, ClusterId)>, StartError> {
-    if scheduler::exists(fs, &data.join("scheduler"))? {
+    if scheduler_group::exists(fs, &data.join("scheduler"))? {
         return Ok(None);
     }
     let stores = store_dirs::stores(fs, data)?;

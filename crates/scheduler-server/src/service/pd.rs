@@ -29,7 +29,8 @@ use rpc::{
     },
     process::Process,
 };
-use scheduler::{ClusterConfig, Error, Now, RegionInfo, Scheduler, SchedulerHandle};
+use scheduler::{ClusterConfig, Error, Now, RegionInfo, Scheduler};
+use scheduler_group::SchedulerHandle;
 use tls::Security;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};

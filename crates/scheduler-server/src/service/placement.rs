@@ -15,7 +15,8 @@ use proto::internal::{
     LatchKeyModeResponse, ReportSeenRequest, ReportSeenResponse, placement_server::Placement,
 };
 use rpc::convert;
-use scheduler::{Error, SchedulerHandle};
+use scheduler::Error;
+use scheduler_group::SchedulerHandle;
 use tonic::{Request, Response, Status};
 use types::{ApiMode, FeatureLevel, KeyMode, StoreId, TimeStamp, sync::Mutex};
 

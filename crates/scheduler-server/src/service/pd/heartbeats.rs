@@ -20,7 +20,8 @@ use futures_util::{
 };
 use proto::pdpb::{self, RegionHeartbeatResponse};
 use rpc::convert;
-use scheduler::{DispatchedStep, Error, LogPosition, Response, Scheduler, SchedulerHandle};
+use scheduler::{DispatchedStep, Error, LogPosition, Response, Scheduler};
+use scheduler_group::SchedulerHandle;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, codegen::BoxStream};

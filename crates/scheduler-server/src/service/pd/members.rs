@@ -39,7 +39,8 @@ pub struct Member {
 pub(crate) type Members = (Vec<Member>, Option<Member>);
 
 impl Member {
-    pub(crate) fn client_url(&self) -> String {
+    /// Returns the member's plaintext URL.
+    pub fn client_url(&self) -> String {
         format!("http://{}", self.client_address)
     }
 
