@@ -8,6 +8,7 @@
 mod eviction;
 mod faults;
 mod gc;
+mod handler;
 mod keyspaces;
 mod labels;
 mod levels;
@@ -43,48 +44,58 @@ use tonic::{Request, Status};
 use types::catalogue::CATALOGUE;
 
 use crate::{recovery::quorum_loss::QuorumRecovery, service::pd::PdService};
+use handler::boxed;
 pub(crate) use unsupported::explain_unsupported;
 
 /// Builds the scheduler's HTTP router.
 pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) -> Router {
     let api = Router::new()
-        .route("/version", get(async || Json(json!({ "version": format!("v{TIKV_VERSION}") }))))
-        .route("/status", get(status))
-        .route("/ping", get(async || ""))
-        .route("/cluster", get(cluster))
-        .route("/cluster/status", get(cluster_status))
-        .route("/stores", get(stores::list))
-        .route("/stores/check", get(stores::by_state_name))
-        .route("/stores/remove-tombstone", delete(stores::remove_tombstones))
-        .route("/store/{id}", get(stores::by_id).delete(stores::remove))
-        .route("/store/{id}/state", post(stores::set_state))
-        .route("/regions", get(regions::all))
-        .route("/regions/count", get(regions::count))
-        .route("/regions/key", get(regions::from_key))
-        .route("/regions/replicated", get(regions::replicated))
-        .route("/regions/store/{id}", get(regions::by_store))
-        .route("/regions/check/{what}", get(regions::by_check))
-        .route("/region/id/{id}", get(regions::by_id))
-        .route("/region/key/{key}", get(regions::by_key))
-        .route("/hotspot/regions/read", get(traffic::read_regions))
-        .route("/hotspot/regions/write", get(traffic::write_regions))
-        .route("/hotspot/stores", get(traffic::stores))
-        .route("/stats/region", get(traffic::region_stats))
-        .route("/operators", get(operators::list).post(operators::add))
-        .route("/operators/{region}", get(operators::by_region).delete(operators::cancel))
-        .route("/schedulers", get(operators::schedulers))
-        .route("/config", get(settings::all).post(settings::change_any))
-        .route("/config/schedule", get(settings::schedule).post(settings::change_schedule))
-        .route("/config/replicate", get(settings::replication).post(settings::change_replication))
-        .route("/settings", get(settings::overview))
-        .route("/admin/log", post(settings::change_log_level))
-        .route("/feature-level", get(levels::show).post(levels::raise))
-        .route("/gc/safepoint", get(gc::safe_points))
-        .route("/gc/safepoint/{id}", delete(gc::delete_service_safe_point))
-        .route("/min-resolved-ts", get(resolved::by_scope))
-        .route("/min-resolved-ts/{store}", get(resolved::by_store))
-        .route("/faults", get(faults::list))
-        .route("/backups", get(backups))
+        .route("/version", get(boxed(version)))
+        .route("/status", get(boxed(status)))
+        .route("/ping", get(boxed(async || "")))
+        .route("/cluster", get(boxed(cluster)))
+        .route("/cluster/status", get(boxed(cluster_status)))
+        .route("/stores", get(boxed(stores::list)))
+        .route("/stores/check", get(boxed(stores::by_state_name)))
+        .route("/stores/remove-tombstone", delete(boxed(stores::remove_tombstones)))
+        .route("/store/{id}", get(boxed(stores::by_id)).delete(boxed(stores::remove)))
+        .route("/store/{id}/state", post(boxed(stores::set_state)))
+        .route("/regions", get(boxed(regions::all)))
+        .route("/regions/count", get(boxed(regions::count)))
+        .route("/regions/key", get(boxed(regions::from_key)))
+        .route("/regions/replicated", get(boxed(regions::replicated)))
+        .route("/regions/store/{id}", get(boxed(regions::by_store)))
+        .route("/regions/check/{what}", get(boxed(regions::by_check)))
+        .route("/region/id/{id}", get(boxed(regions::by_id)))
+        .route("/region/key/{key}", get(boxed(regions::by_key)))
+        .route("/hotspot/regions/read", get(boxed(traffic::read_regions)))
+        .route("/hotspot/regions/write", get(boxed(traffic::write_regions)))
+        .route("/hotspot/stores", get(boxed(traffic::stores)))
+        .route("/stats/region", get(boxed(traffic::region_stats)))
+        .route("/operators", get(boxed(operators::list)).post(boxed(operators::add)))
+        .route(
+            "/operators/{region}",
+            get(boxed(operators::by_region)).delete(boxed(operators::cancel)),
+        )
+        .route("/schedulers", get(boxed(operators::schedulers)))
+        .route("/config", get(boxed(settings::all)).post(boxed(settings::change_any)))
+        .route(
+            "/config/schedule",
+            get(boxed(settings::schedule)).post(boxed(settings::change_schedule)),
+        )
+        .route(
+            "/config/replicate",
+            get(boxed(settings::replication)).post(boxed(settings::change_replication)),
+        )
+        .route("/settings", get(boxed(settings::overview)))
+        .route("/admin/log", post(boxed(settings::change_log_level)))
+        .route("/feature-level", get(boxed(levels::show)).post(boxed(levels::raise)))
+        .route("/gc/safepoint", get(boxed(gc::safe_points)))
+        .route("/gc/safepoint/{id}", delete(boxed(gc::delete_service_safe_point)))
+        .route("/min-resolved-ts", get(boxed(resolved::by_scope)))
+        .route("/min-resolved-ts/{store}", get(boxed(resolved::by_store)))
+        .route("/faults", get(boxed(faults::list)))
+        .route("/backups", get(boxed(backups)))
         .merge(labels::router())
         .merge(members::router())
         .merge(placement_rules::router())
@@ -93,15 +104,12 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .with_state(pd.clone());
 
     let router = Router::new()
-        .route("/", get(async || Redirect::temporary("/dashboard")))
+        .route("/", get(boxed(async || Redirect::temporary("/dashboard"))))
         .nest("/pd/api/v1", api.merge(unsafe_recovery::router(recovery)))
         .merge(eviction::router().with_state(pd.clone()))
         .nest("/pd/api/v2", keyspaces::router().with_state(pd))
-        .route(
-            "/api/v1/errors",
-            get(async || Json(CATALOGUE.iter().map(error_entry).collect::<Vec<_>>())),
-        )
-        .route("/api/v1/errors/{code}", get(error_by_code))
+        .route("/api/v1/errors", get(boxed(errors)))
+        .route("/api/v1/errors/{code}", get(boxed(error_by_code)))
         .merge(probes::router(probes));
 
     // The handlers accept form-typed bodies, which any web page can make a browser send.
@@ -187,6 +195,10 @@ fn success(message: &str) -> ApiResult {
     Ok(Json(message.into()))
 }
 
+async fn version() -> Json<Value> {
+    Json(json!({ "version": format!("v{TIKV_VERSION}") }))
+}
+
 async fn status(State(pd): State<PdService>) -> Json<Value> {
     Json(json!({
         "version": format!("v{TIKV_VERSION}"),
@@ -216,6 +228,10 @@ async fn backups(State(pd): State<PdService>) -> Result<Json<health::Backups>, A
         Ok(scheduler::Response { value, after: scheduler::LogPosition::default() })
     });
     progress.await.map(Json)
+}
+
+async fn errors() -> Json<Value> {
+    Json(CATALOGUE.iter().map(error_entry).collect())
 }
 
 fn error_entry(entry: &types::catalogue::Entry) -> Value {

@@ -15,7 +15,7 @@ use axum::{
 use serde_json::{Map, Value, json};
 use types::StoreId;
 
-use super::{ApiError, ApiResult, call_core, parse_object, success, unsupported};
+use super::{ApiError, ApiResult, boxed, call_core, parse_object, success, unsupported};
 use crate::service::pd::PdService;
 
 /// The name of PD's scheduler.
@@ -24,13 +24,13 @@ pub(super) const NAME: &str = "evict-leader-scheduler";
 /// The routes are not nested, because the response to an unsupported request names its full path.
 pub(super) fn router() -> Router<PdService> {
     Router::new()
-        .route("/pd/api/v1/schedulers", post(create))
-        .route("/pd/api/v1/schedulers/{name}", any(remove))
-        .route("/pd/api/v1/scheduler-config/evict-leader-scheduler/list", get(list))
-        .route("/pd/api/v1/scheduler-config/evict-leader-scheduler/config", post(add_store))
+        .route("/pd/api/v1/schedulers", post(boxed(create)))
+        .route("/pd/api/v1/schedulers/{name}", any(boxed(remove)))
+        .route("/pd/api/v1/scheduler-config/evict-leader-scheduler/list", get(boxed(list)))
+        .route("/pd/api/v1/scheduler-config/evict-leader-scheduler/config", post(boxed(add_store)))
         .route(
             "/pd/api/v1/scheduler-config/evict-leader-scheduler/delete/{id}",
-            delete(remove_store),
+            delete(boxed(remove_store)),
         )
 }
 

@@ -13,16 +13,16 @@ use scheduler::{Keyspace, KeyspaceState};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{ApiError, ApiResult, call_core, parse_body};
+use super::{ApiError, ApiResult, boxed, call_core, parse_body};
 use crate::service::pd::PdService;
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
-        .route("/keyspaces", get(list).post(create))
-        .route("/keyspaces/id/{id}", get(by_id))
-        .route("/keyspaces/{name}", get(by_name).post(create_with_id))
-        .route("/keyspaces/{name}/config", patch(update_config))
-        .route("/keyspaces/{name}/state", put(set_state))
+        .route("/keyspaces", get(boxed(list)).post(boxed(create)))
+        .route("/keyspaces/id/{id}", get(boxed(by_id)))
+        .route("/keyspaces/{name}", get(boxed(by_name)).post(boxed(create_with_id)))
+        .route("/keyspaces/{name}/config", patch(boxed(update_config)))
+        .route("/keyspaces/{name}/state", put(boxed(set_state)))
 }
 
 /// The body of a request to create a keyspace.

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use types::{KeyRange, hex, parse};
 
-use super::{ApiError, ApiResult, call_core, parse_body, regions::from_hex, success};
+use super::{ApiError, ApiResult, boxed, call_core, parse_body, regions::from_hex, success};
 use crate::service::pd::PdService;
 
 /// The only rule type.
@@ -30,10 +30,10 @@ const MONTHS: [&str; 12] =
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
-        .route("/config/region-label/rules", get(list).patch(patch))
-        .route("/config/region-label/rules/ids", get(by_ids))
-        .route("/config/region-label/rule", post(set))
-        .route("/config/region-label/rule/{*id}", get(by_id).delete(remove))
+        .route("/config/region-label/rules", get(boxed(list)).patch(boxed(patch)))
+        .route("/config/region-label/rules/ids", get(boxed(by_ids)))
+        .route("/config/region-label/rule", post(boxed(set)))
+        .route("/config/region-label/rule/{*id}", get(boxed(by_id)).delete(boxed(remove)))
 }
 
 // Go encodes an empty list as `null`, so all lists in requests are optional.

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use rpc::{TIKV_VERSION, net::acceptor::Caller};
 use serde_json::{Value, json};
 
-use super::{ApiError, ApiResult, success};
+use super::{ApiError, ApiResult, boxed, success};
 use crate::{
     members::join::introduce,
     service::{
@@ -21,13 +21,13 @@ use crate::{
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
-        .route("/health", get(health))
-        .route("/members", get(list))
-        .route("/members/name/{name}", delete(remove_by_name))
-        .route("/members/id/{id}", delete(remove_by_id))
-        .route("/leader", get(leader))
-        .route("/leader/resign", post(resign))
-        .route("/leader/transfer/{name}", post(transfer))
+        .route("/health", get(boxed(health)))
+        .route("/members", get(boxed(list)))
+        .route("/members/name/{name}", delete(boxed(remove_by_name)))
+        .route("/members/id/{id}", delete(boxed(remove_by_id)))
+        .route("/leader", get(boxed(leader)))
+        .route("/leader/resign", post(boxed(resign)))
+        .route("/leader/transfer/{name}", post(boxed(transfer)))
 }
 
 /// Reports the health of each scheduler member. A member is healthy if it responds to a probe, and

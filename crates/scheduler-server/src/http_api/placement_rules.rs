@@ -17,24 +17,27 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use types::{KeyRange, hex};
 
-use super::{ApiError, ApiResult, call_core, parse_body, regions::from_hex, success};
+use super::{ApiError, ApiResult, boxed, call_core, parse_body, regions::from_hex, success};
 use crate::service::pd::PdService;
 
 const DEFAULT_RULE: &str = "default";
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
-        .route("/config/rules", get(all_rules).post(set_rules))
-        .route("/config/rules/batch", post(change_rules))
-        .route("/config/rules/group/{group}", get(rules_of_group))
-        .route("/config/rules/replicas", get(replica_counts))
-        .route("/config/rule", post(set_rule))
-        .route("/config/rule/{group}/{id}", get(rule).delete(remove_rule))
-        .route("/config/rule_groups", get(all_groups))
-        .route("/config/rule_group", post(set_group))
-        .route("/config/rule_group/{group}", get(group).delete(reset_group))
-        .route("/config/placement-rule", get(all_bundles).post(set_bundles))
-        .route("/config/placement-rule/{group}", get(bundle).post(set_bundle).delete(clear_bundle))
+        .route("/config/rules", get(boxed(all_rules)).post(boxed(set_rules)))
+        .route("/config/rules/batch", post(boxed(change_rules)))
+        .route("/config/rules/group/{group}", get(boxed(rules_of_group)))
+        .route("/config/rules/replicas", get(boxed(replica_counts)))
+        .route("/config/rule", post(boxed(set_rule)))
+        .route("/config/rule/{group}/{id}", get(boxed(rule)).delete(boxed(remove_rule)))
+        .route("/config/rule_groups", get(boxed(all_groups)))
+        .route("/config/rule_group", post(boxed(set_group)))
+        .route("/config/rule_group/{group}", get(boxed(group)).delete(boxed(reset_group)))
+        .route("/config/placement-rule", get(boxed(all_bundles)).post(boxed(set_bundles)))
+        .route(
+            "/config/placement-rule/{group}",
+            get(boxed(bundle)).post(boxed(set_bundle)).delete(boxed(clear_bundle)),
+        )
 }
 
 /// A rule, or an operation in a batch.

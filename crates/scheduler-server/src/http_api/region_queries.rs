@@ -14,7 +14,7 @@ use serde_json::json;
 use types::{Bytes, KeyMode, KeyRange, RegionId, hex};
 
 use super::{
-    ApiError, ApiResult, call_core,
+    ApiError, ApiResult, boxed, call_core,
     regions::{ListResult, Listed, parse_limit, scan, serialize_regions, with_traffic},
 };
 use crate::service::pd::PdService;
@@ -30,20 +30,20 @@ pub(super) fn router() -> Router<PdService> {
         .route("/regions/keys", top(|(info, _)| info.approximate_keys))
         .route("/regions/confver", top(|(info, _)| info.region.epoch.conf_ver))
         .route("/regions/version", top(|(info, _)| info.region.epoch.version))
-        .route("/regions/sibling/{id}", get(siblings))
-        .route("/regions/keyspace/id/{id}", get(in_keyspace))
-        .route("/regions/range-holes", get(range_holes))
+        .route("/regions/sibling/{id}", get(boxed(siblings)))
+        .route("/regions/keyspace/id/{id}", get(boxed(in_keyspace)))
+        .route("/regions/range-holes", get(boxed(range_holes)))
 }
 
 /// Builds a route that lists the `limit` regions with the highest score, highest first.
 fn top(score: fn(&Listed) -> u64) -> MethodRouter<PdService> {
-    get(move |State(pd): State<PdService>, RawQuery(query): RawQuery| async move {
+    get(boxed(move |State(pd): State<PdService>, RawQuery(query): RawQuery| async move {
         let limit = parse_limit(&query.unwrap_or_default())?;
-        let mut regions = scan(&pd, KeyRange::all(), usize::MAX, |_, _| true).await?;
+        let mut regions = scan(&pd, KeyRange::all(), usize::MAX, &|_, _| true).await?;
         regions.sort_by_cached_key(|region| Reverse(score(region)));
         regions.truncate(limit);
         ListResult::Ok(serialize_regions(&regions).await)
-    })
+    }))
 }
 
 /// Lists the regions directly before and after a region.
@@ -80,7 +80,7 @@ async fn in_keyspace(
         let keys = layout.request_range(KeyRange::all());
         let range = KeyRange::new(layout.region_key(&keys.start), layout.region_key(&keys.end));
         let remaining = limit - regions.len();
-        regions.extend(scan(&pd, range, remaining, |_, _| true).await?);
+        regions.extend(scan(&pd, range, remaining, &|_, _| true).await?);
     }
     regions.dedup_by_key(|(info, _)| info.region.id);
     Ok(serialize_regions(&regions).await)
@@ -88,7 +88,7 @@ async fn in_keyspace(
 
 /// Lists the key ranges for which the scheduler knows no region.
 async fn range_holes(State(pd): State<PdService>) -> ApiResult {
-    let regions = scan(&pd, KeyRange::all(), usize::MAX, |_, _| true).await?;
+    let regions = scan(&pd, KeyRange::all(), usize::MAX, &|_, _| true).await?;
     let holes = holes(regions.iter().map(|(info, _)| &info.region.range));
     Ok(Json(
         holes.iter().map(|hole| json!([hex::upper(&hole.start), hex::upper(&hole.end)])).collect(),

@@ -27,9 +27,12 @@ const SERIALIZE_BATCH_SIZE: usize = 32;
 /// A region with its current traffic.
 pub(super) type Listed = (Arc<RegionInfo>, Traffic);
 
+/// Selects regions. It runs under the scheduler's lock, so it must be quick.
+type Predicate = dyn Fn(&Scheduler, &RegionInfo) -> bool + Sync;
+
 /// Lists all regions.
 pub(super) async fn all(State(pd): State<PdService>) -> ListResult {
-    regions_where(&pd, |_, _| true).await
+    regions_where(&pd, &|_, _| true).await
 }
 
 /// Returns the number of regions.
@@ -44,12 +47,12 @@ pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQu
     let key = |name| stored_key(query_value(&query, name), &query);
     let range = KeyRange { start: key("key")?, end: key("end_key")? };
     let limit = parse_limit(&query)?;
-    Ok(serialize_regions(&scan(&pd, range, limit, |_, _| true).await?).await)
+    Ok(serialize_regions(&scan(&pd, range, limit, &|_, _| true).await?).await)
 }
 
 /// Lists the regions that have a peer on the given store.
 pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -> ListResult {
-    regions_where(&pd, move |_, info| info.region.peer_on(StoreId(id)).is_some()).await
+    regions_where(&pd, &move |_, info| info.region.peer_on(StoreId(id)).is_some()).await
 }
 
 /// Lists the regions that have the condition named by `check`, such as `miss-peer` (too few
@@ -86,7 +89,7 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
         }
     };
 
-    regions_where(&pd, predicate).await
+    regions_where(&pd, &predicate).await
 }
 
 /// Returns the worst replication state of the regions between the hex keys `startKey` and `endKey`.
@@ -104,7 +107,7 @@ pub(super) async fn replicated(
         let has_state = move |scheduler: &Scheduler, info: &RegionInfo| {
             scheduler.replication_state(info) == state
         };
-        if !scan(&pd, range.clone(), usize::MAX, has_state).await?.is_empty() {
+        if !scan(&pd, range.clone(), usize::MAX, &has_state).await?.is_empty() {
             return Ok(Json(name.into()));
         }
     }
@@ -154,10 +157,7 @@ async fn find(
 }
 
 /// Lists the regions that match `predicate`.
-async fn regions_where(
-    pd: &PdService,
-    predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
-) -> ListResult {
+async fn regions_where(pd: &PdService, predicate: &Predicate) -> ListResult {
     Ok(serialize_regions(&scan(pd, KeyRange::all(), usize::MAX, predicate).await?).await)
 }
 
@@ -166,7 +166,7 @@ pub(super) async fn scan(
     pd: &PdService,
     mut range: KeyRange,
     limit: usize,
-    predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
+    predicate: &Predicate,
 ) -> Result<Vec<Listed>, ApiError> {
     let mut found = Vec::new();
     let mut remaining = limit;

@@ -11,23 +11,26 @@ use scheduler::{StoreFilter, StoreInfo};
 use serde_json::json;
 use types::StoreId;
 
-use super::{ApiResult, call_core, parse_body, stores, success};
+use super::{ApiResult, boxed, call_core, parse_body, stores, success};
 use crate::service::pd::PdService;
 
 type Parameters = Query<BTreeMap<String, String>>;
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
-        .route("/labels", get(list))
-        .route("/labels/stores", get(labelled_stores))
-        .route("/store/{id}/label", post(set).delete(remove))
+        .route("/labels", get(boxed(list)))
+        .route("/labels/stores", get(boxed(labelled_stores)))
+        .route("/store/{id}/label", post(boxed(set)).delete(boxed(remove)))
 }
 
 /// Lists the distinct labels of all stores.
 async fn list(State(pd): State<PdService>) -> ApiResult {
     let stores =
         call_core(&pd, |scheduler, _| scheduler.all_stores(StoreFilter::ExceptTombstone)).await?;
-    let labels: BTreeSet<_> = stores.iter().flat_map(|info| &info.store.labels).collect();
+    let mut labels = BTreeSet::new();
+    for info in &stores {
+        labels.extend(&info.store.labels);
+    }
     Ok(Json(labels.into_iter().map(|(key, value)| json!({ "key": key, "value": value })).collect()))
 }
 
@@ -41,7 +44,7 @@ async fn labelled_stores(State(pd): State<PdService>, Query(parameters): Paramet
     let has_label = move |info: &StoreInfo| {
         info.store.labels.iter().any(|(key, value)| matches("name", key) && matches("value", value))
     };
-    stores::listing(&stores::stores_where(&pd, StoreFilter::ExceptTombstone, has_label).await?)
+    stores::listing(&stores::stores_where(&pd, StoreFilter::ExceptTombstone, &has_label).await?)
 }
 
 /// Sets the labels in the body. As in PD, `?force` removes the store's other labels.

@@ -29,7 +29,7 @@ pub(super) async fn list(State(pd): State<PdService>, Query(parameters): Paramet
     let filter = if states.is_empty() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
     let has_state =
         move |info: &StoreInfo| states.is_empty() || states.contains(&info.store.state.to_byte());
-    listing(&stores_where(&pd, filter, has_state).await?)
+    listing(&stores_where(&pd, filter, &has_state).await?)
 }
 
 /// Lists the stores whose `state_name` is in the `state` parameters, or all stores without any.
@@ -49,7 +49,7 @@ pub(super) async fn by_state_name(
         names.push(Value::from(name));
     }
 
-    let mut stores = stores_where(&pd, StoreFilter::All, |_| true).await?;
+    let mut stores = stores_where(&pd, StoreFilter::All, &|_| true).await?;
     stores.retain(|store| names.is_empty() || names.contains(&store["store"]["state_name"]));
     listing(&stores)
 }
@@ -58,7 +58,7 @@ pub(super) async fn by_state_name(
 pub(super) async fn stores_where(
     pd: &PdService,
     filter: StoreFilter,
-    predicate: impl Fn(&StoreInfo) -> bool + Send,
+    predicate: &(dyn Fn(&StoreInfo) -> bool + Sync),
 ) -> Result<Vec<Value>, ApiError> {
     let stores = call_core(pd, move |scheduler, now| {
         let stores = scheduler.all_stores(filter)?;

@@ -56,7 +56,7 @@ pub(super) async fn region_stats(
     let query = query.unwrap_or_default();
     let key = |name| stored_key(query_value(&query, name), &query);
     let range = KeyRange { start: key("start_key")?, end: key("end_key")? };
-    let regions = scan(&pd, range, usize::MAX, |_, _| true).await?;
+    let regions = scan(&pd, range, usize::MAX, &|_, _| true).await?;
     let level = call_core(&pd, |scheduler, _| scheduler.levels()).await?.cluster;
 
     let mut total = Sums::default();

@@ -13,13 +13,13 @@ use axum::{
 use serde_json::{Map, Value, json};
 use types::StoreId;
 
-use super::{ApiError, ApiResult, parse_object, success};
+use super::{ApiError, ApiResult, boxed, parse_object, success};
 use crate::recovery::{Stage, quorum_loss::QuorumRecovery};
 
 pub(super) fn router(recovery: QuorumRecovery) -> Router {
     Router::new()
-        .route("/admin/unsafe/remove-failed-stores", post(start))
-        .route("/admin/unsafe/remove-failed-stores/show", get(show))
+        .route("/admin/unsafe/remove-failed-stores", post(boxed(start)))
+        .route("/admin/unsafe/remove-failed-stores/show", get(boxed(show)))
         .with_state(recovery)
 }
 

@@ -12,13 +12,15 @@ use axum::{
 };
 use rpc::net::unsupported::{self, SEE_METHODS, SEE_ROUTES, USE_PROFILER};
 
+use super::boxed;
+
 /// Makes `router` explain the requests that it does not support. Add all routes before this call.
 pub(crate) fn explain_unsupported(router: Router) -> Router {
     router
-        .method_not_allowed_fallback(wrong_method)
+        .method_not_allowed_fallback(boxed(wrong_method))
         // Without this route, `records` would be parsed as a region ID.
-        .route("/pd/api/v1/operators/records", any(unknown_route))
-        .fallback(unknown_route)
+        .route("/pd/api/v1/operators/records", any(boxed(unknown_route)))
+        .fallback(boxed(unknown_route))
 }
 
 pub(super) async fn wrong_method(method: Method, uri: Uri) -> Response {
