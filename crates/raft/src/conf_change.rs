@@ -11,7 +11,7 @@
 //! commit index. Until then, the leader stays a full member and keeps replicating to lagging
 //! followers.
 
-use types::marks::{mutant, sometimes};
+use types::marks::sometimes;
 
 use crate::{
     entry::{Entry, EntryKind},
@@ -35,7 +35,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Role::Leader(leader) = &self.role else {
             return Err(ProposeError::NotLeader { leader: self.leader });
         };
-        if self.log.applied() < leader.pending_conf_index && !mutant!("two_conf_changes_at_once") {
+        if self.log.applied() < leader.pending_conf_index {
             return Err(ProposeError::ConfChangePending);
         }
         self.check_change(change).map_err(ProposeError::ConfChangeInvalid)?;

@@ -246,9 +246,6 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// that the change is committed, it would wait forever for the vote of a removed node with a
     /// longer log.
     fn send_committed(&mut self, to: u64, last_index: u64) {
-        if mutant!("vote_rejection_omits_commit") {
-            return;
-        }
         let index = self.log.committed().min(last_index);
         if let Ok(term) = self.log.term(index)
             && term > 0

@@ -411,8 +411,8 @@ impl<S: Storage> Log<S> {
 
         // Stop before the first conf change that the durable commit index does not cover.
         let max_commit = match self.conf_changes.front() {
-            Some(change) if !mutant!("conf_change_applied_before_fsync") => change - 1,
-            _ => self.quorum_committed,
+            Some(change) => change - 1,
+            None => self.quorum_committed,
         };
         let before = self.committed;
         self.committed = self.committed.max(self.quorum_committed.min(max_commit));

@@ -5,7 +5,7 @@
 //! and `replication.rs`.
 
 use bytes::Bytes;
-use types::marks::{mutant, sometimes};
+use types::marks::sometimes;
 
 use crate::{
     config::{Config, ReadMode},
@@ -186,8 +186,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         // still depend on that promise. This applies even if the node voted for itself, because
         // another candidate may have won the election.
         let has_promised = matches!(config.read_mode, ReadMode::Lease { .. })
-            && hard_state.term > config.first_term
-            && !mutant!("vote_immediately_after_restart");
+            && hard_state.term > config.first_term;
 
         let mut node = Node {
             rng,

@@ -19,11 +19,7 @@ pub(crate) enum VoteResult {
 /// Returns the largest value that a quorum of voters has reached. `value` returns each voter's
 /// value, such as its match index. A joint configuration needs a majority of both voter sets.
 pub(crate) fn quorum_value(conf: &ConfState, value: impl Fn(u64) -> u64) -> u64 {
-    let incoming = if mutant!("learner_counts_in_quorum") {
-        majority_value(&conf.members(), &value)
-    } else {
-        majority_value(&conf.voters, &value)
-    };
+    let incoming = majority_value(&conf.voters, &value);
     if !conf.is_joint() || mutant!("joint_needs_one_majority_only") {
         return incoming;
     }

@@ -122,10 +122,9 @@ impl Reads {
     }
 
     /// Extends the lease so that it runs from tick `since`. A quorum must have promised not to vote
-    /// from that tick onwards. Only the `lease_starts_at_response` mutant uses `now`.
-    pub(crate) fn extend_lease(&mut self, since: u64, now: u64) {
-        let from = if mutant!("lease_starts_at_response") { now } else { since };
-        self.lease_start = self.lease_start.max(Some(from));
+    /// from that tick onwards.
+    pub(crate) fn extend_lease(&mut self, since: u64) {
+        self.lease_start = self.lease_start.max(Some(since));
     }
 
     /// Frees spare buffer capacity.
@@ -314,7 +313,6 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = leader.reads.round;
         let confirmed = quorum::quorum_value(&self.conf, |member| match leader.get(member) {
             Some(_) if member == id => last,
-            Some(progress) if mutant!("stale_read_ack_counts") && progress.acked_round > 0 => last,
             Some(progress) => progress.acked_round,
             None => 0,
         });
@@ -327,7 +325,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         while let Some((_, since)) =
             reads.unconfirmed_rounds.pop_front_if(|(round, _)| *round <= confirmed)
         {
-            reads.extend_lease(since, self.now);
+            reads.extend_lease(since);
         }
 
         while let Role::Leader(leader) = &mut self.role

@@ -93,11 +93,6 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if let Some(own_progress) = leader.get_mut(id) {
             own_progress.next = last + 1;
         }
-
-        if mutant!("leader_counts_unsynced") {
-            self.update_own_progress();
-            self.advance_commit();
-        }
     }
 
     /// Subtracts the newly delivered `committed` entries from the leader's uncommitted size.
@@ -202,9 +197,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         // Local entries after `matched` may differ from the leader's, so they must not be
         // committed.
-        let max_commit =
-            if mutant!("commit_beyond_match") { self.log.last_index() } else { matched };
-        self.record_peer_commit(commit.min(max_commit));
+        self.record_peer_commit(commit.min(matched));
         self.send_append_response(from, matched, None)
     }
 
@@ -340,7 +333,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if self.log.commit_to(quorum_index) {
             leader.must_send_appends = true;
             if let Some(append_tick) = leader.append_times.append_tick(quorum_index) {
-                leader.reads.extend_lease(append_tick, self.now);
+                leader.reads.extend_lease(append_tick);
             }
         }
     }
@@ -462,11 +455,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         // A heartbeat has no log consistency check, so its commit index is capped at the match
         // index.
         for progress in leader.progress.iter().filter(|progress| progress.id != id) {
-            let commit = if mutant!("heartbeat_commits_unmatched") {
-                committed
-            } else {
-                committed.min(progress.matched)
-            };
+            let commit = committed.min(progress.matched);
             let body = MessageBody::Heartbeat { commit, round };
             self.messages.push(Message { from: id, to: progress.id, term, body });
         }
@@ -480,15 +469,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     pub(crate) fn on_heartbeat(&mut self, from: u64, commit: u64, round: u64) -> Result<(), Error> {
         let last = self.log.last_index();
-        if mutant!("heartbeat_commits_unmatched") {
-            self.record_peer_commit(commit.min(last));
-        } else if commit > last {
+        if commit > last {
             // This node has acknowledged entries up to `commit` but no longer has them, so its disk
             // has lost durable entries.
             return Err(Error::Divergence { from, index: commit });
-        } else {
-            self.record_peer_commit(commit);
         }
+        self.record_peer_commit(commit);
 
         self.send(from, MessageBody::HeartbeatResponse { round });
 

@@ -9,7 +9,7 @@
 //!                       or (as leader) fails the quorum check
 //! ```
 
-use types::marks::{mutant, sometimes};
+use types::marks::sometimes;
 
 use crate::{
     appended::AppendTimes,
@@ -149,10 +149,6 @@ impl<S: Storage, R: Rng> Node<S, R> {
         );
 
         self.reject_pending_reads();
-        if mutant!("pre_vote_persists_term") {
-            self.term += 1;
-            self.vote = 0;
-        }
 
         let mut votes = Votes::default();
         // A pre-vote needs no durable state, so the node's own pre-vote counts immediately.
@@ -227,7 +223,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = self.log.last_index();
         let id = self.config.id;
         let now = self.now;
-        let durable = if mutant!("leader_counts_unsynced") { last } else { self.log.persisted() };
+        let durable = self.log.persisted();
         let Some(own_progress) = self.role.leader_mut().and_then(|leader| leader.get_mut(id))
         else {
             return;
