@@ -464,11 +464,9 @@ impl<M: StateMachine> Applier<M> {
         let payload =
             Payload::decode(&entry.data).map_err(|error| Error::corrupt(region_id, error))?;
 
-        let ignores_seal =
-            mutant!("sealed_source_accepts_writes") | mutant!("sealed_source_declines");
         match payload {
             Payload::Noop => Ok(None),
-            _ if replica.is_sealed() && !ignores_seal => {
+            _ if replica.is_sealed() => {
                 sometimes!("store: entry is rejected because its region is sealed");
                 Ok(Some(Outcome::Merging))
             }

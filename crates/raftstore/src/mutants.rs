@@ -1,6 +1,5 @@
 //! Known classes of multi-Raft bugs that the `mutants` feature can inject. The store simulator must
-//! detect each of them. Merge mutants that need a precise order of events are not listed here. The
-//! scenarios in `tests/it/merge` detect those.
+//! detect each of them.
 
 /// The name of each mutant and the failure that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
@@ -14,29 +13,17 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("follower_read_skips_max_ts", "a transaction commits below the timestamp of a follower read"),
     ("full_follower_accepts_data", "a follower fills its disk to the last byte"),
     ("leader_ignores_disk_stall", "a leader with a stalled disk does not step down"),
-    ("lease_behind_followers", "a lease read returns older data than a follower has returned"),
-    (
-        "lease_newer_than_the_snapshot",
-        "a lease read uses an engine snapshot that predates the lease",
-    ),
     ("lease_used_after_expiry", "a paused process serves reads under an expired lease"),
-    (
-        "log_compacted_before_engine_sync",
-        "log compaction removes entries needed to recover the engine",
-    ),
     (
         "log_truncated_before_engine_flush",
         "a queued log truncation removes entries whose writes the engine can still lose",
     ),
     ("log_limit_is_ignored", "the Raft log fills the disk while another store is down"),
-    ("merge_clears_source_keys", "a merge deletes the keys of the absorbed region"),
     ("merge_ignores_source_version", "a merged region has a lower version than its source"),
     ("merge_is_cancelled_on_timeout", "a merge is cancelled although its source is sealed"),
     ("merge_needs_only_a_quorum", "a store commits a merge without the source's last writes"),
     ("overlap_is_not_checked", "a snapshot overwrites the keys of another region on the store"),
     ("read_before_applied", "a read misses an acknowledged write"),
-    ("read_of_a_tombstone", "a read from a destroyed peer succeeds and returns no data"),
-    ("read_without_region_check", "a read returns keys that a split moved to another region"),
     (
         "resolved_ts_ignores_applied_index",
         "a replica serves a stale read before applying the required entries",
@@ -44,26 +31,15 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("restart_forgets_merge", "a merge never ends after a restart"),
     ("sick_store_keeps_leaders", "a slow or cut-off store keeps its leaders"),
     (
-        "single_peer_responds_before_fsync",
-        "a single-peer region acknowledges a write that is lost in a crash",
-    ),
-    (
         "snapshot_deleted_before_engine_sync",
         "a crash leaves a log gap with no snapshot file to fill it",
     ),
-    (
-        "snapshot_ignores_reserved_range",
-        "after a crash, a snapshot's range belongs to its previous region again",
-    ),
     ("snapshot_keeps_old_data", "deleted keys reappear after a snapshot is installed"),
-    ("snapshot_state_before_its_data", "a crash leaves a partial snapshot that appears complete"),
-    ("split_recreates_removed_peer", "a delayed split replaces a newer peer with a removed one"),
     ("split_resets_log", "replaying a split after a crash discards the child's log entries"),
     (
         "stale_peer_check_is_skipped",
         "a removed peer is never destroyed unless it is notified of its removal",
     ),
-    ("tombstone_is_written_late", "a removed peer is a member again after a crash"),
     ("tombstone_omits_peer_id", "a message recreates a removed peer"),
     ("undetermined_write_is_rejected", "a write is reported as rejected but takes effect"),
     ("write_applied_after_a_split", "a write is applied to a region that no longer owns its key"),

@@ -49,7 +49,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use self::{region_map::RegionMap, worklist::Worklist};
+use self::{region_map::RegionMap, truncations::Truncations, worklist::Worklist};
 use crate::{
     admin::{compact_log, force_leader::PendingForceLeader},
     apply::{Applied, Effect},
@@ -72,7 +72,6 @@ pub(crate) use lifecycle::initial_log;
 pub(crate) use log_hold::LogHold;
 pub use open::bootstrap;
 pub use reads::check_read;
-pub(crate) use truncations::Truncations;
 
 /// An action that must wait until the engine's current contents are durable.
 #[derive(Debug)]
@@ -315,12 +314,6 @@ impl<A> Store<A> {
             peer.appended(ready, ticket);
 
             // Complete the Readies that do not have to wait for an fsync.
-            let is_sole_member = peer.region.peers.len() == 1;
-            let durable = if is_sole_member && mutant!("single_peer_responds_before_fsync") {
-                ticket
-            } else {
-                durable
-            };
             peer.synced(durable, &mut self.cx.out);
             if peer.has_unpersisted_ready() {
                 self.unpersisted.push(region_id);
@@ -419,7 +412,7 @@ impl<A> Store<A> {
             // Do not tick a leader that is about to hibernate, so that it sends no more Raft
             // heartbeats.
             if self.hibernator.is_idle(&cx.config, cx.ticks, idle_timeout, peer)
-                && (!self.merger.involves(region_id) || mutant!("merging_leader_hibernates"))
+                && !self.merger.involves(region_id)
             {
                 due.idle_leaders.push(region_id);
                 continue;
@@ -502,7 +495,7 @@ impl<A> Store<A> {
         // Update the peer's region, and then respond to its proposals.
         peer.size.grow(applied.written);
         for effect in &effects {
-            self.post_apply(region_id, effect, applied.state)?;
+            self.post_apply(region_id, effect, applied.state);
         }
         let cx = &mut self.cx;
         let Some(peer) = cx.peers.get_mut(&region_id) else { return Ok(()) };
@@ -534,13 +527,8 @@ impl<A> Store<A> {
     }
 
     /// Updates the peer that applied `effect`. The children of a split are created afterwards.
-    fn post_apply(
-        &mut self,
-        region_id: RegionId,
-        effect: &Effect,
-        state: ApplyState,
-    ) -> Result<()> {
-        let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
+    fn post_apply(&mut self, region_id: RegionId, effect: &Effect, state: ApplyState) {
+        let Some(peer) = self.cx.peers.get_mut(&region_id) else { return };
 
         // Broadcast the commit index immediately. Followers must apply a split promptly, because
         // the split's children need their votes to elect leaders.
@@ -566,13 +554,8 @@ impl<A> Store<A> {
             }
             Effect::CompactLog { index } => {
                 let peer_id = peer.id;
-                compact_log::post_apply(
-                    &self.cx,
-                    region_id,
-                    peer_id,
-                    *index,
-                    &mut self.truncations,
-                )?;
+                // The truncation waits until the applied entries are durable in the engine.
+                self.truncations.push(&self.cx, region_id, peer_id, *index);
             }
             Effect::Installed { region, .. } => {
                 peer.reset_resolved(state.index, self.cx.ticks);
@@ -591,7 +574,6 @@ impl<A> Store<A> {
             | Effect::Halted
             | Effect::Recovered { .. } => {}
         }
-        Ok(())
     }
 
     /// Handles apply results for a peer that is not running. The children of a split must still be

@@ -4,16 +4,14 @@
 //! The command limits the log of one region, even if a follower is down. Each store also truncates
 //! logs locally, to limit the log of all regions together (`store/log_gc.rs`).
 
-use raft_log::{LogBatch, RaftLog};
-use types::{PeerId, RegionId, marks::mutant};
+use raft_log::RaftLog;
 
 use crate::{
     apply::{AppliedRegion, Effect, Outcome},
     command::{AdminCommand, Payload},
     config::StoreConfig,
-    error::Result,
     peer::Peer,
-    store::{Context, LogHold, Truncations},
+    store::LogHold,
 };
 
 /// Proposes a log compaction if the region's log has too many entries or bytes. The compaction
@@ -71,22 +69,4 @@ pub(crate) fn apply<A>(
 ) -> Outcome<A> {
     effects.push(Effect::CompactLog { index: index.min(replica.applied.index) });
     Outcome::Changed(Vec::new())
-}
-
-/// Queues the log truncation until the applied entries are durable in the engine.
-pub(crate) fn post_apply<A>(
-    cx: &Context<A>,
-    region_id: RegionId,
-    peer_id: PeerId,
-    index: u64,
-    truncations: &mut Truncations,
-) -> Result<()> {
-    if mutant!("log_compacted_before_engine_sync") {
-        let mut batch = LogBatch::new();
-        batch.compact_to(region_id.0, index);
-        cx.log.append(batch)?;
-    } else {
-        truncations.push(cx, region_id, peer_id, index);
-    }
-    Ok(())
 }

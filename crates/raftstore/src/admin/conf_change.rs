@@ -4,10 +4,7 @@
 use std::sync::Arc;
 
 use raft::{ConfChange, ConfChangeKind, ConfChangeSingle, ConfState, Transition};
-use types::{
-    Peer as Member, PeerRole, Region, RegionEpoch, StoreId,
-    marks::{mutant, sometimes},
-};
+use types::{Peer as Member, PeerRole, Region, RegionEpoch, StoreId, marks::sometimes};
 
 use crate::{
     apply::{AppliedRegion, Applier, Effect, Outcome, StateMachine},
@@ -167,8 +164,6 @@ impl<M: StateMachine> Applier<M> {
         replica.set_conf(conf, region.clone());
         if region.peers.iter().any(|peer| peer.id == replica.peer_id) {
             self.put_region(&region);
-        } else if mutant!("tombstone_is_written_late") {
-            replica.is_removed = true;
         } else {
             // Write the tombstone in the same batch as the applied index, so that a restart cannot
             // revive the peer (tikv#1262).

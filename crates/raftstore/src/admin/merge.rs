@@ -235,9 +235,6 @@ impl<M: StateMachine> Applier<M> {
         }
 
         put_absorbed(&mut self.batch, source);
-        if mutant!("merge_clears_source_keys") {
-            self.clear(&source.range)?;
-        }
 
         let changed = Outcome::Changed(vec![Region::clone(&region)]);
         effects.push(Effect::Merged { region, source: absorbed.region });
@@ -256,9 +253,7 @@ impl<M: StateMachine> Applier<M> {
         let absorbed = self.regions.remove(&source?.id)?;
 
         sometimes!("store: snapshot of a merged region replaces the source");
-        if !mutant!("snapshot_leaves_source_state") {
-            put_absorbed(&mut self.batch, &absorbed.region);
-        }
+        put_absorbed(&mut self.batch, &absorbed.region);
         Some(Effect::Merged { region: region.clone(), source: absorbed.region })
     }
 }
@@ -306,7 +301,7 @@ pub(crate) fn supersedes_range(
     version: u64,
     region: &Region,
 ) -> bool {
-    let is_newer = region.epoch.version < version || mutant!("older_region_supersedes");
+    let is_newer = region.epoch.version < version;
     id != region.id && is_newer && range.contains(&region.range.start)
 }
 

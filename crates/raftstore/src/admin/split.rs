@@ -233,7 +233,7 @@ impl<A> Store<A> {
         if let Some(existing) = self.cx.peers.get_mut(&region.id) {
             // A message created this peer before the split was applied. Its votes stay in the log.
             sometimes!("store: split replaces a peer created by a message");
-            was_removed |= local_peer.id < existing.id && !mutant!("split_recreates_removed_peer");
+            was_removed |= local_peer.id < existing.id;
             existing.abort_requests(&mut self.cx.out);
             self.regions.remove(&existing.region);
             self.hibernator.wake(&mut self.cx, region.id);

@@ -8,10 +8,7 @@
 use std::sync::Arc;
 
 use engine::Engine;
-use types::{
-    Cf, KeyRange, PeerId, Region, RegionId, TimeStamp,
-    marks::{mutant, sometimes},
-};
+use types::{Cf, KeyRange, PeerId, Region, RegionId, TimeStamp, marks::sometimes};
 
 use super::{Applied, AppliedRegion, Applier, Effect, StateMachine};
 use crate::{
@@ -124,9 +121,6 @@ impl<M: StateMachine> Applier<M> {
             obsolete.extend(beyond(&source.range, &region.range));
         }
 
-        if mutant!("snapshot_state_before_its_data") {
-            self.put_installed(&replica);
-        }
         let purpose = Purpose::Install { replica: Box::new(replica), merged: merged.map(Box::new) };
         self.start_job(regions, RangeJob { obsolete, source: Some(source), purpose });
     }
@@ -217,9 +211,7 @@ impl<M: StateMachine> Applier<M> {
         self.machine.before_install(header.safe_point);
 
         replica.safe_point = header.safe_point;
-        if !mutant!("snapshot_omits_merge_state") {
-            replica.merge = header.merge.clone().map(Box::new);
-        }
+        replica.merge = header.merge.clone().map(Box::new);
     }
 
     /// Makes a restart resume the installation of a snapshot at `position`, which requires an

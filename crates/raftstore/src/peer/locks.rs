@@ -7,10 +7,7 @@
 use std::sync::Arc;
 
 use raft::ProposeError;
-use types::{
-    Bytes, PeerRole,
-    marks::{mutant, sometimes},
-};
+use types::{Bytes, PeerRole, marks::sometimes};
 
 use super::Peer;
 use crate::{command::Payload, lock_table::LockTable, request::Admission};
@@ -34,8 +31,8 @@ impl Peer {
         }
 
         let can_open = self.locks.as_ref().is_some_and(|locks| !locks.is_open)
-            && (!(self.has_pending_change() || is_merging())
-                || mutant!("lock_table_reopens_early"));
+            && !self.has_pending_change()
+            && !is_merging();
         if can_open && let Some(locks) = &mut self.locks {
             locks.is_open = true;
             locks.table.open();
@@ -44,7 +41,7 @@ impl Peer {
 
     /// Closes the table, and appends its unlogged locks to the log.
     pub(crate) fn flush_locks(&mut self) -> Result<(), ProposeError> {
-        if !self.has_current_locks() || mutant!("locks_are_not_flushed") {
+        if !self.has_current_locks() {
             return Ok(());
         }
         let Some(locks) = &mut self.locks else { return Ok(()) };
@@ -73,7 +70,7 @@ impl Peer {
 
         // The write has no tombstones for these locks, so it must not follow their flush.
         let is_flushed = self.locks.as_ref().is_none_or(|locks| locks.table.is_any_logged(keys));
-        if is_flushed && !mutant!("write_ignores_lock_flush") {
+        if is_flushed {
             sometimes!("locks: flush overtakes a write");
             return Err(self.not_leader().into());
         }
@@ -88,8 +85,7 @@ impl Peer {
     fn has_current_locks(&self) -> bool {
         let Some(locks) = &self.locks else { return false };
         let is_same_term = locks.term == self.node.term() && self.is_up_to_date();
-        locks.version == self.region.epoch.version
-            && (is_same_term || mutant!("locks_outlive_their_term"))
+        locks.version == self.region.epoch.version && is_same_term
     }
 
     fn replace_locks(&mut self) {

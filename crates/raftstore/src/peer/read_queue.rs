@@ -110,7 +110,7 @@ impl Peer {
         if self.lifecycle.installing().is_some() {
             return;
         }
-        if self.is_sealed && !mutant!("sealed_source_serves_reads") {
+        if self.is_sealed {
             let error = self.merge_in_progress();
             return self.reads.fail_all(&error, out);
         }

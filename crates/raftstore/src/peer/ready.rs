@@ -3,9 +3,8 @@
 use raft::{Message, MessageBody, Ready, Snapshot, SnapshotStatus};
 use raft_log::{LogBatch, Ticket};
 use types::{
-    KeyRange, Peer as Member, PeerId, Region, RegionError, TimeStamp,
-    codec::DecodeError,
-    marks::{mutant, sometimes},
+    KeyRange, Peer as Member, PeerId, Region, RegionError, TimeStamp, codec::DecodeError,
+    marks::sometimes,
 };
 
 use super::Peer;
@@ -135,7 +134,7 @@ impl Peer {
             return Err(Error::corrupt(region, DecodeError::Invalid("snapshot index")));
         }
 
-        if keeps_entries && !mutant!("rebuild_drops_entries") {
+        if keeps_entries {
             batch.compact_to(region.0, snapshot.meta.index);
         } else {
             batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);

@@ -22,10 +22,7 @@
 use std::sync::Arc;
 
 use raft::Lease as CoreLease;
-use types::{
-    Peer as Member, PeerId, Region, RegionEpoch, TimeStamp,
-    marks::{mutant, sometimes},
-};
+use types::{Peer as Member, PeerId, Region, RegionEpoch, TimeStamp, marks::sometimes};
 
 use super::{Peer, resolved::Progress};
 use crate::{events::Output, lock_table::LockTable};
@@ -147,10 +144,8 @@ impl Peer {
     /// Discards the resolved timestamp, because the region may have gained keys at log index
     /// `index`. Lock scans that started before the tick `now` did not cover those keys.
     pub(crate) fn reset_resolved(&mut self, index: u64, now: u64) {
-        if !mutant!("merge_keeps_resolved_ts") {
-            self.resolved = Progress::starting_at(index);
-            self.published.led_since = now;
-        }
+        self.resolved = Progress::starting_at(index);
+        self.published.led_since = now;
     }
 
     /// Returns whether the peer has been the leader since before the tick `since`, with all entries
@@ -170,12 +165,11 @@ impl Peer {
     fn lease(&self, ticks: u64) -> Lease {
         let is_behind = self.applied.term != self.node.term()
             || self.applied.index < self.proposed_admin.split_index
-            || (self.may_be_sealed() && !mutant!("lease_outlives_the_seal"));
+            || self.may_be_sealed();
 
         // A follower may have served committed entries that this leader has not applied yet.
-        let may_trail_followers = self.node.serves_followers()
-            && self.applied.index < self.node.committed()
-            && !mutant!("lease_behind_followers");
+        let may_trail_followers =
+            self.node.serves_followers() && self.applied.index < self.node.committed();
         if may_trail_followers {
             sometimes!("store: lease is suspended because followers may have applied more");
         }

@@ -181,8 +181,7 @@ impl Views {
     ) -> Option<T> {
         self.with(region, |entry| {
             let expires_at = entry.expires_at.load(Ordering::Acquire);
-            let is_older = entry.is_older(read_stamp) || mutant!("lease_newer_than_the_snapshot");
-            let is_lease_valid = is_older
+            let is_lease_valid = entry.is_older(read_stamp)
                 && (expires_at == UNLIMITED
                     || (expires_at != 0 && nanos(self.clock.monotonic()) < expires_at)
                     || (expires_at != 0 && mutant!("lease_used_after_expiry")));

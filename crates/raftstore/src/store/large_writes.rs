@@ -12,10 +12,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raft::MessageBody;
-use types::{
-    RegionId,
-    marks::{mutant, sometimes},
-};
+use types::{RegionId, marks::sometimes};
 
 use super::{Context, Output, Request, RequestKind, Store};
 use crate::{command::Payload, config::StoreConfig, error::Result};
@@ -106,7 +103,7 @@ impl LargeWrites {
     }
 
     fn is_limited(&self) -> bool {
-        self.small_writes >= SMALL_WRITES_MIN && !mutant!("large_writes_are_unlimited")
+        self.small_writes >= SMALL_WRITES_MIN
     }
 
     fn is_window_full(&self, config: &StoreConfig) -> bool {

@@ -91,19 +91,13 @@ impl<A> Store<A> {
     pub(super) fn destroy_superseded(&mut self, id: RegionId, range: &KeyRange, version: u64) {
         // Ignore a state that this store knows to be outdated. Unsafe recovery may have undone the
         // merge, and the absorbed region then has the last copy of its keys.
-        if self.cx.peers.get(&id).is_some_and(|peer| version < peer.region.epoch.version)
-            && !mutant!("outdated_region_supersedes")
-        {
+        if self.cx.peers.get(&id).is_some_and(|peer| version < peer.region.epoch.version) {
             return;
         }
 
         let is_obsolete = |other: &RegionId| {
             let Some(peer) = self.cx.peers.get(other) else { return false };
-            if mutant!("superseded_peer_is_kept") {
-                return false;
-            }
-            let is_pinned =
-                self.merger.is_pinned(&peer.region) && !mutant!("pinned_source_is_destroyed");
+            let is_pinned = self.merger.is_pinned(&peer.region);
             let is_superseded = supersedes_range(id, range, version, &peer.region);
             is_superseded && !is_pinned && peer.lifecycle.installing().is_none()
         };

@@ -124,9 +124,7 @@ impl Merger {
             Effect::Destroyed | Effect::Discarded { .. } => _ = self.pending.remove(&region_id),
             Effect::Recovered { .. } => {
                 let ended = self.pending.remove(&region_id);
-                if let Some(source) = ended.as_ref().and_then(|ended| ended.state.source())
-                    && !mutant!("recovery_unpins_source")
-                {
+                if let Some(source) = ended.as_ref().and_then(|ended| ended.state.source()) {
                     self.left_by_recovery.insert(source.id, (source.epoch, now));
                 }
             }
@@ -187,7 +185,7 @@ impl Merger {
     pub(super) fn admit(&self, peer: &Peer, kind: &RequestKind) -> Result<(), RegionError> {
         let region_id = peer.region_id();
         let is_blocked = match kind {
-            RequestKind::Write { .. } => peer.is_sealed && !mutant!("sealed_source_accepts_writes"),
+            RequestKind::Write { .. } => peer.is_sealed,
             RequestKind::Split { .. }
             | RequestKind::ConfChange { .. }
             | RequestKind::Merge { .. } => self.pending.contains_key(&region_id),
@@ -282,8 +280,7 @@ impl Merger {
             self.merges().filter(|(_, source)| !self.pauses.contains_key(&source.id))
         {
             let Some(peer) = cx.peers.get_mut(&source.id) else { continue };
-            let is_open = !peer.is_sealed || mutant!("sealed_source_declines");
-            if peer.is_up_to_date() && peer.region.epoch == source.epoch && is_open {
+            if peer.is_up_to_date() && peer.region.epoch == source.epoch && !peer.is_sealed {
                 // If Raft rejects the flush, the next call tries again.
                 if peer.flush_locks().is_err() {
                     continue;
@@ -381,7 +378,7 @@ impl Merger {
 
     /// Requests an engine sync for each check whose entries are applied. Without the sync, a
     /// restarted store could replay the target's `Commit` before the source's last writes.
-    fn sync_for_checks<A>(&mut self, cx: &mut Context<A>, after_sync: &mut Vec<AfterSync>) {
+    fn sync_for_checks<A>(&mut self, cx: &Context<A>, after_sync: &mut Vec<AfterSync>) {
         let mut ready = Vec::new();
         for (id, source) in self.merges() {
             let Some(check) = self.checks.get(&source.id) else { continue };
@@ -397,11 +394,7 @@ impl Merger {
 
         for (source, point) in ready {
             self.checks.entry(source).and_modify(|check| check.stage = Stage::Syncing);
-            if mutant!("merge_acknowledged_before_engine_sync") {
-                self.on_engine_synced(cx, source, point)
-            } else {
-                after_sync.push(AfterSync::AcknowledgeMerge(source, point))
-            }
+            after_sync.push(AfterSync::AcknowledgeMerge(source, point));
         }
     }
 
@@ -469,8 +462,7 @@ impl<A> Store<A> {
         let is_leaderless = |target: &RegionId| {
             self.cx.peers.get(target).is_none_or(|peer| peer.node.role().leader == 0)
         };
-        let target = self.merger.target_of(source).filter(is_leaderless);
-        target.filter(|_| !mutant!("source_is_recovered_first"))
+        self.merger.target_of(source).filter(is_leaderless)
     }
 }
 

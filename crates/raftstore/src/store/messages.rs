@@ -321,9 +321,6 @@ impl<A> Store<A> {
         // ignore the snapshot, and the target then needs the source to apply its log.
         let source = self.merger.state(region_id).and_then(MergeState::source);
         let absorbed = source.filter(|source| supersedes(&region, source)).map(|source| source.id);
-        if let Some(source) = absorbed.filter(|_| mutant!("snapshot_destroys_source_on_receipt")) {
-            self.destroy(source);
-        }
 
         let limit = self.cx.config.snapshots_receiving_max;
         self.regions.try_reserve_snapshot(region_id, &region.range, absorbed, limit)
@@ -429,11 +426,7 @@ impl<A> Store<A> {
         // No replica can respond for a region that a merge has absorbed, and an uninitialized peer
         // does not know its keys. The peer has no data, and the next message would recreate it.
         let was_unheard = std::mem::replace(&mut peer.is_unheard, true);
-        if was_unheard
-            && peer.lifecycle.is_uninitialized()
-            && !peer.has_unpersisted_ready()
-            && !mutant!("uninitialized_peer_waits_forever")
-        {
+        if was_unheard && peer.lifecycle.is_uninitialized() && !peer.has_unpersisted_ready() {
             sometimes!("store: uninitialized peer expires");
             return self.destroy(region_id);
         }

@@ -75,7 +75,7 @@ fn remove_absorbed_sources(engine: &dyn Engine, log: &RaftLog, files: &Snapshots
         }
     }
 
-    if !batch.is_empty() && !mutant!("restart_keeps_absorbed_source") {
+    if !batch.is_empty() {
         engine.write(batch)?;
         engine.sync()?;
     }

@@ -102,14 +102,13 @@ pub fn check_read(
     term: u64,
 ) -> Result<Region, Result<RegionError, Error>> {
     let found = state::region_state(snapshot, region_id).map_err(|error| Err(error.into()))?;
-    let is_live =
-        |found: &RegionState| found.state == PeerState::Normal || mutant!("read_of_a_tombstone");
+    let is_live = |found: &RegionState| found.state == PeerState::Normal;
     let Some(RegionState { region, .. }) = found.filter(is_live) else {
         sometimes!("store: read is rejected because its peer was destroyed");
         return Err(Ok(RegionError::RegionNotFound { region: region_id }));
     };
 
-    if region.epoch.version != version && !mutant!("read_without_region_check") {
+    if region.epoch.version != version {
         sometimes!("store: read is rejected because its region was split");
         return Err(Ok(RegionError::EpochNotMatch { regions: vec![region] }));
     }

@@ -135,9 +135,7 @@ impl RegionMap {
             sometimes!("store: snapshot is rejected because it overlaps another region");
         }
 
-        let ignores_reservations =
-            mutant!("overlap_is_not_checked") | mutant!("snapshot_ignores_reserved_range");
-        let is_reserved = self.is_reserved(range) && !ignores_reservations;
+        let is_reserved = self.is_reserved(range) && !mutant!("overlap_is_not_checked");
         if is_reserved {
             sometimes!("store: snapshot is rejected because its range is still reserved");
         }

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{KeyRange, RegionId, StoreId, TimeStamp, marks::mutant};
+use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
 use super::{Context, Output, RegionMap, merger::Merger};
 use crate::{
@@ -111,7 +111,7 @@ impl Resolver {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
             let is_included = with_hibernated || !peer.hibernation.is_hibernated();
             // The keys of a merge's source change their owner at a time that neither leader knows.
-            let is_merging = (peer.may_be_sealed() && !mutant!("sealed_source_resolves"))
+            let is_merging = peer.may_be_sealed()
                 || merger.state(region_id).is_some_and(|merge| !merge.is_sealed());
             if !is_included || is_merging || !peer.has_led_since(since) {
                 continue;

@@ -141,9 +141,8 @@ fn truncate<A>(
     for (region_id, (peer_id, index)) in truncations {
         // The peer may have been replaced, or a snapshot may have reset its log. A sealed region
         // keeps its log, because it cannot send a snapshot to a follower that lacks the seal.
-        let can_truncate = cx.peers.get(&region_id).is_some_and(|peer| {
-            peer.id == peer_id && (!peer.is_sealed || mutant!("sealed_source_truncates_log"))
-        });
+        let can_truncate =
+            cx.peers.get(&region_id).is_some_and(|peer| peer.id == peer_id && !peer.is_sealed);
         let bounds = cx.log.bounds(region_id.0).unwrap_or_default();
         if can_truncate && bounds.base_index < index && index <= bounds.last_index {
             batch.compact_to(region_id.0, index);

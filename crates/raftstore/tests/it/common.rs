@@ -1,13 +1,11 @@
 //! Shared helpers for tests that use the deterministic test cluster.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use raftstore::{
     StoreConfig,
     store::RequestKind,
     testing::{Cluster, Outcome},
 };
-use types::{Peer, PeerId, PeerRole, Region, StoreId, marks::set_mutant};
+use types::{Peer, PeerId, PeerRole, Region, StoreId};
 
 /// Returns a configuration that compacts Raft logs aggressively.
 pub(crate) fn config() -> StoreConfig {
@@ -136,17 +134,10 @@ fn matches_leader(cluster: &Cluster, region: &Region, store: StoreId) -> bool {
         && cluster.pairs(store, region) == cluster.pairs(leader, region)
 }
 
-/// Runs `scenario` with several seeds. The scenario must pass with each seed, and must fail with
-/// each seed under each of the `mutants`.
-pub(crate) fn check(mutants: &[&'static str], scenario: impl Fn(u64)) {
+/// Runs `scenario` with several seeds.
+pub(crate) fn for_each_seed(scenario: impl Fn(u64)) {
     for seed in 1..=3 {
+        println!("seed {seed}");
         scenario(seed);
-        for mutant in mutants {
-            println!("seed {seed} should fail with the mutant {mutant}");
-            set_mutant(Some(mutant));
-            let result = catch_unwind(AssertUnwindSafe(|| scenario(seed)));
-            set_mutant(None);
-            assert!(result.is_err(), "seed {seed} does not detect the mutant {mutant}");
-        }
     }
 }

@@ -7,7 +7,7 @@ use raftstore::{
 };
 use types::{RegionError, StoreId};
 
-use crate::common::{check, must_change_region, must_get, must_put, ticks};
+use crate::common::{for_each_seed, must_change_region, must_get, must_put, ticks};
 
 const STORE: StoreId = StoreId(1);
 const KEYS: [&str; 3] = ["a", "h", "p"];
@@ -51,7 +51,7 @@ fn in_flight(cluster: &Cluster) -> [u64; 3] {
 
 #[test]
 fn small_write_waits_for_one_large_write_and_regions_take_turns() {
-    check(&["large_writes_are_unlimited"], |seed| {
+    for_each_seed(|seed| {
         let mut cluster = cluster(seed);
         put(&mut cluster, "a", 1);
         let tokens = ["h", "h", "h", "h", "p"].map(|key| put(&mut cluster, key, LARGE));

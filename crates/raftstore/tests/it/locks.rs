@@ -9,17 +9,14 @@ use raftstore::{
 };
 use types::{Bytes, Cf, Modify, Region, RegionError, StoreId};
 
-use crate::common::{check, config, must_change_region, must_put, ticks};
+use crate::common::{config, for_each_seed, must_change_region, must_put, ticks};
 
 const FIRST: StoreId = StoreId(1);
 const SECOND: StoreId = StoreId(2);
 
-/// The mutants that lose locks in a planned change.
-const LOSSES: &[&str] = &["locks_are_not_flushed", "lock_table_reopens_early"];
-
 #[test]
 fn locks_follow_a_leader_transfer() {
-    check(LOSSES, |seed| {
+    for_each_seed(|seed| {
         let mut test = Test::new(seed);
         test.start_transfer("k", SECOND);
         test.assert_keeps_locks(|test| test.is_led_elsewhere());
@@ -28,7 +25,7 @@ fn locks_follow_a_leader_transfer() {
 
 #[test]
 fn locks_follow_the_leaders_of_a_stopping_or_sick_store() {
-    check(&["locks_are_not_flushed"], |seed| {
+    for_each_seed(|seed| {
         for input in [
             Input::DrainLeaders { stopping: Vec::new() },
             Input::AvoidLeaders(true),
@@ -55,7 +52,7 @@ fn flush_does_not_wait_for_the_leaders_disk() {
 
 #[test]
 fn locks_outlive_the_removal_of_their_leader() {
-    check(LOSSES, |seed| {
+    for_each_seed(|seed| {
         let mut test = Test::new(seed);
         let leader = *test.region("k").peer_on(FIRST).unwrap();
         test.request("k", RequestKind::ConfChange { changes: vec![(None, leader)] });
@@ -65,7 +62,7 @@ fn locks_outlive_the_removal_of_their_leader() {
 
 #[test]
 fn locks_follow_a_split() {
-    check(LOSSES, |seed| {
+    for_each_seed(|seed| {
         let mut test = Test::new(seed);
         let region = test.region("k");
         let children = vec![test.cluster.split_child(&region, "m")];
@@ -76,7 +73,7 @@ fn locks_follow_a_split() {
 
 #[test]
 fn locks_of_both_regions_follow_a_merge() {
-    check(LOSSES, |seed| {
+    for_each_seed(|seed| {
         let mut test = Test::new(seed);
         must_change_region(&mut test.cluster, "k", |cluster, region| RequestKind::Split {
             children: vec![cluster.split_child(region, "m")],
@@ -106,7 +103,7 @@ fn failed_transfer_reopens_the_table() {
 /// The review of tikv#11577 describes this race and the next one.
 #[test]
 fn flush_does_not_overwrite_a_proposed_prewrite() {
-    check(&["flush_includes_replaced_locks"], |seed| {
+    for_each_seed(|seed| {
         let mut test = Test::new(seed);
         let prewrite = test.prepare(vec![lock("k", "prewritten")]);
         test.request("k", prewrite);
@@ -119,7 +116,7 @@ fn flush_does_not_overwrite_a_proposed_prewrite() {
 
 #[test]
 fn commit_that_a_flush_overtakes_is_rejected_and_keeps_its_lock() {
-    check(&["write_ignores_lock_flush"], |seed| {
+    for_each_seed(|seed| {
         let mut test = Test::new(seed);
         let commit = test.prepare(vec![put("k", "committed"), unlock("k")]);
         test.start_transfer("k", SECOND);
@@ -135,7 +132,7 @@ fn commit_that_a_flush_overtakes_is_rejected_and_keeps_its_lock() {
 
 #[test]
 fn deposed_leader_does_not_regain_its_locks() {
-    check(&["locks_outlive_their_term"], |seed| {
+    for_each_seed(|seed| {
         let mut test = Test::new(seed);
         test.cluster.isolated.insert(FIRST);
         ticks(&mut test.cluster, 60);

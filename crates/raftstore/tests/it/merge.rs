@@ -1,7 +1,6 @@
 //! Region merge scenarios, including the bugs that TiKV and CockroachDB have had in their merges.
 //!
 //! Most scenarios start from a [`Pair`] of adjacent regions whose leaders are on different stores.
-//! [`check`] runs a scenario, and then verifies that the scenario detects its mutants.
 
 mod basic;
 mod crashes;
@@ -22,7 +21,7 @@ use raftstore::{
 use types::{Cf, PeerRole, Region, RegionError, RegionId, StoreId};
 
 use crate::common::{
-    check, config, converge, member, must_change_region, must_get, must_put, ticks,
+    config, converge, for_each_seed, member, must_change_region, must_get, must_put, ticks,
 };
 
 /// The store that leads the target.

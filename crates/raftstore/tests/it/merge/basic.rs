@@ -3,14 +3,14 @@
 use raftstore::{StoreConfig, store::RequestKind, testing::Outcome};
 use types::{KeyRange, Region, RegionEpoch, RegionError};
 
-use super::{FIRST, Pair, SECOND, THIRD, check};
+use super::{FIRST, Pair, SECOND, THIRD, for_each_seed};
 use crate::common::{config, converge, must_get, must_put, ticks};
 
 /// Invariant 6: ending the source's peer leaves its keys to the target.
 #[test]
 fn merge_keeps_the_data_of_both_regions() {
     for replicas in [1, 3, 5] {
-        check(&["merge_clears_source_keys"], |seed| {
+        for_each_seed(|seed| {
             let mut pair = Pair::with(seed, replicas, config());
             pair.begin();
             pair.expect_merged("old");
@@ -37,7 +37,7 @@ fn stale_routes_get_region_errors() {
 /// Invariant 1: a key's version grows with each change of owner.
 #[test]
 fn merged_version_exceeds_both_versions() {
-    check(&["merge_ignores_source_version"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.source = pair.split("z").0;
         converge(&mut pair);
@@ -52,7 +52,7 @@ fn merged_version_exceeds_both_versions() {
 /// source, and the merge succeeds when it is requested again.
 #[test]
 fn chain_of_three_regions_merges_from_the_right() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         let (middle, right) = pair.split("t");
         converge(&mut pair);
@@ -69,7 +69,7 @@ fn chain_of_three_regions_merges_from_the_right() {
 
 #[test]
 fn chain_of_three_regions_merges_from_the_left() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         let (middle, right) = pair.split("t");
         converge(&mut pair);
@@ -87,7 +87,7 @@ fn chain_of_three_regions_merges_from_the_left() {
 fn hibernated_regions_merge() {
     // A store with many awake regions hibernates them after a single idle tick.
     for hibernate_ticks in [1, 24] {
-        check(&[], |seed| {
+        for_each_seed(|seed| {
             let mut pair = Pair::with(seed, 3, StoreConfig { hibernate_ticks, ..config() });
             let all_hibernate = |pair: &Pair, count| {
                 [FIRST, SECOND, THIRD].map(|id| pair.nodes[&id].store.hibernated_count())

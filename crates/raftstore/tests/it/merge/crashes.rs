@@ -3,7 +3,7 @@
 use engine::Engine;
 use raftstore::StoreConfig;
 
-use super::{FIRST, Pair, SECOND, THIRD, check};
+use super::{FIRST, Pair, SECOND, THIRD, for_each_seed};
 use crate::common::{config, must_put, ticks};
 
 #[test]
@@ -41,7 +41,7 @@ fn merge_ends_after_a_restart_at_any_step() {
 /// tikv#5868: a restart lost the merging flag, and the source compacted its log.
 #[test]
 fn restart_of_all_stores_keeps_the_seal() {
-    check(&["restart_forgets_merge"], |seed| {
+    for_each_seed(|seed| {
         let eager = StoreConfig { log_gc_entries: 1, log_gc_retain_entries: 0, ..config() };
         let mut pair = Pair::with(seed, 3, eager);
         pair.seal_without_target_leader();
@@ -60,7 +60,7 @@ fn restart_of_all_stores_keeps_the_seal() {
 /// leader, that follower must send `Seal` to the store that leads the target.
 #[test]
 fn sealed_source_keeps_its_log() {
-    check(&["sealed_source_truncates_log"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::with(seed, 3, StoreConfig { log_idle_ticks: 5, ..config() });
         pair.seal_without_target_leader();
         // Move `Seal` into an old log segment.
@@ -80,7 +80,7 @@ fn sealed_source_keeps_its_log() {
 /// store still has the source's data when it applies `Commit`.
 #[test]
 fn acknowledgement_survives_a_power_loss() {
-    check(&["merge_acknowledged_before_engine_sync"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.propose_seal();
         pair.crash_keeping(THIRD, 0);
@@ -95,7 +95,7 @@ fn acknowledgement_survives_a_power_loss() {
 
 #[test]
 fn lost_commit_is_replayed_from_the_log() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.propose_seal();
         pair.engine_sync_paused.insert(THIRD);

@@ -3,12 +3,12 @@
 use raftstore::{store::RequestKind, testing::Outcome};
 use types::{PeerRole, RegionError};
 
-use super::{FIRST, Pair, SECOND, SPARE, THIRD, check};
+use super::{FIRST, Pair, SECOND, SPARE, THIRD, for_each_seed};
 use crate::common::{config, member, must_get, must_put, ticks};
 
 #[test]
 fn source_declines_while_a_store_is_down() {
-    check(&["merge_needs_only_a_quorum"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.crash(THIRD);
         pair.begin();
@@ -21,7 +21,7 @@ fn source_declines_while_a_store_is_down() {
 
 #[test]
 fn slow_engine_sync_pauses_writes_only_until_the_deadline() {
-    check(&["merge_acknowledged_before_engine_sync"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.engine_sync_paused.insert(THIRD);
         pair.begin();
@@ -46,7 +46,7 @@ fn slow_engine_sync_pauses_writes_only_until_the_deadline() {
 
 #[test]
 fn split_of_the_source_cancels_the_merge() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         let source = pair.source.clone();
         let children = vec![pair.split_child(&source, "t")];
@@ -59,7 +59,7 @@ fn split_of_the_source_cancels_the_merge() {
 
 #[test]
 fn conf_change_of_the_source_cancels_the_merge() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         let learner = member(pair.new_id(), SPARE.0, PeerRole::Learner);
         let changes = vec![(Some(PeerRole::Learner), learner)];
@@ -72,7 +72,7 @@ fn conf_change_of_the_source_cancels_the_merge() {
 
 #[test]
 fn target_asks_the_scheduler_if_its_source_replica_was_removed() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.block(pair.source.id, FIRST);
         let moved = pair.remove_peer("x", FIRST);
@@ -88,7 +88,7 @@ fn target_asks_the_scheduler_if_its_source_replica_was_removed() {
 /// ends a merge whose source is sealed.
 #[test]
 fn sealed_source_is_absorbed_after_every_deadline() {
-    check(&["merge_is_cancelled_on_timeout", "sealed_source_declines"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.seal_without_target_leader();
         ticks(&mut pair, 40);
@@ -105,7 +105,7 @@ fn sealed_source_is_absorbed_after_every_deadline() {
 /// proposals and moves its leadership.
 #[test]
 fn merge_has_one_outcome_if_leaders_are_lost_at_any_step() {
-    check(&["merge_is_cancelled_on_timeout"], |seed| {
+    for_each_seed(|seed| {
         for order in [[FIRST, SECOND], [SECOND, FIRST]] {
             for steps in 0.. {
                 assert!(steps < 1000, "the merge should end");
@@ -132,7 +132,7 @@ fn merge_has_one_outcome_if_leaders_are_lost_at_any_step() {
 /// A write that the source accepted just before the pause is part of the merge.
 #[test]
 fn write_in_flight_is_merged() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.begin();
         let token = pair.cluster.put(SECOND, &pair.source, "x", "new");

@@ -1,14 +1,14 @@
 //! Replicas of the source that outlive the merge. A store keeps such a replica while its target
 //! needs the data, and destroys the replica afterwards.
 
-use super::{FIRST, Pair, SECOND, SPARE, THIRD, check};
+use super::{FIRST, Pair, SECOND, SPARE, THIRD, for_each_seed};
 use crate::common::{must_put, ticks};
 
 /// cockroach#31842: the right replica was collected while the left replica still needed it.
 /// Invariant 4: the scheduler's state does not destroy a pinned source.
 #[test]
 fn pinned_source_outlives_the_scheduler_report() {
-    check(&["pinned_source_is_destroyed"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.commit_without_third();
         pair.until("the source asks the scheduler", |pair| {
@@ -24,7 +24,7 @@ fn pinned_source_outlives_the_scheduler_report() {
 /// Invariant 4: messages from a later split at the same key do not destroy a pinned source.
 #[test]
 fn pinned_source_outlives_messages_from_its_successor() {
-    check(&["pinned_source_is_destroyed"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.commit_without_third();
         pair.split("m");
@@ -56,7 +56,7 @@ fn orphan_on_third(seed: u64) -> Pair {
 /// Invariant 5: a newer region with the orphan's start key destroys the orphan.
 #[test]
 fn successor_destroys_the_orphan() {
-    check(&["superseded_peer_is_kept"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = orphan_on_third(seed);
         pair.clear_filters();
         pair.settle();
@@ -66,7 +66,7 @@ fn successor_destroys_the_orphan() {
 
 #[test]
 fn seal_of_an_earlier_merge_does_not_count() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = orphan_on_third(seed);
         pair.lead("a", THIRD);
         pair.begin();
@@ -81,7 +81,7 @@ fn seal_of_an_earlier_merge_does_not_count() {
 /// Invariant 5: the scheduler's state destroys a source whose target has left the store.
 #[test]
 fn orphan_of_a_removed_target_is_destroyed() {
-    check(&["superseded_peer_is_kept"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.commit_without_third();
         let moved = pair.remove_peer("a", THIRD);
@@ -100,7 +100,7 @@ fn orphan_of_a_removed_target_is_destroyed() {
 
 #[test]
 fn removing_a_target_with_a_queued_commit_removes_the_source() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.propose_seal();
         pair.stalled.insert(THIRD);
@@ -126,7 +126,7 @@ fn removing_a_target_with_a_queued_commit_removes_the_source() {
 /// scheduler could report its removal.
 #[test]
 fn uninitialized_peer_of_the_source_expires() {
-    check(&["uninitialized_peer_waits_forever"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.fail_snapshots = true;
         pair.add_learner("x");

@@ -4,7 +4,7 @@ use raft::ReadMode;
 use raftstore::{Lease, store::Input, testing::Outcome};
 use types::{KeyRange, RegionError, RegionId, StoreId, TimeStamp};
 
-use super::{FIRST, Pair, SECOND, THIRD, check};
+use super::{FIRST, Pair, SECOND, THIRD, for_each_seed};
 use crate::common::{config, ticks};
 
 /// Waits for the first store to merge, and overwrites the source's key through the target.
@@ -40,7 +40,7 @@ fn resolved(pair: &Pair, region: RegionId) -> [u64; 3] {
 /// tikv#8034: the source's lease outlived the merge, and its leader served old data.
 #[test]
 fn source_has_no_lease_once_it_proposes_the_seal() {
-    check(&["lease_outlives_the_seal"], |seed| {
+    for_each_seed(|seed| {
         let mut config = config();
         config.core.read_mode = ReadMode::Lease { ticks: 6, drift_percent: 0 };
         let mut pair = Pair::with(seed, 3, config);
@@ -63,7 +63,7 @@ fn source_has_no_lease_once_it_proposes_the_seal() {
 /// Invariant 1: at most one region serves a key.
 #[test]
 fn sealed_source_serves_nothing() {
-    check(&["sealed_source_serves_reads", "sealed_source_accepts_writes"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         outlive_merge(&mut pair);
 
@@ -90,7 +90,7 @@ fn sealed_source_serves_nothing() {
 /// timestamp at which the target may commit a write.
 #[test]
 fn sealed_source_resolves_no_timestamp() {
-    check(&["sealed_source_resolves"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         resolve(&mut pair, SECOND, 100, &[]);
         assert_eq!(resolved(&pair, pair.source.id), [100; 3]);
@@ -104,7 +104,7 @@ fn sealed_source_resolves_no_timestamp() {
 /// the source can still commit below the timestamp that the target had resolved.
 #[test]
 fn merged_region_resolves_below_the_locks_of_the_source() {
-    check(&["merge_keeps_resolved_ts"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         let target = pair.target.id;
         let lock = [(KeyRange::new("x", "x\0"), TimeStamp(50))];

@@ -3,7 +3,7 @@
 use raftstore::{StoreConfig, store::RequestKind, testing::Outcome};
 use types::{KeyRange, Region, RegionEpoch, RegionError, RegionId};
 
-use super::{FIRST, Pair, SECOND, THIRD, check, long_pause};
+use super::{FIRST, Pair, SECOND, THIRD, for_each_seed, long_pause};
 use crate::common::ticks;
 
 /// Loses the first two stores, and waits until the third store has no leaders.
@@ -47,7 +47,7 @@ fn lost_child(pair: &Pair, merged: &Region) -> Region {
 /// Recovery then rejected the region forever, because it still had a leader.
 #[test]
 fn merging_leader_steps_down_without_a_quorum() {
-    check(&["merging_leader_hibernates"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::with(seed, 3, StoreConfig { hibernate_ticks: 1, ..long_pause() });
         pair.engine_sync_paused.insert(THIRD);
         pair.begin();
@@ -66,7 +66,7 @@ fn merging_leader_steps_down_without_a_quorum() {
 /// the merge.
 #[test]
 fn target_is_recovered_before_its_source() {
-    check(&["source_is_recovered_first"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         let target = pair.target.clone();
         let source = pair.source.clone();
@@ -87,7 +87,7 @@ fn target_is_recovered_before_its_source() {
 
 #[test]
 fn last_copy_of_the_source_survives_until_its_recovery() {
-    check(&["recovery_unpins_source", "outdated_region_supersedes"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         let merged = recover_target_without_commit(&mut pair);
         let child = lost_child(&pair, &merged);

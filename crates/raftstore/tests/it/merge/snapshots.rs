@@ -2,7 +2,7 @@
 
 use types::{Cf, KeyRange, Modify};
 
-use super::{FIRST, Pair, SECOND, SPARE, THIRD, check, long_pause};
+use super::{FIRST, Pair, SECOND, SPARE, THIRD, for_each_seed, long_pause};
 use crate::common::{converge, must_put, ticks};
 
 /// Commits a merge without the third store, deletes the source's key `x`, and truncates the
@@ -20,7 +20,7 @@ fn third_needs_wide_snapshot(seed: u64) -> Pair {
 /// tikv#8301: the removal of the source and the installation of the snapshot were not atomic.
 #[test]
 fn wide_snapshot_survives_a_power_loss_at_each_write() {
-    check(&["restart_keeps_absorbed_source", "snapshot_leaves_source_state"], |seed| {
+    for_each_seed(|seed| {
         for kept in 0.. {
             let mut pair = third_needs_wide_snapshot(seed);
             pair.engine_sync_paused.insert(THIRD);
@@ -45,7 +45,7 @@ fn wide_snapshot_survives_a_power_loss_at_each_write() {
 
 #[test]
 fn snapshot_after_a_later_split_removes_all_keys_of_the_source() {
-    check(&[], |seed| {
+    for_each_seed(|seed| {
         let mut pair = third_needs_wide_snapshot(seed);
         let (_, child) = pair.split("t");
         pair.clear_filters();
@@ -62,7 +62,7 @@ fn snapshot_after_a_later_split_removes_all_keys_of_the_source() {
 /// destruction must not clear the keys that the target gains from its log.
 #[test]
 fn ignored_snapshot_leaves_the_source_alone() {
-    check(&["snapshot_destroys_source_on_receipt"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         let target = pair.target.id;
         pair.commit_without_third();
@@ -91,7 +91,7 @@ fn ignored_snapshot_leaves_the_source_alone() {
 /// Invariant 3: the merge waits until that follower has installed its snapshot.
 #[test]
 fn merge_waits_for_a_snapshot_of_the_source() {
-    check(&["merge_needs_only_a_quorum"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::with(seed, 3, long_pause());
         let source = pair.source.id;
         pair.block(source, THIRD);
@@ -110,7 +110,7 @@ fn merge_waits_for_a_snapshot_of_the_source() {
 
 #[test]
 fn snapshot_of_the_target_carries_the_pending_merge() {
-    check(&["snapshot_omits_merge_state"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::with(seed, 3, long_pause());
         pair.block(pair.target.id, THIRD);
         pair.begin();
@@ -125,7 +125,7 @@ fn snapshot_of_the_target_carries_the_pending_merge() {
 /// Invariant 5: only a higher version proves that a replica is dead.
 #[test]
 fn old_wide_snapshot_does_not_replace_a_newer_region() {
-    check(&["older_region_supersedes", "overlap_is_not_checked"], |seed| {
+    for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
         pair.begin();
         pair.expect_merged("old");

@@ -4,7 +4,7 @@ use engine::Engine;
 use types::KeyRange;
 
 use super::*;
-use crate::common::{check, must_get};
+use crate::common::{for_each_seed, must_get};
 
 fn corrupt(cluster: &Cluster, store: StoreId, key: &str) {
     cluster.nodes[&store].engine.corrupt(&KeyRange::new(key.to_owned(), format!("{key}0")));
@@ -19,7 +19,7 @@ fn wait_for_repair(cluster: &mut Cluster) {
 
 #[test]
 fn only_corrupt_replicas_are_rebuilt() {
-    check(&["corrupt_replica_is_not_rebuilt"], |seed| {
+    for_each_seed(|seed| {
         let mut cluster = cluster(seed);
         ticks(&mut cluster, 50);
         corrupt(&cluster, LEADER, "a");
@@ -74,7 +74,7 @@ fn region_without_an_intact_replica_keeps_its_data_and_serves_the_rest() {
 
 #[test]
 fn rebuild_keeps_the_vote_and_the_acknowledged_entries() {
-    check(&["rebuild_drops_entries"], |seed| {
+    for_each_seed(|seed| {
         let mut cluster = cluster(seed);
         let (_, region) = cluster.leader_of(b"a").unwrap();
         let status =

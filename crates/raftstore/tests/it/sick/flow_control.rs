@@ -3,7 +3,7 @@
 use types::RegionError;
 
 use super::*;
-use crate::common::{check, must_get};
+use crate::common::{for_each_seed, must_get};
 
 fn assert_backlog_is_bounded(cluster: &Cluster) {
     let bytes = cluster.nodes[&THIRD].store.health().apply_backlog_bytes;
@@ -13,7 +13,7 @@ fn assert_backlog_is_bounded(cluster: &Cluster) {
 
 #[test]
 fn stalled_follower_uses_bounded_memory_and_disk_also_during_replay() {
-    check(&["apply_backlog_is_unbounded"], |seed| {
+    for_each_seed(|seed| {
         let mut cluster = cluster(seed);
         cluster.stalled.insert(THIRD);
         overwrite(&mut cluster, 80);

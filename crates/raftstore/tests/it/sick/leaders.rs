@@ -3,11 +3,11 @@
 use raftstore::store::Input;
 
 use super::*;
-use crate::common::check;
+use crate::common::for_each_seed;
 
 #[test]
 fn store_that_avoids_leaders_sheds_them_and_campaigns_last() {
-    check(&["sick_store_keeps_leaders"], |seed| {
+    for_each_seed(|seed| {
         let mut cluster = cluster(seed);
         cluster.input(LEADER, Input::AvoidLeaders(true));
         ticks(&mut cluster, 80);

@@ -8,7 +8,7 @@ use raftstore::{
 use types::{Bytes, Cf, Modify, RegionError};
 
 use super::*;
-use crate::common::{check, must_get};
+use crate::common::{for_each_seed, must_get};
 
 fn set_space(cluster: &mut Cluster, stores: &[StoreId], space: DiskSpace) {
     for store in stores {
@@ -41,7 +41,7 @@ fn assert_disk_full(cluster: &mut Cluster) {
 
 #[test]
 fn log_stays_within_its_limit_while_a_store_is_down() {
-    check(&["log_limit_is_ignored"], |seed| {
+    for_each_seed(|seed| {
         let mut cluster = cluster(seed);
         cluster.crash(THIRD);
         for _ in 0..100 {
@@ -59,7 +59,7 @@ fn log_stays_within_its_limit_while_a_store_is_down() {
 
 #[test]
 fn follower_that_is_low_on_space_gets_no_data_until_it_has_room() {
-    check(&["full_follower_accepts_data"], |seed| {
+    for_each_seed(|seed| {
         let mut cluster = cluster(seed);
         ticks(&mut cluster, 40);
         set_space(&mut cluster, &[THIRD], DiskSpace::Low);
@@ -132,7 +132,7 @@ fn full_cluster_elects_leaders_and_serves_reads() {
 /// An earlier release ignores the status of other stores.
 #[test]
 fn full_follower_drops_the_entries_of_an_unaware_leader() {
-    check(&["full_follower_accepts_data"], |seed| {
+    for_each_seed(|seed| {
         let mut cluster = cluster(seed);
         cluster.add_filter(|message, _| matches!(message.body, MessageBody::Status(_)));
         set_space(&mut cluster, &[THIRD], DiskSpace::None);
