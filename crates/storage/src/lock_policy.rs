@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use engine::Snapshot;
 use raftstore::lock_table::{LockPool, LockStatistics, LockTable};
-use txn::{Concurrency, commands::Outcome};
+use txn::Concurrency;
 use types::{Bytes, Cf, Modify, marks::mutant};
 
 use crate::{
-    TxnWrite,
     command::Command,
     entry,
     lock_overlay::{LockOverlay, LockSource},
+    txn_write::{DynCommand, Properties},
 };
 
 /// When a pessimistic lock is written to the Raft log.
@@ -80,14 +80,15 @@ impl LockPolicy {
 
     /// Runs `command` against `snapshot` and the locks in `table`. The caller must hold the
     /// command's latches.
-    pub(crate) fn run<C: TxnWrite>(
+    pub(crate) fn run(
         &self,
-        command: &C,
+        command: &mut dyn DynCommand,
+        properties: &Properties,
         snapshot: &dyn Snapshot,
         table: Arc<LockTable>,
         concurrency: &Concurrency,
-    ) -> (txn::Result<Outcome<C::Response>>, TableUse) {
-        let is_lock = command.grants_exclusive_locks();
+    ) -> (txn::Result<Vec<Modify>>, TableUse) {
+        let is_lock = properties.grants_exclusive_locks;
         if self.durability == LockDurability::Durable || (!is_lock && table.is_empty()) {
             return (command.run(snapshot, concurrency), TableUse::None);
         }

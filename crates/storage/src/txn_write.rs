@@ -1,11 +1,19 @@
 //! The table of transactional commands, with the properties that only a store needs to know.
+//!
+//! The executor sees every command as a [`DynCommand`], so that its state machine is compiled once
+//! instead of once per command. The typed response stays in the caller's [`Invocation`], which
+//! avoids an allocation.
 
+use engine::Snapshot;
 use raftstore::traffic::Query;
-use txn::commands::{self, Command};
-use types::safe_points::SafePoints;
+use txn::{
+    Concurrency,
+    commands::{self, Command, Outcome},
+};
+use types::{Bytes, Modify, TimeStamp, safe_points::SafePoints};
 
 /// A transactional command that a [`Storage`](crate::Storage) can execute.
-pub trait TxnWrite: Command {
+pub trait TxnWrite: Command<Response: Send> + Sync {
     /// What the command is for.
     const PURPOSE: Purpose;
 
@@ -33,6 +41,99 @@ pub enum Purpose {
     RaiseFence,
     /// Does a flashback's work inside its fence.
     Flashback,
+}
+
+/// A [`TxnWrite`] without its response type.
+pub(crate) trait DynCommand: Send + Sync {
+    /// Returns the properties that select the executor's checks.
+    fn properties(&self) -> Properties;
+
+    /// See [`Command::keys`].
+    fn keys(&self) -> Vec<Bytes>;
+
+    /// See [`TxnWrite::gc_safe_points`].
+    fn gc_safe_points(&self) -> Option<SafePoints>;
+
+    /// Calls [`Command::run`], keeps the response and returns the changes.
+    fn run(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        concurrency: &Concurrency,
+    ) -> txn::Result<Vec<Modify>>;
+
+    /// Returns the encoded keys of the in-memory locks that the latest run inserted.
+    fn memory_lock_keys(&self) -> &[Bytes];
+}
+
+/// The values of the [`TxnWrite`] and [`Command`] items with the same names.
+pub(crate) struct Properties {
+    pub(crate) purpose: Purpose,
+    pub(crate) query: Option<Query>,
+    pub(crate) bytes: usize,
+    pub(crate) latest_ts: Option<TimeStamp>,
+    pub(crate) raises_max_ts: Option<TimeStamp>,
+    pub(crate) start_ts_to_check: Option<TimeStamp>,
+    pub(crate) needs_max_ts: bool,
+    pub(crate) adds_data: bool,
+    pub(crate) releases_early: bool,
+    pub(crate) grants_exclusive_locks: bool,
+}
+
+/// A command and the response of its latest run.
+pub(crate) struct Invocation<'a, C: TxnWrite> {
+    command: &'a C,
+    response: Option<C::Response>,
+}
+
+impl<'a, C: TxnWrite> Invocation<'a, C> {
+    pub(crate) fn new(command: &'a C) -> Invocation<'a, C> {
+        Invocation { command, response: None }
+    }
+
+    /// Returns the response. The latest run must have succeeded.
+    pub(crate) fn into_response(self) -> C::Response {
+        self.response.expect("a successful command should have a response")
+    }
+}
+
+impl<C: TxnWrite> DynCommand for Invocation<'_, C> {
+    fn properties(&self) -> Properties {
+        Properties {
+            purpose: C::PURPOSE,
+            query: C::QUERY,
+            bytes: self.command.bytes(),
+            latest_ts: self.command.latest_ts(),
+            raises_max_ts: self.command.raises_max_ts(),
+            start_ts_to_check: self.command.start_ts_to_check(),
+            needs_max_ts: self.command.needs_max_ts(),
+            adds_data: self.command.adds_data(),
+            releases_early: self.command.releases_early(),
+            grants_exclusive_locks: self.command.grants_exclusive_locks(),
+        }
+    }
+
+    fn keys(&self) -> Vec<Bytes> {
+        self.command.keys()
+    }
+
+    fn gc_safe_points(&self) -> Option<SafePoints> {
+        self.command.gc_safe_points()
+    }
+
+    fn run(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        concurrency: &Concurrency,
+    ) -> txn::Result<Vec<Modify>> {
+        self.response = None;
+        let Outcome { changes, response } = self.command.run(snapshot, concurrency)?;
+        self.response = Some(response);
+        Ok(changes)
+    }
+
+    fn memory_lock_keys(&self) -> &[Bytes] {
+        self.response.as_ref().map(C::memory_lock_keys).unwrap_or_default()
+    }
 }
 
 macro_rules! txn_writes {

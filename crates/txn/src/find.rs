@@ -27,6 +27,16 @@ pub fn find_locks(
     filter: impl Fn(&Lock) -> bool,
     limit: usize,
 ) -> Result<LocksPage> {
+    find_locks_dyn(snapshot, range, &filter, limit)
+}
+
+/// The body of [`find_locks`], which is compiled once for all filters.
+fn find_locks_dyn(
+    snapshot: &dyn Snapshot,
+    range: &KeyRange,
+    filter: &dyn Fn(&Lock) -> bool,
+    limit: usize,
+) -> Result<LocksPage> {
     let mut locks = snapshot.iter(ColumnFamily::Lock, &stored_range(range))?;
     let mut found = Vec::new();
     let mut scanned = 0;

@@ -229,7 +229,7 @@ impl RangeMap {
             let distance = previous.scan_from(u64::MAX).abs_diff(mark.scan_from(u64::MAX));
             boundaries.push((distance, index % 2, start.clone()));
         }
-        boundaries.sort();
+        boundaries.sort_unstable();
         boundaries.truncate(self.starts.len() / 2);
 
         for (_, _, start) in boundaries {

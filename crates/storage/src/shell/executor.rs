@@ -17,7 +17,7 @@ use raftstore::{lock_table::LockTable, traffic::Served};
 use runtime::{LogLimiter, wait::Wait};
 use txn::{
     Concurrency, KeyError, WaitFor,
-    commands::{Outcome, PessimisticLock, PessimisticLockResponse},
+    commands::{PessimisticLock, PessimisticLockResponse},
     pipelined::CommitBounds,
     shared::record_admits_holder,
 };
@@ -45,6 +45,7 @@ use crate::{
     raw::Routed,
     regions,
     safe_point::SafePoint,
+    txn_write::{DynCommand, Invocation, Properties},
     value,
 };
 
@@ -144,11 +145,19 @@ impl fmt::Debug for MemoryLockGuard {
 }
 
 /// The outcome of a command whose changes have not been proposed yet.
-struct Evaluated<R> {
+struct Evaluated {
     /// The leader term of the snapshot. The changes are valid only in this term.
     term: u64,
-    outcome: Outcome<R>,
+    changes: Vec<Modify>,
     table_use: TableUse,
+    memory_locks: MemoryLockGuard,
+}
+
+/// A command that failed with a key error, and wrote nothing.
+struct Rejected {
+    error: KeyError,
+    /// The command's latches, unless it failed before it acquired them.
+    latched: Option<Latched>,
 }
 
 /// The outcome of one attempt to acquire pessimistic locks.
@@ -225,7 +234,7 @@ impl Executor {
 
     /// Wakes the requests that wait for the locks that `changes` will release. The command still
     /// holds its latches, so the woken requests queue for them ahead of later arrivals.
-    fn wake_waiters(&self, command: &impl TxnWrite, changes: &[Modify]) {
+    fn wake_waiters(&self, properties: &Properties, changes: &[Modify]) {
         if self.waits.is_empty() {
             return;
         }
@@ -235,7 +244,7 @@ impl Executor {
                 Modify::Delete { cf: Cf::Lock, key } => (key, WaitTable::wake_next),
                 // A running transaction leaves a shared lock. The edges of the waiters to that
                 // transaction could form a false deadlock.
-                Modify::Put { cf: Cf::Lock, key, .. } if command.releases_early() => {
+                Modify::Put { cf: Cf::Lock, key, .. } if properties.releases_early => {
                     (key, WaitTable::wake_all)
                 }
                 Modify::Put { cf: Cf::Lock, key, value } if record_admits_holder(value) => {
@@ -274,7 +283,11 @@ impl Storage {
         ctx: &RequestContext,
         command: C,
     ) -> Result<Result<C::Response, KeyError>> {
-        self.evaluate_and_write(ctx, &command, |error| error).await
+        let mut invocation = Invocation::new(&command);
+        match self.execute(ctx, &mut invocation).await? {
+            Ok(()) => Ok(Ok(invocation.into_response())),
+            Err(rejected) => Ok(Err(rejected.error)),
+        }
     }
 
     /// Tries to acquire pessimistic locks. If another transaction holds one of them, joins that
@@ -289,19 +302,22 @@ impl Storage {
         command: &PessimisticLock,
         tag: Bytes,
     ) -> Result<LockAttempt> {
-        let waits = &self.inner().executor().waits;
-        let enqueue = |error: KeyError| {
-            if error.blocking_locks().is_empty() || waits.len() >= limits::LOCK_WAITS_MAX {
-                return LockAttempt::Done(Err(error));
-            }
-            let now = self.inner().replicated().clock.monotonic();
-            LockAttempt::Waits(waits.wait(error, command.start_ts, tag, now))
+        let mut invocation = Invocation::new(command);
+        let Err(Rejected { error, latched }) = self.execute(ctx, &mut invocation).await? else {
+            return Ok(LockAttempt::Done(Ok(invocation.into_response())));
         };
 
-        match self.evaluate_and_write(ctx, command, enqueue).await? {
-            Ok(response) => Ok(LockAttempt::Done(Ok(response))),
-            Err(attempt) => Ok(attempt),
+        let waits = &self.inner().executor().waits;
+        if error.blocking_locks().is_empty() || waits.len() >= limits::LOCK_WAITS_MAX {
+            return Ok(LockAttempt::Done(Err(error)));
         }
+
+        // Join the queue under the latches. Otherwise the holder could release its lock first, and
+        // the request would miss its wakeup.
+        let now = self.inner().replicated().clock.monotonic();
+        let wait = waits.wait(error, command.start_ts, tag, now);
+        drop(latched);
+        Ok(LockAttempt::Waits(wait))
     }
 
     /// Returns the number of requests that are waiting for a lock.
@@ -327,54 +343,48 @@ impl Storage {
         self.inner().executor().waits.edges(filter, limit, now)
     }
 
-    /// Evaluates a command, proposes its changes and waits for them to be applied. Key errors are
-    /// passed to `on_key_error`. If the evaluation itself returned the key error, `on_key_error`
-    /// runs with the latches still held.
-    async fn evaluate_and_write<C: TxnWrite, E>(
+    /// Evaluates a command, proposes its changes and waits for them to be applied.
+    async fn execute(
         &self,
         ctx: &RequestContext,
-        command: &C,
-        on_key_error: impl FnOnce(KeyError) -> E,
-    ) -> Result<Result<C::Response, E>> {
+        command: &mut dyn DynCommand,
+    ) -> Result<Result<(), Rejected>> {
         let inner = self.inner();
         let executor = inner.executor();
 
         // Validate the request before it can block other commands.
-        let size = command.bytes();
-        let (region, keys) = self.check_txn_write(ctx, command, size)?;
-        if let Some(ts) = command.latest_ts()
+        let properties = command.properties();
+        let size = properties.bytes;
+        let (region, keys) = self.check_txn_write(ctx, command, &properties)?;
+        if let Some(ts) = properties.latest_ts
             && let Err(error) = self.check_allocated(ts).await?
         {
-            return Ok(Err(on_key_error(error)));
+            return Ok(Err(Rejected { error, latched: None }));
         }
         let key_mode = inner.pin_key_mode(KeyMode::Txn).await?;
 
-        if let Some(query) = C::QUERY {
+        if let Some(query) = properties.query {
             let served = Served { query, keys: keys.len(), bytes: size };
             let sample = |random| pick(&keys, random).map(|key| (key, key));
             inner.checks().count_txn(region.id, served, sample);
         }
 
         // Exclude conflicting commands until this command's changes are applied.
-        let permit = executor.acquire_region_permit(region.id, C::PURPOSE, size).await;
+        let permit = executor.acquire_region_permit(region.id, properties.purpose, size).await;
         let span = KeySpan::of_keys(&keys);
         let latched_keys = if mutant!("txn_latches_are_not_held") { Vec::new() } else { keys };
         let latched = executor.latches.acquire(latched_keys).await;
 
-        let Evaluated { term, outcome, table_use } =
-            match self.evaluate(ctx, &region, command, span, size).await? {
+        let Evaluated { term, changes, table_use, memory_locks } =
+            match self.evaluate(ctx, &region, command, &properties, span).await? {
                 Ok(evaluated) => evaluated,
-                Err(error) => return Ok(Err(on_key_error(error))),
+                Err(error) => return Ok(Err(Rejected { error, latched: Some(latched) })),
             };
-        let Outcome { changes, response } = outcome;
-
-        let memory_locks =
-            MemoryLockGuard::new(&executor.concurrency, C::memory_lock_keys(&response));
 
         pause!("before a command changes the lock table");
-        executor.wake_waiters(command, &changes);
+        executor.wake_waiters(&properties, &changes);
         let Some(write) = executor.lock_policy.apply(table_use, changes) else {
-            return Ok(Ok(response));
+            return Ok(Ok(()));
         };
 
         // The proposal owns the guards, so that they outlive a cancelled caller.
@@ -385,7 +395,7 @@ impl Storage {
             _key_mode: key_mode,
             replaced: write.replaced,
         };
-        let is_urgent = ctx.allowed_on_almost_full || !command.adds_data();
+        let is_urgent = ctx.allowed_on_almost_full || !properties.adds_data;
         let command = match command.gc_safe_points() {
             None => Command::Changes(write.changes),
             // Every replica raises its safe point when it applies this command.
@@ -399,25 +409,25 @@ impl Storage {
         if !write.is_pipelined {
             proposal.await?;
         }
-        Ok(Ok(response))
+        Ok(Ok(()))
     }
 
     /// Checks the size, keys and routing of a command. Returns its region and its user keys.
-    fn check_txn_write<C: TxnWrite>(
+    fn check_txn_write(
         &self,
         ctx: &RequestContext,
-        command: &C,
-        size: usize,
+        command: &dyn DynCommand,
+        properties: &Properties,
     ) -> Result<(Arc<Region>, Vec<Bytes>)> {
-        if size > limits::ENTRY_BYTES_MAX {
+        if properties.bytes > limits::ENTRY_BYTES_MAX {
             let region = ctx.region_id;
-            let size = size as u64;
+            let size = properties.bytes as u64;
             return Err(RegionError::RaftEntryTooLarge { region, size }.into());
         }
 
         let checks = self.inner().checks();
         let keys = command.keys();
-        if C::PURPOSE == Purpose::EndTxn {
+        if properties.purpose == Purpose::EndTxn {
             checks.layout.check_txn_end(ctx.api_version, &keys)?;
         } else {
             checks.layout.check_txn(ctx.api_version, &keys)?;
@@ -434,22 +444,22 @@ impl Storage {
 
     /// Runs a command against the leader's applied state, and retries if the leadership changes
     /// meanwhile. The caller must hold the command's latches.
-    async fn evaluate<C: TxnWrite>(
+    async fn evaluate(
         &self,
         ctx: &RequestContext,
         region: &Region,
-        command: &C,
+        command: &mut dyn DynCommand,
+        properties: &Properties,
         span: KeySpan,
-        size: usize,
-    ) -> Result<Result<Evaluated<C::Response>, KeyError>> {
+    ) -> Result<Result<Evaluated, KeyError>> {
         let inner = self.inner();
         let executor = inner.executor();
-        if let Some(ts) = command.raises_max_ts() {
+        if let Some(ts) = properties.raises_max_ts {
             executor.concurrency.raise_max_ts(ts);
         }
 
         for _ in 0..ATTEMPTS_MAX {
-            if size >= LARGE_COMMAND_BYTES {
+            if properties.bytes >= LARGE_COMMAND_BYTES {
                 // The task may have migrated back to the main runtime while it was waiting.
                 runtime::offload::enter_heavy().await;
             }
@@ -469,14 +479,14 @@ impl Storage {
                 inner.checks().regions.check(ctx)?;
                 continue;
             }
-            if command.needs_max_ts() && !executor.is_synced(region, term) {
+            if properties.needs_max_ts && !executor.is_synced(region, term) {
                 drop(snapshot);
                 Box::pin(self.sync_max_ts(region)).await?;
                 continue;
             }
 
             // Reject a command below the GC safe point or inside a flashback fence.
-            if let Some(start_ts) = command.start_ts_to_check()
+            if let Some(start_ts) = properties.start_ts_to_check
                 && let Err(error) = executor.safe_point.check_start(span, start_ts)
             {
                 return Ok(Err(error));
@@ -486,16 +496,23 @@ impl Storage {
                 // Clients do not retry after a fence's error, so a deposed leader must not send it.
                 self.confirm_leadership(ctx).await?;
             }
-            flashback::check_command(region.id, &fences, command)?;
+            flashback::check_command(region.id, &fences, command, properties.purpose)?;
 
-            let (result, table_use) =
-                executor.lock_policy.run(command, &*snapshot, locks, &executor.concurrency);
-            if let (Purpose::EndTxn, Ok(outcome)) = (C::PURPOSE, &result) {
-                flashback::check_fences_remain(region.id, &fences, &outcome.changes)?;
+            let (result, table_use) = executor.lock_policy.run(
+                command,
+                properties,
+                &*snapshot,
+                locks,
+                &executor.concurrency,
+            );
+            // Create the guard at once, so that every early exit releases the in-memory locks.
+            let memory_locks =
+                MemoryLockGuard::new(&executor.concurrency, command.memory_lock_keys());
+            if let (Purpose::EndTxn, Ok(changes)) = (properties.purpose, &result) {
+                flashback::check_fences_remain(region.id, &fences, changes)?;
             }
 
-            let uses_log =
-                matches!(&result, Ok(outcome) if !table_use.may_skip_log(&outcome.changes));
+            let uses_log = matches!(&result, Ok(changes) if !table_use.may_skip_log(changes));
             if !uses_log && !has_lease {
                 // Writes need no lease, because a proposal from a stale term is rejected. This
                 // command may propose nothing, so use a read index to confirm that this peer is
@@ -507,12 +524,13 @@ impl Storage {
             }
 
             return match result {
-                Ok(outcome) => Ok(Ok(Evaluated { term, outcome, table_use })),
+                Ok(changes) => Ok(Ok(Evaluated { term, changes, table_use, memory_locks })),
                 Err(txn::Error::Key(error)) => Ok(Err(error)),
                 Err(error) => Err(self.txn_error(error)),
             };
         }
 
+        tracing::debug!(region = region.id.0, "leadership changed in every attempt of a command");
         Err(RegionError::NotLeader { region: region.id, leader: None }.into())
     }
 

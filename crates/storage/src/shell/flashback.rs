@@ -10,7 +10,7 @@ use txn::{
 use types::{Bytes, KeyRange, Modify, Region, RegionId, RequestContext, TimeStamp, marks::mutant};
 
 use super::{ReadTarget, Storage, user_range};
-use crate::{Error, Purpose, RangeSet, Result, TxnWrite, fences::FenceSearch};
+use crate::{Error, Purpose, RangeSet, Result, fences::FenceSearch, txn_write::DynCommand};
 
 /// The number of keys and of locks that one step scans.
 const KEYS_PER_STEP: usize = 4096;
@@ -213,12 +213,13 @@ pub(super) fn check_read(
 
 /// Rejects a command that writes inside a fence. Transactions may still end there, because the
 /// flashback has to resolve their locks.
-pub(super) fn check_command<C: TxnWrite>(
+pub(super) fn check_command(
     region: RegionId,
     fences: &[Fence],
-    command: &C,
+    command: &dyn DynCommand,
+    purpose: Purpose,
 ) -> Result<()> {
-    if matches!(C::PURPOSE, Purpose::EndTxn | Purpose::Flashback) {
+    if matches!(purpose, Purpose::EndTxn | Purpose::Flashback) {
         return Ok(());
     }
     reject_if(region, fences, |fence| command.keys().iter().any(|key| fence.range.contains(key)))

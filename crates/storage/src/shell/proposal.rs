@@ -264,29 +264,33 @@ impl<T: FromCommandResult> Future for Proposal<T> {
     type Output = Result<T>;
 
     fn poll(mut self: Pin<&mut Proposal<T>>, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        self.state
+            .poll(cx)
+            .map_ok(|result| T::from_result(result).expect("result type should match the command"))
+    }
+}
+
+impl State {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<CommandResult>> {
         loop {
-            match mem::replace(&mut self.state, State::Finished) {
+            match mem::replace(self, State::Finished) {
                 State::Rejected(error) => return Poll::Ready(Err(error)),
                 State::PinningKeyMode(mut pending) => {
                     let Poll::Ready(pinned) = pending.key_mode.as_mut().poll(cx) else {
-                        self.state = State::PinningKeyMode(pending);
+                        *self = State::PinningKeyMode(pending);
                         Wait::Scheduler.note();
                         return Poll::Pending;
                     };
 
                     let PendingPin { guard, storage, command, .. } = *pending;
-                    self.state = storage.propose_pinned::<T>(guard, pinned, command).state;
+                    *self = storage.propose_pinned::<()>(guard, pinned, command).state;
                 }
                 State::Proposed(slot) => {
                     let Poll::Ready(result) = slot.poll(cx) else {
-                        self.state = State::Proposed(slot);
+                        *self = State::Proposed(slot);
                         Wait::Raft.note();
                         return Poll::Pending;
                     };
-
-                    let result = result.map(|result| {
-                        T::from_result(result).expect("result type should match the command")
-                    });
                     return Poll::Ready(result);
                 }
                 State::Finished => panic!("proposal polled after completion"),

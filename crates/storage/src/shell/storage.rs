@@ -462,12 +462,14 @@ impl Storage {
         &self,
         check: impl FnOnce(&Checks) -> Result<Routed>,
     ) -> Proposal<T> {
-        let checks = &self.inner.checks;
-        let command = match check(checks) {
-            Ok(command) => command,
-            Err(error) => return Proposal::rejected(error),
-        };
-        checks.count_raw_write(&command);
+        match check(&self.inner.checks) {
+            Ok(command) => self.write_checked(command),
+            Err(error) => Proposal::rejected(error),
+        }
+    }
+
+    fn write_checked<T: FromCommandResult>(&self, command: Routed) -> Proposal<T> {
+        self.inner.checks.count_raw_write(&command);
 
         if self.inner.ident.api == ApiMode::V1 {
             self.pin_and_write(command)
