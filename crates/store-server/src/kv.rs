@@ -535,22 +535,26 @@ impl KvService {
     ) -> Result<(T, Reservation), Error> {
         let read = Arc::new(read);
         let read_with_retry = async {
-            let first_read = Arc::clone(&read);
-            let storage = self.storage.clone();
-            // Take a new snapshot for each attempt. A snapshot held while waiting would keep all
-            // concurrent writes in memory.
-            let attempt = move |budget: &ReadBudget<'_>| {
-                let view = storage.view()?.metered(budget.meter);
-                first_read(&view)
-            };
+            let mut granted_view: Option<View> = None;
+            loop {
+                let is_leased = granted_view.is_none();
+                let read = Arc::clone(&read);
+                let storage = self.storage.clone();
+                let attempt = move |budget: &ReadBudget<'_>| {
+                    let view = match &granted_view {
+                        Some(view) => view.metered(budget.meter),
+                        // Take a new snapshot for each attempt. A snapshot held while waiting would
+                        // keep all concurrent writes in memory.
+                        None => storage.view()?.metered(budget.meter),
+                    };
+                    read(&view)
+                };
 
-            match self.reads.run(steps, timeout, attempt).await {
-                Err(Error::LeaseExpired) => {
-                    let view = self.storage.view_by_index(context).await?;
-                    let attempt = move |budget: &ReadBudget<'_>| read(&view.metered(budget.meter));
-                    self.reads.run(steps, timeout, attempt).await
+                match self.reads.run(steps, timeout, attempt).await {
+                    Err(Error::LeaseExpired) if is_leased => {}
+                    result => return result,
                 }
-                result => result,
+                granted_view = Some(self.storage.view_by_index(context).await?);
             }
         };
 
@@ -583,6 +587,17 @@ impl KvService {
         range: KeyRange,
         limit: usize,
         filter: impl Fn(&Lock) -> bool + Send + Sync + 'static,
+    ) -> Result<LocksPage, Error> {
+        self.scan_locks_dyn(context, range, limit, Box::new(filter)).await
+    }
+
+    /// The body of [`KvService::scan_locks`], which is compiled once for all filters.
+    async fn scan_locks_dyn(
+        &self,
+        context: &RequestContext,
+        range: KeyRange,
+        limit: usize,
+        filter: Box<dyn Fn(&Lock) -> bool + Send + Sync>,
     ) -> Result<LocksPage, Error> {
         let scan = move |snapshot: &dyn Snapshot, region: &Region| {
             let range = range.intersect(&storage::user_range(region));

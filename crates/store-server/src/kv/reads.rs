@@ -13,6 +13,7 @@
 //! A read in the pool is aborted when the client cancels the request or the deadline passes.
 
 use std::{
+    any::Any,
     pin::pin,
     sync::{Arc, Weak},
     time::Duration,
@@ -101,13 +102,20 @@ impl PoolReadControl {
     }
 }
 
+/// A read in the pool. Its types are erased, so that the pool's code is compiled once for all reads.
+/// The two allocations cost little beside the switch of threads.
+type PoolRead = Box<dyn FnMut(&ReadBudget<'_>) -> Result<PoolValue, Error> + Send>;
+
+/// The result of a successful [`PoolRead`].
+type PoolValue = Box<dyn Any + Send>;
+
 /// The outcome of running a read in the pool.
-enum PoolOutcome<T, R> {
+enum PoolOutcome {
     /// The read succeeded or failed.
-    Done(Result<T, Error>),
+    Done(Result<PoolValue, Error>),
     /// The read could not grow its memory reservation. Contains the read's closure, so that the
     /// caller can restart the read.
-    OutOfQuota(R),
+    OutOfQuota(PoolRead),
 }
 
 impl Reads {
@@ -163,27 +171,46 @@ impl Reads {
         timeout: Duration,
         mut read: impl FnMut(&ReadBudget<'_>) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Reservation), Error> {
-        let now = self.clock.monotonic();
-        let mut reservation = SharedReservation::new(self.memory.empty_reservation());
+        let reservation = SharedReservation::new(self.memory.empty_reservation());
 
         // Try the read inline, unless it is known to exceed the inline budget.
+        let mut result = Err(Error::Engine(engine::Error::Interrupted));
         if steps as u64 <= limits::READ_STEPS_INLINE {
-            let deadline = now + limits::READ_TIME_INLINE;
-            let meter = Meter::bounded(limits::READ_STEPS_INLINE, reservation.grow_fn());
-            let inline_result = {
-                let may_continue = || self.clock.monotonic() < deadline;
-                read(&ReadBudget {
-                    meter: &meter,
-                    may_continue: &may_continue,
-                    reservation: &reservation,
-                })
-            };
-            if !matches!(inline_result, Err(Error::Engine(engine::Error::Interrupted))) {
-                return finish_read(inline_result, reservation.take()).await;
-            }
+            self.run_inline(&reservation, &mut |budget| result = read(budget));
         }
 
-        // Restart the read in the pool, with more memory each time that it runs out.
+        let (found, reservation) = match result {
+            Err(Error::Engine(engine::Error::Interrupted)) => {
+                let read: PoolRead = Box::new(move |budget| Ok(Box::new(read(budget)?)));
+                let (found, reservation) = self.run_in_pool(timeout, reservation, read).await?;
+                (
+                    *found.downcast::<T>().expect("the pool should return the read's result"),
+                    reservation,
+                )
+            }
+            result => (result?, reservation.take()),
+        };
+
+        // Encoding a large response is slow, and must not delay other requests.
+        offload_if_large(reservation.bytes()).await;
+        Ok((found, reservation))
+    }
+
+    /// Calls `read` with the budget of an inline read.
+    fn run_inline(&self, reservation: &SharedReservation, read: &mut dyn FnMut(&ReadBudget<'_>)) {
+        let deadline = self.clock.monotonic() + limits::READ_TIME_INLINE;
+        let meter = Meter::bounded(limits::READ_STEPS_INLINE, reservation.grow_fn());
+        let may_continue = || self.clock.monotonic() < deadline;
+        read(&ReadBudget { meter: &meter, may_continue: &may_continue, reservation });
+    }
+
+    /// Runs `read` in the pool, and restarts it with more memory each time that it runs out.
+    async fn run_in_pool(
+        &self,
+        timeout: Duration,
+        mut reservation: SharedReservation,
+        mut read: PoolRead,
+    ) -> Result<(PoolValue, Reservation), Error> {
         let deadline = self.deadline_after(timeout);
         loop {
             if let Some(bytes) = reservation.denied_bytes() {
@@ -192,8 +219,11 @@ impl Reads {
                 drop(reservation.take());
                 reservation = SharedReservation::new(self.wait_for_memory(bytes, deadline).await?);
             }
-            match self.run_in_pool(timeout, deadline, &reservation, read).await? {
-                PoolOutcome::Done(result) => return finish_read(result, reservation.take()).await,
+            match self.attempt_in_pool(timeout, deadline, &reservation, read).await? {
+                PoolOutcome::Done(result) => {
+                    let reservation = reservation.take();
+                    return Ok((result?, reservation));
+                }
                 PoolOutcome::OutOfQuota(returned_read) => read = returned_read,
             }
         }
@@ -220,17 +250,13 @@ impl Reads {
         Wait::Memory.on(reservation).await.unwrap_or_else(|_| Err(memory_quota::busy()))
     }
 
-    async fn run_in_pool<T, R>(
+    async fn attempt_in_pool(
         &self,
         timeout: Duration,
         deadline: Duration,
         reservation: &SharedReservation,
-        read: R,
-    ) -> Result<PoolOutcome<T, R>, Error>
-    where
-        T: Send + 'static,
-        R: FnMut(&ReadBudget<'_>) -> Result<T, Error> + Send + 'static,
-    {
+        read: PoolRead,
+    ) -> Result<PoolOutcome, Error> {
         let (result_tx, result_rx) = oneshot::channel();
         let mut pending = Some((read, result_tx));
         // The pool keeps a weak reference to this token. If this future is dropped, the pool sees
@@ -307,16 +333,6 @@ impl Reads {
         };
         RegionError::ServerIsBusy { reason: format!("read pool: {cause}"), retry_after }.into()
     }
-}
-
-/// Pairs a read's result with its memory reservation. If the result is large, first moves the task
-/// to the large-request pool, because encoding a large response is slow.
-async fn finish_read<T>(
-    result: Result<T, Error>,
-    reservation: Reservation,
-) -> Result<(T, Reservation), Error> {
-    offload_if_large(reservation.bytes()).await;
-    result.map(|found| (found, reservation))
 }
 
 /// Moves the task to the large-request pool if `bytes` is at least [`LARGE_RESPONSE_BYTES`].
