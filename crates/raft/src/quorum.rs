@@ -66,6 +66,9 @@ fn majority_value(voters: &[u64], value: impl Fn(u64) -> u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use proptest::{collection::vec, prelude::*, sample::select};
+    use types::{Peer, PeerId, PeerRole, Region, StoreId};
+
     use super::*;
 
     fn conf(voters: &[u64], outgoing: &[u64]) -> ConfState {
@@ -103,5 +106,44 @@ mod tests {
         assert!(!has_quorum(&conf(&[], &[]), |_| true));
         assert_eq!(tally(&conf(&[], &[]), |_| Some(true)), VoteResult::Lost);
         assert_eq!(quorum_value(&conf(&[], &[]), |_| 9), 0);
+    }
+
+    const ROLES: &[PeerRole] =
+        &[PeerRole::Voter, PeerRole::Learner, PeerRole::IncomingVoter, PeerRole::DemotingVoter];
+
+    /// Returns the voter sets that the roles of a region's peers describe.
+    fn conf_of(region: &Region) -> ConfState {
+        let ids = |roles: [PeerRole; 2]| -> Vec<u64> {
+            let peers = region.peers.iter().filter(|peer| roles.contains(&peer.role));
+            peers.map(|peer| peer.id.0).collect()
+        };
+        let new = ids([PeerRole::Voter, PeerRole::IncomingVoter]);
+        let old = ids([PeerRole::Voter, PeerRole::DemotingVoter]);
+        if new == old { conf(&new, &[]) } else { conf(&new, &old) }
+    }
+
+    proptest! {
+        /// Health checks and recovery judge a region by its peers' roles, without a Raft node.
+        #[test]
+        fn region_quorum_agrees_with_raft(roles in vec(select(ROLES), 0..=8)) {
+            let mut region = Region::default();
+            for (id, &role) in (1..).zip(&roles) {
+                region.peers.push(Peer { id: PeerId(id), store_id: StoreId(id), role });
+            }
+            let conf = conf_of(&region);
+
+            // A group without voters cannot commit the change that adds an incoming voter.
+            prop_assume!(conf.is_joint() || !roles.contains(&PeerRole::IncomingVoter));
+
+            for live_bits in 0..1u32 << roles.len() {
+                let is_live = |id: u64| live_bits & (1 << (id - 1)) != 0;
+                prop_assert_eq!(
+                    region.has_quorum(|peer| is_live(peer.id.0)),
+                    has_quorum(&conf, is_live),
+                    "live peers: {:#b}",
+                    live_bits
+                );
+            }
+        }
     }
 }
