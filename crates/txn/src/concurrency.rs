@@ -19,6 +19,7 @@ use types::{Bytes, KeyRange, TimeStamp, marks::mutant, sync::Mutex};
 
 use crate::{
     error::KeyError,
+    latches::Latches,
     layout::Key,
     lock::{Lock, LockKind},
     read::{LockVerdict, Read},
@@ -236,6 +237,25 @@ impl Concurrency {
     pub fn is_empty(&self) -> bool {
         self.shared.lock().locks.is_empty()
     }
+
+    /// Checks that each in-memory lock is indexed by its key and belongs to a running command.
+    /// Returns a description of the first violation.
+    pub fn check_invariants(&self, latches: &Latches) -> Result<(), String> {
+        let shared = self.shared.lock();
+        let locks = shared.locks.iter().map(|(encoded, (key, _))| (encoded, key.user()));
+        let ingests = shared.ingests.iter().map(|(encoded, ingest)| (encoded, &ingest.range.start));
+
+        for (encoded, key) in locks.chain(ingests) {
+            if Key::new(key.clone()).encoded() != encoded {
+                return Err(format!("in-memory lock {key:?} is indexed by {encoded:?}"));
+            }
+            // A blocked reader waits for the latch, and no client can resolve an in-memory lock.
+            if !latches.is_in_use(key) {
+                return Err(format!("in-memory lock {key:?} is not latched"));
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Shared {
@@ -255,5 +275,42 @@ fn check_memory_lock(key: &Key, lock: &Lock, read: &Read<'_>) -> Result<(), KeyE
         // The snapshot may not contain this lock or its value yet, so the reader cannot read
         // through the lock and must retry.
         LockVerdict::ReadThrough => Err(KeyError::locked(lock.info(key))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_invariants_finds_planted_violations() {
+        #[track_caller]
+        fn assert_finds(expected: &str, plant: fn(&mut Shared, &mut Latches)) {
+            let mut latches = Latches::new();
+            latches.acquire(1, vec!["a".into()]);
+            latches.acquire(2, vec!["b".into()]);
+
+            let concurrency = Concurrency::new();
+            let lock = Lock::new(LockKind::Put, "a", TimeStamp(10), 0);
+            concurrency.publish::<()>(&Key::new("a"), |_| Ok(lock)).unwrap();
+            concurrency.publish_ingest(&Key::new("b"), b"c", TimeStamp(20));
+            assert_eq!(concurrency.check_invariants(&latches), Ok(()));
+
+            plant(&mut concurrency.shared.lock(), &mut latches);
+            let violation = concurrency.check_invariants(&latches).unwrap_err();
+            assert!(violation.contains(expected), "{violation}");
+        }
+
+        assert_finds("not latched", |_, latches| drop(latches.release(1)));
+        assert_finds("not latched", |_, latches| drop(latches.release(2)));
+        assert_finds("not latched", |_, latches| {
+            // The new holder still waits for `b`, so it cannot own the lock.
+            latches.acquire(3, vec!["a".into(), "b".into()]);
+            latches.release(1);
+        });
+        assert_finds("is indexed by", |shared, _| {
+            let (_, entry) = shared.locks.pop_first().unwrap();
+            shared.locks.insert("z".into(), entry);
+        });
     }
 }

@@ -100,6 +100,48 @@ impl Latches {
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
+
+    /// Returns the number of latches that command `id` waits for, or `None` if the ID is unknown.
+    pub fn missing(&self, id: u64) -> Option<usize> {
+        self.commands.get(&id).map(|(_, missing)| *missing)
+    }
+
+    /// Returns true if a command that holds all its latches holds the latch of `key`.
+    pub fn is_in_use(&self, key: &[u8]) -> bool {
+        self.queues.get(key).is_some_and(|(holder, _)| self.missing(*holder) == Some(0))
+    }
+
+    /// Checks that the queues match the commands, and that at least one command can run. Returns a
+    /// description of the first violation.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        let mut requested = 0;
+        for (id, (keys, missing)) in &self.commands {
+            let mut awaited = 0;
+            for key in keys {
+                match self.queues.get(key) {
+                    Some((holder, _)) if holder == id => {}
+                    Some((_, waiting)) if waiting.contains(id) => awaited += 1,
+                    _ => return Err(format!("command {id} is not queued for latch {key:?}")),
+                }
+            }
+            if awaited != *missing {
+                return Err(format!("command {id} awaits {awaited} latches, but counts {missing}"));
+            }
+            requested += keys.len();
+        }
+
+        // Each request has an entry, so any further entry is one that no command will release.
+        let queued: usize = self.queues.values().map(|(_, waiting)| 1 + waiting.len()).sum();
+        if queued != requested {
+            return Err(format!("latch queues have {queued} entries for {requested} requests"));
+        }
+
+        // The oldest command is first in all its queues.
+        if !self.is_empty() && self.commands.values().all(|(_, missing)| *missing > 0) {
+            return Err("all commands are deadlocked on their latches".to_owned());
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -145,5 +187,32 @@ mod tests {
         assert!(latches.acquire(1, keys(&["a", "b"])));
         assert!(!latches.acquire(2, keys(&["b", "a"])));
         assert_eq!(latches.release(1), [2]);
+    }
+
+    #[test]
+    fn check_invariants_finds_planted_violations() {
+        #[track_caller]
+        fn assert_finds(expected: &str, plant: fn(&mut Latches)) {
+            let mut latches = Latches::new();
+            latches.acquire(1, keys(&["a", "b"]));
+            latches.acquire(2, keys(&["a", "b"]));
+            assert_eq!(latches.check_invariants(), Ok(()));
+
+            plant(&mut latches);
+            let violation = latches.check_invariants().unwrap_err();
+            assert!(violation.contains(expected), "{violation}");
+        }
+
+        assert_finds("1 is not queued", |latches| latches.queues.clear());
+        assert_finds("2 awaits 2 latches", |latches| latches.commands.get_mut(&2).unwrap().1 = 1);
+        assert_finds("4 entries for 2 requests", |latches| {
+            latches.commands.retain(|id, _| *id == 1)
+        });
+        assert_finds("deadlocked", |latches| {
+            latches.queues.insert("b".into(), (2, [1].into()));
+            for (_, missing) in latches.commands.values_mut() {
+                *missing = 1;
+            }
+        });
     }
 }

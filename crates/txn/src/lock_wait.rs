@@ -65,6 +65,30 @@ impl LockWaits {
     pub fn is_empty(&self) -> bool {
         self.waiters.is_empty()
     }
+
+    /// Returns the ID, key and start timestamp of each waiting request.
+    pub fn requests(&self) -> impl Iterator<Item = (u64, &Bytes, TimeStamp)> {
+        self.waiters.iter().map(|(id, (key, start_ts))| (*id, key, *start_ts))
+    }
+
+    /// Checks that the queues hold exactly the waiting requests. Returns a description of the first
+    /// violation.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        for (id, key, start_ts) in self.requests() {
+            if !self.queues.get(key).is_some_and(|queue| queue.contains(&(start_ts, id))) {
+                return Err(format!("request {id} is not queued for lock {key:?}"));
+            }
+        }
+
+        let queued: usize = self.queues.values().map(BTreeSet::len).sum();
+        if queued != self.len() {
+            return Err(format!("lock queues have {queued} entries for {} requests", self.len()));
+        }
+        if let Some((key, _)) = self.queues.iter().find(|(_, queue)| queue.is_empty()) {
+            return Err(format!("empty queue of lock {key:?} was not removed"));
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -89,5 +113,25 @@ mod tests {
         assert_eq!(waits.len(), 1);
         assert_eq!(waits.next(&key("b")), Some(3));
         assert!(waits.is_empty());
+    }
+
+    #[test]
+    fn check_invariants_finds_planted_violations() {
+        #[track_caller]
+        fn assert_finds(expected: &str, plant: fn(&mut LockWaits)) {
+            let mut waits = LockWaits::new();
+            waits.wait(1, key("a"), TimeStamp(10));
+            assert_eq!(waits.check_invariants(), Ok(()));
+
+            plant(&mut waits);
+            let violation = waits.check_invariants().unwrap_err();
+            assert!(violation.contains(expected), "{violation}");
+        }
+
+        assert_finds("1 is not queued", |waits| waits.queues.clear());
+        assert_finds("for 0 requests", |waits| waits.waiters.clear());
+        assert_finds("empty queue", |waits| {
+            waits.queues.insert(key("b"), BTreeSet::new());
+        });
     }
 }

@@ -320,6 +320,20 @@ impl Storage {
         Ok(LockAttempt::Waits(wait))
     }
 
+    /// Checks the invariants of the latches, the lock wait queues and the in-memory locks of
+    /// unapplied commands. The check blocks all commands, so it is meant for tests and the simulator.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the first violation, which is always a bug.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        let executor = self.inner().executor();
+        executor.latches.check_invariants()?;
+        executor.permits.check_invariants()?;
+        executor.waits.check_invariants()?;
+        executor.latches.check_memory_locks(&executor.concurrency)
+    }
+
     /// Returns the number of requests that are waiting for a lock.
     pub fn lock_waits(&self) -> usize {
         self.inner().executor().waits.len()

@@ -4,7 +4,7 @@
 use std::{fmt, future::poll_fn, sync::Arc, task::Waker};
 
 use runtime::wait::Wait;
-use txn::Latches;
+use txn::{Concurrency, Latches};
 use types::{Bytes, KeyRange, sync::Mutex};
 
 use super::wait_list::WaitList;
@@ -51,6 +51,19 @@ impl LatchTable {
     pub(super) async fn drain(&self, range: &KeyRange) {
         let keys = self.0.lock().latches.held_in(range);
         self.acquire(keys).await;
+    }
+
+    /// Checks the latch queues, and that no wakeup was lost or sent early.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        let table = self.0.lock();
+        table.latches.check_invariants()?;
+        table.wait_list.check_invariants(&|id| table.latches.missing(id).map(|count| count > 0))
+    }
+
+    /// Checks the in-memory locks against these latches. Holds the table's mutex meanwhile, so that
+    /// the check is valid while commands run.
+    pub(super) fn check_memory_locks(&self, concurrency: &Concurrency) -> Result<(), String> {
+        concurrency.check_invariants(&self.0.lock().latches)
     }
 }
 
@@ -117,5 +130,27 @@ mod tests {
         assert!(third.as_mut().poll(&mut cx).is_ready());
         drop(first);
         assert!(pin!(table.acquire(keys(&["a"]))).poll(&mut cx).is_ready());
+    }
+
+    #[test]
+    fn check_invariants_finds_planted_violations() {
+        #[track_caller]
+        fn assert_finds(expected: &str, plant: fn(&mut Table)) {
+            let table = LatchTable::default();
+            let mut cx = Context::from_waker(Waker::noop());
+            let _holder = crate::run_to_completion(table.acquire(keys(&["a"])));
+            let mut waiter = pin!(table.acquire(keys(&["a"])));
+            assert!(waiter.as_mut().poll(&mut cx).is_pending());
+            assert_eq!(table.check_invariants(), Ok(()));
+
+            plant(&mut table.0.lock());
+            let violation = table.check_invariants().unwrap_err();
+            assert!(violation.contains(expected), "{violation}");
+        }
+
+        assert_finds("2 is not blocked", |table| drop(table.latches.release(1)));
+        assert_finds("2 is not blocked", |table| drop(table.latches.release(2)));
+        assert_finds("2 was notified", |table| drop(table.wait_list.notify(2)));
+        assert_finds("9 was notified", |table| drop(table.wait_list.notify(9)));
     }
 }

@@ -186,6 +186,25 @@ impl WaitTable {
             .flat_map(|waiter| waiter.edges().map(|edge| (edge, now.saturating_sub(waiter.since))));
         edges.take(limit).collect()
     }
+
+    /// Checks that the queues match the waiters, and that no wakeup was lost or sent early.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        let table = self.0.lock();
+        table.waits.check_invariants()?;
+
+        // The reverse does not hold, because a woken waiter has left its queue.
+        for (id, key, start_ts) in table.waits.requests() {
+            let waiter = table.waiters.get(&id);
+            if !waiter.is_some_and(|waiter| waiter.key == *key && waiter.start_ts == start_ts) {
+                return Err(format!("request {id} for lock {key:?} has no matching waiter"));
+            }
+        }
+
+        table.wait_list.check_invariants(&|id| {
+            let waiter = table.waiters.get(&id)?;
+            Some(table.waits.queue(&waiter.key).any(|queued| queued == id))
+        })
+    }
 }
 
 impl Drop for LockWait {
@@ -257,5 +276,27 @@ mod tests {
         old = wait(&table, "a", 10);
         table.wake_next(&Bytes::from_static(b"a"));
         assert!(is_notified(&mut old) && !is_notified(&mut old));
+    }
+
+    #[test]
+    fn check_invariants_finds_planted_violations() {
+        #[track_caller]
+        fn assert_finds(expected: &str, plant: fn(&mut Table)) {
+            let table = WaitTable::default();
+            let mut waiter = wait(&table, "a", 10);
+            assert!(!is_notified(&mut waiter));
+            assert_eq!(table.check_invariants(), Ok(()));
+
+            plant(&mut table.0.lock());
+            let violation = table.check_invariants().unwrap_err();
+            assert!(violation.contains(expected), "{violation}");
+        }
+
+        assert_finds("no matching waiter", |table| table.waiters.clear());
+        assert_finds("no matching waiter", |table| {
+            table.waiters.get_mut(&1).unwrap().key = "b".into();
+        });
+        assert_finds("was not woken", |table| table.waits = LockWaits::new());
+        assert_finds("was notified", |table| drop(table.wait_list.notify(1)));
     }
 }

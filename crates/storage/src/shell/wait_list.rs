@@ -30,6 +30,21 @@ impl WaitList {
         self.wakers.remove(&id)
     }
 
+    /// Checks the list against its owner's queues. `is_blocked` returns whether an ID must still
+    /// wait, or `None` if the owner does not know the ID.
+    pub(super) fn check_invariants(
+        &self,
+        is_blocked: &dyn Fn(u64) -> Option<bool>,
+    ) -> Result<(), String> {
+        if let Some(id) = self.wakers.keys().find(|id| is_blocked(**id) != Some(true)) {
+            return Err(format!("waiter {id} is not blocked, but was not woken"));
+        }
+        if let Some(id) = self.notified.iter().find(|id| is_blocked(**id) != Some(false)) {
+            return Err(format!("waiter {id} was notified, but is blocked or unknown"));
+        }
+        Ok(())
+    }
+
     /// Removes `id` from the list. Returns whether it had an unconsumed notification.
     pub(super) fn remove(&mut self, id: u64) -> bool {
         self.wakers.remove(&id);

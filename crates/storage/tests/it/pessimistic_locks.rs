@@ -268,6 +268,7 @@ fn waiter_gets_the_lock_before_a_request_that_arrives_during_the_commit() {
     assert_eq!(store.storage.lock_waits(), 0, "the waiter should queue for the latch");
     let mut latecomer = pin!(store.storage.txn_write(&ctx, fair_lock("k", 12)));
     assert!(poll(latecomer.as_mut()).is_pending());
+    assert_eq!(store.storage.check_invariants(), Ok(()));
 
     let locked = store.release_and_wait(waiter).unwrap().unwrap();
     assert_eq!(locked.results[0].value, Some(bytes("v")));
