@@ -23,11 +23,14 @@ use std::{convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc, time::
 
 use config::{Config, StartError, as_configured, bytes, reachable_address};
 use engine::{Engine, data_dir::DataDir};
+use futures_util::future::BoxFuture;
+use proto::internal::store_transport_server::StoreTransportServer;
 use raftstore::{Lease, shell::Events, store::DiskSpace};
 use rpc::{
     live_config::LiveConfig,
     net::{
         gate::StartupGate,
+        links::Links,
         listen::{self, Protocol, bind_when_available, local_addr},
         mux::HttpMux,
     },
@@ -36,8 +39,8 @@ use rpc::{
 use runtime::Rng;
 use storage::{RaftHandle, Replication, Storage, StorageOptions};
 use tokio::{net::TcpListener, sync::Notify, task::JoinSet};
-use transport::StoreTransport;
-use types::{ApiMode, ClusterLevel, Code, StoreId};
+use transport::{Receiver, StoreTransport};
+use types::{ApiMode, ClusterId, ClusterLevel, Code, StoreId};
 
 use crate::{
     kv::{latency::RpcLatency, reads::Reads, standby::WriteFence},
@@ -99,7 +102,21 @@ impl StoreNode {
 
     /// Like [`StoreNode::start`], but an in-memory store keeps its data in `memory`. No other
     /// running store may use `memory`.
-    pub async fn start_on(
+    ///
+    /// The future is boxed, so that the calling crates do not compile the whole server again.
+    pub fn start_on<'a>(
+        memory: &'a StoreMemory,
+        config: &'a Arc<Config>,
+        nth: usize,
+        process: &'a Process,
+        scheduler: SchedulerClient,
+        tasks: &'a mut JoinSet<()>,
+    ) -> BoxFuture<'a, Result<StoreNode, StartError>> {
+        Box::pin(StoreNode::join_cluster(memory, config, nth, process, scheduler, tasks))
+    }
+
+    /// Opens the store's ports and data, registers the store, and then starts it.
+    async fn join_cluster(
         memory: &StoreMemory,
         config: &Arc<Config>,
         nth: usize,
@@ -126,7 +143,7 @@ impl StoreNode {
         // registration.
         let start_nonce = Rng::from_entropy().u64();
         let gate = StoreGate::new(PresenceService { cluster_id, store_id, start_nonce });
-        let links = rpc::net::links::Links::default();
+        let links = Links::default();
         if let Some(listener) = listener {
             let acceptor = process.acceptor().with_links(links.clone());
             tasks.spawn(listen::serve(listener, Protocol::Http2, gate.clone(), acceptor));
@@ -145,27 +162,8 @@ impl StoreNode {
             fence.check_writable()?;
         }
         let config = &live.current();
-        let level = registrar.level();
-        data.snapshots = data.snapshots.with_level(level.clone());
-        let mut options = transport::Options::for_memory(bytes(config.memory.messages()));
-        options.snapshot_bytes_per_second = config.server.snap_io_max_bytes_per_sec.0;
-        let incarnation = registrar.incarnation();
-        let addresses = Arc::new(scheduler.clone());
-        let (transport, transport_service) = StoreTransport::new(
-            cluster_id,
-            store_id,
-            level.clone(),
-            incarnation,
-            addresses,
-            options,
-        );
-        transport.accept_links(&links);
+        data.snapshots = data.snapshots.with_level(registrar.level());
 
-        // Start the raftstore, and connect it to the scheduler.
-        let engine = Arc::clone(&data.engine);
-        let unreported = Unreported::default();
-        let dir = data.dir.as_ref().map(|dir| dir.path().to_owned());
-        let disk = data.disk.clone();
         let key_rotation = data.key_rotation();
         let health = Health::new(
             process.clock.monotonic(),
@@ -179,13 +177,33 @@ impl StoreNode {
             process,
             scheduler,
             meta,
-            engine,
-            dir,
-            disk,
+            engine: Arc::clone(&data.engine),
+            dir: data.dir.as_ref().map(|dir| dir.path().to_owned()),
+            disk: data.disk.clone(),
             health,
-            unreported,
+            unreported: Unreported::default(),
             wake_gc: Arc::default(),
         };
+        let ports = Ports { addr, gate, links, status_addr, status_gate };
+        StoreNode::start_registered(context, data, registrar, key_rotation, ports, tasks).await
+    }
+
+    /// Starts the raftstore, the services and the workers of a registered store.
+    async fn start_registered(
+        context: Context<'_>,
+        data: StoreData,
+        registrar: Registrar,
+        key_rotation: Option<KeyRotation>,
+        ports: Ports,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<StoreNode, StartError> {
+        let process = context.process;
+        let level = registrar.level();
+        let (transport, transport_service) =
+            context.new_transport(data.ident.cluster_id, &registrar);
+        transport.accept_links(&ports.links);
+
+        // Start the raftstore.
         let events = Arc::new(StoreEvents::new(&context));
         if let Some(dir) = &data.dir {
             engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
@@ -194,46 +212,28 @@ impl StoreNode {
         let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
         let mut unfinished = UnfinishedStart(Some(storage.clone()));
         context.pin_configured_key_mode(&storage).await?;
+
+        // Connect the raftstore to the scheduler.
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
         tasks.spawn(context.watch_health(&storage, &leader_transfer.heartbeats, &transport).run());
         if let Some(key_rotation) = key_rotation {
             tasks.spawn(key_rotation.run(leader_transfer.heartbeats.clone(), process.clone()));
         }
-        let elected = wait_for_leaders(storage.raft(), &context.scheduler, store_id);
+        let elected = wait_for_leaders(storage.raft(), &context.scheduler, context.meta.id);
         if tokio::time::timeout(LEADER_WAIT_TIMEOUT, elected).await.is_err() {
             tracing::warn!("timed out waiting for the store's regions to elect a leader");
         }
 
-        // Start serving requests.
-        let latency = RpcLatency::new(process.clock.clone(), store_id);
-        latency.set_slow_threshold(config.log.slow_threshold);
-        let reads = settings::read_pool(config, process)?;
-        if addr.is_some() || status_addr.is_some() {
-            let status =
-                services::status(&context, &storage, &reads, latency.clone(), &transport, tasks);
-            if addr.is_some() {
-                gate.open(services::grpc(
-                    &context,
-                    &storage,
-                    &reads,
-                    &latency,
-                    &level,
-                    transport_service,
-                    status.clone(),
-                ));
-            }
-            status_gate.open(status);
-        }
-
+        let reads =
+            context.serve(&ports, &storage, &level, &transport, transport_service, tasks)?;
         context.spawn_workers(&storage, level, tasks);
 
         // Startup has succeeded, so disarm the guard.
         unfinished.0 = None;
-        let address = context.meta.address;
         Ok(StoreNode {
-            addr,
-            address,
-            status_addr,
+            addr: ports.addr,
+            address: context.meta.address,
+            status_addr: ports.status_addr,
             storage,
             reads,
             transport,
@@ -280,6 +280,16 @@ impl StoreNode {
         self.reads.stop();
         self.storage.shutdown();
     }
+}
+
+/// The ports of a starting store. An address is `None` if its port is disabled.
+struct Ports {
+    addr: Option<SocketAddr>,
+    gate: StoreGate,
+    /// The Raft links, which share the gRPC port.
+    links: Links,
+    status_addr: Option<SocketAddr>,
+    status_gate: StartupGate<HttpMux>,
 }
 
 /// Stops the raftstore if startup fails or is cancelled. Dropping the storage layer is not enough,
@@ -358,6 +368,21 @@ struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Creates the Raft transport and its gRPC service.
+    fn new_transport(
+        &self,
+        cluster_id: ClusterId,
+        registrar: &Registrar,
+    ) -> (Arc<StoreTransport>, StoreTransportServer<Receiver>) {
+        let mut options = transport::Options::for_memory(bytes(self.config.memory.messages()));
+        options.snapshot_bytes_per_second = self.config.server.snap_io_max_bytes_per_sec.0;
+
+        let level = registrar.level();
+        let incarnation = registrar.incarnation();
+        let addresses = Arc::new(self.scheduler.clone());
+        StoreTransport::new(cluster_id, self.meta.id, level, incarnation, addresses, options)
+    }
+
     /// Starts the raftstore and its transport. Returns the storage layer and the locked data
     /// directory.
     async fn open_storage(
@@ -434,6 +459,34 @@ impl Context<'_> {
             transport: transport.counters(),
             process: self.process.clone(),
         }
+    }
+
+    /// Starts the read pool, and opens the gates of the enabled ports to requests.
+    fn serve(
+        &self,
+        ports: &Ports,
+        storage: &Storage,
+        level: &ClusterLevel,
+        transport: &Arc<StoreTransport>,
+        transport_service: StoreTransportServer<Receiver>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Reads, StartError> {
+        let reads = settings::read_pool(self.config, self.process)?;
+        if ports.addr.is_none() && ports.status_addr.is_none() {
+            return Ok(reads);
+        }
+
+        let latency = RpcLatency::new(self.process.clock.clone(), self.meta.id);
+        latency.set_slow_threshold(self.config.log.slow_threshold);
+        let status = services::status(self, storage, &reads, latency.clone(), transport, tasks);
+        if ports.addr.is_some() {
+            let status = status.clone();
+            let grpc =
+                services::grpc(self, storage, &reads, &latency, level, transport_service, status);
+            ports.gate.open(grpc);
+        }
+        ports.status_gate.open(status);
+        Ok(reads)
     }
 
     fn spawn_workers(&self, storage: &Storage, level: ClusterLevel, tasks: &mut JoinSet<()>) {
