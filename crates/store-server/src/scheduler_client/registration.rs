@@ -9,7 +9,7 @@
 //! If the scheduler does not support these RPCs, the store falls back to PD's `Bootstrap` and
 //! `PutStore`.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use config::{StartError, StopCause};
 use engine::Engine;
@@ -31,7 +31,7 @@ use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch};
 
 use super::{ClusterState, Result, SchedulerClient, StoreMeta, store_to_proto};
 
-/// The maximum number of registration attempts while the scheduler cannot resolve the store's host
+/// The maximum number of registration attempts while the scheduler cannot reach the store's host
 /// name, and the delay between attempts. The attempts are limited because the host name may be
 /// mistyped.
 const RESOLVE_ATTEMPTS: u32 = 30;
@@ -89,9 +89,12 @@ impl Registrar {
         let mut attempt = 1;
         loop {
             match registrar.join(first_regions.clone()).await {
-                Err(error) if is_unresolved(&error) && attempt < RESOLVE_ATTEMPTS => {
+                Err(error)
+                    if may_need_dns_update(error.code(), &store.address)
+                        && attempt < RESOLVE_ATTEMPTS =>
+                {
                     if attempt == 1 {
-                        tracing::warn!(code = %error.code(), "waiting for this store's host name to resolve: {error}");
+                        tracing::warn!(code = %error.code(), "waiting for this store's host name to become reachable: {error}");
                     }
                     attempt += 1;
                     tokio::time::sleep(RESOLVE_PAUSE).await;
@@ -256,11 +259,14 @@ fn log_level(is_new: bool, level: FeatureLevel) {
     }
 }
 
-/// Returns true if the scheduler could not call the store back because the store's host name did
-/// not resolve. The check matches on the error message, because the standard library has no
-/// `ErrorKind` for DNS failures.
-fn is_unresolved(error: &StartError) -> bool {
-    error.code() == Code::StoreNotReached && error.to_string().contains("failed to lookup address")
+/// Returns true if a DNS update may fix a registration that failed with `code`, because the
+/// scheduler could not call the store back at a host name.
+///
+/// The code does not tell a missing or stale record from other failures. A lookup on this machine
+/// cannot tell either: a Kubernetes pod finds its own name in `/etc/hosts` before DNS has the name.
+fn may_need_dns_update(code: Code, address: &str) -> bool {
+    let uses_dns = address.parse::<SocketAddr>().is_err() && !address.starts_with("localhost:");
+    code == Code::StoreNotReached && uses_dns
 }
 
 /// Returns the initial regions that this store created to bootstrap a cluster.
@@ -294,5 +300,19 @@ impl SchedulerClient {
             }
             SchedulerClient::Remote(scheduler) => scheduler.stay(request).await?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unreachable_host_name_is_retried() {
+        assert!(may_need_dns_update(Code::StoreNotReached, "store-0.tinykv:20160"));
+        assert!(!may_need_dns_update(Code::AddressTaken, "store-0.tinykv:20160"));
+        for address in ["192.0.2.1:20160", "[::1]:20160", "localhost:20160"] {
+            assert!(!may_need_dns_update(Code::StoreNotReached, address), "{address}");
+        }
     }
 }
