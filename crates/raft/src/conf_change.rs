@@ -97,7 +97,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 leader.progress.push(Progress::new(member, last, self.now));
             }
         }
-        leader.progress.sort_by_key(|progress| progress.id);
+        leader.progress.sort_unstable_by_key(|progress| progress.id);
         leader.must_send_appends = true;
 
         // Abort a leader transfer whose target is no longer an incoming voter.

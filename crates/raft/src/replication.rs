@@ -679,7 +679,8 @@ impl Leader {
             .iter()
             .filter(|progress| progress.id != id && is_voter(progress.id) && progress.is_active)
             .collect();
-        candidates.sort_by_key(|progress| (std::cmp::Reverse(progress.matched), progress.id));
+        candidates
+            .sort_unstable_by_key(|progress| (std::cmp::Reverse(progress.matched), progress.id));
         candidates.first().map(|progress| progress.id)
     }
 }

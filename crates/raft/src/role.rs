@@ -188,7 +188,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.conf.members().into_iter().map(new_progress).collect();
         if !self.conf.contains(id) {
             progress.push(new_progress(id));
-            progress.sort_by_key(|progress| progress.id);
+            progress.sort_unstable_by_key(|progress| progress.id);
         }
 
         let term_start_index = last + 1;

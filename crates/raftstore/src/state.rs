@@ -319,7 +319,7 @@ pub(crate) fn conf_of(region: &Region) -> ConfState {
         .iter()
         .any(|peer| matches!(peer.role, PeerRole::IncomingVoter | PeerRole::DemotingVoter));
     let mut peers: Vec<&Peer> = region.peers.iter().collect();
-    peers.sort_by_key(|peer| peer.id);
+    peers.sort_unstable_by_key(|peer| peer.id);
 
     let mut conf = ConfState::default();
     for peer in peers {

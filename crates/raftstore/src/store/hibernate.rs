@@ -123,7 +123,9 @@ impl Hibernator {
     /// Returns the stores that should be sending messages to this store, and have stopped.
     pub(super) fn down_stores(&self, config: &StoreConfig, now: u64) -> Vec<StoreId> {
         let awaited = self.seen_down.iter().filter(|(_, at)| **at == now).map(|(store, _)| store);
-        let expected: BTreeSet<StoreId> = awaited.chain(self.partners.keys()).copied().collect();
+        let mut expected: BTreeSet<StoreId> = BTreeSet::new();
+        expected.extend(awaited.chain(self.partners.keys()));
+
         let is_down = |store: &StoreId| self.ticks_since_contact(*store, now) >= config.down_ticks;
         expected.into_iter().filter(is_down).collect()
     }

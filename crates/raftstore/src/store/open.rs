@@ -220,8 +220,7 @@ impl<A> Store<A> {
         let Some(applied) = applied else { return self.remove_tombstone_log(region, snapshots) };
 
         // Other regions may now own part of the range, and their data must not be deleted.
-        let is_free =
-            live_regions.iter().all(|other| other.range.intersect(&region.range).is_empty());
+        let is_free = live_regions.iter().all(|other| !other.range.overlaps(&region.range));
         let ranges = if is_free { vec![region.range.clone()] } else { Vec::new() };
         sometimes!("store: peer destruction resumes after a crash");
         self.regions.reserve_destroying(region.id, vec![region.range.clone()], applied);

@@ -109,7 +109,7 @@ impl RegionMap {
     /// previous owner of its keys.
     pub(crate) fn is_reserved(&self, range: &KeyRange) -> bool {
         let destroying = self.destroying.values().flat_map(|(ranges, _)| ranges);
-        destroying.chain(&self.unsynced).any(|other| intersects(other, range))
+        destroying.chain(&self.unsynced).any(|other| other.overlaps(range))
     }
 
     /// Reserves `range` for a received snapshot until the end of the loop iteration. Returns false
@@ -127,7 +127,7 @@ impl RegionMap {
         }
 
         let mut incoming = self.installing.iter().chain(&self.accepted);
-        let is_incoming = incoming.any(|(other, keys)| *other == id || intersects(keys, range));
+        let is_incoming = incoming.any(|(other, keys)| *other == id || keys.overlaps(range));
 
         let is_owned = self.overlapping(range).any(|other| other != id && Some(other) != absorbed)
             && !mutant!("overlap_is_not_checked");
@@ -225,10 +225,6 @@ impl RegionMap {
     }
 
     pub(crate) fn release_unsynced_overlapping(&mut self, range: &KeyRange) {
-        self.unsynced.retain(|other| !intersects(other, range));
+        self.unsynced.retain(|other| !other.overlaps(range));
     }
-}
-
-fn intersects(one: &KeyRange, other: &KeyRange) -> bool {
-    !one.intersect(other).is_empty()
 }

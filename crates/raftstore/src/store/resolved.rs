@@ -227,8 +227,9 @@ impl Resolver {
             return;
         }
         let (_, mut claims) = self.claimed.remove(&from).unwrap_or_default();
-        let except: BTreeSet<&RegionId> = except.iter().collect();
-        claims.retain(|claim| !except.contains(&claim.region_id));
+        let mut except = except.to_vec();
+        except.sort_unstable();
+        claims.retain(|claim| except.binary_search(&claim.region_id).is_err());
         record_resolved(cx, claims);
     }
 }

@@ -88,7 +88,7 @@ impl<A> Store<A> {
     /// Returns the first two regions that overlap.
     pub fn check_ranges(&self) -> Result<(), Box<(Region, Region)>> {
         let mut regions: Vec<&Region> = self.regions().collect();
-        regions.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+        regions.sort_unstable_by(|one, other| one.range.start.cmp(&other.range.start));
         for pair in regions.windows(2) {
             let end = &pair[0].range.end;
             if end.is_empty() || pair[1].range.start < *end {
