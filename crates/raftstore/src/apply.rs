@@ -31,6 +31,7 @@ use crate::{
     admin::compact_log,
     command::{AdminCommand, Payload},
     error::{Error, Result},
+    invariants::check_disjoint,
     merge_state::MergeState,
     snapshot::StoredSnapshot,
     state::{self, ApplyState, PeerState, RegionState},
@@ -311,8 +312,8 @@ impl<M: StateMachine> Applier<M> {
     /// one has its result in a later call.
     ///
     /// # Errors
-    /// Returns an error if the engine fails or an entry cannot be decoded. The store must then
-    /// stop.
+    /// Returns an error if the engine fails or an entry is missing or cannot be decoded. The store
+    /// must then stop.
     pub fn apply(&mut self, tasks: Vec<Task>) -> Result<Vec<Applied<M::Response>>> {
         let mut results = Vec::with_capacity(tasks.len());
         for task in tasks {
@@ -322,6 +323,27 @@ impl<M: StateMachine> Applier<M> {
         self.flush()?;
         self.machine.after_write(&*self.engine)?;
         Ok(results)
+    }
+
+    /// Checks the invariants that hold between successful calls to [`Applier::apply`]. The cost
+    /// grows with the number of regions.
+    ///
+    /// # Errors
+    /// Describes the first violation.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        if !self.batch.is_empty() {
+            return Err("applied writes are not in the engine".to_owned());
+        }
+
+        let mut ranges = Vec::with_capacity(self.regions.len());
+        for (&id, replica) in &self.regions {
+            replica.check_invariants(id)?;
+            ranges.push((id, &replica.region.range));
+        }
+
+        // All regions share the engine, so overlapping replicas would overwrite each other's data.
+        check_disjoint("applied", ranges)?;
+        self.deferred.check_invariants()
     }
 
     fn run_task(&mut self, task: Task, results: &mut Vec<Applied<M::Response>>) -> Result<()> {
@@ -412,11 +434,13 @@ impl<M: StateMachine> Applier<M> {
             if index <= replica.applied.index || replica.is_removed || replica.is_halted {
                 continue;
             }
-            assert_eq!(
-                index,
-                replica.applied.index + 1,
-                "region {region_id}: committed entries must be contiguous"
-            );
+
+            // The applied index comes from the engine and the entries from the Raft log, so a disk
+            // that has lost writes can leave a gap.
+            let applied = replica.applied.index;
+            if index != applied + 1 {
+                return Err(Error::Gap { region: region_id, applied, base: index - 1 });
+            }
 
             let outcome = match entry.kind {
                 EntryKind::Normal => {

@@ -44,6 +44,7 @@ mod command;
 mod config;
 mod error;
 mod events;
+mod invariants;
 mod known_ids;
 pub mod lock_table;
 mod log_storage;

@@ -230,6 +230,25 @@ impl LockTable {
         }
     }
 
+    /// Checks that the table and its pool account for the memory of all locks, within the limit.
+    pub(crate) fn check_invariants(&self) -> Result<(), String> {
+        let table = self.0.lock();
+        let bytes: usize = table.locks.iter().map(|(key, entry)| entry.bytes(key)).sum();
+        if table.bytes != bytes {
+            return Err(format!("locks take {bytes} bytes, but the table counts {}", table.bytes));
+        }
+
+        // The pool also counts the locks of other regions.
+        let pool_bytes = table.pool.as_ref().map_or(0, |pool| pool.bytes.load(Relaxed));
+        if bytes > pool_bytes {
+            return Err(format!("locks take {bytes} bytes, but the pool counts {pool_bytes}"));
+        }
+        if table.pool.as_ref().is_some_and(|pool| bytes > pool.region_bytes_max) {
+            return Err(format!("locks take {bytes} bytes, which exceeds the region's limit"));
+        }
+        Ok(())
+    }
+
     pub(crate) fn open(&self) {
         self.0.lock().is_open = true;
     }
@@ -314,11 +333,18 @@ impl Table {
     }
 
     fn refund(&mut self, key: &[u8], entry: &Entry) {
-        let bytes = key.len() + entry.record.len() + LOCK_OVERHEAD_BYTES;
+        let bytes = entry.bytes(key);
         self.bytes -= bytes;
         if let Some(pool) = &self.pool {
             pool.bytes.fetch_sub(bytes, Relaxed);
         }
+    }
+}
+
+impl Entry {
+    /// Returns the memory that this lock on `key` is charged for.
+    fn bytes(&self, key: &[u8]) -> usize {
+        key.len() + self.record.len() + LOCK_OVERHEAD_BYTES
     }
 }
 
@@ -374,5 +400,40 @@ fn lock_key(change: &Modify) -> Option<&Bytes> {
     match change {
         Modify::Put { cf: Cf::Lock, key, .. } | Modify::Delete { cf: Cf::Lock, key } => Some(key),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::assert_violation;
+
+    /// Checks a table with one lock after `plant` has changed it.
+    fn check_after(plant: fn(&mut Table)) -> Result<(), String> {
+        let pool = Arc::new(LockPool::new(1024, 1024, |_| Bytes::new()));
+        let table = LockTable::default();
+        table.open();
+        for record in ["replaced", "lock"] {
+            let put = Modify::Put { cf: Cf::Lock, key: "key".into(), value: record.into() };
+            assert!(table.try_insert(&pool, &[put]));
+        }
+
+        plant(&mut table.0.lock());
+        table.check_invariants()
+    }
+
+    #[test]
+    fn invariants_find_wrong_memory_accounting() {
+        assert_eq!(check_after(|_| {}), Ok(()));
+        assert_eq!(check_after(|table| table.remove(b"key")), Ok(()));
+        assert_violation(check_after(|table| table.locks = Arc::default()), "the table counts");
+        assert_violation(check_after(|table| table.pool = None), "the pool counts 0");
+
+        let over_limit = check_after(|table| {
+            let pool = LockPool::new(1, 1024, |_| Bytes::new());
+            assert!(pool.try_reserve(table.bytes));
+            table.pool = Some(Arc::new(pool));
+        });
+        assert_violation(over_limit, "exceeds the region's limit");
     }
 }

@@ -466,13 +466,13 @@ impl Cluster {
         best.map(|(_, id, region)| (id, region.clone()))
     }
 
-    /// Collects and performs a store's outputs, and checks that its regions do not overlap.
+    /// Collects and performs a store's outputs, and checks its invariants.
     fn handle_ready(&mut self, id: StoreId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let outputs =
             node.store.handle_ready().unwrap_or_else(|error| panic!("store {id}: {error}"));
-        if let Err(overlapping) = node.store.check_ranges() {
-            panic!("store {id} has overlapping regions: {overlapping:?}");
+        if let Err(violation) = node.store.check_invariants() {
+            panic!("store {id}: {violation}");
         }
 
         let mut deferred = Deferred::default();
@@ -639,6 +639,7 @@ impl Cluster {
                 let count = self.rng.range(1..=node.tasks.len() as u64) as usize;
                 let tasks = node.tasks.drain(..count).collect();
                 let results = node.applier.apply(tasks).unwrap();
+                node.applier.check_invariants().unwrap();
                 node.range_jobs.extend(node.applier.take_jobs());
                 Input::Applied(results)
             }

@@ -72,4 +72,39 @@ impl Deferred {
         self.has_barrier = false;
         std::mem::take(&mut self.tasks)
     }
+
+    /// Checks that each busy region has exactly one job, and that no task waits forever.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        let mut with_job: Vec<RegionId> = self.jobs.iter().flatten().copied().collect();
+        with_job.sort_unstable();
+        if !with_job.iter().eq(&self.busy) {
+            return Err(format!(
+                "regions {:?} are busy, but the jobs are {:?}",
+                self.busy, self.jobs
+            ));
+        }
+
+        // Only the end of a job releases tasks.
+        let is_blocking = !self.tasks.is_empty() || !self.waiting.is_empty() || self.has_barrier;
+        if is_blocking && self.jobs.is_empty() {
+            return Err(format!("tasks of regions {:?} wait without a job", self.waiting));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::assert_violation;
+
+    #[test]
+    fn invariants_find_a_task_that_waits_without_a_job() {
+        let mut deferred = Deferred::default();
+        deferred.tasks.push(Task::Sweep { ranges: Vec::new() });
+        assert_violation(deferred.check_invariants(), "wait without a job");
+
+        deferred.on_job_started(vec![RegionId(1)]);
+        assert_eq!(deferred.check_invariants(), Ok(()));
+    }
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use raft::ConfState;
-use types::{PeerId, Region, TimeStamp};
+use types::{PeerId, Region, RegionId, TimeStamp};
 
 use crate::{
     merge_state::MergeState,
-    state::{ApplyState, conf_of},
+    state::{ApplyState, FIRST_INDEX, conf_of},
 };
 
 /// A region's metadata and apply state as seen by the applier, like TiKV's `ApplyDelegate`.
@@ -66,5 +66,27 @@ impl AppliedRegion {
     pub(crate) fn set_conf(&mut self, conf: ConfState, region: Arc<Region>) {
         self.joint = conf.is_joint().then(|| Box::new(conf));
         self.region = region;
+    }
+
+    /// Checks the state of a replica that the applier has registered under `id`.
+    pub(super) fn check_invariants(&self, id: RegionId) -> Result<(), String> {
+        let region = &*self.region;
+        if region.id != id {
+            return Err(format!("region {} is registered as region {id}", region.id));
+        }
+        if !self.is_removed && region.peers.iter().all(|peer| peer.id != self.peer_id) {
+            return Err(format!("peer {} is not a member of region {id}", self.peer_id));
+        }
+        if self.applied.index < FIRST_INDEX {
+            return Err(format!("region {id} is before its first index: {:?}", self.applied));
+        }
+
+        // A pending merge blocks splits, so the target still ends where the source starts.
+        if let Some(source) = self.merge.as_deref().and_then(MergeState::source)
+            && source.range.start != region.range.end
+        {
+            return Err(format!("region {id} is not adjacent to its merge source {}", source.id));
+        }
+        Ok(())
     }
 }

@@ -1,5 +1,4 @@
-//! Tests that a region's GC safe point is persisted, and that split children and snapshots inherit
-//! it.
+//! Tests the applier's invariants, and that a region's GC safe point is persisted and inherited.
 
 use std::{path::Path, sync::Arc};
 
@@ -7,12 +6,15 @@ use engine::{Engine, MemoryEngine, WriteBatch};
 use raft::{Entry, EntryKind};
 use runtime::{Fs, sim::SimFs};
 use types::{
-    Bytes, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp, sync::Mutex,
+    Bytes, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp,
+    sync::Mutex,
 };
 
-use super::{Applier, Changes, StateMachine, Task};
+use super::{AppliedRegion, Applier, Changes, StateMachine, Task};
 use crate::{
+    Error, MergeState,
     command::{AdminCommand, Payload, SplitChild},
+    invariants::assert_violation,
     snapshot::Snapshots,
     state::{self, ApplyState, PeerState, RegionState},
 };
@@ -141,4 +143,64 @@ fn snapshot_install_restores_and_reports_safe_point() {
     receiver.apply(vec![Task::Finish(result)]).unwrap();
     assert_eq!(safe_point(&engine, 1), 20);
     assert_eq!(*installed.0.lock(), [TimeStamp(20)]);
+}
+
+#[test]
+fn missing_entry_is_an_error() {
+    let (mut applier, engine) = applier();
+    let entries = vec![raise_entry(7, 20)];
+    let result =
+        applier.apply(vec![Task::Entries { region_id: RegionId(1), peer_id: LOCAL_PEER, entries }]);
+
+    assert!(matches!(result, Err(Error::Gap { applied: 5, base: 6, .. })), "{result:?}");
+    assert_eq!(safe_point(&engine, 1), 0);
+}
+
+/// Checks a valid applier after `plant` has changed it.
+fn check_after(plant: impl FnOnce(&mut Applier<SafePointMachine>)) -> Result<(), String> {
+    let (mut applier, _) = applier();
+    apply(&mut applier, vec![raise_entry(6, 20)]);
+    assert_eq!(applier.check_invariants(), Ok(()));
+
+    plant(&mut applier);
+    applier.check_invariants()
+}
+
+fn check_replica_after(plant: fn(&mut AppliedRegion)) -> Result<(), String> {
+    check_after(|applier| plant(applier.regions.get_mut(&RegionId(1)).unwrap()))
+}
+
+/// Returns a region that overlaps [`region`].
+fn other_region() -> Region {
+    Region { id: RegionId(2), range: KeyRange::new("m", ""), ..region() }
+}
+
+#[test]
+fn invariants_find_an_inconsistent_applier() {
+    assert_violation(check_after(|applier| applier.put_region(&region())), "not in the engine");
+
+    let overlap = check_after(|applier| {
+        applier.register(other_region().into(), LOCAL_PEER, ApplyState::FIRST).unwrap();
+    });
+    assert_violation(overlap, "regions 1 and 2 overlap");
+
+    let two_jobs = check_after(|applier| {
+        applier.deferred.on_job_started(vec![RegionId(2)]);
+        applier.deferred.on_job_started(vec![RegionId(2)]);
+    });
+    assert_violation(two_jobs, "are busy");
+}
+
+#[test]
+fn invariants_find_an_inconsistent_replica() {
+    assert_violation(check_replica_after(|replica| replica.peer_id = PeerId(11)), "not a member");
+    assert_violation(check_replica_after(|replica| replica.applied.index = 0), "first index");
+
+    let wrong_id = check_replica_after(|replica| replica.region = other_region().into());
+    assert_violation(wrong_id, "is registered as");
+
+    let distant_source = check_replica_after(|replica| {
+        replica.merge = Some(Box::new(MergeState::Target { source: other_region(), index: 6 }));
+    });
+    assert_violation(distant_source, "not adjacent");
 }

@@ -82,6 +82,11 @@ impl Peer {
         Ok(())
     }
 
+    /// Checks the invariants of the lock table, if the peer has one.
+    pub(crate) fn check_lock_table(&self) -> Result<(), String> {
+        self.locks.as_ref().map_or(Ok(()), |locks| locks.table.check_invariants())
+    }
+
     fn has_current_locks(&self) -> bool {
         let Some(locks) = &self.locks else { return false };
         let is_same_term = locks.term == self.node.term() && self.is_up_to_date();

@@ -13,7 +13,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use crate::state::ApplyState;
+use crate::{invariants::check_disjoint, state::ApplyState};
 
 /// The number of discarded replicas that a store remembers. Each usually gets a new snapshot within
 /// seconds, and is then forgotten.
@@ -226,5 +226,79 @@ impl RegionMap {
 
     pub(crate) fn release_unsynced_overlapping(&mut self, range: &KeyRange) {
         self.unsynced.retain(|other| !other.overlaps(range));
+    }
+
+    /// Checks that `regions`, the store's initialized regions, are exactly the owners. Also checks
+    /// that no key has two owners or two incoming snapshots.
+    pub(crate) fn check_invariants(&self, regions: &[&Region]) -> Result<(), String> {
+        check_disjoint("owned", regions.iter().map(|region| (region.id, &region.range)).collect())?;
+
+        for Region { id, range, .. } in regions {
+            let owner = self.owned.get(&range.start);
+            if !owner.is_some_and(|(owner, end)| owner == id && *end == range.end) {
+                return Err(format!("region {id} does not own its range {range:?}: {owner:?}"));
+            }
+        }
+        if self.owned.len() != regions.len() {
+            return Err(format!("{} regions own {} ranges", regions.len(), self.owned.len()));
+        }
+
+        // An incoming range may overlap an owned one, because a snapshot can include a merge.
+        let accepted = self.accepted.iter().filter(|(id, _)| !self.installing.contains_key(id));
+        let incoming = self.installing.iter().chain(accepted);
+        check_disjoint("incoming", incoming.map(|(id, range)| (*id, range)).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::assert_violation;
+
+    fn region(id: u64, start: &'static str, end: &'static str) -> Region {
+        Region { id: RegionId(id), range: KeyRange::new(start, end), ..Region::default() }
+    }
+
+    #[test]
+    fn invariants_require_owners_to_match_regions() {
+        let left = region(1, "", "m");
+        let right = region(2, "m", "");
+        let mut map = RegionMap::default();
+        map.insert(&left);
+        assert_violation(map.check_invariants(&[&left, &right]), "region 2 does not own");
+
+        map.insert(&right);
+        assert_eq!(map.check_invariants(&[&right, &left]), Ok(()));
+        assert_violation(map.check_invariants(&[&left]), "own 2 ranges");
+        for other in [region(2, "m", "x"), region(3, "m", "")] {
+            assert_violation(map.check_invariants(&[&left, &other]), "does not own");
+        }
+    }
+
+    #[test]
+    fn invariants_reject_overlapping_and_empty_ranges() {
+        let right = region(2, "m", "");
+        for (left, violation) in [
+            (region(1, "a", "n"), "overlap"),
+            (region(1, "a", ""), "overlap"),
+            (region(1, "a", "a"), "is empty"),
+        ] {
+            let mut map = RegionMap::default();
+            map.insert(&left);
+            map.insert(&right);
+            assert_violation(map.check_invariants(&[&right, &left]), violation);
+        }
+    }
+
+    #[test]
+    fn invariants_reject_overlapping_snapshots() {
+        let first = region(1, "a", "n");
+        let mut map = RegionMap::default();
+        assert!(map.try_reserve_snapshot(first.id, &first.range, None, 2));
+        map.reserve_installing(&first);
+        assert_eq!(map.check_invariants(&[]), Ok(()));
+
+        map.reserve_installing(&region(2, "m", ""));
+        assert_violation(map.check_invariants(&[]), "incoming ranges of regions 1 and 2 overlap");
     }
 }

@@ -82,18 +82,17 @@ impl<A> Store<A> {
         self.cx.peers.get(&region).map(|peer| peer.applied)
     }
 
-    /// Checks the invariant that initialized regions on a store never overlap.
+    /// Checks that the region map matches the peers, that no regions overlap, and that the lock
+    /// tables account for their memory. The cost grows with the number of regions and locks.
     ///
     /// # Errors
-    /// Returns the first two regions that overlap.
-    pub fn check_ranges(&self) -> Result<(), Box<(Region, Region)>> {
-        let mut regions: Vec<&Region> = self.regions().collect();
-        regions.sort_unstable_by(|one, other| one.range.start.cmp(&other.range.start));
-        for pair in regions.windows(2) {
-            let end = &pair[0].range.end;
-            if end.is_empty() || pair[1].range.start < *end {
-                return Err(Box::new((pair[0].clone(), pair[1].clone())));
-            }
+    /// Describes the first violation.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        let regions: Vec<&Region> = self.regions().collect();
+        self.regions.check_invariants(&regions)?;
+
+        for (id, peer) in &self.cx.peers {
+            peer.check_lock_table().map_err(|violation| format!("region {id}: {violation}"))?;
         }
         Ok(())
     }

@@ -392,12 +392,6 @@ impl Checker {
 
     /// Checks a store's regions after they may have changed.
     pub(super) fn check_regions(&mut self, store_id: StoreId, store: &Store<WriteResult>) {
-        if let Err(overlapping) = store.check_ranges() {
-            self.fail(
-                "regions on a store never overlap",
-                format!("store {store_id}: {overlapping:?}"),
-            );
-        }
         self.check_peers(store_id, store);
 
         let regions: Vec<Region> = store.regions().cloned().collect();

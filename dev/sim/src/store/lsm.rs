@@ -163,7 +163,10 @@ impl Lsm {
 
         let manual = recovered.map_err(|violation| violations.record(Err(violation))).ok();
         let engine = match &manual {
-            Some(manual) => manual.engine(),
+            Some(manual) => {
+                violations.record(check_invariants(manual));
+                manual.engine()
+            }
             None => Arc::new(MemoryEngine::new()),
         };
         let recorder = Arc::new(Recorder::new(engine, model));
@@ -248,6 +251,7 @@ impl Lsm {
 
         if has_worked {
             count("engine_steps");
+            self.violations.record(check_invariants(manual));
             if files.rng().chance(CHECK_PROBABILITY) {
                 self.violations.record(self.check_content());
             }
@@ -382,4 +386,9 @@ fn check_files(fs: &SimFs, engine: &dyn Engine) -> Verdict {
 /// Converts an error that no injected fault explains.
 fn unexpected(error: engine::Error) -> Violation {
     Violation::new("engine keeps running", error.to_string())
+}
+
+/// Runs the engine's own checks of its current version.
+fn check_invariants(engine: &ManualEngine) -> Verdict {
+    engine.check_invariants().map_err(|details| Violation::new("engine invariants hold", details))
 }

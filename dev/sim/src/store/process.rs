@@ -39,6 +39,7 @@ use super::{
     txn::{self, PinKeyMode, StoreTimestamps, tasks::Tasks},
 };
 use crate::{
+    counts::count,
     scheduler::EPOCH,
     world::{FreezeScope, Time, network::exponential},
 };
@@ -53,6 +54,10 @@ pub(super) use self::{
 /// batch.
 const BATCH_WINDOW: u64 = 300;
 const BATCH_PROBABILITY: f64 = 0.3;
+
+/// The number of ticks between two checks of a store's invariants. A store also checks them at
+/// startup and whenever its regions change. Broken bookkeeping lasts, so a sample finds it.
+const INVARIANT_TICKS: u64 = 16;
 
 /// The result of a step. An error stops the process.
 type StepResult<T = ()> = Result<T, Failure>;
@@ -98,6 +103,7 @@ pub(super) struct StoreProcess {
     /// The current reading of `clock`, in microseconds.
     clock_reading: u64,
     tick_times: TickTimes,
+    ticks: u64,
     missed_ticks: u64,
     /// Whether the store is collecting a batch of inputs. The outputs are only processed when the
     /// batch ends.
@@ -193,6 +199,7 @@ impl StoreProcess {
             clock,
             clock_reading: now,
             tick_times: TickTimes::new(Duration::from_micros(now)),
+            ticks: 0,
             missed_ticks: 0,
             is_batching: false,
             snapshots_in_flight: 0,
@@ -253,7 +260,28 @@ impl StoreProcess {
 
     fn tick(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
         self.tick_times.record_tick(Duration::from_micros(self.clock_reading));
-        self.input(Input::Tick, context)
+        self.input(Input::Tick, context)?;
+
+        self.ticks += 1;
+        if self.ticks.is_multiple_of(INVARIANT_TICKS) {
+            self.check_invariants(context);
+        }
+        Ok(())
+    }
+
+    /// Runs the components' own checks. They do no I/O, so a disk fault excuses no violation.
+    fn check_invariants(&self, context: &mut ProcessContext<'_>) {
+        count("invariant_checks");
+        for (property, result) in [
+            ("store invariants hold", self.store.check_invariants()),
+            ("applier invariants hold", self.applier.check_invariants()),
+            ("lock invariants hold", self.storage.check_invariants()),
+        ] {
+            if let Err(violation) = result {
+                let details = format!("store {}: {violation}", self.store_id);
+                context.harness.checker.fail(property, details);
+            }
+        }
     }
 
     fn dispatch(&mut self, event: Event, context: &mut ProcessContext<'_>) -> StepResult {
@@ -324,6 +352,7 @@ impl StoreProcess {
     }
 
     fn on_started(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        self.check_invariants(context);
         let harness = &mut *context.harness;
         harness.checker.on_store_start(self.store_id, self);
         for region in self.store.regions().map(|region| region.id) {

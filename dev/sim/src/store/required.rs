@@ -152,6 +152,7 @@ const COUNTS: &[&str] = &[
     "disks_low_on_space",
     "follower_reads",
     "freezes",
+    "invariant_checks",
     "key_rotations_completed",
     "kills",
     "long_outages",

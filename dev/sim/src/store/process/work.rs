@@ -238,6 +238,7 @@ impl StoreProcess {
             context.harness.checker.check_indexes(self.store_id, region, self);
         }
         if has_effects {
+            self.check_invariants(context);
             context.harness.checker.check_regions(self.store_id, &self.store);
         }
         self.wake_applier(context);
