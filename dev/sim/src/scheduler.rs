@@ -13,7 +13,9 @@ use runtime::{Fs, Rng};
 use scheduler::{
     DispatchedStep, Error, LogPosition, Member, Now, Record, Response, Result, ScheduleConfig,
     Scheduler,
-    group::{PersistedState, Replicated, Settings, Task, TaskResult},
+};
+use scheduler_group::{
+    PersistedState, Replicated, Settings, Task, TaskResult,
     storage::{Recovered, Storage, Write},
 };
 use types::{ApiMode, ClusterId, limits::TSO_UPDATE_INTERVAL};
