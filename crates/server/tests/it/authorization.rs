@@ -222,7 +222,7 @@ fn web_requests() -> Vec<(String, &'static str, usize)> {
     let requests: Vec<_> =
         table.lines().take_while(|line| line.starts_with('|')).map(row).collect();
 
-    for (method, path) in routes(include_str!("../../../scheduler-server/src/data_api.rs")) {
+    for (method, path) in routes(include_str!("../../../data-api/src/lib.rs")) {
         let served = format!("{method} {path}");
         assert!(requests.iter().any(|(line, ..)| *line == served), "{served} has no role");
     }

@@ -13,7 +13,7 @@ use types::sync::Mutex;
 use crate::common::{HttpResponse as Response, send_http};
 
 pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
-    serde_json::from_str(include_str!("../../../../scheduler-server/src/data_api/openapi.json"))
+    serde_json::from_str(include_str!("../../../../data-api/src/openapi.json"))
         .unwrap()
 });
 

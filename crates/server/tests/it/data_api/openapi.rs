@@ -120,7 +120,7 @@ async fn every_documented_status_occurs() {
 
 #[test]
 fn every_route_is_documented() {
-    let served = routes(include_str!("../../../../scheduler-server/src/data_api.rs"));
+    let served = routes(include_str!("../../../../data-api/src/lib.rs"));
     let served = served.into_iter().map(|(method, path)| format!("{method} {path}"));
     let documented = documented_cases().into_iter().map(|(method, path, _)| {
         format!("{method} {}", path.replace("{key}", crate::authorization::UNKNOWN_ID))
