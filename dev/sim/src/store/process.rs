@@ -289,6 +289,7 @@ impl StoreProcess {
             Event::Started => self.on_started(context),
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
+                self.retire_old_keys(context);
                 self.check_health(context)?;
                 self.tick(context)?;
                 flush_engine_at_random(context)?;

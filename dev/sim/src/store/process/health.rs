@@ -62,24 +62,8 @@ impl StoreProcess {
         Ok(())
     }
 
-    /// Retires the old encryption keys once no file needs them.
-    fn retire_old_keys(&self, context: &ProcessContext<'_>) {
-        if !self.keys.has_old_keys() {
-            return;
-        }
-        let stale_bytes = context.disk.engine().statistics().stale_key_bytes
-            + self.log.statistics().stale_key_bytes
-            + self.snapshots.stale_key_bytes();
-
-        // After a disk fault, the store's next write fails too.
-        if stale_bytes == 0 && self.keys.retire_old_keys().is_ok() {
-            count("key_rotations_completed");
-        }
-    }
-
+    /// Tells the store and the engine how much disk space is left.
     fn check_space(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
-        self.retire_old_keys(context);
-
         let engine = context.disk.engine();
         let level = match context.disk.free_space() {
             Some(free) => SPACE_LIMITS.level(free, engine.headroom(), self.health.disk_space),

@@ -1,5 +1,5 @@
-//! A store's background work: log fsyncs, log maintenance, split checks, the applier and the
-//! engine's flushes and compactions.
+//! A store's background work: log fsyncs, log maintenance, split checks, key retirement, the
+//! applier and the engine's flushes and compactions.
 
 use engine::Work;
 use raft_log::Ticket;
@@ -131,6 +131,21 @@ impl StoreProcess {
         };
         let SplitJob { region_id, epoch, .. } = job;
         self.input(Input::SplitChecked { region_id, epoch, found }, context)
+    }
+
+    /// Retires the old encryption keys once no file needs them.
+    pub(super) fn retire_old_keys(&self, context: &ProcessContext<'_>) {
+        if !self.keys.has_old_keys() {
+            return;
+        }
+        let stale_bytes = context.disk.engine().statistics().stale_key_bytes
+            + self.log.statistics().stale_key_bytes
+            + self.snapshots.stale_key_bytes();
+
+        // After a disk fault, the store's next write fails too.
+        if stale_bytes == 0 && self.keys.retire_old_keys().is_ok() {
+            count("key_rotations_completed");
+        }
     }
 
     // Applier.
