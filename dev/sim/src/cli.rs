@@ -205,7 +205,17 @@ fn mutants<S: Simulation>(
     threads: usize,
     output: Output,
 ) -> bool {
-    let results = runner::mutants::<S>(chosen, from, seeds, threads);
+    // One mutant can take minutes. Progress goes to stderr, so that stdout stays valid JSON.
+    let mut results = Vec::new();
+    for (number, &mutant) in (1..).zip(chosen) {
+        eprint!("[{number}/{}] {}: ", chosen.len(), mutant.0);
+        let result = runner::test_mutant::<S>(mutant, from, seeds, threads);
+        match result.caught_by {
+            Some(seed) => eprintln!("caught by seed {seed}"),
+            None => eprintln!("not caught in {} seeds", result.seeds),
+        }
+        results.push(result);
+    }
     let caught = results.iter().filter(|result| result.caught_by.is_some()).count();
 
     match output {

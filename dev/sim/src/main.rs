@@ -99,9 +99,8 @@ fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
 /// contain no coverage probes, so benchmarks must not include their overhead.
 #[cfg(feature = "marks")]
 fn run_without_probes(command: &[&str], output: Output) -> bool {
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let output = if output == Output::Json { "json" } else { "table" };
-    let status = std::process::Command::new(cargo)
+    let status = cargo()
         .args(["run", "-q", "--release", "-p", "sim", "--no-default-features", "--"])
         .args(command)
         .args(["-o", output])
@@ -113,6 +112,21 @@ fn run_without_probes(command: &[&str], output: Output) -> bool {
             false
         }
     }
+}
+
+/// Returns a Cargo command without the variables that describe this package. The build script of
+/// `ring` reruns when they change, and Cargo would then rebuild every crate that depends on it.
+#[cfg(feature = "marks")]
+fn cargo() -> std::process::Command {
+    let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut command = std::process::Command::new(program);
+    for (variable, _) in std::env::vars_os() {
+        let name = variable.to_string_lossy();
+        if name.starts_with("CARGO_MANIFEST_") || name.starts_with("CARGO_PKG_") {
+            command.env_remove(&variable);
+        }
+    }
+    command
 }
 
 /// Runs the scheduler benchmark and prints the results.

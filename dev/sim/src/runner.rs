@@ -396,7 +396,8 @@ pub fn mutants<S: Simulation>(
     mutants.iter().map(|mutant| test_mutant::<S>(*mutant, from, max_seeds, threads)).collect()
 }
 
-fn test_mutant<S: Simulation>(
+/// Tests one mutant, as [`mutants`] does.
+pub fn test_mutant<S: Simulation>(
     (name, breaks): Mutant,
     from: u64,
     max_seeds: u64,

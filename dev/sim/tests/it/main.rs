@@ -1,3 +1,4 @@
-//! The simulator's integration tests, built as one binary. They run a few seeds of each simulation.
+//! The simulator's integration tests, built as one binary.
 
+mod cli;
 mod seeds;
