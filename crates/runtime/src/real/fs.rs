@@ -170,7 +170,19 @@ impl File for RealFile {
 /// ancestor is used.
 pub fn disk_space(path: &Path) -> (u64, u64) {
     let disk = path.ancestors().find_map(|path| platform::disk_space(or_current_dir(path)).ok());
-    disk.unwrap_or_default()
+    let (capacity, available) = disk.unwrap_or_default();
+    #[cfg(feature = "testing")]
+    let capacity = capacity_in_tests(capacity, available);
+    (capacity, available)
+}
+
+/// Hides the host's other files from tests. The scheduler and `tinykv status` judge a disk by the
+/// share that is free, so a large disk appears to be at least a quarter free. The free space stays
+/// true, and so does the capacity of the small disks that tests fill on purpose.
+#[cfg(feature = "testing")]
+fn capacity_in_tests(capacity: u64, available: u64) -> u64 {
+    const SMALL_DISK_BYTES: u64 = 2 << 30;
+    capacity.min(available.saturating_mul(4).max(SMALL_DISK_BYTES))
 }
 
 fn open_or_create(path: &Path) -> io::Result<fs::File> {
