@@ -6,11 +6,9 @@
 //! certificates that the cluster trusts.
 
 use std::{
-    fs::{self, OpenOptions},
-    io::{self, Write as _},
+    fs,
     net::{IpAddr, Ipv6Addr},
     ops::Range,
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -20,6 +18,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _,
 };
+use runtime::real::{Access, replace_file};
 use rustls::{
     CertificateError,
     pki_types::{DnsName, UnixTime},
@@ -190,8 +189,7 @@ fn files_of(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
 /// would produce a confusing signature error.
 fn ca_params(key: &KeyPair) -> CertificateParams {
     let public = key.der_bytes();
-    let tail: String =
-        public[public.len().saturating_sub(4)..].iter().map(|byte| format!("{byte:02x}")).collect();
+    let tail = types::hex::lower(&public[public.len().saturating_sub(4)..]);
     let mut params = CertificateParams::default();
     params.distinguished_name = name(&format!("tinykv authority {tail}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -236,22 +234,8 @@ fn dates(valid: Range<Duration>) -> Result<(OffsetDateTime, OffsetDateTime), Err
 /// Writes a file atomically, so that a server that reloads the file sees either the old or the new
 /// contents.
 fn write(file: &Path, text: &str, mode: u32) -> Result<(), Error> {
-    let mut temporary = file.as_os_str().to_owned();
-    temporary.push(".tmp");
-    let written = || -> io::Result<()> {
-        // Remove any temporary file left by an earlier attempt, since it may have different
-        // permissions.
-        match fs::remove_file(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut new =
-            OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        new.write_all(text.as_bytes())?;
-        new.sync_all()?;
-        fs::rename(&temporary, file)
-    };
-    written().map_err(|error| Error::for_file(file, error))
+    replace_file(file, text.as_bytes(), Access::Mode(mode))
+        .map_err(|error| Error::for_file(file, error))
 }
 
 fn unexpected(error: rcgen::Error) -> Error {

@@ -113,7 +113,9 @@ fn expiries(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Vec<Cer
         let is_issuer = cas.len() == 1 || chain.iter().any(|signed| has_issued(&ca, signed));
         all.push(Certificate::from_x509(if is_issuer { Kind::Ca } else { Kind::OtherCa }, &ca));
     }
-    all.sort_by(|a, b| (a.kind, &a.name, b.not_after).cmp(&(b.kind, &b.name, a.not_after)));
+    all.sort_unstable_by(|a, b| {
+        (a.kind, &a.name, b.not_after).cmp(&(b.kind, &b.name, a.not_after))
+    });
     all.dedup_by(|a, b| (a.kind, &a.name) == (b.kind, &b.name));
     all
 }

@@ -114,7 +114,7 @@ impl Security {
             (None, Some(local_certificate)) => local_certificate.kind = Kind::Client,
             (_, None) => {}
         }
-        certificates.sort();
+        certificates.sort_unstable();
 
         // The certificate list already shows expiry.
         let defects = configs.defects(node, now).into_iter();
