@@ -8,7 +8,7 @@ use std::{
 };
 
 use runtime::Fs;
-use types::{marks::mutant, sync::Mutex};
+use types::sync::Mutex;
 
 use crate::{KeySet, Keyring, MasterKeys, Result};
 
@@ -105,11 +105,7 @@ fn read_copies(fs: &dyn Fs, dir: &Path) -> Result<Vec<Vec<u8>>> {
 fn write(fs: &dyn Fs, dir: &Path, set: KeySet) -> Result<KeySet> {
     let file = set.encode()?;
     for path in FILES.map(|name| dir.join(name)) {
-        if mutant!("encryption_uses_key_before_fsync") {
-            fs.open(&path)?.write_all_at(&file, 0)?;
-        } else {
-            fs.replace(&path, &file)?;
-        }
+        fs.replace(&path, &file)?;
     }
     Ok(set)
 }

@@ -20,7 +20,6 @@ use ring::{
 };
 use types::{
     codec,
-    marks::mutant,
     sync::{Mutex, RwLock},
 };
 
@@ -235,9 +234,7 @@ impl Keys {
         });
         let writer = writer.get_or_insert_with(|| {
             let mut salt = Salt::default();
-            if !mutant!("encryption_has_fixed_salt") {
-                self.entropy.fill(&mut salt);
-            }
+            self.entropy.fill(&mut salt);
             let cipher = Arc::new(derive(&self.secrets[&self.newest], &salt));
             Writer { salt, cipher, envelopes: 0, bytes: 0 }
         });
@@ -297,10 +294,8 @@ impl Header {
     fn aad(&self, context: Context) -> Aad<[u8; HEADER_BYTES + 33]> {
         let mut aad = [0; HEADER_BYTES + 33];
         aad[..HEADER_BYTES].copy_from_slice(&self.to_bytes());
-        if !mutant!("encryption_omits_context") {
-            aad[HEADER_BYTES] = context.kind as u8;
-            aad[HEADER_BYTES + 1..].copy_from_slice(&context.place);
-        }
+        aad[HEADER_BYTES] = context.kind as u8;
+        aad[HEADER_BYTES + 1..].copy_from_slice(&context.place);
         Aad::from(aad)
     }
 }

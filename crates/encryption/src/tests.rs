@@ -10,7 +10,7 @@ use std::{
 };
 
 use runtime::{Fs, Rng, sim::SimFs};
-use types::{marks::set_mutant, parse::bytes::from_hex};
+use types::parse::bytes::from_hex;
 
 use super::*;
 
@@ -36,13 +36,6 @@ fn dir() -> &'static Path {
 
 fn open(fs: &SimFs, masters: &MasterKeys) -> Result<DirKeys> {
     DirKeys::open(Arc::new(fs.clone()), dir(), masters)
-}
-
-fn with_mutant<T>(name: &'static str, run: impl FnOnce() -> T) -> T {
-    set_mutant(Some(name));
-    let result = run();
-    set_mutant(None);
-    result
 }
 
 /// The expected bytes were computed from docs/internals/formats.md, with another library.
@@ -86,37 +79,29 @@ fn every_change_to_an_envelope_is_detected() {
 
 #[test]
 fn moved_envelope_is_detected() {
-    let opens_elsewhere = || {
-        let keyring = Keyring::ephemeral();
-        let envelope = keyring.encrypt(context(), b"secret");
-        let places = [
-            Context::numbered(FileKind::Sst, [1, 3]),
-            Context::numbered(FileKind::RaftLog, [1, 2]),
-        ];
-        places.map(|place| keyring.decrypt(place, envelope.clone()).is_ok())
-    };
-    assert_eq!(opens_elsewhere(), [false, false]);
-    assert_eq!(with_mutant("encryption_omits_context", opens_elsewhere), [true, true]);
+    let keyring = Keyring::ephemeral();
+    let envelope = keyring.encrypt(context(), b"secret");
+    let places =
+        [Context::numbered(FileKind::Sst, [1, 3]), Context::numbered(FileKind::RaftLog, [1, 2])];
+    for place in places {
+        assert!(keyring.decrypt(place, envelope.clone()).is_err());
+    }
 }
 
 #[test]
 fn nonces_do_not_repeat_in_copies_of_a_directory() {
-    let distinct_nonces = || {
-        let masters = MasterKeys::default().with_new_key();
-        let fs = SimFs::new();
-        open(&fs, &masters).unwrap();
+    let masters = MasterKeys::default().with_new_key();
+    let fs = SimFs::new();
+    open(&fs, &masters).unwrap();
 
-        let mut nonces = BTreeSet::new();
-        for seed in 0..5 {
-            let keys = open(&fs.crash(&mut Rng::new(seed)), &masters).unwrap();
-            for _ in 0..10 {
-                nonces.insert(keys.keyring().encrypt(context(), b"")[..24].to_vec());
-            }
+    let mut nonces = BTreeSet::new();
+    for seed in 0..5 {
+        let keys = open(&fs.crash(&mut Rng::new(seed)), &masters).unwrap();
+        for _ in 0..10 {
+            nonces.insert(keys.keyring().encrypt(context(), b"")[..24].to_vec());
         }
-        nonces.len()
-    };
-    assert_eq!(distinct_nonces(), 50);
-    assert_eq!(with_mutant("encryption_has_fixed_salt", distinct_nonces), 10);
+    }
+    assert_eq!(nonces.len(), 50);
 }
 
 #[test]
@@ -212,8 +197,8 @@ fn one_intact_copy_is_enough_and_repairs_the_other() {
 
 #[test]
 fn key_that_was_used_survives_every_crash() {
-    let loses_data = || {
-        (0..40).flat_map(|cut| (0..8).map(move |seed| (cut, seed))).any(|(cut, seed)| {
+    for cut in 0..40 {
+        for seed in 0..8 {
             let old = MasterKeys::default().with_new_key();
             let both = old.clone().with_new_key();
             let mut fs = SimFs::new();
@@ -228,10 +213,11 @@ fn key_that_was_used_survives_every_crash() {
                 }
             }
 
-            let Ok(keys) = open(&fs.crash(&mut Rng::new(seed)), &both) else { return true };
-            envelopes.into_iter().any(|data| keys.keyring().decrypt(context(), data).is_err())
-        })
-    };
-    assert!(!loses_data());
-    assert!(with_mutant("encryption_uses_key_before_fsync", loses_data));
+            let keys = open(&fs.crash(&mut Rng::new(seed)), &both).unwrap();
+            for envelope in envelopes {
+                let data = keys.keyring().decrypt(context(), envelope);
+                assert!(data.is_ok(), "power cut after {cut} operations, seed {seed}");
+            }
+        }
+    }
 }

@@ -8,9 +8,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a compaction undoes a range deletion or drops newly flushed data",
     ),
     ("engine_deletes_checkpoint_before_manifest", "the manifest refers to a missing checkpoint"),
-    ("engine_deletes_ssts_before_manifest", "the manifest lists a deleted SST"),
     ("engine_reports_durable_before_flush", "a crash loses writes that were reported as durable"),
     ("engine_skips_manifest_directory_fsync", "a power failure restores an older manifest"),
-    ("engine_skips_sst_directory_fsync", "a power failure loses an SST that the manifest lists"),
     ("engine_skips_sst_fsync", "a power failure tears an SST that the manifest lists"),
 ];

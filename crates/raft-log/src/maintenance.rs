@@ -25,7 +25,7 @@ use std::{
 };
 
 use encryption::Keyring;
-use types::{Bytes, marks::mutant};
+use types::Bytes;
 
 use crate::{
     LogEntry, RaftLogWriter, Result, Ticket,
@@ -272,7 +272,7 @@ impl RaftLogWriter {
 
         let shared = self.shared.clone();
         let options = &shared.options;
-        let is_stale = name <= last_stale && !mutant!("raft_log_recycles_plaintext");
+        let is_stale = name <= last_stale;
         let can_recycle = !is_stale
             && capacity == options.segment_bytes
             && self.spares.ready.len() < options.spares_max

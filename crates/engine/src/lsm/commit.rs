@@ -13,7 +13,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use types::{KeyRange, mutant};
+use types::KeyRange;
 
 use super::{
     Core, Version,
@@ -173,9 +173,6 @@ impl Core {
             }
         }
 
-        if mutant!("engine_deletes_ssts_before_manifest") {
-            self.unlink_tables_outside(&version);
-        }
         let manifest = committer.manifest_of(&version);
 
         // The manifest may be on disk despite an error. Poison the engine while `version` still
@@ -216,17 +213,6 @@ impl Core {
         tracing::error!(%error, "cannot read the engine's manifest, rewriting it");
         let manifest = committer.manifest_of(&self.version());
         self.checked(|| committer.manifest.rewrite(&manifest, self.files.format()))
-    }
-
-    /// Deletes the current SSTs that `version` lacks. Only a mutant does this.
-    fn unlink_tables_outside(&self, version: &Version) {
-        for (old, new) in self.version().iter().zip(version) {
-            for Slice { table, .. } in old.slices() {
-                if !new.slices().any(|kept| Arc::ptr_eq(&kept.table, table)) {
-                    self.files.caches.descriptors.remove_unused(table.path());
-                }
-            }
-        }
     }
 
     /// Adds new SSTs to a version as its newest data. Must be called by an edit in `commit`.

@@ -138,7 +138,7 @@ impl LegacySst {
 
     pub(super) fn store_summary(&self, summary: &Summary, file_bytes: u64) {
         // A summary has user keys. An encrypted engine soon replaces its legacy SSTs anyway.
-        if self.caches.keyring.is_enabled() && !types::mutant!("engine_stores_plaintext_summary") {
+        if self.caches.keyring.is_enabled() {
             return;
         }
         if file_bytes >= SUMMARY_FILE_BYTES_MIN

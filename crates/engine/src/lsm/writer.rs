@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use types::{Bytes, KeyRange, mutant};
+use types::{Bytes, KeyRange};
 
 use super::{
     files::Files,
@@ -82,9 +82,6 @@ pub(super) fn write_tables(
 
 /// Makes the names of the new SSTs of `cf` durable.
 pub(super) fn sync_table_dir(files: &Files, cf: ColumnFamily) -> Result<()> {
-    if mutant!("engine_skips_sst_directory_fsync") {
-        return Ok(());
-    }
     let dir = files.table_dir(cf);
     let synced = files.caches.descriptors.with_spare(|fs| fs.sync_dir(dir));
     synced.map_err(|error| Error::io("directory fsync", dir, error))

@@ -3,7 +3,6 @@
 use encryption::{Keyring, testing::rotations};
 use raft_log::{Error, Options};
 use runtime::{Fs, Rng, sim::SimFs};
-use types::marks::set_mutant;
 
 use crate::model::{Model, Op, batch, dir, entries, open, small};
 
@@ -54,17 +53,11 @@ fn contents(fs: &SimFs, keyring: &Keyring) -> Result<Model, Error> {
 
 #[test]
 fn enabling_encryption_leaves_no_plaintext() {
-    let leaves_plaintext = || {
-        let [[before, during, _], _] = rotations();
-        let (fs, _) = marked_log(&before);
-        assert!(has_marker(&fs));
-        assert!(rotate(&fs, &during).unwrap());
-        has_marker(&fs)
-    };
-    assert!(!leaves_plaintext());
-
-    set_mutant(Some("raft_log_recycles_plaintext"));
-    assert!(leaves_plaintext());
+    let [[before, during, _], _] = rotations();
+    let (fs, _) = marked_log(&before);
+    assert!(has_marker(&fs));
+    assert!(rotate(&fs, &during).unwrap());
+    assert!(!has_marker(&fs));
 }
 
 #[test]
