@@ -3,7 +3,7 @@
 
 use std::{fmt, fs::File, io::Read as _, path::Path, sync::Arc};
 
-use types::parse;
+use types::{hex, parse};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -104,7 +104,7 @@ impl MasterKeys {
 
     /// Formats the keys as a key file.
     pub fn to_file(&self) -> Zeroizing<String> {
-        Zeroizing::new(self.secrets.iter().map(|secret| hex(&secret[..]) + "\n").collect())
+        Zeroizing::new(self.secrets.iter().map(|secret| hex::lower(&secret[..]) + "\n").collect())
     }
 
     /// Returns whether there is no key.
@@ -114,7 +114,7 @@ impl MasterKeys {
 
     /// Returns the fingerprints of the keys, newest first.
     pub fn fingerprints(&self) -> Vec<String> {
-        self.secrets.iter().map(|secret| hex(&fingerprint(secret))).collect()
+        self.secrets.iter().map(|secret| hex::lower(&fingerprint(secret))).collect()
     }
 
     /// Returns the newest key's fingerprint, and a keyring with that key.
@@ -128,9 +128,10 @@ impl MasterKeys {
         match self.secrets.iter().find(|secret| fingerprint(secret) == needed) {
             Some(secret) => Ok(self.only(Some(secret))),
             None if self.is_empty() => Err(Error::NoKey),
-            None => {
-                Err(Error::WrongKey { needed: hex(&needed), given: self.fingerprints().join(", ") })
-            }
+            None => Err(Error::WrongKey {
+                needed: hex::lower(&needed),
+                given: self.fingerprints().join(", "),
+            }),
         }
     }
 }
@@ -138,10 +139,6 @@ impl MasterKeys {
 fn fingerprint(secret: &Secret) -> Fingerprint {
     let hash = hmac_sha256(&secret[..], b"tinykv fingerprint");
     std::array::from_fn(|index| hash[index])
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl fmt::Debug for MasterKeys {

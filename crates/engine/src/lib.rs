@@ -53,7 +53,6 @@ mod middle;
 mod mutants;
 mod newest;
 mod open;
-mod ranges;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 // The tests of the WAL repair need no RocksDB, so they also run without it.
@@ -102,11 +101,6 @@ pub type Listener = Box<dyn Fn() + Send + Sync>;
 enum Direction {
     Forward,
     Backward,
-}
-
-/// Returns the smallest key greater than `key`.
-fn successor(key: &[u8]) -> Bytes {
-    [key, b"\0"].concat().into()
 }
 
 /// Returns `fallback` if an optional read has hit corrupt data, which the engine has logged.

@@ -25,7 +25,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use runtime::Rng;
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::successor};
 
 use self::corruption::Corruption;
 use crate::{
@@ -33,9 +33,8 @@ use crate::{
     Statistics, WriteBatch,
     batch::owned,
     cf_trees::CfTrees,
-    newest, ranges,
+    newest,
     row_cache::RowCache,
-    successor,
     tree::{Cursor, Entry},
 };
 
@@ -314,7 +313,9 @@ impl Engine for MemoryEngine {
                 batch.delete(cf, position.entry().key.clone());
                 at = position.next(tree).filter(|next| range.contains(&next.entry().key));
             }
-            if batch.is_empty() && ranges::overlap(writer.corruption.of(cf), range) {
+            if batch.is_empty()
+                && writer.corruption.of(cf).iter().any(|corrupt| corrupt.overlaps(range))
+            {
                 batch.delete_range(cf, range.clone());
             }
             if batch.is_empty() {
@@ -378,7 +379,7 @@ impl Engine for MemoryEngine {
 impl Snapshot for MemorySnapshot {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.shared.check_read()?;
-        self.corruption.check(cf, || KeyRange::new(key.to_vec(), successor(key)))?;
+        self.corruption.check(cf, || KeyRange::point(key))?;
         if let Some(cached) = self.shared.rows.get(cf, key, self.number) {
             return Ok(cached);
         }

@@ -53,12 +53,12 @@ use ::rust_rocksdb::{
     properties::{self, PropName},
 };
 use arc_swap::ArcSwap;
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::successor};
 
 use self::{compression::CompressionPolicy, iter::RocksIter, space_limit::SpaceLimit};
 use crate::{
     ColumnFamily, Engine, Error, Format, Iter, Op, Options, Pairs, Poison, Result, Snapshot,
-    Statistics, WriteBatch, load, successor,
+    Statistics, WriteBatch, load,
 };
 
 /// The limit on the total size of the WAL files. Above this limit, RocksDB flushes the memtables

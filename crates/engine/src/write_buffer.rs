@@ -37,7 +37,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, Guard};
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::RangeSet};
 
 use self::{
     backing::{BackingSnapshot, LockKeys},
@@ -48,7 +48,7 @@ use self::{
 use crate::{
     ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, Poison, Progress, Result, Scrubbed,
     Snapshot, Stager, Stalls, Statistics, WriteBatch, batch::owned, load, open::Environment,
-    or_if_corrupt, ranges, row_cache::RowCache, tree::Tree,
+    or_if_corrupt, row_cache::RowCache, tree::Tree,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -505,7 +505,7 @@ fn delete_each(
     keys_max: usize,
 ) -> Result<Option<WriteBatch>> {
     // The caches may still hold a block that is corrupt on disk.
-    if ranges::overlap(&view.layer.corrupt_ranges(cf), range) {
+    if view.layer.corrupt_ranges(cf).iter().any(|corrupt| corrupt.overlaps(range)) {
         return Ok(None);
     }
 
@@ -600,7 +600,7 @@ impl Engine for WriteBuffer {
         let writer = self.core.writer();
         let corrupt = ColumnFamily::ALL.map(|cf| writer.newest.corrupt_ranges(cf));
         drop(writer);
-        ranges::union(corrupt.concat())
+        RangeSet::from_iter(corrupt.concat()).into_ranges()
     }
 
     fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {

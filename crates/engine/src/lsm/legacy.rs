@@ -22,7 +22,7 @@ use lsm_tree::{
 };
 use runtime::platform::start_writeback;
 use rustc_hash::FxHashMap;
-use types::{Bytes, KeyRange, sync::RwLock};
+use types::{Bytes, KeyRange, key::successor, sync::RwLock};
 
 use super::{
     caches::{Budget, Caches},
@@ -31,7 +31,7 @@ use super::{
     table::{Entry, Properties, ScanOptions, TableRecord, read_error},
     writer::WRITEBACK_BYTES,
 };
-use crate::{ColumnFamily, Direction, Error, Result, successor};
+use crate::{ColumnFamily, Direction, Error, Result};
 
 /// The directory of the summary files, relative to the engine's directory.
 pub(super) const SUMMARIES_DIR: &str = "summaries";

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use rustc_hash::FxHashSet;
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::successor};
 
 use super::{
     damage::Hole,
@@ -16,7 +16,6 @@ use super::{
 };
 use crate::{
     ColumnFamily, Direction, Result, TableStatistics, middle::Chunk, newest, or_if_corrupt,
-    ranges::subtract, successor,
 };
 
 /// The ID of the bottom run.
@@ -176,7 +175,7 @@ impl Runs {
             for gap in &gaps {
                 self.replace(&(BOTTOM..=BOTTOM), gap, std::slice::from_ref(&slice));
             }
-            for rest in subtract(&slice.range, gaps.clone()) {
+            for rest in slice.range.subtract(gaps.clone()) {
                 upper.extend(or_if_corrupt(narrow_to_keys(&slice, &rest), slice.clip(&rest))?);
             }
             filled.extend(gaps);

@@ -2,16 +2,14 @@
 
 use std::{fmt, sync::Arc};
 
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::successor};
 
 use super::{
     Core, Version,
     merge::Merge,
     table::{Entry, ScanOptions},
 };
-use crate::{
-    ColumnFamily, Direction, Error, Format, Iter, Result, Snapshot, TOMBSTONES_MAX, successor,
-};
+use crate::{ColumnFamily, Direction, Error, Format, Iter, Result, Snapshot, TOMBSTONES_MAX};
 
 /// A forward seek first tries to reach its target with up to this many steps. Opening the runs at a
 /// new position costs about as much as this many steps.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use types::{Bytes, KeyRange};
 
 use super::window::Open;
-use crate::{ColumnFamily, Iter, PerCf, Result, Snapshot, ranges::subtract};
+use crate::{ColumnFamily, Iter, PerCf, Result, Snapshot};
 
 /// The deleted key ranges of each column family, sorted and disjoint. Cloning copies one pointer.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ impl DeletedRanges {
     pub(super) fn insert(&mut self, cf: ColumnFamily, mut range: KeyRange) {
         let ranges = &mut Arc::make_mut(self.0.get_or_insert_default())[cf as usize];
         let deleted = range.clone();
-        for other in ranges.extract_if(.., |other| !other.intersect(&deleted).is_empty()) {
+        for other in ranges.extract_if(.., |other| other.overlaps(&deleted)) {
             range.start = range.start.min(other.start);
             let is_unbounded = range.end.is_empty() || other.end.is_empty();
             range.end = if is_unbounded { Bytes::new() } else { range.end.max(other.end) };
@@ -34,7 +34,7 @@ impl DeletedRanges {
         let first = all.partition_point(|other| !other.end.is_empty() && other.end <= range.start);
         let overlapping =
             all[first..].iter().take_while(|other| range.end.is_empty() || other.start < range.end);
-        subtract(range, overlapping.cloned().collect())
+        range.subtract(overlapping.cloned().collect())
     }
 
     /// Returns the deleted range that contains `key`.

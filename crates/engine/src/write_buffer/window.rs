@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::successor};
 
-use crate::{ColumnFamily, Direction, Iter, Result, Snapshot, successor};
+use crate::{ColumnFamily, Direction, Iter, Result, Snapshot};
 
 /// A function that opens an iterator on a snapshot, such as [`Snapshot::iter`] or
 /// [`Snapshot::scan`].
