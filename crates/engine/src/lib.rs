@@ -78,7 +78,7 @@ pub use newest::{past_versions, versioned};
 pub use open::{Compression, Options, finalize_upgrade, open};
 use types::{Bytes, Cf, KeyRange};
 
-use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
+use std::{borrow::Cow, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 /// The length in bytes of the version number that is appended to a key to form a versioned key. See
 /// [`Snapshot::newest`].
@@ -101,6 +101,11 @@ pub type Listener = Box<dyn Fn() + Send + Sync>;
 enum Direction {
     Forward,
     Backward,
+}
+
+/// Returns the error of [`Engine::ingest`] for a stage that does not exist.
+fn missing_stage(path: PathBuf) -> Error {
+    Error::Corrupt { path, detail: "the stage is missing".to_owned() }
 }
 
 /// Returns `fallback` if an optional read has hit corrupt data, which the engine has logged.
@@ -154,7 +159,15 @@ impl From<Cf> for ColumnFamily {
 
 /// A storage engine. The crate documentation defines its contract. All methods block the calling
 /// thread.
+///
+/// A wrapper cannot hide a feature by omitting a method. Each method that reads or changes visible
+/// data is required, or is built on required ones. The maintenance methods forward to
+/// [`Engine::inner`], and only do nothing in an engine that wraps no other.
 pub trait Engine: fmt::Debug + Send + Sync {
+    /// Returns the engine that this one wraps, if any. It serves the provided methods. Other callers
+    /// must not use it, because they would bypass the wrapper.
+    fn inner(&self) -> Option<&dyn Engine>;
+
     /// Returns a snapshot of all writes so far. Taking a snapshot is cheap. However, while the
     /// snapshot exists, the engine cannot reclaim the disk space of values that the snapshot can
     /// see.
@@ -164,18 +177,21 @@ pub trait Engine: fmt::Debug + Send + Sync {
     fn write(&self, batch: WriteBatch) -> Result<()>;
 
     /// Returns true if a write of `bytes` bytes would now wait or be delayed. This does no I/O.
-    #[expect(unused_variables, reason = "only on-disk engines delay writes")]
     fn would_block(&self, bytes: usize) -> bool {
-        false
+        self.inner().is_some_and(|inner| inner.would_block(bytes))
     }
 
     /// Makes all current and future calls fail with [`Error::DiskFull`] instead of waiting for disk
     /// space. Call this at shutdown, before joining the threads that write.
-    fn stop_waiting(&self) {}
+    fn stop_waiting(&self) {
+        if let Some(inner) = self.inner() {
+            inner.stop_waiting();
+        }
+    }
 
     /// Returns true if the last flush has found the disk full or a quota exceeded. This does no I/O.
     fn is_waiting_for_space(&self) -> bool {
-        false
+        self.inner().is_some_and(|inner| inner.is_waiting_for_space())
     }
 
     /// Blocks until every batch whose write returned before this call is durable.
@@ -183,11 +199,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
 
     /// Returns how far writes have become durable, without blocking or doing I/O. A caller can poll
     /// this to wait for the engine's own flushes, instead of forcing one with [`Engine::sync`].
-    ///
-    /// The default implementation reports that the last batch is never durable.
-    fn progress(&self) -> Progress {
-        Progress { written: 1, durable: 0 }
-    }
+    fn progress(&self) -> Progress;
 
     /// Returns [`Error::Poisoned`] if the engine has failed.
     fn check_poison(&self) -> Result<()> {
@@ -218,42 +230,36 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Starts to write SSTs that stay invisible until [`Engine::ingest`]. `name` must be a file name
     /// without a dot. Returns `None` if the engine or its current format has no staging, in which
     /// case the caller must use [`Engine::load`].
-    #[expect(unused_variables, reason = "only the default engine has staging")]
     fn stage(&self, name: &str) -> Result<Option<Box<dyn Stager>>> {
-        Ok(None)
+        self.inner().map_or(Ok(None), |inner| inner.stage(name))
     }
 
     /// Returns the names of all finished stages, including those from before a restart.
     fn staged(&self) -> Vec<String> {
-        Vec::new()
+        self.inner().map_or(Vec::new(), |inner| inner.staged())
     }
 
     /// Atomically replaces the contents of `ranges` with the pairs that the stage `name` has in
     /// them. On return, the change and all earlier writes are durable. The stage remains, so the
     /// call can be repeated after a crash. The ranges must not be written concurrently.
-    #[expect(unused_variables, reason = "only the default engine has staging")]
-    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
-        Err(Error::Corrupt { path: name.into(), detail: "the stage is missing".to_owned() })
-    }
+    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()>;
 
     /// Durably removes the stage `name`, if it exists. Ingested pairs are not affected. Until then,
     /// the stage keeps its SSTs on disk and holds back [`Snapshot::sequence`].
-    #[expect(unused_variables, reason = "only the default engine has staging")]
     fn unstage(&self, name: &str) -> Result<()> {
-        Ok(())
+        self.inner().map_or(Ok(()), |inner| inner.unstage(name))
     }
 
     /// Returns the sorted, disjoint key ranges in which a data column family is known to be
     /// unreadable. A range deletion or an ingestion makes a range readable again. This does no I/O.
     fn corrupt_ranges(&self) -> Vec<KeyRange> {
-        Vec::new()
+        self.inner().map_or(Vec::new(), |inner| inner.corrupt_ranges())
     }
 
     /// Verifies about `bytes_max` bytes on disk, continuing after the previous call even across
     /// restarts. Corrupt user data is not an error, and appears in [`Engine::corrupt_ranges`].
-    #[expect(unused_variables, reason = "only the default engine scrubs")]
     fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
-        Ok(Scrubbed { bytes: 0, is_pass_complete: true })
+        self.inner().map_or(Ok(Scrubbed::NOTHING), |inner| inner.scrub(bytes_max))
     }
 
     /// Flushes all writes so far from memory to SSTs, and blocks until the SSTs are durable.
@@ -276,35 +282,41 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// its largest pending compaction. Writers must leave this much space free. With less,
     /// compactions stall, and the engine cannot reclaim the space of deleted data.
     fn headroom(&self) -> u64 {
-        0
+        self.inner().map_or(0, |inner| inner.headroom())
     }
 
     /// Returns false if a flush may run out of disk space. Callers then skip an optional
     /// [`Engine::sync`].
     fn has_space_to_flush(&self) -> bool {
-        true
+        self.inner().is_none_or(|inner| inner.has_space_to_flush())
     }
 
     /// Returns true if running out of disk space does not poison the engine.
     fn survives_full_disk(&self) -> bool {
-        false
+        self.inner().is_some_and(|inner| inner.survives_full_disk())
     }
 
     /// Asks the engine to reclaim the space of obsolete data in the background. Called when the
     /// disk is nearly full.
-    fn reclaim_space(&self) {}
+    fn reclaim_space(&self) {
+        if let Some(inner) = self.inner() {
+            inner.reclaim_space();
+        }
+    }
 
     /// Registers a callback to run after each compaction, if the engine's snapshots keep replaced
     /// SSTs on disk. The owner of a long-lived snapshot can then replace it. An engine has at most
     /// one listener.
-    #[expect(unused_variables, reason = "only some implementations call the listener")]
-    fn on_compaction(&self, listener: Listener) {}
+    fn on_compaction(&self, listener: Listener) {
+        if let Some(inner) = self.inner() {
+            inner.on_compaction(listener);
+        }
+    }
 
     /// Switches to a newer on-disk format, which earlier releases cannot read. Does nothing if the
     /// engine already uses `format` or a newer one.
-    #[expect(unused_variables, reason = "only on-disk engines have a format")]
     fn finalize_upgrade(&self, format: Format) -> Result<()> {
-        Ok(())
+        self.inner().map_or(Ok(()), |inner| inner.finalize_upgrade(format))
     }
 
     /// Returns the engine's counters and current sizes.
@@ -465,6 +477,12 @@ pub struct Progress {
     pub durable: u64,
 }
 
+impl Progress {
+    /// The progress of an engine that does not track it. The last batch is never durable, so the
+    /// caller has to use [`Engine::sync`].
+    pub const UNKNOWN: Progress = Progress { written: 1, durable: 0 };
+}
+
 /// The result of one [`Engine::scrub`] call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -473,6 +491,11 @@ pub struct Scrubbed {
     pub bytes: u64,
     /// Whether the call has reached the end of the data. The next call starts a new pass.
     pub is_pass_complete: bool,
+}
+
+impl Scrubbed {
+    /// The result if the engine does not scrub.
+    const NOTHING: Scrubbed = Scrubbed { bytes: 0, is_pass_complete: true };
 }
 
 /// An engine's current sizes, and its counters since it was opened.

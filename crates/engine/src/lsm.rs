@@ -269,6 +269,10 @@ impl Drop for Lsm {
 }
 
 impl Engine for Lsm {
+    fn inner(&self) -> Option<&dyn Engine> {
+        None
+    }
+
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
         self.core.poison.check()?;
         Ok(Arc::new(LsmSnapshot::new(self.core.clone())))
@@ -322,7 +326,7 @@ impl Engine for Lsm {
     /// Does nothing in rollback mode, where finding damage would only stop the store.
     fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
         if !self.core.has_slices() {
-            return Ok(Scrubbed { bytes: 0, is_pass_complete: true });
+            return Ok(Scrubbed::NOTHING);
         }
         self.core.checked(|| self.core.scrub(bytes_max))
     }

@@ -33,7 +33,7 @@ use crate::{
     Statistics, WriteBatch,
     batch::owned,
     cf_trees::CfTrees,
-    newest,
+    missing_stage, newest,
     row_cache::RowCache,
     tree::{Cursor, Entry},
 };
@@ -268,6 +268,10 @@ impl fmt::Debug for MemoryEngine {
 }
 
 impl Engine for MemoryEngine {
+    fn inner(&self) -> Option<&dyn Engine> {
+        None
+    }
+
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
         self.shared.poison.check()?;
         Ok(self.published.load_full())
@@ -294,6 +298,10 @@ impl Engine for MemoryEngine {
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
         self.persist(&mut writer);
         Ok(())
+    }
+
+    fn ingest(&self, name: &str, _: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        Err(missing_stage(name.into()))
     }
 
     fn progress(&self) -> Progress {

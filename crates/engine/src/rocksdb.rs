@@ -57,8 +57,8 @@ use types::{Bytes, KeyRange, key::successor};
 
 use self::{compression::CompressionPolicy, iter::RocksIter, space_limit::SpaceLimit};
 use crate::{
-    ColumnFamily, Engine, Error, Format, Iter, Op, Options, Pairs, Poison, Result, Snapshot,
-    Statistics, WriteBatch, load,
+    ColumnFamily, Engine, Error, Format, Iter, Op, Options, Pairs, Poison, Progress, Result,
+    Snapshot, Statistics, WriteBatch, load, missing_stage,
 };
 
 /// The limit on the total size of the WAL files. Above this limit, RocksDB flushes the memtables
@@ -223,6 +223,10 @@ impl RocksEngine {
 }
 
 impl Engine for RocksEngine {
+    fn inner(&self) -> Option<&dyn Engine> {
+        None
+    }
+
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
         self.core.poison.check()?;
         Ok(self.published.load_full())
@@ -265,6 +269,14 @@ impl Engine for RocksEngine {
         core.database.flush_wal(true).map_err(|error| core.fail("WAL fsync", error))?;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
+    }
+
+    fn progress(&self) -> Progress {
+        Progress::UNKNOWN
+    }
+
+    fn ingest(&self, name: &str, _: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        Err(missing_stage(name.into()))
     }
 
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {

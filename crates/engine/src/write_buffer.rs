@@ -46,9 +46,9 @@ use self::{
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, Poison, Progress, Result, Scrubbed,
-    Snapshot, Stager, Stalls, Statistics, WriteBatch, batch::owned, load, open::Environment,
-    or_if_corrupt, row_cache::RowCache, tree::Tree,
+    ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, Poison, Progress, Result, Snapshot,
+    Stalls, Statistics, WriteBatch, batch::owned, load, open::Environment, or_if_corrupt,
+    row_cache::RowCache, tree::Tree,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -529,6 +529,10 @@ fn delete_each(
 }
 
 impl Engine for WriteBuffer {
+    fn inner(&self) -> Option<&dyn Engine> {
+        Some(&*self.core.engine)
+    }
+
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
         self.check_poison()?;
         Ok(self.core.view())
@@ -580,20 +584,8 @@ impl Engine for WriteBuffer {
         load::write_or_ingest(self, cf, pairs, bytes_min, |pairs| self.core.load(cf, pairs))
     }
 
-    fn stage(&self, name: &str) -> Result<Option<Box<dyn Stager>>> {
-        self.core.engine.stage(name)
-    }
-
-    fn staged(&self) -> Vec<String> {
-        self.core.engine.staged()
-    }
-
     fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
         self.core.wait_for_space(|| self.core.ingest(name, ranges))
-    }
-
-    fn unstage(&self, name: &str) -> Result<()> {
-        self.core.engine.unstage(name)
     }
 
     fn corrupt_ranges(&self) -> Vec<KeyRange> {
@@ -601,10 +593,6 @@ impl Engine for WriteBuffer {
         let corrupt = ColumnFamily::ALL.map(|cf| writer.newest.corrupt_ranges(cf));
         drop(writer);
         RangeSet::from_iter(corrupt.concat()).into_ranges()
-    }
-
-    fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
-        self.core.engine.scrub(bytes_max)
     }
 
     fn flush(&self) -> Result<()> {
@@ -647,14 +635,6 @@ impl Engine for WriteBuffer {
 
     fn has_space_to_flush(&self) -> bool {
         self.core.has_space_to_flush()
-    }
-
-    fn survives_full_disk(&self) -> bool {
-        self.core.engine.survives_full_disk()
-    }
-
-    fn reclaim_space(&self) {
-        self.core.engine.reclaim_space();
     }
 
     fn finalize_upgrade(&self, format: Format) -> Result<()> {

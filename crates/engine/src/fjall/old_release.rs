@@ -7,7 +7,8 @@ use types::{Bytes, KeyRange};
 
 use super::{convert_error, startup};
 use crate::{
-    ColumnFamily, Engine, MemoryEngine, Op, Options, Result, Snapshot, Statistics, WriteBatch,
+    ColumnFamily, Engine, MemoryEngine, Op, Options, Progress, Result, Snapshot, Statistics,
+    WriteBatch, missing_stage,
 };
 
 /// Reads and writes a directory with fjall, as an earlier release does. Tests use it to create
@@ -36,6 +37,10 @@ impl OldRelease {
 }
 
 impl Engine for OldRelease {
+    fn inner(&self) -> Option<&dyn Engine> {
+        None
+    }
+
     /// Copies the database into memory. Panics if a point read disagrees with a scan, because
     /// fjall orders SSTs by their position for the former and by sequence number for the latter.
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
@@ -79,6 +84,14 @@ impl Engine for OldRelease {
 
     fn sync(&self) -> Result<()> {
         self.run(|| self.database.persist(PersistMode::SyncAll))
+    }
+
+    fn progress(&self) -> Progress {
+        Progress::UNKNOWN
+    }
+
+    fn ingest(&self, name: &str, _: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        Err(missing_stage(name.into()))
     }
 
     /// Flushes the memtables. The SSTs keep all overwritten values.

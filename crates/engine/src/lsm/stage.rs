@@ -26,7 +26,7 @@ use super::{
     space::{Allowance, Purpose},
     writer::{Output, SstWriter, sync_table_dir},
 };
-use crate::{ColumnFamily, Error, KEY_BYTES_MAX, PerCf, Result, Stager};
+use crate::{ColumnFamily, Error, KEY_BYTES_MAX, PerCf, Result, Stager, missing_stage};
 
 /// A stage file's name is this prefix and the name of the stage.
 const FILE_PREFIX: &str = "STAGE-";
@@ -93,8 +93,7 @@ impl Core {
     /// Implements [`Engine::ingest`](crate::Engine::ingest).
     pub(super) fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
         let Some(stage) = self.stages.lock().get(name).cloned() else {
-            let detail = "the stage is missing".to_owned();
-            return Err(Error::Corrupt { path: self.stage_path(name), detail });
+            return Err(missing_stage(self.stage_path(name)));
         };
 
         self.compactor.set_load(Load::Busy);
