@@ -82,7 +82,7 @@ impl Totals {
                 details: violation.details,
                 replay,
             });
-            self.violations.sort_by_key(|failure| failure.seed);
+            self.violations.sort_unstable_by_key(|failure| failure.seed);
         }
         add_counts(&mut self.counts, run.counts);
         add_counts(&mut self.probes, run.probes);

@@ -272,7 +272,9 @@ impl<A, W> Inbox<A, W> {
         if matches!(error, Error::Engine(engine::Error::DiskFull { .. })) && self.is_closed() {
             return;
         }
-        let _ = self.failure.set(error);
+        if let Err(error) = self.failure.set(error) {
+            tracing::debug!(%error, "store failed again after its first failure");
+        }
         self.close();
     }
 

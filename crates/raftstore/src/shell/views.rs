@@ -166,7 +166,7 @@ impl Views {
         candidates
             .filter_map(|(_, id)| Some(Region::clone(&slots.find(*id)?.view.region)))
             .filter(|new| old.epoch.version < new.epoch.version)
-            .filter(|new| !new.range.intersect(&old.range).is_empty())
+            .filter(|new| new.range.overlaps(&old.range))
             .collect()
     }
 
@@ -348,7 +348,7 @@ impl Slots {
         let following = self.by_start.range::<Bytes, _>(&range.start..);
         let inside = following.take_while(|(start, _)| range.contains(start));
         let entries = previous.into_iter().chain(inside).filter_map(|(_, id)| self.find(*id));
-        entries.filter(|entry| !entry.view.region.range.intersect(range).is_empty())
+        entries.filter(|entry| entry.view.region.range.overlaps(range))
     }
 
     fn find(&self, region: RegionId) -> Option<arc_swap::Guard<Arc<ViewEntry>>> {

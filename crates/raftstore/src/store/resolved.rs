@@ -174,7 +174,7 @@ impl Resolver {
     ) {
         let round = self.current_round.as_mut().filter(|round| round.ts == ts);
         if let Some(response) = round.and_then(|round| round.responses.get_mut(&from)) {
-            *response = Some(except.into_iter().collect());
+            response.insert(BTreeSet::new()).extend(except);
             self.finish_round_if_complete(cx);
         }
     }

@@ -59,7 +59,7 @@ impl SplitChecker {
     /// Marks the regions that overlap `range`, whose data was deleted without a Raft entry.
     pub(super) fn on_range_destroyed<A>(&mut self, cx: &mut Context<A>, range: &KeyRange) {
         for peer in cx.peers.values_mut() {
-            if peer.lifecycle.is_initialized() && !peer.region.range.intersect(range).is_empty() {
+            if peer.lifecycle.is_initialized() && peer.region.range.overlaps(range) {
                 peer.size.on_range_destroyed();
                 self.mark_if_due(&cx.config, peer);
             }

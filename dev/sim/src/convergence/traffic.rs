@@ -29,7 +29,7 @@ impl Cluster {
         let direction = if self.rng.chance(0.5) { READ } else { WRITE };
         let start = self.groups[&first].info.region.range.start.clone();
         let mut groups: Vec<&mut Group> = self.groups.values_mut().collect();
-        groups.sort_by_key(|group| group.info.region.range.start.clone());
+        groups.sort_unstable_by_key(|group| group.info.region.range.start.clone());
         let mut remaining = self.rng.range(1..8);
         for group in groups {
             let is_hot = start <= group.info.region.range.start && remaining > 0;

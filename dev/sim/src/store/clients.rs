@@ -304,12 +304,7 @@ impl Clients {
 
         let range = match &self.clients[client_index].scan {
             Some(range) => KeyRange::new(first, range.end.clone()).intersect(&route.region.range),
-            // A point read uses the smallest range that contains the key.
-            None => {
-                let mut end = first.to_vec();
-                end.push(0);
-                KeyRange::new(first, end)
-            }
+            None => KeyRange::point(&first),
         };
 
         let begin = self.next_time();

@@ -110,5 +110,5 @@ pub(super) fn readable_ranges(corrupt: &[KeyRange]) -> Vec<KeyRange> {
 }
 
 fn overlaps(ranges: &[KeyRange], range: &KeyRange) -> bool {
-    ranges.iter().any(|other| !other.intersect(range).is_empty())
+    ranges.iter().any(|other| other.overlaps(range))
 }

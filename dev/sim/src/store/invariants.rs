@@ -330,7 +330,7 @@ impl Checker {
             .filter(|found| found.state == PeerState::Normal)
             .map(|found| found.region)
             .collect();
-        live.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+        live.sort_unstable_by(|one, other| one.range.start.cmp(&other.range.start));
 
         for pair in live.windows(2) {
             let end = &pair[0].range.end;

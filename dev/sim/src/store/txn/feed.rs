@@ -111,7 +111,7 @@ impl Txns {
                 names.chain(scratch.into_iter().map(scratch::raw_key)).collect()
             }
         };
-        keys.sort();
+        keys.sort_unstable();
         keys
     }
 }

@@ -128,7 +128,7 @@ impl Keys {
     /// Divides the key space into a few adjacent ranges.
     pub(super) fn ranges(&self) -> Vec<KeyRange> {
         let mut bounds = [&["k".into(), "l".into()], &self.rows[..], &self.registers[..]].concat();
-        bounds.sort();
+        bounds.sort_unstable();
         bounds.windows(2).map(|pair| KeyRange::new(pair[0].clone(), pair[1].clone())).collect()
     }
 

@@ -32,7 +32,7 @@ async fn read_and_write(client: &Client, keys: &Keys, txn: &mut Session) -> Resu
         txn.get_all(&random_keys(client, &all, 4)).await?;
     } else {
         let mut bounds = [(); 2].map(|()| pick(&mut client.rng(), &all).clone());
-        bounds.sort();
+        bounds.sort_unstable();
         let [start, end] = bounds;
         let limit = *pick(&mut client.rng(), &[1, 3, 100]);
         let direction = *pick(&mut client.rng(), &[Direction::Forward, Direction::Reverse]);
