@@ -8,7 +8,10 @@ use types::{
     codec::{Reader, Writer},
 };
 
-use super::txn::{FeedRecorder, SharedHistory};
+use super::{
+    machine::WriteResult,
+    txn::{FeedRecorder, SharedHistory},
+};
 
 /// The first byte of each command. An entry from the `storage` crate starts with its format version,
 /// which is lower.
@@ -122,7 +125,7 @@ impl Kv {
         &mut self,
         entry: &Bytes,
         changes: &mut Changes<'_>,
-    ) -> Result<u64, engine::Error> {
+    ) -> Result<WriteResult, engine::Error> {
         let key = client_key(entry);
         let before = key.as_ref().map_or(Ok(None), |key| changes.get(Cf::Default, key))?;
         self.entries.machine().apply(entry, changes)?;
@@ -133,13 +136,17 @@ impl Kv {
         if let Some((key_mode, recorder)) = &self.feed {
             recorder.record(*key_mode, changes.position(), entry, changes.pushed());
         }
-        Ok(before.map_or(0, |bytes| decode_value(&bytes)))
+
+        // Decoding verifies the value, also on the replicas that do not respond.
+        if let Some(bytes) = &before {
+            decode_value(bytes);
+        }
+        Ok(before)
     }
 }
 
 impl StateMachine for Kv {
-    /// The previous value, or 0 if the key did not exist.
-    type Response = u64;
+    type Response = WriteResult;
 
     fn before_install(&mut self, safe_point: TimeStamp) {
         self.entries.machine().before_install(safe_point);
@@ -166,7 +173,11 @@ impl StateMachine for Kv {
         self.entries.machine().after_write(engine)
     }
 
-    fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> Result<u64, engine::Error> {
+    fn apply(
+        &mut self,
+        command: &Bytes,
+        changes: &mut Changes<'_>,
+    ) -> Result<WriteResult, engine::Error> {
         if command[0] < PUT {
             return self.apply_entry(command, changes);
         }
@@ -184,8 +195,9 @@ impl StateMachine for Kv {
         let (key, expected, new) = parse(&mut Reader::new(command)).expect("command should decode");
 
         let cf = Cf::Default;
-        let before = changes.get(cf, &key)?.map_or(0, |bytes| decode_value(&bytes));
-        if expected.is_none_or(|expected| expected == before) {
+        let before = changes.get(cf, &key)?;
+        let current = before.as_deref().map_or(0, decode_value);
+        if expected.is_none_or(|expected| expected == current) {
             changes.push(match new {
                 Some(value) => Modify::Put { cf, key, value: encode_value(value, self.padding) },
                 None => Modify::Delete { cf, key },

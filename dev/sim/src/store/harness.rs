@@ -14,7 +14,7 @@ use types::{Bytes, KeyRange, Region, RegionError, StoreId, TimeStamp};
 use super::{
     invariants::Checker,
     lsm::Violations,
-    machine::{Disks, WriteResult},
+    machine::Disks,
     members::Members,
     options::Options,
     registration::Registrant,
@@ -28,8 +28,8 @@ use crate::{
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// A write was applied. Holds the previous value.
-    Written(WriteResult),
+    /// A write was applied. Holds the previous value, or 0 if the key did not exist.
+    Written(u64),
     /// An admin request was applied or started.
     Done(Vec<Region>),
     /// A read returned these key-value pairs.

@@ -18,8 +18,10 @@ use crate::{
     world::{Context, Disk, Files, FreezeScope, MachineId, Node, Time, Traced},
 };
 
-/// A store's response to a write: the previous value, or 0 if the key did not exist.
-pub(super) type WriteResult = u64;
+/// A store's response to a write: the previous stored value, if the key existed.
+///
+/// `raftstore::testing` uses the same type, so a test build compiles the store core once for both.
+pub(super) type WriteResult = Option<types::Bytes>;
 
 /// The context in which a process handles an input.
 pub(super) type ProcessContext<'a> = Context<'a, Process>;

@@ -32,7 +32,7 @@ use types::{ApiMode, ClusterId, ClusterLevel, FeatureLevel, StoreId};
 
 use self::health::Health;
 use super::{
-    command::Kv,
+    command::{Kv, decode_value},
     harness::{Harness, Outcome},
     machine::{Disks, NetMessage, ProcessContext, WriteResult, fatal},
     operators, registration,
@@ -456,7 +456,9 @@ impl StoreProcess {
                 }
                 Output::Reply { token, result } => {
                     let outcome = match result {
-                        Ok(Response::Written(before)) => Outcome::Written(before),
+                        Ok(Response::Written(before)) => {
+                            Outcome::Written(before.as_deref().map_or(0, decode_value))
+                        }
                         Ok(Response::Changed(regions)) => Outcome::Done(regions),
                         Ok(Response::Accepted) => Outcome::Done(Vec::new()),
                         Err(error) => Outcome::Error(error),

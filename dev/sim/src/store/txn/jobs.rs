@@ -148,6 +148,7 @@ impl Job {
                 let details = format!("transaction {start_ts} committed after its rollback");
                 Err(Violation::new("GC keeps a rollback at the safe point", details))
             }
+            // The wire has no field for this error. Clients recognise it by TiKV's wording.
             Err(error) if error.to_string().contains("GC life time") => {
                 Err(Violation::new("a transaction at the safe point is valid", error.to_string()))
             }
