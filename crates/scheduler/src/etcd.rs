@@ -1,80 +1,31 @@
-//! The state machine of the etcd API: keys with revisions, leases and a short history of events.
+//! Serves the etcd API from the scheduler's log. The crate `etcd-state` evaluates the requests, and
+//! this module commits their changes and re-exports their types.
 //!
-//! | File | Job |
-//! |---|---|
-//! | `request.rs` | Requests, their outcomes and the checks that need no state |
-//! | `execute.rs` | Evaluates a transaction without changing the state |
-//! | `change.rs` | The log record and its encoding |
-//! | `state.rs` | The replicated state, which only log records change |
-//! | `lease.rs` | Lease requests, and the leader's deadlines |
-//! | `watch.rs` | The watchers of one stream, as cursors into the history |
-//! | `safe_point_view.rs` | The keys that show the txn safe point |
-//!
-//! # Invariants
-//!
-//! - **One revision is one record.** A transaction or a lease expiry is therefore atomic.
-//! - **Every response depends on the last change**, including the events for watchers. No client
-//!   sees a revision that a crash or a leader change could undo.
-//! - **The history is replicated** and is part of snapshots, so a watcher can resume at any leader.
-//! - **Revisions never repeat.** A scheduler that has lost part of its log skips ahead and drops
-//!   its history, which cancels the watchers that would otherwise miss events.
+//! Every response depends on the last change, including the events for watchers. No client sees a
+//! revision that a crash or a leader change could undo.
 
-mod change;
-mod error;
-mod execute;
 mod lease;
-pub mod limits;
 #[cfg(feature = "mutants")]
 mod mutants;
-mod request;
-mod safe_point_view;
-mod state;
-mod watch;
 
+use std::sync::Arc;
+
+pub use etcd_state::*;
 use types::{FeatureLevel, marks::mutant};
 
 use crate::{LogPosition, Now, Record, Response, Result, Scheduler};
-pub use change::{Change, Mutation};
-pub use error::Rejection;
-pub use lease::LeaseStatus;
 #[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
-pub use request::{
-    Compare, Delete, Field, Keys, Op, Outcome, Put, Range, Relation, Sort, SortTarget, Txn,
-};
-pub use safe_point_view::SafePointKey;
-pub(crate) use state::Etcd;
-pub use state::{Event, KeyValue};
-pub use watch::{Changes, Notification, Watcher, Watchers};
-
-/// The value of the counter that every change to the keys increments. It starts at 1.
-pub type Revision = i64;
-
-/// The ID of a lease. 0 means no lease.
-pub type LeaseId = i64;
-
-/// The result of an etcd request that the leader has evaluated.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reply<T> {
-    /// The current revision after the request.
-    pub revision: Revision,
-    /// The result. A rejected request has changed nothing.
-    pub result: Result<T, Rejection>,
-}
-
-/// The name of a caller that is limited to a key prefix, or `None` for any other caller. A limited
-/// caller sees only the leases that it granted.
-pub type Tenant<'a> = Option<&'a str>;
 
 impl Scheduler {
     /// Returns the current revision. On the leader, the revision may not be committed yet.
     pub fn etcd_revision(&self) -> Revision {
-        self.etcd.revision
+        self.etcd.revision()
     }
 
     /// Returns the size of the keys and values, as charged against [`limits::DATA_BYTES_MAX`].
     pub fn etcd_data_bytes(&self) -> usize {
-        self.etcd.data_bytes
+        self.etcd.data_bytes()
     }
 
     /// Runs a transaction. A single read or write is a transaction with one operation.
@@ -90,10 +41,9 @@ impl Scheduler {
         let run = |scheduler: &mut Scheduler| {
             txn.validate()?;
             let views = scheduler.safe_point_views(now, txn);
-            let (outcome, mutations) = execute::run(&scheduler.etcd, &views, tenant, txn)?;
-            if !mutations.is_empty() {
-                let revision = scheduler.etcd.revision + 1;
-                scheduler.commit_etcd(Change::Write { revision, mutations })?;
+            let (outcome, change) = scheduler.etcd.evaluate(&views, tenant, txn)?;
+            if let Some(change) = change {
+                scheduler.commit_etcd(change)?;
             }
             Ok(outcome)
         };
@@ -111,12 +61,7 @@ impl Scheduler {
     /// Returns the same errors as [`etcd_txn`](Scheduler::etcd_txn).
     pub fn etcd_compact(&mut self, now: Now, revision: Revision) -> Result<Response<Reply<()>>> {
         self.etcd_request(now, |scheduler| {
-            if revision <= scheduler.etcd.compacted {
-                return Err(Rejection::Compacted);
-            }
-            if revision > scheduler.etcd.revision {
-                return Err(Rejection::FutureRevision);
-            }
+            scheduler.etcd.check_compact(revision)?;
             scheduler.commit_etcd(Change::Compact { revision })
         })
     }
@@ -142,6 +87,18 @@ impl Scheduler {
         }
     }
 
+    /// Returns the pairs that show the safe points which `txn` may read.
+    fn safe_point_views(&mut self, now: Now, txn: &Txn) -> Vec<Arc<KeyValue>> {
+        let mut views = Vec::new();
+        for key in txn.safe_point_keys() {
+            // The lookup fails only before bootstrap, when there is no safe point to show.
+            let Ok(state) = self.gc_state_of(now, key.keyspace) else { continue };
+            self.depends_on.etcd = self.depends_on.etcd.max(state.after);
+            views.extend(key.view(state.value.txn_safe_point).map(Arc::new));
+        }
+        views
+    }
+
     fn etcd_request<T>(
         &mut self,
         now: Now,
@@ -156,25 +113,20 @@ impl Scheduler {
         call: impl FnOnce(&mut Scheduler) -> Result<T, Rejection>,
     ) -> Response<Reply<T>> {
         let result = call(self);
-        let value = Reply { revision: self.etcd.revision, result };
+        let value = Reply { revision: self.etcd.revision(), result };
         Response { value, after: self.depends_on.etcd }
     }
 
     /// Does the work that a new leader must finish before its first etcd request.
     fn prepare_etcd(&mut self, now: Now) -> Result<()> {
         self.check_recovered()?;
-        if self.etcd.is_stale && self.level() >= FeatureLevel::SCHEDULER_METADATA {
-            self.etcd.is_stale = false;
-            // The lost revisions are unknown. The time in microseconds is above all of them, even
-            // if the same copy was restored before, because writes are slower than the clock.
-            // TSO time would not do, because each recovery moves it ahead by a different margin.
-            let micros = now.wall_ms.saturating_mul(1000);
-            let micros = Revision::try_from(micros).unwrap_or(Revision::MAX);
-            let revision = micros.min(limits::REVISION_MAX / 2).max(self.etcd.revision + 1);
-            self.commit(Record::Etcd(Change::Skip { revision }));
+        if self.level() >= FeatureLevel::SCHEDULER_METADATA
+            && let Some(change) = self.etcd.take_skip(now.wall_ms)
+        {
+            self.commit(Record::Etcd(change));
         }
 
-        self.etcd.deadlines.start(&self.etcd.leases, now.monotonic);
+        self.etcd.start_leases(now.monotonic);
         Ok(())
     }
 

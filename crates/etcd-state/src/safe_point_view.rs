@@ -7,12 +7,11 @@
 //! Each keyspace has such a key too. It shows the safe point that applies to the keyspace, and only
 //! a read of that single key finds it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use types::{Bytes, TimeStamp};
 
-use super::{KeyValue, Keys, Txn};
-use crate::{Now, Scheduler};
+use crate::{KeyValue, Keys, Txn};
 
 const KEY: &str = "/tidb/store/gcworker/saved_safe_point";
 
@@ -56,31 +55,23 @@ impl SafePointKey {
 }
 
 impl Txn {
-    pub(super) fn reads_only_safe_points(&self) -> bool {
+    /// Returns whether the transaction reads safe point keys, and does nothing else.
+    pub fn reads_only_safe_points(&self) -> bool {
         let reads = self.reads();
         let is_safe_point = |keys: &&Keys| SafePointKey::selected_by(keys).is_some();
         !reads.is_empty() && reads.iter().all(is_safe_point) && self.writes().is_empty()
     }
-}
 
-impl Scheduler {
-    /// Returns the safe point keys that `txn` may read.
-    pub(super) fn safe_point_views(&mut self, now: Now, txn: &Txn) -> Vec<Arc<KeyValue>> {
-        let selected = |keys: &Keys| {
+    /// Returns the safe point keys that the transaction may read.
+    pub fn safe_point_keys(&self) -> BTreeSet<SafePointKey> {
+        let mut found = BTreeSet::new();
+        for keys in self.reads() {
             if keys.contains(KEY.as_bytes()) {
-                Some(SafePointKey { keyspace: None })
+                found.insert(SafePointKey { keyspace: None });
             } else {
-                SafePointKey::selected_by(keys)
+                found.extend(SafePointKey::selected_by(keys));
             }
-        };
-        let keys: BTreeSet<SafePointKey> = txn.reads().into_iter().filter_map(selected).collect();
-
-        // The lookup fails only before bootstrap, when there is no safe point to show.
-        let view = |key: SafePointKey| {
-            let state = self.gc_state_of(now, key.keyspace).ok()?;
-            self.depends_on.etcd = self.depends_on.etcd.max(state.after);
-            key.view(state.value.txn_safe_point).map(Arc::new)
-        };
-        keys.into_iter().filter_map(view).collect()
+        }
+        found
     }
 }

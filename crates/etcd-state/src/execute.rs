@@ -8,40 +8,48 @@ use std::{cmp::Ordering, collections::BTreeMap, sync::Arc};
 
 use types::{Bytes, marks::mutant};
 
-use super::{
-    Compare, Delete, Etcd, Field, KeyValue, Keys, Mutation, Op, Outcome, Put, Range, Rejection,
-    Relation, Revision, Sort, SortTarget, Tenant, Txn,
+use crate::{
+    Change, Compare, Delete, Etcd, Field, KeyValue, Keys, Mutation, Op, Outcome, Put, Range,
+    Rejection, Relation, Revision, Sort, SortTarget, Tenant, Txn,
     limits::{DATA_BYTES_MAX, RESPONSE_BYTES_MAX, VISITS_MAX},
 };
 
 /// Pairs that replace the stored ones. `None` hides a key.
 type Overlay = BTreeMap<Bytes, Option<Arc<KeyValue>>>;
 
-/// Evaluates a validated transaction. Returns its outcome, and the mutations that the caller must
-/// commit as the next revision. Reads and comparisons also see the unstored pairs in `views`.
-pub(super) fn run(
-    etcd: &Etcd,
-    views: &[Arc<KeyValue>],
-    tenant: Tenant<'_>,
-    txn: &Txn,
-) -> Result<(Outcome, Vec<Mutation>), Rejection> {
-    let mut draft = Draft {
-        etcd,
-        views,
-        tenant,
-        written: Overlay::new(),
-        mutations: Vec::new(),
-        data_bytes: etcd.data_bytes,
-        response_bytes: 0,
-        visits: 0,
-    };
-    let outcome = draft.txn(txn)?;
+impl Etcd {
+    /// Evaluates a validated transaction. Returns its outcome and, if it writes, the change that
+    /// the caller must commit next. Reads and comparisons also see the unstored pairs in `views`.
+    ///
+    /// # Errors
+    /// Returns the reason if an operation fails or the transaction exceeds a limit.
+    pub fn evaluate(
+        &self,
+        views: &[Arc<KeyValue>],
+        tenant: Tenant<'_>,
+        txn: &Txn,
+    ) -> Result<(Outcome, Option<Change>), Rejection> {
+        let mut draft = Draft {
+            etcd: self,
+            views,
+            tenant,
+            written: Overlay::new(),
+            mutations: Vec::new(),
+            data_bytes: self.data_bytes,
+            response_bytes: 0,
+            visits: 0,
+        };
+        let outcome = draft.txn(txn)?;
 
-    // A transaction that adds no data succeeds even above the limit.
-    if draft.data_bytes > DATA_BYTES_MAX.max(etcd.data_bytes) {
-        return Err(Rejection::NoSpace);
+        // A transaction that adds no data succeeds even above the limit.
+        if draft.data_bytes > DATA_BYTES_MAX.max(self.data_bytes) {
+            return Err(Rejection::NoSpace);
+        }
+
+        let revision = draft.revision();
+        let mutations = draft.mutations;
+        Ok((outcome, (!mutations.is_empty()).then_some(Change::Write { revision, mutations })))
     }
-    Ok((outcome, draft.mutations))
 }
 
 /// A transaction in progress.

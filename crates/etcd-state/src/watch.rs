@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use types::marks::{mutant, sometimes};
 
-use super::{
+use crate::{
     Etcd, Event, Keys, Rejection, Revision, SafePointKey,
     limits::{BATCH_BYTES, KEY_BYTES_MAX, STREAM_WATCHERS_MAX},
 };
@@ -58,7 +58,8 @@ pub struct Watchers {
 }
 
 impl Changes {
-    pub(super) fn read(etcd: &Etcd, first: Revision) -> Changes {
+    /// Returns a batch of events from revision `first` on.
+    pub fn read(etcd: &Etcd, first: Revision) -> Changes {
         let revision = etcd.revision;
         let compacted = etcd.compacted;
         let mut events = Vec::<Event>::new();

@@ -8,7 +8,7 @@ use std::{
 
 use types::{Bytes, marks::mutant};
 
-use super::{
+use crate::{
     Change, LeaseId, Mutation, Rejection, Revision, Tenant,
     lease::Deadlines,
     limits::{
@@ -43,28 +43,28 @@ pub struct Event {
 }
 
 #[derive(Debug)]
-pub(super) struct Lease {
-    pub(super) ttl_seconds: i64,
+pub(crate) struct Lease {
+    pub(crate) ttl_seconds: i64,
     owner: Option<String>,
-    pub(super) keys: BTreeSet<Bytes>,
+    pub(crate) keys: BTreeSet<Bytes>,
 }
 
 /// The keys and leases.
 #[derive(Debug)]
-pub(crate) struct Etcd {
-    pub(super) revision: Revision,
+pub struct Etcd {
+    pub(crate) revision: Revision,
     /// The oldest revision that can be read or watched. It is -1 before the first compaction.
-    pub(super) compacted: Revision,
-    pub(super) keys: BTreeMap<Bytes, Arc<KeyValue>>,
-    pub(super) data_bytes: usize,
-    pub(super) leases: BTreeMap<LeaseId, Lease>,
+    pub(crate) compacted: Revision,
+    pub(crate) keys: BTreeMap<Bytes, Arc<KeyValue>>,
+    pub(crate) data_bytes: usize,
+    pub(crate) leases: BTreeMap<LeaseId, Lease>,
     /// All events from revision `compacted` on, oldest first.
     history: VecDeque<Event>,
     history_bytes: usize,
     /// The leader's lease deadlines. They are not replicated.
-    pub(super) deadlines: Deadlines,
+    pub(crate) deadlines: Deadlines,
     /// Whether the leader has found that clients may have seen revisions beyond its log.
-    pub(super) is_stale: bool,
+    is_stale: bool,
 }
 
 impl KeyValue {
@@ -74,7 +74,7 @@ impl KeyValue {
     }
 
     /// Returns the pair that a put at `revision` leaves in place of `prev`.
-    pub(super) fn after_put(
+    pub(crate) fn after_put(
         prev: Option<&Arc<KeyValue>>,
         revision: Revision,
         key: &Bytes,
@@ -110,7 +110,7 @@ impl Event {
 }
 
 impl Lease {
-    pub(super) fn is_visible_to(&self, tenant: Tenant<'_>) -> bool {
+    pub(crate) fn is_visible_to(&self, tenant: Tenant<'_>) -> bool {
         tenant.is_none() || tenant == self.owner.as_deref()
     }
 }
@@ -132,11 +132,35 @@ impl Default for Etcd {
 }
 
 impl Etcd {
+    /// Returns the current revision.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns the size that the keys and values count for in the limits.
+    pub fn data_bytes(&self) -> usize {
+        self.data_bytes
+    }
+
+    /// Checks that the history can be compacted to `revision`.
+    ///
+    /// # Errors
+    /// Returns `Compacted` or `FutureRevision` if the revision is outside the history.
+    pub fn check_compact(&self, revision: Revision) -> Result<(), Rejection> {
+        if revision <= self.compacted {
+            return Err(Rejection::Compacted);
+        }
+        if revision > self.revision {
+            return Err(Rejection::FutureRevision);
+        }
+        Ok(())
+    }
+
     /// Applies a record.
     ///
     /// # Errors
     /// Returns a description of the problem if a correct leader would not have written the record.
-    pub(crate) fn apply(&mut self, change: &Change) -> Result<(), String> {
+    pub fn apply(&mut self, change: &Change) -> Result<(), String> {
         let current = self.revision;
         match *change {
             Change::Write { revision, ref mutations } if revision == current + 1 => {
@@ -191,7 +215,7 @@ impl Etcd {
 
     /// Returns the records that reproduce this state. There are none if the API was never used, so
     /// that binaries below its feature level can read the snapshot.
-    pub(crate) fn snapshot(&self) -> Vec<Change> {
+    pub fn snapshot(&self) -> Vec<Change> {
         let mut changes = Vec::new();
         if (self.revision, self.compacted) != (1, -1) {
             changes.push(Change::Skip { revision: self.revision });
@@ -211,18 +235,34 @@ impl Etcd {
     }
 
     /// Gives every lease its full TTL again, because renewals are not replicated.
-    pub(crate) fn become_leader(&mut self) {
+    pub fn become_leader(&mut self) {
         self.deadlines = Deadlines::default();
     }
 
     /// Notes that the log was restored from an old copy or rebuilt. The leader then skips the
     /// revisions that may have been lost.
-    pub(crate) fn mark_stale(&mut self) {
+    pub fn mark_stale(&mut self) {
         self.is_stale = true;
     }
 
+    /// Returns the change that skips the lost revisions, once after each
+    /// [`mark_stale`](Etcd::mark_stale). The caller must commit it.
+    pub fn take_skip(&mut self, wall_ms: u64) -> Option<Change> {
+        if !std::mem::take(&mut self.is_stale) {
+            return None;
+        }
+
+        // The lost revisions are unknown. The time in microseconds is above all of them, even
+        // if the same copy was restored before, because writes are slower than the clock.
+        // TSO time would not do, because each recovery moves it ahead by a different margin.
+        let micros = wall_ms.saturating_mul(1000);
+        let micros = Revision::try_from(micros).unwrap_or(Revision::MAX);
+        let revision = micros.min(REVISION_MAX / 2).max(self.revision + 1);
+        Some(Change::Skip { revision })
+    }
+
     /// Returns the keys that start with `prefix`, with their values.
-    pub(crate) fn with_prefix<'a>(
+    pub fn with_prefix<'a>(
         &'a self,
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
@@ -231,19 +271,19 @@ impl Etcd {
         pairs.take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    pub(super) fn lease(&self, id: LeaseId, tenant: Tenant<'_>) -> Result<&Lease, Rejection> {
+    pub(crate) fn lease(&self, id: LeaseId, tenant: Tenant<'_>) -> Result<&Lease, Rejection> {
         let lease = self.leases.get(&id).filter(|lease| lease.is_visible_to(tenant));
         lease.ok_or(Rejection::LeaseNotFound)
     }
 
     /// Returns the retained events from revision `first` on.
-    pub(super) fn events_from(&self, first: Revision) -> vec_deque::Iter<'_, Event> {
+    pub(crate) fn events_from(&self, first: Revision) -> vec_deque::Iter<'_, Event> {
         self.history.range(self.history.partition_point(|event| event.revision() < first)..)
     }
 
     /// Returns the revision to compact to, if the history exceeds a limit. The compaction frees an
     /// eighth more than necessary, so that few writes need a second record.
-    pub(super) fn compaction_due(&self) -> Option<Revision> {
+    pub fn compaction_due(&self) -> Option<Revision> {
         let mut events = self.history.len();
         let mut bytes = self.history_bytes;
         if events <= HISTORY_EVENTS_MAX && bytes <= HISTORY_BYTES_MAX {

@@ -10,7 +10,7 @@ use types::{
     codec::{DecodeError, Reader, Writer},
 };
 
-use super::{Event, KeyValue, Keys, LeaseId, Revision};
+use crate::{Event, KeyValue, Keys, LeaseId, Revision};
 
 /// A change to the keys or leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum Change {
         id: LeaseId,
         /// The TTL in seconds.
         ttl_seconds: i64,
-        /// The [`Tenant`](super::Tenant) that granted the lease.
+        /// The [`Tenant`](crate::Tenant) that granted the lease.
         owner: Option<String>,
     },
     /// Removes a revoked or expired lease. Its keys, if any, are deleted in the next revision.
@@ -74,7 +74,8 @@ pub enum Mutation {
 }
 
 impl Change {
-    pub(crate) fn encode_into(&self, out: &mut Writer) {
+    /// Appends the stored form of the change to `out`.
+    pub fn encode_into(&self, out: &mut Writer) {
         match self {
             Change::Write { revision, mutations } => {
                 let count = u32::try_from(mutations.len()).expect("a txn has few operations");
@@ -103,7 +104,11 @@ impl Change {
         }
     }
 
-    pub(crate) fn decode(bytes: &mut Reader<'_>) -> Result<Change, DecodeError> {
+    /// Reads a change that [`encode_into`](Change::encode_into) wrote.
+    ///
+    /// # Errors
+    /// Returns an error if the bytes are malformed or have an unknown tag.
+    pub fn decode(bytes: &mut Reader<'_>) -> Result<Change, DecodeError> {
         Ok(match bytes.u8()? {
             1 => Change::Write {
                 revision: get_i64(bytes)?,
