@@ -10,7 +10,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use types::{Bytes, FeatureLevel, KeyRange, Peer, Region, RegionId, StoreId};
 
-use crate::{Member, OperatorInfo, Record, Scheduler, Store, StoreState, eviction::Evictions};
+use crate::{Member, OperatorInfo, Record, Scheduler, Store, StoreState, setting_key::SettingKey};
 
 /// The number of queued events at which region and operator events are dropped. Other events are
 /// dropped at twice this number. The shell takes the events every second.
@@ -172,9 +172,13 @@ impl Scheduler {
         let events = match record {
             Record::RegionPut { region, leader } => self.region_events(region, *leader),
             Record::StorePut(store) => self.store_events(store),
-            // Evictions are reported with the other faults of their stores.
-            Record::SettingPut { name, .. } if Evictions::is_setting(name) => return,
-            Record::SettingPut { name, value } => vec![setting(name, value.clone())],
+            Record::SettingPut { name, value } => match SettingKey::parse(name) {
+                // Evictions are reported with the other faults of their stores.
+                SettingKey::ManualEvictions | SettingKey::AutomaticEvictions => return,
+                SettingKey::StoreLabels(_) | SettingKey::Config(_) => {
+                    vec![setting(name, value.clone())]
+                }
+            },
             // The bootstrap sets both before any region has sent a heartbeat.
             Record::ConfigPut(_) | Record::LevelRaised(_)
                 if self.cluster.regions.reported() == 0 =>

@@ -20,14 +20,8 @@ use crate::{
     Change, Response, Result, Scheduler, StoreState,
     cluster::{ClusterView, Health, StoreRole},
     operator::{Cause, Class, Plan, Priority, Step},
+    setting_key::SettingKey,
 };
-
-/// The setting that lists the manually evicted stores, as in `1,4`.
-const MANUAL_SETTING: &str = "evict-leader-stores";
-
-/// The setting that lists the automatically evicted stores, each with its probation in seconds, as
-/// in `1:30,4:120`.
-const AUTOMATIC_SETTING: &str = "evict-slow-stores";
 
 /// Each relapse multiplies the probation by four, up to this limit.
 const PROBATION_MAX: Duration = Duration::from_secs(30 * 60);
@@ -50,13 +44,8 @@ pub(crate) struct Evictions {
 }
 
 impl Evictions {
-    /// Returns whether a setting belongs to this module.
-    pub(crate) fn is_setting(name: &str) -> bool {
-        name == MANUAL_SETTING || name == AUTOMATIC_SETTING
-    }
-
     /// Applies a changed setting. Ignores the settings of other modules.
-    pub(crate) fn apply_setting(&mut self, name: &str, value: &str) {
+    pub(crate) fn apply_setting(&mut self, key: SettingKey<'_>, value: &str) {
         let parse_store = |text: &str| text.parse().ok().map(StoreId);
         let parse_entry = |text: &str| {
             let (store, seconds) = text.split_once(':')?;
@@ -64,10 +53,12 @@ impl Evictions {
         };
 
         let items = value.split(',');
-        match name {
-            MANUAL_SETTING => self.manual = items.filter_map(parse_store).collect(),
-            AUTOMATIC_SETTING => self.automatic = items.filter_map(parse_entry).collect(),
-            _ => {}
+        match key {
+            SettingKey::ManualEvictions => self.manual = items.filter_map(parse_store).collect(),
+            SettingKey::AutomaticEvictions => {
+                self.automatic = items.filter_map(parse_entry).collect()
+            }
+            SettingKey::StoreLabels(_) | SettingKey::Config(_) => {}
         }
     }
 
@@ -257,7 +248,7 @@ impl Scheduler {
 
     fn put_manual_evictions(&mut self, stores: &BTreeSet<StoreId>) -> Response<()> {
         let items: Vec<String> = stores.iter().map(StoreId::to_string).collect();
-        self.put_settings([(MANUAL_SETTING.to_owned(), items.join(","))].into())
+        self.put_setting(SettingKey::ManualEvictions, items.join(","))
     }
 
     /// Starts an automatic eviction with the given probation, or ends it.
@@ -269,7 +260,7 @@ impl Scheduler {
         let items: Vec<String> =
             stores.iter().map(|(id, probation)| format!("{id}:{}", probation.as_secs())).collect();
         // The heartbeat response waits for this record.
-        let _ = self.put_settings([(AUTOMATIC_SETTING.to_owned(), items.join(","))].into());
+        let _ = self.put_setting(SettingKey::AutomaticEvictions, items.join(","));
     }
 
     fn is_store_removed(&self, id: StoreId) -> bool {

@@ -83,6 +83,7 @@ mod region_label;
 mod safe_point;
 mod scatter;
 mod scheduler;
+mod setting_key;
 mod split;
 mod standby;
 mod store_health;

@@ -26,6 +26,7 @@ use crate::{
     metadata::Metadata,
     placement::Placement,
     safe_point::{GC_WORKER, NEVER, SafePoints, ServiceEntry},
+    setting_key::SettingKey,
     tso::{self, Correction, Oracle},
 };
 
@@ -562,8 +563,8 @@ impl Scheduler {
     }
 
     /// Returns the scheduling settings that were changed at runtime, by name. The core interprets
-    /// only the evictions. After a restart, the caller parses the others and applies them with
-    /// [`set_schedule_config`](Scheduler::set_schedule_config).
+    /// only evictions and store labels. After a restart, the caller parses the others and applies
+    /// them with [`set_schedule_config`](Scheduler::set_schedule_config).
     pub fn settings(&self) -> &BTreeMap<String, String> {
         &self.settings
     }
@@ -577,6 +578,11 @@ impl Scheduler {
             }
         }
         self.cluster_response(())
+    }
+
+    /// Persists one of the settings that the core itself interprets.
+    pub(crate) fn put_setting(&mut self, key: SettingKey<'_>, value: String) -> Response<()> {
+        self.put_settings([(key.to_string(), value)].into())
     }
 
     /// Returns the key mode (raw or transactional) pinned by the first write. Returns `None` before
@@ -833,7 +839,7 @@ impl Scheduler {
             // Cluster-wide settings and store incarnations.
             Record::ConfigPut(config) => self.cluster.config = *config,
             Record::SettingPut { name, value } => {
-                self.cluster.evictions.apply_setting(name, value);
+                self.cluster.evictions.apply_setting(SettingKey::parse(name), value);
                 self.settings.insert(name.clone(), value.clone());
             }
             Record::LevelRaised(level) if *level <= self.cluster.level => {

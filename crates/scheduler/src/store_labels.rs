@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use types::StoreId;
 
-use crate::{Error, Record, Response, Result, Scheduler, Store};
+use crate::{Error, Record, Response, Result, Scheduler, Store, setting_key::SettingKey};
 
 /// The maximum size of a store's assigned labels. It fits dozens of labels of a typical length.
 const ASSIGNED_BYTES_MAX: usize = 4096;
@@ -43,7 +43,7 @@ impl Scheduler {
 
         self.commit(Record::StorePut(store));
         let pairs: Vec<_> = assigned.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        Ok(self.put_settings([(setting_name(id), pairs.join(","))].into()))
+        Ok(self.put_setting(SettingKey::StoreLabels(id), pairs.join(",")))
     }
 
     /// Adds the assigned labels to the metadata that a store has reported.
@@ -55,14 +55,12 @@ impl Scheduler {
     }
 
     fn assigned_labels(&self, id: StoreId) -> Labels {
-        let Some(text) = self.settings().get(&setting_name(id)) else { return Labels::new() };
+        let Some(text) = self.settings().get(&SettingKey::StoreLabels(id).to_string()) else {
+            return Labels::new();
+        };
         let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
         pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
-}
-
-fn setting_name(id: StoreId) -> String {
-    format!("store-labels-{id}")
 }
 
 /// Sets or removes a label. Keys are case-insensitive, as they are in replica placement.

@@ -1,0 +1,72 @@
+//! The names of the persisted settings.
+//!
+//! Most settings override the configuration, and the server interprets those. Evictions and
+//! assigned store labels are stored as settings too, because older versions replicate and ignore a
+//! setting that they do not know.
+//!
+//! Names are stored on disk, so they must not change. New state belongs in a log record of its own.
+
+use std::fmt;
+
+use types::StoreId;
+
+const MANUAL_EVICTIONS: &str = "evict-leader-stores";
+const AUTOMATIC_EVICTIONS: &str = "evict-slow-stores";
+const STORE_LABELS_PREFIX: &str = "store-labels-";
+
+/// The parsed name of a persisted setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SettingKey<'a> {
+    /// The manually evicted stores, as in `1,4`.
+    ManualEvictions,
+    /// The automatically evicted stores, each with its probation in seconds, as in `1:30,4:120`.
+    AutomaticEvictions,
+    /// The labels that were assigned to a store, as in `zone=a,rack=2`.
+    StoreLabels(StoreId),
+    /// A configuration setting that was changed at run time.
+    Config(&'a str),
+}
+
+impl<'a> SettingKey<'a> {
+    pub(crate) fn parse(name: &'a str) -> SettingKey<'a> {
+        match name {
+            MANUAL_EVICTIONS => SettingKey::ManualEvictions,
+            AUTOMATIC_EVICTIONS => SettingKey::AutomaticEvictions,
+            _ => match name.strip_prefix(STORE_LABELS_PREFIX).map(str::parse) {
+                Some(Ok(id)) => SettingKey::StoreLabels(StoreId(id)),
+                _ => SettingKey::Config(name),
+            },
+        }
+    }
+}
+
+/// Prints the name as it is stored.
+impl fmt::Display for SettingKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SettingKey::ManualEvictions => f.write_str(MANUAL_EVICTIONS),
+            SettingKey::AutomaticEvictions => f.write_str(AUTOMATIC_EVICTIONS),
+            SettingKey::StoreLabels(id) => write!(f, "{STORE_LABELS_PREFIX}{id}"),
+            SettingKey::Config(name) => f.write_str(name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_names_are_stable() {
+        for (stored, key) in [
+            ("evict-leader-stores", SettingKey::ManualEvictions),
+            ("evict-slow-stores", SettingKey::AutomaticEvictions),
+            ("store-labels-7", SettingKey::StoreLabels(StoreId(7))),
+            ("store-labels-x", SettingKey::Config("store-labels-x")),
+            ("location-labels", SettingKey::Config("location-labels")),
+        ] {
+            assert_eq!(SettingKey::parse(stored), key);
+            assert_eq!(key.to_string(), stored);
+        }
+    }
+}
