@@ -130,7 +130,7 @@ fn select_voter_to_remove(
 
     let is_removable = |peer: &Peer| {
         let remaining = voters.iter().copied().filter(|other| other.id != peer.id);
-        health.has_majority(region, remaining) || mutant!("removals_ignore_the_majority")
+        health.has_quorum_with(region, remaining) || mutant!("removals_ignore_the_majority")
     };
     let selected = voters.iter().filter(|peer| is_removable(peer)).max_by_key(|peer| rank(peer))?;
 

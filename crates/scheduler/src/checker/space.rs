@@ -18,8 +18,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
     }
 
     // A region that rejects writes does not wait for the moves of other regions to free up space.
-    let full = peers.iter().filter(|peer| health.is_full(peer.store_id)).count();
-    let rejects_writes = 2 * full >= peers.len();
+    let rejects_writes = !region.region.has_quorum(|peer| !health.is_full(peer.store_id));
     sources.retain(|peer| {
         let store = peer.store_id;
         (view.needs_space(store) || (rejects_writes && health.is_full(store)))
@@ -41,8 +40,5 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
 
 /// Returns whether a majority is healthy once a new peer has replaced `source`.
 fn has_quorum_after_move(view: &ClusterView<'_>, region: &RegionInfo, source: &Peer) -> bool {
-    let peers = &region.region.peers;
-    let others = peers.iter().filter(|peer| peer.id != source.id);
-    let healthy = others.filter(|peer| view.health.is_healthy(region, peer)).count();
-    2 * (healthy + 1) > peers.len()
+    region.region.has_quorum(|peer| peer.id == source.id || view.health.is_healthy(region, peer))
 }

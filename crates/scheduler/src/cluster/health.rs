@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use types::{DiskLevel, Peer, PeerRole, StoreId, limits, marks::mutant};
+use types::{DiskLevel, Peer, PeerRole, StoreId, limits, marks::mutant, region::has_quorum};
 
 use super::{KnownStore, RegionInfo, StoreState};
 use crate::{ScheduleConfig, eviction::Evictions};
@@ -120,12 +120,10 @@ impl<'a> Health<'a> {
     /// Returns whether the region can commit a conf change. A peer on a full store lags on purpose,
     /// and catches up when the leader needs it for a quorum.
     pub(crate) fn can_commit(&self, region: &RegionInfo) -> bool {
-        let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let can_acknowledge = |peer: &&Peer| {
+        region.region.has_quorum(|peer| {
             self.is_responsive(region, peer)
                 && (!is_pending(region, peer) || self.is_full(peer.store_id))
-        };
-        2 * voters.clone().filter(can_acknowledge).count() > voters.count()
+        })
     }
 
     /// Returns whether any replica of the region may be corrupt.
@@ -174,19 +172,15 @@ impl<'a> Health<'a> {
         self.state(peer.store_id) == Some(StoreState::Offline)
     }
 
-    /// Returns whether a majority of the given voters is healthy.
-    pub(crate) fn has_majority<'p>(
+    /// Returns whether the region has a healthy quorum after a conf change that leaves exactly
+    /// these peers as voters, whatever their current roles.
+    pub(crate) fn has_quorum_with<'p>(
         &self,
         region: &RegionInfo,
         voters: impl IntoIterator<Item = &'p Peer>,
     ) -> bool {
-        let mut total = 0;
-        let mut healthy = 0;
-        for voter in voters {
-            total += 1;
-            healthy += usize::from(self.is_healthy(region, voter));
-        }
-        2 * healthy > total
+        let voters = voters.into_iter().map(|peer| Peer { role: PeerRole::Voter, ..*peer });
+        has_quorum(&voters.collect::<Vec<_>>(), &|peer| self.is_healthy(region, peer))
     }
 }
 

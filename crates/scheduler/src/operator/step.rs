@@ -220,8 +220,9 @@ fn check_add_voter(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> Pre
         return precondition;
     }
 
-    let resulting_voters = voters(region).chain([peer]);
-    if has_quorum_without(health, region, resulting_voters, peer) {
+    let mut resulting = region.region.clone();
+    resulting.peers.push(Peer { role: PeerRole::Voter, ..*peer });
+    if resulting.has_quorum(|voter| voter.id != peer.id && health.is_healthy(region, voter)) {
         Precondition::Met
     } else {
         Precondition::Wait
@@ -260,7 +261,7 @@ fn check_leave_joint(region: &RegionInfo, health: &Health<'_>) -> Precondition {
     }
 
     let resulting_voters = voters(region).filter(|peer| peer.role != PeerRole::DemotingVoter);
-    if health.has_majority(region, resulting_voters) {
+    if health.has_quorum_with(region, resulting_voters) {
         Precondition::Met
     } else {
         Precondition::Wait
@@ -283,14 +284,15 @@ fn check_remove_peer(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> P
         if peer.role != PeerRole::Learner {
             return Precondition::Failed("another replica of the region is corrupt");
         }
-        if !health.is_offline(peer) || !health.has_majority(region, voters(region)) {
+        let has_quorum = region.region.has_quorum(|voter| health.is_healthy(region, voter));
+        if !health.is_offline(peer) || !has_quorum {
             return Precondition::Wait;
         }
     }
 
     let remaining = voters(region).filter(|voter| voter.id != peer.id);
     if peer.role == PeerRole::Learner
-        || health.has_majority(region, remaining)
+        || health.has_quorum_with(region, remaining)
         || mutant!("removals_ignore_the_majority")
     {
         Precondition::Met
@@ -355,27 +357,12 @@ fn check_promotion<'p>(
 
     if health.is_lost(region, learner) {
         Precondition::Failed("the learner's store is down")
-    } else if health.is_healthy(region, learner) && health.has_majority(region, resulting_voters) {
+    } else if health.is_healthy(region, learner) && health.has_quorum_with(region, resulting_voters)
+    {
         Precondition::Met
     } else {
         Precondition::Wait
     }
-}
-
-/// Returns whether `voters` have a healthy quorum when `new_peer`, which has no data yet, is
-/// counted as unhealthy.
-fn has_quorum_without<'p>(
-    health: &Health<'_>,
-    region: &RegionInfo,
-    voters: impl IntoIterator<Item = &'p Peer>,
-    new_peer: &Peer,
-) -> bool {
-    let voters: Vec<_> = voters.into_iter().collect();
-    let healthy = voters
-        .iter()
-        .filter(|voter| voter.id != new_peer.id && health.is_healthy(region, voter))
-        .count();
-    2 * healthy > voters.len()
 }
 
 impl fmt::Display for Step {

@@ -98,7 +98,7 @@ pub fn plan_regions(
 
     for (id, found) in &planner.regions {
         let mut range = found.newest.range.clone();
-        if !planner.has_lost_majority(&found.newest.peers) {
+        if !planner.has_lost_quorum(found.newest) {
             plan.healthy += 1;
         } else if sources.contains(id) {
             // A later plan recovers the region, unless its target has absorbed it by then.
@@ -168,7 +168,7 @@ impl<'a> Planner<'a> {
     /// Drops the regions that a merge has absorbed. The scheduler's cache proves a merge only if the
     /// newer region has a quorum. Otherwise the absorbed region may hold the last copy of its keys.
     fn forget_absorbed(&mut self) {
-        let available = self.known.iter().filter(|known| !self.has_lost_majority(&known.peers));
+        let available = self.known.iter().filter(|known| !self.has_lost_quorum(known));
         let witnesses: Vec<&Region> =
             self.regions.values().map(|found| found.newest).chain(available).collect();
         let by_start: BTreeMap<(&Bytes, RegionId), &Region> = self
@@ -189,7 +189,7 @@ impl<'a> Planner<'a> {
 
     /// Returns the sources of the pending merges whose target must be recovered.
     fn sources_of_lost_targets(&self) -> BTreeSet<RegionId> {
-        let lost = self.regions.values().filter(|it| self.has_lost_majority(&it.newest.peers));
+        let lost = self.regions.values().filter(|it| self.has_lost_quorum(it.newest));
         let replicas = lost.flat_map(|found| {
             let is_member = |peer| found.newest.peers.iter().any(|member| member.id == peer);
             found.replicas.iter().filter(move |(_, replica)| is_member(replica.peer))
@@ -197,21 +197,11 @@ impl<'a> Planner<'a> {
         replicas.filter_map(|(_, replica)| Some(replica.absorbing.as_ref()?.id)).collect()
     }
 
-    /// Returns whether these peers can no longer form a quorum. A joint configuration needs a
-    /// majority of both the old and the new voters.
-    fn has_lost_majority(&self, peers: &[Peer]) -> bool {
-        let is_lost = |is_voter: fn(PeerRole) -> bool| {
-            let voters = peers.iter().filter(|peer| is_voter(peer.role));
-            let alive =
-                voters.clone().filter(|peer| !self.lost_stores.contains(&peer.store_id)).count();
-            let total = voters.count();
-            total > 0 && 2 * alive <= total
-        };
-        let is_joint = peers
-            .iter()
-            .any(|peer| matches!(peer.role, PeerRole::IncomingVoter | PeerRole::DemotingVoter));
-        is_lost(|role| matches!(role, PeerRole::Voter | PeerRole::IncomingVoter))
-            || is_joint && is_lost(|role| matches!(role, PeerRole::Voter | PeerRole::DemotingVoter))
+    /// Returns whether the lost stores have cost the region its quorum.
+    fn has_lost_quorum(&self, region: &Region) -> bool {
+        // A region whose voters are unknown has no quorum to lose, and must not be forced.
+        region.has_quorum(|_| true)
+            && !region.has_quorum(|peer| !self.lost_stores.contains(&peer.store_id))
     }
 
     /// Plans a forced leader for a region without a quorum. On failure, returns the stores that
@@ -323,7 +313,7 @@ impl<'a> Planner<'a> {
             let alive: Vec<StoreId> =
                 alive.filter(|store| !self.lost_stores.contains(store)).collect();
             let is_unreachable = |store: &StoreId| !self.survivors.contains(store);
-            if self.has_lost_majority(&region.peers) && !alive.iter().any(is_unreachable) {
+            if self.has_lost_quorum(region) && !alive.iter().any(is_unreachable) {
                 self.plan_empty_region(part, region.epoch.version + 1, plan)
             } else {
                 // A replica may still exist, for example if it is being moved between stores.
@@ -366,7 +356,7 @@ pub(crate) fn needs_recovery<'a>(
     let planner = Planner::new(lost_stores, &[], &[]);
     let mut next = Some(Bytes::new());
     for region in known {
-        if next.as_ref() != Some(&region.range.start) || planner.has_lost_majority(&region.peers) {
+        if next.as_ref() != Some(&region.range.start) || planner.has_lost_quorum(region) {
             return true;
         }
         next = Some(region.range.end.clone()).filter(|end| !end.is_empty());
