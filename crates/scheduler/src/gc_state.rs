@@ -22,17 +22,12 @@ mod tidb;
 use std::time::Duration;
 
 pub use keyspace::{BarrierScope, KeyspaceGc};
-use types::{Bytes, TimeStamp};
+use types::{Bytes, TimeStamp, barrier::BarrierName, limits::SERVICE_ID_BYTES_MAX};
 
 use crate::{
     Error, Now, Record, Response, Result, Scheduler, ServiceSafePoint,
-    last_backup::{CONTINUOUS_BACKUP, LAST_BACKUP},
-    safe_point::{GC_WORKER, NEVER, ServiceEntry},
+    safe_point::{NEVER, ServiceEntry},
 };
-
-/// The ID of the entry that records the last request of another collector. The entry has the
-/// maximum timestamp, so it never blocks GC.
-const OTHER_COLLECTOR: &[u8] = b"tinykv-other-collector";
 
 /// How long another collector is remembered. TiDB runs a round every ten minutes by default.
 const OTHER_COLLECTOR_TTL_SECONDS: i64 = 3600;
@@ -65,24 +60,10 @@ impl GcState {
     /// Returns the time since another collector last tried to advance a safe point, or `None` if
     /// none has within an hour.
     pub fn since_other_collector(&self) -> Option<Duration> {
-        let entry = self.barriers.iter().find(|barrier| barrier.service == OTHER_COLLECTOR)?;
+        let entry =
+            self.barriers.iter().find(|barrier| barrier.name() == BarrierName::OtherCollector)?;
         let seconds = OTHER_COLLECTOR_TTL_SECONDS.saturating_sub(entry.ttl_seconds);
         Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
-    }
-}
-
-impl ServiceSafePoint {
-    /// The ID prefix of client barriers.
-    pub const CLIENT_PREFIX: &str = "tinykv-client/";
-
-    /// Returns true if this barrier protects the open transactions of a tinykv client.
-    pub fn is_client_barrier(&self) -> bool {
-        self.service.starts_with(Self::CLIENT_PREFIX.as_bytes())
-    }
-
-    /// Returns true if the scheduler itself maintains the entry with the ID `service`.
-    pub fn is_internal(service: &[u8]) -> bool {
-        service == OTHER_COLLECTOR || service.starts_with(Self::CLIENT_PREFIX.as_bytes())
     }
 }
 
@@ -90,15 +71,16 @@ impl Scheduler {
     /// Records that a collector other than tinykv's own has tried to advance a safe point. Records
     /// nothing before bootstrap, or if the limit of service safe points is reached.
     pub fn record_other_collector(&mut self, now: Now) {
+        let id = BarrierName::OtherCollector.to_bytes();
         let ttl_seconds = OTHER_COLLECTOR_TTL_SECONDS;
-        let _ = self.update_service_safe_point(now, OTHER_COLLECTOR, ttl_seconds, TimeStamp::MAX);
+        let _ = self.update_service_safe_point(now, &id, ttl_seconds, TimeStamp::MAX);
     }
 
     /// Returns the number of consecutive GC rounds that have advanced the txn safe point of
     /// `keyspace`, or of the cluster, but not the GC safe point. The last one may still be running.
     /// This is the only sign that the rounds of another collector fail.
     pub fn unfinished_gc_rounds(&self, keyspace: Option<u32>) -> u64 {
-        self.safe_points.unfinished_rounds.get(&keyspace).copied().unwrap_or(0)
+        self.safe_points.unfinished_rounds(keyspace)
     }
 
     /// Returns the cluster's safe points, and the barriers of all scopes.
@@ -111,7 +93,7 @@ impl Scheduler {
         let value = GcState {
             keyspace: None,
             txn_safe_point: self.safe_points.txn(now_seconds),
-            gc_safe_point: self.safe_points.gc,
+            gc_safe_point: self.safe_points.gc(),
             barriers: self.safe_points.barriers(now_seconds).collect(),
         };
         Ok(Response { value, after: self.depends_on.safe_points })
@@ -148,7 +130,7 @@ impl Scheduler {
     ) -> Result<Response<SafePointAdvance>> {
         self.cluster.check_bootstrapped()?;
         let now_seconds = self.ttl_clock_seconds(now);
-        let old = self.safe_points.gc;
+        let old = self.safe_points.gc();
         let txn = self.safe_points.txn(now_seconds);
         check_gc_target(old, txn, target)?;
         if target > old {
@@ -176,7 +158,7 @@ impl Scheduler {
         // A TiDB server may report a transaction that the txn safe point has already passed.
         let txn = self.safe_points.txn(now_seconds);
         let allowed = blocker.map_or(target, |blocker| blocker.safe_point.max(txn).min(target));
-        if self.safe_points.gc < allowed {
+        if self.safe_points.gc() < allowed {
             self.commit(Record::GcSafePoint(allowed));
         }
         self.gc_safe_point()
@@ -230,9 +212,105 @@ impl Scheduler {
         Ok(Response { value: removed, after })
     }
 
+    /// Returns the GC safe point. MVCC versions that are not visible at or after it may be deleted.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
+    pub fn gc_safe_point(&self) -> Result<Response<TimeStamp>> {
+        self.cluster.check_bootstrapped()?;
+        Ok(Response { value: self.safe_points.gc(), after: self.depends_on.safe_points })
+    }
+
+    /// Sets a service safe point, which keeps GC from advancing past `safe_point` for
+    /// `ttl_seconds`. A TTL of zero or less removes the service safe point. A safe point below the
+    /// current minimum is ignored. The entry for `gc_worker` is the txn safe point.
+    ///
+    /// Returns the minimum service safe point after the update. If the minimum is above
+    /// `safe_point`, the update was ignored. The minimum is taken in the service's
+    /// [`BarrierScope`].
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` before bootstrap, and `Busy` if there are too many service safe
+    /// points. Returns `Invalid` if the service ID is empty or too long. Also returns `Invalid` if
+    /// the service is `gc_worker` and `ttl_seconds` is not `i64::MAX`, because that entry must
+    /// never expire or be removed.
+    pub fn update_service_safe_point(
+        &mut self,
+        now: Now,
+        service: &[u8],
+        ttl_seconds: i64,
+        safe_point: TimeStamp,
+    ) -> Result<Response<ServiceSafePoint>> {
+        self.cluster.check_bootstrapped()?;
+        if service.is_empty() || service.len() > SERVICE_ID_BYTES_MAX {
+            return Err(Error::invalid(format!(
+                "invalid service id: must be 1 to {SERVICE_ID_BYTES_MAX} bytes long"
+            )));
+        }
+
+        let name = BarrierName::parse(service);
+        let ttl = u64::try_from(ttl_seconds).unwrap_or(0);
+        let expires_at = self.ttl_clock_seconds(now).saturating_add(ttl).min(NEVER);
+        if name == BarrierName::GcWorker && expires_at < NEVER {
+            return Err(Error::invalid(
+                "the service safe point of gc_worker cannot expire or be removed",
+            ));
+        }
+
+        let now_seconds = self.expire_service_safe_points(now);
+        let stored = self.safe_points.service(service);
+        let id = service;
+        let service = Bytes::copy_from_slice(service);
+        if name == BarrierName::LastBackup {
+            if ttl > 0 {
+                self.record_backup(now);
+            }
+        } else if ttl == 0 {
+            if stored.is_some() {
+                self.commit(Record::ServiceSafePointRemoved { service });
+            }
+        } else if name == BarrierName::GcWorker {
+            self.raise_txn_safe_point(now_seconds, safe_point);
+        } else if safe_point >= self.safe_points.lowest_for(id, now_seconds).safe_point {
+            if stored.is_none() && self.safe_points.is_full() {
+                return Err(Error::Busy { reason: "too many service safe points" });
+            }
+            if stored != Some(ServiceEntry { safe_point, expires_at }) {
+                self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at });
+            }
+        }
+
+        Ok(Response {
+            value: self.safe_points.lowest_for(id, now_seconds),
+            after: self.depends_on.safe_points,
+        })
+    }
+
+    /// Returns the current time of the clock that expires service safe points, in Unix seconds.
+    /// This clock starts at the TSO time after each restart and then follows the monotonic clock,
+    /// so wall clock jumps do not affect TTLs.
+    pub(crate) fn ttl_clock_seconds(&mut self, now: Now) -> u64 {
+        let oracle_ms = self.oracle.time_ms(now);
+        self.safe_points.clock_seconds(now.monotonic, oracle_ms)
+    }
+
+    /// Raises the GC safe point to the value that a store reported. That store may already have
+    /// deleted older versions, so clients must not read below this safe point.
+    pub(crate) fn recover_safe_point(&mut self, safe_point: TimeStamp) {
+        if safe_point <= self.safe_points.gc() || !self.cluster.bootstrapped {
+            return;
+        }
+        self.commit(Record::GcSafePoint(safe_point));
+        let service = BarrierName::GcWorker.to_bytes();
+        let entry = self.safe_points.service(&service);
+        if entry.is_none_or(|entry| entry.safe_point < safe_point) {
+            self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
+        }
+    }
+
     /// Advances the txn safe point towards `target`, never moving it backwards. If a barrier keeps
     /// the safe point from reaching `target`, returns that barrier.
-    pub(crate) fn raise_txn_safe_point(
+    fn raise_txn_safe_point(
         &mut self,
         now_seconds: u64,
         target: TimeStamp,
@@ -240,9 +318,9 @@ impl Scheduler {
         let blocker = self.find_blocker(now_seconds, None, target);
         let allowed = blocker.as_ref().map_or(target, |barrier| barrier.safe_point);
         let safe_point = allowed.max(self.safe_points.txn(now_seconds));
-        let service = Bytes::from_static(GC_WORKER);
+        let service = BarrierName::GcWorker.to_bytes();
         let entry = ServiceEntry { safe_point, expires_at: NEVER };
-        if self.safe_points.services.get(&service) != Some(&entry) {
+        if self.safe_points.service(&service) != Some(entry) {
             self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
         }
         blocker
@@ -267,14 +345,8 @@ impl Scheduler {
     /// Returns the current time in Unix seconds.
     pub(crate) fn expire_service_safe_points(&mut self, now: Now) -> u64 {
         let now_seconds = self.ttl_clock_seconds(now);
-        for service in self.safe_points.expired(now_seconds) {
-            let ServiceEntry { safe_point, expires_at } = self.safe_points.services[&service];
-            if !service.starts_with(CONTINUOUS_BACKUP) {
-                self.commit(Record::ServiceSafePointRemoved { service });
-            } else if expires_at > 0 {
-                // Keep the backup's last checkpoint for the alert.
-                self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: 0 });
-            }
+        for record in self.safe_points.expiry_records(now_seconds) {
+            self.commit(record);
         }
         now_seconds
     }
@@ -302,12 +374,9 @@ fn check_gc_target(old: TimeStamp, txn: TimeStamp, target: TimeStamp) -> Result<
 /// Rejects the two reserved barrier IDs. `gc_worker` holds the txn safe point, and
 /// `tinykv-last-backup` holds the time of the last backup.
 fn check_barrier_id(id: &[u8]) -> Result<()> {
-    if id == LAST_BACKUP {
-        return Err(Error::invalid("GC barrier id tinykv-last-backup is reserved"));
+    let name = BarrierName::parse(id);
+    if matches!(name, BarrierName::GcWorker | BarrierName::LastBackup) {
+        return Err(Error::invalid(format!("GC barrier id {name} is reserved")));
     }
-    if id == GC_WORKER {
-        Err(Error::invalid("GC barrier id gc_worker is reserved"))
-    } else {
-        Ok(())
-    }
+    Ok(())
 }

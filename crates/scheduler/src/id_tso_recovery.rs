@@ -39,16 +39,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use types::{
-    ApiMode, Bytes, Region, Seen, StoreId, TimeStamp,
+    ApiMode, Region, Seen, StoreId, TimeStamp,
     limits::{ID_RECOVERY_TIMEOUT, IDS_SKIPPED, TS_AHEAD_MAX, TSO_WINDOW},
     marks::mutant,
     timestamp::LOGICAL_BITS,
 };
 
-use crate::{
-    Error, LogPosition, Now, Record, Response, Result, Scheduler, StoreState, id_alloc,
-    safe_point::{GC_WORKER, NEVER},
-};
+use crate::{Error, LogPosition, Now, Record, Response, Result, Scheduler, StoreState, id_alloc};
 
 /// The state of ID and TSO recovery.
 #[derive(Debug, Default)]
@@ -255,20 +252,6 @@ impl Scheduler {
         }
         if self.cluster.key_mode.is_none() {
             self.commit(Record::KeyModePinned(mode));
-        }
-    }
-
-    /// Raises the GC safe point to the value that a store reported. That store may already have
-    /// deleted older versions, so clients must not read below this safe point.
-    fn recover_safe_point(&mut self, safe_point: TimeStamp) {
-        if safe_point <= self.safe_points.gc || !self.cluster.bootstrapped {
-            return;
-        }
-        self.commit(Record::GcSafePoint(safe_point));
-        let service = Bytes::from_static(GC_WORKER);
-        let entry = self.safe_points.services.get(&service);
-        if entry.is_none_or(|entry| entry.safe_point < safe_point) {
-            self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
         }
     }
 }

@@ -149,7 +149,7 @@ impl Scheduler {
         if known.by_id.len() >= KEYSPACES_MAX {
             return Err(Error::Exhausted { what: "keyspaces" });
         }
-        let id = id.or_else(|| known.next_id(&self.safe_points.keyspaces));
+        let id = id.or_else(|| known.next_id(self.safe_points.keyspaces()));
         let id = id.ok_or(Error::Exhausted { what: "keyspaces" })?;
 
         self.start_keyspace_gc(id, has_entry(&config, KEYSPACE_LEVEL_GC))?;

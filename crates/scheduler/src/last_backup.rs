@@ -1,6 +1,6 @@
 //! Tracks when the last backup completed, for the alert that fires when backups stop.
 //!
-//! A backup reports its completion by updating the service safe point [`LAST_BACKUP`]. The
+//! A backup reports its completion by updating the service safe point `tinykv-last-backup`. The
 //! scheduler stores the time of the report as a service safe point that has already expired, and
 //! never purges this entry. The entry is therefore replicated and durable, but does not block GC.
 //!
@@ -10,32 +10,25 @@
 //! A continuous backup keeps its GC barrier at its last checkpoint. When that barrier expires, it
 //! is stored in the same way until an operator removes it, so that the alert keeps firing.
 
-use types::{Bytes, TimeStamp};
+use types::{Bytes, TimeStamp, barrier::BarrierName};
 
 use crate::{Now, Record, Scheduler};
-
-/// The reserved service ID that `client::TxnClient::report_backup` uses to report a completed
-/// backup.
-pub(crate) const LAST_BACKUP: &[u8] = b"tinykv-last-backup";
-
-/// The ID prefix of the GC barriers of continuous backups.
-pub(crate) const CONTINUOUS_BACKUP: &[u8] = b"tinykv-backup-follow-";
 
 impl Scheduler {
     /// Returns when the last backup completed, in milliseconds since the Unix epoch, or `None` if
     /// no backup was reported.
     pub fn last_backup_ms(&self) -> Option<u64> {
-        self.safe_points.services.get(LAST_BACKUP).map(|entry| entry.safe_point.physical_ms())
+        let entry = self.safe_points.service(&BarrierName::LastBackup.to_bytes())?;
+        Some(entry.safe_point.physical_ms())
     }
 
     /// Returns the barrier ID and the last checkpoint of each continuous backup, running or not.
     pub fn backup_checkpoints(&self) -> impl Iterator<Item = (&Bytes, TimeStamp)> {
-        let entries = self.safe_points.services.iter().map(|(id, entry)| (id, entry.safe_point));
-        entries.filter(|(id, _)| id.starts_with(CONTINUOUS_BACKUP))
+        self.safe_points.backup_checkpoints()
     }
 
     pub(crate) fn record_backup(&mut self, now: Now) {
-        let service = Bytes::from_static(LAST_BACKUP);
+        let service = BarrierName::LastBackup.to_bytes();
         let safe_point = TimeStamp::compose(now.wall_ms, 0);
         self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: 0 });
     }

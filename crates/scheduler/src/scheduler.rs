@@ -8,15 +8,13 @@ use std::{
 
 use runtime::Rng;
 use types::{
-    ApiMode, Bytes, ClusterId, FeatureLevel, Incarnation, KeyMode, KeyRange, RegionId, StoreId,
-    TimeStamp,
-    limits::{SERVICE_ID_BYTES_MAX, SERVICE_SAFE_POINTS_MAX, TSO_COUNT_MAX},
-    marks::mutant,
+    ApiMode, ClusterId, FeatureLevel, Incarnation, KeyMode, KeyRange, RegionId, StoreId, TimeStamp,
+    limits::TSO_COUNT_MAX, marks::mutant,
 };
 
 use crate::{
     ClusterConfig, DispatchedStep, Error, IdBatch, LogPosition, Member, Now, Record, RegionInfo,
-    Response, Result, ServiceSafePoint, Store, StoreFilter, StoreInfo,
+    Response, Result, Store, StoreFilter, StoreInfo,
     cluster::{AddressClaim, Cluster, KnownStore, RegionUpdate},
     etcd::Etcd,
     id_alloc::{self, IdAllocator},
@@ -25,7 +23,7 @@ use crate::{
     keyspace::Keyspaces,
     metadata::Metadata,
     placement::Placement,
-    safe_point::{GC_WORKER, NEVER, SafePoints, ServiceEntry},
+    safe_point::{SafePoints, ServiceEntry},
     setting_key::SettingKey,
     tso::{self, Correction, Oracle},
 };
@@ -197,16 +195,7 @@ impl Scheduler {
         }
         records.extend(self.oracle.correction().map(Record::ClockCorrected));
 
-        let SafePoints { gc, services, keyspaces, .. } = &self.safe_points;
-        records.extend(keyspaces.iter().map(|(&id, &state)| Record::KeyspaceGc { id, state }));
-        if *gc > TimeStamp::ZERO {
-            records.push(Record::GcSafePoint(*gc));
-        }
-        records.extend(services.iter().map(|(service, entry)| Record::ServiceSafePointPut {
-            service: service.clone(),
-            safe_point: entry.safe_point,
-            expires_at: entry.expires_at,
-        }));
+        records.extend(self.safe_points.snapshot());
 
         let settings = self.settings.iter().map(|(name, value)| (name.clone(), value.clone()));
         records.extend(settings.map(|(name, value)| Record::SettingPut { name, value }));
@@ -627,91 +616,6 @@ impl Scheduler {
         Ok(self.cluster_response(pinned))
     }
 
-    /// Returns the GC safe point. MVCC versions that are not visible at or after it may be deleted.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn gc_safe_point(&self) -> Result<Response<TimeStamp>> {
-        self.cluster.check_bootstrapped()?;
-        Ok(Response { value: self.safe_points.gc, after: self.depends_on.safe_points })
-    }
-
-    /// Sets a service safe point, which keeps GC from advancing past `safe_point` for
-    /// `ttl_seconds`. A TTL of zero or less removes the service safe point. A safe point below the
-    /// current minimum is ignored. The entry for `gc_worker` is the txn safe point (see
-    /// `gc_state.rs`).
-    ///
-    /// Returns the minimum service safe point after the update. If the minimum is above
-    /// `safe_point`, the update was ignored. The minimum is taken in the service's
-    /// [`BarrierScope`](crate::BarrierScope).
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Busy` if there are too many service safe
-    /// points. Returns `Invalid` if the service ID is empty or too long. Also returns `Invalid` if
-    /// the service is `gc_worker` and `ttl_seconds` is not `i64::MAX`, because that entry must
-    /// never expire or be removed.
-    pub fn update_service_safe_point(
-        &mut self,
-        now: Now,
-        service: &[u8],
-        ttl_seconds: i64,
-        safe_point: TimeStamp,
-    ) -> Result<Response<ServiceSafePoint>> {
-        self.cluster.check_bootstrapped()?;
-        if service.is_empty() || service.len() > SERVICE_ID_BYTES_MAX {
-            return Err(Error::invalid(format!(
-                "invalid service id: must be 1 to {SERVICE_ID_BYTES_MAX} bytes long"
-            )));
-        }
-
-        let ttl = u64::try_from(ttl_seconds).unwrap_or(0);
-        let expires_at = self.ttl_clock_seconds(now).saturating_add(ttl).min(NEVER);
-        if service == GC_WORKER && expires_at < NEVER {
-            return Err(Error::invalid(
-                "the service safe point of gc_worker cannot expire or be removed",
-            ));
-        }
-
-        let now_seconds = self.expire_service_safe_points(now);
-        let services = &self.safe_points.services;
-        let id = service;
-        let service = Bytes::copy_from_slice(service);
-        if service == crate::last_backup::LAST_BACKUP {
-            if ttl > 0 {
-                self.record_backup(now);
-            }
-        } else if ttl == 0 {
-            if services.contains_key(&service) {
-                self.commit(Record::ServiceSafePointRemoved { service });
-            }
-        } else if service == GC_WORKER {
-            self.raise_txn_safe_point(now_seconds, safe_point);
-        } else if safe_point >= self.safe_points.lowest_for(id, now_seconds).safe_point {
-            if !services.contains_key(&service) && services.len() >= SERVICE_SAFE_POINTS_MAX {
-                return Err(Error::Busy { reason: "too many service safe points" });
-            }
-            if services.get(&service) != Some(&ServiceEntry { safe_point, expires_at }) {
-                self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at });
-            }
-        }
-
-        Ok(Response {
-            value: self.safe_points.lowest_for(id, now_seconds),
-            after: self.depends_on.safe_points,
-        })
-    }
-
-    /// Returns the current time of the clock that expires service safe points, in Unix seconds.
-    /// This clock starts at the TSO time after each restart and then follows the monotonic clock,
-    /// so wall clock jumps do not affect TTLs.
-    pub(crate) fn ttl_clock_seconds(&mut self, now: Now) -> u64 {
-        let oracle_ms = self.oracle.time_ms(now);
-        let (since, origin_ms) =
-            *self.safe_points.ttl_origin.get_or_insert((now.monotonic, oracle_ms));
-        let elapsed_ms = now.monotonic.saturating_sub(since).as_millis();
-        origin_ms.saturating_add(u64::try_from(elapsed_ms).unwrap_or(u64::MAX)) / 1000
-    }
-
     /// Returns a response that depends on the last change to the stores, settings or members.
     pub fn cluster_response<T>(&self, value: T) -> Response<T> {
         Response { value, after: self.depends_on.cluster }
@@ -871,25 +775,14 @@ impl Scheduler {
             Record::ClockCorrected(correction) => self.oracle.set_correction(*correction),
 
             // Safe points.
-            Record::GcSafePoint(safe_point) if *safe_point <= self.safe_points.gc => {
-                return Err("GC safe point did not advance".into());
-            }
-            Record::GcSafePoint(safe_point) => self.safe_points.set_gc(*safe_point),
-            Record::KeyspaceGc { id, state } => {
-                let old = self.safe_points.set_keyspace(*id, *state);
-                if state.txn < old.txn.max(state.gc) || state.gc < old.gc {
-                    return Err(format!("the safe points of keyspace {id} are out of order"));
-                }
-            }
+            Record::GcSafePoint(safe_point) => self.safe_points.set_gc(*safe_point)?,
+            Record::KeyspaceGc { id, state } => self.safe_points.set_keyspace(*id, *state)?,
             Record::ServiceSafePointPut { service, safe_point, expires_at } => {
                 let entry = ServiceEntry { safe_point: *safe_point, expires_at: *expires_at };
                 self.safe_points.set_service(service, entry);
             }
-            Record::ServiceSafePointRemoved { service } if service == GC_WORKER => {
-                return Err("the service safe point of gc_worker was removed".into());
-            }
             Record::ServiceSafePointRemoved { service } => {
-                self.safe_points.services.remove(service);
+                self.safe_points.remove_service(service)?;
             }
 
             // Metadata that clients store.

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use types::{
-    TimeStamp,
+    Bytes, TimeStamp,
+    barrier::BarrierName,
     limits::{SERVICE_ID_BYTES_MAX, SERVICE_SAFE_POINTS_MAX},
 };
 
-use crate::{Now, Response, Result, Scheduler, ServiceSafePoint};
+use crate::{Now, Response, Result, Scheduler};
 
 /// The number of clients that get a barrier of their own. Further clients share barriers, which
 /// leaves most service safe points for backups and other services.
@@ -48,16 +49,15 @@ impl Scheduler {
 
         // A store of release 0.1.0 rejects a transaction that starts exactly at the safe point.
         let mut barrier_ts = TimeStamp(oldest_ts.0.saturating_sub(1)).max(protectable_min);
-        let services = &self.safe_points.services;
-        let prefix = ServiceSafePoint::CLIENT_PREFIX;
-        let count = || services.keys().filter(|id| id.starts_with(prefix.as_bytes())).count();
-        if !services.contains_key(&id[..]) && count() >= OWN_BARRIERS_MAX {
+        if self.safe_points.service(&id).is_none()
+            && self.safe_points.client_barrier_count() >= OWN_BARRIERS_MAX
+        {
             // A shared barrier only moves backwards, so each period uses a new one.
             let period = now_seconds / Self::CLIENT_BARRIER_TTL_SECONDS;
-            id = format!("{prefix}shared-{period}").into_bytes();
-            barrier_ts = services
-                .get(&id[..])
-                .map_or(barrier_ts, |shared| barrier_ts.min(shared.safe_point));
+            id = BarrierName::Client(format!("shared-{period}").as_bytes()).to_bytes();
+            if let Some(shared) = self.safe_points.service(&id) {
+                barrier_ts = barrier_ts.min(shared.safe_point);
+            }
         }
 
         let ttl_seconds = Self::CLIENT_BARRIER_TTL_SECONDS.cast_signed();
@@ -68,9 +68,12 @@ impl Scheduler {
 
 /// Returns the ID of a client's own barrier. The ID contains the certificate name, so a caller
 /// cannot change the barrier of another name.
-fn barrier_id((name, client_id): (&str, u64)) -> Vec<u8> {
-    let id = format!("{}{client_id:016x}/{name}", ServiceSafePoint::CLIENT_PREFIX);
-    id.strip_suffix('/').unwrap_or(&id).bytes().take(SERVICE_ID_BYTES_MAX).collect()
+fn barrier_id((name, client_id): (&str, u64)) -> Bytes {
+    let client = format!("{client_id:016x}/{name}");
+    let mut id =
+        BarrierName::Client(client.strip_suffix('/').unwrap_or(&client).as_bytes()).to_bytes();
+    id.truncate(SERVICE_ID_BYTES_MAX);
+    id
 }
 
 #[cfg(test)]

@@ -10,11 +10,12 @@
 
 use types::{
     FeatureLevel, TimeStamp,
-    safe_points::{KEYSPACE_BARRIER_PREFIX, KEYSPACES_MAX, KeyspaceSafePoints, SafePoints},
+    barrier::BarrierName,
+    safe_points::{KEYSPACES_MAX, KeyspaceSafePoints, SafePoints},
 };
 
 use super::{GcState, SafePointAdvance, check_barrier_id, check_gc_target, check_txn_target};
-use crate::{Error, Now, Record, Response, Result, Scheduler, ServiceSafePoint};
+use crate::{Error, Now, Record, Response, Result, Scheduler};
 
 /// The safe points of one keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,36 +52,6 @@ impl BarrierScope {
     }
 }
 
-impl ServiceSafePoint {
-    /// The ID prefix of the barriers that clients set with `SetGlobalGCBarrier`.
-    pub const GLOBAL_PREFIX: &str = "tinykv-global/";
-
-    /// The ID prefix of the barriers of backups.
-    pub const BACKUP_PREFIX: &str = "tinykv-backup-";
-}
-
-impl crate::safe_point::SafePoints {
-    /// Returns the scope of the barrier with the ID `service`.
-    pub(crate) fn scope_of(&self, service: &[u8]) -> BarrierScope {
-        let global = [
-            ServiceSafePoint::GLOBAL_PREFIX,
-            ServiceSafePoint::BACKUP_PREFIX,
-            ServiceSafePoint::CLIENT_PREFIX,
-        ];
-        if global.iter().any(|prefix| service.starts_with(prefix.as_bytes())) {
-            return BarrierScope::Global;
-        }
-        let rest = service.strip_prefix(KEYSPACE_BARRIER_PREFIX.as_bytes());
-        let keyspace = rest.and_then(split_keyspace).map(|(id, _)| id);
-        self.own(keyspace).map_or(BarrierScope::Cluster, BarrierScope::Keyspace)
-    }
-
-    /// Returns `keyspace` if it has its own safe points.
-    pub(crate) fn own(&self, keyspace: Option<u32>) -> Option<u32> {
-        keyspace.filter(|id| self.keyspaces.contains_key(id))
-    }
-}
-
 impl Scheduler {
     /// Returns the scope of the barrier with the ID `service`.
     pub fn barrier_scope(&self, service: &[u8]) -> BarrierScope {
@@ -96,7 +67,7 @@ impl Scheduler {
         check_barrier_id(name.as_bytes())?;
         let value = match self.safe_points.own(keyspace) {
             Some(_) if name.is_empty() => return Err(Error::invalid("GC barrier id is empty")),
-            Some(id) => format!("{KEYSPACE_BARRIER_PREFIX}{id}/{name}"),
+            Some(id) => BarrierName::Keyspace { id, name: name.as_bytes() }.to_string(),
             None => name.to_owned(),
         };
         Ok(self.gc_response(value))
@@ -111,7 +82,7 @@ impl Scheduler {
         let mut state = self.gc_state(now)?.value;
         state.keyspace = self.safe_points.own(keyspace);
         if let Some(id) = state.keyspace {
-            let own = self.safe_points.keyspaces[&id];
+            let own = self.safe_points.keyspaces()[&id];
             state.txn_safe_point = own.txn;
             state.gc_safe_point = own.gc;
         }
@@ -128,7 +99,7 @@ impl Scheduler {
     pub fn all_gc_states(&mut self, now: Now) -> Result<Response<Vec<GcState>>> {
         let mut cluster = self.gc_state(now)?.value;
         let barriers = std::mem::take(&mut cluster.barriers);
-        let keyspaces = self.safe_points.keyspaces.iter().map(|(&id, own)| GcState {
+        let keyspaces = self.safe_points.keyspaces().iter().map(|(&id, own)| GcState {
             keyspace: Some(id),
             txn_safe_point: own.txn,
             gc_safe_point: own.gc,
@@ -149,7 +120,7 @@ impl Scheduler {
     /// Returns a keyspace's own safe points, or `None` if the cluster's apply to it. Followers may
     /// call this too.
     pub fn keyspace_gc(&self, id: u32) -> Response<Option<KeyspaceGc>> {
-        self.gc_response(self.safe_points.keyspaces.get(&id).copied())
+        self.gc_response(self.safe_points.keyspaces().get(&id).copied())
     }
 
     /// Like [`advance_txn_safe_point`](Scheduler::advance_txn_safe_point), for one keyspace.
@@ -196,7 +167,7 @@ impl Scheduler {
         // A restored scheduler may still be at a lower level. The store reports again later.
         if self.level() >= FeatureLevel::SCHEDULER_METADATA {
             for (id, gc) in known.iter().take(KEYSPACES_MAX) {
-                let old = self.safe_points.keyspaces.get(&id).copied();
+                let old = self.safe_points.keyspaces().get(&id).copied();
                 if old.is_none_or(|old| old.applied() < gc) {
                     let old = old.unwrap_or_default();
                     self.put_keyspace_gc(id, KeyspaceGc { txn: old.txn.max(gc), gc, ..old });
@@ -204,15 +175,15 @@ impl Scheduler {
             }
         }
 
-        let keyspaces = self.safe_points.keyspaces.iter().map(|(id, own)| (*id, own.applied()));
-        let value = SafePoints { cluster: self.safe_points.gc, keyspaces: keyspaces.collect() };
+        let keyspaces = self.safe_points.keyspaces().iter().map(|(id, own)| (*id, own.applied()));
+        let value = SafePoints { cluster: self.safe_points.gc(), keyspaces: keyspaces.collect() };
         Ok(self.gc_response(value))
     }
 
     /// Gives the new keyspace `id` its own safe points if `is_own` is set. Changes nothing if it
     /// returns an error.
     pub(crate) fn start_keyspace_gc(&mut self, id: u32, is_own: bool) -> Result<()> {
-        let keyspaces = &self.safe_points.keyspaces;
+        let keyspaces = self.safe_points.keyspaces();
         let has_safe_points = keyspaces.contains_key(&id);
         if is_own == has_safe_points {
             return Ok(());
@@ -231,14 +202,14 @@ impl Scheduler {
             )));
         }
 
-        let inherited = self.safe_points.gc;
+        let inherited = self.safe_points.gc();
         self.put_keyspace_gc(id, KeyspaceGc { inherited, ..KeyspaceGc::default() });
         Ok(())
     }
 
     fn own_gc(&self, id: u32) -> Result<KeyspaceGc> {
         self.cluster.check_bootstrapped()?;
-        self.safe_points.keyspaces.get(&id).copied().ok_or_else(|| {
+        self.safe_points.keyspaces().get(&id).copied().ok_or_else(|| {
             Error::invalid(format!(
                 "keyspace {id} does not support keyspace-level GC: it was not created with \
                  gc_management_type = keyspace_level; advance the cluster's safe point instead"
@@ -247,7 +218,7 @@ impl Scheduler {
     }
 
     fn put_keyspace_gc(&mut self, id: u32, state: KeyspaceGc) {
-        if self.safe_points.keyspaces.get(&id) != Some(&state) {
+        if self.safe_points.keyspaces().get(&id) != Some(&state) {
             self.commit(Record::KeyspaceGc { id, state });
         }
     }
@@ -262,10 +233,4 @@ impl KeyspaceGc {
     fn applied(self) -> TimeStamp {
         self.gc.max(self.inherited)
     }
-}
-
-/// Splits `ID/rest` into the decimal keyspace ID and `/rest`.
-pub(super) fn split_keyspace(text: &[u8]) -> Option<(u32, &[u8])> {
-    let (id, rest) = text.split_at(text.iter().position(|byte| *byte == b'/')?);
-    Some((std::str::from_utf8(id).ok()?.parse().ok()?, rest))
 }

@@ -5,9 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use types::{Bytes, TimeStamp};
+use types::{TimeStamp, barrier::BarrierName};
 
-use super::keyspace::split_keyspace;
 use crate::{Response, Scheduler, ServiceSafePoint};
 
 const KEYSPACE_PREFIX: &[u8] = b"/keyspaces/tidb/";
@@ -19,12 +18,6 @@ const MIN_START_TS: &[u8] = b"/tidb/server/minstartts/";
 /// Keys that show that TiDB uses the cluster. The first has no lease, so it outlives all servers.
 /// The second covers running servers after the scheduler was rebuilt.
 const SIGNS_OF_TIDB: [&[u8]; 2] = [b"/tidb/ddl/global_schema_version", b"/tidb/server/info/"];
-
-impl ServiceSafePoint {
-    /// The ID prefix under which the oldest open transaction of a TiDB server is reported. The
-    /// server's ID follows.
-    pub const TIDB_PREFIX: &str = "tidb-server/";
-}
 
 impl Scheduler {
     /// Returns whether TiDB has data under the cluster's safe points, even if no server is running.
@@ -47,7 +40,7 @@ impl Scheduler {
                 Some(0) => continue,
                 parsed => TimeStamp(parsed.unwrap_or(0)),
             };
-            let service = Bytes::from([ServiceSafePoint::TIDB_PREFIX.as_bytes(), server].concat());
+            let service = BarrierName::TidbServer(server).to_bytes();
             let barrier = ServiceSafePoint { service, safe_point, ttl_seconds: i64::MAX };
             barriers.entry(keyspace).or_default().push(barrier);
         }
@@ -72,4 +65,10 @@ impl Scheduler {
 
 fn parse_decimal(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// Splits `ID/rest` into the decimal keyspace ID and `/rest`.
+fn split_keyspace(text: &[u8]) -> Option<(u32, &[u8])> {
+    let (id, rest) = text.split_at(text.iter().position(|byte| *byte == b'/')?);
+    Some((std::str::from_utf8(id).ok()?.parse().ok()?, rest))
 }
