@@ -8,10 +8,10 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use types::{KeyRange, sync::Mutex};
+use types::{KeyRange, key::RangeSet, sync::Mutex};
 
 use super::runs::Runs;
-use crate::{ColumnFamily, Error, ranges};
+use crate::{ColumnFamily, Error};
 
 /// An SST with more unreadable ranges counts as unreadable from the first to the last. Each range
 /// needs compactions of its own.
@@ -54,7 +54,7 @@ impl Damage {
         }
         let is_first = known.is_empty();
         known.push(range);
-        *known = ranges::union(std::mem::take(known));
+        *known = RangeSet::from_iter(std::mem::take(known)).into_ranges();
         if known.len() > RANGES_MAX {
             *known = vec![KeyRange::new(known[0].start.clone(), known[RANGES_MAX].end.clone())];
         }

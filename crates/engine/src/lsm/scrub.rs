@@ -8,10 +8,11 @@ use std::{io, path::Path};
 use types::{
     Bytes, KeyRange,
     codec::{self, DecodeError, Reader, Writer},
+    key::successor,
 };
 
 use super::{Core, damage::TableKey, metadata, run::Slice, table::ScanOptions};
-use crate::{ColumnFamily, Result, Scrubbed, or_if_corrupt, ranges::subtract, successor};
+use crate::{ColumnFamily, Result, Scrubbed, or_if_corrupt};
 
 const FILE: &str = "SCRUB";
 const RECORD_VERSION: u8 = 1;
@@ -81,7 +82,7 @@ impl Core {
         }
 
         let rest = slice.range.intersect(&KeyRange::new(position.key.clone(), ""));
-        let readable = subtract(&rest, self.damage().ranges_of(table.key()));
+        let readable = rest.subtract(self.damage().ranges_of(table.key()));
         let Some(range) = readable.first() else {
             position.key = rest.end;
             return Ok(0);

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use types::{Cf, KeyRange};
+use types::{Cf, KeyRange, key::RangeSet};
 
-use crate::{ColumnFamily, Error, Op, PerCf, Result, WriteBatch, ranges};
+use crate::{ColumnFamily, Error, Op, PerCf, Result, WriteBatch};
 
 /// The unreadable ranges of each column family. Cloning copies one pointer.
 #[derive(Clone, Default)]
@@ -25,7 +25,7 @@ impl Corruption {
         for op in batch.ops() {
             if let Op::DeleteRange(cf, deleted) = op {
                 let corrupt = &mut Arc::make_mut(all)[*cf as usize];
-                let rest = |range| ranges::subtract(range, vec![deleted.clone()]);
+                let rest = |range: &KeyRange| range.subtract(vec![deleted.clone()]);
                 *corrupt = corrupt.iter().flat_map(rest).collect();
             }
         }
@@ -36,12 +36,12 @@ impl Corruption {
     }
 
     pub(super) fn ranges(&self) -> Vec<KeyRange> {
-        self.0.as_ref().map_or_else(Vec::new, |all| ranges::union(all.concat()))
+        self.0.as_ref().map_or_else(Vec::new, |all| RangeSet::from_iter(all.concat()).into_ranges())
     }
 
     /// Fails if the range that `read` returns has an unreadable key.
-    pub(super) fn check(&self, cf: ColumnFamily, read: impl FnOnce() -> KeyRange) -> Result<()> {
-        if self.of(cf).is_empty() || !ranges::overlap(self.of(cf), &read()) {
+    pub(super) fn check(&self, cf: ColumnFamily, read: impl Fn() -> KeyRange) -> Result<()> {
+        if !self.of(cf).iter().any(|corrupt| corrupt.overlaps(&read())) {
             return Ok(());
         }
         Err(Error::CorruptData { path: "memory".into(), detail: "injected corruption".to_owned() })

@@ -106,7 +106,7 @@ impl Entries {
         let indexes: Vec<_> = levels.map(|targets| targets.cursor.block()).collect();
         let keys = keys_around(&target.key.user_key, &indexes);
 
-        let is_needed = !keys.intersect(&self.range).is_empty();
+        let is_needed = keys.overlaps(&self.range);
         let error = self.sst.report(keys, error);
         if is_needed || !error.is_corrupt_data() { Err(error) } else { Ok(()) }
     }

@@ -6,7 +6,7 @@ use runtime::{
 };
 
 use super::*;
-use crate::{ManualEngine, Work, ranges};
+use crate::{ManualEngine, Work};
 
 pub(super) const DIR: &str = "/engine";
 
@@ -210,7 +210,7 @@ impl Machine {
 
     /// Checks that all keys outside the reported ranges are readable and correct.
     pub(super) fn check(&self) {
-        for range in ranges::subtract(&KeyRange::all(), self.engine.corrupt_ranges()) {
+        for range in KeyRange::all().subtract(self.engine.corrupt_ranges()) {
             self.scan(&range).unwrap();
         }
     }
@@ -219,7 +219,8 @@ impl Machine {
     pub(super) fn probe(&self, numbers: Range<u64>) {
         let assert_reported = |error: Error, range| {
             assert!(
-                error.is_corrupt_data() && ranges::overlap(&self.engine.corrupt_ranges(), &range),
+                error.is_corrupt_data()
+                    && self.engine.corrupt_ranges().iter().any(|corrupt| corrupt.overlaps(&range)),
                 "{error}"
             );
         };
