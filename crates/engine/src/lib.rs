@@ -221,8 +221,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// must not be written concurrently. A load that does not fit on the disk can fail with
     /// [`Error::DiskFull`], because the engine cannot read `pairs` twice. The caller may repeat it.
     ///
-    /// # Panics
-    /// May panic if the keys are not sorted.
+    /// Unsorted keys may poison the engine.
     fn load(&self, cf: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         load::write(self, cf, pairs)
     }

@@ -16,6 +16,7 @@ mod compactor;
 mod damage;
 mod files;
 mod garbage;
+mod invariants;
 mod legacy;
 mod manifest;
 mod merge;
@@ -177,8 +178,8 @@ impl Core {
                     Op::Delete(_, key) => Entry::new_tombstone(key, seqno),
                     Op::DeleteRange(..) => panic!("range deletions must precede point writes"),
                 });
-            let entries = entries.map(|entry| allowance.admit(&self.space, entry));
-            let slices = write_tables(&self.files, Output::upper(cf, sst_bytes), entries)?;
+            let mut entries = entries.map(|entry| allowance.admit(&self.space, entry));
+            let slices = write_tables(&self.files, Output::upper(cf, sst_bytes), &mut entries)?;
             changes.push((cf, deleted, slices));
         }
         assert!(ops.next().is_none(), "a batch must be sorted by column family");
@@ -206,9 +207,9 @@ impl Core {
         let output = Output { cf, sst_bytes: self.files.options.sst_bytes, is_bottom: true };
         self.files.with_sequence(|seqno| {
             let mut allowance = Allowance::new(Purpose::NewData);
-            let entries = pairs
+            let mut entries = pairs
                 .map(|(key, value)| allowance.admit(&self.space, put_entry(key, value, seqno)));
-            let slices = write_tables(&self.files, output, entries)?;
+            let slices = write_tables(&self.files, output, &mut entries)?;
             self.commit(|version, conflicts| {
                 self.add_tables(&mut version[cf as usize], &mut conflicts[cf as usize], slices)
             })
@@ -240,6 +241,11 @@ impl Lsm {
             lsm.compactors.push(thread.map_err(|error| Error::io("thread creation", dir, error))?);
         }
         Ok(lsm)
+    }
+
+    /// Describes the first invariant that the current version violates, if any.
+    pub(crate) fn check_invariants(&self) -> Result<(), String> {
+        invariants::check_invariants(&self.core.version(), &self.core.files)
     }
 
     /// Merges or commits a compaction step in each column family. Returns false if none is due.

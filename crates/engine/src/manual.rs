@@ -60,6 +60,11 @@ impl ManualEngine {
         self.buffer.clone()
     }
 
+    /// Describes the first invariant that the LSM tree violates, if any. This does no I/O.
+    pub fn check_invariants(&self) -> Result<(), String> {
+        self.lsm.check_invariants()
+    }
+
     /// Runs one step of `work`. Returns false if none was due.
     pub fn step(&self, work: Work) -> Result<bool> {
         self.buffer.check_poison()?;

@@ -21,6 +21,7 @@ use super::{
     compactor::Compactor,
     damage::Hole,
     files::Files,
+    invariants::check_invariants,
     manifest::{CfManifest, Manifest, ManifestFile},
     merge,
     planner::temporary_bytes,
@@ -116,6 +117,12 @@ impl Core {
         let files = Files::new(caches, dir, &manifest, &Options { format, ..options.clone() });
         let mut tables = OpenTables::default();
         let version = open_version(&files, &manifest, &mut tables)?;
+        // Reject an invalid manifest before deleting the files that it does not list.
+        check_invariants(&version, &files).map_err(|violation| Error::Corrupt {
+            path: dir.to_owned(),
+            detail: format!("invalid manifest: {violation}"),
+        })?;
+
         let stages = open_stages(dir, &files, &mut tables)?;
         files.reconcile()?;
         file.delete_unused_checkpoints()?;
@@ -167,6 +174,11 @@ impl Core {
 
         let mut version = Version::clone(&self.current.load());
         edit(&mut version, &mut committer.conflicts)?;
+        self.persist(&mut committer, version)
+    }
+
+    /// Writes the manifest of `version`, and then publishes the version.
+    fn persist(&self, committer: &mut Committer, mut version: Version) -> Result<()> {
         if !self.has_slices() {
             for cf in ColumnFamily::ALL {
                 self.rewrite_partial_slices(cf, &mut version[cf as usize])?;
@@ -251,12 +263,15 @@ impl Core {
             runs.remove_covered(range);
         }
         let entries = ranges.iter().flat_map(|range| merge::scan(runs.all(), range));
-        let tombstones = entries.filter_map(|entry| match entry {
+        let mut tombstones = entries.filter_map(|entry| match entry {
             Ok(entry) if entry.is_tombstone() => None,
             entry => Some(entry.map(|entry| Entry::new_tombstone(entry.key.user_key, seqno))),
         });
-        let slices =
-            write_tables(&self.files, Output::upper(cf, self.files.options.sst_bytes), tombstones)?;
+        let slices = write_tables(
+            &self.files,
+            Output::upper(cf, self.files.options.sst_bytes),
+            &mut tombstones,
+        )?;
         runs.push(slices);
         Ok(())
     }
@@ -267,8 +282,8 @@ impl Core {
         for run in runs.all().to_vec() {
             for slice in run.slices.iter().filter(|slice| !slice.is_whole()) {
                 let input = [Run::new(run.id, [slice.clone()])];
-                let entries = merge::scan(&input, &slice.range);
-                let output = write_tables(&self.files, Output::upper(cf, u64::MAX), entries)?;
+                let mut entries = merge::scan(&input, &slice.range);
+                let output = write_tables(&self.files, Output::upper(cf, u64::MAX), &mut entries)?;
                 runs.replace(&(run.id..=run.id), &slice.range, &output);
             }
         }

@@ -25,6 +25,10 @@ use crate::{ColumnFamily, Error, Format, Options, PerCf, Result};
 /// and must not delay flushes and compactions for that long.
 const DELETE_FILES_MAX: usize = 32;
 
+/// The highest valid SST ID or sequence number. At a billion per second, counting this far takes
+/// centuries, and so does an overflow from here.
+const NUMBER_MAX: u64 = u64::MAX / 2;
+
 /// The SSTs of an engine, including replaced SSTs that a snapshot still reads.
 pub(super) struct Files {
     pub(super) options: Options,
@@ -88,6 +92,11 @@ impl Files {
         numbers.next - 1
     }
 
+    /// Returns true if no future SST or commit can get `number`.
+    pub(super) fn is_allocated(&self, number: u64) -> bool {
+        number < self.numbers.lock().next
+    }
+
     /// Calls `commit` with a new sequence number for the entries that it commits.
     pub(super) fn with_sequence<T>(&self, commit: impl FnOnce(u64) -> T) -> T {
         let sequence = self.hold_new_sequence();
@@ -134,6 +143,10 @@ impl Files {
         let table = Arc::new(Table::new(&self.dir, path, cf, record, &self.caches)?);
 
         let highest = table.record.id.max(table.properties.sequence_max);
+        if highest > NUMBER_MAX {
+            let detail = format!("the ID or sequence number {highest} is out of range");
+            return Err(Error::Corrupt { path: table.path().to_owned(), detail });
+        }
         let mut numbers = self.numbers.lock();
         numbers.next = numbers.next.max(highest + 1);
         drop(numbers);

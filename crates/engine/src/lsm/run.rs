@@ -77,6 +77,30 @@ impl Run {
         Run { id, slices: Arc::new(slices.into()) }
     }
 
+    /// Checks that the slices are sorted and disjoint, and that each is a part of its SST.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        for Slice { table, range, is_whole, .. } in self.slices.iter() {
+            // Searches compare the bounds as plain keys, so an unbounded end would sort first.
+            if range.start >= range.end {
+                return Err(format!("a slice of {table:?} is empty or unbounded"));
+            }
+            if !table.properties.range.covers(range) {
+                return Err(format!("a slice exceeds the keys of {table:?}"));
+            }
+            // The manifest omits the range of a whole slice, so a restart would undo a deletion.
+            if *is_whole && *range != table.properties.range {
+                return Err(format!("a narrowed slice of {table:?} is marked as whole"));
+            }
+        }
+
+        for [left, right] in self.slices.array_windows() {
+            if left.range.end > right.range.start {
+                return Err(format!("{:?} does not end before {:?}", left.table, right.table));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the slice whose range contains `key`.
     pub(super) fn find(&self, key: &[u8]) -> Option<&Slice> {
         let index = self.slices.partition_point(|slice| &slice.range.end[..] <= key);

@@ -46,6 +46,26 @@ impl Runs {
         all
     }
 
+    /// Checks the order of the runs, which decides between entries for the same key, and each run.
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        if self.runs.first().is_none_or(|run| run.id != BOTTOM) {
+            return Err("the bottom run is missing".to_owned());
+        }
+        for [older, newer] in self.runs.array_windows() {
+            if newer.id <= older.id || newer.id >= self.next_id {
+                return Err(format!("run {} is out of order", newer.id));
+            }
+            if newer.slices.is_empty() {
+                return Err(format!("upper run {} is empty", newer.id));
+            }
+        }
+
+        for run in &self.runs {
+            run.check_invariants().map_err(|violation| format!("run {}: {violation}", run.id))?;
+        }
+        Ok(())
+    }
+
     pub(super) fn all(&self) -> &[Run] {
         &self.runs
     }
@@ -333,4 +353,25 @@ fn narrow_to_keys(slice: &Slice, range: &KeyRange) -> Result<Option<Slice>> {
     let first = first_key(&run, range, Direction::Forward)?;
     let keys = first.zip(first_key(&run, range, Direction::Backward)?);
     Ok(keys.and_then(|(first, last)| slice.clip(&KeyRange::new(first, successor(&last)))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misplaced_and_empty_runs_violate_invariants() {
+        let cases: [(&[u64], &str); 5] = [
+            (&[], "the bottom run is missing"),
+            (&[1], "the bottom run is missing"),
+            (&[0, 0], "run 0 is out of order"),
+            (&[0, 2], "run 2 is out of order"),
+            (&[0, 1], "upper run 1 is empty"),
+        ];
+        for (ids, violation) in cases {
+            let runs = ids.iter().map(|&id| Run::new(id, Vec::new())).collect();
+            let runs = Runs { runs, next_id: 2, revision: 0 };
+            assert_eq!(runs.check_invariants().unwrap_err(), violation);
+        }
+    }
 }

@@ -24,7 +24,7 @@ use std::{
 };
 
 use lsm_tree::table::filter::standard_bloom::{Builder as Bloom, StandardBloomFilterReader};
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::successor};
 
 pub(super) use self::{
     block::{Codec, Identity},
@@ -40,7 +40,7 @@ use super::{
     summary::Summary,
     table::{Entry, read_error},
 };
-use crate::{ColumnFamily, Error, Result, VERSION_BYTES, successor};
+use crate::{ColumnFamily, Error, Result, VERSION_BYTES};
 
 /// The number of buckets per key in a data block's hash index, which speeds up point reads.
 pub(super) const HASH_RATIO: f32 = 1.33;
@@ -191,6 +191,11 @@ impl Sst {
             return Err(self.corrupt("the footer has an unknown format".to_owned()));
         };
         let [first_shard, top_index, summary] = self.handles(handles)?;
+
+        // The number of filter shards is derived from these handles, and must be at least one.
+        if first_shard.offset + u64::from(first_shard.len) > top_index.offset {
+            return Err(self.corrupt("the Bloom filter overlaps the top index".to_owned()));
+        }
         Ok(Footer { first_shard, top_index, summary })
     }
 
@@ -221,8 +226,11 @@ impl Sst {
         })
     }
 
+    /// Decodes `N` handles, and checks that each can be a block of this file.
     fn handles<const N: usize>(&self, bytes: &[u8]) -> Result<[Handle; N]> {
-        Handle::decode(bytes).ok_or_else(|| self.corrupt("invalid block handle".to_owned()))
+        Handle::decode::<N>(bytes)
+            .filter(|handles| handles.iter().all(|handle| handle.fits(self.file_bytes)))
+            .ok_or_else(|| self.corrupt("invalid block handle".to_owned()))
     }
 
     fn report(&self, range: KeyRange, error: Error) -> Error {

@@ -17,6 +17,7 @@ use super::{
     Core,
     commit::{OpenTables, open_version},
     files::Files,
+    invariants::check_invariants,
     manifest::{CfManifest, Manifest, replace_file, sync_parent},
     metadata,
     planner::Load,
@@ -56,8 +57,14 @@ pub(super) fn open_stages(
             continue;
         };
 
-        let slices =
-            open_version(files, &manifest, tables)?.map(|runs| runs.bottom().slices.to_vec());
+        let version = open_version(files, &manifest, tables)?;
+        if let Err(violation) = check_invariants(&version, files) {
+            tracing::error!(path = %path.display(), %violation, "discarding invalid stage");
+            files.caches.descriptors.remove_unused(&path);
+            continue;
+        }
+
+        let slices = version.map(|runs| runs.bottom().slices.to_vec());
         let sequence =
             slices.iter().flatten().next().map_or(0, |slice| slice.table.properties.sequence_max);
         if sequence > 0 {

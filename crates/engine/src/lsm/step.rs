@@ -9,7 +9,7 @@
 
 use std::{ops::RangeInclusive, panic::resume_unwind, thread};
 
-use types::{KeyRange, mutant, sometimes};
+use types::{KeyRange, key::successor, mutant, sometimes};
 
 use super::{
     Core,
@@ -22,7 +22,7 @@ use super::{
     table::ScanOptions,
     writer::{Output, write_tables},
 };
-use crate::{ColumnFamily, Error, Result, ranges::subtract, successor};
+use crate::{ColumnFamily, Error, Result};
 
 /// The size of a step.
 #[derive(Clone, Copy, Debug)]
@@ -111,6 +111,7 @@ impl Core {
             return Ok(vec![range]);
         }
         if count == 1 {
+            // A merge stops by itself after one SST, so a single part needs no sampling.
             return Ok(vec![range]);
         }
         split_start(inputs, range, count, self.files.options.sst_bytes)
@@ -165,12 +166,19 @@ impl Core {
     ) -> Result<Merged> {
         let sst_bytes = self.files.options.sst_bytes;
         let input_bytes = runs::size(inputs, &range)?.bytes;
+
+        // The merge stops after `step_bytes`, and starts a new SST after `file_bytes`. With slices,
+        // it writes only one SST, so the file needs no limit of its own.
         let (step_bytes, file_bytes) = if !self.has_slices() {
+            // The commit has to rewrite the rest of each partly merged input. A long step spreads
+            // that cost over several SSTs.
             (WHOLE_TABLE_STEP_SSTS * sst_bytes, sst_bytes)
         } else if input_bytes <= sst_bytes / 2 * 3 {
-            // Write a slightly larger SST, rather than leave a small one at the end.
+            // Write a slightly larger SST, rather than leave a small one at the end. The input size
+            // is only an estimate, so the limit has a margin.
             (2 * sst_bytes, u64::MAX)
         } else {
+            // Write a full SST. If less than two remain, take half, so that the last is not small.
             (sst_bytes.min(input_bytes / 2), u64::MAX)
         };
 
@@ -182,7 +190,7 @@ impl Core {
         let mut is_full = false;
         let mut check_space_at = SMALL_OUTPUT_BYTES;
 
-        let entries = std::iter::from_fn(|| {
+        let mut entries = std::iter::from_fn(|| {
             while !is_full {
                 if self.compactor.is_closed() {
                     return Some(Err(Error::Interrupted));
@@ -194,6 +202,7 @@ impl Core {
                 };
 
                 written += (entry.key.user_key.len() + entry.value.len()) as u64;
+                // Flushes and other steps use the same disk, so check it as the output grows.
                 if written > check_space_at {
                     check_space_at = written + SMALL_OUTPUT_BYTES;
                     let needed = entry.value.len() as u64 + SMALL_OUTPUT_BYTES;
@@ -202,6 +211,8 @@ impl Core {
                     }
                 }
                 is_full = written >= step_bytes;
+                // If the input has ended too, the step covers the whole range. Stopping at the last
+                // key would leave slices without entries, which keep their SSTs on disk.
                 if is_full && merge.entry().is_some() {
                     merged_to = successor(&entry.key.user_key);
                 }
@@ -210,8 +221,8 @@ impl Core {
             None
         });
 
-        let output =
-            write_tables(&self.files, Output { cf, sst_bytes: file_bytes, is_bottom }, entries)?;
+        let target = Output { cf, sst_bytes: file_bytes, is_bottom };
+        let output = write_tables(&self.files, target, &mut entries)?;
         let runs = inputs[0].id..=inputs[inputs.len() - 1].id;
         Ok(Merged { runs, range: KeyRange::new(range.start, merged_to), output })
     }
@@ -228,8 +239,9 @@ impl Core {
                 conflicts.clear();
             }
 
+            // In a conflicting range, the output would restore deleted keys or replace newer data.
             for merged in results {
-                for range in subtract(&merged.range, conflicts.clone()) {
+                for range in merged.range.subtract(conflicts.clone()) {
                     version[cf as usize].replace(&merged.runs, &range, &merged.output);
                 }
             }
@@ -255,7 +267,8 @@ fn split_start(
 
     let total: u64 = samples.iter().map(|sample| sample.bytes).sum();
     let count = (total / sst_bytes).clamp(1, count as u64);
-    // A part may be somewhat larger than an SST, if that finishes the range in this step.
+    // A part may be somewhat larger than an SST, if that finishes the range in this step. The
+    // factor of 1.4 stays below the 1.5 up to which `merge_start` writes a part as one SST.
     let even_share = total / count;
     let part_bytes = if even_share <= sst_bytes / 5 * 7 { even_share } else { sst_bytes };
 

@@ -158,6 +158,14 @@ impl Summary {
             let tombstones = fields.u64()?;
             samples.push((key, Size { bytes, values, tombstones }));
         }
+
+        // Estimates subtract an earlier total from a later one.
+        let is_cumulative = samples.is_sorted_by(|(_, a), (_, b)| {
+            a.bytes <= b.bytes && a.values <= b.values && a.tombstones <= b.tombstones
+        });
+        if !is_cumulative {
+            return Err(DecodeError::Invalid("sample size"));
+        }
         Ok(Summary { samples, largest_entry })
     }
 }
@@ -236,6 +244,13 @@ mod tests {
         assert_eq!(tombstones.values, 0);
         assert_eq!(summary.size(&KeyRange::new(key(7_000), key(2_000))), Size::default());
         assert_eq!(summary.chunks(&KeyRange::all()).map(|chunk| chunk.size).sum::<Size>(), total);
+    }
+
+    #[test]
+    fn decreasing_totals_are_rejected() {
+        let mut summary = summary();
+        summary.samples.swap(0, 1);
+        assert!(Summary::decode(&summary.encode()).is_err());
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod faults;
 mod full_disk;
 mod scale;
 mod staging;
+mod violations;
 
 use std::{collections::BTreeMap, fs, ops::Range, time::Duration};
 
@@ -155,6 +156,7 @@ impl Fixture {
     }
 
     fn check(&mut self) {
+        self.lsm.check_invariants().unwrap();
         let snapshot = self.lsm.snapshot().unwrap();
         let expected = || self.model.iter().map(|(key, value)| (key.to_vec(), value.to_vec()));
         assert!(pairs(&*snapshot, CF).into_iter().eq(expected()), "forward scan");

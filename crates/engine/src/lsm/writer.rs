@@ -1,8 +1,11 @@
 //! Writes sorted entries to new SSTs. Flushes, compactions and bulk loads all use this writer.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::successor};
 
 use super::{
     files::Files,
@@ -12,7 +15,7 @@ use super::{
     summary::{Sampler, Summary},
     table::{Entry, Properties, TableRecord},
 };
-use crate::{ColumnFamily, Compression, Error, Format, Result, successor};
+use crate::{ColumnFamily, Compression, Error, Format, Result};
 
 /// Writeback starts each time this many bytes have been written. Without it, the whole SST would
 /// reach the disk in its final fsync, and concurrent fsyncs of the Raft log would have to wait.
@@ -45,12 +48,12 @@ impl Output {
 
 /// Writes `entries` to durable SSTs. Returns one slice per SST, in key order.
 ///
-/// # Panics
-/// Panics if the keys are not strictly ascending.
+/// # Errors
+/// Returns `Corrupt` if the keys are not strictly ascending.
 pub(super) fn write_tables(
     files: &Files,
     output: Output,
-    entries: impl Iterator<Item = Result<Entry>>,
+    entries: &mut dyn Iterator<Item = Result<Entry>>,
 ) -> Result<Vec<Slice>> {
     let descriptors = &files.caches.descriptors;
     let is_legacy = files.format() < Format::Compressed;
@@ -69,8 +72,9 @@ pub(super) fn write_tables(
 
         let slice = Slice::whole(files.add(output.cf, record)?);
         slice.table.warm_up(summary)?;
-        let is_ascending = slices.last().is_none_or(|last| last.range.end <= slice.range.start);
-        assert!(is_ascending, "SST keys must be ascending");
+        if slices.last().is_some_and(|last| last.range.end > slice.range.start) {
+            return Err(unsorted(slice.table.path()));
+        }
         slices.push(slice);
     }
 
@@ -112,7 +116,7 @@ impl SstWriter {
 
     /// Adds the next entry in key order. Returns the uncompressed size of all entries so far.
     pub(super) fn add(&mut self, entry: Entry) -> Result<u64> {
-        let bytes = self.contents.add(&entry);
+        let bytes = self.contents.add(&entry, &self.path)?;
         self.builder.add(entry).map_err(|error| Error::io("SST write", &self.path, error))?;
         Ok(bytes)
     }
@@ -171,7 +175,7 @@ fn write_legacy(
     let mut contents = Contents::default();
     for entry in entries {
         let entry = entry?;
-        let bytes = contents.add(&entry);
+        let bytes = contents.add(&entry, &path)?;
         builder.add(entry).map_err(failed)?;
         if bytes >= output.sst_bytes {
             break;
@@ -194,10 +198,13 @@ struct Contents {
 }
 
 impl Contents {
-    /// Records the next entry. Returns the size of all entries so far.
-    fn add(&mut self, entry: &Entry) -> u64 {
+    /// Records the next entry of the SST at `path`. Returns the size of all entries so far.
+    fn add(&mut self, entry: &Entry, path: &Path) -> Result<u64> {
         let key = &entry.key.user_key[..];
-        assert!(key > &self.last_key[..], "SST keys must be ascending");
+        if key <= &self.last_key[..] {
+            return Err(unsorted(path));
+        }
+
         if self.first_key.is_empty() {
             self.first_key = Bytes::copy_from_slice(key);
         }
@@ -207,6 +214,13 @@ impl Contents {
             self.sequence_max = entry.key.seqno.max(self.sequence_max);
         }
         self.sampler.add(key, (!entry.is_tombstone()).then(|| entry.value.len()));
-        self.sampler.total().bytes
+        Ok(self.sampler.total().bytes)
     }
+}
+
+/// Returns the error for keys that are out of order. This need not be a bug: a compaction can read
+/// such keys from a legacy SST, whose checksums do not detect a block in the wrong place.
+fn unsorted(path: &Path) -> Error {
+    let detail = "the keys to write are not ascending; an input SST may be corrupt".to_owned();
+    Error::Corrupt { path: path.to_owned(), detail }
 }

@@ -70,6 +70,12 @@ pub(super) struct Handle {
 }
 
 impl Handle {
+    /// Returns true if the block has space for a trailer, and lies within a file of `file_bytes`.
+    pub(super) fn fits(self, file_bytes: u64) -> bool {
+        self.len as usize >= TRAILER_BYTES
+            && u64::from(self.len) <= file_bytes.saturating_sub(self.offset)
+    }
+
     pub(super) fn encode(handles: &[Handle]) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(handles.len() * HANDLE_BYTES);
         for handle in handles {

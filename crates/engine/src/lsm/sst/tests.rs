@@ -147,3 +147,28 @@ fn released_files_are_readable() {
         read_all(&open(1, &std::fs::read(path).unwrap()), &sample(60)).unwrap();
     }
 }
+
+#[test]
+fn impossible_footer_with_valid_checksum_is_corrupt() {
+    let entries = sample(10);
+    let intact = build(&entries, Codec::None, 256);
+    let Footer { first_shard, top_index, summary } = open(1, &intact).footer().unwrap();
+
+    for handles in [
+        [Handle { len: 0, ..first_shard }, top_index, summary],
+        [top_index, first_shard, summary],
+        [first_shard, Handle { offset: u64::MAX, ..top_index }, summary],
+        [first_shard, top_index, Handle { len: u32::MAX, ..summary }],
+    ] {
+        let mut file = intact[..intact.len() - FOOTER_BYTES].to_vec();
+        let identity = Identity { id: 1, ..Identity::default() };
+        let mut packer = block::Packer::new(identity, encryption::Keyring::default()).unwrap();
+        packer.offset = file.len() as u64;
+        let footer = [&Handle::encode(&handles)[..], MAGIC].concat();
+        packer.pack(&footer, Codec::None, &mut file).unwrap();
+
+        let error = read_all(&open(1, &file), &entries).unwrap_err();
+        assert!(matches!(error, Error::Corrupt { .. }), "{error}");
+        assert!(!error.to_string().contains("checksum"), "{error}");
+    }
+}
