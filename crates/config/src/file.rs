@@ -11,7 +11,7 @@ use toml::{
 };
 use types::Code;
 
-use super::{File, Input, Location, Origin, Problem, load::find};
+use super::{File, Input, Location, Origin, Problem, load::find, value::ValueKind};
 
 /// A `name = value` pair from a configuration file.
 pub(crate) struct Entry {
@@ -106,8 +106,7 @@ fn collect(file: &File, prefix: &str, table: &DeTable<'_>, entries: &mut Vec<Ent
         let name =
             if prefix.is_empty() { key_text.to_owned() } else { format!("{prefix}.{key_text}") };
         if let DeValue::Table(inner) = value.get_ref() {
-            let takes_table = find(&name)
-                .is_some_and(|setting| setting.takes.starts_with("a table"))
+            let takes_table = find(&name).is_some_and(|setting| setting.kind == ValueKind::Table)
                 || name == super::foreign::LABELS;
             if !takes_table {
                 collect(file, &name, inner, entries);

@@ -66,8 +66,8 @@ pub struct Setting {
     pub(crate) name: &'static str,
     /// The description printed in the sample file.
     pub(crate) doc: &'static str,
-    /// Describes the accepted values, e.g. "a list of strings".
-    pub(crate) takes: &'static str,
+    /// The kind of the value's type.
+    pub(crate) kind: value::ValueKind,
     /// Parses a value and stores it in the configuration.
     pub(crate) set: fn(&mut Config, &Input) -> Result<(), String>,
     /// Formats the value as TOML.
@@ -131,7 +131,7 @@ macro_rules! settings {
         pub(crate) const SETTINGS: &[Setting] = &[$($(Setting {
             name: $name,
             doc: concat!($($doc, "\n",)*),
-            takes: <$type as SettingValue>::TAKES,
+            kind: <$type as SettingValue>::KIND,
             set: |config, input| <$type as SettingValue>::read(input).map(|value| config.$section.$field = value),
             to_toml: |config| config.$section.$field.to_toml(),
             to_text: |config| config.$section.$field.to_text(),

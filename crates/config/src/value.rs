@@ -47,11 +47,23 @@ impl Input {
     }
 }
 
+/// The setting types that need special treatment. A table in a file is otherwise a section, and a
+/// live change of a size or a duration must have a unit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ValueKind {
+    Table,
+    Size,
+    Duration,
+    Other,
+}
+
 /// A type that a setting can have.
 pub(crate) trait SettingValue: Sized {
-    /// Describes the accepted values, completing the phrase "must be ...". The description of a
-    /// table type must start with "a table", because `file.rs` matches on that prefix.
+    /// Describes the accepted values, completing the phrase "must be ...".
     const TAKES: &'static str;
+
+    /// Selects the rules that apply beyond parsing.
+    const KIND: ValueKind = ValueKind::Other;
 
     /// Parses a value. The error is a clause that the caller appends to the setting's name.
     fn read(input: &Input) -> Result<Self, String>;
@@ -207,6 +219,7 @@ impl SettingValue for Option<bool> {
 
 impl SettingValue for ByteSize {
     const TAKES: &'static str = "a size such as \"256MiB\"";
+    const KIND: ValueKind = ValueKind::Size;
 
     fn read(input: &Input) -> Result<ByteSize, String> {
         match input {
@@ -261,6 +274,7 @@ impl SettingValue for Mebibytes {
 
 impl SettingValue for Duration {
     const TAKES: &'static str = "a duration such as \"10s\" or \"1h30m\"";
+    const KIND: ValueKind = ValueKind::Duration;
 
     fn read(input: &Input) -> Result<Duration, String> {
         match input {
@@ -334,6 +348,7 @@ impl SettingValue for Vec<String> {
 
 impl SettingValue for BTreeMap<String, String> {
     const TAKES: &'static str = "a table of strings such as { zone = \"a\" }";
+    const KIND: ValueKind = ValueKind::Table;
 
     fn read(input: &Input) -> Result<BTreeMap<String, String>, String> {
         match input {

@@ -11,7 +11,7 @@ use crate::{
     foreign::{self, Translation},
     load::find,
     validate,
-    value::SettingValue,
+    value::ValueKind,
 };
 
 /// The maximum length of a value. The longest useful value is a list of a few labels.
@@ -156,7 +156,7 @@ fn normalize(setting: &Setting, value: &str) -> Result<String, ChangeError> {
 fn check_quantity(setting: &Setting, value: &str) -> Result<(), String> {
     let bare_number = value.parse::<f64>().ok().filter(|number| *number > 0.0);
 
-    if setting.takes == ByteSize::TAKES {
+    if setting.kind == ValueKind::Size {
         if bare_number.is_some_and(|bytes| bytes < BARE_SIZE_MIN) {
             return Err(format!("needs a unit, as in {value}KiB or {value}MiB"));
         }
@@ -165,7 +165,7 @@ fn check_quantity(setting: &Setting, value: &str) -> Result<(), String> {
         }
     }
 
-    if setting.takes == Duration::TAKES {
+    if setting.kind == ValueKind::Duration {
         if bare_number.is_some_and(|seconds| !may_omit_unit(setting.name, seconds)) {
             return Err(format!("needs a unit, as in {value}s, {value}m or {value}h"));
         }
