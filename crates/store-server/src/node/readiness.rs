@@ -166,9 +166,34 @@ impl Readiness {
     }
 }
 
-/// Returns whether a majority of the region's voters is on reachable stores.
+/// Returns whether the region's voters on reachable stores form a quorum.
 fn has_quorum(region: &Region, unreachable: &[StoreId]) -> bool {
-    let voters = region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-    let reachable = voters.clone().filter(|peer| !unreachable.contains(&peer.store_id));
-    2 * reachable.count() > voters.count()
+    region.has_quorum(|peer| !unreachable.contains(&peer.store_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{Peer, PeerId, RegionEpoch, RegionId};
+
+    use super::*;
+
+    #[test]
+    fn joint_configuration_needs_both_majorities() {
+        // The voters change from stores {1, 2, 3} to {1, 2, 4}.
+        let peer = |id, role| Peer { id: PeerId(id), store_id: StoreId(id), role };
+        let peers = vec![
+            peer(1, PeerRole::Voter),
+            peer(2, PeerRole::Voter),
+            peer(3, PeerRole::DemotingVoter),
+            peer(4, PeerRole::IncomingVoter),
+            peer(5, PeerRole::Learner),
+        ];
+        let region =
+            Region { id: RegionId(1), range: KeyRange::all(), epoch: RegionEpoch::FIRST, peers };
+
+        assert!(has_quorum(&region, &[3, 4].map(StoreId)));
+        assert!(has_quorum(&region, &[1, 5].map(StoreId)));
+        assert!(!has_quorum(&region, &[1, 3].map(StoreId)), "the old voters have no majority");
+        assert!(!has_quorum(&region, &[1, 4].map(StoreId)), "the new voters have no majority");
+    }
 }
