@@ -14,9 +14,9 @@ use std::{
 use crc_fast::{CrcAlgorithm, Digest};
 use engine::Snapshot;
 use raftstore::apply::Changes;
-use types::{Bytes, Cf, KeyRange, RegionError, limits, sync::Mutex};
+use types::{Bytes, Cf, KeyRange, RegionError, key::RangeSet, limits, sync::Mutex};
 
-use crate::{RangeSet, Result};
+use crate::Result;
 
 /// The maximum number of checks per store. Each one can keep obsolete SSTs on disk.
 const CHECKS_MAX: usize = 16;

@@ -146,6 +146,6 @@ impl PageReader<'_> {
     }
 
     fn overlaps(&self, stored: &KeyRange) -> bool {
-        !self.stored.intersect(stored).is_empty()
+        self.stored.overlaps(stored)
     }
 }

@@ -104,7 +104,7 @@ impl FenceIndex {
             return Vec::new();
         }
         let unindexed = self.0.unindexed.read();
-        unindexed.iter().filter(|known| !known.intersect(range).is_empty()).cloned().collect()
+        unindexed.iter().filter(|known| known.overlaps(range)).cloned().collect()
     }
 
     pub(crate) fn search(&self) -> FenceSearch<'_> {

@@ -37,7 +37,6 @@ mod local;
 mod lock_overlay;
 mod lock_policy;
 mod machine;
-mod range_set;
 mod raw;
 mod read;
 mod regions;
@@ -61,7 +60,6 @@ pub use key_mode::{KeyModeGuard, KeyModePinner, PinKeyModeFuture};
 pub use layout::txn_keyspace;
 pub use local::RawChange;
 pub use lock_policy::{LockDurability, LockPolicy};
-pub use range_set::RangeSet;
 pub use read::{Checksum, KvPair, PageLimits, RawBatchScan, RawPage, RawScan};
 pub use seen::{PERSIST_INTERVAL, seen_on_disk};
 pub use shell::{

@@ -23,7 +23,7 @@ use client::dial::{Dialer, innermost};
 use futures_util::{Stream, future::select};
 use proto::internal::{MessageBatch, StreamHello, store_transport_client::StoreTransportClient};
 use raftstore::StoreMessage;
-use runtime::Rng;
+use runtime::{Backoff, Rng};
 use tls::Security;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code as GrpcCode, Status, transport::Channel};
@@ -43,7 +43,7 @@ pub(crate) struct Connection {
     shared: Arc<Shared>,
     addresses: Arc<dyn Addresses>,
     outbox: Arc<Outbox>,
-    backoff: Backoff,
+    backoff: JitteredBackoff,
     /// The store's last known address.
     address: Option<String>,
     /// Whether the address must be resolved again before the next attempt.
@@ -72,7 +72,7 @@ impl Connection {
             shared,
             addresses,
             outbox,
-            backoff: Backoff::new(rng),
+            backoff: JitteredBackoff::new(rng),
             address: None,
             is_stale: false,
             last_logged: None,
@@ -270,28 +270,27 @@ impl Stream for Batches {
 
 /// Bounded exponential backoff, with jitter so that stores do not all reconnect at once.
 #[derive(Debug)]
-struct Backoff {
-    next: Duration,
+struct JitteredBackoff {
+    delays: Backoff,
     rng: Rng,
 }
 
-impl Backoff {
-    fn new(rng: Rng) -> Backoff {
-        Backoff { next: limits::TRANSPORT_RETRY_MIN, rng }
+impl JitteredBackoff {
+    fn new(rng: Rng) -> JitteredBackoff {
+        let delays = Backoff::new(limits::TRANSPORT_RETRY_MIN, limits::TRANSPORT_RETRY_MAX);
+        JitteredBackoff { delays, rng }
     }
 
     fn reset(&mut self) {
-        self.next = limits::TRANSPORT_RETRY_MIN;
+        self.delays = Backoff::new(limits::TRANSPORT_RETRY_MIN, limits::TRANSPORT_RETRY_MAX);
     }
 
     fn set_to_max(&mut self) {
-        self.next = limits::TRANSPORT_RETRY_MAX;
+        self.delays = Backoff::new(limits::TRANSPORT_RETRY_MAX, limits::TRANSPORT_RETRY_MAX);
     }
 
     fn next(&mut self) -> Duration {
-        let wait = self.next;
-        self.next = (wait * 2).min(limits::TRANSPORT_RETRY_MAX);
-        wait.mul_f64(0.5 + self.rng.f64() / 2.0)
+        self.delays.next_delay().mul_f64(0.5 + self.rng.f64() / 2.0)
     }
 }
 
@@ -313,7 +312,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_limit_with_jitter() {
-        let mut backoff = Backoff::new(Rng::new(1));
+        let mut backoff = JitteredBackoff::new(Rng::new(1));
         let waits: Vec<Duration> = (0..8).map(|_| backoff.next()).collect();
         for (number, wait) in waits.iter().enumerate() {
             let limit =

@@ -15,7 +15,7 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use types::{Bytes, KeyRange, TimeStamp, marks::mutant, sync::Mutex};
+use types::{Bytes, KeyRange, TimeStamp, key::successor, marks::mutant, sync::Mutex};
 
 use crate::{
     error::KeyError,
@@ -96,9 +96,7 @@ impl Concurrency {
     /// Like [`check_range`](Concurrency::check_range), but for several ranges. Iterates over the
     /// locks rather than the ranges, because there may be thousands of ranges.
     pub fn check_ranges(&self, ranges: &[KeyRange], read: &Read<'_>) -> Result<(), KeyError> {
-        self.check_ingests(read, |ingested| {
-            ranges.iter().any(|range| !range.intersect(ingested).is_empty())
-        })?;
+        self.check_ingests(read, |ingested| ranges.iter().any(|range| range.overlaps(ingested)))?;
 
         if self.is_empty() {
             return Ok(());
@@ -181,7 +179,7 @@ impl Concurrency {
     /// Lowers `ts` below the ingests in the user key range `range` that are not yet applied.
     pub fn before_ingests(&self, range: &KeyRange, ts: TimeStamp) -> TimeStamp {
         let shared = self.shared.lock();
-        let pending = shared.ingests.values().filter(|it| !it.range.intersect(range).is_empty());
+        let pending = shared.ingests.values().filter(|it| it.range.overlaps(range));
         pending.map(|ingest| TimeStamp(ingest.ingest_ts.0 - 1)).fold(ts, TimeStamp::min)
     }
 
@@ -207,7 +205,7 @@ impl Concurrency {
     /// timestamp, which is at least `min_ts` and above every earlier read. The caller must hold the
     /// latch of `first`, and must later [`release`](Concurrency::release) that key.
     pub(crate) fn publish_ingest(&self, first: &Key, last: &[u8], min_ts: TimeStamp) -> TimeStamp {
-        let range = KeyRange::new(first.user().clone(), [last, b"\0"].concat());
+        let range = KeyRange::new(first.user().clone(), successor(last));
 
         let mut shared = self.shared.lock();
         let ingest_ts = min_ts.max(TimeStamp(shared.max_ts.0 + 1));

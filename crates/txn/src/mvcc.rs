@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use engine::{ColumnFamily, Iter, Snapshot, past_versions};
-use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError};
+use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError, key::successor};
 
 use crate::{
     error::{Error, Result},
@@ -133,7 +133,7 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
     for cf in [Cf::Write, Cf::Default, Cf::Lock] {
         if let Some(last) = keys.iter().nth(limit.saturating_sub(1)) {
             // Keys after `last` belong to the next page.
-            range.end = [&last[..], b"\0"].concat().into();
+            range.end = successor(last);
         }
 
         // The first `limit` keys overall must be among the first `limit` keys of each column

@@ -41,7 +41,7 @@ pub fn held_back(
     let mut valid = locks.seek_to_first()?;
     while valid {
         let (range, should_scan) =
-            region(locks.key()).unwrap_or_else(|| (single_key_range(locks.key()), true));
+            region(locks.key()).unwrap_or_else(|| (KeyRange::point(locks.key()), true));
         if !should_scan {
             valid = !range.end.is_empty() && locks.seek(&range.end)?;
             continue;
@@ -81,11 +81,6 @@ pub(crate) fn lock_bound(
         until = until.max(not_committed_until(start_ts, min_commit_ts));
     }
     Ok(Some(until))
-}
-
-/// Returns the range that contains only the encoded key `key`.
-pub fn single_key_range(key: &[u8]) -> KeyRange {
-    KeyRange { start: Bytes::copy_from_slice(key), end: [key, b"\0"].concat().into() }
 }
 
 /// Returns the timestamp up to which a lock with the given `start_ts` and `min_commit_ts` is

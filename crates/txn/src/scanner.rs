@@ -2,7 +2,7 @@
 //! per-key errors.
 
 use engine::{ColumnFamily, Snapshot};
-use types::{Bytes, Cf, KeyRange};
+use types::{Bytes, Cf, KeyRange, key::successor};
 
 use crate::{
     cursor::{Cursor, CursorOptions, open_iter},
@@ -150,9 +150,4 @@ impl ScanResults<'_> {
 
 fn size(pair: &KvPair) -> usize {
     pair.key.len() + pair.value.len()
-}
-
-/// Returns the smallest key that sorts after `key`.
-fn successor(key: &Bytes) -> Bytes {
-    [&key[..], b"\0"].concat().into()
 }

@@ -63,7 +63,7 @@ impl Lock {
         let Some(mut sharing) = self.sharing.take() else { return self };
         if let Some(own) = sharing.others.iter_mut().find(|other| other.start_ts == start_ts) {
             std::mem::swap(own, &mut self);
-            sharing.others.sort_by_key(|other| other.start_ts);
+            sharing.others.sort_unstable_by_key(|other| other.start_ts);
         }
         Lock { sharing: Some(sharing), ..self }
     }
@@ -79,7 +79,7 @@ impl Lock {
                 let alone = || Some(Box::new(Sharing { others: Vec::new(), is_closed }));
                 let holders = others.into_iter().chain([self]);
                 shared.extend(holders.map(|holder| Lock { sharing: alone(), ..holder }));
-                shared.sort_by_key(|holder| holder.start_ts);
+                shared.sort_unstable_by_key(|holder| holder.start_ts);
                 None
             }
         };
@@ -133,7 +133,7 @@ impl Sharing {
 /// Encodes the record of `lock` and its fellow holders (docs/internals/formats.md).
 pub(crate) fn encode(lock: &Lock, sharing: &Sharing) -> Bytes {
     let mut holders: Vec<&Lock> = sharing.others.iter().chain([lock]).collect();
-    holders.sort_by_key(|holder| holder.start_ts);
+    holders.sort_unstable_by_key(|holder| holder.start_ts);
     let count = u16::try_from(holders.len()).expect("the number of holders should be limited");
 
     let mut out = Writer::new();

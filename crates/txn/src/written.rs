@@ -4,7 +4,7 @@
 //! checks locks.
 
 use engine::{ColumnFamily, Iter, Snapshot};
-use types::{Bytes, Cf, KeyRange, TimeStamp};
+use types::{Bytes, Cf, KeyRange, TimeStamp, key::successor};
 
 use crate::{
     cursor::{is_at, replace, skip_versions, split_write_key, view},
@@ -83,7 +83,7 @@ pub fn written(
 
         let key = decode_key(Cf::Write, &key)?;
         snapshot.add_response_bytes(key.len())?;
-        let next: Bytes = [&key[..], &[0]].concat().into();
+        let next = successor(&key);
         found.keys.push(key);
         if found.keys.len() == limit {
             found.next = Some(next).filter(|next| range.contains(next));

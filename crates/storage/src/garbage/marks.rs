@@ -97,7 +97,7 @@ impl Mark {
         }
         self.pending.retain(|pending| !new.covers(*pending));
         self.pending.push(new);
-        self.pending.sort_by_key(|pending| pending.sequence);
+        self.pending.sort_unstable_by_key(|pending| pending.sequence);
 
         // Merge the two groups whose due times are closest.
         let groups = &mut self.pending;

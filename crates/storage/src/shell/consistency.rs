@@ -2,10 +2,10 @@
 
 use std::future::poll_fn;
 
-use types::RequestContext;
+use types::{RequestContext, key::RangeSet};
 
 use super::Storage;
-use crate::{PendingCheck, RangeSet, ReplicaHasher, Result, command::Command, raw::Routed};
+use crate::{PendingCheck, ReplicaHasher, Result, command::Command, raw::Routed};
 
 impl Storage {
     /// Makes this store's replica of a region wait for the check `id`. Use the same region epoch as
@@ -20,7 +20,7 @@ impl Storage {
         let (region, _) = self.inner().checks().regions.find(ctx)?;
 
         let corrupt = replicated.engine().corrupt_ranges();
-        if corrupt.iter().any(|range| !range.intersect(&region.range).is_empty()) {
+        if corrupt.iter().any(|range| range.overlaps(&region.range)) {
             let path = format!("region {}", region.id).into();
             let detail = "the engine has found an unreadable block".to_owned();
             return Err(engine::Error::Corrupt { path, detail }.into());

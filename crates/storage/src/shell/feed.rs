@@ -298,7 +298,7 @@ impl Feeds {
     /// so each leader adds a marker to its log.
     pub(super) fn on_destroyed(&self, raft: &RaftHandle, range: &KeyRange) {
         let mut views = raft.views().all();
-        views.retain(|view| !view.region.range.intersect(range).is_empty());
+        views.retain(|view| view.region.range.overlaps(range));
 
         let mut destroyed = self.destroyed.lock();
         destroyed.retain(|region_id| raft.views().find(*region_id).is_some());

@@ -7,10 +7,13 @@ use txn::{
     commands::{LiftFence, RaiseFence, RevertKeys},
     flashback::{Fence, Flashback},
 };
-use types::{Bytes, KeyRange, Modify, Region, RegionId, RequestContext, TimeStamp, marks::mutant};
+use types::{
+    Bytes, KeyRange, Modify, Region, RegionId, RequestContext, TimeStamp, key::RangeSet,
+    marks::mutant,
+};
 
 use super::{ReadTarget, Storage, user_range};
-use crate::{Error, Purpose, RangeSet, Result, fences::FenceSearch, txn_write::DynCommand};
+use crate::{Error, Purpose, Result, fences::FenceSearch, txn_write::DynCommand};
 
 /// The number of keys and of locks that one step scans.
 const KEYS_PER_STEP: usize = 4096;
@@ -136,7 +139,7 @@ impl Storage {
         let range = range.intersect(&user_range(&region));
 
         let mut fences = self.find_fences(&search, &*snapshot, &region)?;
-        fences.retain(|fence| !fence.range.intersect(&range).is_empty());
+        fences.retain(|fence| fence.range.overlaps(&range));
         reject_if(region.id, &fences, |fence| fence.flashback != flashback)?;
 
         let mut covered = RangeSet::default();

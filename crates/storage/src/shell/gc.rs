@@ -20,14 +20,13 @@ use txn::{
 };
 use types::{
     ApiMode, ApiVersion, Bytes, Cf, KeyMode, KeyRange, Region, RegionError, RequestContext,
-    TimeStamp, key, safe_points::SafePoints,
+    TimeStamp, key, key::RangeSet, safe_points::SafePoints,
 };
 
 use super::{Storage, user_range};
 use crate::{
     Error, Purpose, Result, ScanCost, TxnWrite,
     garbage::{Garbage, Scan},
-    range_set::RangeSet,
     value,
 };
 

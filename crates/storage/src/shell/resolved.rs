@@ -101,7 +101,7 @@ impl Storage {
             result => result?,
         };
         for (key, until) in &in_flight {
-            locked.push((resolved::single_key_range(key), *until));
+            locked.push((KeyRange::point(key), *until));
         }
 
         replicated.handle.locks_scanned(since, ts, locked);

@@ -438,7 +438,7 @@ impl Storage {
 
         for view in self.raft().views().all() {
             if let Some(locks) = view.locks
-                && !view.region.range.intersect(&range).is_empty()
+                && view.region.range.overlaps(&range)
             {
                 locks.remove_range(&range);
             }

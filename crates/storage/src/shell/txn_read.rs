@@ -38,7 +38,7 @@ impl ReadTarget<'_> {
 
     /// Returns true if the read accesses a user key in `range`.
     pub(super) fn overlaps(self, range: &KeyRange) -> bool {
-        let overlaps = |read: &KeyRange| !read.intersect(range).is_empty();
+        let overlaps = |read: &KeyRange| read.overlaps(range);
         match self {
             ReadTarget::Keys(keys) => keys.iter().any(|key| range.contains(key)),
             ReadTarget::Range(read) => overlaps(read),

@@ -1,7 +1,7 @@
 //! Tests the hashes of replica consistency checks.
 
-use storage::{RangeSet, ReplicaHasher};
-use types::{ApiMode, Code, KeyRange};
+use storage::ReplicaHasher;
+use types::{ApiMode, Code, KeyRange, key::RangeSet};
 
 use crate::support::{Store, bytes};
 

@@ -79,7 +79,7 @@ impl KvService {
                 };
             }
 
-            range.start = [&last[..], b"\0"].concat().into();
+            range.start = key::successor(last);
             runtime::offload::enter_heavy().await;
         }
     }

@@ -25,6 +25,7 @@ use raftstore::{
     traffic::{Query, Traffic, TrafficReport},
 };
 use rpc::{convert, net::listen, process::Process, timer};
+use runtime::Backoff;
 use scheduler::DispatchedStep;
 use tokio::{sync::Notify, task::JoinSet};
 use tonic::codegen::BoxStream;
@@ -209,7 +210,7 @@ impl Reporter {
     /// been removed from the cluster.
     async fn run(self) -> SchedulerError {
         let (shortest, longest) = RECONNECT_BACKOFF;
-        let mut backoff = shortest;
+        let mut backoff = Backoff::new(shortest, longest);
         let mut is_first = true;
 
         loop {
@@ -220,7 +221,7 @@ impl Reporter {
                         (self.reporting.resend)();
                     }
                     is_first = false;
-                    backoff = shortest;
+                    backoff.reset();
                     self.run_stream(responses).await
                 }
                 Err(error) => {
@@ -232,8 +233,7 @@ impl Reporter {
             if cause.code == Code::StoreRemoved {
                 return cause;
             }
-            tokio::time::sleep(backoff).await;
-            backoff = (2 * backoff).min(longest);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

@@ -17,7 +17,7 @@ use rpc::{
     },
     process::Process,
 };
-use runtime::Clock;
+use runtime::{Backoff, Clock};
 use tokio::{sync::watch, task::JoinSet};
 use types::Code;
 
@@ -50,7 +50,7 @@ pub fn is_transient(error: &StartError, has_tls: bool) -> bool {
 pub struct Waiting {
     clock: Arc<dyn Clock>,
     start: Duration,
-    backoff: Duration,
+    backoff: Backoff,
     reminders: Reminders,
 }
 
@@ -58,7 +58,7 @@ impl Waiting {
     /// Starts the wait at the current time.
     pub fn start(clock: Arc<dyn Clock>) -> Waiting {
         let start = clock.monotonic();
-        let backoff = BACKOFF.0;
+        let backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
         Waiting { clock, start, backoff, reminders: Reminders { next: REMINDERS.0 } }
     }
 
@@ -98,8 +98,7 @@ impl Waiting {
                 tracing::warn!(waited_s = waited, %code, remedy, "waiting for the scheduler: {error}");
             }
 
-            tokio::time::sleep(self.backoff).await;
-            self.backoff = (2 * self.backoff).min(BACKOFF.1);
+            tokio::time::sleep(self.backoff.next_delay()).await;
 
             // Use a new client for each attempt, because a host name may now resolve to a different
             // address.

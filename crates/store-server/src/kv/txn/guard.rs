@@ -444,7 +444,7 @@ impl KvService {
             return Err(storage::Error::KeyTooLarge { size: key.len() }.into());
         }
         if let (Some(first), Some(last)) = (keys.iter().min(), keys.iter().max()) {
-            let range = KeyRange { start: first.clone(), end: [&last[..], &[0]].concat().into() };
+            let range = KeyRange { start: first.clone(), end: key::successor(last) };
             match self.storage().check_txn_range(context, &range) {
                 // Ignore a stale epoch here. The subsequent `read_mvcc` call returns the same
                 // error, but first waits for the scheduler to learn of the split.

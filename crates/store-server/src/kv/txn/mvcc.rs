@@ -39,7 +39,7 @@ impl KvService {
         match self.await_split_reports(pin!(result)).await {
             // The key is outside this region. Return the region error so that the client can
             // reroute the request.
-            Ok(None) => match self.storage().check_txn_range(&context, &single_key_range(&key)) {
+            Ok(None) => match self.storage().check_txn_range(&context, &KeyRange::point(&key)) {
                 Err(error) => MvccGetByKeyResponse::failed(&error),
                 Ok(()) => MvccGetByKeyResponse::default(),
             },
@@ -110,11 +110,6 @@ impl KvService {
             Err(error) => PhysicalScanLockResponse::failed(&error),
         }
     }
-}
-
-/// Returns the range that contains only `key`.
-fn single_key_range(key: &Bytes) -> KeyRange {
-    KeyRange { start: key.clone(), end: [&key[..], b"\0"].concat().into() }
 }
 
 fn info(records: mvcc::KeyRecords) -> MvccInfo {

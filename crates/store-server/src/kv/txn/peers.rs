@@ -240,7 +240,7 @@ impl KvService {
             let found =
                 page.locks.iter().find(|lock| lock.lock_version == start_ts.0 && filter(lock));
             match (found, page.locks.get(LOCKS_PER_PAGE as usize - 1)) {
-                (None, Some(last)) => start_key = [&last.key[..], &[0]].concat().into(),
+                (None, Some(last)) => start_key = key::successor(&last.key),
                 _ => return Ok(found.cloned()),
             }
         }
