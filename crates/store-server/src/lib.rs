@@ -13,6 +13,7 @@ mod kv;
 mod node;
 mod scheduler_client;
 mod service;
+mod start_error;
 mod workers;
 
 pub use node::{Replica, StoreMemory, StoreNode, offline::read_store};

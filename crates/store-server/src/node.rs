@@ -56,6 +56,7 @@ use crate::{
         unreported::Unreported,
     },
     service::{mux::StoreGate, presence::PresenceService},
+    start_error,
     workers::{
         engine_upgrade, expiry, key_rotation::KeyRotation, mvcc_gc, scrub, seen_ts,
         throttle::Throttle,
@@ -418,7 +419,10 @@ impl Context<'_> {
         };
 
         let clock = self.process.clock.clone();
-        let storage = blocking(move || Storage::open(engine, clock, replication, options)).await?;
+        let storage = blocking(move || {
+            Storage::open(engine, clock, replication, options).map_err(start_error::from_storage)
+        })
+        .await?;
         transport.start(Arc::new(storage.raft().clone()), snapshots);
         Ok((storage, dir))
     }

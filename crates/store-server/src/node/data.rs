@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     scheduler_client::{ClusterState, SchedulerClient},
+    start_error,
     workers::{engine_upgrade, key_rotation::KeyRotation},
 };
 
@@ -103,10 +104,12 @@ impl StoreData {
             };
             let options = raft_log::Options { cache_bytes, keyring: keyring.clone(), ..options };
             let opened = RaftLog::open(Arc::clone(&fs), &path.join("raft"), &options);
-            let (log, log_writer) = opened.map_err(raftstore::Error::Log)?;
+            let (log, log_writer) =
+                opened.map_err(raftstore::Error::Log).map_err(start_error::from_raftstore)?;
             let dir = path.join("snapshots");
-            let snapshots = Snapshots::open_with_keys(fs, &dir, snapshot_engine, keyring)?;
-            Ok::<_, raftstore::Error>((log, log_writer, snapshots))
+            let snapshots = Snapshots::open_with_keys(fs, &dir, snapshot_engine, keyring)
+                .map_err(start_error::from_raftstore)?;
+            Ok::<_, StartError>((log, log_writer, snapshots))
         })
         .await?;
 
@@ -189,12 +192,12 @@ pub(crate) async fn agree_on_api_mode(
     Ok(cluster)
 }
 
-fn create_dir_error(path: &Path, error: std::io::Error) -> raftstore::Error {
-    raftstore::Error::Engine(engine::Error::Io {
+fn create_dir_error(path: &Path, error: std::io::Error) -> StartError {
+    start_error::from_raftstore(raftstore::Error::Engine(engine::Error::Io {
         operation: "create directory",
         path: path.to_owned(),
         source: Arc::new(error),
-    })
+    }))
 }
 
 /// Opens the engine and loads the store's identity, creating the identity if the store is new. Also
@@ -221,7 +224,7 @@ async fn open_engine(
     if kind == Kind::Memory {
         let empty = engine::open(kind, &path, &options)?;
         let engine = Arc::clone(memory.engine.get_or_init(|| empty));
-        let ident = match identity::load(&*engine)? {
+        let ident = match identity::load(&*engine).map_err(start_error::from_storage)? {
             Some(found) => found.ident,
             None => new_identity(&*engine, scheduler, cluster).await?,
         };
@@ -255,7 +258,7 @@ async fn open_engine(
         let created = Arc::clone(&engine);
         let dir = blocking(move || {
             let dir = locked.create(identity)?;
-            dir.finalize_upgrade(&*fs, &*created, format)?;
+            engine::finalize_upgrade(&dir, &*fs, &*created, format)?;
             Ok::<_, engine::Error>(dir)
         })
         .await?;
@@ -269,7 +272,7 @@ async fn open_engine(
         api_mode: Some(cluster.api),
     };
     let dir = blocking(move || locked.open(&expected)).await?;
-    let Some(found) = identity::load(&*engine)? else {
+    let Some(found) = identity::load(&*engine).map_err(start_error::from_storage)? else {
         let message = format!(
             "data directory {} is marked as initialized, but its engine is empty",
             dir.path().display()
@@ -299,7 +302,7 @@ async fn new_identity(
         }
     }
     let ident = StoreIdent { cluster_id: cluster.cluster_id, store_id, api: cluster.api };
-    identity::bootstrap(engine, &ident, &regions)?;
+    identity::bootstrap(engine, &ident, &regions).map_err(start_error::from_storage)?;
     Ok(ident)
 }
 
@@ -342,7 +345,7 @@ async fn identity_for_new_dir(
     cluster: &ClusterState,
     dir: &Path,
 ) -> Result<StoreIdent, StartError> {
-    let Some(found) = identity::load(engine)? else {
+    let Some(found) = identity::load(engine).map_err(start_error::from_storage)? else {
         return new_identity(engine, scheduler, cluster).await;
     };
 

@@ -11,6 +11,7 @@ use scheduler::{Store, recovery::Survivor};
 use types::Code;
 
 use super::disk;
+use crate::start_error;
 
 /// Reads the inventory of the store in the directory `dir`. The store must not be running. Blocks
 /// on disk I/O.
@@ -39,8 +40,10 @@ pub fn read_store(dir: &Path, masters: &MasterKeys) -> Result<Survivor, StartErr
     let options = engine::Options { keyring: keyring.clone(), ..engine::Options::default() };
     let engine = engine::open(kind, &dir.join("engine"), &options)?;
     let options = raft_log::Options { keyring, ..raft_log::Options::on_disk(disk::space(dir).0) };
-    let (log, _writer) =
-        RaftLog::open(fs, &dir.join("raft"), &options).map_err(raftstore::Error::Log)?;
-    let inventory = storage::inventory_on_disk(&*engine, &log)?;
+    let (log, _writer) = RaftLog::open(fs, &dir.join("raft"), &options)
+        .map_err(raftstore::Error::Log)
+        .map_err(start_error::from_raftstore)?;
+    let inventory =
+        storage::inventory_on_disk(&*engine, &log).map_err(start_error::from_storage)?;
     Ok(Survivor { store: Store { id, ..Store::default() }, inventory })
 }

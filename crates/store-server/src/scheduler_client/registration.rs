@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch};
 
 use super::{ClusterState, Result, SchedulerClient, StoreMeta, store_to_proto};
+use crate::start_error;
 
 /// The maximum number of registration attempts while the scheduler cannot reach the store's host
 /// name, and the delay between attempts. The attempts are limited because the host name may be
@@ -73,7 +74,8 @@ impl Registrar {
             store: store.clone(),
             api: cluster.api,
             start_nonce,
-            state: Registration::load(&**engine, cluster.level)?,
+            state: Registration::load(&**engine, cluster.level)
+                .map_err(start_error::from_storage)?,
             initial_level: FeatureLevel::FIRST,
             rng: Rng::from_entropy(),
         };
@@ -176,7 +178,8 @@ impl Registrar {
 
             match self.scheduler.join(request).await {
                 Ok(response) if response.must_forget_regions && !first_regions.is_empty() => {
-                    identity::delete_regions(&*self.engine, &first_regions)?;
+                    identity::delete_regions(&*self.engine, &first_regions)
+                        .map_err(start_error::from_storage)?;
                     first_regions.clear();
                 }
                 Ok(response) => {
@@ -205,7 +208,8 @@ impl Registrar {
                 // Delete the initial regions only if the scheduler confirms that the store is
                 // unknown. After any other error, the store may already be registered.
                 Err(error) if error.code == Code::InvalidRequest => {
-                    identity::delete_regions(&*self.engine, first_regions)?;
+                    identity::delete_regions(&*self.engine, first_regions)
+                        .map_err(start_error::from_storage)?;
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -247,8 +251,13 @@ impl Registrar {
         let mut state = self.state.clone();
         let engine = Arc::clone(&self.engine);
         let number = self.rng.u64();
-        self.state =
-            blocking(move || state.begin_incarnation(&*engine, number).map(|()| state)).await?;
+        self.state = blocking(move || {
+            state
+                .begin_incarnation(&*engine, number)
+                .map(|()| state)
+                .map_err(start_error::from_storage)
+        })
+        .await?;
         Ok(())
     }
 }
@@ -274,7 +283,9 @@ fn may_need_dns_update(code: Code, address: &str) -> bool {
 /// A region that has a Raft log is excluded, because it has already served requests. Such a region
 /// must never be deleted, even if the scheduler has lost its record of the region.
 fn initial_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, StartError> {
-    let mut regions = identity::load(engine)?.map_or(Vec::new(), |identity| identity.serving());
+    let mut regions = identity::load(engine)
+        .map_err(start_error::from_storage)?
+        .map_or(Vec::new(), |identity| identity.serving());
     regions
         .retain(|region| region.epoch == RegionEpoch::FIRST && log.bounds(region.id.0).is_none());
     Ok(regions)

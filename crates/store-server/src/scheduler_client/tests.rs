@@ -32,7 +32,15 @@ impl TestScheduler {
     async fn start(config: Config) -> TestScheduler {
         let process = Process::new(Access::default());
         let mut tasks = JoinSet::new();
-        let node = SchedulerNode::start(&Arc::new(config), 0, &process, &mut tasks).await.unwrap();
+        let node = SchedulerNode::start(
+            &Arc::new(config),
+            0,
+            &process,
+            |_, _, _, _| Default::default(),
+            &mut tasks,
+        )
+        .await
+        .unwrap();
         TestScheduler { node, process, tasks }
     }
 

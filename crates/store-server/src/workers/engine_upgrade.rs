@@ -40,7 +40,7 @@ pub(crate) async fn start(
     let dir = Arc::clone(dir);
     let engine = Arc::clone(engine);
     let fs = process.fs.clone();
-    let finalize = move |format| dir.finalize_upgrade(&*fs, &*engine, format);
+    let finalize = move |format| engine::finalize_upgrade(&dir, &*fs, &*engine, format);
     let raise = move |format| {
         let finalize = finalize.clone();
         blocking(move || finalize(format))

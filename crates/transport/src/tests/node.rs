@@ -13,8 +13,12 @@ use std::{
 
 use engine::{Engine, MemoryEngine, WriteBatch};
 use eventually::eventually;
-use futures_util::future::BoxFuture;
-use proto::internal::{StreamHello, store_transport_client::StoreTransportClient};
+use futures_util::future::{BoxFuture, Either};
+use hyper::{Request, body::Incoming};
+use proto::internal::{
+    StreamHello, store_transport_client::StoreTransportClient,
+    store_transport_server::StoreTransportServer,
+};
 use raft::MessageBody;
 use raftstore::{
     StoreMessage,
@@ -28,6 +32,7 @@ use rpc::{
         acceptor::{Acceptor, Access},
         links::Links,
         listen::{self, Phase, Protocol},
+        mux::{Mux, ResponseFuture},
     },
 };
 use runtime::{Fs, sim::SimFs};
@@ -38,13 +43,14 @@ use tokio::{
     time::{interval, timeout},
 };
 use tonic::transport::Channel;
+use tower::Service;
 use types::{
     Bytes, Cf, ClusterId, ClusterLevel, Code, FeatureLevel, KeyRange, PeerId, Region, RegionEpoch,
     RegionId, StoreId, sync::Mutex,
 };
 
 use super::messages::{SENDER, peer, raft};
-use crate::{AddressError, Addresses, Counter, Options, StoreTransport, connect, wire};
+use crate::{AddressError, Addresses, Counter, Options, Receiver, StoreTransport, connect, wire};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
 /// The store that accepts no links, like an earlier release.
@@ -79,6 +85,15 @@ impl Addresses for AddressBook {
         let unknown =
             || AddressError::new(Code::SchedulerUnreachable, "no address registered for store");
         Box::pin(std::future::ready(found.ok_or_else(unknown)))
+    }
+}
+
+/// Routes all requests of a port to the transport's service.
+struct TransportMux(StoreTransportServer<Receiver>);
+
+impl Mux for TransportMux {
+    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+        Either::Left(self.0.clone().call(request))
     }
 }
 
@@ -158,7 +173,8 @@ impl Node {
         let links = Links::default();
         transport.accept_links(&links);
         let acceptor = if store == GRPC_ONLY { acceptor } else { acceptor.with_links(links) };
-        let server = tokio::spawn(listen::serve(listener, Protocol::Http2, service, acceptor));
+        let server =
+            tokio::spawn(listen::serve(listener, Protocol::Http2, TransportMux(service), acceptor));
 
         let fs = SimFs::new();
         let snapshots = open_snapshots(&fs, MemoryEngine::new());
