@@ -14,6 +14,7 @@ mod node;
 mod scheduler_client;
 mod service;
 mod start_error;
+mod task;
 mod workers;
 
 pub use node::{Replica, StoreMemory, StoreNode, offline::read_store};

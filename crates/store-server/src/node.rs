@@ -57,6 +57,7 @@ use crate::{
     },
     service::{mux::StoreGate, presence::PresenceService},
     start_error,
+    task::boxed,
     workers::{
         engine_upgrade, expiry, key_rotation::KeyRotation, mvcc_gc, scrub, seen_ts,
         throttle::Throttle,
@@ -208,7 +209,7 @@ impl StoreNode {
         let events = Arc::new(StoreEvents::new(&context));
         if let Some(dir) = &data.dir {
             engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
-            tasks.spawn(engine_failure::watch(Arc::clone(&data.engine), process.clone()));
+            tasks.spawn(boxed(engine_failure::watch(Arc::clone(&data.engine), process.clone())));
         }
         let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
         let mut unfinished = UnfinishedStart(Some(storage.clone()));
@@ -216,9 +217,13 @@ impl StoreNode {
 
         // Connect the raftstore to the scheduler.
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
-        tasks.spawn(context.watch_health(&storage, &leader_transfer.heartbeats, &transport).run());
+        tasks.spawn(boxed(
+            context.watch_health(&storage, &leader_transfer.heartbeats, &transport).run(),
+        ));
         if let Some(key_rotation) = key_rotation {
-            tasks.spawn(key_rotation.run(leader_transfer.heartbeats.clone(), process.clone()));
+            tasks.spawn(boxed(
+                key_rotation.run(leader_transfer.heartbeats.clone(), process.clone()),
+            ));
         }
         let elected = wait_for_leaders(storage.raft(), &context.scheduler, context.meta.id);
         if tokio::time::timeout(LEADER_WAIT_TIMEOUT, elected).await.is_err() {
@@ -497,22 +502,22 @@ impl Context<'_> {
         let &Context { config, process, ref live, ref scheduler, .. } = self;
         let throttle = || Throttle::new(live.clone(), process.clock.clone());
         let ticks = live.ticks(|config| config.gc.poll_safe_point_interval);
-        tasks.spawn(mvcc_gc::run(
+        tasks.spawn(boxed(mvcc_gc::run(
             storage.clone(),
             scheduler.clone(),
             Arc::clone(&self.wake_gc),
             ticks,
             throttle(),
             process.clone(),
-        ));
-        tasks.spawn(seen_ts::run(storage.clone(), level, process.clone()));
+        )));
+        tasks.spawn(boxed(seen_ts::run(storage.clone(), level, process.clone())));
         if self.dir.is_some() {
             let engine = Arc::clone(&self.engine);
-            tasks.spawn(scrub::run(self.meta.id, engine, live.clone(), process.clone()));
+            tasks.spawn(boxed(scrub::run(self.meta.id, engine, live.clone(), process.clone())));
         }
         if config.storage.api.has_ttl() {
             let ticks = live.ticks(|config| config.storage.ttl_check_poll_interval);
-            tasks.spawn(expiry::run(storage.clone(), ticks, throttle(), process.clone()));
+            tasks.spawn(boxed(expiry::run(storage.clone(), ticks, throttle(), process.clone())));
         }
     }
 }

@@ -71,8 +71,13 @@ pub(crate) struct RpcLatency {
 
 /// A request whose time is being measured.
 pub(crate) struct Timed<'a, F> {
-    latency: &'a RpcLatency,
     request: Pin<&'a mut F>,
+    timer: Timer<'a>,
+}
+
+/// The part of [`Timed`] that does not depend on the request's type, and is compiled only once.
+struct Timer<'a> {
+    latency: &'a RpcLatency,
     trace: Trace,
     /// The cause and the start of the current wait.
     waiting: Option<(Wait, Duration)>,
@@ -114,11 +119,11 @@ impl RpcLatency {
     /// machine would contain two copies of it.
     pub(crate) fn timed<'a, F>(&'a self, call: Call, request: Pin<&'a mut F>) -> Timed<'a, F> {
         let trace = Trace::new(call.method, call.region, self.now());
-        Timed { latency: self, request, trace, waiting: None }
+        Timed { request, timer: Timer { latency: self, trace, waiting: None } }
     }
 
     /// Counts `response` if it reports a failure.
-    pub(crate) fn count_errors(&self, response: &impl Outcome) {
+    pub(crate) fn count_errors(&self, response: &(impl Outcome + ?Sized)) {
         if response.region_error().is_some() {
             self.errors.region.fetch_add(1, Relaxed);
         } else if response.has_other_error() {
@@ -195,7 +200,7 @@ impl RpcLatency {
         }
     }
 
-    fn complete(&self, trace: &Trace, response: &impl Outcome) {
+    fn complete(&self, trace: &Trace, response: &dyn Outcome) {
         let total_us = self.micros_since(trace.start);
         self.count_latency(trace.method, total_us, 1);
         self.count_errors(response);
@@ -225,7 +230,21 @@ impl RpcLatency {
     }
 }
 
-impl<F> Timed<'_, F> {
+impl Timer<'_> {
+    /// Calls `poll`, which returns true once the request is complete, and tracks the request's waits.
+    fn observe(&mut self, poll: &mut dyn FnMut() -> bool) {
+        let waited = self.end_wait();
+        let (is_complete, notes) = wait::observe(poll);
+
+        if let Some((wait, time)) = waited {
+            self.trace.add_wait(wait, time);
+            self.trace.count_as_work(wait, notes.work);
+        }
+        if !is_complete {
+            self.waiting = Some((notes.wait, self.latency.now()));
+        }
+    }
+
     /// Ends the current wait, and returns its cause and its duration.
     fn end_wait(&mut self) -> Option<(Wait, Duration)> {
         let (wait, start) = self.waiting.take()?;
@@ -237,24 +256,22 @@ impl<F: Future<Output: Outcome>> Future for Timed<'_, F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<F::Output> {
-        let this = self.get_mut();
-        let waited = this.end_wait();
-        let (poll, notes) = wait::observe(|| this.request.as_mut().poll(cx));
+        let Timed { request, timer } = self.get_mut();
+        let mut poll = Poll::Pending;
+        timer.observe(&mut || {
+            poll = request.as_mut().poll(cx);
+            poll.is_ready()
+        });
 
-        if let Some((wait, time)) = waited {
-            this.trace.add_wait(wait, time);
-            this.trace.count_as_work(wait, notes.work);
-        }
-        match &poll {
-            Poll::Ready(response) => this.latency.complete(&this.trace, response),
-            Poll::Pending => this.waiting = Some((notes.wait, this.latency.now())),
+        if let Poll::Ready(response) = &poll {
+            timer.latency.complete(&timer.trace, response);
         }
         poll
     }
 }
 
 /// The slowest requests never complete, because their clients time out.
-impl<F> Drop for Timed<'_, F> {
+impl Drop for Timer<'_> {
     fn drop(&mut self) {
         let Some((wait, time)) = self.end_wait() else { return };
         self.trace.add_wait(wait, time);
@@ -266,7 +283,7 @@ impl<F> Drop for Timed<'_, F> {
     }
 }
 
-fn outcome_name(response: &impl Outcome) -> &'static str {
+fn outcome_name(response: &dyn Outcome) -> &'static str {
     if response.region_error().is_some() {
         "region_error"
     } else if response.has_other_error() {

@@ -35,6 +35,7 @@ use crate::{
         registration::Registrar,
         unreported::Unreported,
     },
+    task::boxed,
     workers::resolved_ts::Resolver,
 };
 
@@ -91,14 +92,14 @@ impl Events for StoreEvents {
         let Ok(permit) = Arc::clone(&self.lookups).try_acquire_owned() else { return };
         let scheduler = self.scheduler.clone();
         let raft = receivers.raft.clone();
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             match scheduler.region_or_successor(region, start_key).await {
                 Ok(Some(found)) => raft.region_fetched(found),
                 Ok(None) => {}
                 Err(error) => tracing::debug!(%region, %error, "region lookup failed"),
             }
             drop(permit);
-        });
+        }));
     }
 
     fn ask_split(&self, region: Region, keys: Vec<Bytes>) {
@@ -110,13 +111,13 @@ impl Events for StoreEvents {
     fn report_split(&self, regions: Vec<Region>) {
         let report = self.unreported.track(&regions);
         let scheduler = self.scheduler.clone();
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             if let Err(error) = scheduler.report_batch_split(&regions).await {
                 // No retry is needed, because the regions' next heartbeats also report the split.
                 tracing::debug!(%error, "failed to report split to scheduler");
             }
             drop(report);
-        });
+        }));
     }
 
     fn scan_locks(&self, since: u64) {
@@ -171,7 +172,7 @@ impl StoreEvents {
         let reregister = Arc::clone(&reporting.reregister);
         let heartbeats = Heartbeats::start(scheduler.clone(), reporting, process, tasks);
         let live = context.live.clone();
-        tasks.spawn(registrar.keep_renewing(interval, live, reregister, process.clone()));
+        tasks.spawn(boxed(registrar.keep_renewing(interval, live, reregister, process.clone())));
 
         let transfer = LeaderTransfer {
             heartbeats: heartbeats.clone(),

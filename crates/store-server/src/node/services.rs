@@ -40,6 +40,7 @@ use crate::{
         raw_export::RawExportService, recovery::RecoveryService, status, tikv::TikvService,
         tinykv::TinyKvService, txn_export::TxnExportService, verify::VerifyService,
     },
+    task::boxed,
     workers::deadlock_detector::DeadlockDetector,
 };
 
@@ -139,7 +140,7 @@ pub(super) fn status(
 ) -> HttpMux {
     let Context { config, process, engine, dir, .. } = context;
     let settings = super::settings::sync(context, storage, transport, &latency);
-    tasks.spawn(Arc::clone(&settings).run(storage.clone(), Process::clone(process)));
+    tasks.spawn(boxed(Arc::clone(&settings).run(storage.clone(), Process::clone(process))));
 
     let metrics = Metrics::new(vec![
         Box::new(StoreMetrics { storage: storage.clone(), engine: Arc::clone(engine) }),
@@ -155,7 +156,7 @@ pub(super) fn status(
     ]);
 
     let readiness = Readiness::new(storage.clone(), context.scheduler.clone());
-    tasks.spawn(Arc::clone(&readiness).run(Process::clone(process)));
+    tasks.spawn(boxed(Arc::clone(&readiness).run(Process::clone(process))));
     let probes = Probes::new(process, metrics, readiness);
     let routes = status::router(probes, settings, storage.clone(), Arc::clone(engine));
     HttpMux(web_guard::protect_from_browsers(routes, config, ""))

@@ -34,6 +34,7 @@ use types::{
 };
 
 use super::{Result, SchedulerClient, SchedulerError, StoreMeta, StoreReport};
+use crate::task::boxed;
 
 /// The initial and maximum backoff before reconnecting to the scheduler.
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
@@ -126,14 +127,14 @@ impl Heartbeats {
         };
 
         let process = process.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             tokio::select! {
                 removed = reporter.run() => {
                     process.stop(StopCause { code: removed.code, message: removed.message });
                 }
                 () = listen::until_draining(process.phase()) => {}
             }
-        });
+        }));
         heartbeats
     }
 

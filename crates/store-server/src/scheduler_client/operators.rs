@@ -16,6 +16,7 @@ use types::{
 };
 
 use super::{Result, SchedulerClient, SchedulerError};
+use crate::task::boxed;
 
 /// Submits an admin request to one of this store's regions. Never blocks and does not report the
 /// result.
@@ -90,12 +91,12 @@ impl OperatorRunner {
 
         let inner = Arc::clone(&self.inner);
         let split = split(Arc::clone(&inner));
-        self.inner.runtime.spawn(async move {
+        self.inner.runtime.spawn(boxed(async move {
             if let Err(error) = split.await {
                 inner.log_failure(region, &error);
             }
             inner.splitting.lock().remove(&region);
-        });
+        }));
     }
 }
 

@@ -22,6 +22,7 @@ use tokio::{sync::watch, task::JoinSet};
 use types::Code;
 
 use super::SchedulerClient;
+use crate::task::boxed;
 
 /// The initial and maximum backoff between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -148,9 +149,9 @@ pub async fn serve_probes(
             let reason = reason.subscribe();
             let router = HttpMux(probes::starting(move || reason.borrow().clone()));
             let process = process.clone();
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 listen::serve(listener, Protocol::Any, router, process.acceptor()).await;
-            });
+            }));
         }
     }
     tasks

@@ -12,6 +12,8 @@ use rpc::{
 use tokio::task::JoinSet;
 use types::{ClusterLevel, FeatureLevel};
 
+use crate::task::boxed;
+
 /// How often a store with an older format checks whether the level has been raised.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,7 +56,7 @@ pub(crate) async fn start(
 
     let level = level.clone();
     let process = process.clone();
-    tasks.spawn(async move {
+    tasks.spawn(boxed(async move {
         let mut tick = timer::ticks(POLL_INTERVAL);
         while format < Format::NEWEST {
             tokio::select! {
@@ -69,7 +71,7 @@ pub(crate) async fn start(
             }
             format = allowed;
         }
-    });
+    }));
     Ok(())
 }
 

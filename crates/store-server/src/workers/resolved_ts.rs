@@ -14,7 +14,7 @@ use storage::Storage;
 use tokio::runtime::Handle;
 
 use super::mvcc_gc::learn_key_mode;
-use crate::scheduler_client::SchedulerClient;
+use crate::{scheduler_client::SchedulerClient, task::boxed};
 
 /// The cooldown after a scan, as a multiple of the scan's duration. Scanning a million locks is
 /// slow, and the cooldown limits scans to a tenth of one CPU core.
@@ -50,13 +50,13 @@ impl Resolver {
             return;
         }
         let this = self.clone();
-        self.runtime.spawn(async move {
+        self.runtime.spawn(boxed(async move {
             let elapsed = this.scan(since).await;
             if elapsed > Duration::from_millis(1) {
                 tokio::time::sleep(elapsed * COOLDOWN_FACTOR).await;
             }
             this.is_busy.store(false, Ordering::Release);
-        });
+        }));
     }
 
     /// Runs one scan and returns its wall-clock duration, an upper bound on the CPU time that it
