@@ -106,6 +106,10 @@ impl Runner for Script {
         self.defer_apply = args.flag("deferred");
         let response = self.execute(&line.name, &mut args)?;
         args.finish()?;
+        if self.pending.is_none() && !self.store.concurrency.is_empty() {
+            return Err("command left an in-memory lock behind".into());
+        }
+
         let separator = if response.starts_with('\n') { "" } else { " " };
         let output = format!("{line} →{separator}{response}");
         Ok(if response.is_empty() { String::new() } else { format!("{}\n", output.trim_end()) })

@@ -12,7 +12,6 @@ mod model;
 mod mutants;
 mod mvcc;
 mod newer_data;
-mod pessimistic;
 mod pitfalls;
 mod project4a;
 mod project4b;

@@ -1,12 +1,10 @@
-//! Tests for lock checking in reads, and for range scans.
+//! Tests reads of long histories and corrupt records. The scripts in `golden/read` cover locks.
 
 use txn::{
-    ConflictReason, Error, Isolation, KeyError, KvPair, LastChange, Lock, LockKind, Read,
-    ScanOptions, Write, WriteKind,
+    Error, KeyError, KvPair, LastChange, Lock, LockKind, Read, ScanOptions, Write, WriteKind,
 };
-use types::{Bytes, KeyRange, TimeStamp};
 
-use crate::support::{Store, bytes, key_error, list, put_record, ts};
+use crate::support::{Store, bytes, list, put_record, ts};
 
 /// Returns a store where `k` was committed at 5 and is locked by a put of transaction 10.
 fn locked_store() -> Store {
@@ -20,10 +18,6 @@ fn lock() -> Lock {
     Lock { short_value: Some(bytes("new")), ..Lock::new(LockKind::Put, "p", ts(10), 3) }
 }
 
-fn get(store: &Store, read: &Read<'_>) -> Result<Option<Bytes>, Error> {
-    read.get(store.snapshot().as_ref(), &bytes("k"))
-}
-
 fn format_keys(items: Vec<Result<KvPair, KeyError>>) -> String {
     let name = |item| match item {
         Ok(KvPair { key, .. }) => String::from_utf8(key.to_vec()).unwrap(),
@@ -31,85 +25,6 @@ fn format_keys(items: Vec<Result<KvPair, KeyError>>) -> String {
         Err(error) => error.to_string(),
     };
     items.into_iter().map(name).collect::<Vec<_>>().join(" ")
-}
-
-#[test]
-fn lock_blocks_reads_at_or_above_start_ts() {
-    let store = locked_store();
-    assert_eq!(get(&store, &Read::at(ts(9))).unwrap(), Some(bytes("old")));
-    for version in [10, 11, u64::MAX] {
-        let error = key_error(get(&store, &Read::at(ts(version))));
-        let KeyError::Locked(info) = error else { panic!("{error}") };
-        assert_eq!((&info.key, &info.primary, info.ttl), (&bytes("k"), &bytes("p"), 3));
-    }
-}
-
-#[test]
-fn reads_ignore_non_writing_and_pushed_locks() {
-    for kind in [LockKind::Lock, LockKind::Pessimistic] {
-        let store = locked_store();
-        store.put_lock("k", &Lock { kind, ..lock() });
-        assert_eq!(get(&store, &Read::at(ts(20))).unwrap(), Some(bytes("old")));
-    }
-    let store = locked_store();
-    store.put_lock("k", &Lock { min_commit_ts: ts(21), ..lock() });
-    assert_eq!(get(&store, &Read::at(ts(20))).unwrap(), Some(bytes("old")));
-    key_error(get(&store, &Read::at(ts(21))));
-}
-
-#[test]
-fn reads_honour_resolved_and_committed_lists() {
-    let store = locked_store();
-    let resolved = Read { resolved: &[10], ..Read::at(ts(20)) };
-    assert_eq!(get(&store, &resolved).unwrap(), Some(bytes("old")));
-    let committed = Read { committed: &[10], ..Read::at(ts(20)) };
-    assert_eq!(get(&store, &committed).unwrap(), Some(bytes("new")));
-    store.put_lock("k", &Lock { kind: LockKind::Delete, short_value: None, ..lock() });
-    assert_eq!(get(&store, &committed).unwrap(), None);
-    store.put_lock("k", &Lock { short_value: None, ..lock() });
-    assert!(matches!(get(&store, &committed), Err(Error::ValueMissing { .. })));
-    store.put_value("k", 10, "long");
-    assert_eq!(get(&store, &committed).unwrap(), Some(bytes("long")));
-    let scan = committed.scan(store.snapshot().as_ref(), &KeyRange::all(), &ScanOptions::limit(9));
-    assert_eq!(scan.unwrap()[0].as_ref().unwrap().value, bytes("long"));
-}
-
-#[test]
-fn latest_read_ignores_primary_lock_unless_async_commit() {
-    let store = locked_store();
-    store.put_lock("k", &Lock { primary: bytes("k"), ..lock() });
-    assert_eq!(get(&store, &Read::at(TimeStamp::MAX)).unwrap(), Some(bytes("old")));
-    store.put_lock("k", &Lock { primary: bytes("k"), use_async_commit: true, ..lock() });
-    key_error(get(&store, &Read::at(TimeStamp::MAX)));
-}
-
-#[test]
-fn isolation_level_controls_lock_and_version_checks() {
-    let store = locked_store();
-    let read = Read { isolation: Isolation::ReadCommitted, ..Read::at(ts(20)) };
-    assert_eq!(get(&store, &read).unwrap(), Some(bytes("old")));
-
-    let check = Read { isolation: Isolation::ReadCommittedCheckTs, ..Read::at(ts(20)) };
-    let reason = |error| match error {
-        KeyError::WriteConflict { reason, conflict_commit_ts, .. } => (reason, conflict_commit_ts),
-        error => panic!("{error}"),
-    };
-    let found = reason(key_error(get(&store, &check)));
-    assert_eq!(found, (ConflictReason::RcCheckTs, TimeStamp::ZERO));
-
-    let store = Store::new();
-    store.put_write("k", 5, &put_record(4, "old"));
-    assert_eq!(get(&store, &check).unwrap(), Some(bytes("old")));
-    store.put_write("k", 30, &put_record(25, "newer"));
-    let found = reason(key_error(get(&store, &check)));
-    assert_eq!(found, (ConflictReason::RcCheckTs, ts(30)));
-
-    for reverse in [false, true] {
-        let options = ScanOptions { reverse, ..ScanOptions::limit(9) };
-        let snapshot = store.snapshot();
-        let mut items = check.scan(snapshot.as_ref(), &KeyRange::all(), &options).unwrap();
-        assert_eq!(reason(items.remove(0).unwrap_err()).1, ts(30));
-    }
 }
 
 #[test]
@@ -208,6 +123,13 @@ fn missing_value_is_an_error() {
     let store = Store::new();
     store.put_write("k", 5, &Write::new(WriteKind::Put, ts(4)));
     assert!(matches!(store.get("k", 9), Err(Error::ValueMissing { .. })));
+
+    // The same holds for a read through the lock of a committed transaction.
+    let store = locked_store();
+    store.put_lock("k", &Lock { short_value: None, ..lock() });
+    let committed = Read { committed: &[10], ..Read::at(ts(20)) };
+    let found = committed.get(&*store.snapshot(), &bytes("k"));
+    assert!(matches!(found, Err(Error::ValueMissing { .. })));
 }
 
 #[test]

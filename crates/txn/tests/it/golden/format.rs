@@ -124,9 +124,9 @@ fn lock_details(info: &LockInfo) -> String {
     }
     if info.use_async_commit {
         out += ", async";
-        if !info.secondaries.is_empty() {
-            out += &format!(" with {}", text_list(&info.secondaries));
-        }
+    }
+    if !info.secondaries.is_empty() {
+        out += &format!(" with {}", text_list(&info.secondaries));
     }
     out
 }
@@ -197,7 +197,8 @@ pub(crate) fn prewritten(response: &PrewriteResponse) -> String {
     match (response.min_commit_ts, response.one_pc_commit_ts) {
         (TimeStamp::ZERO, TimeStamp::ZERO) => "ok".to_owned(),
         (at, TimeStamp::ZERO) => format!("ok, min-commit {}", ts(at)),
-        (_, at) => committed(at),
+        (TimeStamp::ZERO, at) => committed(at),
+        (min, at) => format!("{}, min-commit {}", committed(at), ts(min)),
     }
 }
 
@@ -238,7 +239,8 @@ pub(crate) fn locked_keys(keys: &[Bytes], results: &[LockedKey], wants_details: 
         .filter(|(_, result)| wants_details || result.locked_with_conflict_ts != TimeStamp::ZERO)
         .map(|(key, result)| {
             let state = match (&result.value, result.exists) {
-                (Some(value), _) => format!("={}", text(value)),
+                (Some(value), true) => format!("={}", text(value)),
+                (Some(value), false) => format!("={}, but does not exist", text(value)),
                 (None, true) => " exists".to_owned(),
                 (None, false) => " does not exist".to_owned(),
             };
