@@ -245,9 +245,6 @@ impl FenceTracker {
 
     /// Updates the index after the data in `range` was replaced.
     pub(crate) fn reload(&mut self, engine: &dyn Engine, range: &KeyRange) -> Result<()> {
-        if mutant!("txn_snapshot_hides_fences") {
-            return Ok(());
-        }
         self.doubtful.extend(self.index.keys_in(range));
 
         let snapshot = engine.snapshot()?;

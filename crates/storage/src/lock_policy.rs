@@ -95,8 +95,7 @@ impl LockPolicy {
 
         let overlay = LockOverlay::new(snapshot, LockSource::Latched(&table));
         let result = command.run(&overlay, concurrency);
-        let would_shadow =
-            overlay.has_read_stored_lock() && !mutant!("txn_lock_shadows_stored_lock");
+        let would_shadow = overlay.has_read_stored_lock();
         if is_lock && !would_shadow {
             (result, TableUse::Insert(table))
         } else {
@@ -129,7 +128,7 @@ impl LockPolicy {
         };
 
         let locks = table.prepare_write(&mut changes);
-        let must_remove = !locks.all.is_empty() && !mutant!("txn_replaced_lock_stays_in_memory");
+        let must_remove = !locks.all.is_empty();
         let replaced = must_remove.then_some((table, locks.all));
         Some(LogWrite { changes, unlogged_locks: locks.unlogged, replaced, is_pipelined })
     }

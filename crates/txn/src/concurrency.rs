@@ -195,9 +195,7 @@ impl Concurrency {
     ) -> Result<Lock, E> {
         let mut shared = self.shared.lock();
         let lock = choose(shared.max_ts)?;
-        if !mutant!("txn_lock_is_not_published") {
-            shared.locks.insert(key.encoded().clone(), (key.clone(), lock.clone()));
-        }
+        shared.locks.insert(key.encoded().clone(), (key.clone(), lock.clone()));
         Ok(lock)
     }
 

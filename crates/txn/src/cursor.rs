@@ -11,7 +11,7 @@
 use std::{cmp::Ordering, fmt, mem};
 
 use engine::{ColumnFamily, Iter, Snapshot};
-use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
+use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError};
 
 use crate::{
     LastChange,
@@ -273,7 +273,7 @@ impl Cursor<'_> {
                     WriteKind::Delete => put = None,
                     WriteKind::Lock | WriteKind::Rollback => {}
                 }
-            } else if !mutant!("txn_reverse_scan_misses_newer_version") {
+            } else {
                 self.has_met_newer_data = true;
             }
             self.records.prev()?;
@@ -336,7 +336,7 @@ impl Cursor<'_> {
         lock: Option<Lock>,
         has_records: bool,
     ) -> Result<Option<Bytes>> {
-        if lock.as_ref().is_some_and(changes_value) && !mutant!("txn_scan_misses_bypassed_lock") {
+        if lock.as_ref().is_some_and(changes_value) {
             self.has_met_newer_data = true;
         }
 

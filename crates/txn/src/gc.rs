@@ -97,9 +97,7 @@ impl Classifier {
         if commit_ts > self.safe_point {
             return Verdict::Keep;
         }
-        if write.ingested_by.is_some_and(|ts| ts > self.safe_point)
-            && !mutant!("txn_gc_ignores_ingest_ts")
-        {
+        if write.ingested_by.is_some_and(|ts| ts > self.safe_point) {
             return Verdict::KeepAll;
         }
 

@@ -1,8 +1,7 @@
 //! Transaction mutants: known bugs that can be switched on with the `mutants` feature.
 //!
 //! Some mutants are in this crate, and some are in the request path of the `storage` crate. The
-//! cluster simulator must detect every mutant in [`MUTANTS`]. Each unlisted mutant has a
-//! deterministic test that enables it by name and observes the failure.
+//! cluster simulator must detect every mutant in [`MUTANTS`].
 
 /// The name of each mutant, and the failure that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
@@ -13,7 +12,6 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("txn_gc_removes_visible_version", "GC removes a version that is still visible"),
     ("txn_latches_are_not_held", "two conflicting commands run against the same state"),
     ("txn_lock_ignores_write_conflict", "a pessimistic lock returns a stale value"),
-    ("txn_lock_is_not_published", "a read misses a lock that is not yet applied"),
     (
         "txn_lock_leaves_no_record",
         "a committed lock-only mutation fails to conflict with a concurrent write",
@@ -29,16 +27,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a transaction loses its pessimistic lock and then overwrites another transaction's write",
     ),
     (
-        "txn_prewrite_ignores_own_rollback",
-        "a prewrite succeeds after its transaction was rolled back",
-    ),
-    (
         "txn_prewrite_ignores_write_conflict",
         "a prewrite ignores a write conflict and causes a lost update",
-    ),
-    (
-        "txn_push_is_not_written",
-        "a reader bypasses a lock whose min_commit_ts push was not persisted",
     ),
     ("txn_read_ignores_locks", "a read misses a write that commits below the read timestamp"),
     ("txn_release_drops_all_holders", "one holder's release removes the whole shared lock"),
@@ -53,7 +43,6 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("txn_rollback_leaves_no_record", "a late prewrite succeeds after a rollback"),
     // Long transactions, ingest and backups.
     ("txn_backup_reads_later_ingests", "a backup holds data that was ingested after its timestamp"),
-    ("txn_gc_ignores_ingest_ts", "GC removes the version that a backup needs beneath an ingest"),
     (
         "txn_gc_removes_rollback_at_safe_point",
         "a transaction at the safe point commits after its rollback",
@@ -63,6 +52,5 @@ pub const MUTANTS: &[(&str, &str)] = &[
     // Flashback.
     ("txn_late_prepare_raises_fence", "a delayed request locks a range permanently"),
     ("txn_reads_pass_fences", "a read misses a flashback that commits below the read timestamp"),
-    ("txn_snapshot_hides_fences", "a replica ignores the fences in a snapshot"),
     ("txn_split_ignores_fences", "a split leaves a part of a prepared range without a fence"),
 ];

@@ -15,7 +15,7 @@ use raftstore::{
     shell::Replica,
     state::{self, PeerState},
 };
-use types::{Region, RegionEpoch, RegionId, marks::mutant};
+use types::{Region, RegionEpoch, RegionId};
 
 use super::Storage;
 
@@ -82,7 +82,7 @@ impl DataVersionReader {
         region: &Region,
     ) -> engine::Result<Option<DataVersion>> {
         let Some(unlogged) = self.storage.unlogged_changes(region.id) else { return Ok(None) };
-        if self.before != Some(unlogged) && !mutant!("data_version_is_newer_than_its_snapshot") {
+        if self.before != Some(unlogged) {
             return Ok(None);
         }
 

@@ -125,7 +125,6 @@ struct MemoryLockGuard {
 
 impl MemoryLockGuard {
     fn new(concurrency: &Arc<Concurrency>, keys: &[Bytes]) -> MemoryLockGuard {
-        let keys = if mutant!("txn_memory_locks_are_not_released") { &[] } else { keys };
         MemoryLockGuard { concurrency: Arc::clone(concurrency), keys: keys.to_vec() }
     }
 }
@@ -261,8 +260,7 @@ impl Executor {
     /// Returns whether `max_ts` was synced in `term`, after the region got its current keys.
     fn is_synced(&self, region: &Region, term: u64) -> bool {
         self.synced.lock().get(&region.id).is_some_and(|&(synced_term, version)| {
-            synced_term == term
-                && (region.epoch.version <= version || mutant!("txn_max_ts_ignores_merges"))
+            synced_term == term && region.epoch.version <= version
         })
     }
 

@@ -56,9 +56,7 @@ impl Storage {
         }
 
         // A command that was evaluated before the fence stood may still add locks or versions.
-        if !mutant!("txn_fence_ignores_running_commands") {
-            self.inner().executor().latches.drain(range).await;
-        }
+        self.inner().executor().latches.drain(range).await;
 
         let unresolved = KeyRange::new(resolved_below.clone(), "");
         for fence in self.coverage(ctx, flashback, range).await?.fences {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use engine::Snapshot;
 use raftstore::lock_table::LockSnapshot;
-use types::{ApiMode, KeyRange, Region, RequestContext, key, marks::mutant};
+use types::{ApiMode, KeyRange, Region, RequestContext, key};
 
 use super::{Storage, View};
 use crate::{
@@ -75,7 +75,7 @@ impl Storage {
     /// Returns a snapshot of the in-memory pessimistic locks in the request's region.
     pub fn lock_snapshot(&self, ctx: &RequestContext) -> LockSnapshot {
         let table = self.raft().views().find(ctx.region_id).and_then(|view| view.locks);
-        LockSnapshot::new(table.as_deref().filter(|_| !mutant!("txn_scan_ignores_lock_table")))
+        LockSnapshot::new(table.as_deref())
     }
 
     fn inspect<T>(

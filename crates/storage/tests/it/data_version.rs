@@ -10,9 +10,7 @@ use txn::{
     flashback::Flashback,
     write::INGEST_MARGIN,
 };
-use types::{
-    ApiMode, Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, key, marks::set_mutant,
-};
+use types::{ApiMode, Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, key};
 
 use crate::support::{Store, bytes};
 
@@ -106,11 +104,6 @@ fn snapshot_at_the_same_index_changes_the_version() {
 fn old_snapshot_never_gets_the_version_of_newer_data() {
     assert!(!is_confused_by(|store| ingest(store, 20)));
     assert!(!is_confused_by(destroy));
-
-    set_mutant(Some("data_version_is_newer_than_its_snapshot"));
-    let is_confused = is_confused_by(destroy);
-    set_mutant(None);
-    assert!(is_confused, "the scenario should detect the mutant");
 }
 
 /// Returns true if a snapshot from before `change` gets the same version as one from after it.

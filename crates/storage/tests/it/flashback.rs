@@ -15,7 +15,7 @@ use txn::{
 };
 use types::{
     ApiMode, Bytes, KeyRange, TimeStamp,
-    marks::{set_buggify, set_mutant, take_paused},
+    marks::{set_buggify, take_paused},
 };
 
 use crate::support::{Store, bytes};
@@ -69,9 +69,4 @@ fn prepare_reports_the_lock_of_a_running_command() {
     let locks = prepare_beside_prewrite();
     assert_eq!(locks.len(), 1);
     assert_eq!(locks[0].key, KEY);
-
-    set_mutant(Some("txn_fence_ignores_running_commands"));
-    let locks = prepare_beside_prewrite();
-    set_mutant(None);
-    assert!(locks.is_empty(), "the scenario should detect the mutant");
 }

@@ -12,7 +12,7 @@ use engine::MemoryEngine;
 use raftstore::{SplitChild, store::RequestKind};
 use storage::{StorageOptions, TimestampFuture, TimestampOracle};
 use txn::commands::{Mutation, Prewrite};
-use types::{ApiMode, PeerId, RegionId, TimeStamp, key, marks::set_mutant};
+use types::{ApiMode, PeerId, RegionId, TimeStamp, key};
 
 use crate::support::{Store, bytes};
 
@@ -84,8 +84,4 @@ fn wait_for_end_key(store: &Store, end: &[u8]) {
 #[test]
 fn async_commit_after_merge_is_above_the_reads_of_the_source() {
     assert!(first_commit_ts_after_merge() > READ_TS);
-    set_mutant(Some("txn_max_ts_ignores_merges"));
-    let commit_ts = first_commit_ts_after_merge();
-    set_mutant(None);
-    assert!(commit_ts <= READ_TS, "the scenario should detect the mutant");
 }

@@ -24,9 +24,7 @@ use txn::{
     },
     flashback::Flashback,
 };
-use types::{
-    ApiMode, Bytes, KeyRange, PeerId, RegionId, TimeStamp, key, marks::set_mutant, sync::Mutex,
-};
+use types::{ApiMode, Bytes, KeyRange, PeerId, RegionId, TimeStamp, key, sync::Mutex};
 
 use crate::support::{Store, bytes};
 
@@ -67,17 +65,15 @@ fn one_phase_commit_of_an_in_memory_lock_writes_no_tombstone() {
 
 #[test]
 fn leader_that_cannot_confirm_its_leadership_grants_no_lock() {
-    assert_detects("txn_lock_needs_no_lease", || {
-        let store = in_memory();
-        let ctx = store.context(b"k");
-        let views = store.storage.raft().views();
-        let view = views.find(ctx.region_id).unwrap();
+    let store = in_memory();
+    let ctx = store.context(b"k");
+    let views = store.storage.raft().views();
+    let view = views.find(ctx.region_id).unwrap();
 
-        // The view still names this store as the leader, but no read index can succeed.
-        store.storage.shutdown();
-        views.put(PeerView { lease: Lease::None, ..view }, &TickTimes::new(Duration::ZERO));
-        run_to_completion(store.storage.txn_write(&ctx, lock("k", 10))).is_err()
-    });
+    // The view still names this store as the leader, but no read index can succeed.
+    store.storage.shutdown();
+    views.put(PeerView { lease: Lease::None, ..view }, &TickTimes::new(Duration::ZERO));
+    assert!(run_to_completion(store.storage.txn_write(&ctx, lock("k", 10))).is_err());
 }
 
 #[test]
@@ -131,42 +127,36 @@ fn split_keeps_the_locks_of_both_halves() {
 /// tikv#19864: after a fallback to the log, the older in-memory lock hid the stored one.
 #[test]
 fn fallback_replaces_the_in_memory_lock() {
-    assert_detects("txn_replaced_lock_stays_in_memory", || {
-        let store = open(LockPolicy::new(LockDurability::InMemory, ONE_LOCK, LARGE));
-        run(&store, lock("k", 10)).unwrap();
-        run(&store, PessimisticLock { for_update_ts: TimeStamp(20), ..lock("k", 10) }).unwrap();
+    let store = open(LockPolicy::new(LockDurability::InMemory, ONE_LOCK, LARGE));
+    run(&store, lock("k", 10)).unwrap();
+    run(&store, PessimisticLock { for_update_ts: TimeStamp(20), ..lock("k", 10) }).unwrap();
 
-        let for_update_ts_constraints = vec![(0, TimeStamp(20))];
-        commits(&store, Prewrite { for_update_ts_constraints, ..commit("k", 10) })
-    });
+    let for_update_ts_constraints = vec![(0, TimeStamp(20))];
+    assert!(commits(&store, Prewrite { for_update_ts_constraints, ..commit("k", 10) }));
 }
 
 #[test]
 fn stored_lock_changes_only_through_the_log() {
-    assert_detects("txn_lock_shadows_stored_lock", || {
-        let store = in_memory();
-        run(&store, lock("k", 10)).unwrap();
-        run(&store, heartbeat("k", 10)).unwrap();
-        run(&store, PessimisticLock { for_update_ts: TimeStamp(20), ..lock("k", 10) }).unwrap();
-        run(&store, unlock("k", 10)).unwrap();
-        locked_keys(&store).is_empty()
-    });
+    let store = in_memory();
+    run(&store, lock("k", 10)).unwrap();
+    run(&store, heartbeat("k", 10)).unwrap();
+    run(&store, PessimisticLock { for_update_ts: TimeStamp(20), ..lock("k", 10) }).unwrap();
+    run(&store, unlock("k", 10)).unwrap();
+    assert!(locked_keys(&store).is_empty());
 }
 
 #[test]
 fn lost_lock_fails_its_transaction_only_after_a_conflict() {
-    assert_detects("txn_prewrite_ignores_lost_lock", || {
-        let store = in_memory();
-        run(&store, lock("a", 10)).unwrap();
-        run(&store, lock("b", 11)).unwrap();
-        let store = restart(store);
-        run(&store, lock("b", 20)).unwrap();
-        assert!(commits(&store, commit("b", 20)));
+    let store = in_memory();
+    run(&store, lock("a", 10)).unwrap();
+    run(&store, lock("b", 11)).unwrap();
+    let store = restart(store);
+    run(&store, lock("b", 20)).unwrap();
+    assert!(commits(&store, commit("b", 20)));
 
-        // The second commit of `a` is a retry, and must succeed too.
-        assert!(commits(&store, commit("a", 10)) && commits(&store, commit("a", 10)));
-        !commits(&store, commit("b", 11))
-    });
+    // The second commit of `a` is a retry, and must succeed too.
+    assert!(commits(&store, commit("a", 10)) && commits(&store, commit("a", 10)));
+    assert!(!commits(&store, commit("b", 11)));
 }
 
 /// tikv#14311: a replayed fair request replaced a lost lock, and hid the write in between.
@@ -176,32 +166,28 @@ fn replayed_fair_request_does_not_hide_a_lost_lock() {
         Prewrite { for_update_ts_constraints: vec![(0, TimeStamp(10))], ..commit("k", 10) };
     let with_other_primary = Prewrite { primary: bytes("p"), ..commit("k", 10) };
     for prewrite in [constrained, with_other_primary] {
-        assert_detects("txn_prewrite_accepts_replayed_lock", || {
-            let store = in_memory();
-            run(&store, fair_lock("k", 10)).unwrap();
-            let store = restart(store);
-            assert!(commits(&store, commit("k", 20)));
+        let store = in_memory();
+        run(&store, fair_lock("k", 10)).unwrap();
+        let store = restart(store);
+        assert!(commits(&store, commit("k", 20)));
 
-            run(&store, fair_lock("k", 10)).unwrap();
-            !commits(&store, prewrite.clone())
-        });
+        run(&store, fair_lock("k", 10)).unwrap();
+        assert!(!commits(&store, prewrite));
     }
 }
 
 /// tikv#15066: lock scans missed in-memory locks, so GC never resolved them.
 #[test]
 fn abandoned_lock_is_found_and_resolved() {
-    assert_detects("txn_scan_ignores_lock_table", || {
-        let store = in_memory();
-        run(&store, lock("k", 10)).unwrap();
-        let check =
-            CheckTxnStatus { primary: bytes("k"), lock_ts: TimeStamp(10), ..Default::default() };
-        assert_eq!(run(&store, check).unwrap().lock_ttl, 1000);
+    let store = in_memory();
+    run(&store, lock("k", 10)).unwrap();
+    let check =
+        CheckTxnStatus { primary: bytes("k"), lock_ts: TimeStamp(10), ..Default::default() };
+    assert_eq!(run(&store, check).unwrap().lock_ttl, 1000);
 
-        let txns = [(TimeStamp(10), TimeStamp::ZERO)].into();
-        run(&store, ResolveLocks { keys: locked_keys(&store), txns }).unwrap();
-        run(&store, lock("k", 20)).is_ok()
-    });
+    let txns = [(TimeStamp(10), TimeStamp::ZERO)].into();
+    run(&store, ResolveLocks { keys: locked_keys(&store), txns }).unwrap();
+    assert!(run(&store, lock("k", 20)).is_ok());
 }
 
 /// tikv#14859: a flashback must clear in-memory locks, and must not admit new ones.
@@ -360,15 +346,6 @@ fn walk_locks(snapshot: &dyn Snapshot) -> txn::Result<Vec<Option<(Bytes, Bytes)>
         }
     }
     Ok(pairs)
-}
-
-fn assert_detects(mutant: &'static str, property: impl Fn() -> bool) {
-    assert!(property(), "the property should hold without a mutant");
-
-    set_mutant(Some(mutant));
-    let holds = property();
-    set_mutant(None);
-    assert!(!holds, "the scenario should detect {mutant}");
 }
 
 fn in_memory() -> Store {

@@ -63,8 +63,7 @@ pub(super) fn record_commit(
             short_value: lock.short_value,
             // This record overwrites the rollback record of any transaction that started at
             // `commit_ts`, so preserve that rollback as a flag.
-            has_overlapped_rollback: lock.rollback_ts.contains(&commit_ts)
-                && !mutant!("txn_commit_overwrites_rollback"),
+            has_overlapped_rollback: lock.rollback_ts.contains(&commit_ts),
             last_change: lock.last_change,
             ..Write::new(kind, lock.start_ts)
         };
@@ -160,9 +159,6 @@ fn put_rollback(
 
     let record = match overlapped {
         None => Write::rollback(start_ts, is_protected),
-        Some(_) if mutant!("txn_rollback_overwrites_commit") => {
-            Write::rollback(start_ts, is_protected)
-        }
         Some(write) => Write { has_overlapped_rollback: true, ..write },
     };
     changes.put_write(key, start_ts, &record);

@@ -2,7 +2,7 @@
 //! the transaction back if the primary lock's TTL has expired.
 
 use engine::Snapshot;
-use types::{Bytes, TimeStamp, marks::mutant};
+use types::{Bytes, TimeStamp};
 
 use super::{Command, Outcome, actions};
 use crate::{
@@ -200,9 +200,7 @@ impl CheckTxnStatus {
 
             // The new `min_commit_ts` must be persisted, because the caller will ignore the lock on
             // the assumption that the transaction commits later.
-            if !mutant!("txn_push_is_not_written") {
-                changes.put_lock(key, &lock);
-            }
+            changes.put_lock(key, &lock);
         }
 
         let can_bypass = caller_ts == TimeStamp::MAX

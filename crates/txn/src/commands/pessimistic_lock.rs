@@ -313,7 +313,7 @@ impl PessimisticLock {
 
         // A stale request must not recreate the lock of a transaction that has already ended.
         let start_ts = self.start_ts;
-        if commit_ts >= start_ts && !mutant!("txn_lock_ignores_ended_txn") {
+        if commit_ts >= start_ts {
             let record = reader.txn_record(key, start_ts)?;
             let key = key.user().clone();
             if record.is_rollback() {

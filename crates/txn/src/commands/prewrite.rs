@@ -652,7 +652,7 @@ impl<'a> Attempt<'a> {
             // The client gave up on this forced request, and then chose another primary.
             None => lock.is_locked_with_conflict && lock.primary != request.primary,
         };
-        if is_stale && !mutant!("txn_prewrite_accepts_replayed_lock") {
+        if is_stale {
             // The original lock was lost, and a stale request locked the key again. Other
             // transactions may have written the key in between.
             return Err(request.lock_not_found(key).into());
@@ -705,10 +705,7 @@ impl<'a> Attempt<'a> {
         while let Some((commit_ts, write)) = &newest {
             let commit_ts = *commit_ts;
             let conflict = |reason| request.conflict(key, (write.start_ts, commit_ts), reason);
-            if commit_ts == start_ts
-                && write.has_rollback()
-                && !mutant!("txn_prewrite_ignores_own_rollback")
-            {
+            if commit_ts == start_ts && write.has_rollback() {
                 return Err(conflict(ConflictReason::SelfRolledBack).into());
             }
             if commit_ts <= start_ts {

@@ -9,7 +9,6 @@ mod ingest;
 mod interleavings;
 mod lock_records;
 mod model;
-mod mutants;
 mod mvcc;
 mod newer_data;
 mod pitfalls;

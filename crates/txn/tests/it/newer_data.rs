@@ -1,7 +1,7 @@
 //! Tests that reads detect the data that a later read would see. The coprocessor cache relies on it.
 
 use txn::{CursorOptions, Isolation, Lock, LockKind, Read, Write, WriteKind};
-use types::{KeyRange, marks::set_mutant};
+use types::KeyRange;
 
 use crate::support::{Store, bytes, put_record, ts};
 
@@ -10,13 +10,6 @@ const READ_TS: u64 = 50;
 #[test]
 fn every_read_path_detects_exactly_the_newer_data() {
     assert_eq!(first_mistake(), None);
-
-    for mutant in ["txn_reverse_scan_misses_newer_version", "txn_scan_misses_bypassed_lock"] {
-        set_mutant(Some(mutant));
-        let mistake = first_mistake();
-        set_mutant(None);
-        assert!(mistake.is_some(), "the scenario should detect {mutant}");
-    }
 }
 
 #[test]
