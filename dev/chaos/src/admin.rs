@@ -6,9 +6,10 @@ use anyhow::{Context, anyhow, bail, ensure};
 use client::shell::http;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::json;
+use testkit::{cluster::Cluster, command::tinykv_command};
 use types::RegionId;
 
-use crate::{cluster::tinykv_command, connect::retry};
+use crate::connect::retry;
 
 /// The timeout for adding an operator. The scheduler responds before the operator starts.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,6 +43,10 @@ struct StoreStatus {
 }
 
 impl Admin {
+    pub(crate) fn of(cluster: &Cluster) -> Admin {
+        Admin { binary: cluster.binary().to_owned(), endpoints: cluster.endpoints() }
+    }
+
     /// Runs `tinykv status`.
     pub(crate) async fn status(&self) -> anyhow::Result<Status> {
         self.json("status").await

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use testkit::cluster::Cluster;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    cluster::Cluster,
     dial::{Dialer, Tinykv},
     direct::{Direct, Regions},
     kv::CallResult,

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use check::{history::Action, transactions::Key};
 use client::{KeyLayout, key_mode::DEFAULT_KEYSPACE};
 use proto::{kvrpcpb, metapb, tikvpb::tikv_client::TikvClient};
+use testkit::cluster::NodeId;
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
@@ -21,7 +22,6 @@ use tonic::transport::{Channel, Endpoint};
 use types::{Peer, Region, RegionId, sync::Mutex};
 
 use crate::{
-    cluster::NodeId,
     history::Recorder,
     kv::{CallResult, Failure, Kv},
     load::{Profile, hot_key, pick_key},

@@ -3,11 +3,9 @@
 use std::{collections::BTreeMap, fs::File, path::PathBuf};
 
 use anyhow::Context;
+use testkit::cluster::{Cluster, NodeId};
 
-use crate::{
-    cluster::{Cluster, NodeId},
-    disk::{LoopDisk, check_supported, fill},
-};
+use crate::disk::{LoopDisk, check_supported, fill};
 
 /// The free space left on a nearly full disk. It is too little for the store to accept writes, but
 /// enough for a clean shutdown.

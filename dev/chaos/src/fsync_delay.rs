@@ -6,8 +6,7 @@
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
-
-use crate::cluster::{Cluster, NodeId};
+use testkit::cluster::{Cluster, NodeId};
 
 /// A delay that outlasts every fault.
 pub(crate) const HANG: Duration = Duration::from_secs(24 * 3600);

@@ -8,7 +8,7 @@
 //! | area | modules |
 //! |---|---|
 //! | test run | [`run`], [`report`] |
-//! | nodes | [`cluster`], [`process`], [`network`], [`disks`], [`disk`] |
+//! | nodes | [`testkit::cluster`], [`testkit::network`], [`disks`], [`disk`] |
 //! | nemeses | [`nemesis`] plans faults; [`stage`], `members` and `one_store` inject them |
 //! | lasting faults | [`sick`], [`fsync_delay`], [`throughput`] |
 //! | region merge | [`merges`], `emptied` |
@@ -20,7 +20,6 @@
 #![forbid(unsafe_code)]
 
 mod admin;
-pub mod cluster;
 mod connect;
 pub mod dial;
 pub mod direct;
@@ -36,11 +35,9 @@ mod members;
 pub mod merges;
 pub mod monitor;
 pub mod nemesis;
-pub mod network;
 mod one_store;
 pub mod pollers;
 pub mod probe;
-pub mod process;
 pub mod report;
 pub mod run;
 pub mod sick;

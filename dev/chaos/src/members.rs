@@ -7,14 +7,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use testkit::{cluster::NodeId, network::Flow};
 use tokio::time::sleep;
 
 use crate::{
-    cluster::NodeId,
     connect::{AVAILABILITY_TIMEOUT, dial_stores, wait_for, wait_for_replication},
     kv::Failure,
     nemesis::{Nemesis, isolate},
-    network::Flow,
     stage::{EXIT_TIMEOUT, Stage},
 };
 

@@ -1,7 +1,9 @@
 //! The available nemeses (types of fault), and the random plans that determine their order in a
 //! run.
 
-use crate::{cluster::NodeId, sick::Sickness};
+use testkit::cluster::NodeId;
+
+use crate::sick::Sickness;
 
 /// A type of fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

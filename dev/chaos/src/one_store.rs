@@ -9,10 +9,10 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
 use check::history::{Action, Observation};
+use testkit::cluster::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    cluster::NodeId,
     dial::Dialer,
     history::{Power, Recorder},
     kv::{CallResult, Failure, Kv},

@@ -11,6 +11,7 @@
 use std::{sync::Arc, time::Duration};
 
 use proto::pdpb::{AllocIdRequest, RequestHeader, ResponseHeader, TsoRequest, pd_client::PdClient};
+use testkit::cluster::Cluster;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::{
@@ -20,7 +21,6 @@ use tonic::{
 use types::TimeStamp;
 
 use crate::{
-    cluster::Cluster,
     kv::{CallResult, Failure},
     monitor::Monitor,
 };

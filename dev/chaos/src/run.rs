@@ -18,6 +18,10 @@ use check::{
     history::{Action, Content},
     transactions::{CheckResult as TxnCheckResult, Key, Writer},
 };
+use testkit::{
+    cluster::{Addresses, Cluster, ClusterLaunch},
+    network::Network,
+};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -25,7 +29,7 @@ use tokio::{
 };
 
 use crate::{
-    cluster::{Cluster, ClusterLaunch},
+    admin::Admin,
     connect::{
         AVAILABILITY_TIMEOUT, POLL_INTERVAL, STORES, dial_all, dial_stores, probe_dialer, retry,
         wait_for, wait_for_replication, watch_regions, workload_dialer,
@@ -40,7 +44,6 @@ use crate::{
     merges::{reshape, workload_keys},
     monitor::Monitor,
     nemesis::{Nemesis, Scenario, plan, plan_scheduler_faults, plan_sick_stores},
-    network::Network,
     pollers::Pollers,
     probe::Probe,
     report::{Event, Report},
@@ -63,6 +66,12 @@ const TXN_TASKS_PER_CLIENT: u16 = 4;
 
 /// The number of availability probe clients.
 const PROBES: u64 = 2;
+
+/// How long a node may take to start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a node may take to exit after SIGTERM.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The cluster settings. Small regions and short Raft logs trigger splits, merges, log compaction
 /// and snapshots within minutes. Election timeouts keep their defaults.
@@ -162,6 +171,9 @@ impl Options {
             stores,
             has_spare: matches!(self.mode, Mode::SchedulerFaults { .. }),
             settings: settings.chain(self.settings.clone()).collect(),
+            addresses: Addresses::Proxied,
+            start_timeout: START_TIMEOUT,
+            shutdown_timeout: SHUTDOWN_TIMEOUT,
         }
     }
 
@@ -278,6 +290,9 @@ impl Run {
         if self.report.is_skipped() {
             return Ok(None);
         }
+        if disks.is_none() {
+            cluster.ignore_disk_usage();
+        }
         if self.options.has_sick_stores() {
             fsync_delay::install(&mut cluster)?;
         }
@@ -289,7 +304,7 @@ impl Run {
             network.update_pids(&cluster);
         }
         if self.options.has_sick_stores() {
-            sick::wait_until_healthy(&cluster.admin()).await?;
+            sick::wait_until_healthy(&Admin::of(&cluster)).await?;
         }
         let starts = vec![millis(cluster.wait_until_ready().await?)];
 
@@ -459,7 +474,7 @@ impl Run {
         self.last_txns = Some(last.context("cannot read the final transactional snapshot")?);
 
         if self.options.has_sick_stores() {
-            stage.cluster.admin().verify(sick::REACTION_TIMEOUT).await?;
+            Admin::of(&stage.cluster).verify(sick::REACTION_TIMEOUT).await?;
             self.report.verified = true;
         }
         stage.check_no_exits().await

@@ -13,23 +13,24 @@ mod moves;
 use std::{convert::Infallible, time::Duration};
 
 use anyhow::{Context, ensure};
+use selfks::Checks;
+use testkit::{cluster::NodeId, network::Flow};
 use tokio::{task::JoinSet, time::sleep};
 use types::StoreId;
 
-use self::checks::{Checks, Expected};
-pub(crate) use self::{
-    checks::{REACTION_TIMEOUT, wait_until_healthy},
-    moves::MoveCounter,
-};
 use crate::{
-    cluster::NodeId,
+    admin::Admin,
     connect::wait_for,
     direct::{Direct, RAW, region_key},
     fsync_delay::{self, Files, HANG},
     load::{self, Profile},
     nemesis::isolate,
-    network::Flow,
     stage::Stage,
+};
+
+pub(crate) use self::{
+    checks::{REACTION_TIMEOUT, wait_until_healthy},
+    moves::MoveCounter,
 };
 
 /// The number of stores. Replicas can move only if there are more stores than replicas.
@@ -149,7 +150,7 @@ impl Stage {
         let client = self.client.clone();
         tasks.spawn(bulk::overwrite(client, self.recorder.clone(), profile.bulk_interval));
         let stores = self.direct.iter().map(|store| StoreId(store.id)).collect();
-        let admin = self.cluster.admin();
+        let admin = Admin::of(&self.cluster);
         tasks.spawn(moves::request(admin, self.regions.clone(), stores, self.rng.fork()));
         Ok(tasks)
     }

@@ -7,10 +7,13 @@
 use std::{process::ExitStatus, time::Duration};
 
 use anyhow::{Context, bail};
+use testkit::{
+    cluster::{Cluster, NodeId, Version},
+    network::{Flow, Network},
+};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    cluster::{Cluster, NodeId, Version},
     connect::AVAILABILITY_TIMEOUT,
     dial::Tinykv,
     direct::{Direct, RAW, ReadAs, Regions},
@@ -19,7 +22,6 @@ use crate::{
     load::{RawLoad, Tally},
     monitor::Monitor,
     nemesis::{Nemesis, partition},
-    network::{Flow, Network},
     probe::{PROBE_KEY, Probe},
     report::Event,
     txn_history::TxnRecorder,

@@ -8,11 +8,11 @@ use std::{fmt, path::PathBuf, time::Duration};
 
 use anyhow::{anyhow, ensure};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
+use testkit::cluster::{Addresses, Cluster, ClusterLaunch, NodeId};
 use tokio::time::sleep;
 
 use crate::{
     admin::Admin,
-    cluster::{Cluster, ClusterLaunch, NodeId},
     connect::{STORES, retry, wait_for_replication, workload_dialer},
     dial::Tinykv,
     direct::Regions,
@@ -80,23 +80,23 @@ pub async fn measure(
     // The disks are declared first, so that they outlive the processes.
     let mut disks = None;
     let mut cluster = Cluster::new(ClusterLaunch {
-        binary,
-        older: None,
-        dir,
-        schedulers: 1,
         stores: STORES,
-        has_spare: false,
         settings,
+        addresses: Addresses::SharedHost,
+        ..ClusterLaunch::new(&binary, &dir, &[])
     })?;
     match fault {
-        Fault::Slow => fsync_delay::install(&mut cluster)?,
+        Fault::Slow => {
+            cluster.ignore_disk_usage();
+            fsync_delay::install(&mut cluster)?;
+        }
         Fault::Full => {
             disks = Some(Disks::create(&mut cluster, DISK_MIB).map_err(|reason| anyhow!(reason))?);
         }
     }
     start(&mut cluster).await?;
 
-    let admin = cluster.admin();
+    let admin = Admin::of(&cluster);
     let healthy: Window = admin.json(HEALTHY_BENCHMARK).await?;
     ensure!(healthy.errors == 0, "{} requests failed before the fault", healthy.errors);
 
@@ -121,16 +121,11 @@ pub async fn measure(
 
 /// Starts the nodes, splits the benchmark's keys, and gives each store a third of the leaders.
 async fn start(cluster: &mut Cluster) -> anyhow::Result<()> {
-    for node_id in cluster.node_ids() {
-        let node = cluster.node_mut(node_id);
-        node.advertised = node.addr.clone();
-        cluster.start(node_id)?;
-    }
-    cluster.wait_until_ready().await?;
+    cluster.start_and_wait(&cluster.node_ids()).await?;
     let client = workload_dialer(0).dial(&cluster.endpoints()).await?;
     wait_for_replication(&client, &Regions::default()).await?;
 
-    let admin = cluster.admin();
+    let admin = Admin::of(cluster);
     admin.json::<IgnoredAny>(&format!("bench regions --regions {REGIONS} --seconds 1")).await?;
     retry(REACTION_TIMEOUT, async || spread_leaders(&admin, &client).await).await
 }

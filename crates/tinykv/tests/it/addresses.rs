@@ -4,11 +4,12 @@
 use std::{path::Path, thread};
 
 use serde_json::Value;
-
-use crate::{
-    processes::{Running, TINYKV, output},
-    schedulers::unique_loopback_host,
+use testkit::{
+    address::unique_loopback_host,
+    command::{Running, output},
 };
+
+use crate::processes::TINYKV;
 
 const STORE: &str = env!("CARGO_BIN_EXE_tinykv-server");
 const SCHEDULER: &str = env!("CARGO_BIN_EXE_tinyscheduler-server");
@@ -95,7 +96,7 @@ fn course_binaries_accept_ipv6() {
 fn tls_cluster_restarts_on_new_addresses() {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
-    let hosts: Vec<String> = (241..=246).map(unique_loopback_host).collect();
+    let hosts: Vec<String> = (0..6).map(|_| unique_loopback_host()).collect();
     let tls = certificates(root, &hosts);
     let roles = format!("--config security.roles-path={}/tls/roles.toml", root.display());
 

@@ -2,11 +2,12 @@
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use client::{CertificateFiles, Client, Options, Security};
+use testkit::block_on;
 use types::{ApiMode, Code};
 
 use crate::{
     addresses::{certificates, run, start},
-    processes::{TINYKV, block_on},
+    processes::TINYKV,
 };
 
 #[test]

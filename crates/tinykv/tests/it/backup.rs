@@ -2,9 +2,8 @@
 #![cfg(feature = "cli")]
 
 use std::{
-    io::Write as _,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -24,6 +23,7 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use runtime::fs::FileLock;
+use testkit::command::run_with_input;
 use tinykv::{ApiMode, Cf, Cluster};
 use types::{Bytes, Code, KeyRange};
 
@@ -634,19 +634,15 @@ pub(crate) fn tinykv(cluster: &Cluster, args: &[&str]) -> String {
 
 /// Runs a `tinykv` command with `input` on stdin. Returns its exit code, stdout and stderr.
 pub(crate) fn run(cluster: &Cluster, args: &[&str], input: &[u8]) -> (Option<i32>, String, String) {
-    let mut child = command(cluster, args).stdin(Stdio::piped()).spawn().unwrap();
-    // Ignore write errors, because a command that does not read stdin may have exited already.
-    let _ = child.stdin.take().unwrap().write_all(input);
-    let output = child.wait_with_output().unwrap();
+    let output = run_with_input(&mut command(cluster, args), input);
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code(), text(output.stdout), text(output.stderr))
 }
 
 fn command(cluster: &Cluster, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tinykv"));
-    command.args(args).args(["--timeout", "60s"]).env_remove("TINYKV_CONFIG_FILE");
+    let mut command = testkit::command::command(env!("CARGO_BIN_EXE_tinykv"), Path::new("."));
+    command.args(args).args(["--timeout", "60s"]);
     command.env("TINYKV_ENDPOINTS", cluster.endpoints().join(","));
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 

@@ -10,13 +10,11 @@ use std::{
 
 use eventually::eventually_blocking;
 use server::config::Compression;
+use testkit::command::output;
 use tinykv::{Cluster, Config, Db, Key};
 use types::{Code, KeyRange};
 
-use crate::{
-    processes::{TINYKV, output},
-    tidb::ingest::ingest,
-};
+use crate::{processes::TINYKV, tidb::ingest::ingest};
 
 /// The marker fits in one group of a memcomparable key.
 const MARKER: &[u8] = b"CANARY";

@@ -1,12 +1,10 @@
 //! Tests the data commands, the shell and the admin commands against an embedded cluster.
 #![cfg(feature = "cli")]
 
-use std::{
-    io::Write as _,
-    process::{Command, Stdio},
-};
+use std::path::Path;
 
 use eventually::eventually_blocking;
+use testkit::command::{command, run_with_input};
 use tinykv::{ApiMode, Cluster};
 
 struct Fixture {
@@ -29,18 +27,9 @@ impl Fixture {
     }
 
     fn run_with(&self, stdin: &[u8], args: &[&str]) -> CommandOutput {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_tinykv"))
-            .args(args)
-            .env("TINYKV_ENDPOINTS", self.cluster.endpoints().join(","))
-            .env_remove("TINYKV_CONFIG_FILE")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        // Ignore write errors, because a command that does not read stdin may have exited already.
-        let _ = child.stdin.take().unwrap().write_all(stdin);
-        let output = child.wait_with_output().unwrap();
+        let mut command = command(env!("CARGO_BIN_EXE_tinykv"), Path::new("."));
+        command.args(args).env("TINYKV_ENDPOINTS", self.cluster.endpoints().join(","));
+        let output = run_with_input(&mut command, stdin);
         CommandOutput {
             code: output.status.code(),
             stdout: output.stdout,

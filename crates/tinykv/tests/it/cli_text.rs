@@ -2,17 +2,16 @@
 //! cluster.
 #![cfg(feature = "cli")]
 
-use std::process::{Command, Output, Stdio};
+use std::{path::Path, process::Output};
+
+use testkit::command::command;
 
 /// An address with no listener. The port is privileged and unused.
 const CLOSED_ADDR: &str = "127.0.0.1:1";
 
 fn tinykv(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_tinykv"))
+    command(env!("CARGO_BIN_EXE_tinykv"), Path::new("."))
         .args(args)
-        .env_remove("TINYKV_ENDPOINTS")
-        .env_remove("TINYKV_CONFIG_FILE")
-        .stdin(Stdio::null())
         .output()
         .expect("the tinykv binary should run")
 }

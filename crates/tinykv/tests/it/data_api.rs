@@ -3,7 +3,9 @@
 
 use std::path::Path;
 
-use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, command, output};
+use testkit::command::{Running, command, output};
+
+use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/http_api.sh");
 

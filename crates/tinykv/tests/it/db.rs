@@ -361,8 +361,10 @@ mod kill {
 
     use types::KeyRange;
 
+    use testkit::{block_on, command::Running};
+
     use super::*;
-    use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on};
+    use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
     /// Makes the test binary run [`write_until_killed`] in this directory.
     const WRITER_DIR: &str = "EMBEDDED_WRITER_DIR";

@@ -7,9 +7,10 @@ use client::shell::http;
 use eventually::{eventually, eventually_blocking};
 use flate2::read::GzDecoder;
 use serde_json::Value;
+use testkit::command::{Running, command, output};
 use tinykv::Cluster;
 
-use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, command, output};
+use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
 /// The text in every key and value. It repeats, so that some copy is intact in any grouping of the
 /// bytes.

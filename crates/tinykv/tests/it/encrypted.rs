@@ -2,16 +2,21 @@
 //! for incomplete TLS settings, and the rolling migration from plaintext to TLS.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
-use std::{path::Path, thread};
+use std::path::Path;
 
 use client::{CertificateFiles, Client, Options, Security};
 use eventually::{eventually, eventually_blocking};
+use testkit::{
+    block_on,
+    cluster::{Cluster, ClusterLaunch, NodeId},
+    command::{Running, command, output},
+};
 use tokio::sync::watch;
 use types::{Code, KeyRange, PeerRole};
 
 use crate::{
-    processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on, output},
-    schedulers::{run_counter, unique_loopback_host, wait_for_progress, wait_for_promotions},
+    processes::{EPHEMERAL_PORTS, TINYKV},
+    schedulers::{run_counter, wait_for_progress, wait_for_promotions},
 };
 
 #[test]
@@ -124,7 +129,7 @@ fn issued_certificates_enforce_tls_and_roles() {
     assert!(stderr.starts_with("error[TK1032]: "), "{stderr}");
 
     // The TLS settings can also come from environment variables.
-    let mut command = crate::processes::command(TINYKV, dir);
+    let mut command = command(TINYKV, dir);
     command.args(["get", "hello", "-e", &format!("https://{endpoint}")]);
     command.env("TINYKV_SECURITY__CA_PATH", "tls/ca.pem");
     command.env("TINYKV_SECURITY__CERT_PATH", "tls/reader.pem");
@@ -187,29 +192,19 @@ fn log_status_and_doctor_warn_about_expiry_and_roles() {
 
 const NODES: usize = 3;
 
-/// Three nodes with fixed addresses. Each runs a scheduler member and a store.
-struct Nodes<'a> {
-    dir: &'a Path,
-    schedulers: Vec<String>,
-}
-
-impl Nodes<'_> {
-    fn host(node: usize) -> String {
-        unique_loopback_host(101 + node)
-    }
-
-    fn run(&self, node: usize, more: &[&str]) -> Running {
-        let dir = self.dir.join(format!("node-{node}"));
-        std::fs::create_dir_all(&dir).unwrap();
-        let [store, status] = [20160, 20180].map(|port| format!("{}:{port}", Nodes::host(node)));
-        let scheduler = &self.schedulers[node];
-        let all = self.schedulers.join(",");
-        let mut args = vec!["start", "--data", "data", "--addr", &store, "--status-addr", &status];
-        args.extend(["--scheduler-addr", scheduler, "--initial-cluster", &all]);
-        args.extend(["--config", "storage.api=v2"]);
-        args.extend(more);
-        Running::start(TINYKV, &dir, &args).0
-    }
+/// Starts a scheduler member that also runs a store, without waiting for it.
+fn start_node(cluster: &mut Cluster, node_id: NodeId, tls_flags: &[&str]) {
+    let node = cluster.node(node_id);
+    let flags = format!(
+        "--addr {}:20160 --status-addr {} --scheduler-addr {} --initial-cluster {}",
+        node.host(),
+        node.status_addr,
+        node.addr,
+        cluster.endpoints()
+    );
+    let mut flags = Vec::from_iter(flags.split(' '));
+    flags.extend(tls_flags);
+    cluster.start_with(node_id, &flags).unwrap();
 }
 
 /// Waits until the scheduler and all regions have three voters, so that the cluster tolerates the
@@ -225,13 +220,17 @@ async fn wait_until_replicated(client: &Client) {
     eventually("all regions are replicated", regions, |all| all.iter().all(is_replicated)).await;
 }
 
-#[test]
-fn rolling_migration_to_tls_fails_no_request() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn rolling_migration_to_tls_fails_no_request() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let hosts: Vec<String> = (0..NODES).map(Nodes::host).collect();
+    let launch = ClusterLaunch::new(Path::new(TINYKV), dir, &["storage.api=v2"]);
+    let launch = ClusterLaunch { schedulers: NODES, stores: 0, ..launch };
+    let mut cluster = Cluster::new(launch).unwrap();
+    let endpoints = cluster.endpoints();
+
     let mut issue = vec!["cert", "issue", "--dir", "tls", "--name", "node", "--role", "peer"];
-    issue.extend(hosts.iter().flat_map(|host| ["--host", host]));
+    issue.extend(cluster.nodes().iter().flat_map(|node| ["--host", node.host()]));
     for args in [&["cert", "ca", "--dir", "tls"][..], &issue] {
         assert_eq!(output(TINYKV, dir, args).0, 0);
     }
@@ -247,42 +246,35 @@ fn rolling_migration_to_tls_fails_no_request() {
     let tls_only = ["--ca", &ca, "--cert", &cert, "--key", &key];
     let tls_and_plaintext = [&tls_only[..], &["--config", "security.accept-plain=true"]].concat();
 
-    let schedulers = hosts.iter().map(|host| format!("{host}:2379")).collect();
-    let cluster = Nodes { dir, schedulers };
     // Start the nodes concurrently, because no node becomes ready until a majority is running.
-    let mut nodes: Vec<Running> = thread::scope(|scope| {
-        let spawn_node = |node| {
-            let cluster = &cluster;
-            scope.spawn(move || cluster.run(node, &[]))
-        };
-        let handles: Vec<_> = (0..NODES).map(spawn_node).collect();
-        handles.into_iter().map(|node| node.join().unwrap()).collect()
-    });
+    for node in cluster.node_ids() {
+        start_node(&mut cluster, node, &[]);
+    }
+    cluster.wait_until_ready().await.unwrap();
 
-    block_on(async {
-        // In the first pass, nodes enable TLS but still accept plaintext clients. In the second
-        // pass, clients use TLS and nodes stop accepting plaintext.
-        let security = Security::open(files).unwrap();
-        for (settings, security) in
-            [(&tls_and_plaintext[..], Security::default()), (&tls_only[..], security)]
-        {
-            let client = Client::with_security(&cluster.schedulers, Options::default(), security)
-                .await
-                .unwrap();
-            wait_until_replicated(&client).await;
+    // In the first pass, nodes enable TLS but still accept plaintext clients. In the second
+    // pass, clients use TLS and nodes stop accepting plaintext.
+    let security = Security::open(files).unwrap();
+    for (settings, security) in
+        [(&tls_and_plaintext[..], Security::default()), (&tls_only[..], security)]
+    {
+        let client = Client::with_security(endpoints.split(','), Options::default(), security)
+            .await
+            .unwrap();
+        wait_until_replicated(&client).await;
 
-            let (progress, mut progress_rx) = watch::channel(0);
-            let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
-            for node in 0..NODES {
-                nodes.remove(0).stop();
-                nodes.push(cluster.run(node, settings));
-                wait_for_progress(&mut progress_rx).await;
-            }
-            drop(progress_rx);
-            load.await.unwrap();
+        let (progress, mut progress_rx) = watch::channel(0);
+        let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
+        for node in cluster.node_ids() {
+            cluster.stop(node).await.unwrap();
+            start_node(&mut cluster, node, settings);
+            cluster.wait_until_ready().await.unwrap();
+            wait_for_progress(&mut progress_rx).await;
         }
+        drop(progress_rx);
+        load.await.unwrap();
+    }
 
-        let error = Client::connect(&cluster.schedulers, Options::default()).await.unwrap_err();
-        assert_eq!(error.code(), Code::TlsMismatch, "{error}");
-    });
+    let error = Client::connect(endpoints.split(','), Options::default()).await.unwrap_err();
+    assert_eq!(error.code(), Code::TlsMismatch, "{error}");
 }

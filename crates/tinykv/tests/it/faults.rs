@@ -312,7 +312,9 @@ async fn split_at_a_raw_key_rules_out_transactional_keys() {
 #[cfg(all(feature = "cli", target_os = "linux"))]
 #[tokio::test]
 async fn faults_apply_to_a_cluster_with_tls_and_roles() {
-    use crate::processes::{TINYKV, output};
+    use testkit::command::output;
+
+    use crate::processes::TINYKV;
 
     let dir = tempfile::tempdir().unwrap();
     let issue = ["cert", "issue", "--dir", ".", "--name", "node", "--role", "peer"];

@@ -5,8 +5,9 @@
 use eventually::eventually_blocking;
 use proto::pdpb::{self, pd_client::PdClient};
 use serde_json::Value;
+use testkit::command::{Running, output};
 
-use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, output};
+use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
 #[test]
 fn status_advises_gc_until_a_round_has_run() {

@@ -2,13 +2,13 @@
 #![cfg(feature = "cli")]
 
 use std::{
-    path::Path,
     process::{Command, Stdio},
     time::Duration,
 };
 
 use client::shell::http;
 use eventually::eventually_blocking;
+use testkit::command::shell;
 use tinykv::{ApiMode, Cluster, ClusterBuilder, Key, Node};
 use tokio::runtime::Runtime;
 use types::KeyMode;
@@ -34,14 +34,9 @@ impl Fixture {
     }
 
     fn command(&self, script: &str) -> Command {
-        let bin_dir = Path::new(env!("CARGO_BIN_EXE_tinykv")).parent().unwrap().display();
-        let mut command = Command::new("sh");
-        command
-            .args(["-ec", &format!("exec 2>&1; {script}")])
-            .current_dir(self.dir.path())
-            .env("PATH", format!("{bin_dir}:{}", std::env::var("PATH").unwrap()))
-            .env("TINYKV_ENDPOINTS", self.cluster.endpoints().join(","))
-            .env_remove("TINYKV_CONFIG_FILE");
+        let endpoints = self.cluster.endpoints().join(",");
+        let mut command = shell(env!("CARGO_BIN_EXE_tinykv"), self.dir.path(), &endpoints);
+        command.args(["-ec", &format!("exec 2>&1; {script}")]);
         command
     }
 

@@ -6,9 +6,10 @@ use std::{fs, path::Path, time::Duration};
 use client::shell::http;
 use eventually::{eventually, eventually_blocking};
 use serde_json::{Value, json};
+use testkit::command::{Running, output};
 use tinykv::{ApiMode, Cluster, KeyRange, Node};
 
-use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, output};
+use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

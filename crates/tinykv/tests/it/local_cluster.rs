@@ -3,9 +3,10 @@
 
 use std::net::TcpListener;
 
+use testkit::command::{Running, output};
 use tinykv::Cluster;
 
-use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, output};
+use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
 fn dev<'a>(args: &[&'a str]) -> Vec<&'a str> {
     [&["dev"], args, &EPHEMERAL_PORTS].concat()

@@ -5,8 +5,9 @@ use std::{fs, path::Path};
 
 use eventually::eventually_blocking;
 use serde_json::Value;
+use testkit::command::{Running, output};
 
-use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, output};
+use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
 /// Waits until the log has `count` records with `message`, and returns the first one.
 fn wait_for_records(dir: &Path, message: &str, count: usize) -> Value {

@@ -5,20 +5,18 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use backup::{LocalStorage, Repository};
-use chaos::{
-    cluster::{Cluster, ClusterLaunch},
-    direct::{Regions, TXN, region_key},
-    network::Network,
-};
-use client::{Client, Options, Pair, RegionInfo, TxnClient, shell::http};
+use chaos::direct::{Regions, TXN, region_key};
+use client::{Client, Options, Pair, RegionInfo, shell::http};
 use eventually::eventually;
 use serde_json::json;
-use types::{Bytes, KeyRange, TimeStamp};
+use testkit::{
+    bank::{ACCOUNTS, TOTAL, Transfer, account, create_accounts, total},
+    cluster::{Addresses, Cluster, ClusterLaunch},
+    network::Network,
+};
+use types::{KeyRange, TimeStamp};
 
 use crate::processes::TINYKV;
-
-const ACCOUNTS: usize = 40;
-const INITIAL_BALANCE: i64 = 100;
 
 /// The number of merges that the scheduler runs at a time. A low number spreads them over time.
 const CONCURRENT_MERGES: usize = 3;
@@ -43,24 +41,14 @@ struct TestCluster {
 
 impl TestCluster {
     async fn start(dir: &Path, stores: usize) -> TestCluster {
-        let mut settings = Vec::from(SETTINGS.map(str::to_owned));
-        settings.push(format!("replication.max-replicas={stores}"));
-        let mut nodes = Cluster::new(ClusterLaunch {
-            binary: TINYKV.into(),
-            older: None,
-            dir: dir.to_owned(),
-            schedulers: 1,
-            stores,
-            has_spare: false,
-            settings,
-        })
-        .unwrap();
+        let mut launch = ClusterLaunch::new(Path::new(TINYKV), dir, &SETTINGS);
+        launch.stores = stores;
+        launch.addresses = Addresses::Proxied;
+        launch.settings.push(format!("replication.max-replicas={stores}"));
+        let mut nodes = Cluster::new(launch).unwrap();
 
         let network = Network::start(&nodes).await.unwrap();
-        for node_id in nodes.node_ids() {
-            nodes.start(node_id).unwrap();
-        }
-        nodes.wait_until_ready().await.unwrap();
+        nodes.start_and_wait(&nodes.node_ids()).await.unwrap();
         let client = Client::connect([nodes.endpoints()], Options::default()).await.unwrap();
         let cluster = TestCluster { nodes, _network: network, client, regions: Regions::default() };
 
@@ -137,41 +125,15 @@ impl TestCluster {
     }
 }
 
-fn account(number: usize) -> Bytes {
-    format!("account-{number:03}").into()
-}
-
-fn amount(value: &Bytes) -> i64 {
-    std::str::from_utf8(value).unwrap().parse().unwrap()
-}
-
-fn total(accounts: &[Pair]) -> i64 {
-    accounts.iter().map(|pair| amount(&pair.value)).sum()
-}
-
-/// Moves one unit of money from an account to the account in the opposite half of the key range.
-async fn transfer(txns: &TxnClient, from: usize) -> client::Result<()> {
-    let mut txn = txns.begin().await?;
-    for (number, change) in [(from, -1), ((from + ACCOUNTS / 2) % ACCOUNTS, 1)] {
-        let balance = txn.get(account(number)).await?.expect("account should exist");
-        txn.put(account(number), (amount(&balance) + change).to_string()).await?;
-    }
-    txn.commit().await.map(drop)
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::start(&dir.path().join("source"), 3).await;
-    let mut txn = cluster.client.txn().begin().await.unwrap();
-    for number in 0..ACCOUNTS {
-        txn.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
-    }
-    txn.commit().await.unwrap();
     let txns = cluster.client.txn();
+    create_accounts(&txns).await;
     let workload = tokio::spawn(async move {
         for from in (0..ACCOUNTS / 2).cycle() {
-            transfer(&txns, from).await.unwrap();
+            Transfer::to_opposite(from).run(&txns).await.unwrap();
         }
     });
 
@@ -189,7 +151,7 @@ async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
     let name = repository.find(None).await.unwrap();
     let backup_ts = repository.manifest(&name).await.unwrap().header.backup_ts;
     let backed_up = cluster.accounts(Some(backup_ts)).await;
-    assert_eq!(total(&backed_up), INITIAL_BALANCE * ACCOUNTS as i64);
+    assert_eq!(total(&backed_up), TOTAL);
 
     // Lose two stores while merges are in flight.
     let lost = &cluster.nodes.stores()[1..];
@@ -229,7 +191,7 @@ async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
     assert!(starts.chain([&b""[..]]).eq([&b""[..]].into_iter().chain(ends)), "{regions:?}");
     let recovered = cluster.accounts(None).await;
     for from in 0..ACCOUNTS {
-        transfer(&cluster.client.txn(), from).await.unwrap();
+        Transfer::to_opposite(from).run(&cluster.client.txn()).await.unwrap();
     }
     assert_eq!(cluster.accounts(None).await, recovered, "opposite transfers should cancel out");
     // Older versions are intact.

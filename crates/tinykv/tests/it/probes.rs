@@ -4,13 +4,13 @@
 use std::path::Path;
 
 use eventually::eventually;
-use tinykv::{Cluster, Node};
-use tokio::net::TcpSocket;
-
-use crate::{
-    processes::{Running, TINYKV, command, output},
-    store_health::three_stores,
+use testkit::{
+    address::reserve_address,
+    command::{Running, command, output},
 };
+use tinykv::{Cluster, Node};
+
+use crate::{processes::TINYKV, store_health::three_stores};
 
 /// Runs `tinykv probe`, and returns its exit code and its standard output.
 async fn probe(args: &str) -> (i32, String) {
@@ -31,15 +31,6 @@ async fn expect_only_live(address: &str, reason: &str) {
     let has_reason = |(code, text): &(i32, String)| *code == 8 && text.contains(reason);
     eventually(reason, async || probe(address).await, has_reason).await;
     assert_eq!(probe(&format!("{address} --live --wait 5m")).await, (0, "ok\n".to_owned()));
-}
-
-/// Reserves an address, which refuses connections until a server listens on it.
-fn reserve_address() -> (TcpSocket, String) {
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    let address = socket.local_addr().unwrap().to_string();
-    (socket, address)
 }
 
 #[tokio::test]
@@ -99,7 +90,7 @@ async fn store_is_ready_only_with_a_quorum_and_after_catching_up() {
 #[tokio::test]
 async fn node_that_waits_for_other_schedulers_is_live_and_names_them() {
     let reserved = [(); 3].map(|()| reserve_address());
-    let [own, missing, status] = reserved.each_ref().map(|(_, address)| address);
+    let [own, missing, status] = &reserved.each_ref().map(|(_, address)| address.to_string());
     let line = format!(
         "start --memory --addr 127.0.0.1:0 --status-addr {status} --scheduler-addr {own} \
          --initial-cluster {own},{missing}"

@@ -3,12 +3,7 @@
 //! Every process listens on ephemeral ports, and keeps its data in its own directory or in memory.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
-use std::{
-    future::Future,
-    io::{BufRead, BufReader, Read},
-    path::Path,
-    process::{Child, Command, Output, Stdio},
-};
+use std::path::Path;
 
 use eventually::{WithDeadline, eventually_blocking};
 use proto::{
@@ -21,106 +16,16 @@ use proto::{
         tikv_client::TikvClient,
     },
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+use testkit::{
+    block_on,
+    command::{Running, command, output},
+};
 use tokio_stream::StreamExt;
 
 pub(crate) const TINYKV: &str = env!("CARGO_BIN_EXE_tinykv");
 const STORE: &str = env!("CARGO_BIN_EXE_tinykv-server");
 const SCHEDULER: &str = env!("CARGO_BIN_EXE_tinyscheduler-server");
-
-/// Builds a command that runs `program` in `dir`, without any tinykv environment variables
-/// inherited from the test runner.
-pub(crate) fn command(program: &str, dir: &Path) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        let is_ours =
-            name.to_str().is_some_and(|name| name.starts_with("TINYKV_") || name == "LOG_LEVEL");
-        if is_ours {
-            command.env_remove(name);
-        }
-    }
-    command.current_dir(dir).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    command
-}
-
-pub(crate) fn output(program: &str, dir: &Path, args: &[&str]) -> (i32, String, String) {
-    let Output { status, stdout, stderr } = command(program, dir).args(args).output().unwrap();
-    (
-        status.code().unwrap_or(-1),
-        String::from_utf8(stdout).unwrap(),
-        String::from_utf8(stderr).unwrap(),
-    )
-}
-
-/// A running process. The process is killed on drop, so that it cannot outlive a failed test.
-pub(crate) struct Running(pub(crate) Child);
-
-impl Running {
-    /// Starts a process and waits until it is ready. Returns the process and the contents of its
-    /// ready file.
-    pub(crate) fn start(program: &str, dir: &Path, args: &[&str]) -> (Running, serde_json::Value) {
-        let ready_file = dir.join("ready.json");
-        let mut child =
-            command(program, dir).args(args).arg("--ready-file").arg(&ready_file).spawn().unwrap();
-        // The process prints its "ready" line after it has written the ready file.
-        let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines();
-        let mut seen = String::new();
-        let is_ready = lines.by_ref().map_while(Result::ok).any(|line| {
-            seen.push_str(&line);
-            seen.push('\n');
-            line.contains("ready in ") || line.contains(": ready ")
-        });
-        assert!(is_ready, "{program} {args:?} exited before it was ready; stderr:\n{seen}");
-        let text = std::fs::read_to_string(&ready_file).unwrap();
-        (Running(child), serde_json::from_str(&text).unwrap())
-    }
-
-    fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
-    }
-
-    /// Reads stderr up to the first line that contains `text`.
-    pub(crate) fn wait_for(&mut self, text: &str) {
-        let stderr = self.0.stderr.as_mut().unwrap();
-        let mut lines = BufReader::new(stderr).lines().map_while(Result::ok);
-        assert!(
-            lines.any(|line| line.contains(text)),
-            "stderr ended without a line containing {text:?}"
-        );
-    }
-
-    fn exit_code(self) -> i32 {
-        self.wait_for_exit().0
-    }
-
-    /// Stops the process gracefully with SIGTERM, and asserts that it exits with code 0.
-    pub(crate) fn stop(self) {
-        self.signal(Signal::TERM);
-        assert_eq!(self.exit_code(), 0);
-    }
-
-    /// Waits for the process to exit. Returns its exit code and the stderr output that has not been
-    /// read yet.
-    fn wait_for_exit(mut self) -> (i32, String) {
-        let mut rest = String::new();
-        self.0.stderr.take().unwrap().read_to_string(&mut rest).unwrap();
-        let status = self.0.wait().unwrap();
-        (
-            status
-                .code()
-                .unwrap_or_else(|| panic!("process was killed by a signal; stderr:\n{rest}")),
-            rest,
-        )
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 pub(crate) const EPHEMERAL_PORTS: [&str; 6] = [
     "--scheduler-addr",
@@ -155,15 +60,6 @@ fn dev_reports_addresses_and_exits_0_on_signal() {
         1,
         "--memory should create no file other than the ready file"
     );
-}
-
-pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .unwrap()
-        .block_on(future)
 }
 
 async fn channel(addr: &serde_json::Value) -> tonic::transport::Channel {

@@ -5,126 +5,82 @@
 //! while the member is down.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
-use std::{thread, time::Duration};
+use std::{path::Path, time::Duration};
 
 use client::{Client, Options, RawClient, TxnClient, shell::http};
 use eventually::eventually;
+use serde_json::Value;
+use testkit::cluster::{Cluster, ClusterLaunch, NodeId};
 use tokio::sync::watch;
 
-use crate::processes::{Running, TINYKV, block_on};
+use crate::processes::TINYKV;
 
 const MEMBERS: usize = 3;
 
-/// Returns a loopback address that no other test uses. The address is derived from the process ID
-/// and ends in the octet `host`.
-pub(crate) fn unique_loopback_host(host: usize) -> String {
-    let [.., high, low] = std::process::id().to_be_bytes();
-    format!("127.{}.{low}.{host}", high | 128)
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Creates a cluster without starting any process.
+fn new_cluster(dir: &Path) -> Cluster {
+    let launch = ClusterLaunch::new(Path::new(TINYKV), dir, &["storage.api=v2"]);
+    Cluster::new(ClusterLaunch { schedulers: MEMBERS, ..launch }).unwrap()
 }
 
-struct TestCluster {
-    root: tempfile::TempDir,
-    addresses: Vec<String>,
-    /// The member processes. `None` marks a member that was killed.
-    members: Vec<Option<Running>>,
+/// Starts a member that has no list of initial members, and waits until it is ready.
+async fn start_member(cluster: &mut Cluster, member: NodeId, flags: &[&str]) {
+    let address = cluster.node(member).addr.clone();
+    let role_flags = ["--roles", "scheduler", "--scheduler-addr", &address];
+    cluster.start_with(member, &[&role_flags, flags].concat()).unwrap();
+    cluster.wait_until_ready().await.unwrap();
 }
 
-impl TestCluster {
-    /// Creates a cluster without starting any process. The members get consecutive loopback
-    /// addresses, starting at the octet `host`.
-    fn new(host: usize) -> TestCluster {
-        let root = tempfile::tempdir().unwrap();
-        let addresses =
-            (host..host + MEMBERS).map(|host| format!("{}:2379", unique_loopback_host(host)));
-        TestCluster { root, addresses: addresses.collect(), members: Vec::new() }
-    }
+async fn start_store(cluster: &mut Cluster, endpoints: &str) {
+    let mut flags = vec!["--roles", "store", "-e", endpoints];
+    flags.extend(["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"]);
+    // The store discovers new scheduler members when it sends heartbeats, so use a short heartbeat
+    // interval.
+    flags.extend(["--config", "raftstore.pd-store-heartbeat-tick-interval=1s"]);
+    cluster.start_with(NodeId::Store(1), &flags).unwrap();
+    cluster.wait_until_ready().await.unwrap();
+}
 
-    /// Starts the initial members of a new cluster. The members start concurrently, because no
-    /// member becomes ready until a majority is running.
-    fn start() -> TestCluster {
-        let mut cluster = TestCluster::new(1);
-        cluster.members = thread::scope(|scope| {
-            let spawn_member = |member| {
-                let cluster = &cluster;
-                scope.spawn(move || cluster.run_member(member))
-            };
-            let handles: Vec<_> = (0..MEMBERS).map(spawn_member).collect();
-            handles.into_iter().map(|member| Some(member.join().unwrap())).collect()
-        });
-        cluster
-    }
+async fn get_json(address: &str, path: &str) -> Value {
+    serde_json::from_str(&http::get(address, path, TIMEOUT).await.unwrap().body).unwrap()
+}
 
-    fn run(&self, name: &str, args: &[&str]) -> Running {
-        let dir = self.root.path().join(name);
-        std::fs::create_dir_all(&dir).unwrap();
-        let args = ["start", "--data", "data", "--config", "storage.api=v2"].iter().chain(args);
-        Running::start(TINYKV, &dir, &Vec::from_iter(args.copied())).0
-    }
+/// Returns the time of the store's last heartbeat, in nanoseconds since the Unix epoch.
+async fn last_heartbeat(scheduler: &str) -> u64 {
+    let stores = get_json(scheduler, "/pd/api/v1/stores").await;
+    stores["stores"][0]["store"]["last_heartbeat"].as_u64().unwrap()
+}
 
-    fn run_member(&self, member: usize) -> Running {
-        self.run_with(member, &["--initial-cluster", &self.addresses.join(",")])
-    }
-
-    fn run_with(&self, member: usize, others: &[&str]) -> Running {
-        let role_flags = ["--roles", "scheduler", "--scheduler-addr", &self.addresses[member]];
-        self.run(&format!("scheduler-{member}"), &[&role_flags, others].concat())
-    }
-
-    fn run_store(&self, endpoints: &str) -> Running {
-        let ephemeral_ports = ["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"];
-        // The store discovers new scheduler members when it sends heartbeats, so use a short
-        // heartbeat interval.
-        let fast_heartbeats = ["--config", "raftstore.pd-store-heartbeat-tick-interval=1s"];
-        let args = ["--roles", "store", "-e", endpoints]
-            .into_iter()
-            .chain(ephemeral_ports)
-            .chain(fast_heartbeats);
-        self.run("store", &Vec::from_iter(args))
-    }
-
-    /// Returns the time of the store's last heartbeat, in nanoseconds since the Unix epoch.
-    async fn last_heartbeat(&self) -> u64 {
-        let stores = http::get(&self.addresses[0], "/pd/api/v1/stores", Duration::from_secs(60));
-        let stores: serde_json::Value = serde_json::from_str(&stores.await.unwrap().body).unwrap();
-        stores["stores"][0]["store"]["last_heartbeat"].as_u64().unwrap()
-    }
-
-    /// Fetches the member list from `member`. Returns `None` if that member is not running.
-    async fn member_list(&self, member: usize) -> Option<serde_json::Value> {
-        self.members[member].as_ref()?;
-        let timeout = Duration::from_secs(60);
-        let response = http::get(&self.addresses[member], "/pd/api/v1/members", timeout).await;
-        Some(serde_json::from_str(&response.unwrap().body).unwrap())
-    }
-
-    /// Waits until all running members agree on the membership and on a running leader, and returns
-    /// the leader's index.
-    async fn leader(&self) -> usize {
-        let member_lists = async || {
-            let mut lists = Vec::new();
-            for member in 0..MEMBERS {
-                lists.extend(self.member_list(member).await);
+/// Waits until all running members agree on the membership and on a running leader, and returns
+/// the leader.
+async fn wait_for_leader(cluster: &Cluster) -> NodeId {
+    let member_lists = async || {
+        let mut lists = Vec::new();
+        for member in cluster.schedulers() {
+            if cluster.is_running(member) {
+                lists.push(get_json(&cluster.node(member).addr, "/pd/api/v1/members").await);
             }
-            lists
-        };
+        }
+        lists
+    };
 
-        let agree = |lists: &Vec<_>| self.agreed_leader(lists).is_some();
-        let lists = eventually("the members agree on a leader", member_lists, agree).await;
-        self.agreed_leader(&lists).unwrap()
-    }
+    let agree = |lists: &Vec<_>| agreed_leader(cluster, lists).is_some();
+    let lists = eventually("the members agree on a leader", member_lists, agree).await;
+    agreed_leader(cluster, &lists).unwrap()
+}
 
-    /// Returns the leader's index, if `lists` are equal and complete and the leader is running.
-    fn agreed_leader(&self, lists: &[serde_json::Value]) -> Option<usize> {
-        let first = &lists[0];
-        let url = first["leader"]["client_urls"][0].as_str()?;
-        let leader =
-            self.addresses.iter().position(|address| url == format!("http://{address}"))?;
+/// Returns the leader, if `lists` are equal and complete and the leader is running.
+fn agreed_leader(cluster: &Cluster, lists: &[Value]) -> Option<NodeId> {
+    let first = &lists[0];
+    let url = first["leader"]["client_urls"][0].as_str()?;
+    let leader = cluster.nodes().iter().find(|node| url == format!("http://{}", node.addr))?;
 
-        let is_agreed = lists.iter().all(|list| list == first)
-            && self.members[leader].is_some()
-            && first["members"].as_array().unwrap().len() == MEMBERS;
-        is_agreed.then_some(leader)
-    }
+    let is_agreed = lists.iter().all(|list| list == first)
+        && cluster.is_running(leader.node_id)
+        && first["members"].as_array().unwrap().len() == MEMBERS;
+    is_agreed.then_some(leader.node_id)
 }
 
 /// Repeatedly increments a counter that is stored under a transactional key and under a raw key.
@@ -173,62 +129,64 @@ pub(crate) async fn wait_for_promotions(client: &Client) {
     eventually("all members are promoted", learners, Vec::is_empty).await;
 }
 
-#[test]
-fn transactions_survive_scheduler_leader_kills() {
-    let mut cluster = TestCluster::start();
-    let _store = cluster.run_store(&cluster.addresses.join(","));
-    block_on(async {
-        let client = Client::connect(&cluster.addresses, Options::default()).await.unwrap();
-        let (progress, mut progress_rx) = watch::channel(0);
-        let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
-        wait_for_promotions(&client).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn transactions_survive_scheduler_leader_kills() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = new_cluster(dir.path());
+    let endpoints = cluster.endpoints();
+    cluster.start_and_wait(&cluster.schedulers()).await.unwrap();
+    start_store(&mut cluster, &endpoints).await;
 
-        for _ in 0..MEMBERS {
-            let leader = cluster.leader().await;
-            cluster.members[leader] = None;
-            wait_for_progress(&mut progress_rx).await;
-            assert_ne!(cluster.leader().await, leader);
-            cluster.members[leader] = Some(cluster.run_member(leader));
-        }
+    let client = Client::connect(endpoints.split(','), Options::default()).await.unwrap();
+    let (progress, mut progress_rx) = watch::channel(0);
+    let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
+    wait_for_promotions(&client).await;
 
-        drop(progress_rx);
-        load.await.unwrap();
-    });
+    for _ in 0..MEMBERS {
+        let leader = wait_for_leader(&cluster).await;
+        cluster.kill(&[leader]).unwrap();
+        wait_for_progress(&mut progress_rx).await;
+        assert_ne!(wait_for_leader(&cluster).await, leader);
+        cluster.start_and_wait(&[leader]).await.unwrap();
+    }
+
+    drop(progress_rx);
+    load.await.unwrap();
 }
 
 /// Clients and stores that are configured with one scheduler address must discover the members that
 /// join later.
-#[test]
-fn first_scheduler_can_fail_after_others_join() {
-    let mut cluster = TestCluster::new(1 + MEMBERS);
-    let first = cluster.addresses[0].clone();
-    cluster.members.push(Some(cluster.run_with(0, &[])));
-    let _store = cluster.run_store(&first);
-    block_on(async {
-        let client = Client::connect([&first], Options::default()).await.unwrap();
-        let (progress, mut progress_rx) = watch::channel(0);
-        let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
-        progress_rx
-            .wait_for(|&now| now > 0)
-            .await
-            .expect("the load task should keep running without a failed request");
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn first_scheduler_can_fail_after_others_join() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = new_cluster(dir.path());
+    let members = cluster.schedulers();
+    let first = cluster.node(members[0]).addr.clone();
+    start_member(&mut cluster, members[0], &[]).await;
+    start_store(&mut cluster, &first).await;
 
-        for member in 1..MEMBERS {
-            cluster.members.push(Some(cluster.run_with(member, &["--join", &first])));
-        }
-        assert_eq!(cluster.leader().await, 0);
-        wait_for_promotions(&client).await;
+    let client = Client::connect([&first], Options::default()).await.unwrap();
+    let (progress, mut progress_rx) = watch::channel(0);
+    let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
+    progress_rx
+        .wait_for(|&now| now > 0)
+        .await
+        .expect("the load task should keep running without a failed request");
 
-        // Clients and stores refresh their member list after five seconds. Wait eight seconds, so
-        // that the client and the store know the new members.
-        let joined = cluster.last_heartbeat().await;
-        let heartbeat = async || cluster.last_heartbeat().await;
-        eventually("eight seconds have passed", heartbeat, |at| *at >= joined + 8_000_000_000)
-            .await;
+    for member in &members[1..] {
+        start_member(&mut cluster, *member, &["--join", &first]).await;
+    }
+    assert_eq!(wait_for_leader(&cluster).await, members[0]);
+    wait_for_promotions(&client).await;
 
-        cluster.members[0] = None;
-        wait_for_progress(&mut progress_rx).await;
-        drop(progress_rx);
-        load.await.unwrap();
-    });
+    // Clients and stores refresh their member list after five seconds. Wait eight seconds, so
+    // that the client and the store know the new members.
+    let joined = last_heartbeat(&first).await;
+    let heartbeat = async || last_heartbeat(&first).await;
+    eventually("eight seconds have passed", heartbeat, |at| *at >= joined + 8_000_000_000).await;
+
+    cluster.kill(&members[..1]).unwrap();
+    wait_for_progress(&mut progress_rx).await;
+    drop(progress_rx);
+    load.await.unwrap();
 }

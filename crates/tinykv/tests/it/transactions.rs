@@ -8,8 +8,9 @@ use client::{
     txn::{CommitMode, Locking},
 };
 use eventually::eventually;
+use testkit::bank::{ACCOUNTS, TOTAL, Transfer, create_accounts, total};
 use tinykv::{ApiMode, Cluster};
-use types::{Bytes, KeyRange};
+use types::KeyRange;
 
 const MODES: [CommitMode; 3] = [CommitMode::TwoPhase, CommitMode::Async, CommitMode::OnePhase];
 
@@ -107,58 +108,6 @@ async fn optimistic_conflict_fails_and_pessimistic_reads_latest() {
     second.rollback();
 }
 
-const ACCOUNTS: usize = 40;
-const INITIAL_BALANCE: i64 = 100;
-
-fn account(number: usize) -> Bytes {
-    format!("account-{number:03}").into()
-}
-
-fn amount(value: &Bytes) -> i64 {
-    std::str::from_utf8(value).unwrap().parse().unwrap()
-}
-
-/// Transfers `money` between two accounts. Returns false if the source balance is too low.
-async fn transfer(
-    txns: &TxnClient,
-    locking: Locking,
-    (from, to): (usize, usize),
-    money: i64,
-) -> Result<bool, Error> {
-    let mut txn = match locking {
-        Locking::Optimistic => txns.begin().await?,
-        Locking::Pessimistic => txns.begin_pessimistic().await?,
-    };
-
-    // Lock the accounts in a fixed order to avoid deadlocks.
-    let (low, high) = (from.min(to), from.max(to));
-    let mut balance = [0; 2];
-    for (balance, number) in balance.iter_mut().zip([low, high]) {
-        let value = match locking {
-            Locking::Optimistic => txn.get(account(number)).await,
-            Locking::Pessimistic => txn.get_for_update(account(number)).await,
-        };
-        match value {
-            Ok(value) => *balance = amount(&value.expect("account should exist")),
-            Err(error) => {
-                txn.rollback();
-                return Err(error);
-            }
-        }
-    }
-
-    let change = if from == low { -money } else { money };
-    let new_balances = [balance[0] + change, balance[1] - change];
-    if new_balances.iter().any(|&balance| balance < 0) {
-        txn.rollback();
-        return Ok(false);
-    }
-
-    txn.put(account(low), new_balances[0].to_string()).await?;
-    txn.put(account(high), new_balances[1].to_string()).await?;
-    txn.commit().await.map(|_| true)
-}
-
 /// Returns the next pseudorandom number from a linear congruential generator.
 fn next_random(state: &mut u64) -> usize {
     *state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -168,19 +117,17 @@ fn next_random(state: &mut u64) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_transfers_preserve_total_balance() {
     let (cluster, txns) = txns(ApiMode::V1).await;
-    let mut setup_txn = txns.begin().await.unwrap();
-    for number in 0..ACCOUNTS {
-        setup_txn.put(account(number), INITIAL_BALANCE.to_string()).await.unwrap();
-    }
-    setup_txn.commit().await.unwrap();
+    create_accounts(&txns).await;
+
     // Run transfers until the initial region has split, so that the concurrent workload below spans
     // several regions.
     let client = cluster.client().await.unwrap();
     let mut random = 99;
     let transfer_and_count_regions = async || {
-        let from = next_random(&mut random) % 20;
-        let to = 20 + next_random(&mut random) % 20;
-        transfer(&txns, Locking::Optimistic, (from, to), 1).await.unwrap();
+        let source = next_random(&mut random) % 20;
+        let target = 20 + next_random(&mut random) % 20;
+        let locking = Locking::Optimistic;
+        Transfer { source, target, money: 1, locking, balance_min: 0 }.run(&txns).await.unwrap();
         client.regions(KeyRange::all(), 3).await.unwrap().len()
     };
     eventually("there are three regions", transfer_and_count_regions, |count| *count >= 3).await;
@@ -194,11 +141,12 @@ async fn concurrent_transfers_preserve_total_balance() {
             let mut moved = 0;
             let mut conflicts = 0;
             while moved < 25 {
-                let from = next_random(&mut random) % ACCOUNTS;
-                let to = (from + 1 + next_random(&mut random) % (ACCOUNTS - 1)) % ACCOUNTS;
+                let source = next_random(&mut random) % ACCOUNTS;
+                let target = (source + 1 + next_random(&mut random) % (ACCOUNTS - 1)) % ACCOUNTS;
                 let money = (next_random(&mut random) % 30) as i64;
-                match transfer(&txns, locking, (from, to), money).await {
-                    Ok(_) => moved += 1,
+                let transfer = Transfer { source, target, money, locking, balance_min: 0 };
+                match transfer.run(&txns).await {
+                    Ok(()) => moved += 1,
                     Err(error) if error.kind() == Kind::Conflict => conflicts += 1,
                     Err(error) => panic!("{error}"),
                 }
@@ -213,8 +161,7 @@ async fn concurrent_transfers_preserve_total_balance() {
             let snapshot = readers.snapshot(readers.timestamp().await.unwrap());
             let pairs = snapshot.scan(KeyRange::all(), 2 * ACCOUNTS).await.unwrap();
             assert_eq!(pairs.len(), ACCOUNTS);
-            let sum: i64 = pairs.iter().map(|pair| amount(&pair.value)).sum();
-            assert_eq!(sum, INITIAL_BALANCE * ACCOUNTS as i64, "at {}", snapshot.version());
+            assert_eq!(total(&pairs), TOTAL, "at {}", snapshot.version());
         }
     });
 
@@ -225,8 +172,5 @@ async fn concurrent_transfers_preserve_total_balance() {
     txns.idle().await;
     let txn = txns.begin().await.unwrap();
     let pairs = txn.scan(KeyRange::all(), 2 * ACCOUNTS).await.unwrap();
-    assert_eq!(
-        pairs.iter().map(|pair| amount(&pair.value)).sum::<i64>(),
-        INITIAL_BALANCE * ACCOUNTS as i64
-    );
+    assert_eq!(total(&pairs), TOTAL);
 }

@@ -6,10 +6,11 @@ use std::{cell::Cell, path::Path, time::Duration};
 use eventually::eventually;
 use proto::{kvrpcpb::UnsafeDestroyRangeRequest, tikvpb::tikv_client::TikvClient};
 use serde_json::Value;
+use testkit::command::output;
 use tinykv::{ApiMode, Cluster, Node};
 
 use crate::{
-    processes::{TINYKV, output},
+    processes::TINYKV,
     store_health::{corrupt_first_store, three_stores},
 };
 

@@ -56,7 +56,7 @@ pub(super) struct Checks {
 impl Checks {
     pub(super) fn new(stage: &Stage) -> Checks {
         Checks {
-            admin: stage.cluster.admin(),
+            admin: Admin::of(&stage.cluster),
             client: stage.client.clone(),
             regions: stage.regions.clone(),
             recorder: stage.recorder.clone(),

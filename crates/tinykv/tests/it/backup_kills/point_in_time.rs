@@ -3,22 +3,17 @@
 //!
 //! Set `BACKUP_RESTORE_POINTS=20` for more kills and restores than the default of 2.
 
-use eventually::eventually;
+use testkit::process::Process;
 
 use super::*;
 use crate::{backup::local_repository, backup_follow::saved};
 
-fn start_backup(cluster: &TestCluster, path: &str) -> Process {
-    let command = cluster.tinykv(&[
-        "backup",
-        path,
-        "--follow",
-        "--interval",
-        "100ms",
-        "--base-interval",
-        "10s",
-    ]);
-    Process::spawn(command, cluster.dir.join("unused"), cluster.dir.join("backup.log")).unwrap()
+fn start_backup(cluster: &Cluster, path: &str) -> Process {
+    let command = tinykv(
+        cluster,
+        &["backup", path, "--follow", "--interval", "100ms", "--base-interval", "10s"],
+    );
+    Process::spawn(command, cluster.dir().join("unused"), cluster.dir().join("backup.log")).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,8 +25,7 @@ async fn restores_equal_snapshots_across_kills() {
     let repository = local_repository(&location);
     let mut rng = Rng::from_entropy();
 
-    let mut from = TestCluster::start(&dir.path().join("from"), 135, 3).await;
-    let client = from.client().await;
+    let (mut from, client) = start_cluster(&dir.path().join("from"), 3).await;
     let workers = start_bank(&client).await;
     let mut backup = start_backup(&from, path);
     let mut start = saved(&client, &repository).await;
@@ -40,15 +34,12 @@ async fn restores_equal_snapshots_across_kills() {
     // Each round kills a store and the backup, in either order, and picks a time from the round.
     let mut times = Vec::new();
     for round in 0..points {
-        let before = scan_at(&client, start).await;
-        let balances = async || scan_at(&client, client.timestamp().await.unwrap()).await;
-        eventually("a transfer commits", balances, |balances| *balances != before).await;
+        wait_for_transfer(&client, &scan_at(&client, start).await).await;
 
-        let store = rng.range(0..3) as usize;
         if round % 2 == 0 {
             backup.send_kill().unwrap();
         }
-        from.kill_store(store).await;
+        kill_store(&mut from, &mut rng).await;
         if round % 2 == 1 {
             saved(&client, &repository).await;
         }
@@ -66,18 +57,17 @@ async fn restores_equal_snapshots_across_kills() {
     backup.kill().unwrap();
 
     let verify = ["backup", "verify", path];
-    assert_success(&verify, &from.tinykv(&verify).output().unwrap());
+    assert_success(&verify, &tinykv(&from, &verify).output().unwrap());
     assert_eq!(repository.timeline().await.unwrap().intervals().len(), 1);
 
-    let mut to = TestCluster::start(&dir.path().join("to"), 139, 1).await;
-    let restored = to.client().await;
+    let (mut to, restored) = start_cluster(&dir.path().join("to"), 1).await;
     let mut killer =
         Killer { rng, max_delay: Duration::from_millis(200), command_kills: 0, store_kills: 0 };
     for at in times {
         let time = at.0.to_string();
         let restore = ["restore", path, "--at", &time, "--overwrite", "--yes"];
         killer.run_with_kill(&mut to, &restore).await;
-        assert_success(&restore, &to.tinykv(&restore).output().unwrap());
+        assert_success(&restore, &tinykv(&to, &restore).output().unwrap());
 
         let pairs = scan_at(&restored, restored.timestamp().await.unwrap()).await;
         assert_eq!(pairs, scan_at(&client, at).await, "at {at}");

@@ -9,8 +9,9 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use testkit::command::command;
 
-use crate::processes::{EPHEMERAL_PORTS, TINYKV, command};
+use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
 /// A running `tinykv dev --faults`. It exits when the value is dropped, because its stdin closes.
 struct Controlled {

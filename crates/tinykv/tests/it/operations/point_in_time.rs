@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use backup::format_time;
-use chaos::process::Process;
 use client::{Client, Options};
+use testkit::{block_on, process::Process};
 use types::TimeStamp;
 
 use super::{page::Section, site::Site};
-use crate::{backup::local_repository, backup_follow::saved, processes::block_on};
+use crate::{backup::local_repository, backup_follow::saved};
 
 /// Deletes a key during a continuous backup, and restores it with each of the manual's commands.
 pub(super) fn undo_a_delete(section: &Section, site: &mut Site) {

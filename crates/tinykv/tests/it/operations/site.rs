@@ -11,14 +11,16 @@ use std::{
     time::Duration,
 };
 
-use chaos::{
-    disk::{LoopDisk, fill},
-    process::Process,
-};
+use chaos::disk::{LoopDisk, fill};
 use client::shell::http;
 use serde_json::Value;
+use testkit::{
+    block_on,
+    command::{command, run, shell},
+    process::Process,
+};
 
-use crate::processes::{TINYKV, block_on, command};
+use crate::processes::TINYKV;
 
 /// The timeout for all waits, which allows for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -191,23 +193,16 @@ impl Site {
         if text.starts_with("curl ") {
             return self.curl(&text);
         }
-        let output = self.command(node, &text).output().unwrap();
-        let read = |bytes| String::from_utf8(bytes).unwrap();
-        let code = output.status.code().unwrap_or(-1);
-        CommandOutput { code, out: read(output.stdout), err: read(output.stderr) }
+        let (code, out, err) = run(&mut self.command(node, &text));
+        CommandOutput { code, out, err }
     }
 
     /// Builds a shell command that runs `text` in the node's directory.
     pub(super) fn command(&self, node: &str, text: &str) -> Command {
         // Use a long timeout by default, so that a heavily loaded machine does not fail the test.
         let timeout_flag = if text.contains("--timeout") { "" } else { " --timeout 60s" };
-        let bin_dir = Path::new(TINYKV).parent().unwrap().display();
-        let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default());
-        let mut shell = command("sh", &self.dir(node));
-        shell
-            .args(["-c", &format!("{text}{timeout_flag}")])
-            .env("PATH", path)
-            .env("TINYKV_ENDPOINTS", self.map_addresses("10.0.0.1:2379"));
+        let mut shell = shell(TINYKV, &self.dir(node), &self.map_addresses("10.0.0.1:2379"));
+        shell.args(["-c", &format!("{text}{timeout_flag}")]);
         shell
     }
 

@@ -2,10 +2,10 @@
 
 use std::process::Stdio;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+use testkit::command::Running;
 
 use super::{page::Section, site::Site};
-use crate::processes::Running;
 
 const PRIMARY: &str = "-e 10.0.0.31:2379";
 const STANDBY: &str = "-e 10.0.0.32:2379";
@@ -36,8 +36,7 @@ pub(super) fn set_up(section: &Section, site: &mut Site) {
 pub(super) fn fail_over(section: &Section, site: &mut Site) {
     site.kill("primary");
     let mut follower = replace_standby(site);
-    let pid = Pid::from_child(&follower.0);
-    kill_process(pid, Signal::STOP).unwrap();
+    follower.signal(Signal::STOP);
 
     let promote = &in_site(section.command("tinykv restore"));
     let attempt = spawn(site, promote);
@@ -47,7 +46,7 @@ pub(super) fn fail_over(section: &Section, site: &mut Site) {
     assert_eq!(color(site), "green");
 
     site.ok(&format!("tinykv put color blue {STANDBY}"));
-    kill_process(pid, Signal::CONT).unwrap();
+    follower.signal(Signal::CONT);
     assert!(follower.0.wait().unwrap().success());
     assert_eq!(color(site), "blue");
 }

@@ -4,9 +4,14 @@ use std::time::Duration;
 
 use client::{Client, Options};
 use eventually::eventually_blocking;
+use testkit::{
+    address::unique_loopback_host,
+    block_on,
+    command::{Running, output},
+};
 
 use super::{page::Section, site::Site};
-use crate::processes::{Running, TINYKV, block_on, output};
+use crate::processes::TINYKV;
 
 /// Creates a GC barrier with the name of a backup's barrier, and removes the barrier with the
 /// manual's command. Also runs the manual's GC commands.
@@ -49,7 +54,7 @@ fn status_reports_down_store_and_suggests_recovery() {
     let endpoint = ready["scheduler"].as_str().unwrap();
     // Use a dedicated loopback address, so that no other test takes the port while the store is
     // down.
-    let address = format!("{}:20160", crate::schedulers::unique_loopback_host(171));
+    let address = format!("{}:20160", unique_loopback_host());
     let store =
         format!("start --roles store -e {endpoint} --status-addr 127.0.0.1:0 --addr {address}");
     let status = || output(TINYKV, dirs[0].path(), &["status", "-e", endpoint]).1;

@@ -6,14 +6,12 @@ use std::{
 };
 
 use eventually::eventually_blocking;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
+use testkit::command::{Running, command};
 use tinykv::{ApiMode, Cluster};
 
-use crate::{
-    backup::tinykv,
-    processes::{Running, TINYKV, command},
-};
+use crate::{backup::tinykv, processes::TINYKV};
 
 /// Starts a watch of `w/`, and waits until it is open.
 fn spawn(cluster: &Cluster) -> Running {
@@ -47,7 +45,7 @@ async fn ctrl_c_on_a_full_pipe_prints_a_token_that_loses_nothing() {
     super::commit(&super::connect(&cluster).await, &["w/a"], Some(&value)).await;
     process.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
 
-    kill_process(Pid::from_child(&process.0), Signal::INT).unwrap();
+    process.signal(Signal::INT);
     assert_eq!(exit_code(&mut process), Some(130));
     let note = std::io::read_to_string(process.0.stderr.take().unwrap()).unwrap();
     let token = note.trim().rsplit_once("--since ").unwrap().1;

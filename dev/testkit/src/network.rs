@@ -53,7 +53,8 @@ pub struct Network {
 const BUFFER_BYTES: usize = 64 << 10;
 
 impl Network {
-    /// Starts a proxy on the advertised address of every node in `cluster`.
+    /// Starts a proxy on the advertised address of every node in `cluster`, which must use
+    /// [`crate::cluster::Addresses::Proxied`].
     ///
     /// # Errors
     /// Returns an error if an address cannot be bound.

@@ -18,6 +18,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
+use crate::command::tinykv_command;
+
 /// The configuration for starting a `tinykv dev` process.
 #[derive(Clone, Debug)]
 pub struct Launch {
@@ -77,7 +79,7 @@ impl Launch {
             .with_context(|| format!("cannot create {}", self.scratch.display()))?;
         let ready_file = self.scratch.join("ready.json");
 
-        let mut command = Command::new(&self.binary);
+        let mut command = tinykv_command(&self.binary);
         command.arg("dev").arg("--data").arg(&self.data).arg("--ready-file").arg(&ready_file);
         command.args(["--scheduler-addr", "127.0.0.1:0"]);
         command.args([

@@ -1,33 +1,27 @@
 //! A cluster of real scheduler and store processes. Each node keeps its directory, log and ports
 //! across restarts.
 //!
-//! Ports are chosen once, below the kernel's ephemeral port range, so that an outgoing connection
-//! cannot take the port of a node that is down. A node's advertised address belongs to a proxy in
-//! [`crate::network`], which forwards traffic to the node.
+//! A node's advertised address can belong to a proxy in [`crate::network`], which forwards traffic
+//! to the node. See [`Addresses`].
 //!
 //! Dropping the cluster kills all of its processes.
 
 use std::{
-    collections::BTreeSet,
     fmt,
-    net::TcpListener,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
 use anyhow::{Context, bail, ensure};
 
 use crate::{
-    admin::Admin,
+    address::{unique_loopback_host, unused_address},
+    command::tinykv_command,
     process::{Process, log_tail},
 };
 
-/// How long a node may take to start.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long a node may take to exit after SIGTERM.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The default time for a node to start or stop, which allows for a heavily loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One end of a network link: a node of the cluster, or any client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +53,18 @@ pub enum Version {
     Newer,
 }
 
+/// How a cluster's nodes are reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Addresses {
+    /// Each node has its own loopback host, and so is its own failure domain. This needs Linux.
+    OwnHosts,
+    /// All nodes are on 127.0.0.1.
+    SharedHost,
+    /// All nodes are on 127.0.0.1, and advertise a second port. The caller serves those ports with
+    /// a [`crate::network::Network`].
+    Proxied,
+}
+
 /// The configuration for starting a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterLaunch {
@@ -69,7 +75,7 @@ pub struct ClusterLaunch {
     /// The directory for the nodes' data and logs.
     pub dir: PathBuf,
     /// The number of scheduler nodes. If 0, a single `tinykv dev` process runs both the scheduler
-    /// and the only store.
+    /// and the only store, and needs the two ports of [`Addresses::Proxied`].
     pub schedulers: usize,
     /// The number of stores.
     pub stores: usize,
@@ -77,6 +83,30 @@ pub struct ClusterLaunch {
     pub has_spare: bool,
     /// Settings for all nodes, as `KEY=VALUE`.
     pub settings: Vec<String>,
+    /// How the nodes are reached.
+    pub addresses: Addresses,
+    /// How long a node may take to start.
+    pub start_timeout: Duration,
+    /// How long a node may take to exit after SIGTERM.
+    pub shutdown_timeout: Duration,
+}
+
+impl ClusterLaunch {
+    /// Returns the configuration for one scheduler and one store, without proxies.
+    pub fn new(binary: &Path, dir: &Path, settings: &[&str]) -> ClusterLaunch {
+        ClusterLaunch {
+            binary: binary.to_owned(),
+            older: None,
+            dir: dir.to_owned(),
+            schedulers: 1,
+            stores: 1,
+            has_spare: false,
+            settings: settings.iter().map(ToString::to_string).collect(),
+            addresses: Addresses::OwnHosts,
+            start_timeout: TIMEOUT,
+            shutdown_timeout: TIMEOUT,
+        }
+    }
 }
 
 /// A node's configuration, which persists across restarts, and its current process.
@@ -104,6 +134,13 @@ pub struct Node {
     process: Option<Process>,
 }
 
+impl Node {
+    /// Returns the host that the process listens on.
+    pub fn host(&self) -> &str {
+        self.addr.split_once(':').expect("an address has a port").0
+    }
+}
+
 /// The nodes of a test cluster.
 #[derive(Debug)]
 pub struct Cluster {
@@ -111,9 +148,6 @@ pub struct Cluster {
     /// The scheduler members, followed by the stores.
     nodes: Vec<Node>,
 }
-
-/// The range that node ports are chosen from, below the kernel's ephemeral port range.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 impl Cluster {
     /// Allocates ports and creates the node directories, without starting any process.
@@ -125,30 +159,28 @@ impl Cluster {
         let schedulers = (1..=launch.schedulers).map(NodeId::Scheduler);
         let node_ids = schedulers.chain((1..=stores).map(NodeId::Store));
 
-        let mut taken = BTreeSet::new();
-        let mut port = || -> anyhow::Result<String> {
-            for _ in 0..1000 {
-                // Ports do not depend on the seed, so that runs with the same seed can execute
-                // concurrently.
-                let port = fastrand::u16(PORTS);
-                if taken.insert(port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
-                    return Ok(format!("127.0.0.1:{port}"));
-                }
-            }
-            bail!("no free port in {PORTS:?}")
-        };
-
         let version = if launch.older.is_some() { Version::Older } else { Version::Newer };
         let mut nodes = Vec::new();
         for node_id in node_ids {
             let node_dir = launch.dir.join(node_id.to_string());
             std::fs::create_dir_all(&node_dir)
                 .with_context(|| format!("cannot create {}", node_dir.display()))?;
+
+            let (addr, status_addr) = if launch.addresses == Addresses::OwnHosts {
+                let host = unique_loopback_host();
+                let port = if matches!(node_id, NodeId::Scheduler(_)) { 2379 } else { 20160 };
+                (format!("{host}:{port}"), format!("{host}:20180"))
+            } else {
+                (unused_address()?, unused_address()?)
+            };
+            let is_proxied = launch.addresses == Addresses::Proxied;
+            let advertised = if is_proxied { unused_address()? } else { addr.clone() };
+
             nodes.push(Node {
                 node_id,
-                addr: port()?,
-                advertised: port()?,
-                status_addr: port()?,
+                addr,
+                advertised,
+                status_addr,
                 environment: Vec::new(),
                 version,
                 data: node_dir.join("data"),
@@ -221,54 +253,84 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the process cannot be spawned.
     pub fn start(&mut self, node_id: NodeId) -> anyhow::Result<()> {
-        let schedulers = self.endpoints();
-        let launch = self.launch.clone();
-        let node = self.node_mut(node_id);
-        let binary = match (node.version, &launch.older) {
+        let flags = self.default_flags(node_id);
+        self.start_with(node_id, &Vec::from_iter(flags.split(' ')))
+    }
+
+    /// Like [`Cluster::start`], but `flags` replace the flags for the node's roles and addresses.
+    ///
+    /// # Errors
+    /// Returns an error if the process cannot be spawned.
+    pub fn start_with(&mut self, node_id: NodeId, flags: &[&str]) -> anyhow::Result<()> {
+        let node = self.node(node_id);
+        let binary = match (node.version, &self.launch.older) {
             (Version::Older, Some(older)) => older,
-            _ => &launch.binary,
+            _ => &self.launch.binary,
         };
 
         let mut command = tinykv_command(binary);
         command.envs(node.environment.clone());
-        command
-            .arg(if launch.schedulers == 0 { "dev" } else { "start" })
-            .arg("--data")
-            .arg(&node.data)
-            .arg("--ready-file")
-            .arg(&node.ready_file);
-        match node_id {
-            // One-store mode has no proxy, so the scheduler listens on the advertised port.
-            _ if launch.schedulers == 0 => {
-                command.args(["--scheduler-addr", &node.advertised]);
-                command.args(["--config", &format!("server.addr={}", node.addr)]);
-                command.args(["--config", &format!("server.status-addr={}", node.status_addr)]);
-            }
-            NodeId::Scheduler(_) => {
-                command.args(["--roles", "scheduler", "--scheduler-addr", &node.addr]);
-                command.args(["--advertise-scheduler-addr", &node.advertised]);
-                // Older versions support only one scheduler member and lack this option.
-                if launch.schedulers > 1 {
-                    command.args(["--initial-cluster", &schedulers]);
-                }
-            }
-            _ => {
-                command.args(["--roles", "store", "--endpoints", &schedulers]);
-                command.args(["--addr", &node.addr, "--advertise-addr", &node.advertised]);
-                command.args(["--status-addr", &node.status_addr]);
-            }
-        }
-        for setting in &launch.settings {
+        command.arg(if self.is_one_store() { "dev" } else { "start" });
+        command.arg("--data").arg(&node.data).arg("--ready-file").arg(&node.ready_file).args(flags);
+        for setting in &self.launch.settings {
             command.args(["--config", setting]);
         }
 
-        node.process = Some(Process::spawn(command, node.ready_file.clone(), node.log.clone())?);
+        let process = Process::spawn(command, node.ready_file.clone(), node.log.clone())?;
+        self.node_mut(node_id).process = Some(process);
         Ok(())
     }
 
-    /// Returns a handle for administrative commands.
-    pub(crate) fn admin(&self) -> Admin {
-        Admin { binary: self.launch.binary.clone(), endpoints: self.endpoints() }
+    /// Returns the flags for the node's roles and addresses, separated by spaces.
+    fn default_flags(&self, node_id: NodeId) -> String {
+        let Node { addr, advertised, status_addr, .. } = self.node(node_id);
+        let endpoints = self.endpoints();
+
+        // One-store mode has no proxy, so the scheduler listens on the advertised port.
+        if self.is_one_store() {
+            return format!(
+                "--scheduler-addr {advertised} --config server.addr={addr} \
+                 --config server.status-addr={status_addr}"
+            );
+        }
+        if matches!(node_id, NodeId::Store(_)) {
+            return format!(
+                "--roles store --endpoints {endpoints} --addr {addr} \
+                 --advertise-addr {advertised} --status-addr {status_addr}"
+            );
+        }
+
+        let mut flags = format!(
+            "--roles scheduler --scheduler-addr {addr} --advertise-scheduler-addr {advertised}"
+        );
+        // Older versions support only one scheduler member and lack this option.
+        if self.launch.schedulers > 1 {
+            flags += &format!(" --initial-cluster {endpoints}");
+        }
+        flags
+    }
+
+    /// Starts all of `node_ids`, and then waits until they are ready. No scheduler member becomes
+    /// ready until a majority is running.
+    ///
+    /// # Errors
+    /// Returns an error if a node cannot be spawned, exits or is not ready in time.
+    pub async fn start_and_wait(&mut self, node_ids: &[NodeId]) -> anyhow::Result<()> {
+        for node_id in node_ids {
+            self.start(*node_id)?;
+        }
+        self.wait_until_ready().await.map(drop)
+    }
+
+    /// Lets the stores receive replicas however much of the host's disk other files use. Call this
+    /// before the first start. The cluster's own settings take precedence.
+    pub fn ignore_disk_usage(&mut self) {
+        self.launch.settings.insert(0, "schedule.low-space-ratio=1.0".to_owned());
+    }
+
+    /// Returns the tinykv binary under test.
+    pub fn binary(&self) -> &Path {
+        &self.launch.binary
     }
 
     /// Runs a tinykv CLI command against the cluster and returns its stdout.
@@ -298,7 +360,7 @@ impl Cluster {
         for node in &mut self.nodes {
             if let Some(process) = &mut node.process {
                 let (_, took) = process
-                    .ready(START_TIMEOUT)
+                    .ready(self.launch.start_timeout)
                     .await
                     .with_context(|| format!("{} failed to start", node.node_id))?;
                 longest = longest.max(took);
@@ -332,16 +394,17 @@ impl Cluster {
     /// Returns an error if the node is not running, does not exit in time, or exits with a failure
     /// status.
     pub async fn stop(&mut self, node_id: NodeId) -> anyhow::Result<()> {
+        let timeout = self.launch.shutdown_timeout;
         let node = self.node_mut(node_id);
         let mut process =
             node.process.take().with_context(|| format!("{node_id} is not running"))?;
         process.terminate()?;
-        match process.wait_exit(SHUTDOWN_TIMEOUT).await? {
+        match process.wait_exit(timeout).await? {
             Some(status) if status.success() => Ok(()),
             Some(status) => {
                 bail!("{node_id} exited with {status} after SIGTERM\n{}", log_tail(&node.log))
             }
-            None => bail!("{node_id} did not exit within {SHUTDOWN_TIMEOUT:?} of SIGTERM"),
+            None => bail!("{node_id} did not exit within {timeout:?} of SIGTERM"),
         }
     }
 
@@ -411,16 +474,4 @@ impl Cluster {
     pub fn dir(&self) -> &Path {
         &self.launch.dir
     }
-}
-
-/// Creates a command for `binary` that does not inherit the caller's `TINYKV_*` environment
-/// variables.
-pub(crate) fn tinykv_command(binary: &Path) -> Command {
-    let mut command = Command::new(binary);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("TINYKV_") {
-            command.env_remove(name);
-        }
-    }
-    command
 }
