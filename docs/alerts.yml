@@ -1,5 +1,5 @@
 # Prometheus alert rules for tinykv. The scrape job names must contain "tinykv".
-# See docs/operating/monitoring.md for the meaning of each alert and how to respond.
+# See docs/operating/monitoring.md for how to respond to each alert.
 groups:
   - name: tinykv
     rules:
