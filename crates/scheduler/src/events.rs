@@ -135,36 +135,35 @@ impl Recorder {
 impl Scheduler {
     /// Starts recording events.
     pub fn record_events(&mut self) {
-        self.placement.operators.recorder.is_enabled = true;
+        self.placement.recorder().is_enabled = true;
     }
 
     /// Takes the events that were recorded since the previous call.
     pub fn take_events(&mut self) -> Events {
-        std::mem::take(&mut self.placement.operators.recorder.queue)
+        std::mem::take(&mut self.placement.recorder().queue)
     }
 
     /// Starts queuing operator events for the shell's log.
     pub fn enable_operator_log(&mut self) {
-        self.placement.operators.recorder.unlogged.get_or_insert_default();
+        self.placement.recorder().unlogged.get_or_insert_default();
     }
 
     /// Takes the operator events that were queued for the log since the previous call.
     pub fn take_unlogged_events(&mut self) -> Events {
-        let unlogged = self.placement.operators.recorder.unlogged.as_mut();
+        let unlogged = self.placement.recorder().unlogged.as_mut();
         unlogged.map(std::mem::take).unwrap_or_default()
     }
 
     /// Takes over the events of a deposed leader's state, so that its reload does not lose them.
     pub fn inherit_events(&mut self, deposed: Scheduler) {
-        let now = deposed.placement.now();
-        let Recorder { queue, unlogged, .. } = deposed.placement.operators.abandon(now);
-        self.placement.operators.recorder.queue = queue;
-        self.placement.operators.recorder.unlogged = unlogged;
+        let Recorder { queue, unlogged, .. } = deposed.placement.abandon();
+        self.placement.recorder().queue = queue;
+        self.placement.recorder().unlogged = unlogged;
     }
 
     /// Records the events that `record` causes. The caller must not have applied the record yet.
     pub(crate) fn observe_record(&mut self, record: &Record) {
-        if !self.placement.operators.recorder.is_enabled {
+        if !self.placement.recorder().is_enabled {
             return;
         }
 
@@ -202,7 +201,7 @@ impl Scheduler {
 
         let now = self.placement.now();
         for event in events {
-            self.placement.operators.recorder.record(now, || event);
+            self.placement.recorder().record(now, || event);
         }
     }
 
@@ -251,7 +250,7 @@ impl Scheduler {
             return None;
         }
 
-        let parents = &mut self.placement.operators.recorder.parents;
+        let parents = &mut self.placement.recorder().parents;
         if let Some(parent) = regions.find(key) {
             parents.truncate(PARENTS_MAX - 1);
             parents.push_front((parent.region.id, parent.region.range.clone()));

@@ -122,7 +122,7 @@ impl Scheduler {
         self.cluster.check_reporting_store(id)?;
         let mut stores = self.manually_evicted_stores().value;
         stores.insert(id);
-        self.placement.operators.withdraw_transfers_to(id);
+        self.placement.withdraw_transfers_to(id);
         Ok(self.put_manual_evictions(&stores))
     }
 
@@ -224,8 +224,7 @@ impl Scheduler {
         }
 
         // Rotate through the leaders, so that those that cannot move do not hold up the others.
-        let cursor = self.placement.eviction_cursor;
-        self.placement.eviction_cursor = cursor.wrapping_add(LEADERS_PER_TICK);
+        let cursor = self.placement.next_eviction_batch(LEADERS_PER_TICK);
         let view = self.view();
         let mut movable = Vec::new();
         for store in stores {

@@ -37,7 +37,7 @@ impl Scheduler {
                 }
 
                 // Scan until one merge is found. Starting it changes the view for the next one.
-                for (region, _) in self.cluster.regions.starting_at(&self.placement.merge_cursor) {
+                for (region, _) in self.cluster.regions.starting_at(self.placement.merge_cursor()) {
                     if plan.is_some() || remaining == 0 {
                         next = Some(region.region.range.start.clone());
                         break;
@@ -51,7 +51,7 @@ impl Scheduler {
             if next.is_none() {
                 remaining = 0;
             }
-            self.placement.merge_cursor = next.unwrap_or_default();
+            self.placement.resume_merges_at(next);
             if let Some(plan) = plan {
                 self.start_operator(&plan);
             }

@@ -8,10 +8,12 @@
 //! After a restart, scheduling waits until most regions have sent a heartbeat, because the log
 //! contains their peers but not their health or size.
 
+mod state;
+
 use std::time::Duration;
 
 use runtime::Rng;
-use types::{Bytes, PeerId, PeerRole, RegionId, StoreId, limits, marks::mutant};
+use types::{PeerId, PeerRole, RegionId, StoreId, limits, marks::mutant};
 
 use crate::{
     DispatchedStep, Error, LogPosition, OperatorInfo, Record, RegionInfo, Response, Result,
@@ -19,13 +21,10 @@ use crate::{
     balance::{balance_hot, balance_leader, balance_region},
     checker,
     cluster::{ClusterView, Health, KnownStore},
-    operator::{Cause, Change, Class, Draft, Operator, Operators, Plan, Priority, build},
-    scatter,
+    operator::{Cause, Change, Class, Draft, Operator, Plan, Priority, build},
 };
-
-/// How often to check for offline stores that are empty and can be *buried*, which is PD's term for
-/// turning a store into a tombstone.
-const BURY_INTERVAL: Duration = Duration::from_secs(10);
+use state::Balancer;
+pub(crate) use state::Placement;
 
 /// The maximum number of operators that each balancer creates per tick.
 const MOVES_PER_TICK: usize = 4;
@@ -41,96 +40,21 @@ pub enum ReplicationState {
     Pending,
 }
 
-/// In-memory scheduling state that is kept between ticks. It is not persisted.
-#[derive(Debug)]
-pub(crate) struct Placement {
-    config: ScheduleConfig,
-    rng: Rng,
-    pub(crate) operators: Operators,
-    /// The time of the last tick. It also serves as the arrival time of region heartbeats.
-    now: Duration,
-    /// Whether enough regions have sent a heartbeat for scheduling to start.
-    is_prepared: bool,
-    next_patrol: Duration,
-    next_bury: Duration,
-    /// The key at which the next patrol (the checkers' scan over all regions) resumes.
-    cursor: Bytes,
-    /// The key at which the scan for regions to merge resumes.
-    pub(crate) merge_cursor: Bytes,
-    /// The position at which the scan of the evicted stores' leaders resumes.
-    pub(crate) eviction_cursor: usize,
-    pub(crate) scatter_groups: scatter::Groups,
-    hot_backoff: Backoff,
-    leader_backoff: Backoff,
-    region_backoff: Backoff,
-}
-
-/// The backoff between runs of a balancer. The interval grows exponentially while the balancer
-/// finds nothing to move.
-#[derive(Clone, Copy, Debug, Default)]
-struct Backoff {
-    interval: Duration,
-    next: Duration,
-}
-
-impl Backoff {
-    const MAX_INTERVAL: Duration = Duration::from_secs(5);
-
-    fn record_attempt(&mut self, now: Duration, found_move: bool) {
-        self.interval = if found_move {
-            Duration::ZERO
-        } else {
-            (self.interval.max(limits::PATROL_INTERVAL) * 13 / 10).min(Backoff::MAX_INTERVAL)
-        };
-        self.next = now + self.interval;
-    }
-}
-
-impl Placement {
-    pub(crate) fn new(rng: Rng) -> Placement {
-        Placement {
-            config: ScheduleConfig::default(),
-            rng,
-            operators: Operators::default(),
-            now: Duration::ZERO,
-            is_prepared: false,
-            next_patrol: Duration::ZERO,
-            next_bury: Duration::ZERO,
-            cursor: Bytes::new(),
-            merge_cursor: Bytes::new(),
-            eviction_cursor: 0,
-            scatter_groups: scatter::Groups::default(),
-            hot_backoff: Backoff::default(),
-            leader_backoff: Backoff::default(),
-            region_backoff: Backoff::default(),
-        }
-    }
-
-    pub(crate) fn now(&self) -> Duration {
-        self.now
-    }
-
-    /// Makes the next patrol check for empty offline stores.
-    pub(crate) fn request_bury_check(&mut self) {
-        self.next_bury = self.now;
-    }
-}
-
 impl Scheduler {
     /// Replaces the scheduling configuration.
     pub fn set_schedule_config(&mut self, config: ScheduleConfig) {
-        self.placement.config = config;
+        self.placement.set_config(config);
     }
 
     /// Returns the scheduling configuration.
     pub fn schedule_config(&self) -> &ScheduleConfig {
-        &self.placement.config
+        self.placement.config()
     }
 
     /// Sets the random number generator used to break ties. The default generator is seeded with
     /// the cluster ID.
     pub fn set_rng(&mut self, rng: Rng) {
-        self.placement.rng = rng;
+        self.placement.set_rng(rng);
     }
 
     /// Takes the queued operator steps, which are pushed to region leaders instead of being sent in
@@ -138,8 +62,7 @@ impl Scheduler {
     /// each step to the leader's store. A failed delivery is harmless, because unfinished steps are
     /// sent again.
     pub fn take_dispatched_steps(&mut self) -> Response<Vec<DispatchedStep>> {
-        let outbox = self.placement.operators.take_steps();
-        Response { value: outbox.steps.into_values().collect(), after: outbox.after }
+        self.placement.take_steps()
     }
 
     /// Returns the region's running operator, or else an operator that finished within the last
@@ -150,15 +73,15 @@ impl Scheduler {
     /// operator.
     pub fn operator(&self, region: RegionId) -> Result<Response<OperatorInfo>> {
         self.cluster.check_bootstrapped()?;
-        let info = self.placement.operators.info(region);
+        let info = self.placement.operators().info(region);
         let value = info.ok_or(Error::OperatorNotFound { region })?;
         Ok(Response { value, after: LogPosition::default() })
     }
 
     /// Returns all running operators, ordered by region ID.
     pub fn operators(&self) -> Response<Vec<OperatorInfo>> {
-        let running = self.placement.operators.running();
-        let value = running.filter_map(|operator| self.placement.operators.info(operator.region));
+        let running = self.placement.operators().running();
+        let value = running.filter_map(|operator| self.placement.operators().info(operator.region));
         Response { value: value.collect(), after: LogPosition::default() }
     }
 
@@ -205,7 +128,7 @@ impl Scheduler {
         let cause = Cause::Admin;
         let priority = Priority::High;
         let plan = Plan { region, desc, cause, priority, change };
-        let is_busy = |region: &RegionId| !self.placement.operators.can_start(*region, priority);
+        let is_busy = |region: &RegionId| !self.placement.operators().can_start(*region, priority);
         if let Some(region) = held.into_iter().find(is_busy) {
             return Err(Error::invalid(format!(
                 "cannot add operator {desc}: region {region} already has an operator of equal or \
@@ -221,7 +144,7 @@ impl Scheduler {
 
         // The first step is checked immediately, so the operator may already be cancelled, for
         // example because the target store does not exist.
-        match self.placement.operators.info(region).map(|info| info.status) {
+        match self.placement.operators().info(region).map(|info| info.status) {
             Some(Status::Canceled(reason)) => {
                 Err(Error::invalid(format!("operator for region {region} was cancelled: {reason}")))
             }
@@ -237,7 +160,7 @@ impl Scheduler {
     /// running operator.
     pub fn cancel_operator(&mut self, region: RegionId) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
-        if self.placement.operators.cancel(region, self.placement.now) {
+        if self.placement.cancel_operator(region) {
             Ok(Response { value: (), after: LogPosition::default() })
         } else {
             Err(Error::OperatorNotFound { region })
@@ -245,36 +168,22 @@ impl Scheduler {
     }
 
     pub(crate) fn health(&self) -> Health<'_> {
-        self.cluster.health(&self.placement.config, self.placement.now)
+        self.placement.health(&self.cluster)
     }
 
     pub(crate) fn view(&self) -> ClusterView<'_> {
         ClusterView::new(
             &self.cluster,
             self.replica_overrides(),
-            &self.placement.operators,
+            self.placement.operators(),
             self.health(),
         )
-    }
-
-    /// Returns the operator step to send in a region's heartbeat response, together with a log
-    /// position. The step must not be sent until the log is durable up to that position.
-    pub(crate) fn dispatch_step(
-        &mut self,
-        region: RegionId,
-    ) -> Option<(DispatchedStep, LogPosition)> {
-        let Placement { config, now, operators, .. } = &mut self.placement;
-        // Fast path: most regions have no operator.
-        operators.get(region)?;
-        let health = self.cluster.health(config, *now);
-        let regions = &self.cluster.regions;
-        operators.on_heartbeat(regions.get(region)?, regions, &health, *now)
     }
 
     /// Sets the current time for scheduling. The first call also starts the liveness timeouts of
     /// all stores and regions that are already known.
     pub(crate) fn set_placement_time(&mut self, now: Duration) {
-        self.placement.now = now;
+        self.placement.set_now(now);
         if self.cluster.started_at.is_none() {
             self.cluster.started_at = Some(now);
             self.cluster.regions.init_heartbeat_times(now);
@@ -287,58 +196,24 @@ impl Scheduler {
     /// Runs one iteration of the scheduling loop, if one is due.
     pub(crate) fn tick_placement(&mut self, now: Duration) {
         self.set_placement_time(now);
-        if !self.cluster.bootstrapped || now < self.placement.next_patrol {
+        if !self.cluster.bootstrapped || !self.placement.start_patrol() {
             return;
         }
-        self.placement.next_patrol = now + limits::PATROL_INTERVAL;
 
         self.cluster.meters.on_tick(now);
-        self.cluster.history.on_tick(&self.placement.config, now);
-        let Placement { config, operators, .. } = &mut self.placement;
-        let health = self.cluster.health(config, now);
-        operators.on_tick(&self.cluster.regions, &health, now);
+        self.cluster.history.on_tick(self.placement.config(), now);
+        self.placement.tick_operators(&self.cluster);
         self.transfer_evicted_leaders();
 
-        if !self.is_prepared() {
+        if !self.placement.is_prepared(&self.cluster) {
             return;
         }
         self.patrol();
         self.schedule_merges();
         self.balance();
-        if now >= self.placement.next_bury {
-            self.placement.next_bury = now + BURY_INTERVAL;
+        if self.placement.start_bury_check() {
             self.bury_empty_stores();
         }
-    }
-
-    /// Returns whether `prepare_timeout` has elapsed since startup.
-    fn prepare_timed_out(&self) -> bool {
-        let now = self.placement.now;
-        let since_start = now.saturating_sub(self.cluster.started_at.unwrap_or(now));
-        since_start >= self.placement.config.prepare_timeout
-    }
-
-    /// Returns whether scheduling can start. At least 80% of the regions must have sent a
-    /// heartbeat, both overall and on each store that is up. After `prepare_timeout`, scheduling
-    /// starts regardless.
-    fn is_prepared(&mut self) -> bool {
-        if self.placement.is_prepared {
-            return true;
-        }
-
-        let regions = &self.cluster.regions;
-        let is_enough = |reported: u64, total: u64| 5 * reported >= 4 * total;
-        let store_is_prepared = |(id, known): (&StoreId, &KnownStore)| {
-            known.store.state != StoreState::Up
-                || is_enough(regions.reported_on_store(*id), regions.store_counts(*id).regions)
-        };
-
-        let is_prepared = self.prepare_timed_out()
-            || (regions.reported() > 0
-                && is_enough(regions.reported() as u64, regions.len() as u64)
-                && self.cluster.stores.iter().all(store_is_prepared));
-        self.placement.is_prepared = is_prepared;
-        is_prepared
     }
 
     /// Returns the number of regions that a scan checks per tick.
@@ -354,7 +229,7 @@ impl Scheduler {
         let batch_size = self.patrol_batch_size();
         {
             let view = self.view();
-            let from = self.cluster.regions.starting_at(&self.placement.cursor);
+            let from = self.cluster.regions.starting_at(self.placement.patrol_cursor());
             for (scanned, (region, reported_at)) in from.enumerate() {
                 if scanned == batch_size {
                     next = Some(region.region.range.start.clone());
@@ -367,7 +242,7 @@ impl Scheduler {
                 }
             }
         }
-        self.placement.cursor = next.unwrap_or_default();
+        self.placement.resume_patrol_at(next);
 
         for planned in plans {
             if !self.has_capacity_for(Class::Repair) {
@@ -384,61 +259,49 @@ impl Scheduler {
     }
 
     fn balance(&mut self) {
-        let now = self.placement.now;
         let regions = &self.cluster.regions;
         // Wait until all regions have sent a heartbeat. A region's size is unknown before its first
         // heartbeat, so its stores would appear emptier than they are.
-        if regions.reported() < regions.len() && !self.prepare_timed_out() {
+        if regions.reported() < regions.len() && !self.placement.prepare_timed_out(&self.cluster) {
             return;
         }
 
-        if now >= self.placement.hot_backoff.next {
-            let found_move = self.run_balancer(Class::Hot);
-            self.placement.hot_backoff.record_attempt(now, found_move);
-        }
-        if now >= self.placement.leader_backoff.next {
-            let found_move = self.run_balancer(Class::MoveLeaders);
-            self.placement.leader_backoff.record_attempt(now, found_move);
-        }
-        if now >= self.placement.region_backoff.next {
-            let found_move = self.run_balancer(Class::MovePeers);
-            self.placement.region_backoff.record_attempt(now, found_move);
+        for balancer in Balancer::ALL {
+            if self.placement.is_balancer_due(balancer) {
+                self.run_balancer(balancer);
+            }
         }
     }
 
-    /// Runs a balancer and starts operators for the moves it finds. Returns whether any operator
-    /// was started.
-    fn run_balancer(&mut self, class: Class) -> bool {
+    /// Runs a balancer and starts operators for the moves it finds.
+    fn run_balancer(&mut self, balancer: Balancer) {
         let mut started = 0;
-        while started < MOVES_PER_TICK && self.has_capacity_for(class) {
+        while started < MOVES_PER_TICK && self.has_capacity_for(balancer.class()) {
             // The view borrows the whole scheduler, so the balancer draws from a copy.
-            let mut rng = self.placement.rng.clone();
-            let plan = match class {
-                Class::MoveLeaders => balance_leader(&self.view(), &mut rng),
-                Class::MovePeers => balance_region(&self.view(), &mut rng),
-                Class::Hot => balance_hot(&self.view()),
-                Class::Repair | Class::Admin | Class::Merge | Class::Evict | Class::Scatter => {
-                    unreachable!("not a balancer operator class")
-                }
+            let mut rng = self.placement.rng().clone();
+            let plan = match balancer {
+                Balancer::Leader => balance_leader(&self.view(), &mut rng),
+                Balancer::Region => balance_region(&self.view(), &mut rng),
+                Balancer::Hot => balance_hot(&self.view()),
             };
-            self.placement.rng = rng;
+            self.placement.set_rng(rng);
 
             match plan {
                 Some(plan) if self.start_operator(&plan) => started += 1,
                 _ => break,
             }
         }
-        started > 0
+        self.placement.on_balancer_run(balancer, started);
     }
 
     pub(crate) fn has_capacity_for(&self, class: Class) -> bool {
-        self.placement.operators.has_capacity_for(class, &self.placement.config)
+        self.placement.operators().has_capacity_for(class, self.placement.config())
     }
 
     /// Builds an operator from a plan and starts it. Returns whether it was started.
     pub(crate) fn start_operator(&mut self, plan: &Plan) -> bool {
         let Some(region) = self.cluster.regions.get(plan.region).cloned() else { return false };
-        if !self.placement.operators.can_start(plan.region, plan.priority) {
+        if !self.placement.operators().can_start(plan.region, plan.priority) {
             return false;
         }
 
@@ -458,7 +321,7 @@ impl Scheduler {
         self.review_transfers(&steps);
 
         // The other region of a merge gets an operator that has only the final merge step.
-        let now = self.placement.now;
+        let now = self.placement.now();
         let mut started = Vec::new();
         if let Change::Merge { target } = plan.change
             && let Some(other) = self.cluster.regions.get(target)
@@ -472,8 +335,7 @@ impl Scheduler {
         if plan.cause == Cause::Hot {
             self.cluster.history.on_hot_move(plan.region, now);
         }
-        let Placement { config, operators, .. } = &mut self.placement;
-        operators.start(started, &self.cluster.regions, &self.cluster.health(config, now), now);
+        self.placement.start_operators(started, &self.cluster);
         true
     }
 

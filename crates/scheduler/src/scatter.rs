@@ -32,14 +32,14 @@ pub(crate) struct Groups(BTreeMap<u64, Group>);
 
 /// The number of peers and leaders that were placed on each store.
 #[derive(Clone, Debug, Default)]
-struct Group {
+pub(crate) struct Group {
     peers: BTreeMap<StoreId, u64>,
     leaders: BTreeMap<StoreId, u64>,
     used_at: Duration,
 }
 
 impl Groups {
-    fn get(&mut self, name: &str, now: Duration) -> &mut Group {
+    pub(crate) fn get(&mut self, name: &str, now: Duration) -> &mut Group {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
         let key = hasher.finish();
@@ -70,9 +70,8 @@ impl Scheduler {
         };
 
         let done = Ok(Response { value: (), after: LogPosition::default() });
-        let running = self.placement.operators.get(id).map(|operator| operator.cause);
-        let now = self.placement.now();
-        let counts = self.placement.scatter_groups.get(group, now).clone();
+        let running = self.placement.operators().get(id).map(|operator| operator.cause);
+        let counts = self.placement.scatter_group(group).clone();
         let view = self.view();
         if running == Some(Cause::Scatter) || view.stores().count() < 2 {
             return done;
@@ -109,7 +108,7 @@ impl Scheduler {
 
         // Count the placement even if the region stays, so that later regions go elsewhere.
         if !mutant!("scatter_ignores_earlier_placements") {
-            let counts = self.placement.scatter_groups.get(group, now);
+            let counts = self.placement.scatter_group(group);
             for store in stores {
                 *counts.peers.entry(store).or_default() += 1;
             }

@@ -470,7 +470,7 @@ impl Scheduler {
         // The response must wait for the log even if nothing changed, because the record of an
         // identical earlier heartbeat may not be durable yet.
         let ack_position = self.depends_on.regions;
-        Ok(match self.dispatch_step(id) {
+        Ok(match self.placement.dispatch_step(id, &self.cluster) {
             None => Response { value: None, after: ack_position },
             Some((step, after)) => Response { value: Some(step), after: ack_position.max(after) },
         })

@@ -189,7 +189,7 @@ impl Scheduler {
                     // operator that was running on the region before the split.
                     let id = info.region.id;
                     self.cluster.regions.put(info, None);
-                    let _ = self.dispatch_step(id);
+                    let _ = self.placement.dispatch_step(id, &self.cluster);
                 }
                 // A heartbeat from this region arrived before the split report. Keep the
                 // heartbeat's data, because it is more complete.

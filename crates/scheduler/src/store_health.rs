@@ -44,7 +44,7 @@ impl Scheduler {
 
         self.review_eviction(id, now.monotonic);
         if self.health().is_unfit_to_lead(id) || stats.health.corrupt_count > 0 {
-            self.placement.operators.withdraw_transfers_to(id);
+            self.placement.withdraw_transfers_to(id);
         }
         Ok(self.cluster_response(()))
     }

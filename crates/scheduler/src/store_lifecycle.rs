@@ -205,7 +205,7 @@ impl Scheduler {
     /// [`store_stream_opened`](Scheduler::store_stream_opened). Its existing peers are not moved.
     pub fn store_stream_closed(&mut self, id: StoreId) {
         self.set_stream_closed(id, true);
-        self.placement.operators.withdraw_transfers_to(id);
+        self.placement.withdraw_transfers_to(id);
     }
 
     /// Records that a store has opened a new region heartbeat stream.
