@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use types::{Bytes, marks::mutant};
+use types::Bytes;
 
 use crate::{
     Change, LeaseId, Mutation, Rejection, Revision, Tenant,
@@ -228,9 +228,7 @@ impl Etcd {
             owner: lease.owner.clone(),
         }));
         changes.extend(self.keys.values().cloned().map(Change::RestoreKey));
-        if !mutant!("snapshots_omit_the_etcd_history") {
-            changes.extend(self.history.iter().cloned().map(Change::RestoreEvent));
-        }
+        changes.extend(self.history.iter().cloned().map(Change::RestoreEvent));
         changes
     }
 

@@ -156,8 +156,7 @@ impl Scheduler {
 
         let is_enabled = health.config.enable_evict_slow_store;
         if let Some(&probation) = health.evictions.automatic.get(&id) {
-            let has_recovered = progress.well_since.is_some_and(|since| now >= since + probation)
-                && !mutant!("eviction_never_ends");
+            let has_recovered = progress.well_since.is_some_and(|since| now >= since + probation);
             if has_recovered || !is_enabled || health.are_most_stores_sick() {
                 progress.last_eviction = Some((now, probation));
                 self.put_automatic_eviction(id, None);

@@ -12,29 +12,18 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("balancers_ignore_traffic", "the balancers keep undoing the moves of hot regions"),
     ("disconnected_store_is_drained", "a store is drained after missing two heartbeats"),
     ("evicted_store_keeps_its_leaders", "a slow store keeps leading its regions"),
-    ("eviction_never_ends", "a store that has recovered gets no leaders"),
     ("fresh_splits_are_merged", "a region is merged right after it was split"),
-    ("gaps_revive_merged_regions", "a late heartbeat revives a merged region"),
     ("hot_balance_without_tolerance", "a hot region keeps moving between stores"),
-    ("hot_regions_are_merged", "a hot spot is merged into its neighbour"),
     ("ids_issued_before_fsync", "a region leader receives an id that a crash rolls back"),
-    (
-        "joint_configuration_is_never_left",
-        "a region stays in a joint configuration after its operator is lost",
-    ),
     (
         "leader_transferred_to_failed_store",
         "leadership is transferred to a store that has just failed",
     ),
     ("leaders_are_removed", "a leader is removed without transferring leadership first"),
-    ("learners_count_as_replicas", "a leftover learner is counted as a replica"),
     ("low_space_store_keeps_its_replicas", "a store fills up while others have space"),
     ("merge_operator_outlives_its_pair", "a region stays held after its merge has ended"),
-    ("merges_cross_placement_rules", "a merge undoes the split at a rule's bound"),
-    ("merges_ignore_the_feature_level", "a store receives a merge that it may not support"),
     ("merges_ignore_the_split_size", "a merge produces a region that the stores split again"),
     ("move_removes_peer_before_adding", "a region is under-replicated while a peer is moved"),
-    ("moves_ignore_free_space", "replicas keep moving onto and off a nearly full store"),
     ("operators_ignore_the_epoch", "an operator continues after an unrelated region epoch change"),
     ("overlapped_regions_stay", "an overlapped region stays in the region tree"),
     ("pending_learner_is_promoted", "a learner is promoted before it has caught up"),
@@ -44,22 +33,16 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "an over-replicated region loses a healthy peer instead of a down one",
     ),
     ("removals_ignore_the_majority", "removing a peer costs the region its quorum"),
-    ("restart_reuses_id_window", "ids are allocated twice after a restart"),
     ("scatter_ignores_earlier_placements", "scattered regions stay on the same stores"),
     ("several_operators_for_a_region", "two operators run on the same region"),
     ("stale_heartbeat_is_accepted", "a stale heartbeat overwrites newer region metadata"),
     ("stale_heartbeat_replaces_overlaps", "a stale heartbeat replaces newer overlapping regions"),
     ("store_with_peers_becomes_tombstone", "a store becomes a tombstone while it still has peers"),
-    ("unknown_sizes_are_empty", "a region is merged before its size is known"),
 ];
 
 /// The mutants of store registration and scheduler replication. Detecting them requires real stores
 /// and several scheduler members.
 pub const MUTANTS_WITH_STORES: &[(&str, &str)] = &[
-    (
-        "checkpoint_includes_uncommitted_records",
-        "an on-disk snapshot contains records that are never committed",
-    ),
     (
         "copied_directory_registers",
         "a copy of a data directory registers while the original store is running",

@@ -146,9 +146,7 @@ impl Scheduler {
             scheduler.apply(&record)?;
         }
 
-        if !mutant!("restart_reuses_id_window") {
-            scheduler.ids.restart();
-        }
+        scheduler.ids.restart();
         scheduler.oracle.restart();
         scheduler.position = position;
         Ok(scheduler)
@@ -650,9 +648,7 @@ impl Scheduler {
         if mutant!("new_leader_reuses_id_window") {
             return;
         }
-        if !mutant!("restart_reuses_id_window") {
-            self.ids.restart();
-        }
+        self.ids.restart();
         self.oracle.restart();
     }
 

@@ -23,7 +23,7 @@ use scheduler::{LogPosition, Now, Record, Result};
 use types::{
     ApiMode, Bytes,
     limits::{SCHEDULER_ELECTION_TICKS, SCHEDULER_LOG_BYTES_KEPT},
-    marks::{mutant, sometimes},
+    marks::sometimes,
 };
 
 use super::Replicated;
@@ -329,8 +329,7 @@ impl Replicated {
             index,
             records: self.scheduler.snapshot(),
             position: self.scheduler.position(),
-            meta: (index == applied || mutant!("checkpoint_includes_uncommitted_records"))
-                .then_some(current_meta),
+            meta: (index == applied).then_some(current_meta),
             reasons: std::mem::take(&mut self.checkpoint_reasons),
             last_committed: self.node.committed(),
             stalled_ticks: 0,

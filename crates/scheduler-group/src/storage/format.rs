@@ -10,7 +10,6 @@ use scheduler::{LogPosition, Record};
 use types::{
     Bytes,
     codec::{self, DecodeError, Reader, Writer},
-    marks::mutant,
 };
 
 use super::{Batch, Write};
@@ -300,11 +299,8 @@ pub(super) fn replay(
         };
 
         // The checksum is valid, so a frame that cannot be decrypted is not a torn write.
-        let payload = match decrypt_payload(keyring, snapshot.sequence, version, payload) {
-            Ok(payload) => payload,
-            Err(_) if mutant!("scheduler_takes_bad_tag_for_torn_write") => break,
-            Err(error) => return Err(Error::undecryptable(path, error)),
-        };
+        let payload = decrypt_payload(keyring, snapshot.sequence, version, payload)
+            .map_err(|error| Error::undecryptable(path, error))?;
 
         let result = replayed.replay_next(version & !ENCRYPTED, &payload, before, snapshot);
         result.map_err(|error| unreadable(path, offset, &error))?;

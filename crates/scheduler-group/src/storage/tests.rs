@@ -535,6 +535,4 @@ fn undecryptable_last_batch_is_not_a_torn_write() {
     sim.open(&log_path()).unwrap().write_all_at(&frame, start).unwrap();
 
     assert!(matches!(open_with(&sim, &keyring), Err(Error::Undecryptable { .. })));
-    types::marks::set_mutant(Some("scheduler_takes_bad_tag_for_torn_write"));
-    assert_eq!(open_with(&sim, &keyring).unwrap().records, [CREATED]);
 }

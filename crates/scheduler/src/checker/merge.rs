@@ -36,7 +36,7 @@ pub fn is_merge_barrier(api_mode: ApiMode, boundary: &[u8]) -> bool {
 pub(crate) fn is_enabled(view: &ClusterView<'_>) -> bool {
     // The history of splits is lost when the scheduler restarts or the leader changes.
     let since_start = view.health.now.saturating_sub(view.started_at);
-    (view.level >= FeatureLevel::REGION_MERGE || mutant!("merges_ignore_the_feature_level"))
+    view.level >= FeatureLevel::REGION_MERGE
         && view.config.max_merge_region_size > 0
         && view.config.merge_schedule_limit > 0
         && since_start >= view.config.split_merge_interval
@@ -81,8 +81,7 @@ pub(crate) fn check(
 
 /// Returns whether neither the API mode nor a placement rule needs a region boundary.
 fn can_remove_boundary(view: &ClusterView<'_>, api_mode: ApiMode, boundary: &[u8]) -> bool {
-    !is_merge_barrier(api_mode, boundary)
-        && (!view.overrides.is_boundary(boundary) || mutant!("merges_cross_placement_rules"))
+    !is_merge_barrier(api_mode, boundary) && !view.overrides.is_boundary(boundary)
 }
 
 /// Returns whether `source` may be merged into `target` after the given peer moves.
@@ -108,7 +107,7 @@ fn can_merge_into(
 }
 
 fn is_measured(region: &RegionInfo) -> bool {
-    region.approximate_size > 0 || mutant!("unknown_sizes_are_empty")
+    region.approximate_size > 0
 }
 
 /// Returns whether the region may take part in a merge, in either role.
@@ -128,7 +127,7 @@ fn is_mergeable(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
         && view.is_stable(region, StoreId::default())
         && region.region.peers.iter().all(|peer| view.health.is_serving(peer.store_id))
         && !region.region.peers.iter().any(|peer| view.health.is_impaired(peer.store_id))
-        && (!is_hot_spot(view, region) || mutant!("hot_regions_are_merged"))
+        && !is_hot_spot(view, region)
 }
 
 fn is_hot_spot(view: &ClusterView<'_>, region: &RegionInfo) -> bool {

@@ -25,16 +25,13 @@ use crate::{
 pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
     let health = &view.health;
     if region.is_joint() {
-        let change = ("leave-joint-state", Change::LeaveJoint);
-        return (!mutant!("joint_configuration_is_never_left")).then_some(change);
+        return Some(("leave-joint-state", Change::LeaveJoint));
     }
 
     let desired = view.desired_replicas(region);
     let must_replace = |peer: &Peer| health.is_lost(region, peer) || health.is_offline(peer);
     let (voters, learners): (Vec<&Peer>, Vec<&Peer>) =
-        region.region.peers.iter().partition(|peer| {
-            peer.role == PeerRole::Voter || mutant!("learners_count_as_replicas")
-        });
+        region.region.peers.iter().partition(|peer| peer.role == PeerRole::Voter);
     if voters.len() > desired {
         let store = select_voter_to_remove(view, region, &voters)?;
         return Some(("remove-extra-replica", Change::Remove { store }));

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use types::{FeatureLevel, Region, RegionId, marks::mutant};
+use types::{FeatureLevel, Region, RegionId};
 
 use super::Cluster;
 use crate::ScheduleConfig;
@@ -125,7 +125,7 @@ impl Cluster {
             let leaves_gap = other.range.intersect(&region.range) != other.range;
             // Without merges, a stale range always overlaps the region that replaced it.
             let may_merge = self.level >= FeatureLevel::REGION_MERGE;
-            if leaves_gap && may_merge && !mutant!("gaps_revive_merged_regions") {
+            if leaves_gap && may_merge {
                 let evicted = &mut self.history.evicted;
                 if evicted.len() == EVICTED_MAX {
                     evicted.pop_front();

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use types::{StoreId, limits, marks::mutant};
+use types::{StoreId, limits};
 
 use super::{ClusterView, Health, RegionInfo};
 
@@ -57,7 +57,7 @@ impl ClusterView<'_> {
 
         // A peer that was added before the heartbeat may not have received its snapshot yet.
         let incoming = self.growth(store).max(0) + self.load(store).receiving + region.weight();
-        (!is_resting && available - incoming >= floor / 2 * 3) || mutant!("moves_ignore_free_space")
+        !is_resting && available - incoming >= floor / 2 * 3
     }
 
     /// Returns the bytes that the store gains between its last heartbeat and the end of all running

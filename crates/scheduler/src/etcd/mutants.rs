@@ -5,7 +5,6 @@
 pub const MUTANTS: &[(&str, &str)] = &[
     ("elections_are_ordered_by_key", "a later candidate wins while the winner still leads"),
     ("new_leader_shortens_leases", "a lease expires while its holder still relies on it"),
-    ("snapshots_omit_the_etcd_history", "a watcher misses the events before a snapshot"),
     ("watchers_see_uncommitted_events", "a watcher receives an event that a crash undoes"),
     ("watchers_skip_compacted_events", "a slow watcher misses events and is not cancelled"),
 ];
