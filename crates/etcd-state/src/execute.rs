@@ -125,6 +125,7 @@ impl Draft<'_> {
                 && range.created.contains(&kv.create_revision)
                 && range.modified.contains(&kv.mod_revision)
         });
+        // The sort is stable, so pairs with equal fields stay in key order.
         kvs.sort_by(|a, b| match range.sort {
             Sort::Ascending(target) => order(target, a, b),
             Sort::Descending(target) => order(target, b, a),
@@ -212,7 +213,9 @@ impl Draft<'_> {
         let stored = stored.filter(|(key, _)| !overlay.contains_key(*key)).map(|(_, kv)| kv);
         let replaced = overlay.range::<[u8], _>(keys.bounds()).filter_map(|(_, kv)| kv.as_ref());
         let mut kvs: Vec<_> = stored.chain(replaced).cloned().collect();
-        kvs.sort_by(|a, b| a.key.cmp(&b.key));
+        if !overlay.is_empty() {
+            kvs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        }
         kvs
     }
 

@@ -47,6 +47,9 @@ use open::{Opened, open_directory};
 use operator_log::OperatorLog;
 use progress::{Progress, Wait};
 
+const CALLED_ONCE: &str = "the closure should be called only once";
+const HAS_VALUE: &str = "a successful call should have stored its value";
+
 /// A callback that sends Raft messages to other members. It is called with the scheduler's mutex
 /// held, so it must not block. It may drop messages.
 pub type Transport = Arc<dyn Fn(Vec<raft::Message>) + Send + Sync>;
@@ -200,6 +203,20 @@ struct LockedState {
     member: Replicated,
     /// Whether shutdown has started. New requests are then rejected.
     closing: bool,
+}
+
+/// The result of a request, without its value. An error waits for the log too, because it may
+/// reveal uncommitted state.
+struct Pending {
+    wait: Wait,
+    result: Result<()>,
+}
+
+impl Pending {
+    async fn wait(self) -> Result<()> {
+        self.wait.wait().await?;
+        self.result
+    }
 }
 
 impl SchedulerHandle {
@@ -390,11 +407,10 @@ impl SchedulerHandle {
     where
         F: FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
     {
-        let executed = self.inner.shared.execute(|member, now| member.handle_request(now, call));
+        let (pending, value) = self.inner.shared.request(call);
         async move {
-            let (response, wait) = executed?;
-            wait.wait().await?;
-            response
+            pending.wait().await?;
+            Ok(value.expect(HAS_VALUE))
         }
     }
 
@@ -406,10 +422,10 @@ impl SchedulerHandle {
         &self,
         call: impl FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
     ) -> Result<T> {
-        let (response, wait) =
-            self.inner.shared.execute(|member, now| member.handle_request(now, call))?;
-        wait.wait_blocking()?;
-        response
+        let (pending, value) = self.inner.shared.request(call);
+        pending.wait.wait_blocking()?;
+        pending.result?;
+        Ok(value.expect(HAS_VALUE))
     }
 
     /// Runs a membership change against [`Replicated`] and waits until it is committed.
@@ -420,13 +436,15 @@ impl SchedulerHandle {
         &self,
         call: impl FnOnce(&mut Replicated, Now) -> Result<Response<T>>,
     ) -> Result<T> {
-        let changed = self.inner.shared.execute(|member, now| {
-            let Response { value, after } = call(member, now)?;
-            Ok((Ok(value), after))
-        });
-        let (response, wait) = changed?;
+        let mut call = Some(call);
+        let mut value = None;
+        let wait = self.inner.shared.execute(&mut |member, now| {
+            let response = call.take().expect(CALLED_ONCE)(member, now)?;
+            value = Some(response.value);
+            Ok(response.after)
+        })?;
         wait.wait().await?;
-        response
+        Ok(value.expect(HAS_VALUE))
     }
 
     /// Like [`run`](SchedulerHandle::run), for calls that allocate IDs or timestamps. If ID and TSO
@@ -583,26 +601,42 @@ impl Shared {
         Now { monotonic: self.clock.monotonic(), wall_ms: self.clock.wall_ms() }
     }
 
-    /// Runs `call` on the core. Returns the call's result and a `Wait` that must complete before
-    /// the result is sent.
-    fn execute<T>(
+    /// Runs a request on the scheduler. The value is set if `call` succeeds, and must not be sent
+    /// before the `Pending` has succeeded.
+    ///
+    /// This function is compiled once per request type, so it only sets the value aside.
+    fn request<T>(
         &self,
-        call: impl FnOnce(&mut Replicated, Now) -> Result<(Result<T>, LogPosition)>,
-    ) -> Result<(Result<T>, Wait)> {
+        call: impl FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
+    ) -> (Pending, Option<T>) {
         let mut call = Some(call);
-        let mut response = None;
-        let wait = self.execute_dyn(&mut |member, now| {
-            let call = call.take().expect("the closure should be called only once");
-            let (found, after) = call(member, now)?;
-            response = Some(found);
-            Ok(after)
-        })?;
-        Ok((response.expect("a successful call should have stored its result"), wait))
+        let mut value = None;
+        let pending = self.request_dyn(&mut |scheduler, now| {
+            let response = call.take().expect(CALLED_ONCE)(scheduler, now)?;
+            value = Some(response.value);
+            Ok(Response { value: (), after: response.after })
+        });
+        (pending, value)
     }
 
-    /// Implements the non-generic part of `execute`, which is thus compiled once instead of once
-    /// per request type. `call` stores its own result and returns the log position to wait for.
-    fn execute_dyn(
+    fn request_dyn(
+        &self,
+        call: &mut dyn FnMut(&mut Scheduler, Now) -> Result<Response<()>>,
+    ) -> Pending {
+        let mut result = Ok(());
+        let executed = self.execute(&mut |member, now| {
+            let (handled, after) = member.handle_request(now, &mut *call)?;
+            result = handled;
+            Ok(after)
+        });
+        match executed {
+            Ok(wait) => Pending { wait, result },
+            Err(error) => Pending { wait: Wait::Ready, result: Err(error) },
+        }
+    }
+
+    /// Runs `call` on the core, and returns a `Wait` for the log position that `call` returns.
+    fn execute(
         &self,
         call: &mut dyn FnMut(&mut Replicated, Now) -> Result<LogPosition>,
     ) -> Result<Wait> {

@@ -35,6 +35,7 @@ use encryption::{Context, FileKind, Keyring};
 use raft::{Entry, HardState, SnapshotMeta};
 use runtime::{File, Fs};
 use scheduler::{LogPosition, Record};
+use tracing::{debug, warn};
 use types::codec::Writer;
 
 use format::{FileFormat, Replayed, Snapshot};
@@ -266,6 +267,7 @@ impl Storage {
 
         let Replayed { len, position, writes, hard_state, entries, .. } = replayed;
         let Snapshot { records, meta, .. } = snapshot;
+        debug!(sequence, records = records.len(), truncated_bytes, "replayed the scheduler log");
         let has_stale_key = key_id != keyring.key_id();
         let mut storage = Storage {
             fs,
@@ -394,7 +396,10 @@ impl Storage {
         *self = self.poison_on_error(created)?;
 
         // If the removal fails, the old log file is removed at the next startup.
-        let _ = self.fs.remove(&old_path);
+        if let Err(error) = self.fs.remove(&old_path) {
+            warn!(path = %old_path.display(), %error, "cannot remove the old scheduler log");
+        }
+        debug!(sequence, bytes = self.snapshot_len, "wrote a scheduler snapshot");
         Ok(())
     }
 

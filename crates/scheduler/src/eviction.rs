@@ -54,9 +54,13 @@ impl Evictions {
 
         let items = value.split(',');
         match key {
-            SettingKey::ManualEvictions => self.manual = items.filter_map(parse_store).collect(),
+            SettingKey::ManualEvictions => {
+                self.manual.clear();
+                self.manual.extend(items.filter_map(parse_store));
+            }
             SettingKey::AutomaticEvictions => {
-                self.automatic = items.filter_map(parse_entry).collect()
+                self.automatic.clear();
+                self.automatic.extend(items.filter_map(parse_entry));
             }
             SettingKey::StoreLabels(_) | SettingKey::Config(_) => {}
         }
@@ -137,8 +141,9 @@ impl Scheduler {
 
     /// Returns the stores that an administrator has evicted, except those that were removed since.
     pub fn manually_evicted_stores(&self) -> Response<BTreeSet<StoreId>> {
-        let stores = self.cluster.evictions.manual.iter().copied();
-        self.cluster_response(stores.filter(|&id| !self.is_store_removed(id)).collect())
+        let mut stores = self.cluster.evictions.manual.clone();
+        stores.retain(|&id| !self.is_store_removed(id));
+        self.cluster_response(stores)
     }
 
     /// Returns whether a store is evicted. The response to its heartbeat must pass this on.

@@ -17,7 +17,11 @@ use std::{
     time::Duration,
 };
 
-use types::{ApiMode, Bytes, FeatureLevel, KeyRange, StoreId, key, marks::mutant};
+use types::{
+    ApiMode, FeatureLevel, KeyRange, StoreId,
+    key::{self, RangeSet},
+    marks::mutant,
+};
 
 use crate::{Change, Error, Now, Record, Response, Result, Scheduler};
 
@@ -94,20 +98,8 @@ impl KeyModeRelease {
     }
 
     fn covers_all_keys(&self) -> bool {
-        let mut ranges: Vec<&KeyRange> = self.empty_ranges.iter().collect();
-        ranges.sort_by_key(|range| &range.start);
-
-        let mut covered = &Bytes::new();
-        for range in ranges {
-            if range.start > *covered {
-                return false;
-            }
-            if range.end.is_empty() {
-                return true;
-            }
-            covered = covered.max(&range.end);
-        }
-        false
+        let covered: RangeSet = self.empty_ranges.iter().cloned().collect();
+        covered.first_gap(&KeyRange::default()).is_none()
     }
 }
 

@@ -219,7 +219,7 @@ fn flatten(bundles: &BTreeMap<String, RuleBundle>) -> ReplicaOverrides {
     let mut groups: BTreeMap<&str, &RuleBundle> = [(DEFAULT_RULE_GROUP, &default)].into();
     groups.extend(bundles.iter().map(|(id, bundle)| (id.as_str(), bundle)));
     let mut groups: Vec<_> = groups.into_iter().collect();
-    groups.sort_by_key(|(id, bundle)| (bundle.group.index, *id));
+    groups.sort_unstable_by_key(|(id, bundle)| (bundle.group.index, *id));
 
     // Rank the rules in the order in which they apply, and collect their bounds.
     let mut ranked = Vec::new();
@@ -322,7 +322,7 @@ mod tests {
         let default = RuleBundle { rules: [rule].into(), ..RuleBundle::default() };
         let mut groups: Vec<_> = bundles.iter().map(|(id, bundle)| (&id[..], bundle)).collect();
         groups.push((DEFAULT_RULE_GROUP, &default));
-        groups.sort_by_key(|(id, bundle)| (bundle.group.index, *id));
+        groups.sort_unstable_by_key(|(id, bundle)| (bundle.group.index, *id));
         groups.iter().fold(0, |total, (_, bundle)| {
             let covering = bundle.rules.iter().filter(|rule| rule.range.contains(key));
             let add = |sum, rule: &PlacementRule| rule.count + if rule.overrides { 0 } else { sum };

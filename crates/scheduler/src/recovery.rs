@@ -12,7 +12,7 @@ pub use rebuild::{RebuildError, Rebuilt, rebuild};
 pub(crate) use regions::needs_recovery;
 pub use regions::{BlockedRegion, EmptyRegion, ForceLeader, RegionsPlan, plan_regions};
 
-use types::{Bytes, Inventory, KeyRange};
+use types::{Inventory, KeyRange, key::RangeSet};
 
 use crate::Store;
 
@@ -26,19 +26,7 @@ pub struct Survivor {
     pub inventory: Inventory,
 }
 
-/// Returns the key ranges that `ranges` do not cover. The input must be sorted by start key and may
-/// overlap.
+/// Returns the key ranges that `ranges` do not cover.
 fn gaps<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Vec<KeyRange> {
-    let mut gaps = Vec::new();
-    // The first key not covered so far, or `None` if the end of the key range has been reached.
-    let mut next = Some(Bytes::new());
-    for range in ranges {
-        let Some(start) = next else { break };
-        if start < range.start {
-            gaps.push(KeyRange { start: start.clone(), end: range.start.clone() });
-        }
-        next = if range.end.is_empty() { None } else { Some(start.max(range.end.clone())) };
-    }
-    gaps.extend(next.map(|start| KeyRange { start, end: Bytes::new() }));
-    gaps
+    ranges.cloned().collect::<RangeSet>().gaps(&KeyRange::default())
 }

@@ -71,7 +71,7 @@ fn files_match_golden_encoding() {
     append(&mut storage, [2, 3]).unwrap();
     let hex = |name: &str| {
         let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        types::hex::lower(&bytes)
     };
     // Each frame has a length, checksum and version. The snapshot payload has a type, sequence
     // number, position and count, followed by length-prefixed records.
@@ -388,7 +388,7 @@ mod group {
         storage.write(&write(3, vec![entry(6, 3, b"ab")])).unwrap();
         let hex = |name: &str| {
             let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
-            bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+            types::hex::lower(&bytes)
         };
 
         // The snapshot frame starts with a length, checksum and version. Its payload has a type and

@@ -30,8 +30,8 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         view.stores().filter(|&store| can_be_source(view, store)).collect();
     let mut targets: Vec<StoreId> =
         view.stores().filter(|&store| view.filter_leader_target(store).is_none()).collect();
-    sources.sort_by_key(|&store| Reverse(view.load(store).leaders));
-    targets.sort_by_key(|&store| view.load(store).leaders);
+    sources.sort_unstable_by_key(|&store| (Reverse(view.load(store).leaders), store));
+    targets.sort_unstable_by_key(|&store| (view.load(store).leaders, store));
 
     let &first_source = sources.first()?;
     let most = view.load(first_source).leaders;

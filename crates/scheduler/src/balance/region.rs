@@ -38,7 +38,7 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         return None;
     }
 
-    sources.sort_by_key(|&store| Reverse(weight(store)));
+    sources.sort_unstable_by_key(|&store| (Reverse(weight(store)), store));
     let min_weight = weight(*view.targets().first()?);
     for source in sources {
         // This source's load is too close to the minimum to justify moving even the smallest

@@ -71,8 +71,8 @@ impl<'a> ClusterView<'a> {
             let load = Load { weight, leaders, heat, ..Load::default() };
             (known.store.state != StoreState::Tombstone).then_some((id, load))
         };
-        let mut loads: BTreeMap<StoreId, Load> =
-            cluster.stores.iter().filter_map(current_load).collect();
+        let mut loads = BTreeMap::new();
+        loads.extend(cluster.stores.iter().filter_map(current_load));
 
         // Count the running operators as if they had finished.
         for operator in operators.running() {
@@ -123,7 +123,7 @@ impl<'a> ClusterView<'a> {
         self.targets.get_or_init(|| {
             let is_target = |store: &StoreId| self.filter_peer_target(*store).is_none();
             let mut targets: Vec<StoreId> = self.stores().filter(is_target).collect();
-            targets.sort_by_key(|&store| self.load(store).weight);
+            targets.sort_unstable_by_key(|&store| (self.load(store).weight, store));
             targets
         })
     }

@@ -90,8 +90,8 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
     if regions.is_empty() {
         return Err(RebuildError::NoRegions);
     }
-    let referenced: BTreeSet<StoreId> =
-        regions.iter().flat_map(|region| &region.peers).map(|peer| peer.store_id).collect();
+    let mut referenced = BTreeSet::new();
+    referenced.extend(regions.iter().flat_map(|region| &region.peers).map(|peer| peer.store_id));
     seen.id = seen.id.max(highest_id(survivors));
 
     Ok(Rebuilt {

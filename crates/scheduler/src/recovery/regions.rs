@@ -116,7 +116,6 @@ pub fn plan_regions(
         covered.push(range);
     }
 
-    covered.sort_by(|one, other| one.start.cmp(&other.start));
     for gap in super::gaps(covered.iter()) {
         planner.plan_gap(&gap, &mut plan);
     }
@@ -171,11 +170,10 @@ impl<'a> Planner<'a> {
         let available = self.known.iter().filter(|known| !self.has_lost_quorum(known));
         let witnesses: Vec<&Region> =
             self.regions.values().map(|found| found.newest).chain(available).collect();
-        let by_start: BTreeMap<(&Bytes, RegionId), &Region> = self
-            .regions
-            .iter()
-            .map(|(id, found)| ((&found.newest.range.start, *id), found.newest))
-            .collect();
+        let mut by_start = BTreeMap::new();
+        for (id, found) in &self.regions {
+            by_start.insert((&found.newest.range.start, *id), found.newest);
+        }
 
         for newer in witnesses {
             let inside = by_start.range((&newer.range.start, RegionId(0))..).map(|(_, it)| *it);
@@ -215,8 +213,8 @@ impl<'a> Planner<'a> {
             .filter(|store| !self.lost_stores.contains(store) && !self.survivors.contains(store));
         let partial =
             found.replicas.iter().filter(|(_, replica)| replica.holds == ReplicaContents::Part);
-        let blocking_stores: BTreeSet<StoreId> =
-            unreachable.chain(partial.map(|(store, _)| *store)).collect();
+        let mut blocking_stores = BTreeSet::new();
+        blocking_stores.extend(unreachable.chain(partial.map(|(store, _)| *store)));
         if !blocking_stores.is_empty() {
             return Err(blocking_stores.into_iter().collect());
         }
@@ -300,7 +298,7 @@ impl<'a> Planner<'a> {
         let mut start = gap.start.clone();
         let mut inside: Vec<&Region> =
             self.known.iter().filter(|known| !known.range.intersect(gap).is_empty()).collect();
-        inside.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+        inside.sort_unstable_by(|one, other| one.range.start.cmp(&other.range.start));
 
         for region in inside {
             let part = region.range.intersect(gap);
