@@ -2,6 +2,7 @@
 
 use types::{
     ApiMode, ApiVersion, ClusterId, Code, ErrorClass, KeyMode, RegionError, RegionId, TimeStamp,
+    catalogue::Subcode,
 };
 
 /// The result of a storage operation.
@@ -90,13 +91,15 @@ pub enum Error {
     #[error("region {0} is not prepared for the flashback")]
     FlashbackNotPrepared(RegionId),
     /// The cluster is a standby, and the write has no fencing token.
-    #[error(
+    #[error("{}", Subcode::ReadOnlyStandby.tag(
         "cannot write: this cluster is a read-only standby; write to the primary, or fail over \
          with `tinykv restore DIR --promote`"
-    )]
+    ))]
     Standby,
     /// The write has the fencing token of an earlier follower of the standby.
-    #[error("cannot write: another follower or a promotion has taken over the standby")]
+    #[error("{}", Subcode::ReadOnlyStandby.tag(
+        "cannot write: another follower or a promotion has taken over the standby"
+    ))]
     StaleStandbyToken,
     /// A request field is missing or conflicts with another field.
     #[error("{0}")]

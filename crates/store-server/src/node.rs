@@ -161,7 +161,7 @@ impl StoreNode {
         let (live, fence) = scheduler.live_config(store_id, base).await?;
         if addr.is_none() {
             // An embedded database writes without the services, which enforce the fence.
-            fence.check_writable()?;
+            fence.check_writable().map_err(start_error::from_storage)?;
         }
         let config = &live.current();
         data.snapshots = data.snapshots.with_level(registrar.level());

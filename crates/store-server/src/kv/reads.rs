@@ -28,7 +28,7 @@ use runtime::{
 };
 use storage::Error;
 use tokio::sync::oneshot;
-use types::{RegionError, limits};
+use types::{RegionError, catalogue::Subcode, limits};
 
 use super::coprocessor::cache::CacheValidator;
 
@@ -343,7 +343,6 @@ pub(crate) async fn offload_if_large(bytes: usize) {
 }
 
 fn timeout_error(timeout: Duration) -> Error {
-    Error::InvalidRequest(format!(
-        "request took longer than {timeout:?}: request less data at a time"
-    ))
+    let message = format!("request took longer than {timeout:?}: request less data at a time");
+    Error::InvalidRequest(Subcode::ReadTimeout.tag(&message))
 }
