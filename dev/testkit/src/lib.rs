@@ -3,7 +3,7 @@
 //! | area | modules |
 //! |---|---|
 //! | nodes | [`cluster`], [`process`], [`network`], [`address`] |
-//! | clients | [`command`] |
+//! | clients | [`wire`], [`http`], [`command`] |
 //! | workloads | [`bank`] |
 //!
 //! The modules that manage nodes return errors, because the chaos harness reports them. The other
@@ -15,8 +15,10 @@ pub mod address;
 pub mod bank;
 pub mod cluster;
 pub mod command;
+pub mod http;
 pub mod network;
 pub mod process;
+pub mod wire;
 
 use std::pin::{Pin, pin};
 

@@ -19,18 +19,12 @@ use client::{CertificateFiles, Client, Options, Security, dial::Dialer, shell::h
 use eventually::{WithDeadline, eventually};
 use http_body_util::Full;
 use proto::{
-    kvrpcpb::{
-        ApiVersion, Context, Mutation, PrewriteRequest, RawPutRequest, ResolveLockRequest,
-        ScanLockRequest,
-    },
+    kvrpcpb::{ApiVersion, Context, Mutation, PrewriteRequest, ScanLockRequest},
     metapb,
-    tikvpb::{
-        BatchCommandsRequest,
-        batch_commands_request::{Request as BatchedRequest, request::Cmd as Command},
-        tikv_client::TikvClient,
-    },
+    tikvpb::{batch_commands_request::request::Cmd as Command, tikv_client::TikvClient},
 };
 use server::{Config, Roles, Server};
+use testkit::wire;
 use tls::authority::Purpose;
 use tonic::{Request, Status, body::Body, transport::Channel};
 use tower::Service;
@@ -449,17 +443,12 @@ async fn resolve_lock_without_keys_stays_within_callers_prefix() {
     let mut orders = store("orders").await;
     let mutation = |key: &[u8]| Mutation { key: key.to_vec().into(), ..Mutation::default() };
     let prewrite = PrewriteRequest {
-        context: context.clone(),
-        mutations: keys.map(mutation).into(),
-        primary_lock: keys[0].into(),
-        start_version: 10,
         lock_ttl: 60_000,
-        ..Default::default()
+        ..wire::prewrite(context.clone(), 10, keys.map(mutation).into())
     };
     assert_eq!(unrestricted.kv_prewrite(prewrite).await.unwrap().into_inner().errors, []);
 
-    let resolve =
-        ResolveLockRequest { context: context.clone(), start_version: 10, ..Default::default() };
+    let resolve = wire::resolve_lock(context.clone(), 10, 0);
     assert_eq!(orders.kv_resolve_lock(resolve).await.unwrap().into_inner().error, None);
     let scan = ScanLockRequest { context, max_version: 20, limit: 10, ..Default::default() };
     let remaining = unrestricted.kv_scan_lock(scan).await.unwrap().into_inner().locks;
@@ -479,12 +468,8 @@ async fn forwarded_call_is_authorized_as_original_sender() {
         let files = test_ca.issue(name, Purpose::Client, today());
         let security = Security::open(files).unwrap();
         let endpoint = Dialer::to(&stores[1], TIMEOUT, &security).unwrap();
-        let put = RawPutRequest { key: key.into(), value: "v".into(), ..Default::default() };
-        let batch = BatchCommandsRequest {
-            request_ids: vec![1],
-            requests: vec![BatchedRequest { cmd: Some(Command::RawPut(put)) }],
-            ..Default::default()
-        };
+        let put = wire::raw_put(None, key.into(), "v".into());
+        let batch = wire::batch(1, Command::RawPut(put));
 
         let mut request = Request::new(tokio_stream::iter([batch]));
         request.metadata_mut().insert("tikv-forwarded-host", stores[0].parse().unwrap());

@@ -12,12 +12,10 @@ use proto::kvrpcpb::{
     UnsafeDestroyRangeRequest,
 };
 use server::Server;
+use testkit::wire::mutation;
 use types::{ApiMode, Bytes, Cf, Code, KeyMode, KeyRange, TimeStamp};
 
-use crate::{
-    common::{cluster_with, context, metric, split_at, tikv},
-    txn::{Txn, mutation},
-};
+use crate::common::{cluster_with, context, metric, split_at, tikv, txn_at};
 
 /// A feed, and the copy of the data that its events produce.
 pub(crate) struct Consumer {
@@ -199,7 +197,7 @@ async fn flashback_holds_the_checkpoint_and_arrives_as_versions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn abandoned_locks_inside_and_outside_the_range_do_not_stall_the_feed() {
     let (server, client) = start(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     assert_eq!(txn.prewrite(10, vec![mutation(Op::Put, "a", "lost")]).await, []);
     assert_eq!(txn.prewrite(20, vec![mutation(Op::Put, "b", "lost")]).await, []);
 

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use client::{Client, Options, Pair};
 use server::config::{Compression, EngineKind};
+use testkit::http::http;
 use types::ApiMode;
 
-use crate::common::{cluster_with, http};
+use crate::common::cluster_with;
 
 /// Writes repetitive values to a new cluster, compacts them, and returns the compression ratio.
 async fn compression_ratio(compression: Compression) -> f64 {

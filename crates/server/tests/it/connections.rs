@@ -14,13 +14,14 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use proto::{
-    kvrpcpb::{self, RawPutRequest, RawPutResponse},
+    kvrpcpb::{self, RawPutResponse},
     tikvpb::{
         BatchCommandsRequest,
         batch_commands_request::{Request, request::Cmd},
         batch_commands_response::response::Cmd as Reply,
     },
 };
+use testkit::wire;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -78,11 +79,8 @@ async fn stream_survives_exceeding_in_flight_limit() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, b"k").await;
     let batch = |ids: std::ops::Range<u64>| {
-        let put = |id: u64| RawPutRequest {
-            context: Some(context.clone()),
-            key: id.to_be_bytes().to_vec().into(),
-            value: "v".into(),
-            ..RawPutRequest::default()
+        let put = |id: u64| {
+            wire::raw_put(Some(context.clone()), id.to_be_bytes().to_vec().into(), "v".into())
         };
         let requests = ids.clone().map(|id| Request { cmd: Some(Cmd::RawPut(put(id))) }).collect();
         BatchCommandsRequest { requests, request_ids: ids.collect(), ..Default::default() }
@@ -164,14 +162,11 @@ async fn store_reports_health_feedback() {
     let store = context(&server, b"k").await.peer.unwrap().store_id;
     assert_eq!((first.store_id, first.slow_score), (store, 1));
 
-    let batch = |id, cmd| BatchCommandsRequest {
-        requests: vec![Request { cmd: Some(cmd) }],
-        request_ids: vec![id],
-        ..Default::default()
-    };
     // The first response on a stream carries health feedback, regardless of the request type.
-    let requests =
-        [batch(1, Cmd::Empty(Default::default())), batch(2, Cmd::GetHealthFeedback(request))];
+    let requests = [
+        wire::batch(1, Cmd::Empty(Default::default())),
+        wire::batch(2, Cmd::GetHealthFeedback(request)),
+    ];
     let mut responses =
         client.batch_commands(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let mut piggybacked = None;
@@ -195,12 +190,8 @@ async fn large_request_waits_for_quota_without_blocking_small_ones() {
     // With this memory limit, the request quota is 7 MiB.
     let server = cluster_with(ApiMode::V1, |config| config.memory.limit = ByteSize::mib(256)).await;
     let context = context(&server, b"k").await;
-    let put = |bytes: usize| RawPutRequest {
-        context: Some(context.clone()),
-        key: "k".into(),
-        value: vec![b'v'; bytes].into(),
-        ..RawPutRequest::default()
-    };
+    let put =
+        |bytes: usize| wire::raw_put(Some(context.clone()), "k".into(), vec![b'v'; bytes].into());
 
     // Send a large request that stalls midway. Before it stalls, it sends more data than the flow
     // control window holds, which proves that the server has started reading it.

@@ -9,8 +9,7 @@ use proto::{
     coprocessor::{KeyRange, Request, Response, StoreBatchTask},
     kvrpcpb::{self, Mutation, Op},
     tikvpb::{
-        BatchCommandsRequest, batch_commands_request, batch_commands_request::request::Cmd,
-        batch_commands_response::response::Cmd as Reply,
+        batch_commands_request::request::Cmd, batch_commands_response::response::Cmd as Reply,
     },
     tinykvpb::tiny_kv_client::TinyKvClient,
     tipb::{
@@ -19,12 +18,10 @@ use proto::{
     },
 };
 use server::{Config, Server, config::ByteSize};
+use testkit::wire::{self, Txn};
 use types::{ApiMode, Bytes, key};
 
-use crate::{
-    common::{cluster_with, dial, metric},
-    txn::Txn,
-};
+use crate::common::{cluster_with, dial, metric, txn_at};
 
 const TABLE: i64 = 7;
 
@@ -108,7 +105,7 @@ impl Table {
     /// Creates a table with one row per handle, committed at timestamp 11.
     async fn with(handles: std::ops::Range<i64>, change: impl FnOnce(&mut Config)) -> Table {
         let server = cluster_with(ApiMode::V1, change).await;
-        let txn = Txn::at(&server, b"t").await;
+        let txn = txn_at(&server, b"t").await;
         Table::populate(Table { server, txn, keyspace: b"" }, handles).await
     }
 
@@ -133,13 +130,12 @@ impl Table {
     }
 
     async fn commit(&mut self, start: u64, commit: u64, handles: std::ops::Range<i64>) {
-        let request = kvrpcpb::CommitRequest {
-            context: Some(self.txn.context.clone()),
-            start_version: start,
-            keys: handles.map(|handle| [self.keyspace, &row(handle)[..]].concat().into()).collect(),
-            commit_version: commit,
-            ..kvrpcpb::CommitRequest::default()
-        };
+        let request = wire::commit(
+            Some(self.txn.context.clone()),
+            start,
+            commit,
+            handles.map(|handle| [self.keyspace, &row(handle)[..]].concat().into()).collect(),
+        );
         assert_eq!(self.txn.client.kv_commit(request).await.unwrap().into_inner().error, None);
     }
 
@@ -168,12 +164,7 @@ async fn both_services_and_batches_read_a_snapshot() {
     let mut course = TinyKvClient::new(dial(table.server.ready().store()).await);
     assert_eq!(handles(&course.coprocessor(request.clone()).await.unwrap().into_inner()), expected);
 
-    let command = batch_commands_request::Request { cmd: Some(Cmd::Coprocessor(request)) };
-    let batch = BatchCommandsRequest {
-        requests: vec![command],
-        request_ids: vec![3],
-        ..BatchCommandsRequest::default()
-    };
+    let batch = wire::batch(3, Cmd::Coprocessor(request));
     let responses = table.txn.client.batch_commands(tokio_stream::iter([batch])).await;
     let response =
         responses.unwrap().into_inner().message().with_deadline().await.unwrap().unwrap();
@@ -193,7 +184,7 @@ async fn both_services_and_batches_read_a_snapshot() {
 async fn scans_table_in_keyspace() {
     const KEYSPACE: &[u8] = b"x\0\0\x05";
     let server = cluster_with(ApiMode::V2, |_| {}).await;
-    let mut txn = Txn::at(&server, KEYSPACE).await;
+    let mut txn = txn_at(&server, KEYSPACE).await;
     txn.context.api_version = kvrpcpb::ApiVersion::V2.into();
     let mut table = Table::populate(Table { server, txn, keyspace: KEYSPACE }, 0..5).await;
     let full_key = |key: Bytes| Bytes::from([KEYSPACE, &key[..]].concat());
@@ -371,12 +362,7 @@ async fn point_reads_report_their_size_for_a_resource_group() {
 
         let context = Some(txn.context.clone());
         let version = 20;
-        let get = kvrpcpb::GetRequest {
-            context: context.clone(),
-            key: row(1),
-            version,
-            ..Default::default()
-        };
+        let get = wire::get(context.clone(), row(1), version);
         let keys = vec![row(1)];
         let batch = kvrpcpb::BatchGetRequest { context, keys, version, ..Default::default() };
 

@@ -8,17 +8,18 @@ pub(crate) mod watch;
 use std::time::Duration;
 
 use client::{Client, Keyspace, Options};
+use contract::Api;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use server::{Config, Roles, Server};
+use testkit::http::{http, http_with};
 use types::{ApiMode, Bytes, KeyRange, key, limits};
 
 use crate::{
-    common::{Deadline, cluster_with, http, http_with, split_at, wait_for_voters},
+    common::{Deadline, cluster_with, split_at, wait_for_voters},
     encrypted::config,
     members,
 };
-use contract::Api;
 
 async fn start(api: ApiMode, change: impl FnOnce(&mut Config)) -> (Server, Api) {
     let server = cluster_with(api, |config| {

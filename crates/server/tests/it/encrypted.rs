@@ -9,6 +9,7 @@ use proto::pdpb::{self, pd_client::PdClient};
 use runtime::{Clock, real::RealClock};
 use server::{Config, Roles, Server, config::EngineKind};
 use tempfile::TempDir;
+use testkit::{address::reserve_address, http::http};
 use tls::authority::{self, CertificateSpec, Purpose};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -16,7 +17,7 @@ use tokio::{
 };
 use types::{ApiMode, Code, KeyRange, PeerRole};
 
-use crate::common::{dial, http, reserve_address};
+use crate::common::dial;
 
 /// A test that waits longer than this is considered hung.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

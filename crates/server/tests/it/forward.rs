@@ -2,15 +2,11 @@
 //! store directly.
 
 use eventually::WithDeadline;
-use proto::{
-    kvrpcpb::{RawGetRequest, RawPutRequest},
-    tikvpb::{
-        BatchCommandsRequest,
-        batch_commands_request::{Request as BatchedRequest, request::Cmd as Command},
-        batch_commands_response::response::Cmd as Reply,
-        tikv_client::TikvClient,
-    },
+use proto::tikvpb::{
+    batch_commands_request::request::Cmd as Command,
+    batch_commands_response::response::Cmd as Reply, tikv_client::TikvClient,
 };
+use testkit::wire;
 use tonic::{Code, Request};
 use types::ApiMode;
 
@@ -34,23 +30,14 @@ async fn forwards_calls_and_streams_to_named_store() {
     let ready = server.ready();
     let first = &ready.store_addresses[0];
     let mut second = TikvClient::new(dial(Some(ready.stores[1])).await);
-    let put = RawPutRequest {
-        context: context.clone(),
-        key: "k".into(),
-        value: "v".into(),
-        ..Default::default()
-    };
+    let put = wire::raw_put(context.clone(), "k".into(), "v".into());
     let rejected = second.raw_put(put.clone()).await.unwrap().into_inner().region_error.unwrap();
     assert!(rejected.store_not_match.is_some(), "{rejected:?}");
     let forwarded = second.raw_put(for_store(first, put)).await.unwrap().into_inner();
     assert_eq!((forwarded.region_error, &forwarded.error[..]), (None, ""));
 
-    let get = RawGetRequest { context, key: "k".into(), ..Default::default() };
-    let batch = BatchCommandsRequest {
-        request_ids: vec![1],
-        requests: vec![BatchedRequest { cmd: Some(Command::RawGet(get.clone())) }],
-        ..Default::default()
-    };
+    let get = wire::raw_get(context, "k".into());
+    let batch = wire::batch(1, Command::RawGet(get.clone()));
     let batches = for_store(first, tokio_stream::iter([batch]));
     let mut responses = second.batch_commands(batches).await.unwrap().into_inner();
     let response = responses.message().with_deadline().await.unwrap().unwrap();

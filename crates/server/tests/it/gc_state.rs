@@ -5,9 +5,10 @@ use proto::{
     pdpb,
 };
 use server::Server;
+use testkit::http::http;
 use types::ApiMode;
 
-use crate::common::{cluster, dial, header, http, pd};
+use crate::common::{cluster, dial, header, pd};
 
 /// Returns the scope that PD's client uses for the whole cluster.
 fn cluster_scope() -> Option<pdpb::KeyspaceScope> {

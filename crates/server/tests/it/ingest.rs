@@ -7,14 +7,14 @@ use proto::{
         WriteResponse, import_sst_client::ImportSstClient, write_request::Chunk,
     },
     internal::{WrittenRequest, txn_export_client::TxnExportClient},
-    kvrpcpb::{ApiVersion, Context, GetRequest, SplitRegionRequest},
-    pdpb,
+    kvrpcpb::{ApiVersion, Context, SplitRegionRequest},
 };
 use server::Server;
+use testkit::wire;
 use tonic::transport::Channel;
-use types::{ApiMode, Bytes, TimeStamp, key};
+use types::{ApiMode, Bytes, key};
 
-use crate::common::{cluster, context, dial, header, pd, tikv};
+use crate::common::{cluster, context, dial, lookup, tikv};
 
 struct Importer<'a> {
     server: &'a Server,
@@ -79,17 +79,14 @@ impl<'a> Importer<'a> {
     async fn get(&self, number: u32, version: u64) -> Bytes {
         let context = self.versioned_context();
         let key = self.key(number);
-        let request = GetRequest { context, key, version, ..GetRequest::default() };
+        let request = wire::get(context, key, version);
         let response = tikv(self.server).await.kv_get(request).await.unwrap().into_inner();
         assert_eq!((response.region_error, response.error), (None, None));
         response.value
     }
 
     async fn timestamp(&self) -> u64 {
-        let request = pdpb::GetMinTsRequest { header: header(self.server) };
-        let response = pd(self.server).await.get_min_ts(request).await.unwrap().into_inner();
-        let ts = response.timestamp.unwrap();
-        TimeStamp::compose(ts.physical as u64, 0).0 + ts.logical as u64
+        wire::compose_ts(&lookup(self.server).await.min_ts().await)
     }
 }
 

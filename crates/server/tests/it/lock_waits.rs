@@ -3,7 +3,6 @@
 
 mod shared;
 
-use crate::common::{Deadline, cluster, context, dial, header, pd, tikv};
 use eventually::{WithDeadline, eventually};
 use proto::{
     deadlock::{
@@ -11,15 +10,17 @@ use proto::{
         deadlock_client::DeadlockClient,
     },
     kvrpcpb::{
-        self, CommitRequest, GetRequest, Mutation, Op, PessimisticLockKeyResultType,
-        PessimisticLockRequest, PessimisticLockResponse, PessimisticLockWakeUpMode,
-        PessimisticRollbackRequest, PrewriteRequest, prewrite_request::PessimisticAction,
+        self, Op, PessimisticLockKeyResultType, PessimisticLockRequest, PessimisticLockResponse,
+        PessimisticLockWakeUpMode, PessimisticRollbackRequest, PrewriteRequest,
+        prewrite_request::PessimisticAction,
     },
-    pdpb,
     tikvpb::tikv_client::TikvClient,
 };
+use testkit::wire;
 use tonic::transport::Channel;
 use types::{ApiMode, Bytes, key};
+
+use crate::common::{Deadline, cluster, context, dial, lookup, tikv};
 
 #[derive(Clone)]
 struct Client {
@@ -38,16 +39,10 @@ impl Client {
         for_update_ts: u64,
         key: &'static str,
     ) -> PessimisticLockRequest {
-        let mutation =
-            Mutation { op: Op::PessimisticLock.into(), key: key.into(), ..Mutation::default() };
         PessimisticLockRequest {
-            context: Some(self.context.clone()),
-            mutations: vec![mutation],
             primary_lock: "a".into(),
-            start_version: start_ts,
-            lock_ttl: 3000,
             for_update_ts,
-            ..PessimisticLockRequest::default()
+            ..wire::pessimistic_lock(Some(self.context.clone()), start_ts, key.into())
         }
     }
 
@@ -88,32 +83,16 @@ impl Client {
     /// Prewrites and commits `value` to the already locked key `a`.
     async fn commit(&self, (start_ts, for_update_ts, commit_ts): (u64, u64, u64), value: String) {
         let key = Bytes::from_static(b"a");
-        let put = Mutation {
-            op: Op::Put.into(),
-            key: key.clone(),
-            value: value.into(),
-            ..Mutation::default()
-        };
+        let put = wire::put(key.clone(), value.into());
         let request = PrewriteRequest {
-            context: Some(self.context.clone()),
-            mutations: vec![put],
-            primary_lock: key.clone(),
-            start_version: start_ts,
-            lock_ttl: 3000,
             for_update_ts,
             pessimistic_actions: vec![PessimisticAction::DoPessimisticCheck.into()],
-            ..PrewriteRequest::default()
+            ..wire::prewrite(Some(self.context.clone()), start_ts, vec![put])
         };
         let response = self.client.clone().kv_prewrite(request).await.unwrap().into_inner();
         assert_eq!((response.region_error, response.errors), (None, vec![]));
 
-        let request = CommitRequest {
-            context: Some(self.context.clone()),
-            start_version: start_ts,
-            keys: vec![key],
-            commit_version: commit_ts,
-            ..CommitRequest::default()
-        };
+        let request = wire::commit(Some(self.context.clone()), start_ts, commit_ts, vec![key]);
         let response = self.client.clone().kv_commit(request).await.unwrap().into_inner();
         assert_eq!((response.region_error, response.error), (None, None));
     }
@@ -187,8 +166,7 @@ async fn lock_wait_respects_timeout() {
 async fn lock_wait_ends_when_primary_ttl_expires() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
-    let request = pdpb::GetMinTsRequest { header: header(&server) };
-    let now = pd(&server).await.get_min_ts(request).await.unwrap().into_inner().timestamp.unwrap();
+    let now = lookup(&server).await.min_ts().await;
     let at = |seconds_ago: u64| (now.physical as u64 - 1000 * seconds_ago) << 18;
 
     // Returns the wait time that the response reports. The time is non-zero if the wait timed out,
@@ -314,7 +292,7 @@ async fn all_clients_make_progress_on_contended_key() {
     tasks.join_all().await;
 
     let context = Some(client.context.clone());
-    let get = GetRequest { context, key: "a".into(), version: now(), ..GetRequest::default() };
+    let get = wire::get(context, "a".into(), now());
     let value = client.client.clone().kv_get(get).await.unwrap().into_inner().value;
     assert_eq!(value, CLIENTS.to_string());
 }
@@ -345,16 +323,11 @@ async fn shared_lock_can_be_acquired_and_prewritten() {
     request.mutations[0].set_op(Op::SharedPessimisticLock);
     assert_eq!(client.send(request).await.errors, []);
 
-    let shared = Mutation { op: Op::SharedLock.into(), key: "a".into(), ..Mutation::default() };
+    let shared = wire::key_op(Op::SharedLock, "a".into());
     let request = PrewriteRequest {
-        context: Some(client.context.clone()),
-        mutations: vec![shared],
-        primary_lock: "a".into(),
-        start_version: 10,
-        lock_ttl: 3000,
         for_update_ts: 10,
         pessimistic_actions: vec![PessimisticAction::DoPessimisticCheck.into()],
-        ..PrewriteRequest::default()
+        ..wire::prewrite(Some(client.context.clone()), 10, vec![shared])
     };
     let response = client.client.clone().kv_prewrite(request).await.unwrap().into_inner();
     assert_eq!((response.region_error, response.errors), (None, vec![]));

@@ -10,10 +10,11 @@ use client::scheduler::Scheduler;
 use eventually::eventually;
 use proto::pdpb;
 use server::{Config, Roles, Server, StartError, config::EngineKind};
+use testkit::http::http;
 use tonic::Code;
 
 use crate::{
-    common::{header, http, pd, wait_for_voters},
+    common::{header, pd, wait_for_voters},
     placement::bootstrap,
 };
 

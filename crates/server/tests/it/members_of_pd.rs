@@ -21,13 +21,14 @@ use client::{Client, Options, scheduler::Scheduler};
 use eventually::{WithDeadline, eventually};
 use proto::pdpb;
 use server::{Config, Server, config::EngineKind};
+use testkit::http::{http, http_with};
 use tokio::sync::watch;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status};
 use types::{ApiMode, TimeStamp};
 
 use crate::{
-    common::{header, http, http_with, pd, wait_for_voters},
+    common::{header, pd, wait_for_voters},
     members::{address, name_of, start, start_three, url, wait_for_agreement},
     placement::bootstrap,
 };

@@ -238,7 +238,7 @@ async fn keyspace_created_over_http_is_visible_over_grpc() {
     let call = async |method: &str, path: &str, body: &str| {
         let path = format!("/pd/api/v2/keyspaces{path}");
         let (status, response) =
-            crate::common::http(server.ready().scheduler, method, &path, body).await;
+            testkit::http::http(server.ready().scheduler, method, &path, body).await;
         (status, serde_json::from_str::<serde_json::Value>(&response).unwrap())
     };
     let create_body = r#"{"name": "orders", "config": {"gc_management_type": "unified"}}"#;
@@ -283,7 +283,7 @@ async fn keyspace_created_over_http_is_visible_over_grpc() {
 
 /// Sends a GET request, and returns the status code and body.
 async fn http(addr: Option<std::net::SocketAddr>, path: &str) -> (u16, String) {
-    crate::common::http(addr, "GET", path, "").await
+    testkit::http::http(addr, "GET", path, "").await
 }
 
 async fn json(server: &Server, path: &str) -> serde_json::Value {
@@ -381,7 +381,7 @@ async fn exports_all_metrics_used_by_alerts() {
 async fn compact_endpoint_triggers_compaction() {
     let server = cluster(ApiMode::V1).await;
     let status = server.ready().status();
-    let (code, body) = crate::common::http(status, "POST", "/compact", "").await;
+    let (code, body) = testkit::http::http(status, "POST", "/compact", "").await;
     let response: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert!(code == 200 && response["disk_bytes"].is_u64(), "{code} {body}");
     assert_eq!(http(status, "/compact").await.0, 405, "GET should not trigger a compaction");

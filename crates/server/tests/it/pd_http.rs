@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use server::{Server, config::EngineKind};
+use testkit::http::http;
 use types::{ApiMode, Code, limits};
 
 use crate::{
-    common::{cluster, http},
+    common::cluster,
     placement::{bootstrap_three_stores, scheduler},
 };
 

@@ -7,15 +7,13 @@ use client::{Client, Options};
 use eventually::eventually;
 use proto::kvrpcpb::{
     BroadcastTxnStatusRequest, BufferBatchGetRequest, FlushRequest, KeyError, Mutation, Op,
-    ResolveLockRequest, ScanLockRequest, StoreSafeTsRequest, TxnHeartBeatRequest, TxnStatus,
+    ScanLockRequest, StoreSafeTsRequest, TxnHeartBeatRequest, TxnStatus,
 };
 use server::{Config, Server};
+use testkit::wire::{self, Txn, mutation};
 use types::{ApiMode, KeyRange, TimeStamp, key};
 
-use crate::{
-    common::{cluster, cluster_with, split_at},
-    txn::{Txn, mutation},
-};
+use crate::common::{cluster, cluster_with, split_at, txn_at};
 
 /// The primary key of every transaction.
 const PRIMARY: &str = "a";
@@ -58,8 +56,7 @@ async fn flush_rows(txn: &mut Txn, start_ts: u64, count: usize) {
 /// Resolves the transaction's locks in the region of `txn`.
 async fn resolve_region(txn: &mut Txn, start_version: u64, commit_version: u64) {
     let context = Some(txn.context.clone());
-    let request =
-        ResolveLockRequest { context, start_version, commit_version, ..Default::default() };
+    let request = wire::resolve_lock(context, start_version, commit_version);
     let response = txn.client.kv_resolve_lock(request).await.unwrap().into_inner();
     assert_eq!((response.region_error, response.error), (None, None));
 }
@@ -85,7 +82,7 @@ async fn flushed_writes_and_generations_survive_a_restart() {
         config.storage.engine = Config::default().storage.engine;
     };
     let first = cluster_with(ApiMode::V1, settings).await;
-    let mut txn = Txn::at(&first, b"a").await;
+    let mut txn = txn_at(&first, b"a").await;
     txn.put(1, 2, &["b", "c"], "old").await;
     let drafts = || vec![mutation(Op::Put, "a", "draft"), mutation(Op::Put, "b", "draft")];
     assert_eq!(flush(&mut txn, 10, 1, drafts()).await, []);
@@ -95,7 +92,7 @@ async fn flushed_writes_and_generations_survive_a_restart() {
     first.shutdown(Duration::from_secs(10)).await;
 
     let second = cluster_with(ApiMode::V1, settings).await;
-    let mut txn = Txn::at(&second, b"a").await;
+    let mut txn = txn_at(&second, b"a").await;
     assert_eq!(flush(&mut txn, 10, 1, drafts()).await, [], "a delayed flush should be ignored");
     let keys = vec!["a".into(), "b".into(), "c".into()];
     let request = BufferBatchGetRequest { context: Some(txn.context.clone()), keys, version: 10 };
@@ -113,12 +110,12 @@ async fn readers_see_all_or_nothing_across_a_split() {
     let server = cluster(ApiMode::V1).await;
     let client = connect(&server).await;
     let start_ts = client.timestamp().await.unwrap().0;
-    flush_rows(&mut Txn::at(&server, b"a").await, start_ts, 3_000).await;
+    flush_rows(&mut txn_at(&server, b"a").await, start_ts, 3_000).await;
     split_at(&client, &[key::encode(b"row00500")]).await;
     assert_eq!(count_visible(&client).await, 0);
 
-    let mut left = Txn::at(&server, b"a").await;
-    let mut right = Txn::at(&server, b"z").await;
+    let mut left = txn_at(&server, b"a").await;
+    let mut right = txn_at(&server, b"z").await;
     let commit_ts = client.timestamp().await.unwrap().0;
     assert_eq!(left.commit(start_ts, commit_ts, &[PRIMARY]).await.error, None);
     resolve_region(&mut right, start_ts, commit_ts).await;
@@ -131,7 +128,7 @@ async fn readers_see_all_or_nothing_across_a_split() {
 async fn gc_rolls_back_an_abandoned_transaction() {
     let server = cluster(ApiMode::V1).await;
     let client = connect(&server).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     let start_ts = 10;
     flush_rows(&mut txn, start_ts, 1_500).await;
     client.collect_garbage(Duration::from_secs(3600)).await.unwrap();
@@ -146,7 +143,7 @@ async fn resolved_ts_follows_the_announced_min_commit_ts() {
     let server =
         cluster_with(ApiMode::V1, |config| config.resolved_ts.advance_ts_interval = interval).await;
     let client = connect(&server).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     let mut store = txn.client.clone();
     let mut wait_for_resolved_ts = async |at_least: u64| {
         let safe_ts = async || {

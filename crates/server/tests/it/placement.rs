@@ -373,7 +373,7 @@ async fn empty_decommissioned_store_becomes_tombstone() {
     stream.report(&region(&[peer(11, 1)]), &[]);
 
     let addr = server.ready().scheduler;
-    let (status, response) = crate::common::http(addr, "DELETE", "/pd/api/v1/store/3", "").await;
+    let (status, response) = testkit::http::http(addr, "DELETE", "/pd/api/v1/store/3", "").await;
     assert_eq!((status, response.as_str()), (200, "\"The store is set as Offline.\""));
 
     let heartbeat = async || store_heartbeat(&server, &mut pd, 3).await;
@@ -387,5 +387,5 @@ async fn empty_decommissioned_store_becomes_tombstone() {
     let put = pdpb::PutStoreRequest { header: header(&server), store: Some(store(3)) };
     let rejection = pd.put_store(put).await.unwrap().into_inner().header.unwrap().error.unwrap();
     assert_eq!(rejection.r#type(), pdpb::ErrorType::StoreTombstone);
-    assert_eq!(crate::common::http(addr, "DELETE", "/pd/api/v1/store/3", "").await.0, 410);
+    assert_eq!(testkit::http::http(addr, "DELETE", "/pd/api/v1/store/3", "").await.0, 410);
 }

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{cluster, cluster_with, context, dial, tikv};
 use eventually::WithDeadline;
 use proto::{
     kvrpcpb::{
@@ -19,19 +18,17 @@ use proto::{
     tinykvpb::tiny_kv_client::TinyKvClient,
 };
 use server::Config;
+use testkit::wire;
 use types::{ApiMode, Bytes, parse::ByteSize};
 
+use crate::common::{cluster, cluster_with, context, dial, tikv};
+
 fn put(context: &kvrpcpb::Context, key: &'static str, value: &'static str) -> RawPutRequest {
-    RawPutRequest {
-        context: Some(context.clone()),
-        key: key.into(),
-        value: value.into(),
-        ..RawPutRequest::default()
-    }
+    wire::raw_put(Some(context.clone()), key.into(), value.into())
 }
 
 fn get(context: &kvrpcpb::Context, key: &'static str) -> RawGetRequest {
-    RawGetRequest { context: Some(context.clone()), key: key.into(), ..RawGetRequest::default() }
+    wire::raw_get(Some(context.clone()), key.into())
 }
 
 #[tokio::test]
@@ -210,7 +207,7 @@ async fn invalid_requests_get_typed_errors() {
     let good = context(&server, b"").await;
     let mut client = tikv(&server).await;
 
-    let no_context = RawGetRequest { key: "k".into(), ..RawGetRequest::default() };
+    let no_context = wire::raw_get(None, "k".into());
     let error = client
         .raw_get(no_context)
         .await
@@ -268,12 +265,8 @@ async fn invalid_requests_get_typed_errors() {
 async fn malformed_batch_ends_stream_after_earlier_responses() {
     let server = cluster(ApiMode::V1).await;
     let channel = dial(server.ready().store()).await;
-    let batch = |id| BatchCommandsRequest {
-        requests: vec![Request {
-            cmd: Some(Command::Empty(BatchCommandsEmptyRequest { test_id: id, delay_time: 0 })),
-        }],
-        request_ids: vec![id],
-        ..BatchCommandsRequest::default()
+    let batch = |id| {
+        wire::batch(id, Command::Empty(BatchCommandsEmptyRequest { test_id: id, delay_time: 0 }))
     };
     let messages = [Raw::Batch(batch(1)), Raw::Bytes(b"\xff\xff\xff"), Raw::Batch(batch(2))];
 

@@ -2,16 +2,14 @@
 //! read pool.
 
 use proto::kvrpcpb::{
-    BatchGetRequest, CommitRequest, GetRequest, KvPair, Mutation, Op, RawBatchDeleteRequest,
-    RawBatchPutRequest, RawScanRequest, ScanRequest,
+    BatchGetRequest, KvPair, Op, RawBatchDeleteRequest, RawBatchPutRequest, RawScanRequest,
+    ScanRequest,
 };
 use server::config::EngineKind;
+use testkit::wire::{self, Txn};
 use types::{ApiMode, Bytes, parse::ByteSize};
 
-use crate::{
-    common::{cluster, cluster_with, context, metric, tikv},
-    txn::Txn,
-};
+use crate::common::{cluster, cluster_with, context, metric, tikv, txn_at};
 
 /// The metric that counts reads executed in the read pool.
 const READ_POOL_READS: &str = "tinykv_read_pool_wait_seconds_count{}";
@@ -23,22 +21,16 @@ fn key(number: usize) -> Bytes {
 /// Applies `op` to the first `count` keys in one transaction.
 async fn write(txn: &mut Txn, start_ts: u64, op: Op, count: usize) {
     let keys: Vec<Bytes> = (0..count).map(key).collect();
-    let change = |key: &Bytes| Mutation { op: op.into(), key: key.clone(), ..Mutation::default() };
+    let change = |key: &Bytes| wire::key_op(op, key.clone());
     assert_eq!(txn.prewrite(start_ts, keys.iter().map(change).collect()).await, []);
-    let commit = CommitRequest {
-        context: Some(txn.context.clone()),
-        start_version: start_ts,
-        keys,
-        commit_version: start_ts + 1,
-        ..CommitRequest::default()
-    };
+    let commit = wire::commit(Some(txn.context.clone()), start_ts, start_ts + 1, keys);
     assert_eq!(txn.client.kv_commit(commit).await.unwrap().into_inner().error, None);
 }
 
 #[tokio::test]
 async fn scan_over_many_deleted_keys_moves_to_read_pool() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"key").await;
+    let mut txn = txn_at(&server, b"key").await;
     write(&mut txn, 10, Op::Put, 5).await;
     assert_eq!(txn.scan(11).await.len(), 5);
     assert_eq!(
@@ -104,18 +96,12 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
     })
     .await;
 
-    let mut txn = Txn::at(&server, b"key").await;
+    let mut txn = txn_at(&server, b"key").await;
     let value = Bytes::from(vec![b'v'; VALUE]);
-    let put = |number| Mutation { key: key(number), value: value.clone(), ..Mutation::default() };
+    let put = |number| wire::put(key(number), value.clone());
     for number in 0..12 {
         assert_eq!(txn.prewrite(10, vec![put(number)]).await, []);
-        let commit = CommitRequest {
-            context: Some(txn.context.clone()),
-            start_version: 10,
-            keys: vec![key(number)],
-            commit_version: 20,
-            ..CommitRequest::default()
-        };
+        let commit = wire::commit(Some(txn.context.clone()), 10, 20, vec![key(number)]);
         assert_eq!(txn.client.kv_commit(commit).await.unwrap().into_inner().error, None);
     }
 
@@ -143,7 +129,7 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
             let got = client.kv_batch_get(batch).await.unwrap().into_inner();
             assert_eq!((got.region_error, got.pairs.len()), (None, 8));
 
-            let get = GetRequest { context, key: key(9), version: 30, ..GetRequest::default() };
+            let get = wire::get(context, key(9), 30);
             let got = client.kv_get(get).await.unwrap().into_inner();
             assert_eq!((got.region_error, got.value.len()), (None, VALUE));
         })

@@ -5,10 +5,11 @@ use std::{net::SocketAddr, path::Path, time::Duration};
 use eventually::eventually;
 use serde_json::{Value, json};
 use server::{Config, Roles, Server, StartError, config::EngineKind};
+use testkit::http::http;
 use tokio::{net::TcpSocket, time::timeout};
 use types::Code;
 
-use crate::{common::http, placement::scheduler};
+use crate::placement::scheduler;
 
 /// A test that waits longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);

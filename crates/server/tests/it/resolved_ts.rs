@@ -5,9 +5,10 @@ use std::time::Duration;
 use client::{Client, Direction, Options};
 use eventually::eventually;
 use server::Server;
+use testkit::http::http;
 use types::{ApiMode, Cf, KeyRange};
 
-use crate::common::{cluster_with, http};
+use crate::common::cluster_with;
 
 /// Fetches a timestamp, and waits until the minimum resolved timestamp reaches it.
 async fn wait_for_advance(server: &Server, client: &Client) {

@@ -3,11 +3,9 @@
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use eventually::eventually;
-use proto::{
-    kvrpcpb::{RawGetRequest, RawPutRequest},
-    pdpb,
-};
+use proto::pdpb;
 use server::{Config, Roles, Server, config::EngineKind};
+use testkit::wire;
 
 use crate::common::{context, header, pd, tikv};
 
@@ -67,8 +65,7 @@ async fn splits_after_restore_do_not_reuse_ids() {
     let keys = ["a", "d", "g", "m", "q", "z"];
     for key in keys {
         let context = Some(context(&first, key.as_bytes()).await);
-        let put =
-            RawPutRequest { context, key: key.into(), value: key.into(), ..Default::default() };
+        let put = wire::raw_put(context, key.into(), key.into());
         let put = client.raw_put(put).await.unwrap().into_inner();
         assert!(put.region_error.is_none() && put.error.is_empty(), "{put:?}");
     }
@@ -94,7 +91,7 @@ async fn splits_after_restore_do_not_reuse_ids() {
     for key in keys {
         let read = async || {
             let context = Some(context(&restored, key.as_bytes()).await);
-            let get = RawGetRequest { context, key: key.into(), ..Default::default() };
+            let get = wire::raw_get(context, key.into());
             client.raw_get(get).await.unwrap().into_inner()
         };
         let found =

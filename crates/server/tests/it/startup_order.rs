@@ -6,13 +6,15 @@ use std::time::Duration;
 use eventually::eventually;
 use server::{Config, Roles, Server, config::EngineKind};
 use storage::RaftHandle;
+use testkit::{
+    address::reserve_address,
+    http::{http, send_http},
+};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
 };
 use types::{ApiMode, Code, PeerRole, Region};
-
-use crate::common::{http, reserve_address, send_http};
 
 const SCHEDULER: Roles = Roles { scheduler: true, store: false };
 const STORE: Roles = Roles { scheduler: false, store: true };

@@ -7,9 +7,10 @@ use eventually::eventually;
 use proto::pdpb;
 use serde_json::Value;
 use server::{Config, Server};
+use testkit::http::http;
 use types::{ApiMode, KeyRange, key};
 
-use crate::common::{cluster_with, header, http, pd};
+use crate::common::{cluster_with, header, pd};
 
 async fn start(api: ApiMode, change: impl FnOnce(&mut Config)) -> (Server, Client) {
     let server = cluster_with(api, change).await;

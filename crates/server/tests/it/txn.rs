@@ -1,101 +1,17 @@
 //! End-to-end tests of two-phase commit. They call the transactional RPCs directly instead of using
 //! a client library.
 
-use crate::common::{cluster, cluster_with, context, dial, header, pd, tikv};
 use proto::{
     kvrpcpb::{
-        self, CheckTxnStatusRequest, CommitRequest, GetRequest, Mutation, Op, PrewriteRequest,
-        ResolveLockRequest, ScanLockRequest, ScanRequest,
+        self, CheckTxnStatusRequest, GetRequest, Mutation, Op, PrewriteRequest, ScanLockRequest,
     },
-    pdpb,
-    tikvpb::tikv_client::TikvClient,
     tinykv::kvrpc,
     tinykvpb::tiny_kv_client::TinyKvClient,
 };
-use server::Server;
-use tonic::transport::Channel;
+use testkit::wire::{self, Txn, mutation};
 use types::{ApiMode, key};
 
-/// A store client with the request context of one region.
-pub(crate) struct Txn {
-    pub(crate) client: TikvClient<Channel>,
-    pub(crate) context: kvrpcpb::Context,
-}
-
-pub(crate) fn mutation(op: Op, key: &'static str, value: &'static str) -> Mutation {
-    Mutation { op: op.into(), key: key.into(), value: value.into(), ..Mutation::default() }
-}
-
-impl Txn {
-    /// Returns a client for the region that contains the user key `key`.
-    pub(crate) async fn at(server: &Server, key: &[u8]) -> Txn {
-        let context = context(server, &key::encode(key)).await;
-        Txn { client: tikv(server).await, context }
-    }
-
-    /// Sets `keys` to `value` in one committed transaction.
-    pub(crate) async fn put(
-        &mut self,
-        start: u64,
-        commit: u64,
-        keys: &[&'static str],
-        value: &'static str,
-    ) {
-        let mutations = keys.iter().map(|key| mutation(Op::Put, key, value)).collect();
-        assert_eq!(self.prewrite(start, mutations).await, []);
-        assert_eq!(self.commit(start, commit, keys).await.error, None);
-    }
-
-    pub(crate) async fn prewrite(
-        &mut self,
-        start: u64,
-        mutations: Vec<Mutation>,
-    ) -> Vec<kvrpcpb::KeyError> {
-        let request = PrewriteRequest {
-            context: Some(self.context.clone()),
-            primary_lock: mutations[0].key.clone(),
-            mutations,
-            start_version: start,
-            lock_ttl: 3000,
-            ..PrewriteRequest::default()
-        };
-        let response = self.client.kv_prewrite(request).await.unwrap().into_inner();
-        assert_eq!(response.region_error, None);
-        response.errors
-    }
-
-    pub(crate) async fn commit(
-        &mut self,
-        start: u64,
-        commit: u64,
-        keys: &[&'static str],
-    ) -> kvrpcpb::CommitResponse {
-        let request = CommitRequest {
-            context: Some(self.context.clone()),
-            start_version: start,
-            keys: keys.iter().map(|key| (*key).into()).collect(),
-            commit_version: commit,
-            ..CommitRequest::default()
-        };
-        self.client.kv_commit(request).await.unwrap().into_inner()
-    }
-
-    pub(crate) async fn get(&mut self, version: u64, key: &'static str) -> kvrpcpb::GetResponse {
-        let context = Some(self.context.clone());
-        let request = GetRequest { context, key: key.into(), version, ..GetRequest::default() };
-        self.client.kv_get(request).await.unwrap().into_inner()
-    }
-
-    pub(crate) async fn scan(&mut self, version: u64) -> Vec<kvrpcpb::KvPair> {
-        let context = Some(self.context.clone());
-        let request = ScanRequest { context, limit: 10, version, ..ScanRequest::default() };
-        let few = self.client.kv_scan(request.clone()).await.unwrap().into_inner();
-        // A scan with a large limit can take a different code path, and must return the same pairs.
-        let many = ScanRequest { limit: 1_000, ..request };
-        assert_eq!(few.pairs, self.client.kv_scan(many).await.unwrap().into_inner().pairs);
-        few.pairs
-    }
-}
+use crate::common::{cluster, cluster_with, context, dial, lookup, tikv, txn_at};
 
 #[tokio::test]
 async fn two_phase_commit_with_snapshot_reads() {
@@ -132,7 +48,7 @@ async fn two_phase_commit_with_snapshot_reads() {
 #[tokio::test]
 async fn reads_return_commit_ts_on_request() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     txn.put(10, 20, &["a", "b"], "1").await;
     assert_eq!(txn.get(30, "a").await.commit_ts, 0);
     let request = |context: &kvrpcpb::Context, key: &'static str| GetRequest {
@@ -165,7 +81,7 @@ async fn reads_return_commit_ts_on_request() {
 #[tokio::test]
 async fn mismatched_cluster_id_aborts_request() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     txn.context.cluster_id = server.ready().cluster_id.0;
     txn.put(10, 20, &["a"], "1").await;
     txn.context.cluster_id = 1;
@@ -214,11 +130,7 @@ async fn resolves_locks_of_abandoned_transaction() {
     let locks = txn.client.kv_scan_lock(scan()).await.unwrap().into_inner().locks;
     assert_eq!(locks.iter().map(|lock| &lock.key[..]).collect::<Vec<_>>(), [b"b"]);
 
-    let resolve = ResolveLockRequest {
-        context: Some(context.clone()),
-        start_version: start,
-        ..ResolveLockRequest::default()
-    };
+    let resolve = wire::resolve_lock(Some(context.clone()), start, 0);
     let resolved = txn.client.kv_resolve_lock(resolve).await.unwrap().into_inner();
     assert_eq!((resolved.region_error, resolved.error), (None, None));
     assert!(txn.client.kv_scan_lock(scan()).await.unwrap().into_inner().locks.is_empty());
@@ -236,21 +148,14 @@ async fn one_pc_and_async_commit_ts_exceed_prior_reads() {
     let mut txn = Txn { client: tikv(&server).await, context: context.clone() };
 
     // Read at a timestamp slightly ahead of the TSO.
-    let ts_request = pdpb::GetMinTsRequest { header: header(&server) };
-    let now =
-        pd(&server).await.get_min_ts(ts_request).await.unwrap().into_inner().timestamp.unwrap();
+    let now = lookup(&server).await.min_ts().await;
     let read_at = ((now.physical + 30_000) as u64) << 18;
     assert!(txn.get(read_at, "a").await.not_found);
 
     let request = |key: &'static str, try_one_pc| PrewriteRequest {
-        context: Some(context.clone()),
-        mutations: vec![mutation(Op::Put, key, "1")],
-        primary_lock: key.into(),
-        start_version: 10,
-        lock_ttl: 3000,
         use_async_commit: true,
         try_one_pc,
-        ..PrewriteRequest::default()
+        ..wire::prewrite(Some(context.clone()), 10, vec![mutation(Op::Put, key, "1")])
     };
     let one_pc = txn.client.kv_prewrite(request("a", true)).await.unwrap().into_inner();
     assert!(one_pc.errors.is_empty() && read_at < one_pc.one_pc_commit_ts, "{one_pc:?}");
@@ -269,12 +174,7 @@ async fn raw_cluster_rejects_transactions() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, b"").await;
     let mut client = tikv(&server).await;
-    let put = kvrpcpb::RawPutRequest {
-        context: Some(context.clone()),
-        key: "k".into(),
-        value: "v".into(),
-        ..kvrpcpb::RawPutRequest::default()
-    };
+    let put = wire::raw_put(Some(context.clone()), "k".into(), "v".into());
     for cf in ["default", "lock", "write"] {
         let put = kvrpcpb::RawPutRequest { cf: cf.into(), ..put.clone() };
         assert_eq!(client.raw_put(put).await.unwrap().into_inner().error, "");
@@ -290,7 +190,7 @@ async fn raw_cluster_rejects_transactions() {
     let message = &scanned[0].error.as_ref().unwrap().abort;
     assert!(message.contains("raw data"), "{scanned:?}");
     let context = Some(txn.context.clone());
-    let get = kvrpcpb::RawGetRequest { context, key: "k".into(), ..Default::default() };
+    let get = wire::raw_get(context, "k".into());
     assert_eq!(txn.client.raw_get(get).await.unwrap().into_inner().value, "v");
 }
 
@@ -301,14 +201,11 @@ async fn tinykv_course_service_uses_its_own_enum_values() {
     let mut client = TinyKvClient::new(dial(server.ready().store()).await);
 
     // Op 3 means Lock in the TinyKV course's protocol, but Rollback in TiKV's.
-    let prewrite = PrewriteRequest {
-        context: Some(context.clone()),
-        mutations: vec![Mutation { op: 3, key: "a".into(), ..Mutation::default() }],
-        primary_lock: "a".into(),
-        start_version: 10,
-        lock_ttl: 3000,
-        ..PrewriteRequest::default()
-    };
+    let prewrite = wire::prewrite(
+        Some(context.clone()),
+        10,
+        vec![Mutation { op: 3, key: "a".into(), ..Mutation::default() }],
+    );
     assert!(client.kv_prewrite(prewrite).await.unwrap().into_inner().errors.is_empty());
 
     let status = kvrpc::CheckTxnStatusRequest {
@@ -327,13 +224,7 @@ async fn commit_without_prewrite_fails_unless_course_compat_is_set() {
         let server =
             cluster_with(ApiMode::V1, |config| config.compat.tinykv_commit_missing = compat).await;
         let context = context(&server, &key::encode(b"a")).await;
-        let commit = CommitRequest {
-            context: Some(context.clone()),
-            start_version: 10,
-            keys: vec!["a".into()],
-            commit_version: 11,
-            ..CommitRequest::default()
-        };
+        let commit = wire::commit(Some(context.clone()), 10, 11, vec!["a".into()]);
 
         let mut course = TinyKvClient::new(dial(server.ready().store()).await);
         let response = course.kv_commit(commit.clone()).await.unwrap().into_inner();
@@ -352,7 +243,7 @@ async fn commit_without_prewrite_fails_unless_course_compat_is_set() {
 #[tokio::test]
 async fn rejects_prewrite_exceeding_raft_entry_size() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     let put = |number: u32| Mutation {
         key: number.to_be_bytes().to_vec().into(),
         ..mutation(Op::Put, "", "v")
@@ -361,11 +252,9 @@ async fn rejects_prewrite_exceeding_raft_entry_size() {
     // The request is only 1.5 MiB, but each of the 100,000 locks repeats the 8 KiB primary key. The
     // Raft entry would be about 800 MiB.
     let request = PrewriteRequest {
-        context: Some(txn.context.clone()),
-        mutations: (0..100_000).map(put).collect(),
         primary_lock: vec![0; 8 << 10].into(),
-        start_version: 10,
-        ..PrewriteRequest::default()
+        lock_ttl: 0,
+        ..wire::prewrite(Some(txn.context.clone()), 10, (0..100_000).map(put).collect())
     };
 
     let response = txn.client.kv_prewrite(request).await.unwrap().into_inner();

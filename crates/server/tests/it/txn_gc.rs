@@ -17,13 +17,11 @@ use proto::{
 };
 use server::{Config, Server, config::EngineKind};
 use storage::GcPass;
+use testkit::wire::{self, Txn, mutation};
 use tonic::Code;
 use types::{ApiMode, TimeStamp};
 
-use crate::{
-    common::{cluster, cluster_with, header, pd},
-    txn::{Txn, mutation},
-};
+use crate::common::{cluster, cluster_with, header, lookup, pd, txn_at};
 
 const TOO_OLD: &str = "GC life time is shorter than transaction duration";
 
@@ -49,12 +47,7 @@ async fn write_fixture(txn: &mut Txn) {
     txn.put(12, 13, &["c"], "1").await;
     assert_eq!(txn.prewrite(14, vec![mutation(Op::Del, "c", "")]).await, []);
     assert_eq!(txn.commit(14, 15, &["c"]).await.error, None);
-    let rollback = kvrpcpb::BatchRollbackRequest {
-        context: Some(txn.context.clone()),
-        keys: vec!["d".into()],
-        start_version: 16,
-        ..Default::default()
-    };
+    let rollback = wire::rollback(Some(txn.context.clone()), 16, vec!["d".into()]);
     assert_eq!(txn.client.kv_batch_rollback(rollback).await.unwrap().into_inner().error, None);
 }
 
@@ -77,7 +70,7 @@ fn poll_frequently(config: &mut Config) {
 #[tokio::test]
 async fn gc_removes_old_versions_and_rejects_reads_below_safe_point() {
     let server = cluster_with(ApiMode::V1, poll_frequently).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     write_fixture(&mut txn).await;
     assert_eq!(versions(&mut txn, "c").await, [15, 13]);
 
@@ -129,7 +122,7 @@ async fn store_remembers_safe_point_across_restart() {
     };
     let first =
         cluster_with(ApiMode::V1, |config| (settings(config), poll_frequently(config)).0).await;
-    let mut txn = Txn::at(&first, b"a").await;
+    let mut txn = txn_at(&first, b"a").await;
     write_fixture(&mut txn).await;
     set_safe_point(&first, 25).await;
     wait_for_gc(&mut txn).await;
@@ -141,7 +134,7 @@ async fn store_remembers_safe_point_across_restart() {
         config.gc.poll_safe_point_interval = Duration::from_secs(3600);
     })
     .await;
-    let mut txn = Txn::at(&second, b"a").await;
+    let mut txn = txn_at(&second, b"a").await;
     let rejected = txn.get(24, "a").await.error.unwrap();
     assert!(rejected.abort.contains(TOO_OLD), "{rejected:?}");
     assert_eq!(txn.get(25, "a").await.value, "2");
@@ -151,7 +144,7 @@ async fn store_remembers_safe_point_across_restart() {
 async fn v2_gc_removes_versions_and_keeps_raw_data() {
     const KEY: &str = "x\0\0\0a";
     let server = cluster_with(ApiMode::V2, poll_frequently).await;
-    let mut raw = Txn::at(&server, b"r\0\0\0a").await;
+    let mut raw = txn_at(&server, b"r\0\0\0a").await;
     raw.context.api_version = kvrpcpb::ApiVersion::V2.into();
     let put = kvrpcpb::RawPutRequest {
         context: Some(raw.context.clone()),
@@ -162,7 +155,7 @@ async fn v2_gc_removes_versions_and_keeps_raw_data() {
     };
     assert_eq!(raw.client.raw_put(put.clone()).await.unwrap().into_inner().error, "");
 
-    let mut txn = Txn::at(&server, KEY.as_bytes()).await;
+    let mut txn = txn_at(&server, KEY.as_bytes()).await;
     txn.context.api_version = kvrpcpb::ApiVersion::V2.into();
     txn.put(10, 11, &[KEY], "1").await;
     txn.put(20, 21, &[KEY], "2").await;
@@ -176,7 +169,7 @@ async fn v2_gc_removes_versions_and_keeps_raw_data() {
 #[tokio::test]
 async fn kv_gc_is_unimplemented_as_in_tikv() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     let gc = GcRequest { context: Some(txn.context.clone()), safe_point: 10 };
     assert_eq!(txn.client.kv_gc(gc).await.unwrap_err().code(), Code::Unimplemented);
 }
@@ -185,9 +178,8 @@ async fn kv_gc_is_unimplemented_as_in_tikv() {
 async fn rejects_far_future_timestamps() {
     const FUTURE: &str = "in the future";
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
-    let request = pdpb::GetMinTsRequest { header: header(&server) };
-    let now = pd(&server).await.get_min_ts(request).await.unwrap().into_inner().timestamp.unwrap();
+    let mut txn = txn_at(&server, b"a").await;
+    let now = lookup(&server).await.min_ts().await;
     let seconds = |ahead: i64| ((now.physical + 1000 * ahead) as u64) << 18;
     for far in [seconds(3600), u64::MAX - 1] {
         let rejected = txn.get(far, "a").await.error.unwrap();
@@ -214,13 +206,8 @@ async fn rejects_far_future_timestamps() {
     assert!(txn.get(u64::MAX, "a").await.not_found);
     assert!(txn.get(seconds(30), "a").await.not_found);
     let one_phase = PrewriteRequest {
-        context: Some(txn.context.clone()),
-        mutations: vec![mutation(Op::Put, "a", "1")],
-        primary_lock: "a".into(),
-        start_version: 10,
-        lock_ttl: 3000,
         try_one_pc: true,
-        ..PrewriteRequest::default()
+        ..wire::prewrite(Some(txn.context.clone()), 10, vec![mutation(Op::Put, "a", "1")])
     };
     let committed = txn.client.kv_prewrite(one_phase).await.unwrap().into_inner();
     assert_eq!(committed.errors, []);

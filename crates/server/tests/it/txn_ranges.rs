@@ -7,22 +7,18 @@ use proto::{
         UnsafeDestroyRangeRequest,
     },
     tikvpb::{
-        BatchCommandsRequest,
-        batch_commands_request::{Request, request::Cmd},
-        batch_commands_response::response::Cmd as Reply,
+        batch_commands_request::request::Cmd, batch_commands_response::response::Cmd as Reply,
     },
 };
+use testkit::wire::{self, mutation};
 use types::{ApiMode, Code, KeyRange, key, limits};
 
-use crate::{
-    common::{cluster, context, tikv},
-    txn::{Txn, mutation},
-};
+use crate::common::{cluster, context, tikv, txn_at};
 
 #[tokio::test]
 async fn delete_range_removes_versions_and_locks() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     txn.put(10, 11, &["a", "b", "c"], "old").await;
     txn.put(20, 21, &["a", "b", "c"], "new").await;
     assert_eq!(txn.prewrite(30, vec![mutation(Op::Put, "bb", "1")]).await, []);
@@ -46,12 +42,7 @@ async fn delete_range_removes_versions_and_locks() {
     assert!(txn.get(100, "bb").await.not_found, "the lock in the deleted range should be removed");
 
     // Delete all keys, this time through `BatchCommands`.
-    let delete = Request { cmd: Some(Cmd::DeleteRange(range("", ""))) };
-    let batch = BatchCommandsRequest {
-        requests: vec![delete],
-        request_ids: vec![7],
-        ..BatchCommandsRequest::default()
-    };
+    let batch = wire::batch(7, Cmd::DeleteRange(range("", "")));
     let mut responses =
         txn.client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
     let response = responses.message().with_deadline().await.unwrap().unwrap();
@@ -66,7 +57,7 @@ async fn delete_range_removes_versions_and_locks() {
 #[tokio::test]
 async fn destroy_range_removes_versions_and_locks() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     txn.put(10, 11, &["a", "b"], "1").await;
     assert_eq!(txn.prewrite(30, vec![mutation(Op::Put, "b", "2")]).await, []);
     let destroy = UnsafeDestroyRangeRequest {
@@ -95,7 +86,7 @@ fn starts(response: &SplitRegionResponse) -> Vec<Vec<u8>> {
 #[tokio::test]
 async fn splits_region_at_user_keys() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     txn.put(10, 11, &["a", "m", "z"], "1").await;
     let split = |context: &kvrpcpb::Context, keys: &[&'static str]| SplitRegionRequest {
         context: Some(context.clone()),
@@ -121,10 +112,10 @@ async fn splits_region_at_user_keys() {
     let stale = txn.client.split_region(split(&before, &["b"])).await.unwrap().into_inner();
     let current = stale.region_error.unwrap().epoch_not_match.unwrap().current_regions;
     assert_eq!(current.len(), 3);
-    let mut last = Txn::at(&server, b"z").await;
+    let mut last = txn_at(&server, b"z").await;
     assert_eq!(last.context.region_id, response.regions[2].id);
     let region_error = async || {
-        last = Txn::at(&server, b"z").await;
+        last = txn_at(&server, b"z").await;
         last.get(11, "z").await.region_error
     };
     eventually("the new region serves reads", region_error, Option::is_none).await;
@@ -219,7 +210,7 @@ async fn raw_scan_continues_past_longest_encoded_split_key() {
 #[tokio::test]
 async fn transactional_cluster_encodes_split_keys_despite_raw_flag() {
     let server = cluster(ApiMode::V1).await;
-    Txn::at(&server, b"a").await.put(10, 11, &["a"], "v").await;
+    txn_at(&server, b"a").await.put(10, 11, &["a"], "v").await;
     let split = SplitRegionRequest {
         context: Some(context(&server, b"m").await),
         split_keys: vec!["m".into()],

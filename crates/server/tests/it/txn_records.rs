@@ -6,12 +6,10 @@ use proto::kvrpcpb::{
     MvccWrite, Op, PhysicalScanLockRequest, PrewriteRequest, ResolveLockRequest, ScanLockRequest,
     TxnInfo,
 };
+use testkit::wire::{self, Txn, mutation};
 use types::ApiMode;
 
-use crate::{
-    common::cluster,
-    txn::{Txn, mutation},
-};
+use crate::common::{cluster, txn_at};
 
 const LONG: &str = const {
     match std::str::from_utf8(&[b'l'; 300]) {
@@ -27,26 +25,16 @@ async fn write_fixture(txn: &mut Txn) {
 
     let context = Some(txn.context.clone());
     let prewrite = PrewriteRequest {
-        context: context.clone(),
-        mutations: vec![mutation(Op::Lock, "a", "")],
-        primary_lock: "a".into(),
-        start_version: 50,
-        lock_ttl: 3000,
         txn_size: 7,
         min_commit_ts: 55,
         use_async_commit: true,
         secondaries: vec!["z".into()],
-        ..PrewriteRequest::default()
+        ..wire::prewrite(context.clone(), 50, vec![mutation(Op::Lock, "a", "")])
     };
     let response = txn.client.kv_prewrite(prewrite).await.unwrap().into_inner();
     assert_eq!(response.errors, []);
 
-    let rollback = proto::kvrpcpb::BatchRollbackRequest {
-        context,
-        keys: vec!["b".into()],
-        start_version: 60,
-        ..Default::default()
-    };
+    let rollback = wire::rollback(context, 60, vec!["b".into()]);
     let response = txn.client.kv_batch_rollback(rollback).await.unwrap().into_inner();
     assert_eq!((response.error, response.region_error), (None, None));
 }
@@ -86,7 +74,7 @@ fn info_of_a() -> MvccInfo {
 #[tokio::test]
 async fn mvcc_info_by_key_and_by_start_ts() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     write_fixture(&mut txn).await;
     let context = Some(txn.context.clone());
     let by_key =
@@ -121,7 +109,7 @@ async fn mvcc_info_by_key_and_by_start_ts() {
 #[tokio::test]
 async fn scans_locks_with_filters_and_resolves_by_transaction() {
     let server = cluster(ApiMode::V1).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     let context = Some(txn.context.clone());
     for (start, key) in [(10, "a"), (20, "b"), (20, "c"), (30, "d")] {
         assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, key, "1")]).await, []);

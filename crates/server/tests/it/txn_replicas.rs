@@ -3,24 +3,25 @@
 
 use std::time::Duration;
 
-use eventually::{WithDeadline, eventually};
+use eventually::eventually;
 use proto::{
     kvrpcpb::{
-        self, BatchGetRequest, GetRequest, GetResponse, Op, PrewriteRequest, RawGetRequest,
-        RawPutRequest, ScanRequest, StoreSafeTsRequest, UnsafeDestroyRangeRequest,
+        self, BatchGetRequest, GetResponse, Op, PrewriteRequest, ScanRequest, StoreSafeTsRequest,
+        UnsafeDestroyRangeRequest,
     },
-    metapb, pdpb,
+    metapb,
     tikvpb::tikv_client::TikvClient,
 };
 use server::Server;
 use storage::GcPass;
-use tonic::transport::{Channel, Endpoint};
+use testkit::{
+    http::http,
+    wire::{self, mutation},
+};
+use tonic::transport::Channel;
 use types::{ApiMode, TimeStamp};
 
-use crate::{
-    common::{Deadline, cluster_with, context, header, http, pd, tikv},
-    txn::{Txn, mutation},
-};
+use crate::common::{Deadline, cluster_with, context, lookup, now, tikv, txn_at};
 
 /// A peer of the cluster's only region, and a client for its store.
 pub(crate) struct Replica {
@@ -39,12 +40,9 @@ pub(crate) async fn start_three_replicas(interval: Duration) -> (Server, Vec<Rep
     })
     .await;
 
-    let mut pd = pd(&server).await;
+    let pd = lookup(&server).await;
     let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
-    let peers = async || {
-        let request = pdpb::GetRegionRequest { header: header(&server), ..Default::default() };
-        pd.get_region(request).await.unwrap().into_inner().region.unwrap().peers
-    };
+    let peers = async || pd.region(b"").await.region.unwrap().peers;
     let voters = eventually("the region has three voters", peers, |peers| {
         peers.len() == 3 && peers.iter().all(is_voter)
     })
@@ -52,22 +50,10 @@ pub(crate) async fn start_three_replicas(interval: Duration) -> (Server, Vec<Rep
 
     let mut replicas = Vec::new();
     for peer in voters {
-        let request = pdpb::GetStoreRequest { header: header(&server), store_id: peer.store_id };
-        let store = pd.get_store(request).await.unwrap().into_inner().store.unwrap();
-        let uri = format!("http://{}", store.address);
-        let channel = Endpoint::from_shared(uri).unwrap().connect().await.unwrap();
+        let channel = wire::dial(&pd.store_address(peer.store_id).await).await;
         replicas.push(Replica { client: TikvClient::new(channel), peer });
     }
     (server, replicas)
-}
-
-/// Fetches a new timestamp from the TSO.
-pub(crate) async fn now(server: &Server) -> u64 {
-    let request = pdpb::TsoRequest { header: header(server), count: 1, ..Default::default() };
-    let stream = pd(server).await.tso(tokio_stream::iter([request])).await;
-    let response = stream.unwrap().into_inner().message().with_deadline().await.unwrap().unwrap();
-    let ts = response.timestamp.unwrap();
-    ((ts.physical as u64) << 18) + ts.logical as u64
 }
 
 impl Replica {
@@ -88,7 +74,7 @@ impl Replica {
         key: &'static str,
         version: u64,
     ) -> GetResponse {
-        let request = GetRequest { context, key: key.into(), version, ..GetRequest::default() };
+        let request = wire::get(context, key.into(), version);
         self.client.kv_get(request).await.unwrap().into_inner()
     }
 
@@ -122,7 +108,7 @@ impl Replica {
 #[tokio::test]
 async fn scheduler_reports_min_resolved_ts() {
     let (server, replicas) = start_three_replicas(Duration::from_millis(20)).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     let start = now(&server).await;
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "1")]).await, []);
     let commit = now(&server).await;
@@ -163,7 +149,7 @@ async fn scheduler_reports_min_resolved_ts() {
 #[tokio::test]
 async fn replicas_serve_stale_reads_up_to_safe_ts() {
     let (server, mut replicas) = start_three_replicas(Duration::from_millis(20)).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     let leader = txn.context.clone();
     let mut commits = Vec::new();
     for value in ["1", "2"] {
@@ -226,7 +212,7 @@ async fn replica_read_pushes_commit_ts_past_read_ts() {
     // Disable resolved-ts. It also advances the leader's max timestamp, and would therefore mask
     // the effect of the reads.
     let (server, mut replicas) = start_three_replicas(Duration::ZERO).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     let leader = txn.context.clone();
 
     for replica in &mut replicas {
@@ -236,13 +222,8 @@ async fn replica_read_pushes_commit_ts_past_read_ts() {
         assert_eq!((got.region_error, got.error), (None, None));
 
         let request = PrewriteRequest {
-            context: Some(leader.clone()),
-            mutations: vec![mutation(Op::Put, "a", "1")],
-            primary_lock: "a".into(),
-            start_version: start,
-            lock_ttl: 3000,
             try_one_pc: true,
-            ..PrewriteRequest::default()
+            ..wire::prewrite(Some(leader.clone()), start, vec![mutation(Op::Put, "a", "1")])
         };
         let one = txn.client.kv_prewrite(request).await.unwrap().into_inner();
         assert!(one.errors.is_empty() && read_at < one.one_pc_commit_ts, "{one:?}");
@@ -272,13 +253,12 @@ async fn raw_stale_read_returns_current_value() {
     let leader = context(&server, b"k").await;
     for value in ["1", "2"] {
         let context = Some(leader.clone());
-        let put =
-            RawPutRequest { context, key: "k".into(), value: value.into(), ..Default::default() };
+        let put = wire::raw_put(context, "k".into(), value.into());
         let response = tikv(&server).await.raw_put(put).await.unwrap().into_inner();
         assert_eq!((response.region_error, &response.error[..]), (None, ""));
         for replica in &mut replicas {
             let context = replica.read_context(&leader, true);
-            let get = RawGetRequest { context, key: "k".into(), ..RawGetRequest::default() };
+            let get = wire::raw_get(context, "k".into());
             let got = replica.client.raw_get(get).await.unwrap().into_inner();
             assert_eq!((got.region_error, &got.value[..]), (None, value.as_bytes()));
         }
@@ -300,7 +280,7 @@ pub(crate) async fn transfer(server: &Server, region_id: u64, to: u64) {
 #[tokio::test]
 async fn gc_revisits_region_after_regaining_leadership() {
     let (server, replicas) = start_three_replicas(Duration::ZERO).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     for start in [10, 20, 30] {
         txn.put(start, start + 1, &["a"], "1").await;
     }
@@ -339,7 +319,7 @@ async fn gc_revisits_region_after_regaining_leadership() {
 async fn follower_encodes_destroy_range_bounds() {
     const KEY: &str = "table-0001/row";
     let (server, mut replicas) = start_three_replicas(Duration::ZERO).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     txn.put(10, 11, &[KEY], "1").await;
 
     for replica in &mut replicas {

@@ -19,6 +19,7 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use runtime::Rng;
+use testkit::wire;
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;
 use types::{Bytes, KeyRange, Region, key};
@@ -70,13 +71,12 @@ impl TestCluster {
             let value = value.clone();
             let is_accepted = if cf_name == TXN {
                 let request = pb::PrewriteRequest {
-                    context,
-                    mutations: vec![pb::Mutation { key: key.clone(), value, ..Default::default() }],
-                    primary_lock: key,
-                    start_version: self.client.timestamp().await.unwrap().0,
-                    lock_ttl: 3000,
                     try_one_pc: true,
-                    ..Default::default()
+                    ..wire::prewrite(
+                        context,
+                        self.client.timestamp().await.unwrap().0,
+                        vec![wire::put(key.clone(), value)],
+                    )
                 };
                 let response = self.store.kv_prewrite(request).await;
                 response.is_ok_and(|response| response.get_ref().one_pc_commit_ts != 0)

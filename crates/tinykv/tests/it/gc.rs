@@ -5,7 +5,10 @@
 use eventually::eventually_blocking;
 use proto::pdpb::{self, pd_client::PdClient};
 use serde_json::Value;
-use testkit::command::{Running, output};
+use testkit::{
+    command::{Running, output},
+    wire,
+};
 
 use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
@@ -53,10 +56,9 @@ async fn status_reports_the_failing_rounds_of_another_collector() {
     let cluster = tinykv::Cluster::builder().start().await.unwrap();
     let endpoint = &cluster.endpoints()[0];
     let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &["-e", endpoint]].concat()).1;
-    let channel = tonic::transport::Channel::from_shared(format!("http://{endpoint}")).unwrap();
-    let mut pd = PdClient::new(channel.connect_lazy());
+    let mut pd = PdClient::new(wire::dial_lazy(endpoint));
     let cluster_id = cluster.client().await.unwrap().cluster_id().0;
-    let header = Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
+    let header = wire::header(cluster_id);
 
     for target in [10, 20] {
         assert!(!run(&["status"]).contains("failing"));

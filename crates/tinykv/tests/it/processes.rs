@@ -10,16 +10,13 @@ use proto::{
     health::{HealthCheckRequest, health_client::HealthClient},
     kvrpcpb::{RawGetRequest, RawGetResponse},
     pdpb::{self, pd_client::PdClient},
-    tikvpb::{
-        BatchCommandsRequest,
-        batch_commands_request::{self, request::Cmd},
-        tikv_client::TikvClient,
-    },
+    tikvpb::{batch_commands_request::request::Cmd, tikv_client::TikvClient},
 };
 use rustix::process::Signal;
 use testkit::{
     block_on,
     command::{Running, command, output},
+    wire,
 };
 use tokio_stream::StreamExt;
 
@@ -63,8 +60,7 @@ fn dev_reports_addresses_and_exits_0_on_signal() {
 }
 
 async fn channel(addr: &serde_json::Value) -> tonic::transport::Channel {
-    let uri = format!("http://{}", addr.as_str().unwrap());
-    tonic::transport::Endpoint::from_shared(uri).unwrap().connect().await.unwrap()
+    wire::dial(addr.as_str().unwrap()).await
 }
 
 /// Transfers the leadership among three scheduler members, before and after a restart. The members
@@ -116,12 +112,7 @@ fn open_client_streams_do_not_delay_shutdown() {
     let (process, ready) = Running::start(TINYKV, dir.path(), &args);
     block_on(async {
         let mut store = TikvClient::new(channel(&ready["stores"][0]).await);
-        let command = batch_commands_request::Request { cmd: Some(Cmd::Empty(Default::default())) };
-        let batch = BatchCommandsRequest {
-            requests: vec![command],
-            request_ids: vec![7],
-            ..Default::default()
-        };
+        let batch = wire::batch(7, Cmd::Empty(Default::default()));
         let batches = tokio_stream::once(batch).chain(tokio_stream::pending());
         let mut responses = store.batch_commands(batches).await.unwrap().into_inner();
         assert_eq!(responses.message().with_deadline().await.unwrap().unwrap().request_ids, [7]);
@@ -129,8 +120,8 @@ fn open_client_streams_do_not_delay_shutdown() {
         let mut scheduler = PdClient::new(channel(&ready["scheduler"]).await);
         let members = scheduler.get_members(pdpb::GetMembersRequest::default()).await.unwrap();
         let cluster_id = members.into_inner().header.unwrap().cluster_id;
-        let header = pdpb::RequestHeader { cluster_id, ..Default::default() };
-        let tso_request = pdpb::TsoRequest { header: Some(header), count: 1, ..Default::default() };
+        let header = wire::header(cluster_id);
+        let tso_request = pdpb::TsoRequest { header, count: 1, ..Default::default() };
         let tso_request = tokio_stream::once(tso_request).chain(tokio_stream::pending());
         let mut timestamps = scheduler.tso(tso_request).await.unwrap().into_inner();
         assert_eq!(timestamps.message().with_deadline().await.unwrap().unwrap().count, 1);

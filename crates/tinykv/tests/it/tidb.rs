@@ -8,6 +8,7 @@ mod standby;
 
 use client::{Client, wire};
 use proto::kvrpcpb::Context;
+use testkit::wire::dial_lazy;
 use tinykv::{Cluster, Key};
 use tonic::transport::Channel;
 use types::{Bytes, KeyRange, StoreId, TimeStamp};
@@ -16,7 +17,7 @@ use types::{Bytes, KeyRange, StoreId, TimeStamp};
 async fn leader_of(cluster: &Cluster, key: &'static str) -> (Channel, Context) {
     let leader = cluster.leader_of(Key::txn(key)).await.unwrap();
     let store = cluster.node_info(leader).unwrap();
-    let channel = Channel::from_shared(format!("http://{}", store.address)).unwrap().connect_lazy();
+    let channel = dial_lazy(&store.address);
 
     let client = cluster.client().await.unwrap();
     let region = client.region_of(client.txn_layout(), key).await.unwrap().unwrap().region;

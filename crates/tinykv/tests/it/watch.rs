@@ -11,6 +11,7 @@ use client::{
 };
 use eventually::{WithDeadline as _, eventually, eventually_blocking};
 use proto::{kvrpcpb::UnsafeDestroyRangeRequest, tikvpb::tikv_client::TikvClient};
+use testkit::wire;
 use tinykv::{ApiMode, Bytes, Cf, Client, Cluster, Code, Key, KeyMode, KeyRange, TimeStamp};
 
 use crate::backup::run;
@@ -205,13 +206,12 @@ async fn small_buffer_delivers_a_backlog_a_large_transaction_and_a_reset() {
     assert!(mirror.versions == history && mirror.resets == 0);
 
     // Both the running watch and a resumed one notice a range deletion, which leaves no versions.
-    let channel = tonic::transport::Channel::from_shared(format!("http://{}", cluster.stores()[0]));
     let request = UnsafeDestroyRangeRequest {
         start_key: "w/0".into(),
         end_key: "w/a".into(),
         ..Default::default()
     };
-    let mut store = TikvClient::new(channel.unwrap().connect_lazy());
+    let mut store = TikvClient::new(wire::dial_lazy(&cluster.stores()[0]));
     assert_eq!(store.unsafe_destroy_range(request).await.unwrap().into_inner().error, "");
 
     for mut watch in [watch, open(WatchStart::After(end)).await] {

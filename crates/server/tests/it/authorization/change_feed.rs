@@ -2,10 +2,8 @@
 
 use client::changes::Start;
 use eventually::{WithDeadline, eventually};
-use proto::{
-    internal::{ChangesRequest, FeedPoll, change_feed_client::ChangeFeedClient},
-    kvrpcpb::CommitRequest,
-};
+use proto::internal::{ChangesRequest, FeedPoll, change_feed_client::ChangeFeedClient};
+use testkit::wire;
 use types::{Code, KeyMode, KeyRange, TimeStamp};
 
 use super::rig::{Rig, call, prewrite};
@@ -28,7 +26,7 @@ async fn limited_reader_follows_its_prefix_and_learns_no_other_key() {
     }
     let commit_version = rig.now().await;
     let keys = vec![primary.clone()];
-    let commit = CommitRequest { keys, start_version, commit_version, ..Default::default() };
+    let commit = wire::commit(None, start_version, commit_version, keys);
     assert_eq!(call!(rig, "write", &primary, Commit(commit)).error, None);
 
     let poll_locks = async || {

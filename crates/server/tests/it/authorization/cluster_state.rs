@@ -2,10 +2,11 @@
 
 use proto::{
     etcdserverpb::{PutRequest, kv_client::KvClient},
-    kvrpcpb::{ApiVersion, Context, GetRequest},
+    kvrpcpb::{ApiVersion, Context},
     pdpb,
     tikvpb::tikv_client::TikvClient,
 };
+use testkit::wire;
 use tonic::{Code, Status};
 use types::{Bytes, key};
 
@@ -218,7 +219,7 @@ async fn sql_keys_are_outside_every_prefix() {
     let key = Bytes::from_static(b"mDB:orders/1");
     let (context, address) = rig.route(&key).await;
     let context = Some(Context { api_version: ApiVersion::V1.into(), ..context });
-    let get = GetRequest { context, key, version: rig.now().await, ..Default::default() };
+    let get = wire::get(context, key, rig.now().await);
     assert_denied(TikvClient::new(rig.channel("reports", &address)).kv_get(get.clone()).await);
     let found = TikvClient::new(rig.channel("read", &address)).kv_get(get).await.unwrap();
     assert_eq!(found.into_inner().error, None);

@@ -3,20 +3,21 @@
 use eventually::eventually;
 use proto::{
     kvrpcpb::{
-        BufferBatchGetRequest, FlushRequest, GetLockWaitInfoRequest, Mutation, Op,
-        PessimisticLockRequest, ResolveLockRequest, ScanLockRequest,
+        BufferBatchGetRequest, FlushRequest, GetLockWaitInfoRequest, Op, PessimisticLockRequest,
+        ResolveLockRequest, ScanLockRequest,
     },
     tikvpb::{batch_commands_request::request::Cmd as Command, tikv_client::TikvClient},
 };
+use testkit::wire::{self, Via};
 use types::Bytes;
 
-use super::rig::{Rig, Via, call, lock};
+use super::rig::{Rig, call, lock};
 
 /// A lock TTL that outlasts any test, in milliseconds.
 const LIVE: u64 = 3_600_000;
 
 fn flush(key: &Bytes, primary: &Bytes, start_ts: u64, generation: u64) -> FlushRequest {
-    let mutations = vec![Mutation { key: key.clone(), value: "new".into(), ..Mutation::default() }];
+    let mutations = vec![wire::put(key.clone(), "new".into())];
     let primary_key = primary.clone();
     let lock_ttl = LIVE;
     FlushRequest { mutations, primary_key, start_ts, generation, lock_ttl, ..Default::default() }
@@ -52,7 +53,7 @@ async fn limited_writer_flushes_only_its_own_keys_and_transactions() {
         call!(rig, "orders", &inside, Flush(flush(&inside, &inside, start_ts, 1))).errors,
         []
     );
-    let rollback = ResolveLockRequest { start_version: start_ts, ..Default::default() };
+    let rollback = wire::resolve_lock(None, start_ts, 0);
     assert_eq!(call!(rig, "orders", &inside, ResolveLock(rollback)).error, None);
     assert_eq!(rig.records(&inside).await.lock, None);
 

@@ -5,24 +5,17 @@
 use std::collections::BTreeMap;
 
 use client::{Client, Options, Security, dial::Dialer, shell::http::send};
-use eventually::{WithDeadline, eventually};
+use eventually::eventually;
 use proto::{
-    kvrpcpb::{self, ApiVersion, Context, Mutation, MvccInfo},
-    metapb,
+    kvrpcpb::{self, ApiVersion, Context, MvccInfo},
     pdpb::{self, pd_client::PdClient},
-    tikvpb::{
-        BatchCommandsRequest,
-        batch_commands_request::{Request as BatchedRequest, request::Cmd as Command},
-        batch_commands_response::response::Cmd as Reply,
-        tikv_client::TikvClient,
-    },
-    tinykv::kvrpc,
-    tinykvpb::tiny_kv_client::TinyKvClient,
+    tikvpb::tikv_client::TikvClient,
 };
 use server::Server;
+use testkit::wire::{self, Command, Pd, Reply, Via};
 use tls::authority::Purpose;
 use tonic::{Status, transport::Channel};
-use types::{ApiMode, Bytes, KeyRange, key, sync::Mutex};
+use types::{ApiMode, Bytes, key, sync::Mutex};
 
 use super::with_roles;
 use crate::{
@@ -36,16 +29,6 @@ const EXTRA_ROLES: &str =
 
 /// One minute, as a timestamp delta.
 pub(super) const MINUTE: u64 = 60_000 << 18;
-
-/// The RPC path that a request is sent through.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Via {
-    Unary,
-    Batch,
-    /// The TinyKV course's `tinykvpb.TinyKv` service. Commands that this service lacks are sent as
-    /// unary TiKV calls.
-    Course,
-}
 
 pub(super) struct Rig {
     test_ca: TestCa,
@@ -63,95 +46,13 @@ macro_rules! call {
     ($rig:expr, $who:expr, $key:expr, $variant:ident($request:expr)) => {{
         use proto::tikvpb::{batch_commands_request::request, batch_commands_response::response};
         let command = request::Cmd::$variant($request);
-        match $rig.send($who, super::rig::Via::Unary, $key, command).await.unwrap() {
+        match $rig.send($who, testkit::wire::Via::Unary, $key, command).await.unwrap() {
             response::Cmd::$variant(response) => response,
             other => panic!("unexpected response {other:?}"),
         }
     }};
 }
 pub(super) use call;
-
-/// Generates the helper functions that dispatch on the command type.
-macro_rules! commands {
-    ($($variant:ident: $method:ident,)*) => {
-        fn set_context(command: &mut Command, context: Context) {
-            match command {
-                $(Command::$variant(request) => request.context = Some(context),)*
-                other => panic!("unsupported command {other:?}"),
-            }
-        }
-
-        fn has_region_error(reply: &Reply) -> bool {
-            match reply {
-                $(Reply::$variant(response) => response.region_error.is_some(),)*
-                other => panic!("unexpected response {other:?}"),
-            }
-        }
-
-        async fn unary(channel: Channel, command: Command) -> Result<Reply, Status> {
-            let mut store = TikvClient::new(channel);
-            Ok(match command {
-                $(Command::$variant(request) => Reply::$variant(store.$method(request).await?.into_inner()),)*
-                other => panic!("unsupported command {other:?}"),
-            })
-        }
-    };
-}
-
-commands! {
-    Get: kv_get,
-    Scan: kv_scan,
-    BatchGet: kv_batch_get,
-    Coprocessor: coprocessor,
-    ScanLock: kv_scan_lock,
-    Prewrite: kv_prewrite,
-    Flush: kv_flush,
-    BufferBatchGet: kv_buffer_batch_get,
-    Commit: kv_commit,
-    Cleanup: kv_cleanup,
-    BatchRollback: kv_batch_rollback,
-    ResolveLock: kv_resolve_lock,
-    CheckTxnStatus: kv_check_txn_status,
-    CheckSecondaryLocks: kv_check_secondary_locks,
-    TxnHeartBeat: kv_txn_heart_beat,
-    PessimisticLock: kv_pessimistic_lock,
-    PessimisticRollback: kv_pessimistic_rollback,
-}
-
-async fn batch(channel: Channel, command: Command) -> Result<Reply, Status> {
-    let requests = vec![BatchedRequest { cmd: Some(command) }];
-    let batch = BatchCommandsRequest { request_ids: vec![1], requests, ..Default::default() };
-    let mut responses =
-        TikvClient::new(channel).batch_commands(tokio_stream::iter([batch])).await?.into_inner();
-    Ok(responses.message().with_deadline().await?.unwrap().responses.remove(0).cmd.unwrap())
-}
-
-async fn course(channel: Channel, command: Command) -> Result<Reply, Status> {
-    let mut store = TinyKvClient::new(channel.clone());
-    Ok(match command {
-        Command::ResolveLock(request) => {
-            Reply::ResolveLock(store.kv_resolve_lock(request).await?.into_inner())
-        }
-        Command::Get(request) => Reply::Get(store.kv_get(request).await?.into_inner()),
-        Command::CheckTxnStatus(request) => {
-            let kvrpcpb::CheckTxnStatusRequest {
-                context, primary_key, lock_ts, current_ts, ..
-            } = request;
-            let request =
-                kvrpc::CheckTxnStatusRequest { context, primary_key, lock_ts, current_ts };
-            let kvrpc::CheckTxnStatusResponse { region_error, lock_ttl, commit_version, action } =
-                store.kv_check_txn_status(request).await?.into_inner();
-            Reply::CheckTxnStatus(kvrpcpb::CheckTxnStatusResponse {
-                region_error,
-                lock_ttl,
-                commit_version,
-                action,
-                ..Default::default()
-            })
-        }
-        other => unary(channel, other).await?,
-    })
-}
 
 impl Rig {
     /// Starts an API v1 cluster.
@@ -267,33 +168,18 @@ impl Rig {
     /// Returns the request context for `key` and the address of its region's leader.
     pub(super) async fn route(&self, key: &[u8]) -> (Context, String) {
         let start = if key.is_empty() { Bytes::new() } else { key::encode(key) };
+        let pd = Pd::new(self.pd("admin"), self.server.ready().cluster_id.0);
         let find = async || {
-            let from = KeyRange { start: start.clone(), end: Bytes::new() };
-            let found = self.admin.regions(from, 1).await.unwrap().pop()?;
-            let leader = *found.region.peer_on(found.leader?)?;
-            Some((found.region, leader))
+            let found = pd.region(&start).await;
+            Some((found.region?, found.leader.filter(|leader| leader.store_id != 0)?))
         };
         let (region, leader) =
             eventually("the region has a leader", find, Option::is_some).await.unwrap();
 
         let version = if self.keyspace.is_empty() { ApiVersion::V1 } else { ApiVersion::V2 };
-        let conf_ver = region.epoch.conf_ver;
-        let epoch = region.epoch.version;
-        let context = Context {
-            api_version: version.into(),
-            region_id: region.id.0,
-            region_epoch: Some(metapb::RegionEpoch { conf_ver, version: epoch }),
-            peer: Some(metapb::Peer {
-                id: leader.id.0,
-                store_id: leader.store_id.0,
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-
-        let stores = self.admin.stores().await.unwrap();
-        let store = stores.into_iter().find(|store| store.id == leader.store_id).unwrap();
-        (context, store.address)
+        let context =
+            Context { api_version: version.into(), ..wire::context(&region, Some(leader)) };
+        (context, pd.store_address(leader.store_id).await)
     }
 
     /// Sends `command` to the leader of the region that contains `key`, retrying on region errors.
@@ -320,18 +206,14 @@ impl Rig {
                 };
                 let route = (context.clone(), address.clone());
                 self.routes.lock().insert(key.to_vec(), route);
-                set_context(
+                wire::set_context(
                     &mut command,
                     Context { resource_group_tag: tag.clone().unwrap_or_default(), ..context },
                 );
 
                 let channel = self.channel(caller, &address);
-                let reply = match via {
-                    Via::Unary => unary(channel, command.clone()).await?,
-                    Via::Batch => batch(channel, command.clone()).await?,
-                    Via::Course => course(channel, command.clone()).await?,
-                };
-                if !has_region_error(&reply) {
+                let reply = wire::send(channel, via, command.clone()).await?;
+                if !wire::has_region_error(&reply) {
                     return Ok(reply);
                 }
                 self.routes.lock().remove(key);
@@ -366,11 +248,9 @@ pub(super) fn prewrite(
     lock_ttl: u64,
 ) -> kvrpcpb::PrewriteRequest {
     kvrpcpb::PrewriteRequest {
-        mutations: vec![Mutation { key: key.clone(), value: "new".into(), ..Mutation::default() }],
         primary_lock: primary.clone(),
-        start_version,
         lock_ttl,
-        ..Default::default()
+        ..wire::prewrite(None, start_version, vec![wire::put(key.clone(), "new".into())])
     }
 }
 
@@ -381,13 +261,9 @@ pub(super) fn lock(
     start_version: u64,
     lock_ttl: u64,
 ) -> kvrpcpb::PessimisticLockRequest {
-    let op = kvrpcpb::Op::PessimisticLock.into();
     kvrpcpb::PessimisticLockRequest {
-        mutations: vec![Mutation { op, key: key.clone(), ..Mutation::default() }],
         primary_lock: primary.clone(),
-        start_version,
-        for_update_ts: start_version,
         lock_ttl,
-        ..Default::default()
+        ..wire::pessimistic_lock(None, start_version, key.clone())
     }
 }

@@ -1,19 +1,21 @@
 //! Tests of how restricted callers can affect other clients' transactions, and of what those
 //! callers can learn about the transactions.
 
+use Step::{Async, Committed, Locked, Nothing, Prewritten};
 use proto::{
     deadlock::{WaitForEntriesRequest, deadlock_client::DeadlockClient},
     kvrpcpb::{
-        BatchGetRequest, BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest,
-        CleanupRequest, CommitRequest, Context, GetRequest, MvccGetByKeyRequest, MvccInfo,
-        PessimisticLockRequest, PessimisticRollbackRequest, PrewriteRequest, ResolveLockRequest,
-        ScanLockRequest, ScanRequest, TxnHeartBeatRequest, TxnInfo,
+        BatchGetRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CleanupRequest,
+        CommitRequest, Context, GetRequest, MvccGetByKeyRequest, MvccInfo, PessimisticLockRequest,
+        PessimisticRollbackRequest, PrewriteRequest, ResolveLockRequest, ScanLockRequest,
+        ScanRequest, TxnHeartBeatRequest, TxnInfo,
     },
     tikvpb::{batch_commands_request::request::Cmd as Command, tikv_client::TikvClient},
 };
+use testkit::wire::{self, Via};
 use types::Bytes;
 
-use super::rig::{MINUTE, Rig, Via, call, lock, prewrite};
+use super::rig::{MINUTE, Rig, call, lock, prewrite};
 use crate::common::Deadline;
 
 /// Lock TTLs in milliseconds. Test transactions start ten minutes in the past, so a lock with the
@@ -31,7 +33,6 @@ enum Step {
     Async(u64),
     Committed,
 }
-use Step::{Async, Committed, Locked, Nothing, Prewritten};
 
 /// A transaction started by a client with the `write` role.
 #[derive(Debug)]
@@ -74,11 +75,11 @@ async fn start_txn(rig: &Rig, prefixes: [&str; 2], steps: [Step; 2]) -> Txn {
 }
 
 fn commit(key: &Bytes, start_version: u64, commit_version: u64) -> CommitRequest {
-    CommitRequest { keys: vec![key.clone()], start_version, commit_version, ..Default::default() }
+    wire::commit(None, start_version, commit_version, vec![key.clone()])
 }
 
 fn get(key: &Bytes, version: u64) -> GetRequest {
-    GetRequest { key: key.clone(), version, ..Default::default() }
+    wire::get(None, key.clone(), version)
 }
 
 async fn records(rig: &Rig, txn: &Txn) -> [MvccInfo; 2] {
@@ -94,7 +95,7 @@ fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
 
     let mut commands = Vec::new();
     for commit_version in [0, now] {
-        let resolve = ResolveLockRequest { start_version, commit_version, ..Default::default() };
+        let resolve = wire::resolve_lock(None, start_version, commit_version);
         let txn_infos =
             vec![TxnInfo { txn: start_ts, status: commit_version, ..Default::default() }];
         commands.extend([
@@ -131,11 +132,7 @@ fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
             ..Default::default()
         }),
         Command::Commit(commit(key, start_ts, now)),
-        Command::BatchRollback(BatchRollbackRequest {
-            keys: keys.clone(),
-            start_version,
-            ..Default::default()
-        }),
+        Command::BatchRollback(wire::rollback(None, start_version, keys.clone())),
         Command::TxnHeartBeat(TxnHeartBeatRequest {
             primary_lock: key.clone(),
             start_version,
@@ -289,7 +286,7 @@ async fn resolving_get(rig: &Rig, caller: &str, key: &Bytes) -> Bytes {
     if lock_info.primary_lock != key {
         let start_version = lock_info.lock_version;
         let commit_version = status.commit_version;
-        let resolve = ResolveLockRequest { start_version, commit_version, ..Default::default() };
+        let resolve = wire::resolve_lock(None, start_version, commit_version);
         assert_eq!(call!(rig, caller, key, ResolveLock(resolve)).error, None);
     }
 
@@ -507,11 +504,7 @@ async fn restricted_future_read_does_not_delay_commits() {
                 ..Default::default()
             }),
             Command::PessimisticLock(lock(&key, &key, version, 1)),
-            Command::BatchRollback(BatchRollbackRequest {
-                keys: vec![key.clone()],
-                start_version: version,
-                ..Default::default()
-            }),
+            Command::BatchRollback(wire::rollback(None, version, vec![key.clone()])),
         ] {
             let _ = rig.send(caller, via, &key, command).await;
         }

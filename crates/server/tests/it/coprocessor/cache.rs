@@ -8,7 +8,10 @@ use storage::GcPass;
 use types::TimeStamp;
 
 use super::*;
-use crate::txn_replicas::{now, start_three_replicas, transfer};
+use crate::{
+    common::now,
+    txn_replicas::{start_three_replicas, transfer},
+};
 
 impl Table {
     /// Returns a request for all rows, with the cache enabled.
@@ -45,16 +48,13 @@ impl Table {
     /// Returns a request that deletes a row with 1PC.
     fn deletion(&self, start_version: u64, handle: i64) -> kvrpcpb::PrewriteRequest {
         kvrpcpb::PrewriteRequest {
-            context: Some(self.txn.context.clone()),
-            mutations: vec![Mutation {
-                op: Op::Del.into(),
-                key: row(handle),
-                ..Default::default()
-            }],
-            primary_lock: row(handle),
-            start_version,
             try_one_pc: true,
-            ..Default::default()
+            lock_ttl: 0,
+            ..wire::prewrite(
+                Some(self.txn.context.clone()),
+                start_version,
+                vec![wire::key_op(Op::Del, row(handle))],
+            )
         }
     }
 
@@ -198,10 +198,10 @@ async fn cached_rows_match_a_scan_beside_one_phase_commits() {
 async fn safe_point_applies_to_an_unchanged_region() {
     // API v2 starts with several regions.
     let server = cluster_with(ApiMode::V2, |_| {}).await;
-    let mut other = Txn::at(&server, b"m").await;
+    let mut other = txn_at(&server, b"m").await;
     other.put(10, 11, &["m"], "old").await;
     other.put(12, 13, &["m"], "new").await;
-    let txn = Txn::at(&server, b"t").await;
+    let txn = txn_at(&server, b"t").await;
     assert_ne!(txn.context.region_id, other.context.region_id);
     let mut table = Table::populate(Table { server, txn, keyspace: b"" }, 0..3).await;
     let cached = table.hit(table.scan(20)).await;
@@ -218,7 +218,7 @@ async fn safe_point_applies_to_an_unchanged_region() {
 #[tokio::test]
 async fn version_is_not_valid_in_another_keyspace() {
     let server = cluster_with(ApiMode::V2, |_| {}).await;
-    let mut txn = Txn::at(&server, b"x\0\0\x05").await;
+    let mut txn = txn_at(&server, b"x\0\0\x05").await;
     txn.context.api_version = kvrpcpb::ApiVersion::V2.into();
     let mut table = Table::populate(Table { server, txn, keyspace: b"x\0\0\x05" }, 0..3).await;
     let [filled, empty] = [5, 6].map(|id| {
@@ -243,7 +243,7 @@ async fn version_does_not_outlive_its_store() {
 #[tokio::test]
 async fn each_replica_validates_only_its_own_responses() {
     let (server, replicas) = start_three_replicas(Duration::from_millis(20)).await;
-    let txn = Txn::at(&server, b"t").await;
+    let txn = txn_at(&server, b"t").await;
     let leader = txn.context.clone();
     let mut table = Table::populate(Table { server, txn, keyspace: b"" }, 0..3).await;
     let read_ts = now(&table.server).await;

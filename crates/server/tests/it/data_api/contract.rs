@@ -8,13 +8,11 @@ use std::{
 
 use serde_json::Value;
 use server::Server;
+use testkit::http::{HttpResponse as Response, send_http};
 use types::sync::Mutex;
 
-use crate::common::{HttpResponse as Response, send_http};
-
 pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
-    serde_json::from_str(include_str!("../../../../data-api/src/openapi.json"))
-        .unwrap()
+    serde_json::from_str(include_str!("../../../../data-api/src/openapi.json")).unwrap()
 });
 
 /// A method, a path of the document, and a status.
@@ -25,18 +23,6 @@ pub(super) type Case = (String, String, u16);
 pub(super) struct Api {
     addr: SocketAddr,
     pub(super) seen: Arc<Mutex<BTreeSet<Case>>>,
-}
-
-impl Response {
-    pub(super) fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap()
-    }
-
-    /// Returns the status and the error code, such as `404 TK4001`.
-    pub(super) fn error(&self) -> String {
-        assert!(self.status >= 400, "expected an error: {}", String::from_utf8_lossy(&self.body));
-        format!("{} {}", self.status, self.json()["code"].as_str().unwrap())
-    }
 }
 
 impl Api {

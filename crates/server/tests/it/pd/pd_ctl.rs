@@ -3,10 +3,11 @@
 use eventually::eventually;
 use serde_json::{Value, json};
 use server::{Server, config::EngineKind};
+use testkit::http::send_http;
 use types::ApiMode;
 
 use super::tidb::{call, get};
-use crate::common::{cluster, cluster_with, send_http};
+use crate::common::{cluster, cluster_with};
 
 async fn region_ids(server: &Server, path: &str) -> Vec<u64> {
     let listed = get(server, path).await;

@@ -5,9 +5,10 @@ use std::time::Duration;
 use proto::pdpb;
 use serde_json::{Value, json};
 use server::{Server, config::EngineKind};
+use testkit::http::http;
 use types::ApiMode;
 
-use crate::common::{cluster_with, header, http, pd};
+use crate::common::{cluster_with, header, pd};
 
 pub(super) async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
     let path = format!("/pd/api/v1/{path}");

@@ -2,9 +2,10 @@
 //! need.
 
 use proto::pdpb;
+use testkit::http::{http, send_http};
 use types::ApiMode;
 
-use crate::common::{cluster, header, http, pd, send_http};
+use crate::common::{cluster, header, pd};
 
 /// Asserts that the request `METHOD PATH` fails with `status` and names `alternative`.
 async fn assert_unsupported(

@@ -13,6 +13,7 @@ use proto::{
     tinykv::kvrpc,
 };
 use server::Server;
+use testkit::wire;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Response, Status, Streaming, client::Grpc, transport::Channel};
@@ -152,17 +153,13 @@ impl Sql {
         sql
     }
 
-    fn header(cluster_id: u64) -> Option<pdpb::RequestHeader> {
-        Some(pdpb::RequestHeader { cluster_id, ..pdpb::RequestHeader::default() })
-    }
-
     async fn open_timestamps(
         scheduler: &Channel,
         cluster_id: u64,
     ) -> (mpsc::UnboundedSender<pdpb::TsoRequest>, Streaming<pdpb::TsoResponse>) {
         let (requests, received) = mpsc::unbounded_channel();
         let first =
-            pdpb::TsoRequest { header: Sql::header(cluster_id), count: 1, ..Default::default() };
+            pdpb::TsoRequest { header: wire::header(cluster_id), count: 1, ..Default::default() };
         requests.send(first).unwrap();
         let mut grpc = Grpc::new(scheduler.clone());
         grpc.ready().await.unwrap();
@@ -183,7 +180,7 @@ impl Sql {
     /// the last timestamp of the batch.
     pub(super) async fn now(&mut self) -> u64 {
         let (requests, responses) = &mut self.timestamps;
-        let header = Sql::header(self.cluster_id);
+        let header = wire::header(self.cluster_id);
         requests.send(pdpb::TsoRequest { header, count: 3, ..Default::default() }).unwrap();
         let response = responses
             .message()
@@ -193,7 +190,7 @@ impl Sql {
             .expect("each TSO request should get a response");
         let last = response.timestamp.expect("TSO response should have a timestamp");
         assert!(response.count == 3 && last.logical >= 2, "{response:?}");
-        ((last.physical as u64) << 18) + last.logical as u64
+        wire::compose_ts(&last)
     }
 
     /// Returns the region that contains the user key `key`.
@@ -205,7 +202,7 @@ impl Sql {
             }
 
             let request = pdpb::GetRegionRequest {
-                header: Sql::header(self.cluster_id),
+                header: wire::header(self.cluster_id),
                 region_key: key::encode(key),
                 ..Default::default()
             };
@@ -236,7 +233,7 @@ impl Sql {
         if let Some(channel) = self.stores.get(&id) {
             return channel.clone();
         }
-        let header = Sql::header(self.cluster_id);
+        let header = wire::header(self.cluster_id);
         let request = pdpb::GetStoreRequest { header, store_id: id };
         let found: pdpb::GetStoreResponse =
             call(&self.scheduler, "GetStore", request).await.unwrap();
@@ -257,12 +254,7 @@ impl Sql {
         region: &Region,
         send: impl AsyncFnOnce(Channel, Option<Context>) -> Result<Response<A>, Status>,
     ) -> Option<A> {
-        let context = Context {
-            region_id: region.meta.id,
-            region_epoch: region.meta.region_epoch,
-            peer: Some(region.peer),
-            ..Context::default()
-        };
+        let context = wire::context(&region.meta, Some(region.peer));
         let channel = self.store(region.peer.store_id).await;
         let mut response =
             send(channel, Some(context)).await.expect("store RPC should succeed").into_inner();

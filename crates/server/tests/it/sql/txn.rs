@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use proto::{
-    kvrpcpb::{
-        BatchRollbackRequest, CommitRequest, GetRequest, KeyError, LockInfo, Mutation,
-        PrewriteRequest, ResolveLockRequest, ScanRequest,
-    },
+    kvrpcpb::{KeyError, LockInfo, Mutation, PrewriteRequest, ScanRequest},
     tinykv::kvrpc::CheckTxnStatusRequest,
     tinykvpb::tiny_kv_client::TinyKvClient,
 };
-use types::KeyRange;
+use testkit::wire;
+use types::{KeyRange, key};
 
 use super::client::{Region, Sql, back_off};
 
@@ -40,7 +38,7 @@ impl Sql {
             let region = self.region(key).await;
             let response = self.call_region(&region, async |channel, context| {
                 let key = key.to_vec().into();
-                let get = GetRequest { context, key, version: at, ..GetRequest::default() };
+                let get = wire::get(context, key, at);
                 TinyKvClient::new(channel).kv_get(get).await
             });
             let Some(response) = response.await else { continue };
@@ -73,7 +71,7 @@ impl Sql {
 
             let Some(page) = response.await.map(|response| response.pairs) else { continue };
             next = match page.last() {
-                Some(last) if page.len() == PAGE => [&last.key[..], b"\0"].concat().into(),
+                Some(last) if page.len() == PAGE => key::successor(&last.key),
                 _ => region.range.end.clone(),
             };
 
@@ -124,12 +122,7 @@ impl Sql {
         loop {
             let region = self.region(&lock.key).await;
             let response = self.call_region(&region, async |channel, context| {
-                let resolve = ResolveLockRequest {
-                    context,
-                    start_version: start,
-                    commit_version: status.commit_version,
-                    ..ResolveLockRequest::default()
-                };
+                let resolve = wire::resolve_lock(context, start, status.commit_version);
                 TinyKvClient::new(channel).kv_resolve_lock(resolve).await
             });
             if let Some(response) = response.await {
@@ -184,12 +177,9 @@ impl Sql {
 
                 let response = self.call_region(&region, async |channel, context| {
                     let prewrite = PrewriteRequest {
-                        context,
-                        mutations: keys.iter().map(mutation).collect(),
                         primary_lock: primary.clone().into(),
-                        start_version: start,
                         lock_ttl,
-                        ..PrewriteRequest::default()
+                        ..wire::prewrite(context, start, keys.iter().map(mutation).collect())
                     };
                     TinyKvClient::new(channel).kv_prewrite(prewrite).await
                 });
@@ -221,13 +211,12 @@ impl Sql {
         while !remaining.is_empty() {
             for (region, keys) in self.by_region(std::mem::take(&mut remaining)).await {
                 let response = self.call_region(&region, async |channel, context| {
-                    let commit = CommitRequest {
+                    let commit = wire::commit(
                         context,
-                        start_version: start,
-                        keys: keys.iter().map(|key| key.clone().into()).collect(),
-                        commit_version: commit,
-                        ..CommitRequest::default()
-                    };
+                        start,
+                        commit,
+                        keys.iter().map(|key| key.clone().into()).collect(),
+                    );
                     TinyKvClient::new(channel).kv_commit(commit).await
                 });
 
@@ -245,12 +234,11 @@ impl Sql {
         while !remaining.is_empty() {
             for (region, keys) in self.by_region(std::mem::take(&mut remaining)).await {
                 let response = self.call_region(&region, async |channel, context| {
-                    let roll_back = BatchRollbackRequest {
+                    let roll_back = wire::rollback(
                         context,
-                        start_version: start,
-                        keys: keys.iter().map(|key| key.clone().into()).collect(),
-                        ..BatchRollbackRequest::default()
-                    };
+                        start,
+                        keys.iter().map(|key| key.clone().into()).collect(),
+                    );
                     TinyKvClient::new(channel).kv_batch_rollback(roll_back).await
                 });
 

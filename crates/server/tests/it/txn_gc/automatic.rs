@@ -5,18 +5,18 @@ use std::time::Duration;
 use client::{Client, Keyspace, Options, shell::http::send};
 use eventually::eventually;
 use proto::{
-    kvrpcpb::{ApiVersion, CommitRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest},
+    kvrpcpb::{ApiVersion, PessimisticLockRequest, PrewriteRequest},
     pdpb,
 };
 use serde_json::Value;
 use server::{Config, Roles, Server, config::EngineKind};
+use testkit::wire::{self, Txn};
 use types::{ApiMode, Bytes, KeyMode, TimeStamp, key};
 
 use super::{TOO_OLD, poll_frequently, wait_for_versions};
 use crate::{
-    common::{cluster_with, header, pd, resign_leader, split_at},
+    common::{cluster_with, header, pd, resign_leader, split_at, txn_at},
     encrypted::{TIMEOUT, config},
-    txn::Txn,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -64,17 +64,12 @@ fn txn_safe_point(state: &Value) -> TimeStamp {
 
 /// Prewrites `keys` with a lock that never expires. The first key is the primary.
 async fn prewrite(txn: &mut Txn, start_ts: TimeStamp, keys: &[Bytes], use_async_commit: bool) {
-    let put =
-        |key: &Bytes| Mutation { key: key.clone(), value: "new".into(), ..Default::default() };
+    let put = |key: &Bytes| wire::put(key.clone(), "new".into());
     let request = PrewriteRequest {
-        context: Some(txn.context.clone()),
-        mutations: keys.iter().map(put).collect(),
-        primary_lock: keys[0].clone(),
-        start_version: start_ts.0,
         lock_ttl: u64::MAX,
         use_async_commit,
         secondaries: if use_async_commit { keys[1..].to_vec() } else { Vec::new() },
-        ..PrewriteRequest::default()
+        ..wire::prewrite(Some(txn.context.clone()), start_ts.0, keys.iter().map(put).collect())
     };
     let response = txn.client.kv_prewrite(request).await.unwrap().into_inner();
     assert_eq!((response.region_error, response.errors), (None, vec![]));
@@ -84,13 +79,12 @@ async fn prewrite(txn: &mut Txn, start_ts: TimeStamp, keys: &[Bytes], use_async_
 async fn commit_only_primary(client: &Client, txn: &mut Txn, keys: &[Bytes]) {
     let start_ts = client.timestamp().await.unwrap();
     prewrite(txn, start_ts, keys, false).await;
-    let request = CommitRequest {
-        context: Some(txn.context.clone()),
-        start_version: start_ts.0,
-        commit_version: client.timestamp().await.unwrap().0,
-        keys: keys[..1].to_vec(),
-        ..CommitRequest::default()
-    };
+    let request = wire::commit(
+        Some(txn.context.clone()),
+        start_ts.0,
+        client.timestamp().await.unwrap().0,
+        keys[..1].to_vec(),
+    );
     let response = txn.client.kv_commit(request).await.unwrap().into_inner();
     assert_eq!((response.region_error, response.error), (None, None));
 }
@@ -107,7 +101,7 @@ async fn barrier_holds_gc_back_until_it_is_removed() {
     let last = put(&client, "a", "3").await;
 
     wait_for(&server, |state| safe_point(state) == held).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     wait_for_versions(&mut txn, "a", &[last.0, held.0]).await;
     assert_eq!(txn.get(held.0, "a").await.value, "2");
 
@@ -126,25 +120,19 @@ async fn round_resolves_abandoned_locks_in_all_regions_and_keyspaces() {
 
     // More locks than one scan returns, in a keyspace.
     let committed: Vec<Bytes> = (0..700).map(|n| in_orders(&format!("c{n:03}"))).collect();
-    let mut txn = Txn::at(&server, &committed[0]).await;
+    let mut txn = txn_at(&server, &committed[0]).await;
     txn.context.api_version = ApiVersion::V2.into();
     commit_only_primary(&client, &mut txn, &committed).await;
     prewrite(&mut txn, now().await, &[in_orders("async1"), in_orders("async2")], true).await;
-    let mut txn = Txn::at(&server, b"x\0\0\0uncommitted").await;
+    let mut txn = txn_at(&server, b"x\0\0\0uncommitted").await;
     txn.context.api_version = ApiVersion::V2.into();
     prewrite(&mut txn, now().await, &["x\0\0\0uncommitted".into()], false).await;
     // A pessimistic lock on a SQL key.
-    let mut sql = Txn::at(&server, b"t1").await;
+    let mut sql = txn_at(&server, b"t1").await;
     let start_ts = now().await;
-    let op = Op::PessimisticLock.into();
     let lock = PessimisticLockRequest {
-        context: Some(sql.context.clone()),
-        mutations: vec![Mutation { op, key: "t1".into(), ..Mutation::default() }],
-        primary_lock: "t1".into(),
-        start_version: start_ts.0,
-        for_update_ts: start_ts.0,
         lock_ttl: 3_600_000,
-        ..PessimisticLockRequest::default()
+        ..wire::pessimistic_lock(Some(sql.context.clone()), start_ts.0, "t1".into())
     };
     assert_eq!(sql.client.kv_pessimistic_lock(lock).await.unwrap().into_inner().errors, []);
     // The client caches the region before it splits.
@@ -166,7 +154,7 @@ async fn round_resolves_abandoned_locks_in_all_regions_and_keyspaces() {
     assert_eq!(resolved, 699 + 2 + 1 + 1);
 
     // GC removes the primary's commit record, which a remaining lock would have needed.
-    let mut txn = Txn::at(&server, &committed[0]).await;
+    let mut txn = txn_at(&server, &committed[0]).await;
     txn.context.api_version = ApiVersion::V2.into();
     wait_for_versions(&mut txn, "x\0\0\x07c000", &[locked_before.0]).await;
     let pairs = orders.txn().snapshot(now().await).scan(types::KeyRange::all(), 1000).await;

@@ -10,6 +10,7 @@ use proto::{
     pdpb::{self, keyspace_scope::Keyspace::KeyspaceId},
 };
 use server::{Roles, Server, config::EngineKind};
+use testkit::wire::{Txn, mutation};
 use types::{ApiMode, KeyRange, PeerRole, TimeStamp, key};
 
 use super::{
@@ -20,7 +21,6 @@ use super::{
 use crate::{
     common::{cluster_with, context, dial, header, pd, resign_leader, tikv},
     encrypted::config,
-    txn::{Txn, mutation},
 };
 
 /// One key each in a keyspace that lags behind the cluster, in one that is ahead of it, and in one

@@ -15,9 +15,8 @@ use super::{
     wait_for_versions,
 };
 use crate::{
-    common::{cluster_with, resign_leader},
+    common::{cluster_with, resign_leader, txn_at},
     encrypted::{TestCa, config, today},
-    txn::Txn,
 };
 
 /// Holds GC back at the current time, so that a slow machine has time to set the client barriers.
@@ -63,7 +62,7 @@ async fn long_transaction_survives_gc_and_a_leader_change() {
     long.put("locked", "1").await.unwrap();
     let snapshot = client.txn().snapshot(client.timestamp().await.unwrap());
     let last = put(&client, "a", "3").await;
-    let mut store = Txn::at(&server, b"a").await;
+    let mut store = txn_at(&server, b"a").await;
     resume_gc(&server, &client, 1).await;
     resign_leader(&server).await;
     wait_for(&server, |state| state["last_round"].is_object()).await;

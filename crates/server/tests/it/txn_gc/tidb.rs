@@ -8,6 +8,7 @@ use proto::{
     pdpb,
 };
 use server::Server;
+use testkit::wire::{self, mutation};
 use types::{ApiMode, TimeStamp};
 
 use super::{
@@ -15,10 +16,7 @@ use super::{
     automatic::{collect_quickly, connect, safe_point, wait_for},
     wait_for_versions,
 };
-use crate::{
-    common::{cluster, cluster_with, dial, header, pd},
-    txn::{Txn, mutation},
-};
+use crate::common::{cluster, cluster_with, dial, header, pd, txn_at};
 
 const MIN_START_TS: &str = "/tidb/server/minstartts/a1";
 
@@ -55,7 +53,7 @@ async fn automatic_gc_stops_at_open_transactions_and_yields_to_tidb() {
 #[tokio::test]
 async fn transaction_that_holds_gc_back_keeps_its_locks_and_commits() {
     let server = cluster_with(ApiMode::V1, super::poll_frequently).await;
-    let mut txn = Txn::at(&server, b"a").await;
+    let mut txn = txn_at(&server, b"a").await;
     txn.put(10, 11, &["garbage"], "1").await;
     txn.put(12, 13, &["garbage"], "2").await;
     assert_eq!(txn.prewrite(19, vec![mutation(Op::Put, "abandoned", "v")]).await, []);
@@ -77,7 +75,7 @@ async fn transaction_that_holds_gc_back_keeps_its_locks_and_commits() {
 async fn v1_requests_resolve_the_locks_of_a_keyspace_but_cannot_take_any() {
     const KEYS: [&str; 3] = ["x\0\0\0a", "x\0\0\0b", "x\0\0\0c"];
     let server = cluster(ApiMode::V2).await;
-    let mut txn = Txn::at(&server, KEYS[0].as_bytes()).await;
+    let mut txn = txn_at(&server, KEYS[0].as_bytes()).await;
     let mutations = KEYS.map(|key| mutation(Op::Put, key, "v")).to_vec();
     txn.context.api_version = ApiVersion::V2.into();
     assert_eq!(txn.prewrite(10, mutations.clone()).await, []);
@@ -100,11 +98,7 @@ async fn v1_requests_resolve_the_locks_of_a_keyspace_but_cannot_take_any() {
     let checked = txn.client.kv_check_secondary_locks(check).await.unwrap().into_inner();
     assert_eq!(checked.locks.len(), 1, "{checked:?}");
 
-    let resolve = kvrpcpb::ResolveLockRequest {
-        context: context.clone(),
-        start_version: 10,
-        ..Default::default()
-    };
+    let resolve = wire::resolve_lock(context.clone(), 10, 0);
     assert_eq!(txn.client.kv_resolve_lock(resolve).await.unwrap().into_inner().error, None);
     let scan = kvrpcpb::ScanLockRequest { context, max_version: 20, ..Default::default() };
     assert_eq!(txn.client.kv_scan_lock(scan).await.unwrap().into_inner(), Default::default());

@@ -5,8 +5,9 @@ use proto::{
     import_sstpb::import_sst_client::ImportSstClient, tikvpb::tikv_client::TikvClient,
     tinykvpb::tiny_kv_client::TinyKvClient,
 };
+use testkit::wire;
 use tinykv::{ApiMode, Cluster, Db};
-use tonic::{Request, transport::Channel};
+use tonic::Request;
 use types::standby::{Phase, Standby};
 
 use super::{TIMEOUT, set_state};
@@ -21,7 +22,7 @@ async fn fence(client: &Client, token: u64) {
 
 /// Sends every kind of write to the store at `address`, and asserts that the fence rejects it.
 async fn assert_store_is_fenced(address: &str) {
-    let channel = Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy();
+    let channel = wire::dial_lazy(address);
     macro_rules! assert_fenced {
         ($client:ident: $($method:ident)*) => {$(
             let mut client = $client::new(channel.clone());

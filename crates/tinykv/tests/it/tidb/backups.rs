@@ -10,6 +10,7 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use serde_json::{Value, json};
+use testkit::wire;
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;
 use types::TimeStamp;
@@ -69,8 +70,7 @@ async fn backup_holds_exactly_the_ingests_before_its_timestamp() {
 const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn resource_manager(cluster: &Cluster) -> ResourceManagerClient<Channel> {
-    let endpoint = Channel::from_shared(format!("http://{}", cluster.endpoints()[0])).unwrap();
-    ResourceManagerClient::new(endpoint.connect_lazy())
+    ResourceManagerClient::new(wire::dial_lazy(&cluster.endpoints()[0]))
 }
 
 async fn post_config(cluster: &Cluster, route: &str, body: Value) {

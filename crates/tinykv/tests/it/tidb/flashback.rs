@@ -5,6 +5,7 @@ use proto::{
     kvrpcpb::{self, FlashbackToVersionResponse, PrepareFlashbackToVersionResponse},
     tikvpb::tikv_client::TikvClient,
 };
+use testkit::wire;
 use tinykv::{Cluster, Key, Node};
 use types::{KeyRange, TimeStamp};
 
@@ -63,8 +64,7 @@ impl Job<'_> {
     }
 
     async fn assert_fenced(self, key: &'static str) {
-        let get =
-            kvrpcpb::GetRequest { key: key.into(), version: self.start_ts, ..Default::default() };
+        let get = wire::get(None, key.into(), self.start_ts);
         let read = call!(self.cluster, key, kv_get, get.clone());
         let write = prewrite(self.cluster, self.start_ts + 1, key, key).await;
         for error in [read.region_error, write.region_error] {
@@ -83,15 +83,9 @@ async fn prewrite(
     key: &'static str,
 ) -> kvrpcpb::PrewriteResponse {
     let request = kvrpcpb::PrewriteRequest {
-        mutations: vec![kvrpcpb::Mutation {
-            key: key.into(),
-            value: "txn".into(),
-            ..Default::default()
-        }],
         primary_lock: primary.into(),
-        start_version: start_ts,
         lock_ttl: 3_600_000,
-        ..Default::default()
+        ..wire::prewrite(None, start_ts, vec![wire::put(key.into(), "txn".into())])
     };
     call!(cluster, key, kv_prewrite, request.clone())
 }
@@ -156,12 +150,7 @@ async fn flashback_ends_open_transactions_atomically() {
     ] {
         assert_eq!(prewrite(cluster, start_ts, primary, key).await.errors, []);
     }
-    let commit = kvrpcpb::CommitRequest {
-        keys: vec!["a".into()],
-        start_version: committed,
-        commit_version: now().await,
-        ..Default::default()
-    };
+    let commit = wire::commit(None, committed, now().await, vec!["a".into()]);
     assert_eq!(call!(cluster, "a", kv_commit, commit.clone()).error, None);
     let mut pessimistic = client.txn().begin_pessimistic().await.unwrap();
     pessimistic.put("c2", "txn").await.unwrap();
@@ -221,7 +210,7 @@ async fn invalid_flashback_requests_change_nothing() {
     }
 
     // GC must not take the fence for an abandoned lock.
-    let resolve = kvrpcpb::ResolveLockRequest { start_version: job.start_ts, ..Default::default() };
+    let resolve = wire::resolve_lock(None, job.start_ts, 0);
     let resolved = call!(cluster, "b", kv_resolve_lock, resolve.clone());
     assert!(resolved.region_error.unwrap().flashback_in_progress.is_some());
     job.assert_fenced("c").await;

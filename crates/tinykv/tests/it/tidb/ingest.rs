@@ -4,8 +4,8 @@ use proto::import_sstpb::{
     MultiIngestRequest, Pair, SstMeta, WriteBatch, WriteRequest,
     import_sst_client::ImportSstClient, write_request::Chunk,
 };
+use testkit::wire;
 use tinykv::Cluster;
-use tonic::transport::Channel;
 use types::{TimeStamp, limits::UPLOADS_MAX};
 
 use super::{contents, leader_of};
@@ -30,7 +30,7 @@ pub(crate) async fn ingest(
 
     let mut ssts = Vec::new();
     for address in cluster.stores() {
-        let store = Channel::from_shared(format!("http://{address}")).unwrap().connect_lazy();
+        let store = wire::dial_lazy(&address);
         let written = ImportSstClient::new(store).write(tokio_stream::iter(requests.clone())).await;
         ssts = written.unwrap().into_inner().metas;
     }
