@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use types::{Peer, PeerRole, StoreId};
+use types::{Peer, PeerRole, StoreId, region::has_quorum};
 
 use super::{ClusterView, Health, RegionInfo, Store};
 use crate::{ScheduleConfig, Scheduler};
@@ -96,13 +96,17 @@ impl Scheduler {
     pub fn has_single_point_of_failure(&self, region: &RegionInfo) -> bool {
         let health = self.health();
         let config = self.schedule_config();
-        let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+        let store_of = |peer: &Peer| health.store(peer.store_id).map(|known| &known.store);
 
-        let stores: Vec<&Store> = health.stores_except(voters, StoreId(0)).collect();
-        stores.iter().any(|store| {
-            let is_colocated =
-                |other: &&&Store| config.relation(store, other) == Relation::Colocated;
-            2 * stores.iter().filter(is_colocated).count() >= stores.len()
+        // A voter on an unregistered store has no known location, so it is left out.
+        let mut voters = region.region.peers.clone();
+        voters.retain(|peer| peer.role != PeerRole::Learner && store_of(peer).is_some());
+
+        voters.iter().filter_map(store_of).any(|failed| {
+            !has_quorum(&voters, &|peer| {
+                store_of(peer)
+                    .is_some_and(|store| config.relation(failed, store) != Relation::Colocated)
+            })
         })
     }
 }
@@ -191,6 +195,8 @@ impl ClusterView<'_> {
 
 #[cfg(test)]
 mod tests {
+    use types::{ApiMode, ClusterId, PeerId};
+
     use super::*;
 
     fn store(address: &str, labels: &[(&str, &str)]) -> Store {
@@ -240,6 +246,30 @@ mod tests {
             Relation::IsolatedFrom(1),
             "an unlabelled store should be located by its address"
         );
+    }
+
+    #[test]
+    fn single_point_of_failure_considers_both_halves_of_a_joint_configuration() {
+        let has_single_point = |hosts: [&str; 4]| {
+            let roles = [
+                PeerRole::Voter,
+                PeerRole::Voter,
+                PeerRole::DemotingVoter,
+                PeerRole::IncomingVoter,
+            ];
+            let mut scheduler = Scheduler::new(ClusterId(1), ApiMode::V1);
+            let mut info = RegionInfo::default();
+            for ((id, host), role) in (1..).zip(hosts).zip(roles) {
+                let store = Store { id: StoreId(id), ..store(&format!("{host}:{id}"), &[]) };
+                scheduler.commit(crate::Record::StorePut(store));
+                info.region.peers.push(Peer { id: PeerId(id), store_id: StoreId(id), role });
+            }
+            scheduler.has_single_point_of_failure(&info)
+        };
+
+        assert!(!has_single_point(["a", "b", "c", "c"]), "a and b are a majority of each half");
+        assert!(has_single_point(["a", "b", "a", "c"]));
+        assert!(has_single_point(["a", "b", "c", "a"]));
     }
 
     #[test]
