@@ -37,7 +37,7 @@ impl Timeline {
     /// Returns all events, newest first.
     pub(crate) fn newest_first(&self) -> Vec<&ConsoleEvent> {
         let mut events: Vec<_> = self.entries().map(|(_, event)| event).collect();
-        events.sort_by_key(|event| std::cmp::Reverse((event.at_ms, event.id)));
+        events.sort_unstable_by_key(|event| std::cmp::Reverse((event.at_ms, event.id)));
         events
     }
 

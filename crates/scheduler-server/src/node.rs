@@ -1,4 +1,6 @@
 //! Assembles a scheduler member from its on-disk state, its services and its background tasks.
+//!
+//! The tasks are boxed, because tokio generates its task machinery once for each type of future.
 
 mod view;
 
@@ -8,6 +10,7 @@ use std::{
 };
 
 use config::{ApiModeSource, Config, StartError, StopCause, restore_placement};
+use futures_util::{FutureExt as _, future::BoxFuture};
 use proto::{
     etcdserverpb::{
         cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
@@ -87,7 +90,21 @@ impl SchedulerNode {
 
     /// Like [`SchedulerNode::start`], but an in-memory member keeps its data in `memory`. A member
     /// that starts on the same value again finds its state, as it would in a data directory.
-    pub async fn start_on(
+    ///
+    /// The future is boxed, so that the services are compiled here and not in the calling crate.
+    #[inline(never)]
+    pub fn start_on<'a>(
+        memory: &'a SimFs,
+        config: &'a Arc<Config>,
+        nth: usize,
+        process: &'a Process,
+        mount: Mount,
+        tasks: &'a mut JoinSet<()>,
+    ) -> BoxFuture<'a, Result<SchedulerNode, StartError>> {
+        SchedulerNode::start_components(memory, config, nth, process, mount, tasks).boxed()
+    }
+
+    async fn start_components(
         memory: &SimFs,
         config: &Arc<Config>,
         nth: usize,
@@ -111,15 +128,18 @@ impl SchedulerNode {
         let (transport, queue) = members::transport();
         let scheduler = open_scheduler(memory, config, nth, process, &address, transport).await?;
         let local_member = LocalMember::new(scheduler.clone(), address.clone(), process);
-        tasks.spawn(members::api_mode::sync_to_authorizer(&local_member, process));
-        tasks.spawn(members::run_sender(queue, local_member.clone(), process.clone()));
-        tasks.spawn(members::locate::run(
-            local_member.clone(),
-            members::locate::seeds(config),
-            process.clone(),
-        ));
-        tasks.spawn(run_ticker(scheduler.clone(), process.clone()));
-        tasks.spawn(log_leader_changes(scheduler.clone(), process.clone()));
+        tasks.spawn(members::api_mode::sync_to_authorizer(&local_member, process).boxed());
+        tasks.spawn(members::run_sender(queue, local_member.clone(), process.clone()).boxed());
+        tasks.spawn(
+            members::locate::run(
+                local_member.clone(),
+                members::locate::seeds(config),
+                process.clone(),
+            )
+            .boxed(),
+        );
+        tasks.spawn(run_ticker(scheduler.clone(), process.clone()).boxed());
+        tasks.spawn(log_leader_changes(scheduler.clone(), process.clone()).boxed());
 
         // Start the services and their background tasks.
         let member = Member {
@@ -131,11 +151,11 @@ impl SchedulerNode {
         let cluster_id = scheduler.cluster_id();
         let max_replicas = u32::try_from(config.replication.max_replicas).unwrap_or(u32::MAX);
         let pd = PdService::new(scheduler.clone(), cluster_id, member, max_replicas, process);
-        tasks.spawn(push_operator_steps(pd.clone(), process.clone()));
-        tasks.spawn(member_disk::run(scheduler.clone(), process.clone()));
-        tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
+        tasks.spawn(push_operator_steps(pd.clone(), process.clone()).boxed());
+        tasks.spawn(member_disk::run(scheduler.clone(), process.clone()).boxed());
+        tasks.spawn(store_states::run(scheduler.clone(), process.clone()).boxed());
         let settings = Settings::new(scheduler.clone(), Arc::clone(config));
-        tasks.spawn(settings.clone().follow(process.clone()));
+        tasks.spawn(settings.clone().follow(process.clone()).boxed());
         let placement = PlacementService::new(
             scheduler.clone(),
             pd.clone(),
@@ -149,7 +169,7 @@ impl SchedulerNode {
         if let Some(addr) = addr {
             let scheduler = scheduler.clone();
             let member = local_member.clone();
-            tasks.spawn(collector.clone().run(scheduler, member, addr, process.clone()));
+            tasks.spawn(collector.clone().run(scheduler, member, addr, process.clone()).boxed());
         }
 
         let guard = Guard::new(config, &address);
@@ -161,7 +181,7 @@ impl SchedulerNode {
         }
         gate.open(services);
 
-        tasks.spawn(stop_on_failure(scheduler.clone(), process.clone()));
+        tasks.spawn(stop_on_failure(scheduler.clone(), process.clone()).boxed());
         let local = Arc::new(local_scheduler(pd, placement, local_member.clone()));
         Ok(SchedulerNode { addr, address, scheduler, local_member, local })
     }
@@ -238,7 +258,7 @@ fn build_services(
 ) -> SchedulerMux {
     let scheduler = pd.scheduler();
     let recovery = QuorumRecovery::new(scheduler.clone(), process);
-    tasks.spawn(recovery.clone().run(process.clone()));
+    tasks.spawn(recovery.clone().run(process.clone()).boxed());
 
     let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
     let readiness = Arc::new(members::Readiness::new(local_member.clone()));

@@ -5,7 +5,7 @@ pub mod isolated;
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
 use config::{ApiModeSource, Config, Machine, Roles, StartError, StopCause, bytes};
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use rpc::{
     admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
     monitoring::certificates,
@@ -135,7 +135,7 @@ impl Server {
             // Start the monitor first, so that a store logs certificate warnings even while it
             // waits for the scheduler.
             let mut monitor = JoinSet::new();
-            monitor.spawn(certificates::monitor(access.security.clone()));
+            monitor.spawn(certificates::monitor(access.security.clone()).boxed());
 
             // A process without a scheduler retries until a remote scheduler is available.
             let has_tls = access.security.has_tls();

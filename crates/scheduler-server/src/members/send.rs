@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use client::dial;
 use config::StopCause;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use proto::internal::{MemberBatch, StatePart, members_client::MembersClient};
 use raft::{Message, MessageBody, Snapshot};
 use rpc::{convert::raft_message, net::listen, process::Process};
@@ -104,14 +104,15 @@ impl Streams {
         let local_member = self.local_member.clone();
         let process = self.process.clone();
 
-        self.tasks.spawn(async move {
+        let send = async move {
             let hello = MemberBatch { hello: Some(local_member.hello(to)), messages: Vec::new() };
             let request =
                 async { dial(&local_member, to).await?.messages(stream::iter([hello])).await };
             if let Err(status) = request.await {
                 handle_send_error(&local_member, &process, to, &status);
             }
-        });
+        };
+        self.tasks.spawn(send.boxed());
     }
 
     fn send(&mut self, message: Message) {
@@ -137,7 +138,7 @@ impl Streams {
         let local_member = self.local_member.clone();
         let process = self.process.clone();
 
-        self.tasks.spawn(async move {
+        let send = async move {
             let sent =
                 tokio::time::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&local_member, message)).await;
             let sent =
@@ -146,7 +147,8 @@ impl Streams {
                 handle_send_error(&local_member, &process, to, status);
             }
             local_member.scheduler.report_snapshot(to, sent.is_ok());
-        });
+        };
+        self.tasks.spawn(send.boxed());
     }
 
     /// Starts a message stream to the member `to`.
@@ -154,11 +156,12 @@ impl Streams {
         let (messages, queued) = mpsc::channel(QUEUE_CAPACITY);
         let local_member = self.local_member.clone();
         let process = self.process.clone();
-        let task = self.tasks.spawn(async move {
+        let send = async move {
             let end_status = stream_messages(&local_member, to, queued).await;
             handle_send_error(&local_member, &process, to, &end_status);
             local_member.scheduler.unreachable(to);
-        });
+        };
+        let task = self.tasks.spawn(send.boxed());
         self.handles.insert(to, StreamHandle { messages, task });
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use client::{dial, scheduler::status_to_error};
 use config::StartError;
+use futures_util::future::BoxFuture;
 use proto::internal::{TakeInventoryRequest, store_recovery_client::StoreRecoveryClient};
 use rpc::convert::{inventory, store_from_proto};
 use scheduler::recovery::Survivor;
@@ -21,16 +22,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// # Errors
 /// Fails if the store does not respond within `timeout`, if the process at `address` is not a
 /// store, or if the store belongs to another cluster.
-pub async fn fetch_inventory(
-    address: &str,
+pub fn fetch_inventory<'a>(
+    address: &'a str,
     cluster: Option<ClusterId>,
     timeout: Duration,
-    security: &Security,
-) -> Result<Survivor, StartError> {
-    let result = tokio::time::timeout(timeout, fetch(address, cluster, timeout, security)).await;
-    let timed_out =
-        || StartError::new(Code::Timeout, format!("{address}: timed out after {timeout:?}"));
-    result.unwrap_or_else(|_| Err(timed_out()))
+    security: &'a Security,
+) -> BoxFuture<'a, Result<Survivor, StartError>> {
+    Box::pin(async move {
+        let result =
+            tokio::time::timeout(timeout, fetch(address, cluster, timeout, security)).await;
+        let timed_out =
+            || StartError::new(Code::Timeout, format!("{address}: timed out after {timeout:?}"));
+        result.unwrap_or_else(|_| Err(timed_out()))
+    })
 }
 
 async fn fetch(

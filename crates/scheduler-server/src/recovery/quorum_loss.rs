@@ -330,8 +330,8 @@ impl QuorumRecovery {
             }
         }
 
-        inventories.sort_by_key(|inventory| inventory.store_id);
-        assessment.unreachable.sort();
+        inventories.sort_unstable_by_key(|inventory| inventory.store_id);
+        assessment.unreachable.sort_unstable();
         let known: Vec<Region> = known.iter().map(|info| info.region.clone()).collect();
         assessment.plan = plan_regions(&lost_stores, &inventories, &known);
         Ok(assessment)

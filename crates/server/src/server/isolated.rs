@@ -20,7 +20,10 @@ mod thread;
 use std::time::Duration;
 
 use config::{ApiModeSource, Config, StartError, StopCause, as_configured};
-use futures_util::future::join_all;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, join_all},
+};
 use rpc::{monitoring::certificates, net::acceptor::Access};
 use store_server::SchedulerClient;
 use tls::Security;
@@ -56,7 +59,15 @@ impl IsolatedCluster {
     ///
     /// # Errors
     /// Fails in the same cases as [`Server::start`](super::Server::start).
-    pub async fn start(
+    pub fn start(
+        config: &Config,
+        api_source: ApiModeSource,
+    ) -> BoxFuture<'_, Result<IsolatedCluster, StartError>> {
+        // Boxing keeps the startup code from being compiled again in every calling crate.
+        IsolatedCluster::start_nodes(config, api_source).boxed()
+    }
+
+    async fn start_nodes(
         config: &Config,
         api_source: ApiModeSource,
     ) -> Result<IsolatedCluster, StartError> {
@@ -64,7 +75,7 @@ impl IsolatedCluster {
         crate::check_master_keys(config)?;
         let access = Access::open(&config.security, config.storage.api)?;
         let mut monitor = JoinSet::new();
-        monitor.spawn(certificates::monitor(access.security.clone()));
+        monitor.spawn(certificates::monitor(access.security.clone()).boxed());
         let shared = Shared { access, api_source, stopped: watch::Sender::new(None) };
 
         let schedulers = start_schedulers(config, &shared).await?;

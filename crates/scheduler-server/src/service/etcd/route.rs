@@ -4,15 +4,23 @@
 //! waits for a leader, and repeats a write itself if the write certainly had no effect. If the
 //! outcome is unknown, the client gets etcd's error for that case.
 
-use std::{error::Error as _, iter, time::Duration};
+use std::{error::Error as _, iter, pin::pin, time::Duration};
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{
+    FutureExt, Stream, StreamExt,
+    future::{BoxFuture, Either, select},
+    stream,
+};
 use rpc::net::listen::until_draining;
 use scheduler::{
     Error, Now, Scheduler,
     etcd::{Reply, limits::RESPONSE_BYTES_MAX},
 };
-use tokio::time::{Instant, sleep, timeout};
+use scheduler_group::Leadership;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
 use tonic::{Code, Status, codegen::BoxStream, transport::Channel};
 
 use super::{EtcdService, RpcResult, access::Sender};
@@ -80,6 +88,9 @@ impl From<Status> for Failure {
 
 impl Failure {
     /// Classifies the error of a forwarded call. Only a transport error has a source.
+    ///
+    /// etcd's protocol distinguishes these outcomes only by their fixed texts, which its clients
+    /// also compare.
     pub(super) fn of_forwarded(status: Status) -> Failure {
         let mut sources = iter::successors(status.source(), |&error| error.source());
         if sources.any(|error| error.is::<tonic::ConnectError>()) {
@@ -135,45 +146,22 @@ impl EtcdService {
         L: Future<Output = Result<R, Failure>>,
         F: Future<Output = Result<R, Failure>>,
     {
-        let deadline = Instant::now() + retry.leader_wait;
-        let mut leadership = self.pd.scheduler().leadership();
-
+        let mut attempts = Attempts::new(self, sender, retry);
         loop {
-            let leader = leadership.borrow_and_update().leader;
-            let attempt = if leader == Some(self.pd.member().id) {
-                local().await
-            } else if sender.is_forwarded {
-                return Err(Status::unavailable(LEADER_CHANGED));
-            } else if let Some(member) = self.pd.members()?.1.filter(|m| Some(m.id) == leader) {
-                // Stop waiting for the response soon after the leader changes.
-                let replaced = async {
-                    let _ = leadership.wait_for(|now| now.leader != leader).await;
-                    sleep(HANDOVER_GRACE).await;
-                };
-                tokio::select! {
-                    attempt = remote(member.client_address) => attempt,
-                    () = replaced => Err(Failure::Unknown),
+            let attempt = match attempts.next_target()? {
+                Target::Local => local().await,
+                Target::Remote(address) => {
+                    match select(pin!(remote(address)), attempts.leader_replaced()).await {
+                        Either::Left((attempt, _)) => attempt,
+                        Either::Right(_) => Err(Failure::Unknown),
+                    }
                 }
-            } else {
-                Err(Failure::NotApplied)
+                Target::NoLeader => Err(Failure::NotApplied),
             };
 
             match attempt {
                 Ok(response) => return Ok(response),
-                Err(Failure::Final(status)) => return Err(status),
-                Err(Failure::Unknown) if !retry.is_idempotent => {
-                    return Err(Status::unavailable(OUTCOME_UNKNOWN));
-                }
-                Err(Failure::Unknown | Failure::NotApplied) => {}
-            }
-
-            if Instant::now() >= deadline {
-                let is_leaderless = sender.requires_leader && leader.is_none();
-                return Err(Status::unavailable(if is_leaderless { NO_LEADER } else { TIMED_OUT }));
-            }
-            tokio::select! {
-                _ = timeout(RETRY_INTERVAL, leadership.changed()) => {}
-                () = until_draining(self.phase.clone()) => return Err(Status::unavailable(STOPPED)),
+                Err(failure) => attempts.prepare_retry(failure).boxed().await?,
             }
         }
     }
@@ -240,5 +228,80 @@ impl EtcdService {
             Some((response, state))
         });
         ended.boxed()
+    }
+}
+
+/// Where an attempt runs.
+enum Target {
+    Local,
+    /// On the leader at this address.
+    Remote(String),
+    NoLeader,
+}
+
+/// The retry state of one call. It does not depend on the call's types, so it is compiled once.
+struct Attempts<'a> {
+    service: &'a EtcdService,
+    sender: &'a Sender,
+    retry: Retry,
+    deadline: Instant,
+    leadership: watch::Receiver<Leadership>,
+    /// The leader at the start of the current attempt.
+    leader: Option<u64>,
+}
+
+impl<'a> Attempts<'a> {
+    fn new(service: &'a EtcdService, sender: &'a Sender, retry: Retry) -> Attempts<'a> {
+        let deadline = Instant::now() + retry.leader_wait;
+        let leadership = service.pd.scheduler().leadership();
+        Attempts { service, sender, retry, deadline, leadership, leader: None }
+    }
+
+    /// Starts an attempt.
+    fn next_target(&mut self) -> Result<Target, Status> {
+        let pd = &self.service.pd;
+        self.leader = self.leadership.borrow_and_update().leader;
+        if self.leader == Some(pd.member().id) {
+            return Ok(Target::Local);
+        }
+        // Two members that disagree about the leader must not pass a call back and forth.
+        if self.sender.is_forwarded {
+            return Err(Status::unavailable(LEADER_CHANGED));
+        }
+
+        let (_, leader) = pd.members()?;
+        let leader = leader.filter(|member| Some(member.id) == self.leader);
+        Ok(leader.map_or(Target::NoLeader, |member| Target::Remote(member.client_address)))
+    }
+
+    /// Resolves soon after the leader changes. A partitioned leader may never respond.
+    fn leader_replaced(&mut self) -> BoxFuture<'_, ()> {
+        let leader = self.leader;
+        Box::pin(async move {
+            // The wait fails if the scheduler has stopped, which also ends the attempt.
+            let _ = self.leadership.wait_for(|now| now.leader != leader).await;
+            sleep(HANDOVER_GRACE).await;
+        })
+    }
+
+    /// Pauses before the next attempt, or returns the call's error if there must not be one.
+    async fn prepare_retry(&mut self, failure: Failure) -> Result<(), Status> {
+        match failure {
+            Failure::Final(status) => return Err(status),
+            Failure::Unknown if !self.retry.is_idempotent => {
+                return Err(Status::unavailable(OUTCOME_UNKNOWN));
+            }
+            Failure::Unknown | Failure::NotApplied => {}
+        }
+        if Instant::now() >= self.deadline {
+            let is_leaderless = self.sender.requires_leader && self.leader.is_none();
+            return Err(Status::unavailable(if is_leaderless { NO_LEADER } else { TIMED_OUT }));
+        }
+
+        tracing::debug!(leader = self.leader, ?failure, "retrying an etcd call");
+        tokio::select! {
+            _ = timeout(RETRY_INTERVAL, self.leadership.changed()) => Ok(()),
+            () = until_draining(self.service.phase.clone()) => Err(Status::unavailable(STOPPED)),
+        }
     }
 }

@@ -148,7 +148,7 @@ impl PdService {
         let (guard, responses) = self.streams.open(self.scheduler.clone());
         // Use a separate task, so that heartbeats are processed even if the store is not reading
         // responses.
-        tokio::spawn(self.clone().process_heartbeats(reports, guard));
+        tokio::spawn(self.clone().process_heartbeats(reports, guard).boxed());
         Box::pin(ReceiverStream::new(responses))
     }
 

@@ -4,7 +4,7 @@
 //! and the client polls.
 
 use client::dial;
-use futures_util::future::join_all;
+use futures_util::{FutureExt as _, future::join_all};
 use proto::internal::{
     ReleaseKeyModeResponse, ReleaseStepRequest, ReleaseStepResponse,
     store_recovery_client::StoreRecoveryClient,
@@ -85,7 +85,7 @@ impl PlacementService {
         let mut task = self.release.lock();
         if !task.is_running {
             task.is_running = true;
-            tokio::spawn(self.clone().run_release_task());
+            tokio::spawn(self.clone().run_release_task().boxed());
         }
         let Failure { reason, has_data } = task.failure.take().unwrap_or_default();
         Ok(ReleaseKeyModeResponse { released: false, failure: reason, has_data })

@@ -80,7 +80,7 @@ impl Shares {
 /// the whole. If every claim can be met, the remainder is divided equally.
 fn fair_part(own: f64, mut claims: Vec<f64>) -> f64 {
     claims.push(own);
-    claims.sort_by(f64::total_cmp);
+    claims.sort_unstable_by(f64::total_cmp);
     let mut remainder = 1.0;
     for (met, &claim) in claims.iter().enumerate() {
         let level = remainder / (claims.len() - met) as f64;

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use config::{Address, Config, StartError};
+use futures_util::FutureExt as _;
 use scheduler_server::SchedulerNode;
 use store_server::StoreNode;
 use tls::Firewall;
@@ -251,12 +252,13 @@ impl IsolatedNode {
         let (mut respond, response) = oneshot::channel();
         let call = Command::Call(Box::new(move |server| {
             let Some(future) = call(server) else { return };
-            tokio::spawn(async move {
+            let task = async move {
                 tokio::select! {
                     output = future => drop(respond.send(output)),
                     () = respond.closed() => {}
                 }
-            });
+            };
+            tokio::spawn(task.boxed());
         }));
         {
             let control = self.control.lock();
