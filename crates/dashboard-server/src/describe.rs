@@ -1,6 +1,6 @@
 //! Turns the scheduler's events into the sentences of the timeline.
 
-use health::KeyFormat;
+use health::{KeyFormat, redact::SPLIT_AT};
 use proto::internal::{
     ConsoleEvent,
     console_event::{Severity, Topic},
@@ -26,7 +26,7 @@ pub(crate) fn event(event: &Event, keys: &KeyFormat) -> ConsoleEvent {
 
     match event {
         Event::Split { region: id, key } => {
-            region(id, format!("region {id} split at {}", keys.boundary(key)))
+            region(id, format!("region {id}{SPLIT_AT}{}", keys.boundary(key)))
         }
         Event::Merged { left, right } => {
             region(left, format!("region {right} merged into region {left}"))

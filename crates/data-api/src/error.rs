@@ -1,6 +1,6 @@
 //! Maps failures to problems with a fitting HTTP status.
 
-use client::Kind;
+use client::{Kind, Subcode};
 use http::StatusCode;
 use rpc::net::web_guard::Problem;
 use types::Code;
@@ -98,7 +98,7 @@ pub(crate) fn from_cluster(error: &client::Error, detail: String) -> Problem {
 /// are otherwise rolled back only if a store does not respond or lets their locks expire.
 fn is_contention(error: &client::Error) -> bool {
     match error {
-        client::Error::Aborted { reason, .. } => reason.contains("is locked by"),
+        client::Error::Aborted { .. } => error.subcode() == Some(Subcode::LockedByNewer),
         _ => true,
     }
 }
@@ -112,10 +112,12 @@ mod tests {
 
     #[test]
     fn rollback_is_a_conflict_only_if_another_transaction_won() {
+        let locked = Subcode::LockedByNewer.tag("any text");
         for (reason, status) in [
             ("store 1 at s1:1 is unreachable: timed out", 503),
             ("another client resolved its locks", 503),
-            ("key a is locked by newer transaction 9", 409),
+            ("the data directory is locked by another process", 503),
+            (locked.as_str(), 409),
         ] {
             let error = client::Error::Aborted { start_ts: TimeStamp(7), reason: reason.into() };
             let response = from_cluster(&error, error.to_string()).into_response();
