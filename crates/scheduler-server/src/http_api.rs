@@ -189,6 +189,12 @@ fn parse_body<T: serde::de::DeserializeOwned>(body: &str) -> Result<T, ApiError>
         .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
 }
 
+/// Builds a response from one of the types in [`health::api`], which tinykv's tools also read. The
+/// conversion to a [`Value`] sorts the fields by name.
+fn respond(body: &impl serde::Serialize) -> ApiResult {
+    Ok(Json(json!(body)))
+}
+
 /// Builds the response for a request that succeeded in changing something. As in PD, the body is
 /// `message` encoded as a JSON string. The handlers use the same message texts as PD.
 fn success(message: &str) -> ApiResult {

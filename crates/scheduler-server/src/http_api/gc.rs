@@ -6,11 +6,11 @@ use axum::{
     Extension,
     extract::{Path, State},
 };
+use health::api;
 use scheduler::{GcState, ServiceSafePoint};
-use serde_json::{Value, json};
 use types::barrier::BarrierName;
 
-use super::{ApiResult, call_core, success};
+use super::{ApiResult, call_core, respond, success};
 use crate::{
     gc::{self, Collector, LastRound, Outcome},
     service::pd::{PdService, is_hidden_barrier},
@@ -43,22 +43,21 @@ pub(super) async fn safe_points(
     .await?;
 
     let cluster = scopes.remove(0);
-    let keyspaces = scopes.iter().map(|scope| {
-        let mut json = scope.to_json(now_s);
-        json["id"] = json!(scope.state.keyspace);
-        json["name"] = json!(scope.name);
-        json
+    let keyspaces = scopes.into_iter().filter_map(|scope| {
+        let safe_points = scope.safe_points(now_s);
+        Some(api::KeyspaceSafePoints { id: scope.state.keyspace?, name: scope.name, safe_points })
     });
 
-    let mut json = cluster.to_json(now_s);
-    json["keyspaces"] = keyspaces.collect();
-    json["used_by_tidb"] = is_used_by_tidb.into();
-    json["life_time_ms"] = collector.life_time().map(millis).into();
-    json["round_interval_ms"] = collector.life_time().map(gc::interval).map(millis).into();
-    json["last_round"] = collector.last_round().map(round_json).into();
-    json["other_collector_seconds_ago"] =
-        cluster.state.since_other_collector().map(|ago| ago.as_secs()).into();
-    Ok(axum::Json(json))
+    let report = api::GcReport {
+        cluster: cluster.safe_points(now_s),
+        keyspaces: keyspaces.collect(),
+        used_by_tidb: is_used_by_tidb,
+        life_time_ms: collector.life_time().map(millis),
+        round_interval_ms: collector.life_time().map(gc::interval).map(millis),
+        last_round: collector.last_round().map(describe_round),
+        other_collector_seconds_ago: cluster.state.since_other_collector().map(|ago| ago.as_secs()),
+    };
+    respond(&report)
 }
 
 /// The cluster, or a keyspace with its own safe points.
@@ -71,25 +70,33 @@ struct Scope {
 }
 
 impl Scope {
-    fn to_json(&self, now_s: u64) -> Value {
+    fn safe_points(&self, now_s: u64) -> api::SafePoints {
         let GcState { txn_safe_point, gc_safe_point, barriers, .. } = &self.state;
         let barrier = |barrier: &ServiceSafePoint| {
             let expires = i64::try_from(now_s).unwrap_or(0).saturating_add(barrier.ttl_seconds);
-            service_json(&String::from_utf8_lossy(&barrier.service), expires, barrier.safe_point.0)
+            api::ServiceSafePoint {
+                service_id: String::from_utf8_lossy(&barrier.service).into_owned(),
+                expired_at: expires,
+                safe_point: barrier.safe_point.0,
+            }
         };
 
         let listed = barriers.iter().filter(|barrier| !is_hidden_barrier(barrier.name()));
-        let mut services: Vec<Value> = listed.map(barrier).collect();
-        services.push(service_json(&BarrierName::GcWorker.to_string(), i64::MAX, txn_safe_point.0));
+        let mut services: Vec<_> = listed.map(barrier).collect();
+        services.push(api::ServiceSafePoint {
+            service_id: BarrierName::GcWorker.to_string(),
+            expired_at: i64::MAX,
+            safe_point: txn_safe_point.0,
+        });
         let clients = barriers.iter().filter(|barrier| barrier.is_client_barrier());
 
-        json!({
-            "service_gc_safe_points": services,
-            "min_service_gc_safe_point": txn_safe_point.0,
-            "gc_safe_point": gc_safe_point.0,
-            "unfinished_rounds": self.unfinished_rounds,
-            "transactions": clients.chain(&self.tidb_transactions).map(barrier).collect::<Vec<_>>(),
-        })
+        api::SafePoints {
+            service_gc_safe_points: services,
+            min_service_gc_safe_point: txn_safe_point.0,
+            gc_safe_point: gc_safe_point.0,
+            unfinished_rounds: self.unfinished_rounds,
+            transactions: clients.chain(&self.tidb_transactions).map(barrier).collect(),
+        }
     }
 }
 
@@ -102,25 +109,21 @@ pub(super) async fn delete_service_safe_point(
     success("Delete service GC safepoint successfully.")
 }
 
-fn round_json(round: LastRound) -> Value {
+fn describe_round(round: LastRound) -> health::gc::LastRound {
     let (locks_resolved, skipped, error) = match round.outcome {
         Outcome::Finished(round) => (round.locks_resolved, None, None),
-        Outcome::Skipped(reason) => (0, Some(reason), None),
+        Outcome::Skipped(reason) => (0, Some(reason.to_owned()), None),
         Outcome::Failed(code, error) => (0, None, Some(format!("{error} [{code}]"))),
     };
-    json!({
-        "seconds_ago": round.finished_at.elapsed().as_secs(),
-        "duration_ms": millis(round.duration),
-        "locks_resolved": locks_resolved,
-        "skipped": skipped,
-        "error": error,
-    })
+    health::gc::LastRound {
+        seconds_ago: round.finished_at.elapsed().as_secs(),
+        duration_ms: millis(round.duration),
+        locks_resolved,
+        skipped,
+        error,
+    }
 }
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn service_json(id: &str, expired_at: i64, safe_point: u64) -> Value {
-    json!({ "service_id": id, "expired_at": expired_at, "safe_point": safe_point })
 }

@@ -4,16 +4,17 @@
 use std::collections::BTreeMap;
 
 use axum::{
-    Json, Router,
+    Router,
     extract::{Path, Query, State},
     http::StatusCode,
     routing::{get, patch, put},
 };
+use health::api;
 use scheduler::{Keyspace, KeyspaceState};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::{ApiError, ApiResult, boxed, call_core, parse_body};
+use super::{ApiError, ApiResult, boxed, call_core, parse_body, respond};
 use crate::service::pd::PdService;
 
 pub(super) fn router() -> Router<PdService> {
@@ -41,7 +42,7 @@ impl CreateRequest {
         let config = config.unwrap_or_default();
         let created =
             call_core(pd, move |scheduler, now| scheduler.create_keyspace(now, &name, id, config));
-        Ok(Json(to_json(&*created.await?)))
+        respond(&describe(&*created.await?))
     }
 }
 
@@ -80,11 +81,11 @@ async fn create_with_id(
 }
 
 async fn by_name(State(pd): State<PdService>, Path(name): Path<String>) -> ApiResult {
-    Ok(Json(to_json(&*call_core(&pd, move |scheduler, _| scheduler.keyspace(&name)).await?)))
+    respond(&describe(&*call_core(&pd, move |scheduler, _| scheduler.keyspace(&name)).await?))
 }
 
 async fn by_id(State(pd): State<PdService>, Path(id): Path<u32>) -> ApiResult {
-    Ok(Json(to_json(&*call_core(&pd, move |scheduler, _| scheduler.keyspace_by_id(id)).await?)))
+    respond(&describe(&*call_core(&pd, move |scheduler, _| scheduler.keyspace_by_id(id)).await?))
 }
 
 /// Pagination parameters for listing keyspaces.
@@ -115,10 +116,10 @@ async fn list(State(pd): State<PdService>, Query(page): Query<Page>) -> ApiResul
         call_core(&pd, move |scheduler, _| Ok(scheduler.all_keyspaces(from, fetch_limit))).await?;
     let next = if limit == 0 { Vec::new() } else { found.split_off(limit.min(found.len())) };
 
-    Ok(Json(json!({
-        "keyspaces": found.iter().map(|keyspace| to_json(keyspace)).collect::<Vec<_>>(),
-        "next_page_token": next.first().map(|next| next.id.to_string()).unwrap_or_default(),
-    })))
+    respond(&api::KeyspacePage {
+        keyspaces: found.iter().map(|keyspace| describe(keyspace)).collect(),
+        next_page_token: next.first().map(|next| next.id.to_string()).unwrap_or_default(),
+    })
 }
 
 /// Changes a keyspace's state. The state controls whether clients may use the keyspace. Example
@@ -135,7 +136,7 @@ async fn set_state(
         let id = scheduler.keyspace(&name)?.value.id;
         scheduler.set_keyspace_state(now, id, state)
     });
-    Ok(Json(to_json(&*changed.await?)))
+    respond(&describe(&*changed.await?))
 }
 
 /// The body of a request to change a keyspace's config. A null value removes the entry.
@@ -156,16 +157,16 @@ async fn update_config(
     }
     let changed =
         call_core(&pd, move |scheduler, _| scheduler.update_keyspace_config(&name, config));
-    Ok(Json(to_json(&*changed.await?)))
+    respond(&describe(&*changed.await?))
 }
 
-fn to_json(keyspace: &Keyspace) -> Value {
-    json!({
-        "id": keyspace.id,
-        "name": keyspace.name,
-        "state": keyspace.state.name(),
-        "created_at": keyspace.created_at,
-        "state_changed_at": keyspace.state_changed_at,
-        "config": keyspace.config,
-    })
+fn describe(keyspace: &Keyspace) -> api::Keyspace {
+    api::Keyspace {
+        id: keyspace.id,
+        name: keyspace.name.clone(),
+        state: keyspace.state.name().to_owned(),
+        created_at: keyspace.created_at,
+        state_changed_at: keyspace.state_changed_at,
+        config: keyspace.config.clone(),
+    }
 }

@@ -6,6 +6,7 @@ use axum::{
     Json,
     extract::{Path, Query, State},
 };
+use health::api::OperatorStatus;
 use scheduler::{Change, OperatorInfo, Status};
 use serde_json::{Map, Value};
 use types::{Bytes, PeerRole, Region, RegionId, StoreId, limits::SPLIT_REGIONS_MAX};
@@ -35,13 +36,13 @@ pub(super) async fn list(
 pub(super) async fn by_region(State(pd): State<PdService>, Path(region): Path<u64>) -> ApiResult {
     let info = call_core(&pd, move |scheduler, _| scheduler.operator(RegionId(region))).await?;
     let status = match info.status {
-        Status::Running => "RUNNING".to_owned(),
-        Status::Success => "SUCCESS".to_owned(),
-        Status::Timeout => "TIMEOUT".to_owned(),
-        Status::Replaced => "REPLACED".to_owned(),
-        Status::Canceled(reason) => format!("CANCEL ({reason})"),
+        Status::Running => OperatorStatus::Running,
+        Status::Success => OperatorStatus::Success,
+        Status::Timeout => OperatorStatus::Timeout,
+        Status::Replaced => OperatorStatus::Replaced,
+        Status::Canceled(reason) => OperatorStatus::Canceled(reason.to_string()),
     };
-    Ok(Json(format!("status: {status}, operator: {}", format_operator(&info)).into()))
+    Ok(Json(status.encode(&format_operator(&info)).into()))
 }
 
 /// Creates an operator for a region.

@@ -12,12 +12,15 @@ use axum::{
     http::StatusCode,
     routing::{get, post},
 };
+use health::api::ReplicaCount;
 use scheduler::{DEFAULT_RULE_GROUP, PlacementRule, Response, RuleBundle, RuleGroup, Scheduler};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use types::{KeyRange, hex};
 
-use super::{ApiError, ApiResult, boxed, call_core, parse_body, regions::from_hex, success};
+use super::{
+    ApiError, ApiResult, boxed, call_core, parse_body, regions::from_hex, respond, success,
+};
 use crate::service::pd::PdService;
 
 const DEFAULT_RULE: &str = "default";
@@ -115,9 +118,9 @@ async fn replica_counts(State(pd): State<PdService>) -> ApiResult {
     let (overrides, config) = read.await?;
     let segments = overrides.0.iter().map(|segment| {
         let count = segment.replicas(config.max_peer_count as usize);
-        json!({ "start_key": hex::lower(&segment.start), "count": count })
+        ReplicaCount { start_key: hex::lower(&segment.start), count }
     });
-    Ok(Json(segments.collect()))
+    respond(&segments.collect::<Vec<_>>())
 }
 
 async fn set_rule(State(pd): State<PdService>, body: String) -> ApiResult {

@@ -1,14 +1,17 @@
 //! HTTP handlers for live settings: PD's configuration routes, and `/settings` for `tinykv config`.
 
+use std::collections::BTreeMap;
+
 use axum::{
     Extension, Json,
     extract::{RawQuery, State},
 };
 use config::{ChangeError, Changes, Section, SettingInfo, is_live, placement_to_json};
+use health::api;
 use scheduler::{LogPosition, Response as CoreResponse};
 use serde_json::{Map, Value, json};
 
-use super::{ApiError, ApiResult, call_core, parse_body, parse_object, success};
+use super::{ApiError, ApiResult, call_core, parse_body, parse_object, respond, success};
 use crate::{
     service::pd::PdService,
     settings::{Overview, Settings},
@@ -66,25 +69,24 @@ pub(super) async fn overview(Extension(settings): Extension<Settings>) -> ApiRes
 
     let describe = |SettingInfo { name, value, origin, .. }| {
         let affects_stores = !SCHEDULER_ONLY.iter().any(|prefix| name.starts_with(prefix));
-        let differing = stores.iter().filter_map(|(id, values)| {
-            let own = values.as_ref()?.get(&name)?;
-            (affects_stores && *own != value).then(|| (id.to_string(), json!(own)))
-        });
-        json!({
-            "name": name,
-            "value": value,
-            "origin": origin,
-            "live": is_live(&name),
-            "stores": differing.collect::<Map<_, _>>(),
-        })
+        let mut differing = BTreeMap::new();
+        for (id, values) in &stores {
+            if let Some(own) = values.as_ref().and_then(|values| values.get(&name))
+                && affects_stores
+                && *own != value
+            {
+                differing.insert(id.0, own.clone());
+            }
+        }
+        api::Setting { live: is_live(&name), name, value, origin, stores: differing }
     };
     let pending = stores.iter().filter(|(_, values)| values.is_none()).map(|(id, _)| id.0);
 
-    Ok(Json(json!({
-        "settings": config.describe().into_iter().map(describe).collect::<Vec<_>>(),
-        "overrides": overrides.0,
-        "pending_stores": pending.collect::<Vec<_>>(),
-    })))
+    respond(&api::SettingsOverview {
+        settings: config.describe().into_iter().map(describe).collect(),
+        overrides: overrides.0,
+        pending_stores: pending.collect(),
+    })
 }
 
 /// Updates settings in any section.

@@ -7,6 +7,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use axum::{Json, response::IntoResponse};
+use client::admin::NOT_APPLIED_HEADER;
 use futures_util::future::{BoxFuture, FutureExt};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -108,8 +109,7 @@ impl Forwarder {
         if request.headers().contains_key(REDIRECTOR) {
             // Another member already forwarded this request, but this member is not the leader
             // either. Reject the request to avoid a forwarding loop. The message is PD's.
-            let response =
-                error_response(StatusCode::INTERNAL_SERVER_ERROR, "redirect to not leader");
+            let response = not_applied(StatusCode::INTERNAL_SERVER_ERROR, "redirect to not leader");
             return Ok(std::future::ready(Ok(response)).boxed());
         }
 
@@ -123,10 +123,11 @@ impl Forwarder {
 
         let forward = self.clone();
         let response = async move {
-            let response = match forward.pd.members_within(LEADER_WAIT_MAX).await {
-                Ok((_, Some(leader))) => forward.send_to_leader(&leader, request).await,
-                _ => Err("no leader".to_owned()),
+            let Ok((_, Some(leader))) = forward.pd.members_within(LEADER_WAIT_MAX).await else {
+                return Ok(not_applied(StatusCode::SERVICE_UNAVAILABLE, "no leader"));
             };
+            // The leader may apply the request even if forwarding fails.
+            let response = forward.send_to_leader(&leader, request).await;
             Ok(response
                 .unwrap_or_else(|reason| error_response(StatusCode::SERVICE_UNAVAILABLE, &reason)))
         };
@@ -143,6 +144,13 @@ impl Forwarder {
         response
             .map_err(|reason| format!("not leader, and forwarding to the leader failed: {reason}"))
     }
+}
+
+/// Rejects a request that has reached no handler, so that the client may repeat it elsewhere.
+fn not_applied(code: StatusCode, reason: &str) -> HttpResponse {
+    let mut response = error_response(code, reason);
+    response.headers_mut().insert(NOT_APPLIED_HEADER, HeaderValue::from_static("true"));
+    response
 }
 
 fn error_response(code: StatusCode, reason: &str) -> HttpResponse {
