@@ -34,7 +34,7 @@ pub(crate) struct Facts {
     pub(crate) stores: BTreeMap<StoreId, Called<StoreProbe>>,
     pub(crate) members: BTreeMap<u64, Called<NodeSecurity>>,
     pub(crate) gc: Result<GcState, String>,
-    pub(crate) faults: Faults,
+    pub(crate) faults: Called<Faults>,
     pub(crate) backups: health::Backups,
 }
 
@@ -71,7 +71,6 @@ pub(crate) async fn gather(
         Err(failure) => (Err(failure), regions(nodes, local, None).await.ok()?),
     };
     let cluster_id = nodes.cluster_id();
-    let faults = faults.unwrap_or_default();
     let facts = Facts {
         now_ms,
         cluster_id,

@@ -21,6 +21,8 @@ use proto::internal::{
 use rpc::monitoring::health::node_security;
 use scheduler::{Scheduler, Store, StoreFilter, StoreState};
 use scheduler_server::web::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX, Member, PdService, backup_progress};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tonic::{Code, Response, Status, body::Body, transport::Channel};
 use tower::ServiceExt as _;
 use types::{FeatureLevel, ReplicaOverrides, StoreId, sync::Mutex};
@@ -188,24 +190,22 @@ impl Nodes {
         topology: &Topology,
         now_ms: u64,
     ) -> Result<GcState, String> {
-        Ok(GcState::parse(
-            &self.get_from_leader(topology, "/pd/api/v1/gc/safepoint").await?,
-            now_ms,
-        ))
+        match self.get_from_leader(topology, "/pd/api/v1/gc/safepoint").await.and_then(parse) {
+            Ok(report) => Ok(GcState::new(report, now_ms)),
+            Err(Failure::TooOld) => Err("the scheduler leader runs an older release".to_owned()),
+            Err(Failure::Failed(reason)) => Err(reason),
+        }
     }
 
-    /// Fetches the nodes' faults, as `tinykv status` does. Returns `None` if the leader does not
-    /// respond or runs an older version.
-    pub(crate) async fn faults(&self, topology: &Topology) -> Option<Faults> {
-        serde_json::from_value(self.get_from_leader(topology, "/pd/api/v1/faults").await.ok()?).ok()
+    /// Fetches the nodes' faults, as `tinykv status` does.
+    pub(crate) async fn faults(&self, topology: &Topology) -> Called<Faults> {
+        self.get_from_leader(topology, "/pd/api/v1/faults").await.and_then(parse)
     }
 
-    async fn get_from_leader(
-        &self,
-        topology: &Topology,
-        path: &'static str,
-    ) -> Result<serde_json::Value, String> {
-        let leader = topology.leader.as_ref().ok_or("the scheduler has no leader")?;
+    async fn get_from_leader(&self, topology: &Topology, path: &'static str) -> Called<Value> {
+        let Some(leader) = &topology.leader else {
+            return Err(Failure::Failed("the scheduler has no leader".to_owned()));
+        };
         let address =
             if self.is_local(leader) { &self.own_address } else { &leader.client_address };
 
@@ -215,18 +215,21 @@ impl Nodes {
             *request.uri_mut() = http::Uri::from_static(path);
             let response = channel.oneshot(request).await.map_err(|e| dial::innermost(&e))?;
 
-            let is_success = response.status().is_success();
+            let status = response.status();
             let body = response.into_body().collect().await.map_err(|e| dial::reason(&e))?;
-            let body = body.to_bytes();
-            match serde_json::from_slice(&body) {
-                Ok(json) if is_success => Ok(json),
-                Ok(serde_json::Value::String(message)) => Err(message),
-                _ => Err(String::from_utf8_lossy(&body).trim().to_owned()),
-            }
+            Ok((status, body.to_bytes()))
         };
-
         let fetched = tokio::time::timeout(CALL_TIMEOUT, fetch).await;
-        fetched.unwrap_or_else(|_| Err(format!("the scheduler leader {NO_RESPONSE}")))
+        let fetched =
+            fetched.unwrap_or_else(|_| Err(format!("the scheduler leader {NO_RESPONSE}")));
+        let (status, body) = fetched.map_err(Failure::Failed)?;
+
+        match serde_json::from_slice(&body) {
+            _ if status == http::StatusCode::NOT_FOUND => Err(Failure::TooOld),
+            Ok(json) if status.is_success() => Ok(json),
+            Ok(Value::String(message)) => Err(Failure::Failed(message)),
+            _ => Err(Failure::Failed(String::from_utf8_lossy(&body).trim().to_owned())),
+        }
     }
 
     pub(crate) fn store(&self, store: &Store) -> Result<StoreMonitorClient<Channel>, Status> {
@@ -268,6 +271,11 @@ pub(crate) async fn call<T>(rpc: impl Future<Output = Result<Response<T>, Status
         Ok(Err(status)) => Err(Failure::Failed(dial::reason(&status))),
         Err(_) => Err(Failure::Failed(NO_RESPONSE.to_owned())),
     }
+}
+
+fn parse<T: DeserializeOwned>(response: Value) -> Called<T> {
+    serde_json::from_value(response)
+        .map_err(|error| Failure::Failed(format!("invalid response: {error}")))
 }
 
 fn cluster_state(scheduler: &Scheduler) -> ClusterState {

@@ -144,6 +144,20 @@ async fn region_that_a_split_left_empty_is_not_in_the_heatmap() {
 }
 
 #[tokio::test]
+async fn unreadable_faults_are_a_problem() {
+    let fixture = Fixture::new(ApiMode::V1).await;
+    let is_reported = |summary: &model::Summary| {
+        summary.problems.iter().any(|problem| problem.message.contains("the faults of the nodes"))
+    };
+    eventually(
+        "the summary names the unread faults",
+        async || fixture.source.summary().await,
+        is_reported,
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn shutdown_does_not_wait_for_a_paused_store() {
     let mut fixture = Fixture::new(ApiMode::V1).await;
     let drain = async {

@@ -219,7 +219,7 @@ mod tests {
         let now_ms = 1_000_000;
         let barrier = |name: &str, age_ms: u64| {
             let ts = TimeStamp::compose(now_ms - age_ms, 0);
-            json!([{ "service_id": name, "safe_point": ts.0 }])
+            json!([{ "service_id": name, "expired_at": i64::MAX, "safe_point": ts.0 }])
         };
         let response = json!({
             "life_time_ms": 60_000,
@@ -227,7 +227,7 @@ mod tests {
             "transactions": barrier("app", 90_000),
         });
         let mut transactions = model::Transactions::default();
-        add_safe_points(&mut transactions, &GcState::parse(&response, now_ms), now_ms);
+        add_safe_points(&mut transactions, &health::gc::fixture::parse(response, now_ms), now_ms);
         let holders = transactions.holders.iter().map(|holder| (&*holder.kind, holder.is_blocking));
         assert_eq!(holders.collect::<Vec<_>>(), [("open transactions", true), ("backup", false)]);
     }

@@ -7,8 +7,8 @@ use client::{
 };
 use dashboard::model::{self, Problem, Severity};
 use health::{
-    ClusterSnapshot, Finding, Health, NEARLY_EMPTY_BYTES, StoreCondition, certificates::Reports,
-    gc::GcState,
+    ClusterSnapshot, Finding, Health, NEARLY_EMPTY_BYTES, StoreCondition, UnreadRoute,
+    certificates::Reports, gc::GcState,
 };
 use proto::internal::{LeaderReport, NodeSecurity, ReportedRegion, ReportedStore};
 use tls::{Kind, Report, Urgency};
@@ -52,7 +52,7 @@ impl View {
                 health::has_quorum(info, &available)
             };
             region.is_available &=
-                !facts.faults.regions_without_intact_replica.contains(&region.id);
+                !snapshot.faults.regions_without_intact_replica.contains(&region.id);
             for replica in &mut region.replicas {
                 replica.is_down |= !available.contains(&StoreId(replica.store));
             }
@@ -84,6 +84,18 @@ impl View {
 impl Facts {
     fn has_leader(&self) -> bool {
         !matches!(self.report, Err(Failure::Failed(_)))
+    }
+
+    /// Returns the failure to read the faults, which must not look like a healthy cluster. A missing
+    /// leader and a cluster without stores have their own findings.
+    fn unread_faults(&self) -> Option<UnreadRoute> {
+        let Err(Failure::Failed(reason)) = &self.faults else { return None };
+        let is_unexpected = self.has_leader() && self.topology.regions.is_some();
+        is_unexpected.then(|| UnreadRoute {
+            subject: "the faults of the nodes",
+            reason: reason.clone(),
+            is_denied: false,
+        })
     }
 
     fn reported(&self, store: StoreId) -> Option<&ReportedStore> {
@@ -177,7 +189,8 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
         max_store_down_time: report
             .map(|report| Duration::from_millis(report.max_store_down_time_ms)),
         gc: facts.gc.clone(),
-        faults: facts.faults.clone(),
+        faults: facts.faults.clone().unwrap_or_default(),
+        unread_routes: facts.unread_faults().into_iter().collect(),
         backups: facts.backups.clone(),
         tls,
     }
