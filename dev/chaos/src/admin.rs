@@ -2,8 +2,11 @@
 
 use std::{path::PathBuf, process::Output, time::Duration};
 
-use anyhow::{Context, anyhow, bail, ensure};
-use client::shell::http;
+use anyhow::{Context, anyhow, ensure};
+use client::{
+    Security,
+    admin::{AdminClient, Method},
+};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::json;
 use testkit::{cluster::Cluster, command::tinykv_command};
@@ -97,17 +100,11 @@ impl Admin {
         self.add_operator(&operator).await
     }
 
-    /// Adds an operator through the first scheduler member that responds.
     async fn add_operator(&self, operator: &serde_json::Value) -> anyhow::Result<()> {
-        let body = operator.to_string();
-        for endpoint in self.endpoints.split(',') {
-            let post = http::post(endpoint, "/pd/api/v1/operators", &body, OPERATOR_TIMEOUT);
-            if let Ok(response) = post.await {
-                ensure!(response.status == 200, "{body} was rejected: {}", response.body);
-                return Ok(());
-            }
-        }
-        bail!("no scheduler member responded to {body}")
+        let endpoints = std::slice::from_ref(&self.endpoints);
+        let client = AdminClient::new(endpoints, Security::default(), OPERATOR_TIMEOUT);
+        let response = client.request(Method::Post(operator.clone()), "/pd/api/v1/operators").await;
+        response.map(drop).with_context(|| format!("cannot add operator {operator}"))
     }
 
     async fn run(&self, line: &str) -> anyhow::Result<Output> {
