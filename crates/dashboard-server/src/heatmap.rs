@@ -252,7 +252,9 @@ fn group(weights: &[f64], limit: usize) -> Vec<usize> {
     // Each of the heaviest items gets a group of its own, which takes two boundaries.
     let threshold = 2.0 * weights.iter().sum::<f64>() / count as f64;
     let mut hot: Vec<usize> = (0..count).filter(|item| weights[*item] > threshold).collect();
-    hot.sort_by(|left, right| weights[*right].total_cmp(&weights[*left]));
+    hot.sort_unstable_by(|left, right| {
+        weights[*right].total_cmp(&weights[*left]).then(left.cmp(right))
+    });
     hot.truncate(limit / 4);
 
     // Spread the other boundaries evenly.

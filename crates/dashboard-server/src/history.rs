@@ -126,7 +126,7 @@ impl History {
             local.get(next).is_none_or(|at_ms| at_ms.abs_diff(sample.at_ms) >= GAP_MS)
         };
         self.samples.extend(samples.into_iter().filter(is_missing));
-        self.samples.make_contiguous().sort_by_key(|sample| sample.at_ms);
+        self.samples.make_contiguous().sort_unstable_by_key(|sample| sample.at_ms);
         self.samples.drain(..self.samples.len().saturating_sub(SAMPLES_MAX));
     }
 

@@ -126,8 +126,11 @@ impl Nodes {
             (cluster_state(member.state()), member.state().all_keyspaces(0, 0).value)
         });
         let (state, keyspaces) = read.ok()?;
-        let names = keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.name.clone()));
-        Some(KeyFormat { state, keyspaces: names.collect() })
+        let mut names = BTreeMap::new();
+        for keyspace in keyspaces {
+            names.insert(keyspace.id, keyspace.name.clone());
+        }
+        Some(KeyFormat { state, keyspaces: names })
     }
 
     /// Returns the progress of backups and of a standby, or `None` if the scheduler has failed.
@@ -148,7 +151,9 @@ impl Nodes {
             async move { (id, call(async { client?.probe(request).await }).await) }
         };
         let probes: Vec<_> = topology.live_stores().map(probe).collect();
-        join_all(probes).await.into_iter().collect()
+        let mut by_id = BTreeMap::new();
+        by_id.extend(join_all(probes).await);
+        by_id
     }
 
     /// Probes all scheduler members concurrently, in detail.
@@ -166,7 +171,9 @@ impl Nodes {
                 (node_id, call(async { self.member(member)?.probe(request).await }).await)
             }
         });
-        join_all(probes).await.into_iter().collect()
+        let mut by_id = BTreeMap::new();
+        by_id.extend(join_all(probes).await);
+        by_id
     }
 
     /// Returns the resource usage of the other members that respond.
@@ -181,7 +188,9 @@ impl Nodes {
             let usage = call(async move { self.member(member)?.get_usage(request).await });
             calls.push(async move { Some((member.id, usage.await.ok()?)) });
         }
-        join_all(calls).await.into_iter().flatten().collect()
+        let mut by_id = BTreeMap::new();
+        by_id.extend(join_all(calls).await.into_iter().flatten());
+        by_id
     }
 
     /// Fetches the state of GC from the leader's HTTP API, as `tinykv gc status` does.

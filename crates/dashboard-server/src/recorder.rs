@@ -130,9 +130,13 @@ impl Recorder {
             );
             members.insert(nodes.pd.member().id, own_usage.read());
 
-            let probes = probes.into_iter().filter(|(_, probe)| *probe != Err(Failure::TooOld));
-            let probes = probes.map(|(store, probe)| (store, probe.ok())).collect();
-            self.records().history.record(at_ms, probes, members, topology.regions);
+            let mut stores = BTreeMap::new();
+            for (store, probe) in probes {
+                if !matches!(probe, Err(Failure::TooOld)) {
+                    stores.insert(store, probe.ok());
+                }
+            }
+            self.records().history.record(at_ms, stores, members, topology.regions);
             probe_time = self.clock.monotonic().saturating_sub(start);
         }
     }

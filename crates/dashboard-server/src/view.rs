@@ -161,6 +161,12 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
     let infos: Vec<StoreInfo> = stores.iter().map(|(info, _)| info.clone()).collect();
     let mut unreachable_stores = unreachable(&facts.stores);
     unreachable_stores.extend(health::replaced_stores(&infos));
+
+    let mut binaries = BTreeMap::new();
+    for store in &topology.stores {
+        binaries.insert(store.id, store.git_hash.clone());
+    }
+
     let blocker = |id| Some((id, facts.reported(id)?.decommission_blocker.clone()?));
     let has_txn_data = topology.state.key_mode == Some(KeyMode::Txn)
         || facts.stores.values().flatten().any(|probe| probe.has_txn_data);
@@ -181,7 +187,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
             && facts.gc.as_ref().is_ok_and(GcState::has_no_collector)
             && stores.iter().any(|(_, stats)| stats.used > NEARLY_EMPTY_BYTES),
         stores,
-        binaries: topology.stores.iter().map(|store| (store.id, store.git_hash.clone())).collect(),
+        binaries,
         unreachable_stores,
         removal_blockers: topology.stores.iter().filter_map(|store| blocker(store.id)).collect(),
         plaintext_ports,
@@ -227,11 +233,13 @@ fn store(facts: &Facts, meta: &scheduler::Store) -> (StoreInfo, StoreStats) {
 }
 
 fn unreachable<Id: Copy + Ord, T>(probes: &BTreeMap<Id, Called<T>>) -> BTreeMap<Id, String> {
-    let reason = |(id, probe): (&Id, &Called<T>)| match probe {
-        Err(Failure::Failed(reason)) => Some((*id, reason.clone())),
-        Ok(_) | Err(Failure::TooOld) => None,
-    };
-    probes.iter().filter_map(reason).collect()
+    let mut reasons = BTreeMap::new();
+    for (id, probe) in probes {
+        if let Err(Failure::Failed(reason)) = probe {
+            reasons.insert(*id, reason.clone());
+        }
+    }
+    reasons
 }
 
 fn levels(cluster: FeatureLevel, report: &LeaderReport) -> FeatureLevels {

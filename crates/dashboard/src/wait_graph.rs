@@ -46,8 +46,12 @@ pub(crate) struct Edge {
 }
 
 pub(crate) fn lay_out(waits: &[Wait]) -> Graph {
-    let waiters: BTreeSet<u64> = waits.iter().map(|wait| wait.waiter_ts).collect();
-    let holders: BTreeSet<u64> = waits.iter().map(|wait| wait.holder_ts).collect();
+    let mut waiters = BTreeSet::new();
+    let mut holders = BTreeSet::new();
+    for wait in waits {
+        waiters.insert(wait.waiter_ts);
+        holders.insert(wait.holder_ts);
+    }
     let mut layout = Layout { waits, waiters: &waiters, nodes: BTreeMap::new(), rows: 0 };
 
     // Place the roots first. A holder that is still unplaced afterwards waits in or behind a

@@ -364,7 +364,8 @@ async fn compare_and_swap(
         }
     };
 
-    let mut response = Map::from_iter([("swapped".to_owned(), has_swapped.into())]);
+    let mut response = Map::new();
+    response.insert("swapped".to_owned(), has_swapped.into());
     encoding.set(&mut response, "previous", previous.as_deref());
     Ok(response)
 }

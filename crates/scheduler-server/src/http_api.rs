@@ -189,6 +189,13 @@ fn parse_body<T: serde::de::DeserializeOwned>(body: &str) -> Result<T, ApiError>
         .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
 }
 
+/// Builds a JSON object. Unlike `collect`, this does not instantiate a sort for each caller.
+fn to_object(fields: impl Iterator<Item = (String, Value)>) -> Map<String, Value> {
+    let mut object = Map::new();
+    object.extend(fields);
+    object
+}
+
 /// Builds a response from one of the types in [`health::api`], which tinykv's tools also read. The
 /// conversion to a [`Value`] sorts the fields by name.
 fn respond(body: &impl serde::Serialize) -> ApiResult {

@@ -133,8 +133,15 @@ impl Settings {
             let is_recent = polled_at.elapsed() < REPORT_TIMEOUT;
             (is_recent && settings.overrides == overrides.0).then(|| settings.values.clone())
         };
-        let stores = stores.iter().map(|info| (info.store.id, values(info.store.id))).collect();
-        Ok(Overview { config: self.config.base().with_overrides(&overrides), overrides, stores })
+        let mut by_store = BTreeMap::new();
+        for info in &stores {
+            by_store.insert(info.store.id, values(info.store.id));
+        }
+        Ok(Overview {
+            config: self.config.base().with_overrides(&overrides),
+            overrides,
+            stores: by_store,
+        })
     }
 
     async fn overrides(&self) -> Result<Overrides> {

@@ -15,7 +15,7 @@ use axum::{
 use serde_json::{Map, Value, json};
 use types::StoreId;
 
-use super::{ApiError, ApiResult, boxed, call_core, parse_object, success, unsupported};
+use super::{ApiError, ApiResult, boxed, call_core, parse_object, success, to_object, unsupported};
 use crate::service::pd::PdService;
 
 /// The name of PD's scheduler.
@@ -70,7 +70,7 @@ async fn add_store(State(pd): State<PdService>, body: String) -> ApiResult {
 
 async fn list(State(pd): State<PdService>) -> ApiResult {
     let all_keys = |id: StoreId| (id.to_string(), json!([{ "start-key": "", "end-key": "" }]));
-    let ranges: Map<String, Value> = stores(&pd).await?.into_iter().map(all_keys).collect();
+    let ranges: Map<String, Value> = to_object(stores(&pd).await?.into_iter().map(all_keys));
     if ranges.is_empty() {
         return Err(not_found());
     }

@@ -21,16 +21,22 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(600);
 /// Lists the faults. Does not wait for durability, because this member's disk may hang.
 pub(super) async fn list(State(pd): State<PdService>) -> Result<Json<Faults>, ApiError> {
     let disks = member_disks(&pd, &pd.members()?.0).await;
-    let delays = disks.iter().map(|(id, disk)| (*id, disk.delay_ms));
-    let scheduler_disk_delay_ms = delays.filter(|(_, delay_ms)| *delay_ms > 0).collect();
+    let mut scheduler_disk_delay_ms = BTreeMap::new();
+    for (id, disk) in disks.iter().filter(|(_, disk)| disk.delay_ms > 0) {
+        scheduler_disk_delay_ms.insert(*id, disk.delay_ms);
+    }
 
     let faults = call_core(&pd, |scheduler, _| {
         let stores = scheduler.all_stores(StoreFilter::ExceptTombstone)?.value;
         let encryption = encryption(&stores, &disks);
-        let faulty = stores.into_iter().filter(|info| !info.faults.is_empty());
+        let mut faulty = BTreeMap::new();
+        for info in stores.into_iter().filter(|info| !info.faults.is_empty()) {
+            faulty.insert(info.store.id.0, store_faults(scheduler, info));
+        }
+
         let regions = scheduler.regions_without_intact_replica();
         let value = Faults {
-            stores: faulty.map(|info| (info.store.id.0, store_faults(scheduler, info))).collect(),
+            stores: faulty,
             scheduler_disk_delay_ms,
             regions_without_intact_replica: regions.iter().map(|id| id.0).collect(),
             encryption,
@@ -88,5 +94,7 @@ async fn member_disks(pd: &PdService, members: &[Member]) -> BTreeMap<u64, Membe
             MemberDisk { delay_ms: response.disk_delay_ms, is_encrypted: response.is_encrypted };
         (response.member_id == member.id).then_some((member.id, disk))
     });
-    join_all(disks).await.into_iter().flatten().collect()
+    let mut by_member = BTreeMap::new();
+    by_member.extend(join_all(disks).await.into_iter().flatten());
+    by_member
 }

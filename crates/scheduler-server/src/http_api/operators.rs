@@ -198,9 +198,11 @@ fn target_stores(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiError>
         ));
     }
 
-    let ids: Option<BTreeSet<u64>> =
+    let ids: Option<Vec<u64>> =
         list("to_store_ids").and_then(|ids| ids.iter().map(Value::as_u64).collect());
-    let ids = ids.ok_or_else(|| ApiError::bad_request("missing to_store_ids"))?;
+    let mut ids = ids.ok_or_else(|| ApiError::bad_request("missing to_store_ids"))?;
+    ids.sort_unstable();
+    ids.dedup();
     Ok(ids.into_iter().map(StoreId).collect())
 }
 
@@ -224,7 +226,10 @@ fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, ApiError> {
             .ok_or_else(|| ApiError::bad_request("invalid split key: expected a hex string"))?;
         from_hex(text)
     };
-    let sorted: BTreeSet<Bytes> = keys.iter().map(key).collect::<Result<_, _>>()?;
+    let mut sorted = BTreeSet::new();
+    for value in keys {
+        sorted.insert(key(value)?);
+    }
     Ok(sorted.into_iter().collect())
 }
 

@@ -238,17 +238,19 @@ async fn edit_rules(pd: &PdService, edits: Vec<(String, Edit)>) -> Result<(), Ap
         let mut edited: BTreeMap<String, BTreeMap<String, PlacementRule>> = BTreeMap::new();
         for (group, edit) in edits {
             let rules = edited.entry(group).or_insert_with_key(|group| {
+                let mut by_id = BTreeMap::new();
                 let stored = stored_bundle(scheduler, group).rules;
-                stored.iter().map(|rule| (rule.id.clone(), rule.clone())).collect()
+                by_id.extend(stored.iter().map(|rule| (rule.id.clone(), rule.clone())));
+                by_id
             });
             apply_edit(rules, edit);
         }
 
-        let bundles = edited.into_iter().map(|(id, rules)| {
+        let mut bundles = BTreeMap::new();
+        for (id, rules) in edited {
             let group = stored_bundle(scheduler, &id).group;
-            (id, RuleBundle { group, rules: rules.into_values().collect() })
-        });
-        let bundles = bundles.collect();
+            bundles.insert(id, RuleBundle { group, rules: rules.into_values().collect() });
+        }
         scheduler.put_rule_bundles(bundles)
     });
     put.await

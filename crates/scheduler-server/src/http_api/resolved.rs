@@ -9,7 +9,7 @@ use axum::{
 use scheduler::{StoreFilter, StoreInfo, StoreState};
 use serde_json::{Map, Value, json};
 
-use super::{ApiError, ApiResult, call_core};
+use super::{ApiError, ApiResult, call_core, to_object};
 use crate::service::pd::PdService;
 
 /// The placeholder resolved timestamp for a store that is unknown, is a tombstone, or leads no
@@ -64,7 +64,7 @@ async fn min_resolved_ts(
         known.iter().find(has_leaders).map_or(NO_RESOLVED_TS, |info| info.resolved_ts.0)
     };
     let min_ts = store_ids.iter().map(resolved_ts_of).min().unwrap_or(NO_RESOLVED_TS);
-    Ok((min_ts, store_ids.iter().map(|id| (id.to_string(), resolved_ts_of(id).into())).collect()))
+    Ok((min_ts, to_object(store_ids.iter().map(|id| (id.to_string(), resolved_ts_of(id).into())))))
 }
 
 fn to_response(min_ts: u64, stores: Value) -> Json<Value> {

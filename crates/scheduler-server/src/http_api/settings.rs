@@ -11,7 +11,9 @@ use health::api;
 use scheduler::{LogPosition, Response as CoreResponse};
 use serde_json::{Map, Value, json};
 
-use super::{ApiError, ApiResult, call_core, parse_body, parse_object, respond, success};
+use super::{
+    ApiError, ApiResult, call_core, parse_body, parse_object, respond, success, to_object,
+};
 use crate::{
     service::pd::PdService,
     settings::{Overview, Settings},
@@ -137,5 +139,5 @@ async fn change(settings: &Settings, values: Map<String, Value>) -> ApiResult {
 /// Parses the values of one section, and gives them their full names.
 fn parse_section(section: &str, body: &str) -> Result<Map<String, Value>, ApiError> {
     let values = parse_object(body)?.into_iter();
-    Ok(values.map(|(key, value)| (format!("{section}.{key}"), value)).collect())
+    Ok(to_object(values.map(|(key, value)| (format!("{section}.{key}"), value))))
 }

@@ -13,6 +13,7 @@ use types::{KeyRange, Peer, PeerRole, StoreId};
 use super::{
     ApiError, ApiResult, call_core,
     regions::{is_empty, query_value, scan, stored_key},
+    to_object,
 };
 use crate::service::pd::PdService;
 
@@ -35,7 +36,7 @@ pub(super) async fn write_regions(
 pub(super) async fn stores(State(pd): State<PdService>) -> ApiResult {
     let stores = store_traffic(&pd).await?;
     let by_store = |value: fn(&Traffic) -> f64| -> Map<String, Value> {
-        stores.iter().map(|(id, traffic)| (id.to_string(), value(traffic).into())).collect()
+        to_object(stores.iter().map(|(id, traffic)| (id.to_string(), value(traffic).into())))
     };
     Ok(Json(json!({
         "bytes-write-rate": by_store(|traffic| traffic.write.bytes),
@@ -79,7 +80,7 @@ pub(super) async fn region_stats(
     }
 
     let by_store = |stores: &BTreeMap<StoreId, Sums>, value: fn(&Sums) -> u64| -> Map<_, _> {
-        stores.iter().map(|(id, sums)| (id.to_string(), value(sums).into())).collect()
+        to_object(stores.iter().map(|(id, sums)| (id.to_string(), value(sums).into())))
     };
     Ok(Json(json!({
         "count": total.count,
@@ -99,7 +100,7 @@ pub(super) async fn region_stats(
         "store_leader_read_bytes": by_store(&as_leader, |sums| sums.traffic.read.bytes as u64),
         "store_leader_read_keys": by_store(&as_leader, |sums| sums.traffic.read.keys as u64),
         "store_leader_read_query": by_store(&as_leader, |sums| sums.traffic.read.queries as u64),
-        "store_engine": as_peer.keys().map(|id| (id.to_string(), "tikv".into())).collect::<Map<_, _>>(),
+        "store_engine": to_object(as_peer.keys().map(|id| (id.to_string(), "tikv".into()))),
     })))
 }
 
@@ -116,8 +117,11 @@ struct Sums {
 async fn store_traffic(pd: &PdService) -> Result<BTreeMap<StoreId, Traffic>, ApiError> {
     let stores = call_core(pd, |scheduler, _| {
         let Response { value, after } = scheduler.all_stores(StoreFilter::ExceptTombstone)?;
-        let ids = value.iter().map(|info| info.store.id);
-        Ok(Response { value: ids.map(|id| (id, scheduler.store_traffic(id))).collect(), after })
+        let mut traffic = BTreeMap::new();
+        for info in value {
+            traffic.insert(info.store.id, scheduler.store_traffic(info.store.id));
+        }
+        Ok(Response { value: traffic, after })
     });
     stores.await
 }

@@ -13,7 +13,7 @@ use axum::{
 use serde_json::{Map, Value, json};
 use types::StoreId;
 
-use super::{ApiError, ApiResult, boxed, parse_object, success};
+use super::{ApiError, ApiResult, boxed, parse_object, success, to_object};
 use crate::recovery::{Stage, quorum_loss::QuorumRecovery};
 
 pub(super) fn router(recovery: QuorumRecovery) -> Router {
@@ -65,7 +65,7 @@ fn stage_json(stage: &Stage) -> Value {
         let actions = stage.actions.iter();
         let actions =
             actions.map(|(store, lines)| (format!("store {store}"), lines.clone().into()));
-        object.insert("actions".to_owned(), Value::Object(actions.collect()));
+        object.insert("actions".to_owned(), Value::Object(to_object(actions)));
     }
     if !stage.details.is_empty() {
         object.insert("details".to_owned(), stage.details.clone().into());
