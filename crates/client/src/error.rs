@@ -53,6 +53,12 @@ pub(crate) fn split_code(text: &str) -> (Option<Code>, String) {
     }
 }
 
+/// Returns true if a scheduler member says that it is not the leader. PD's protocol has no error
+/// type for this case. It uses a fixed phrase, which all TiKV clients match on.
+pub(crate) fn is_not_leader(text: &str) -> bool {
+    text.contains("not leader")
+}
+
 /// Returns true if a store's error message says that its replica is corrupt.
 #[cfg(feature = "grpc")]
 pub(crate) fn names_corruption(text: &str) -> bool {
@@ -301,7 +307,7 @@ impl Error {
     fn is_leaderless(&self) -> bool {
         match self {
             Error::SchedulerUnreachable { failures } => {
-                failures.iter().any(|failure| failure.reason.contains("not leader"))
+                failures.iter().any(|failure| is_not_leader(&failure.reason))
             }
             Error::Timeout { cause: Some(cause), .. } => cause.is_leaderless(),
             _ => false,

@@ -69,4 +69,4 @@ pub use shell::{
 };
 #[cfg(feature = "grpc")]
 #[doc(hidden)]
-pub use shell::{dial, wire};
+pub use shell::{admin, dial, wire};

@@ -16,6 +16,8 @@
 //! | `standby.rs` | the state and the fencing token of a standby cluster |
 //! | `cluster.rs` | cluster metadata: scheduler members, stores and regions |
 //! | `scheduler.rs` | the scheduler's RPCs, member discovery and error conversion |
+//! | `admin.rs` | the scheduler's HTTP API, with failover and error decoding |
+//! | `http.rs` | sending one HTTP request |
 //! | `routing.rs` | region lookups for callers that send their own requests |
 //! | `tso.rs` | batched timestamp requests |
 //! | `commands.rs` | a store connection, with unary calls or a `BatchCommands` stream |
@@ -34,6 +36,8 @@
 //! Routing and retry decisions for store requests are made in `call.rs`, not here. The client's
 //! futures can be dropped at any point, but the outcome of an in-flight write is then unknown.
 
+#[doc(hidden)]
+pub mod admin;
 mod changes;
 mod cluster;
 mod commands;

@@ -152,6 +152,19 @@ impl Health {
             ));
         }
 
+        // An unread route may hide a fault, so the cluster cannot be called healthy. A denial is
+        // only a note, because it describes the caller's role and not the cluster.
+        for route in &snapshot.unread_routes {
+            if route.is_denied {
+                notes.push(Finding::without_remedy(route.to_string()));
+            } else {
+                problems.push(Finding::new(
+                    route.to_string(),
+                    "this report is incomplete; check the scheduler's log, and run the command again",
+                ));
+            }
+        }
+
         notes.extend(snapshot.faults.eviction_notes());
         notes.extend(encryption_notes(snapshot).into_iter().map(Finding::without_remedy));
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));

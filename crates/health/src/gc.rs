@@ -6,17 +6,12 @@ pub mod fixture;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use types::TimeStamp;
+use types::{TimeStamp, barrier::BarrierName};
 
-use crate::format::{self, escape};
-
-/// The service ID under which the scheduler lists the txn safe point. This entry is not a barrier,
-/// and cannot be removed.
-const GC_WORKER: &str = "gc_worker";
-
-/// The name prefixes of the barriers that also hold back the keyspaces with their own safe points.
-const GLOBAL_PREFIXES: [&str; 3] = ["tinykv-global/", "tinykv-backup-", "tinykv-client/"];
+use crate::{
+    api::{GcReport, KeyspaceSafePoints, ServiceSafePoint},
+    format::{self, escape},
+};
 
 /// The end of the year 9999, in Unix seconds. A barrier with a later expiry time never expires.
 const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
@@ -100,12 +95,16 @@ pub struct Barrier {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LastRound {
-    seconds_ago: u64,
-    duration_ms: u64,
-    locks_resolved: u64,
+    /// The time since the round ended.
+    pub seconds_ago: u64,
+    /// The duration of the round.
+    pub duration_ms: u64,
+    /// The number of locks that the round resolved.
+    pub locks_resolved: u64,
     /// The reason why the round was unnecessary.
-    skipped: Option<String>,
-    error: Option<String>,
+    pub skipped: Option<String>,
+    /// The reason why the round failed.
+    pub error: Option<String>,
 }
 
 /// A barrier that holds the safe points back.
@@ -127,22 +126,23 @@ pub struct Advice {
 }
 
 impl GcState {
-    /// Parses the response to `GET gc/safepoint`. An older scheduler omits the fields about
-    /// automatic GC, which then appears to be off.
-    pub fn parse(response: &Value, now_ms: u64) -> GcState {
+    /// Evaluates the scheduler's report at the time `now_ms`. An older scheduler omits the fields
+    /// about automatic GC, which then appears to be off.
+    pub fn new(report: GcReport, now_ms: u64) -> GcState {
+        let keyspaces = report.keyspaces.into_iter();
         let mut state = GcState {
-            life_time_ms: response["life_time_ms"].as_u64(),
-            round_interval_ms: response["round_interval_ms"].as_u64(),
-            txn_safe_point: response["min_service_gc_safe_point"].as_u64().unwrap_or(0),
-            gc_safe_point: response["gc_safe_point"].as_u64().unwrap_or(0),
-            last_round: LastRound::deserialize(&response["last_round"]).ok(),
-            other_collector_seconds_ago: response["other_collector_seconds_ago"].as_u64(),
+            life_time_ms: report.life_time_ms,
+            round_interval_ms: report.round_interval_ms,
+            txn_safe_point: report.cluster.min_service_gc_safe_point,
+            gc_safe_point: report.cluster.gc_safe_point,
+            last_round: report.last_round,
+            other_collector_seconds_ago: report.other_collector_seconds_ago,
             held_by: None,
-            barriers: parse_barriers(&response["service_gc_safe_points"], now_ms),
-            transactions: parse_barriers(&response["transactions"], now_ms),
-            used_by_tidb: response["used_by_tidb"] == true,
-            keyspaces: parse_keyspaces(&response["keyspaces"], now_ms),
-            unfinished_rounds: response["unfinished_rounds"].as_u64().unwrap_or(0),
+            barriers: to_barriers(report.cluster.service_gc_safe_points, now_ms),
+            transactions: to_barriers(report.cluster.transactions, now_ms),
+            used_by_tidb: report.used_by_tidb,
+            keyspaces: keyspaces.map(|keyspace| to_keyspace_state(keyspace, now_ms)).collect(),
+            unfinished_rounds: report.cluster.unfinished_rounds,
             now_ms,
         };
         state.held_by = state.blocker().map(|holder| holder.barrier().name.clone());
@@ -187,9 +187,8 @@ impl GcState {
     /// Returns what keeps the safe point of the keyspace `name` below `target`, if anything does.
     pub fn keyspace_holder_below(&self, name: &str, target: TimeStamp) -> Option<Holder<'_>> {
         let keyspace = self.keyspaces.iter().find(|found| found.name.as_deref() == Some(name))?;
-        let is_global = |barrier: &&Barrier| {
-            GLOBAL_PREFIXES.iter().any(|prefix| barrier.name.starts_with(prefix))
-        };
+        let is_global =
+            |barrier: &&Barrier| BarrierName::parse(barrier.name.as_bytes()).is_global();
         let barriers = keyspace.barriers.iter().chain(self.barriers.iter().filter(is_global));
         let transactions =
             keyspace.transactions.iter().chain(self.transactions.iter().filter(is_global));
@@ -303,36 +302,36 @@ impl<'a> Holder<'a> {
     }
 }
 
-fn parse_keyspaces(list: &Value, now_ms: u64) -> Vec<KeyspaceState> {
-    let keyspace = |entry: &Value| {
-        Some(KeyspaceState {
-            id: entry["id"].as_u64()?,
-            name: entry["name"].as_str().map(str::to_owned),
-            txn_safe_point: entry["min_service_gc_safe_point"].as_u64()?,
-            gc_safe_point: entry["gc_safe_point"].as_u64()?,
-            barriers: parse_barriers(&entry["service_gc_safe_points"], now_ms),
-            transactions: parse_barriers(&entry["transactions"], now_ms),
-            unfinished_rounds: entry["unfinished_rounds"].as_u64().unwrap_or(0),
-        })
-    };
-    list.as_array().into_iter().flatten().filter_map(keyspace).collect()
+fn to_keyspace_state(keyspace: KeyspaceSafePoints, now_ms: u64) -> KeyspaceState {
+    let KeyspaceSafePoints { id, name, safe_points } = keyspace;
+    KeyspaceState {
+        id: id.into(),
+        name,
+        txn_safe_point: safe_points.min_service_gc_safe_point,
+        gc_safe_point: safe_points.gc_safe_point,
+        barriers: to_barriers(safe_points.service_gc_safe_points, now_ms),
+        transactions: to_barriers(safe_points.transactions, now_ms),
+        unfinished_rounds: safe_points.unfinished_rounds,
+    }
 }
 
-/// Parses a list of service safe points in the response to `GET gc/safepoint`.
-fn parse_barriers(list: &Value, now_ms: u64) -> Vec<Barrier> {
-    let barrier = |entry: &Value| {
-        let name = entry["service_id"].as_str().filter(|name| *name != GC_WORKER)?;
-        let safe_point = entry["safe_point"].as_u64()?;
-        let expires_at = entry["expired_at"].as_u64().filter(|at| *at <= NEVER_AFTER_SECONDS);
-        Some(Barrier {
-            name: name.to_owned(),
+/// Converts service safe points to barriers, oldest first.
+fn to_barriers(list: Vec<ServiceSafePoint>, now_ms: u64) -> Vec<Barrier> {
+    let mut barriers = Vec::new();
+    for ServiceSafePoint { service_id, expired_at, safe_point } in list {
+        // This entry is the txn safe point. It is not a barrier, and cannot be removed.
+        if BarrierName::parse(service_id.as_bytes()) == BarrierName::GcWorker {
+            continue;
+        }
+
+        let expires_at = u64::try_from(expired_at).ok().filter(|at| *at <= NEVER_AFTER_SECONDS);
+        barriers.push(Barrier {
+            name: service_id,
             safe_point,
             age_seconds: now_ms.saturating_sub(TimeStamp(safe_point).physical_ms()) / 1000,
             expires_in_seconds: expires_at.map(|at| at.saturating_sub(now_ms / 1000)),
-        })
-    };
-    let entries = list.as_array().into_iter().flatten();
-    let mut barriers: Vec<Barrier> = entries.filter_map(barrier).collect();
+        });
+    }
     barriers.sort_by_key(|barrier| barrier.safe_point);
     barriers
 }
@@ -341,14 +340,11 @@ fn parse_barriers(list: &Value, now_ms: u64) -> Vec<Barrier> {
 mod tests {
     use serde_json::json;
 
-    use super::{
-        fixture::{DAY, NOW, ago, barrier, collecting},
-        *,
-    };
+    use super::fixture::{DAY, NOW, ago, barrier, collecting, parse};
 
     #[test]
     fn missing_collector_matters_only_with_data() {
-        let advice = |response: Value, has_data| GcState::parse(&response, NOW).advice(has_data);
+        let advice = |response, has_data| parse(response, NOW).advice(has_data);
         assert_eq!(advice(json!({}), false), None);
         assert!(advice(json!({}), true).unwrap().remedy.contains("gc.life-time"));
         assert!(advice(json!({ "gc_safe_point": ago(4 * DAY) }), true).is_some());

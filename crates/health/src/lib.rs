@@ -9,6 +9,7 @@
 //! capped at the number of stores.
 #![forbid(unsafe_code)]
 
+pub mod api;
 mod backups;
 pub mod certificates;
 mod encryption;
@@ -31,4 +32,4 @@ pub use evaluate::{
 pub use faults::{Faults, StoreFaults};
 pub use finding::Finding;
 pub use keys::KeyFormat;
-pub use snapshot::{ClusterSnapshot, NEARLY_EMPTY_BYTES, replaced_stores};
+pub use snapshot::{ClusterSnapshot, NEARLY_EMPTY_BYTES, UnreadRoute, replaced_stores};

@@ -3,12 +3,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     time::Duration,
 };
 
 use client::{
     Client, ClusterState, FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreState, StoreStats,
+    admin::{AdminClient, AdminError},
 };
+use futures_util::future::LocalBoxFuture;
 use runtime::{Clock as _, real::RealClock};
 use serde_json::Value;
 use types::{
@@ -17,6 +20,7 @@ use types::{
 
 use crate::{
     Backups, Faults,
+    api::ReplicaCount,
     certificates::Reports,
     gc::{Advice, GcState},
 };
@@ -84,21 +88,51 @@ pub struct ClusterSnapshot {
     pub faults: Faults,
     /// The progress of continuous backups and of a standby.
     pub backups: Backups,
+    /// The routes that could not be read. The fields that depend on them have default values.
+    pub unread_routes: Vec<UnreadRoute>,
+}
+
+/// A route of the scheduler's HTTP API that could not be read.
+#[derive(Clone, Debug)]
+pub struct UnreadRoute {
+    /// What the route describes, such as "the faults of the nodes".
+    pub subject: &'static str,
+    /// Why the request failed.
+    pub reason: String,
+    /// Whether this client's role does not allow the request.
+    pub is_denied: bool,
+}
+
+impl UnreadRoute {
+    fn new(subject: &'static str, error: &AdminError) -> UnreadRoute {
+        let is_denied = matches!(error, AdminError::Rejected { status: 403, .. });
+        // The message of a denial may quote the key prefix of the certificate.
+        let reason = if is_denied { "permission denied".to_owned() } else { error.to_string() };
+        UnreadRoute { subject, reason, is_denied }
+    }
+}
+
+impl fmt::Display for UnreadRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot read {}: {}", self.subject, self.reason)
+    }
 }
 
 impl ClusterSnapshot {
     /// Fetches the cluster's state from the scheduler, and probes every store and scheduler member.
     ///
-    /// `endpoints` are the scheduler addresses that `client` connected to. `get` fetches a path
-    /// below `/pd/api/v1` from the scheduler's HTTP API.
+    /// `endpoints` are the scheduler addresses that `client` connected to.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
-    pub async fn gather(
-        client: &Client,
-        endpoints: &[String],
-        get: impl AsyncFn(&str) -> Result<Value, String>,
-    ) -> client::Result<ClusterSnapshot> {
+    pub fn gather<'a>(
+        client: &'a Client,
+        endpoints: &'a [String],
+    ) -> LocalBoxFuture<'a, client::Result<ClusterSnapshot>> {
+        Box::pin(ClusterSnapshot::fetch(client, endpoints))
+    }
+
+    async fn fetch(client: &Client, endpoints: &[String]) -> client::Result<ClusterSnapshot> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
         let learners = client.learner_members().await?;
@@ -117,24 +151,30 @@ impl ClusterSnapshot {
         // These requests add optional details, so their failures do not fail the snapshot.
         let mut reachable = reachable_stores(&infos, &unreachable_stores);
         reachable.extend(reachable_schedulers(&members, &unreachable_members, endpoints));
+        let admin = client.admin();
         let (plaintext_ports, tls, down_after, replica_overrides, gc, faults, backups) = tokio::join!(
             client.plaintext_ports(&members, &infos),
             tls_reports(client, reachable),
-            max_store_down_time(&get),
-            replica_overrides(&get),
-            get("gc/safepoint"),
-            get("faults"),
-            get("backups"),
+            max_store_down_time(&admin),
+            replica_overrides(&admin),
+            admin.get("/pd/api/v1/gc/safepoint"),
+            admin.find::<Faults>("/pd/api/v1/faults"),
+            admin.find::<Backups>("/pd/api/v1/backups"),
         );
-        let gc = gc.map(|response| GcState::parse(&response, now_ms));
-        let backups = backups.ok().and_then(|response| serde_json::from_value(response).ok());
-        let faults = faults.ok().and_then(|response| serde_json::from_value(response).ok());
+        let gc = gc.map(|report| GcState::new(report, now_ms)).map_err(|error| error.to_string());
+
+        let mut unread_routes = Vec::new();
+        let faults = or_record(faults, "the faults of the nodes", &mut unread_routes);
+        let backups = or_record(backups, "the progress of backups", &mut unread_routes);
+        let down_after = or_record(down_after, "the scheduling settings", &mut unread_routes);
+        let replica_overrides =
+            or_record(replica_overrides, "the placement rules", &mut unread_routes);
 
         let mut stores = Vec::new();
         let mut removal_blockers = Vec::new();
         for store in infos {
             if store.state == StoreState::Offline
-                && let Some(reason) = removal_blocker(&get, store.id).await
+                && let Some(reason) = removal_blocker(&admin, store.id).await
             {
                 removal_blockers.push((store.id, reason));
             }
@@ -169,6 +209,7 @@ impl ClusterSnapshot {
             tls,
             faults: faults.unwrap_or_default(),
             backups: backups.unwrap_or_default(),
+            unread_routes,
         })
     }
 
@@ -301,30 +342,43 @@ async fn has_txn_data(client: &Client, state: ClusterState, now: Option<TimeStam
     matches!(tokio::time::timeout(TXN_PROBE_TIMEOUT, search).await, Ok(Some(())))
 }
 
-async fn max_store_down_time(get: impl AsyncFn(&str) -> Result<Value, String>) -> Option<Duration> {
-    let settings = get("config/schedule").await.ok()?;
-    parse::duration(settings["max-store-down-time"].as_str()?).ok()
+/// Returns a route's response, or records the failure. A route that an older scheduler lacks is
+/// `Ok(None)`, and is not recorded.
+fn or_record<T>(
+    response: Result<Option<T>, AdminError>,
+    subject: &'static str,
+    unread: &mut Vec<UnreadRoute>,
+) -> Option<T> {
+    response.unwrap_or_else(|error| {
+        unread.push(UnreadRoute::new(subject, &error));
+        None
+    })
 }
 
-/// Returns `None` if the request fails, for example because the scheduler's version has no rules.
-async fn replica_overrides(
-    get: impl AsyncFn(&str) -> Result<Value, String>,
-) -> Option<ReplicaOverrides> {
-    let segment = |segment: &Value| {
-        let start = parse::bytes::from_hex(segment["start_key"].as_str()?)?.into();
-        let ruled = usize::try_from(segment["count"].as_u64()?).ok()?;
-        Some(ReplicaSegment { start, ruled, adds_default: false })
-    };
-    let segments = get("config/rules/replicas").await.ok()?;
-    segments.as_array()?.iter().map(segment).collect::<Option<_>>().map(ReplicaOverrides)
+async fn max_store_down_time(admin: &AdminClient) -> Result<Option<Duration>, AdminError> {
+    let settings: Value = admin.find("/pd/api/v1/config/schedule").await?.unwrap_or_default();
+    Ok(settings["max-store-down-time"].as_str().and_then(|text| parse::duration(text).ok()))
+}
+
+/// Returns `None` if the scheduler's version has no placement rules.
+async fn replica_overrides(admin: &AdminClient) -> Result<Option<ReplicaOverrides>, AdminError> {
+    let counts: Option<Vec<ReplicaCount>> = admin.find("/pd/api/v1/config/rules/replicas").await?;
+    let Some(counts) = counts else { return Ok(None) };
+
+    let mut segments = Vec::new();
+    for ReplicaCount { start_key, count } in counts {
+        let start = parse::bytes::from_hex(&start_key).ok_or_else(|| client::Error::BadAnswer {
+            who: "the scheduler".to_owned(),
+            what: "the start key of a placement rule is not hexadecimal".to_owned(),
+        })?;
+        segments.push(ReplicaSegment { start: start.into(), ruled: count, adds_default: false });
+    }
+    Ok(Some(ReplicaOverrides(segments)))
 }
 
 /// Returns the reason why the store's decommission is blocked, or `None` if it is not blocked.
-async fn removal_blocker(
-    get: impl AsyncFn(&str) -> Result<Value, String>,
-    store: StoreId,
-) -> Option<String> {
-    match get(&format!("store/{store}")).await {
+async fn removal_blocker(admin: &AdminClient, store: StoreId) -> Option<String> {
+    match admin.get::<Value>(&format!("/pd/api/v1/store/{store}")).await {
         Ok(response) => response["status"]["removal_obstacle"].as_str().map(str::to_owned),
         Err(error) => Some(format!("cannot get the decommission status of store {store}: {error}")),
     }

@@ -5,11 +5,11 @@
 
 use std::{error::Error, io, pin::pin, time::Duration};
 
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 use http_body_util::{BodyExt as _, Limited};
-use hyper::{Request, client::conn::http1, header};
+use hyper::{HeaderMap, Request, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
-use tls::{Protocol, Security};
+use tls::{Protocol, Security, Stream};
 use tokio::time::timeout;
 
 /// The maximum size of a response body.
@@ -27,6 +27,13 @@ pub struct Response {
 /// The former name of [`Response`].
 #[deprecated(note = "renamed to `Response`")]
 pub type Answer = Response;
+
+/// A request that got no complete response.
+pub(super) struct Failure {
+    pub(super) error: io::Error,
+    /// Whether the server may have received the request.
+    pub(super) may_be_sent: bool,
+}
 
 impl Response {
     /// Returns whether the status code is 2xx.
@@ -77,9 +84,10 @@ pub async fn send(
     body: &str,
     time_limit: Duration,
 ) -> io::Result<Response> {
-    let request = build_request(address, method_and_path, body)?;
-    let exchange = exchange(security, address, request);
-    timeout(time_limit, exchange).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    match exchange(security, address, method_and_path, body, time_limit).await {
+        Ok((response, _)) => Ok(response),
+        Err(failure) => Err(failure.error),
+    }
 }
 
 /// The former name of [`send`].
@@ -92,6 +100,29 @@ pub async fn ask(
     time_limit: Duration,
 ) -> io::Result<Response> {
     send(security, address, method_and_path, body, time_limit).await
+}
+
+/// Like [`send`], but also returns the response headers, or how far a failed request got.
+pub(super) fn exchange<'a>(
+    security: &'a Security,
+    address: &'a str,
+    method_and_path: &'a str,
+    body: &'a str,
+    time_limit: Duration,
+) -> BoxFuture<'a, Result<(Response, HeaderMap), Failure>> {
+    Box::pin(async move {
+        let mut may_be_sent = false;
+        let attempt = async {
+            let request = build_request(address, method_and_path, body)?;
+            let stream = security.connect(address, Protocol::Http).await?;
+            may_be_sent = true;
+            exchange_on(stream, request).await
+        };
+
+        let result = timeout(time_limit, attempt).await;
+        let result = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        result.map_err(|error| Failure { error, may_be_sent })
+    })
 }
 
 fn build_request(address: &str, method_and_path: &str, body: &str) -> io::Result<Request<String>> {
@@ -120,12 +151,11 @@ fn escape_path(path: &str) -> String {
     escaped
 }
 
-async fn exchange(
-    security: &Security,
-    address: &str,
+async fn exchange_on(
+    stream: Stream,
     request: Request<String>,
-) -> io::Result<Response> {
-    let stream = TokioIo::new(security.connect(address, Protocol::Http).await?);
+) -> io::Result<(Response, HeaderMap)> {
+    let stream = TokioIo::new(stream);
     let (sender, connection) =
         http1::handshake(stream).await.map_err(|error| to_io_error(&error))?;
 
@@ -142,20 +172,21 @@ async fn exchange(
 async fn fetch(
     mut sender: http1::SendRequest<String>,
     request: Request<String>,
-) -> io::Result<Response> {
+) -> io::Result<(Response, HeaderMap)> {
     let response = match sender.send_request(request).await {
         Ok(response) => response,
         // The server does not speak HTTP/1.
         Err(error) if error.is_parse() && !error.is_parse_too_large() => {
-            return Ok(Response { status: 0, body: String::new() });
+            return Ok((Response { status: 0, body: String::new() }, HeaderMap::new()));
         }
         Err(error) => return Err(to_io_error(&error)),
     };
 
-    let status = response.status().as_u16();
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX);
     let body = body.collect().await.map_err(|error| to_io_error(&*error))?.to_bytes();
-    Ok(Response { status, body: String::from_utf8_lossy(&body).into_owned() })
+    let body = String::from_utf8_lossy(&body).into_owned();
+    Ok((Response { status: head.status.as_u16(), body }, head.headers))
 }
 
 /// Converts a hyper error. Keeps the kind and the message of an underlying I/O error, which may

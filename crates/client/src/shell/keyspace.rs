@@ -9,10 +9,13 @@ use proto::keyspacepb::{
 use serde_json::json;
 use types::{ApiMode, ApiVersion, Code, KeyMode};
 
-use super::{Client, http, scheduler::check, wire};
+use super::{
+    Client,
+    admin::{AdminError, Method},
+    scheduler::check,
+};
 use crate::{
     Error, KeyLayout, Keyspace, KeyspaceState, Result,
-    error::EndpointFailure,
     key_mode::DEFAULT_KEYSPACE,
     keyspace::{DEFAULT_NAME, api_version},
 };
@@ -165,17 +168,22 @@ impl Client {
     pub async fn create_keyspace(&self, keyspace: &Keyspace) -> Result<()> {
         let Keyspace { id, name, state, config } = keyspace;
         // PD has no RPC for creating a keyspace, so use its HTTP API.
-        let body = json!({ "id": id, "name": name, "config": config }).to_string();
-        let response = self.call_http("POST /pd/api/v2/keyspaces/id", &body).await?;
+        let body = json!({ "id": id, "name": name, "config": config });
+        let created = self.admin().request(Method::Post(body), "/pd/api/v2/keyspaces/id").await;
 
-        // An earlier attempt may have created the keyspace even though its response was lost. If
-        // the request fails, check whether the same keyspace already exists.
+        // This attempt or an earlier one may have created the keyspace even though its response
+        // was lost. If the request fails, check whether the same keyspace exists.
         let is_same = |found: &Keyspace| (found.id, &found.name) == (*id, name);
-        let mut current_state = KeyspaceState::Enabled;
-        if !response.is_success() {
-            let error = http_error(&format!("create keyspace {name}"), response);
-            current_state = self.keyspaces().await?.into_iter().find(is_same).ok_or(error)?.state;
-        }
+        let current_state = match created {
+            Ok(_) => KeyspaceState::Enabled,
+            Err(AdminError::Failed(error @ Error::SchedulerUnreachable { .. })) => {
+                return Err(error);
+            }
+            Err(error) => {
+                let error = error.during(&format!("create keyspace {name}"));
+                self.keyspaces().await?.into_iter().find(is_same).ok_or(error)?.state
+            }
+        };
 
         // Step through each state up to the requested one.
         let scheduler = &self.inner.scheduler;
@@ -194,32 +202,6 @@ impl Client {
         }
         Ok(())
     }
-
-    /// Sends an HTTP request, such as `GET /path`, to the first scheduler member that responds.
-    /// Followers forward the request to the leader.
-    pub(super) async fn call_http(&self, request: &str, body: &str) -> Result<http::Response> {
-        let scheduler = &self.inner.scheduler;
-        let security = scheduler.security();
-        let timeout = self.inner.call.timeout;
-        let mut failures = Vec::new();
-        for endpoint in scheduler.in_order() {
-            let reason = match http::send(security, &endpoint, request, body, timeout).await {
-                Ok(response) if !matches!(response.status, 0 | 503) => return Ok(response),
-                Ok(response) => format!("HTTP status {}", response.status),
-                Err(error) => error.to_string(),
-            };
-            failures.push(EndpointFailure { endpoint, reason });
-        }
-        Err(Error::SchedulerUnreachable { failures })
-    }
-}
-
-/// Converts the scheduler's response to a failed `action` into an error.
-pub(super) fn http_error(action: &str, response: http::Response) -> Error {
-    let text = serde_json::from_str(&response.body).unwrap_or(response.body);
-    let (code, reason) = wire::split_code(text.trim());
-    let message = format!("cannot {action}: {reason}");
-    Error::Scheduler { code: code.unwrap_or(Code::InvalidRequest), message }
 }
 
 fn keyspace(meta: keyspacepb::KeyspaceMeta) -> Result<Keyspace> {

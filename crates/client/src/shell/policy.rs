@@ -5,9 +5,12 @@ use std::{collections::BTreeMap, fmt};
 
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient};
 use serde_json::{Value, json};
-use types::{Bytes, key::prefix_end};
+use types::{
+    Bytes, Code,
+    key::{prefix_end, successor},
+};
 
-use super::{Client, keyspace::http_error};
+use super::{Client, admin::Method};
 use crate::{Error, Result};
 
 const LABEL_RULES: &str = "/pd/api/v1/config/region-label/rules";
@@ -110,46 +113,40 @@ impl Client {
         id: &str,
         definition: Option<&Bytes>,
     ) -> Result<()> {
-        let text = definition.map(|bytes| String::from_utf8_lossy(bytes));
-        let (request, body) = match kind {
+        let action = format!("change {kind} {id:?}");
+        let parse = |definition: &Bytes| {
+            serde_json::from_str::<Value>(&String::from_utf8_lossy(definition)).map_err(|error| {
+                let message = format!("cannot {action}: invalid definition: {error}");
+                Error::Scheduler { code: Code::InvalidRequest, message }
+            })
+        };
+
+        let (method, path) = match kind {
             PolicyKind::ResourceGroup => return self.set_resource_group(id, definition).await,
             PolicyKind::PlacementRules => {
-                let body = match text {
-                    Some(bundle) => format!("[{bundle}]"),
-                    None => json!([{ "group_id": id }]).to_string(),
+                let bundle = match definition {
+                    Some(bundle) => parse(bundle)?,
+                    None => json!({ "group_id": id }),
                 };
-                (format!("POST {RULE_BUNDLES}?partial=true"), body)
+                (Method::Post(json!([bundle])), format!("{RULE_BUNDLES}?partial=true"))
             }
             PolicyKind::LabelRule => {
-                let body = match text {
-                    Some(rule) => format!(r#"{{"sets":[{rule}]}}"#),
-                    None => json!({ "deletes": [id] }).to_string(),
+                let body = match definition {
+                    Some(rule) => json!({ "sets": [parse(rule)?] }),
+                    None => json!({ "deletes": [id] }),
                 };
-                (format!("PATCH {LABEL_RULES}"), body)
+                (Method::Patch(body), LABEL_RULES.to_owned())
             }
         };
 
-        let response = self.call_http(&request, &body).await?;
-        if !response.is_success() {
-            return Err(http_error(&format!("change {kind} {id:?}"), response));
-        }
+        self.admin().request(method, &path).await.map_err(|error| error.during(&action))?;
         Ok(())
     }
 
-    /// Fetches a JSON list. Returns `None` if the scheduler lacks the route.
+    /// Fetches a JSON list. Returns `None` if the scheduler lacks the route, or responds with null.
     async fn get_list(&self, path: &str) -> Result<Option<Vec<Value>>> {
-        let response = self.call_http(&format!("GET {path}"), "").await?;
-        if response.status == 404 {
-            return Ok(None);
-        }
-        if !response.is_success() {
-            return Err(http_error(&format!("read {path}"), response));
-        }
-
-        serde_json::from_str(&response.body).map_err(|error| Error::BadAnswer {
-            who: "the scheduler".to_owned(),
-            what: format!("{path} is not a JSON list: {error}"),
-        })
+        let found = self.admin().find::<Option<Vec<Value>>>(path).await;
+        Ok(found.map_err(|error| error.during(&format!("read {path}")))?.flatten())
     }
 
     async fn add_resource_groups(&self, policies: &mut Policies) -> Result<()> {
@@ -167,7 +164,7 @@ impl Client {
             let page = self.inner.scheduler.call_with_failover(read).await?;
 
             for pair in page.kvs {
-                request.key = [&pair.key[..], b"\0"].concat().into();
+                request.key = successor(&pair.key);
                 let key = str::from_utf8(&pair.key).unwrap_or_default();
                 if let Some(id) = key.strip_prefix(RESOURCE_GROUPS) {
                     policies.insert((PolicyKind::ResourceGroup, id.to_owned()), pair.value);

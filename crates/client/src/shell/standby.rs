@@ -3,10 +3,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proto::internal::UpdateStandbyRequest;
-use serde_json::{Value, json};
+use serde_json::json;
 use types::{Code, StoreId, standby::Standby};
 
-use super::{Client, keyspace::http_error};
+use super::{
+    Client,
+    admin::{AdminError, Method},
+};
 use crate::{Error, Keyspace, KeyspaceState, Result};
 
 impl Client {
@@ -62,23 +65,24 @@ impl Client {
     /// Copies the settings of `wanted`, and enables the keyspace again if `wanted` is enabled.
     async fn update_keyspace(&self, found: &Keyspace, wanted: &Keyspace) -> Result<()> {
         let name = &found.name;
-        let call = async |method: &str, part: &str, body: Value| {
-            let request = format!("{method} /pd/api/v2/keyspaces/{name}/{part}");
-            let response = self.call_http(&request, &body.to_string()).await?;
-            if !response.is_success() {
-                return Err(http_error(&format!("update keyspace {name}"), response));
-            }
-            Ok(())
-        };
+        let admin = self.admin();
+        let path = format!("/pd/api/v2/keyspaces/{name}");
+        let failed = |error: AdminError| error.during(&format!("update keyspace {name}"));
 
         if found.state > wanted.state {
-            call("PUT", "state", json!({ "state": "enabled" })).await?;
+            let enable = Method::Put(json!({ "state": "enabled" }));
+            admin.request(enable, &format!("{path}/state")).await.map_err(failed)?;
         }
-        let keys = found.config.keys().chain(wanted.config.keys());
-        let mut changes: BTreeMap<_, _> = keys.map(|key| (key, wanted.config.get(key))).collect();
-        changes.retain(|key, value| found.config.get(*key) != *value);
+
+        let mut changes = BTreeMap::new();
+        for key in found.config.keys().chain(wanted.config.keys()) {
+            if found.config.get(key) != wanted.config.get(key) {
+                changes.insert(key, wanted.config.get(key));
+            }
+        }
         if !changes.is_empty() {
-            call("PATCH", "config", json!({ "config": changes })).await?;
+            let update = Method::Patch(json!({ "config": changes }));
+            admin.request(update, &format!("{path}/config")).await.map_err(failed)?;
         }
         Ok(())
     }
@@ -86,12 +90,8 @@ impl Client {
     /// Returns the scheduler's `gc.life-time`, or `None` if automatic GC is off.
     #[doc(hidden)]
     pub async fn gc_life_time(&self) -> Result<Option<Duration>> {
-        let response = self.call_http("GET /pd/api/v1/gc/safepoint", "").await?;
-        match serde_json::from_str::<Value>(&response.body) {
-            Ok(state) if response.is_success() => {
-                Ok(state["life_time_ms"].as_u64().map(Duration::from_millis))
-            }
-            _ => Err(http_error("read the GC state", response)),
-        }
+        let state = self.admin().request(Method::Get, "/pd/api/v1/gc/safepoint").await;
+        let state = state.map_err(|error| error.during("read the GC state"))?;
+        Ok(state["life_time_ms"].as_u64().map(Duration::from_millis))
     }
 }

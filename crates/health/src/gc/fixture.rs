@@ -33,5 +33,10 @@ pub fn collecting(changes: Value) -> GcState {
     for (field, value) in changes.as_object().expect("changes should be a JSON object") {
         response[field] = value.clone();
     }
-    GcState::parse(&response, NOW)
+    parse(response, NOW)
+}
+
+/// Returns the state for a response to `GET /pd/api/v1/gc/safepoint`.
+pub fn parse(response: Value, now_ms: u64) -> GcState {
+    GcState::new(serde_json::from_value(response).expect("a sample should be a GC report"), now_ms)
 }

@@ -68,8 +68,8 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
 /// Returns whether `name` is the barrier of a continuous backup. The scheduler remembers such a
 /// barrier after it has expired, but does not list it.
 async fn is_continuous_backup(global: &Global, name: &str) -> Result<bool, CliError> {
-    let response = pd::find(global, "backups").await?.unwrap_or_default();
-    Ok(serde_json::from_value(response).is_ok_and(|all: health::Backups| all.has_barrier(name)))
+    let backups: Option<health::Backups> = pd::find(global, "backups").await?;
+    Ok(backups.is_some_and(|all| all.has_barrier(name)))
 }
 
 /// Fetches the GC barriers of the cluster and then of each keyspace, oldest first.

@@ -1,12 +1,10 @@
 //! `tinykv keyspaces`: lists and creates keyspaces, and changes their state and config.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Write as _},
-};
+use std::io::{self, Write as _};
 
 use clap::{Args, Subcommand};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use health::api::{Keyspace, KeyspacePage};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use types::{ApiMode, Code, KeyspaceState};
 
@@ -81,21 +79,6 @@ struct Named {
     name: String,
 }
 
-/// A keyspace, as the scheduler describes it.
-#[derive(Debug, Deserialize, Serialize)]
-struct Keyspace {
-    id: u32,
-    name: String,
-    state: String,
-    config: BTreeMap<String, String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Page {
-    keyspaces: Vec<Keyspace>,
-    next_page_token: String,
-}
-
 /// Runs `tinykv keyspaces`, and prints the keyspaces that it has listed or changed.
 pub(super) fn run(global: &Global, args: KeyspacesArgs) -> Result<(), CliError> {
     let action = args.action.unwrap_or(Action::List);
@@ -153,7 +136,7 @@ async fn list(global: &Global) -> Result<Vec<Keyspace>, CliError> {
     let mut token = String::new();
     loop {
         let path = format!("keyspaces?limit={PAGE_SIZE}&page_token={token}");
-        let page: Page = request(global, Method::Get, &path).await?;
+        let page: KeyspacePage = request(global, Method::Get, &path).await?;
         keyspaces.extend(page.keyspaces);
         if page.next_page_token.is_empty() {
             return Ok(keyspaces);
@@ -167,16 +150,16 @@ async fn request<T: DeserializeOwned>(
     method: Method,
     path: &str,
 ) -> Result<T, CliError> {
-    let response = pd::request_v2(global, method, path).await.map_err(|error| {
-        error.with_remedy_if_invalid("run `tinykv keyspaces` to list the keyspaces, or add --help")
+    let path = format!("/pd/api/v2/{path}");
+    let response = pd::admin(global)?.request(method, &path).await.map_err(|error| {
+        CliError::from(error)
+            .with_remedy_if_invalid("run `tinykv keyspaces` to list the keyspaces, or add --help")
     })?;
-    serde_json::from_value(response).map_err(|error| {
-        client::Error::BadAnswer { who: "the scheduler".to_owned(), what: error.to_string() }.into()
-    })
+    Ok(client::admin::decode(&path, response)?)
 }
 
 fn show(keyspaces: &[Keyspace], format: Format) -> String {
-    let rows = keyspaces.iter().map(|Keyspace { id, name, state, config }| {
+    let rows = keyspaces.iter().map(|Keyspace { id, name, state, config, .. }| {
         let entries: Vec<_> = config.iter().map(|(key, value)| format!("{key}={value}")).collect();
         vec![
             id.to_string(),
@@ -187,10 +170,15 @@ fn show(keyspaces: &[Keyspace], format: Format) -> String {
     });
 
     match format {
-        Format::Json => keyspaces.iter().map(|keyspace| format!("{}\n", json!(keyspace))).collect(),
+        Format::Json => keyspaces.iter().map(json_line).collect(),
         Format::Plain => rows.map(|row| row.join("\t") + "\n").collect(),
         Format::Table => {
             table(&["ID", "NAME", "STATE", "CONFIG"].map(|name| (name, Align::Left)), rows)
         }
     }
+}
+
+fn json_line(keyspace: &Keyspace) -> String {
+    let Keyspace { id, name, state, config, .. } = keyspace;
+    format!("{}\n", json!({ "id": id, "name": name, "state": state, "config": config }))
 }

@@ -22,7 +22,6 @@ use super::{
     CliError, Exit, Format, Global, barriers,
     data::{block_on, connect},
     output::{self, Align, Style, count, table},
-    pd::{self, Method},
     term::Term,
 };
 
@@ -173,14 +172,11 @@ pub(super) async fn snapshot(
     global: &Global,
     client: &Client,
 ) -> Result<ClusterSnapshot, CliError> {
-    let get = async |path: &str| {
-        pd::request(global, Method::Get, path).await.map_err(|error| error.to_string())
-    };
-    Ok(ClusterSnapshot::gather(client, &global.endpoints(), get).await?)
+    Ok(ClusterSnapshot::gather(client, &global.endpoints()).await?)
 }
 
 impl Status {
-    fn new(snapshot: &ClusterSnapshot) -> Status {
+    pub(super) fn new(snapshot: &ClusterSnapshot) -> Status {
         let Health { stores, regions, problems, notes } = Health::of(snapshot);
         let stores = snapshot.stores.iter().zip(&stores);
         let remedy = |problem: &Finding| problem.remedy.clone().unwrap_or_default();
@@ -410,6 +406,7 @@ mod tests {
             tls: Reports::default(),
             faults: health::Faults::default(),
             backups: health::Backups::default(),
+            unread_routes: Vec::new(),
         }
     }
 
@@ -766,7 +763,7 @@ mod tests {
         ] });
         let mut snapshot =
             make_snapshot(vec![store(1, 0), store(2, 0), store(3, 0)], &[region(1, Some(1), &[])]);
-        snapshot.gc = Ok(GcState::parse(&response, NOW));
+        snapshot.gc = Ok(health::gc::fixture::parse(response, NOW));
 
         let status = Status::new(&snapshot);
         assert!(status.healthy);
@@ -824,5 +821,20 @@ mod tests {
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
         assert_eq!(json["stores"][0]["state"], "down");
         assert_eq!(json["regions"]["count"], 1);
+    }
+
+    #[test]
+    fn unread_route_is_a_problem_unless_the_role_denies_it() {
+        for is_denied in [false, true] {
+            let mut snapshot = snapshot_with_faults(serde_json::json!({}));
+            let route =
+                health::UnreadRoute { subject: "the faults", reason: "no".into(), is_denied };
+            snapshot.unread_routes.push(route);
+
+            let status = Status::new(&snapshot);
+            let text = status.to_text(Format::Table, Style::Plain);
+            assert!(text.contains("cannot read the faults: no"), "{text}");
+            assert_eq!(status.healthy, is_denied);
+        }
     }
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{
     CliError, Global,
     data::{block_on, connect},
-    output::parse_assignment,
+    output::{parse_assignment, warn},
     pd::{self, Method},
     status,
 };
@@ -70,8 +70,12 @@ enum Action {
 pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
     let (method, path, message) = match args.action {
         None => {
-            let status = block_on(async { status::gather(global, &connect(global).await?).await })?;
-            let text = status.stores_as(global.output);
+            let snapshot =
+                block_on(async { status::snapshot(global, &connect(global).await?).await })?;
+            for route in &snapshot.unread_routes {
+                warn(global, &route.to_string());
+            }
+            let text = status::Status::new(&snapshot).stores_as(global.output);
             return Ok(io::stdout().lock().write_all(text.as_bytes())?);
         }
         Some(Action::Remove { store, force }) => {

@@ -19,7 +19,7 @@ use tonic::{
 use types::Code;
 
 use super::{Scheduler, get_members, should_fail_over, with_timeout};
-use crate::{Error, Result};
+use crate::{Error, Result, error::is_not_leader};
 
 /// The timeout for one probe of one of several members.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ pub(super) fn member_channel(channel: Channel, relay: Option<&Relay>) -> MemberC
 
 /// Returns true if `status` means that a relay could not deliver a request to the leader.
 pub(super) fn is_relay_failure(status: &Status) -> bool {
-    should_fail_over(status) || status.message().contains("not leader")
+    should_fail_over(status) || is_not_leader(status.message())
 }
 
 impl Scheduler {

@@ -1,8 +1,8 @@
 //! `tinykv config get|set|reset`, which read and change the settings of a running cluster.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use health::api::{Setting, SettingsOverview};
 use serde_json::{Map, Value, json};
 use server::config::{Loaded, Overrides, preferred_spelling, setting_name};
 use tokio::time::{Instant, sleep};
@@ -19,29 +19,11 @@ use crate::cli::{
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long `config show` waits for each scheduler. The command must also work without a cluster.
+/// How long `config show` waits for the scheduler. The command must also work without a cluster.
 const SHOW_TIMEOUT: Duration = Duration::from_secs(2);
 
 const REMEDY: &str = "`tinykv config get` lists the live settings, and `tinykv config sample` \
                       describes all settings";
-
-/// The response to `GET /pd/api/v1/settings`.
-#[derive(Debug, Deserialize)]
-struct Overview {
-    settings: Vec<Setting>,
-    overrides: BTreeMap<String, String>,
-    pending_stores: Vec<u64>,
-}
-
-#[derive(Debug, Deserialize, Serialize)]
-struct Setting {
-    name: String,
-    value: String,
-    origin: String,
-    live: bool,
-    /// The values of the stores that differ from the scheduler leader.
-    stores: BTreeMap<u64, String>,
-}
 
 /// Formats a setting, a section, or all live settings.
 pub(super) fn get(global: &Global, name: Option<&str>) -> Result<String, CliError> {
@@ -116,7 +98,7 @@ async fn change(global: &Global, values: Map<String, Value>) -> Result<String, C
     Ok(report(global, &after))
 }
 
-async fn wait_for_stores(global: &Global) -> Result<Overview, CliError> {
+async fn wait_for_stores(global: &Global) -> Result<SettingsOverview, CliError> {
     let deadline = Instant::now() + APPLY_TIMEOUT;
     loop {
         let overview = fetch(global).await?;
@@ -127,8 +109,8 @@ async fn wait_for_stores(global: &Global) -> Result<Overview, CliError> {
     }
 }
 
-async fn fetch(global: &Global) -> Result<Overview, CliError> {
-    let Some(response) = pd::find(global, "settings").await? else {
+async fn fetch(global: &Global) -> Result<SettingsOverview, CliError> {
+    let Some(overview) = pd::find(global, "settings").await? else {
         return Err(CliError::new(
             Code::Unsupported,
             "the scheduler does not support live settings",
@@ -136,8 +118,7 @@ async fn fetch(global: &Global) -> Result<Overview, CliError> {
         .with_cause("The scheduler leader runs an older version.")
         .with_remedy("upgrade the schedulers"));
     };
-    serde_json::from_value(response)
-        .map_err(|error| CliError::new(Code::Bug, format!("invalid list of settings: {error}")))
+    Ok(overview)
 }
 
 /// Replaces the catalogue's advice, which is about configuration files.
@@ -151,8 +132,8 @@ fn explain(error: CliError) -> CliError {
 }
 
 /// Formats the settings, and warns about the stores that may run with other values.
-fn report(global: &Global, overview: &Overview) -> String {
-    let Overview { settings, pending_stores, .. } = overview;
+fn report(global: &Global, overview: &SettingsOverview) -> String {
+    let SettingsOverview { settings, pending_stores, .. } = overview;
     for store in pending_stores {
         let reason = "it applies them once it is connected and runs this version";
         output::warn(global, &format!("store {store} has not confirmed the settings; {reason}"));

@@ -5,12 +5,15 @@
 
 use std::{cell::RefCell, collections::BTreeMap};
 
-use client::{Security, dial::host_port_for, error::EndpointFailure, shell::http};
+use client::{
+    admin::{AdminClient, AdminError},
+    error::EndpointFailure,
+};
 use futures_util::future::join_all;
 use health::redact;
 use serde_json::{Value, json};
 
-use crate::cli::{CliError, Global, config, data::connect, status};
+use crate::cli::{CliError, Global, data::connect, pd, status};
 
 /// The routes below `/pd/api/v1` that describe the whole cluster. Placement rules, label rules and
 /// the configuration of keyspaces are left out, because users can put anything there.
@@ -45,7 +48,7 @@ struct Member {
 
 struct Collector<'a> {
     global: &'a Global,
-    security: Security,
+    admin: AdminClient,
     bundle: RefCell<Bundle>,
 }
 
@@ -62,8 +65,7 @@ impl Bundle {
 /// # Errors
 /// Returns an error if the TLS settings are invalid, or if no node responds.
 pub(super) async fn collect(global: &Global, status_ports: &[String]) -> Result<Bundle, CliError> {
-    let collector =
-        Collector { global, security: config::security(global)?, bundle: RefCell::default() };
+    let collector = Collector { global, admin: pd::admin(global)?, bundle: RefCell::default() };
     let from_ports = status_ports.iter().map(async |address| {
         let dir = format!("stores/{}", file_name(address));
         collector.add_report(&dir, collector.read_status_port(address).await);
@@ -204,18 +206,21 @@ impl Collector<'_> {
     }
 
     async fn get(&self, address: &str, path: &str) -> Result<String, String> {
-        let address = host_port_for(address, &self.security).map_err(|error| error.to_string())?;
-        let request = format!("GET {path}");
-        let response = http::send(&self.security, address, &request, "", self.global.timeout).await;
-        let http::Response { status, body } = response.map_err(|error| error.to_string())?;
-        match status {
-            200 => Ok(body),
-            0 => Err("the node did not send a valid HTTP response".to_owned()),
-            // The body may quote the key prefix of the certificate.
-            403 => Err("permission denied".to_owned()),
-            404 => Err(format!("{path} not found; the node may run an older release")),
-            _ => Err(format!("HTTP {status}: {}", body.lines().next().unwrap_or_default())),
-        }
+        self.admin.get_from(address, path).await.map_err(|error| match error {
+            // The message may quote the key prefix of the certificate.
+            AdminError::Rejected { status: 403, .. } => "permission denied".to_owned(),
+            AdminError::Rejected { status: 404, .. } => {
+                format!("{path} not found; the node may run an older release")
+            }
+            AdminError::Rejected { status, message, .. } => {
+                format!("HTTP {status}: {}", message.lines().next().unwrap_or_default())
+            }
+            // The node may be a store, so report only the reason.
+            AdminError::Failed(client::Error::SchedulerUnreachable { failures }) => {
+                failures.into_iter().map(|failure| failure.reason).collect()
+            }
+            other => other.to_string(),
+        })
     }
 
     async fn get_json(&self, address: &str, path: &str) -> Result<Value, String> {

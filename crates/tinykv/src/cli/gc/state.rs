@@ -10,12 +10,12 @@ use health::{
 use super::super::{
     CliError, Format, Global, barriers,
     output::{self, Align, escape, table},
-    pd::{self, Method},
+    pd,
 };
 
 /// Fetches the state from the scheduler. Ages are relative to `now_ms`.
 pub(in super::super) async fn fetch(global: &Global, now_ms: u64) -> Result<GcState, CliError> {
-    Ok(GcState::parse(&pd::request(global, Method::Get, "gc/safepoint").await?, now_ms))
+    Ok(GcState::new(pd::admin(global)?.get("/pd/api/v1/gc/safepoint").await?, now_ms))
 }
 
 /// Formats the state for `tinykv gc status`.

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::json;
+use health::api::OperatorStatus;
+use serde_json::{Value, json};
 use types::Code;
 
 use crate::cli::{
@@ -12,6 +13,9 @@ use crate::cli::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// PD's name for a merge operator that an administrator has started.
+const OPERATOR_NAME: &str = "admin-merge-region";
 
 /// Arguments for `tinykv regions merge`.
 #[derive(Debug, Args)]
@@ -63,23 +67,25 @@ pub(super) async fn run(global: &Global, (source, target): (u64, u64)) -> Result
 /// Waits until the region's merge operator has ended. Returns the reason unless it succeeded.
 async fn wait(global: &Global, region: u64) -> Result<Option<String>, CliError> {
     loop {
-        let response = pd::find(global, &format!("operators/{region}")).await?.unwrap_or_default();
-        let text = response.as_str().and_then(|text| text.strip_prefix("status: "));
-        let status = text.and_then(|text| text.split_once(", operator: admin-merge-region"));
-        let reason = match status.map(|(status, _)| status) {
-            Some("RUNNING") => {
+        let response: Option<String> = pd::find(global, &format!("operators/{region}")).await?;
+        let operator = response.as_deref().and_then(OperatorStatus::decode);
+        let status = operator.filter(|(_, name)| *name == OPERATOR_NAME).map(|(status, _)| status);
+        let reason = match status {
+            Some(OperatorStatus::Running) => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
-            Some("SUCCESS") => return Ok(None),
-            Some("TIMEOUT") => "the operator timed out",
-            Some(other) => other.trim_start_matches("CANCEL (").trim_end_matches(')'),
-            None => "the operator was lost or replaced, possibly in a scheduler failover",
+            Some(OperatorStatus::Success) => return Ok(None),
+            Some(OperatorStatus::Timeout) => "the operator timed out".to_owned(),
+            Some(OperatorStatus::Canceled(reason)) => reason,
+            Some(OperatorStatus::Replaced) | None => {
+                "the operator was lost or replaced, possibly in a scheduler failover".to_owned()
+            }
         };
-        return Ok(Some(reason.to_owned()));
+        return Ok(Some(reason));
     }
 }
 
 async fn exists(global: &Global, region: u64) -> Result<bool, CliError> {
-    Ok(pd::find(global, &format!("region/id/{region}")).await?.is_some())
+    Ok(pd::find::<Value>(global, &format!("region/id/{region}")).await?.is_some())
 }
