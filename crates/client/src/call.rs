@@ -22,7 +22,7 @@ use std::{collections::VecDeque, fmt, time::Duration};
 use types::{Bytes, Code, KeyRange, RegionError, key::display, limits};
 
 use crate::{
-    Error, KeyLayout, RegionCache,
+    Error, KeyLayout, RegionCache, Subcode,
     backoff::{Backoff, BackoffReason, splitmix64},
     raw::{self, Merge, RoutingKey},
     region_cache::Located,
@@ -421,8 +421,8 @@ impl Call {
                 };
                 return self.back_off(id, BackoffReason::NoLeader, Duration::ZERO, error, ctx);
             }
-            StoreError::Refused { code: Code::InvalidRequest, .. }
-                if self.shrink_read(id, sent) =>
+            StoreError::Refused { code: Code::InvalidRequest, message }
+                if may_be_too_large(&message) && self.shrink_read(id, sent) =>
             {
                 return self.dispatch(id, ctx);
             }
@@ -607,6 +607,15 @@ impl Call {
     fn undetermined(&self, reason: String) -> Error {
         Error::Undetermined { operation: self.operation.to_string(), reason }
     }
+}
+
+/// Returns whether a smaller read may avoid the `InvalidRequest` error with this message. TiKV and
+/// older stores send no subcodes, so an error without one also counts.
+pub(crate) fn may_be_too_large(message: &str) -> bool {
+    matches!(
+        Subcode::split(message).0,
+        None | Some(Subcode::ResponseTooLarge | Subcode::ReadTimeout)
+    )
 }
 
 /// The current time and the external state that one step can modify.

@@ -16,7 +16,7 @@ use std::time::Duration;
 pub use types::changes::{Change, Digest, Limits};
 use types::{Code, KeyMode, KeyRange, TimeStamp};
 
-use crate::Error;
+use crate::{Error, Subcode};
 
 pub use cursor::Cursor;
 #[doc(hidden)]
@@ -108,18 +108,15 @@ impl FeedOptions {
     }
 }
 
-/// Identifies the error of [`below_safe_point`]. A new [`Code`] would break exhaustive matches.
-const BELOW_SAFE_POINT: &str = "it is below the GC safe point";
-
 fn below_safe_point(since: TimeStamp, safe_point: TimeStamp) -> Error {
     let message = format!(
-        "cannot read the changes after timestamp {since}: {BELOW_SAFE_POINT} {safe_point}; start \
-         again from a snapshot"
+        "cannot read the changes after timestamp {since}: it is below the GC safe point \
+         {safe_point}; start again from a snapshot"
     );
-    Error::refused(Code::InvalidRequest, message)
+    Error::refused(Code::InvalidRequest, Subcode::BelowSafePoint.tag(&message))
 }
 
 /// Returns whether a feed has failed because GC may have removed the versions that it needs.
 pub fn is_below_safe_point(error: &Error) -> bool {
-    error.code() == Code::InvalidRequest && error.to_string().contains(BELOW_SAFE_POINT)
+    error.subcode() == Some(Subcode::BelowSafePoint)
 }

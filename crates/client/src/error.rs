@@ -8,7 +8,9 @@
 
 use std::time::Duration;
 
-use types::{Bytes, Code, ErrorClass, RegionError, StoreId, TimeStamp, key::display};
+use types::{
+    Bytes, Code, ErrorClass, RegionError, StoreId, TimeStamp, catalogue::Subcode, key::display,
+};
 
 /// The result of a client operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -96,11 +98,11 @@ pub enum Error {
     #[error(transparent)]
     Region(#[from] RegionError),
     /// The request was rejected by a store or by client-side validation.
-    #[error("{message}")]
+    #[error("{}", Subcode::split(message).1)]
     Refused {
         /// The error code.
         code: Code,
-        /// The reason for the rejection.
+        /// The reason for the rejection. It may end with the tag of a [subcode](Error::subcode).
         message: String,
     },
     /// The operation timed out. If the operation was a single-key write, it was definitely not
@@ -154,11 +156,11 @@ pub enum Error {
     },
     /// The transaction was rolled back. Either the commit failed, or another client rolled the
     /// transaction back while resolving its locks.
-    #[error("transaction {start_ts} was rolled back: {reason}")]
+    #[error("transaction {start_ts} was rolled back: {}", Subcode::split(reason).1)]
     Aborted {
         /// The start timestamp of the transaction.
         start_ts: TimeStamp,
-        /// The reason for the rollback, if known.
+        /// The reason for the rollback. It may end with the tag of a [subcode](Error::subcode).
         reason: String,
     },
     /// The key is locked by a transaction that is still in progress.
@@ -213,6 +215,17 @@ impl Error {
             Error::Aborted { .. } => Code::TxnAborted,
             Error::Locked { .. } => Code::KeyLocked,
             Error::BadAnswer { .. } => Code::Bug,
+        }
+    }
+
+    /// Returns the specific cause of an error whose [code](Error::code) has several meanings.
+    pub fn subcode(&self) -> Option<Subcode> {
+        match self {
+            Error::Refused { message, .. } | Error::Aborted { reason: message, .. } => {
+                Subcode::split(message).0.filter(|subcode| subcode.code() == self.code())
+            }
+            Error::Timeout { cause, .. } => cause.as_ref()?.subcode(),
+            _ => None,
         }
     }
 
@@ -448,5 +461,20 @@ mod tests {
             leaderless.cause().is_some()
                 && leaderless.help().starts_with("restart the other scheduler members")
         );
+    }
+
+    #[test]
+    fn subcode_survives_the_wire_and_is_not_displayed() {
+        for subcode in [Subcode::ReadTimeout, Subcode::ResponseTooLarge, Subcode::ReadOnlyStandby] {
+            let (code, message) = split_code(&format!("{} [TK4108]; try: x", subcode.tag("no")));
+            let error = Error::refused(code.unwrap(), message);
+            assert_eq!((error.code(), error.subcode()), (Code::InvalidRequest, Some(subcode)));
+            assert_eq!(error.to_string(), "no");
+        }
+
+        let untagged = Error::refused(Code::InvalidRequest, "it is below the GC safe point");
+        assert_eq!(untagged.subcode(), None);
+        let other_code = Error::refused(Code::DiskFull, Subcode::ReadTimeout.tag("no"));
+        assert_eq!(other_code.subcode(), None);
     }
 }

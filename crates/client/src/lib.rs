@@ -4,25 +4,28 @@
 //! Applications start with [`Client`] (feature `grpc`), which provides a [`RawClient`] and a
 //! [`TxnClient`].
 //!
-//! The routing and retry logic does no I/O. A [`Call`] is a state machine for one user operation,
+//! The routing and retry logic does no I/O. A `Call` is a state machine for one user operation,
 //! from the first request to the result. The inputs of a call are store responses, transport
 //! failures, scheduler responses and timers. The outputs tell a driver to send a request, query the
-//! scheduler, wait, or return the result. All calls of a client share one [`RegionCache`]. The gRPC
-//! driver (module [`shell`]) and the simulator execute the same outputs.
+//! scheduler, wait, or return the result. All calls of a client share one `RegionCache`. The gRPC
+//! driver (module `shell`) and the simulator execute the same outputs.
 //!
 //! Invariants:
 //! 1. A write that may have been executed is retried only if executing it twice is safe
-//!    ([`request::Effect`]). If the outcome of the write remains unknown, the result is
+//!    (`request::Effect`). If the outcome of the write remains unknown, the result is
 //!    [`Error::Undetermined`], never a definite failure.
 //! 2. Every retry loop is bounded by the call's deadline, and every retry after the first one backs
-//!    off ([`backoff`]).
+//!    off (`backoff`).
 //! 3. A timeout error carries the first error that occurred, not the last. Only corruption takes
 //!    precedence over an earlier error.
 //!
 //! All modules except `shell` are deterministic. They do not read a clock, use a system random
 //! source or depend on protobuf. Time and random seeds are passed in.
+//!
+//! Items that are hidden from this documentation serve the servers, the tools and the simulator.
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
 pub mod backoff;
 #[doc(hidden)]
 pub mod call;
@@ -34,26 +37,36 @@ pub mod key_mode;
 pub mod keyspace;
 mod mutants;
 mod raw;
+#[doc(hidden)]
 pub mod region_cache;
+#[doc(hidden)]
 pub mod request;
 #[cfg(feature = "grpc")]
+#[doc(hidden)]
 pub mod shell;
 pub mod txn;
 pub mod watch;
 
 #[doc(inline)]
-pub use call::{AmbiguousWrites, Call, CallOptions, Input, Output};
+pub use call::{AmbiguousWrites, CallOptions};
+#[doc(hidden)]
+pub use call::{Call, Input, Output};
 pub use error::{Error, Kind, Result};
 pub use key_mode::KeyLayout;
 pub use keyspace::Keyspace;
 #[doc(hidden)]
 pub use mutants::{FEED_MUTANTS, MUTANTS, SERIALIZABLE_MUTANTS};
+#[doc(hidden)]
 pub use raw::chunks;
+#[doc(hidden)]
 pub use region_cache::RegionCache;
 #[allow(deprecated, reason = "released name")]
 pub use request::{Answer, LastingPair};
-pub use request::{Checksum, Direction, ExpiringPair, Pair, Request, Response, TimeToLive};
-pub use types::KeyspaceState;
+#[doc(inline)]
+pub use request::{Checksum, Direction, ExpiringPair, Pair, TimeToLive};
+#[doc(hidden)]
+pub use request::{Request, Response};
+pub use types::{KeyspaceState, catalogue::Subcode};
 pub use watch::{ResumeToken, WatchEvent, WatchOptions, WatchStart};
 
 #[cfg(feature = "grpc")]
@@ -62,11 +75,12 @@ pub use ::tls::{Files as CertificateFiles, Security};
 #[allow(deprecated, reason = "released name")]
 pub use shell::Written;
 #[cfg(feature = "grpc")]
+#[doc(inline)]
 pub use shell::{
     Changes, Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient,
     RawExport, RegionInfo, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction,
-    TxnClient, Watch, WrittenKeys, scheduler,
+    TxnClient, Watch, WrittenKeys,
 };
 #[cfg(feature = "grpc")]
 #[doc(hidden)]
-pub use shell::{admin, dial, wire};
+pub use shell::{admin, dial, scheduler, wire};

@@ -27,15 +27,20 @@
 //! the locks determines the transaction's status from the primary key, or from all keys for an
 //! async commit.
 
+#[doc(hidden)]
 pub mod command;
+#[doc(hidden)]
 pub mod commit;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod direct;
 mod expire;
 mod heart_beat;
+#[doc(hidden)]
 pub mod lock;
 mod machine;
 pub(crate) mod plan;
+#[doc(hidden)]
 pub mod read;
 mod read_set;
 mod resolve;
@@ -44,19 +49,32 @@ mod unblock;
 mod validate;
 
 #[allow(deprecated, reason = "released name")]
+#[doc(hidden)]
 pub use command::Answered;
-pub use command::{Command, CommitMode, TxnResponse};
+#[doc(inline)]
+pub use command::CommitMode;
+#[doc(hidden)]
+pub use command::{Command, TxnResponse};
+#[doc(hidden)]
 pub use commit::Commit;
+#[doc(hidden)]
 pub use expire::ExpireLocks;
+#[doc(hidden)]
 pub use heart_beat::HeartBeat;
+#[doc(hidden)]
 pub use lock::Lock;
 #[allow(deprecated, reason = "released name")]
+#[doc(hidden)]
 pub use machine::Insistent;
+#[doc(hidden)]
 pub use machine::{Input, Machine, Output, Retrying};
+#[doc(hidden)]
 pub use read::Read;
+#[doc(hidden)]
 pub use read_set::ReadSet;
 #[doc(hidden)]
 pub use read_set::digest;
+#[doc(hidden)]
 pub use transaction::{Locking, Lookup, Transaction};
 #[doc(hidden)]
 pub use unblock::ResolveLocks;

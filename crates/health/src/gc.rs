@@ -11,6 +11,7 @@ use types::{TimeStamp, barrier::BarrierName};
 use crate::{
     api::{GcReport, KeyspaceSafePoints, ServiceSafePoint},
     format::{self, escape},
+    redact::ROUND_FAILED,
 };
 
 /// The end of the year 9999, in Unix seconds. A barrier with a later expiry time never expires.
@@ -226,7 +227,7 @@ impl GcState {
     pub fn advice(&self, has_much_txn_data: bool) -> Option<Advice> {
         if let Some(error) = self.last_round.as_ref().and_then(|round| round.error.as_ref()) {
             return Some(Advice {
-                finding: format!("garbage collection is stuck: the last round failed: {error}"),
+                finding: format!("garbage collection is stuck: {ROUND_FAILED}{error}"),
                 remedy: "fix the cause; the scheduler retries by itself",
             });
         }

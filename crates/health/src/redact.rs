@@ -11,8 +11,15 @@ const REDACTED: &str = "(redacted)";
 const SENSITIVE_FIELDS: [&str; 8] =
     ["key", "keys", "hex", "buckets", "error", "secret", "password", "token"];
 
-/// The phrases in events and findings after which a key may follow.
-const SENSITIVE_PHRASES: [&str; 2] = [" split at ", "the last round failed: "];
+/// Precedes the key in the event of a split.
+pub const SPLIT_AT: &str = " split at ";
+
+/// Precedes the error of a GC round, which may quote a key.
+pub(crate) const ROUND_FAILED: &str = "the last round failed: ";
+
+/// The phrases in events and findings after which a key may follow. Messages are built from these
+/// constants. Older nodes send the same phrases, so a phrase can be added but not changed.
+const SENSITIVE_PHRASES: [&str; 2] = [SPLIT_AT, ROUND_FAILED];
 
 /// Redacts every sensitive field and phrase in `value`. Numbers, such as key counts, are kept.
 pub fn json(value: &mut Value) {

@@ -9,6 +9,7 @@ use types::{Bytes, Cf, Code, KeyRange, RegionError, RequestContext, limits};
 use super::{commands::Connection, dial, export::COPY_SOURCE, send_txn, wire};
 use crate::{
     Checksum, Direction, Pair, Request, Response, TimeToLive,
+    call::may_be_too_large,
     request::{Failure, Reply, StoreError, Target},
     txn::Command,
 };
@@ -75,7 +76,7 @@ pub(super) async fn to_store(
         Ok(response) => Ok(Ok(response)),
         // After `InvalidRequest`, the call would collect all pairs from smaller responses.
         Err(SendError::Store(StoreError::Refused { code: Code::InvalidRequest, message }))
-            if is_bounded =>
+            if is_bounded && may_be_too_large(&message) =>
         {
             Ok(Err(StoreError::Refused { code: Code::EntryTooLarge, message }))
         }

@@ -8,15 +8,18 @@ use proto::{
     kvrpcpb::LockInfo,
 };
 use types::{
-    Cf, Code, KeyMode, TimeStamp,
+    Cf, Code, FeatureLevel, KeyMode, StoreId, TimeStamp,
     changes::{BlockingLock, Change, Digest, Outcome, Page, Poll, Position, Request},
 };
 
-use super::{Client, send, wire};
+use super::{Client, FeatureLevels, send, wire};
 use crate::{
     KeyLayout,
     request::{Failure, StoreError, Target},
 };
+
+/// The feature level of the first release with the change feed.
+const FEED_LEVEL: FeatureLevel = FeatureLevel(6);
 
 impl Client {
     pub(super) async fn send_polls(
@@ -41,7 +44,7 @@ impl Client {
         let outcomes = match store.changes(message).await {
             Ok(response) => response.into_inner().outcomes,
             Err(status) => {
-                let error = explain_old_store(target, send::classify_status(&status)?);
+                let error = self.explain_old_store(target, send::classify_status(&status)?).await;
                 return Ok(vec![Err(error); request.polls.len()]);
             }
         };
@@ -51,6 +54,29 @@ impl Client {
                 .inspect_err(|error| connections.on_store_error(&target.address, error))
         };
         Ok(outcomes.into_iter().zip(&request.polls).map(parse).collect())
+    }
+
+    /// Replaces the error of a store that lacks the RPC.
+    async fn explain_old_store(&self, target: &Target, error: StoreError) -> StoreError {
+        let Target { store, address, .. } = target;
+        let is_old = match &error {
+            StoreError::Refused { code: Code::Unsupported, .. } => true,
+            // With a roles file, a store requires the role `peer` for every method that it does not
+            // know. If the store's version cannot be fetched, the denial is reported as it is.
+            StoreError::Refused { code: Code::RoleMissing, .. } => {
+                self.feature_levels().await.is_ok_and(|levels| predates_feed(&levels, *store))
+            }
+            _ => false,
+        };
+        if !is_old {
+            return error;
+        }
+
+        let message = format!(
+            "store {store} at {address} has no change feed: it runs TiKV or an older version of \
+             tinykv"
+        );
+        StoreError::Refused { code: Code::Unsupported, message }
     }
 
     fn poll_to_proto(&self, poll: &Poll, layout: KeyLayout) -> FeedPoll {
@@ -71,22 +97,9 @@ impl Client {
     }
 }
 
-/// Replaces the error of a store that lacks the RPC. With a roles file, such a store requires the
-/// role `peer` for every method that it does not know.
-fn explain_old_store(target: &Target, error: StoreError) -> StoreError {
-    match &error {
-        StoreError::Refused { code, message }
-            if *code == Code::Unsupported || message.contains("role peer is required") =>
-        {
-            let Target { store, address, .. } = target;
-            let message = format!(
-                "store {store} at {address} has no change feed: it runs TiKV or an older version of \
-                 tinykv"
-            );
-            StoreError::Refused { code: Code::Unsupported, message }
-        }
-        _ => error,
-    }
+/// Returns whether `store` runs a release without the change feed.
+fn predates_feed(levels: &FeatureLevels, store: StoreId) -> bool {
+    levels.stores.iter().any(|found| found.id == store && found.knows < FEED_LEVEL)
 }
 
 fn outcome(outcome: FeedOutcome, poll: &Poll) -> Result<Outcome, StoreError> {
@@ -141,29 +154,18 @@ fn lock(lock: LockInfo) -> BlockingLock {
 
 #[cfg(test)]
 mod tests {
-    use tonic::Status;
-    use types::StoreId;
-
     use super::*;
+    use crate::StoreLevel;
 
     #[test]
-    fn old_store_is_recognised_with_and_without_roles() {
-        let target =
-            Target { store: StoreId(3), address: "old:1".into(), context: Default::default() };
-        let denied = |role: &str| {
-            let code = Code::RoleMissing;
-            Status::permission_denied(format!(
-                "permission denied: role {role} is required [{code}]"
-            ))
+    fn old_store_is_recognised_by_its_feature_level() {
+        let store = |id, level| StoreLevel {
+            id: StoreId(id),
+            address: String::new(),
+            knows: FeatureLevel(level),
         };
-        for (status, is_old) in
-            [(Status::unimplemented(""), true), (denied("peer"), true), (denied("read"), false)]
-        {
-            let error = explain_old_store(&target, send::classify_status(&status).unwrap());
-            assert_eq!(
-                format!("{error:?}").contains("store 3 at old:1 has no change feed"),
-                is_old
-            );
-        }
+        let stores = vec![store(1, 5), store(2, 6)];
+        let levels = FeatureLevels { cluster: FeatureLevel(5), newest: FeatureLevel(6), stores };
+        assert_eq!([1, 2, 3].map(|id| predates_feed(&levels, StoreId(id))), [true, false, false]);
     }
 }

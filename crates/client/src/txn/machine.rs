@@ -10,7 +10,7 @@ use types::{Bytes, TimeStamp, key};
 
 use super::command::{Command, KeyError, TxnResponse};
 use crate::{
-    Error,
+    Error, Subcode,
     backoff::{Backoff, BackoffReason},
 };
 
@@ -218,7 +218,7 @@ pub(super) fn to_client_error(error: &KeyError, start_ts: TimeStamp) -> Error {
 /// Returns the error of a transaction that aborts instead of waiting for a newer one.
 pub(super) fn yield_to_newer(start_ts: TimeStamp, key: &Bytes, lock_ts: TimeStamp) -> Error {
     let reason = format!("key {} is locked by newer transaction {lock_ts}", key::display(key));
-    Error::Aborted { start_ts, reason }
+    Error::Aborted { start_ts, reason: Subcode::LockedByNewer.tag(&reason) }
 }
 
 /// Returns the error for a reply that does not match its command type. A mismatch indicates a bug
