@@ -349,7 +349,7 @@ fn count_regions(
     // bound.
     let mut previous_end = Some(&[][..]);
     for info in &snapshot.regions {
-        let (_, live) = voters(info, &available);
+        let live = live_voters(info, &available);
         regions.leaderless += usize::from(!has_leader(info, &available));
         let is_corrupt = snapshot.faults.regions_without_intact_replica.contains(&info.region.id.0);
         regions.unavailable += usize::from(is_corrupt || !is_available(info, &available));
@@ -544,22 +544,21 @@ pub fn is_available(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
     has_leader(info, available) && has_quorum(info, available)
 }
 
-/// Returns whether a majority of the region's voters is on available stores.
+/// Returns whether the region's live voters form a quorum.
 pub fn has_quorum(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
-    let (all, live) = voters(info, available);
-    2 * live > all
+    info.region.has_quorum(|peer| is_live(info, peer, available))
 }
 
 fn has_leader(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
     info.leader.is_some_and(|leader| available.contains(&leader))
 }
 
-/// Returns the region's total number of voters and its number of live voters. A voter is live if
-/// its store is available and the leader does not report it as down.
-fn voters(info: &RegionInfo, available: &BTreeSet<StoreId>) -> (usize, usize) {
-    let is_live = |peer: &Peer| {
-        available.contains(&peer.store_id) && !info.down.iter().any(|down| down.id == peer.id)
-    };
+fn live_voters(info: &RegionInfo, available: &BTreeSet<StoreId>) -> usize {
     let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-    voters.fold((0, 0), |(all, live), peer| (all + 1, live + usize::from(is_live(peer))))
+    voters.filter(|peer| is_live(info, peer, available)).count()
+}
+
+/// A peer is live if its store is available and the leader does not report it as down.
+fn is_live(info: &RegionInfo, peer: &Peer, available: &BTreeSet<StoreId>) -> bool {
+    available.contains(&peer.store_id) && !info.down.iter().any(|down| down.id == peer.id)
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::{RegionInfo, StoreInfo};
-use types::{PeerRole, StoreId};
+use types::{Peer, StoreId, region::has_quorum};
 
 use crate::{Finding, format::count};
 
@@ -35,22 +35,24 @@ impl Machines {
     /// Returns whether the region would lose quorum if a single machine failed. If so, also
     /// increments that machine's count of at-risk regions.
     ///
-    /// Returns false for single-machine clusters and for regions with at most two voters, because
-    /// no placement can avoid the risk in those cases.
+    /// Returns false for single-machine clusters and for regions with at most two voters, old or
+    /// new, because no placement can avoid the risk in those cases.
     pub(crate) fn check_region(&mut self, info: &RegionInfo) -> bool {
         if self.count <= 1 {
             return false;
         }
 
-        let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let hosts: Vec<&String> =
-            voters.filter_map(|peer| self.hosts.get(&peer.store_id)).collect();
-        if hosts.len() <= 2 {
+        let host_of = |peer: &Peer| self.hosts.get(&peer.store_id);
+        let mut peers = info.region.peers.clone();
+        peers.retain(|peer| host_of(peer).is_some());
+        if peers.iter().any(|lost| !has_quorum(&peers, &|peer| peer.store_id != lost.store_id)) {
             return false;
         }
 
-        let voters_on = |host: &String| hosts.iter().filter(|other| **other == host).count();
-        let Some(&host) = hosts.iter().find(|host| 2 * voters_on(host) >= hosts.len()) else {
+        let mut hosts = peers.iter().filter_map(host_of);
+        let Some(host) =
+            hosts.find(|lost| !has_quorum(&peers, &|peer| host_of(peer) != Some(*lost)))
+        else {
             return false;
         };
         *self.at_risk.entry(host.clone()).or_default() += 1;
@@ -63,5 +65,25 @@ impl Machines {
             let regions = count(*regions, "region");
             Finding::new(format!("{regions} would lose quorum if machine {host} failed"), remedy)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quorum::tests::joint_region;
+
+    #[test]
+    fn joint_configuration_is_at_risk_if_either_majority_is() {
+        for (names, is_at_risk) in [
+            // A replica moves between two stores of one machine.
+            (["a", "b", "c", "c"], false),
+            (["a", "b", "a", "c"], true),
+            (["a", "b", "c", "a"], true),
+        ] {
+            let hosts = (1..).map(StoreId).zip(names.map(str::to_owned)).collect();
+            let mut machines = Machines { hosts, count: 3, at_risk: BTreeMap::new() };
+            assert_eq!(machines.check_region(&joint_region()), is_at_risk, "{names:?}");
+        }
     }
 }

@@ -17,7 +17,8 @@ fn without_quorum<'a>(
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let (live, missing): (Vec<_>, Vec<_>) =
             voters.map(|peer| peer.store_id).partition(|store| surviving.contains(store));
-        (!missing.is_empty() && live.len() <= missing.len()).then_some((missing, live.is_empty()))
+        let has_quorum = info.region.has_quorum(|peer| surviving.contains(&peer.store_id));
+        (!missing.is_empty() && !has_quorum).then_some((missing, live.is_empty()))
     })
 }
 
@@ -66,7 +67,7 @@ pub(crate) fn quorum_loss_advice(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use types::{Peer, PeerId, Region};
 
     use super::*;
@@ -100,5 +101,31 @@ mod tests {
             "{message}"
         );
         assert!(message.ends_with("--without-store 2,3"), "{message}");
+    }
+
+    /// Returns a region whose voters are changing from the stores {1, 2, 3} to {1, 2, 4}.
+    pub(crate) fn joint_region() -> RegionInfo {
+        let roles =
+            [PeerRole::Voter, PeerRole::Voter, PeerRole::DemotingVoter, PeerRole::IncomingVoter];
+        let mut region = Region::default();
+        for (id, role) in (1..).zip(roles) {
+            region.peers.push(Peer { id: PeerId(id), store_id: StoreId(id), role });
+        }
+        RegionInfo { region, leader: Some(StoreId(1)), down: Vec::new(), pending: Vec::new() }
+    }
+
+    #[test]
+    fn joint_configuration_needs_both_majorities() {
+        let cases: [(&[u64], bool); 4] =
+            [(&[1, 2], true), (&[1, 3, 4], true), (&[1, 3], false), (&[1, 4], false)];
+        for (ids, has_quorum) in cases {
+            let live = ids.iter().copied().map(StoreId).collect();
+            assert_eq!(crate::is_available(&joint_region(), &live), has_quorum, "{ids:?}");
+            assert_eq!(
+                quorum_loss_advice(&[joint_region()], &live).is_none(),
+                has_quorum,
+                "{ids:?}"
+            );
+        }
     }
 }

@@ -130,13 +130,7 @@ impl Topology {
                     })
             };
 
-            // During a joint conf change, both the old and the new voters need a majority.
-            let has_quorum = [PeerRole::IncomingVoter, PeerRole::DemotingVoter].map(|joint| {
-                let peers = claim.region.peers.iter();
-                let voters = peers.filter(|peer| [PeerRole::Voter, joint].contains(&peer.role));
-                is_majority(voters.map(|peer| self.store_by_id(peer.store_id).is_none_or(follows)))
-            });
-            if has_quorum == [true; 2] {
+            if claim.region.has_quorum(|peer| self.store_by_id(peer.store_id).is_none_or(follows)) {
                 self.check_no_rival(leader, &replicas).await?;
                 return Ok((Arc::clone(&claim.region), leader));
             }
