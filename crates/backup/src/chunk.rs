@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use types::{
     Bytes,
     codec::{self, DecodeError, Reader, Writer},
-    parse,
+    hex, parse,
 };
 
 /// The chunk format version that this build writes, and the newest version that it can read.
@@ -51,10 +51,7 @@ impl ChunkId {
 
 impl fmt::Display for ChunkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for byte in &self.0 {
-            write!(f, "{byte:02x}")?;
-        }
-        Ok(())
+        f.write_str(&hex::lower(&self.0))
     }
 }
 

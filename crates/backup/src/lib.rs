@@ -16,7 +16,7 @@
 //! | `target.rs` | key prefix rewriting, and the diff between a backup and a cluster |
 //! | `routes.rs` | mapping of a backup's keyspaces to those of a cluster |
 //! | `retention.rs` | selection of expired backups and unreferenced chunks |
-//! | `pages.rs`, `rate.rs` | scan page sizing and rate limiting |
+//! | `pages.rs` | scan page sizing |
 //! | `shell/` | I/O against clusters and backup storage |
 //!
 //! Invariants:

@@ -4,6 +4,7 @@
 //! the work.
 
 mod backup;
+mod barrier;
 mod base;
 pub mod copy;
 mod feeds;
@@ -23,7 +24,6 @@ mod repository;
 mod restore;
 mod retry;
 mod s3;
-mod safe_point;
 mod scan;
 pub mod standby;
 mod storage;

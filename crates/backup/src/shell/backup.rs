@@ -14,9 +14,9 @@ use types::{ApiMode, Bytes, KeyMode, KeyRange, sync::Mutex};
 
 use super::{
     Progress, Repository,
+    barrier::{BASE_SAFE_POINT_TTL, Barrier, RENEW_INTERVAL, SAFE_POINT_TTL},
     base::{BackupType, Base},
     retry::{RetryBudget, with_retries},
-    safe_point::{BASE_SAFE_POINT_TTL, SAFE_POINT_TTL, ServiceSafePoint},
     scan::{Scanner, Source},
     whole_cluster,
 };
@@ -87,7 +87,7 @@ async fn back_up_locked(
     let (state, client) = &whole_cluster(&client.for_backup()).await?;
     let key_modes = key_modes(state.api_mode, state.key_mode);
 
-    let (in_progress, safe_point) =
+    let (in_progress, barrier) =
         resume_or_start(client, repository, state.api_mode, &stored_chunks).await?;
     let base = if key_modes.contains(&KeyMode::Txn) {
         Base::find(client, repository, &in_progress.manifest.header).await?
@@ -112,7 +112,7 @@ async fn back_up_locked(
     let resumed = !manifest.sections.is_empty();
     let sections = tokio::select! {
         read = run.read(&manifest, key_modes) => read?,
-        error = safe_point.keep_alive() => return Err(error),
+        error = barrier.keep_alive(SAFE_POINT_TTL, RENEW_INTERVAL) => return Err(error),
     };
     manifest.extend(sections);
     if manifest.header.keys == KeyForm::Full {
@@ -123,7 +123,7 @@ async fn back_up_locked(
 
     // The GC safe point only advances. If the safe point has not passed the backup timestamp by
     // now, the snapshot was intact for the whole read.
-    if key_modes.contains(&KeyMode::Txn) && !safe_point.update(BASE_SAFE_POINT_TTL).await? {
+    if key_modes.contains(&KeyMode::Txn) && !barrier.update(BASE_SAFE_POINT_TTL).await? {
         return Err(Error::SafePointExceeded);
     }
     let name = manifest.header.name();
@@ -142,7 +142,7 @@ async fn back_up_locked(
         None => BackupType::Full,
     };
     if !key_modes.contains(&KeyMode::Txn) {
-        safe_point.release().await;
+        barrier.release().await;
     }
 
     Ok(BackupSummary {
@@ -181,12 +181,11 @@ async fn resume_or_start(
     repository: &Repository,
     api: ApiMode,
     stored_chunks: &BTreeSet<ChunkId>,
-) -> Result<(InProgress, ServiceSafePoint)> {
+) -> Result<(InProgress, Barrier)> {
     let now = client.timestamp().await?;
     let cluster = client.cluster_id();
     let new = Header::new(cluster, api, now);
-    let safe_point =
-        |header: &Header| ServiceSafePoint::new(client.txn(), &header.name(), header.backup_ts);
+    let barrier = |header: &Header| Barrier::of_backup(client, &header.name(), header.backup_ts);
     let mut unfinished = repository.checkpoints(Some(cluster)).await?;
     unfinished.sort_by_key(|checkpoint| checkpoint.manifest.header.backup_ts);
     while let Some(header) = unfinished.last().map(|checkpoint| checkpoint.manifest.header) {
@@ -195,10 +194,10 @@ async fn resume_or_start(
         let checkpoints = unfinished.split_off(first);
         let age =
             Duration::from_millis(now.physical_ms().saturating_sub(header.backup_ts.physical_ms()));
-        let safe_point = safe_point(&header);
+        let barrier = barrier(&header);
         if header.is_compatible(&new)
             && age < SAFE_POINT_TTL
-            && safe_point.update(SAFE_POINT_TTL).await?
+            && barrier.update(SAFE_POINT_TTL).await?
         {
             let number = |name: &str| name.rsplit_once('.')?.1.parse::<usize>().ok();
             let last = checkpoints.iter().filter_map(|checkpoint| number(&checkpoint.name)).max();
@@ -218,13 +217,13 @@ async fn resume_or_start(
             }
             let in_progress =
                 InProgress { manifest, next_checkpoint: last.map_or(0, |last| last + 1) };
-            return Ok((in_progress, safe_point));
+            return Ok((in_progress, barrier));
         }
         repository.remove_checkpoints(&header.name()).await?;
-        safe_point.release().await;
+        barrier.release().await;
     }
-    let safe_point = safe_point(&new);
-    if !safe_point.update(SAFE_POINT_TTL).await? {
+    let barrier = barrier(&new);
+    if !barrier.update(SAFE_POINT_TTL).await? {
         return Err(Error::SafePointExceeded);
     }
 
@@ -232,7 +231,7 @@ async fn resume_or_start(
     let policies = with_retries(async || client.policies().await).await?;
     let manifest = Manifest { policies, ..Manifest::new(new) };
     repository.put_checkpoint(&manifest, 0).await?;
-    Ok((InProgress { manifest, next_checkpoint: 1 }, safe_point))
+    Ok((InProgress { manifest, next_checkpoint: 1 }, barrier))
 }
 
 /// The state shared by the concurrent readers of one backup run.

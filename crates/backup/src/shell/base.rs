@@ -13,8 +13,8 @@ use types::{Bytes, Code, KeyRange, TimeStamp};
 use super::{
     Repository,
     backup::{ChunkWriter, Run},
+    barrier::{BASE_SAFE_POINT_TTL, Barrier},
     retry::{RetryBudget, with_retries},
-    safe_point::{BASE_SAFE_POINT_TTL, ServiceSafePoint},
 };
 use crate::{
     Chunk, Error, Header, KeySet, Result,
@@ -39,7 +39,7 @@ pub(super) struct Base {
     header: Header,
     /// The base's chunks with their key ranges.
     steps: Vec<Step>,
-    safe_point: ServiceSafePoint,
+    barrier: Barrier,
     is_expired: AtomicBool,
 }
 
@@ -60,10 +60,10 @@ impl Base {
             let base_ts = manifest.header.backup_ts;
             let is_complete = manifest.gaps(KeySet::Txn).is_empty();
             if manifest.header.is_compatible(header) && base_ts < header.backup_ts && is_complete {
-                let safe_point = ServiceSafePoint::new(client.txn(), name, base_ts);
-                let is_expired = AtomicBool::new(!safe_point.update(BASE_SAFE_POINT_TTL).await?);
+                let barrier = Barrier::of_backup(client, name, base_ts);
+                let is_expired = AtomicBool::new(!barrier.update(BASE_SAFE_POINT_TTL).await?);
                 let steps = steps(&manifest);
-                return Ok(Some(Base { header: manifest.header, steps, safe_point, is_expired }));
+                return Ok(Some(Base { header: manifest.header, steps, barrier, is_expired }));
             }
         }
         Ok(None)
@@ -72,7 +72,7 @@ impl Base {
     /// Releases the base's service safe point, because the next backup will use the new backup as
     /// its base. Returns the type of the new backup.
     pub(super) async fn release(self) -> BackupType {
-        self.safe_point.release().await;
+        self.barrier.release().await;
         let name = self.header.name();
         if self.is_expired.into_inner() {
             BackupType::BaseExpired(name)
@@ -99,7 +99,7 @@ impl Base {
         }
         // The GC safe point only advances. If the safe point has not passed the base timestamp by
         // now, no tombstones were collected during the read.
-        let is_protected = self.safe_point.update(BASE_SAFE_POINT_TTL).await?;
+        let is_protected = self.barrier.update(BASE_SAFE_POINT_TTL).await?;
         if !is_protected {
             self.is_expired.store(true, Ordering::Relaxed);
         }

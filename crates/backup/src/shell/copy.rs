@@ -22,7 +22,6 @@ use tokio::time::sleep;
 use types::{ApiMode, Bytes, Code, KeyMode, TimeStamp};
 
 use super::Progress;
-use barriers::Barriers;
 use reader::Cluster;
 use run::Run;
 
@@ -136,23 +135,23 @@ pub async fn copy(
     let read_ts = source.timestamp().await?;
     let routes = plan::routes(source, target, options, read_ts)?;
 
-    let barriers = Barriers::new(source, &key_sets, &routes, read_ts);
+    let barrier = barriers::for_copy(source, &key_sets, &routes, read_ts);
     let work = async {
-        barriers.renew().await?;
+        barriers::renew(source, &barrier).await?;
         let tasks = plan::tasks(source, &key_sets, &routes, read_ts).await?;
         let run = Run::new(source, target, options, progress, read_ts);
         let summary = run.execute(&tasks, &routes.create).await?;
 
         // TiKV does not reject reads below the safe point, so check that the snapshot was intact.
-        barriers.renew().await?;
+        barriers::renew(source, &barrier).await?;
         Ok(summary)
     };
     let result: Result<Summary> = tokio::select! {
         result = work => result,
-        error = barriers.keep_alive() => Err(error),
+        error = barriers::keep_alive(source, &barrier) => Err(error),
     };
 
-    let cleanup_error = barriers.remove().await.err().map(|error| error.to_string());
+    let cleanup_error = barrier.remove().await.err().map(|error| error.to_string());
     Ok(Summary { cleanup_error, ..result? })
 }
 

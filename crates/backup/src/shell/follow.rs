@@ -10,6 +10,7 @@ use std::{
 };
 
 use client::{Client, Kind, changes::is_below_safe_point};
+use runtime::Backoff;
 use tokio::time::{Instant, sleep};
 use types::{Bytes, Code, KeyMode, TimeStamp};
 
@@ -235,17 +236,16 @@ impl Follower<'_> {
 
     /// Takes a backup whenever the log has no recent base.
     async fn take_bases(&self, log: &Head) -> Infallible {
-        let mut retry_delay = self.poll_interval();
+        let mut backoff = Backoff::new(self.poll_interval(), BASE_RETRY_DELAY_MAX);
         loop {
             match self.take_base_if_due(log).await {
                 Ok(next_check) => {
-                    retry_delay = self.poll_interval();
+                    backoff.reset();
                     sleep(next_check).await;
                 }
                 Err(error) => {
                     (self.report)(Notice::Retrying(error));
-                    sleep(retry_delay).await;
-                    retry_delay = (retry_delay * 2).min(BASE_RETRY_DELAY_MAX);
+                    sleep(backoff.next_delay()).await;
                 }
             }
         }

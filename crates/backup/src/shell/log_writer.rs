@@ -8,14 +8,14 @@ use std::{mem, time::Duration};
 
 use client::Client;
 use tokio::time::{Instant, timeout_at};
-use types::{Code, KeyMode, TimeStamp};
+use types::{Code, KeyMode, TimeStamp, barrier::BarrierName};
 
 use super::{
     Repository,
+    barrier::{Barrier, LOG_SAFE_POINT_TTL, Scope},
     feeds::Feeds,
     log::SegmentReader,
     retry::with_retries,
-    safe_point::{LOG_SAFE_POINT_TTL, ServiceSafePoint},
 };
 use crate::{Error, Head, Header, KeyForm, Manifest, Result, log::Record};
 
@@ -163,6 +163,6 @@ impl<'a> LogWriter<'a> {
     }
 }
 
-fn barrier(client: &Client, log: &str, ts: TimeStamp) -> ServiceSafePoint {
-    ServiceSafePoint::new(client.txn(), &format!("follow-{log}"), ts)
+fn barrier(client: &Client, log: &str, ts: TimeStamp) -> Barrier {
+    Barrier::new(client, BarrierName::ContinuousBackup(log.as_bytes()), ts, vec![Scope::Cluster])
 }

@@ -1,7 +1,7 @@
 //! Streams the pairs of a key range in order, for export.
 
 use client::{Client, ExpiringPair, RawExport};
-use types::{Cf, KeyRange};
+use types::{Cf, KeyRange, key::successor};
 
 use super::{
     retry::RetryBudget,
@@ -104,7 +104,7 @@ impl Raw {
         match region.next().await? {
             Some((cf, pairs)) if cf == self.cf => {
                 if let Some(last) = pairs.last() {
-                    self.remaining.start = [&last.key[..], &[0]].concat().into();
+                    self.remaining.start = successor(&last.key);
                 }
                 Ok(Some(pairs))
             }

@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use runtime::{Clock as _, real::RealClock};
 use types::{ClusterId, TimeStamp};
 
-use super::{Repository, safe_point::LOG_SAFE_POINT_TTL};
+use super::{Repository, barrier::LOG_SAFE_POINT_TTL};
 use crate::{
     BaseInfo, Head, Header, Manifest, Result, Timeline,
     retention::{expired, unreferenced},

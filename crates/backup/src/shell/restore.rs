@@ -300,7 +300,8 @@ impl Run<'_> {
                     none.insert(self.expected_pairs(step, target).await?.into_iter().peekable())
                 }
             };
-            let is_before = |pair: &ExpiringPair| page.end.is_empty() || pair.key < page.end;
+            let is_before =
+                |pair: &ExpiringPair| page.range.end.is_empty() || pair.key < page.range.end;
             let in_page = std::iter::from_fn(|| expected.next_if(is_before)).collect();
 
             let changes = changes(in_page, &page.pairs, RealClock::new().wall_ms());

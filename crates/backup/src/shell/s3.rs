@@ -10,12 +10,9 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use futures_util::{TryFutureExt as _, stream};
 use http_body_util::{BodyExt as _, StreamBody};
-use hyper_rustls::HttpsConnectorBuilder;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
-    client::legacy::{
-        Client,
-        connect::{Connect, HttpConnector},
-    },
+    client::legacy::{Client, connect::HttpConnector},
     rt::TokioExecutor,
 };
 use object_store::{
@@ -27,6 +24,7 @@ use object_store::{
     },
     path::Path,
 };
+use rustls::{ClientConfig, RootCertStore};
 use tokio::time::timeout;
 
 use super::ObjectStorage;
@@ -106,30 +104,32 @@ fn connect(endpoint: &str) -> Result<HttpClient, String> {
     let mut tcp = HttpConnector::new();
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     tcp.set_nodelay(true);
+    tcp.enforce_http(false);
 
-    match uri.scheme_str() {
-        Some("http") => Ok(client(server, tcp)),
-        Some("https") => {
-            tcp.enforce_http(false);
-            let tls = HttpsConnectorBuilder::new()
-                .with_provider_and_native_roots(tls::provider())
-                .map_err(|error| {
-                    format!(
-                        "found no trusted CA certificates (is ca-certificates installed?): {error}"
-                    )
-                })?;
-            Ok(client(server, tls.https_only().enable_http1().wrap_connector(tcp)))
-        }
-        _ => Err(invalid()),
-    }
+    // Both schemes use the same connector type, so that the HTTP client is compiled only once.
+    let builder = HttpsConnectorBuilder::new();
+    let builder = match uri.scheme_str() {
+        // A plaintext endpoint must also work on a host without CA certificates.
+        Some("http") => builder.with_tls_config(trusting_no_ca()?).https_or_http(),
+        Some("https") => builder
+            .with_provider_and_native_roots(tls::provider())
+            .map_err(|error| {
+                format!("found no trusted CA certificates (is ca-certificates installed?): {error}")
+            })?
+            .https_only(),
+        _ => return Err(invalid()),
+    };
+
+    let connector = builder.enable_http1().wrap_connector(tcp);
+    let http = Client::builder(TokioExecutor::new()).build(connector);
+    Ok(HttpClient::new(SingleHostClient { server, http }))
 }
 
-fn client<C>(server: http::uri::Authority, connector: C) -> HttpClient
-where
-    C: Connect + Clone + Send + Sync + std::fmt::Debug + 'static,
-{
-    let http = Client::builder(TokioExecutor::new()).build(connector);
-    HttpClient::new(SingleHostClient { server, http })
+fn trusting_no_ca() -> Result<ClientConfig, String> {
+    let builder = ClientConfig::builder_with_provider(tls::provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| format!("cannot configure TLS: {error}"))?;
+    Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth())
 }
 
 impl ObjectStoreConnector for Connector {
@@ -140,9 +140,9 @@ impl ObjectStoreConnector for Connector {
 
 /// An HTTP client that only sends requests to one host and port.
 #[derive(Debug)]
-struct SingleHostClient<C> {
+struct SingleHostClient {
     server: http::uri::Authority,
-    http: Client<C, HttpRequestBody>,
+    http: Client<HttpsConnector<HttpConnector>, HttpRequestBody>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -156,10 +156,7 @@ enum RequestError {
 }
 
 #[async_trait]
-impl<C> HttpService for SingleHostClient<C>
-where
-    C: Connect + Clone + Send + Sync + std::fmt::Debug + 'static,
-{
+impl HttpService for SingleHostClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         if request.uri().authority() != Some(&self.server) {
             let blocked = RequestError::WrongHost(request.uri().to_string());

@@ -1,7 +1,7 @@
 //! Scans a key range of a cluster page by page, with retries.
 
-use client::{Client, Error, Pair, RawClient, Snapshot};
-use types::{Bytes, Code, KeyRange, TimeStamp};
+use client::{Client, Pair, RawClient, Snapshot};
+use types::{Code, KeyMode, KeyRange, TimeStamp, limits};
 
 use super::retry::RetryBudget;
 use crate::{KeySet, Result, pages::Pages};
@@ -11,6 +11,8 @@ use crate::{KeySet, Result, pages::Pages};
 pub(super) enum Source {
     /// Transactional keys in a snapshot.
     Txn(Snapshot),
+    /// Like `Txn`, in a TiKV cluster with API v2, which restricts the bounds of a scan.
+    TikvV2Txn(Snapshot),
     /// The latest values of raw keys.
     Raw(RawClient),
 }
@@ -23,6 +25,21 @@ impl Source {
             KeySet::Raw(cf) => Source::Raw(client.raw().with_cf(cf)),
         }
     }
+
+    fn key_mode(&self) -> KeyMode {
+        match self {
+            Source::Txn(_) | Source::TikvV2Txn(_) => KeyMode::Txn,
+            Source::Raw(_) => KeyMode::Raw,
+        }
+    }
+
+    async fn scan(&self, range: KeyRange, limit: usize) -> client::Result<Vec<Pair>> {
+        match self {
+            Source::Txn(snapshot) => snapshot.scan(range, limit).await,
+            Source::TikvV2Txn(snapshot) => snapshot.scan(within_first_byte(range), limit).await,
+            Source::Raw(raw) => raw.scan(range, limit).await,
+        }
+    }
 }
 
 /// A paginated scan over a key range.
@@ -30,23 +47,32 @@ impl Source {
 pub(super) struct Scanner {
     source: Source,
     pages: Pages,
-    end: Bytes,
-    budget: RetryBudget,
+    /// The client that locates regions, if pages stop at region boundaries.
+    regions: Option<Client>,
 }
 
-/// One page of a scan. It holds all pairs from the end of the previous page up to `end`.
+/// All pairs of a key range. Each page of a scan starts at the end of the previous page.
 #[derive(Debug)]
 pub(super) struct Page {
+    pub(super) range: KeyRange,
     pub(super) pairs: Vec<Pair>,
-    /// The exclusive end key of the page. An empty key means unbounded.
-    pub(super) end: Bytes,
 }
 
 impl Scanner {
+    /// Creates a scanner whose pages can span regions. Only its last page can be empty.
     pub(super) fn new(source: Source, range: KeyRange) -> Scanner {
-        let end = range.end.clone();
-        let budget = RetryBudget::new();
-        Scanner { source, end, pages: Pages::new(range), budget }
+        Scanner { source, pages: Pages::new(range), regions: None }
+    }
+
+    /// Creates a scanner whose pages stop at region boundaries, so any page can be empty. The first
+    /// page has at most `limit` pairs.
+    pub(super) fn by_region(
+        client: &Client,
+        source: Source,
+        range: KeyRange,
+        limit: usize,
+    ) -> Scanner {
+        Scanner { source, pages: Pages::gradual(range, limit), regions: Some(client.clone()) }
     }
 
     /// Returns true if the whole range has been read.
@@ -54,30 +80,43 @@ impl Scanner {
         self.pages.next().is_none()
     }
 
-    /// Returns the next page, or `None` at the end of the range. The last page may be empty.
+    /// Returns the next page, or `None` at the end of the range.
     pub(super) async fn next(&mut self) -> Result<Option<Page>> {
+        let mut budget = RetryBudget::new();
         while let Some((range, limit)) = self.pages.next() {
-            let read = match &self.source {
-                Source::Txn(snapshot) => snapshot.scan(range, limit).await,
-                Source::Raw(raw) => raw.scan(range, limit).await,
+            let error = match self.read(range, limit).await {
+                Ok(page) => return Ok(Some(page)),
+                Err(error) => error,
             };
-            match read {
-                Ok(pairs) => {
-                    self.budget.reset();
-                    self.pages.advance(&pairs);
-                    let end = self.pages.position().unwrap_or(&self.end).clone();
-                    return Ok(Some(Page { pairs, end }));
-                }
-                Err(error) if is_too_large(&error) && self.pages.reduce_limit() => {}
-                Err(error) => self.budget.wait(error).await?,
+
+            // A large response can also cause a timeout, so every retry asks for fewer pairs. An
+            // `InvalidRequest` is final, because the client has already tried smaller requests.
+            let is_smaller = self.pages.reduce_limit();
+            if !is_smaller || error.code() != Code::EntryTooLarge {
+                budget.wait(error).await?;
             }
         }
         Ok(None)
     }
+
+    async fn read(&mut self, mut range: KeyRange, limit: usize) -> client::Result<Page> {
+        if let Some(client) = &self.regions {
+            range = client.within_region(self.source.key_mode(), range).await?;
+        }
+        let pairs = self.source.scan(range.clone(), limit).await?;
+        Ok(Page { range: self.pages.advance(range, &pairs), pairs })
+    }
 }
 
-/// Returns true if the store may have rejected the scan because the response was too large. There
-/// is no specific error code for this case, so any `InvalidRequest` error counts.
-fn is_too_large(error: &Error) -> bool {
-    error.code() == Code::InvalidRequest
+/// In API v2, TiKV rejects a transactional scan whose bounds start with different bytes, even
+/// `x..y`. Replaces such an end with a bound above all keys that the range can hold.
+fn within_first_byte(range: KeyRange) -> KeyRange {
+    match range.start.first() {
+        Some(first) if range.end.first() != Some(first) => {
+            let mut end = vec![0xff; limits::KEY_BYTES_MAX + 1];
+            end[0] = *first;
+            KeyRange::new(range.start, end)
+        }
+        _ => range,
+    }
 }

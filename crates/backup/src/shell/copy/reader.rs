@@ -6,15 +6,14 @@
 use client::{Client, ClusterState, ExpiringPair, Keyspace, Pair, RawClient, TimeToLive};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
-use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, limits};
+use types::{ApiMode, Bytes, KeyMode, KeyRange, TimeStamp};
 
 use super::{Error, Result};
 use crate::{
     KeySet,
-    pages::limit_for,
     shell::{
-        retry::{RetryBudget, with_retries},
-        scan::Source,
+        retry::with_retries,
+        scan::{Scanner, Source},
     },
 };
 
@@ -100,9 +99,7 @@ pub(super) struct Page {
 pub(super) struct Reader<'a> {
     cluster: &'a Cluster,
     key_set: KeySet,
-    source: Source,
-    remaining: Option<KeyRange>,
-    limit: usize,
+    scanner: Scanner,
 }
 
 impl<'a> Reader<'a> {
@@ -114,57 +111,21 @@ impl<'a> Reader<'a> {
         read_ts: TimeStamp,
         limit: usize,
     ) -> Reader<'a> {
-        let source = Source::new(&cluster.client, key_set, read_ts);
-        Reader { cluster, key_set, source, remaining: Some(range), limit }
+        let is_tikv_v2 = cluster.is_foreign && cluster.api_mode == ApiMode::V2;
+        let source = match Source::new(&cluster.client, key_set, read_ts) {
+            Source::Txn(snapshot) if is_tikv_v2 => Source::TikvV2Txn(snapshot),
+            source => source,
+        };
+        let scanner = Scanner::by_region(&cluster.client, source, range, limit);
+        Reader { cluster, key_set, scanner }
     }
 
     /// Returns the next page, which may be empty, or `None` at the end of the range.
     pub(super) async fn next(&mut self) -> Result<Option<Page>> {
-        let Some(remaining) = self.remaining.take() else { return Ok(None) };
-        let mut range = self.cluster.within_region(self.key_set, &remaining).await?;
-        let pairs = self.scan(&range).await.map_err(|error| Error::at(self.cluster.name, error))?;
-
-        if let Some(last) = pairs.last() {
-            if pairs.len() == self.limit {
-                range.end = [&last.key[..], &[0]].concat().into();
-            }
-            self.limit = limit_for(&pairs).min(self.limit * 4);
-        }
-        if range.end != remaining.end {
-            self.remaining = Some(KeyRange { start: range.end.clone(), end: remaining.end });
-        }
-        Ok(Some(Page { range, pairs: self.with_expiry_times(pairs).await? }))
-    }
-
-    async fn scan(&mut self, range: &KeyRange) -> crate::Result<Vec<Pair>> {
-        let mut budget = RetryBudget::new();
-        loop {
-            let read = match &self.source {
-                Source::Txn(snapshot) => snapshot.scan(self.txn_range(range), self.limit).await,
-                Source::Raw(raw) => raw.scan(range.clone(), self.limit).await,
-            };
-            match read {
-                Ok(pairs) => return Ok(pairs),
-                Err(error) if error.code() == Code::EntryTooLarge && self.limit > 1 => {}
-                Err(error) => budget.wait(error).await?,
-            }
-            // A large response can also cause a timeout.
-            self.limit = (self.limit / 8).max(1);
-        }
-    }
-
-    /// In API v2, TiKV rejects a transactional scan whose bounds start with different bytes, even
-    /// `x..y`. Replaces such an end with a bound above all keys that the range can hold.
-    fn txn_range(&self, range: &KeyRange) -> KeyRange {
-        let is_strict = self.cluster.is_foreign && self.cluster.api_mode == ApiMode::V2;
-        match range.start.first() {
-            Some(first) if is_strict && range.end.first() != Some(first) => {
-                let mut end = vec![0xff; limits::KEY_BYTES_MAX + 1];
-                end[0] = *first;
-                KeyRange::new(range.start.clone(), end)
-            }
-            _ => range.clone(),
-        }
+        let page =
+            self.scanner.next().await.map_err(|error| Error::at(self.cluster.name, error))?;
+        let Some(page) = page else { return Ok(None) };
+        Ok(Some(Page { range: page.range, pairs: self.with_expiry_times(page.pairs).await? }))
     }
 
     async fn with_expiry_times(&self, pairs: Vec<Pair>) -> Result<Vec<ExpiringPair>> {
@@ -173,8 +134,9 @@ impl<'a> Reader<'a> {
             value,
             expire_at_ms: None,
         });
-        match &self.source {
-            Source::Raw(raw) if self.cluster.api_mode.has_ttl() => {
+        match self.key_set {
+            KeySet::Raw(cf) if self.cluster.api_mode.has_ttl() => {
+                let raw = &self.cluster.client.raw().with_cf(cf);
                 let reads = stream::iter(pairs).map(|pair| self.with_expiry_time(raw, pair));
                 let found: Vec<_> = reads.buffered(TTL_CONCURRENCY).try_collect().await?;
                 Ok(found.into_iter().flatten().collect())

@@ -9,7 +9,7 @@ use client::Client;
 use tokio::time::sleep;
 
 use super::{Notice, Report, claim};
-use crate::{Result, shell::safe_point::has_own_gc};
+use crate::{Result, shell::barrier::has_own_gc};
 
 /// The life time of old versions if the standby has no `gc.life-time`.
 const LIFE_TIME: Duration = Duration::from_secs(3600);
