@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use types::{Bytes, Code, KeyRange, key, limits};
+use types::{Bytes, Code, KeyRange, key, key::successor, limits};
 
 use crate::{
     Error, KeyLayout, Result,
@@ -449,7 +449,7 @@ pub(crate) fn after_page(
 
     // Stores never truncate a response, so a short page means that the region is exhausted.
     match (direction, pairs.last().filter(|_| pairs.len() == page_size)) {
-        (Direction::Forward, Some(last)) => range.start = [&last.key[..], &[0]].concat().into(),
+        (Direction::Forward, Some(last)) => range.start = successor(&last.key),
         // The reverse scan has reached the start key of the range. Stop here. The next request
         // would use this key as its end key, and an empty end key would mean an unbounded range.
         (Direction::Reverse, Some(last)) if last.key == range.start => return Ok(false),

@@ -17,8 +17,8 @@ use proto::{
 };
 use tokio::time::{Instant, sleep, timeout};
 use types::{
-    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key,
-    safe_points::{KEYSPACE_BARRIER_PREFIX, SafePoints},
+    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, barrier::BarrierName, key,
+    safe_points::SafePoints,
 };
 
 use super::{
@@ -153,7 +153,9 @@ impl Client {
     /// the barrier belongs to a keyspace with its own safe points.
     pub(super) async fn barrier_id(&self, service: &str) -> Result<(Bytes, bool)> {
         Ok(match self.keyspace_gc_state().await? {
-            Some((id, _)) => (format!("{KEYSPACE_BARRIER_PREFIX}{id}/{service}").into(), true),
+            Some((id, _)) => {
+                (BarrierName::Keyspace { id, name: service.as_bytes() }.to_bytes(), true)
+            }
             None => (Bytes::copy_from_slice(service.as_bytes()), false),
         })
     }
@@ -239,7 +241,7 @@ impl Client {
         let rpc = self.inner.scheduler.call_with_failover(|channel| {
             let request = pdpb::UpdateServiceGcSafePointRequest {
                 header: self.gc_header(),
-                service_id: Bytes::from_static(b"gc_worker"),
+                service_id: BarrierName::GcWorker.to_bytes(),
                 ttl: i64::MAX,
                 safe_point: target.0,
             };

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use proto::pdpb;
 use tokio::task::JoinHandle;
-use types::{Bytes, KeyRange, TimeStamp, sync::Mutex};
+use types::{Bytes, KeyRange, TimeStamp, barrier::BarrierName, sync::Mutex};
 
 use super::{Client, gc_barrier::Protection};
 use crate::{
@@ -175,7 +175,7 @@ impl TxnClient {
         // report as an ordinary service safe point that expires after one second.
         let request = pdpb::UpdateServiceGcSafePointRequest {
             header: None,
-            service_id: Bytes::from_static(b"tinykv-last-backup"),
+            service_id: BarrierName::LastBackup.to_bytes(),
             ttl: 1,
             safe_point: backup_ts.0,
         };

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use types::{Bytes, KeyRange, TimeStamp, limits};
+use types::{Bytes, KeyRange, TimeStamp, key::successor, limits};
 
 use super::command::{Command, KeyError, Lock, Prewrite, Reply, TxnResponse};
 use crate::{
@@ -281,7 +281,7 @@ fn advance_scan(
     *limit -= pairs.len();
     match direction {
         Direction::Forward => range.start = locked.clone(),
-        Direction::Reverse => range.end = [&locked[..], &[0]].concat().into(),
+        Direction::Reverse => range.end = successor(&locked),
     }
     Ok(true)
 }

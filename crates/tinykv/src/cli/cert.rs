@@ -8,7 +8,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand, ValueEnum, value_parser};
-use runtime::{Clock as _, real::RealClock};
+use runtime::{
+    Clock as _,
+    real::{Access, RealClock, replace_file},
+};
 use serde_json::json;
 use tls::{
     Files, Kind, Security, Urgency,
@@ -203,9 +206,7 @@ fn write_role(file: &Path, name: &str, role: Role, prefix: Option<&Key>) -> io::
         }
         Err(error) => return Err(error),
     };
-    let temporary = file.with_extension("toml.tmp");
-    std::fs::write(&temporary, with_role(&old, name, role, prefix))?;
-    std::fs::rename(temporary, file)
+    replace_file(file, with_role(&old, name, role, prefix).as_bytes(), Access::Mode(0o666))
 }
 
 fn with_role(text: &str, name: &str, role: Role, prefix: Option<&Key>) -> String {

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use clap::Args;
 use client::{Client, Direction, Pair, RawClient, TimeToLive, Transaction};
 use serde_json::{Map, Value, json};
-use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, limits, parse};
+use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, key::successor, limits, parse};
 
 use super::{
     CliError, Format, Global, config,
@@ -630,7 +630,7 @@ pub(super) async fn scan_pages(
         }
         let Some(last) = pairs.last() else { return Ok(printed) };
         match direction {
-            Direction::Forward => range.start = [&last.key[..], &[0]].concat().into(),
+            Direction::Forward => range.start = successor(&last.key),
             // The reverse scan ends at the empty key. Using that key as the next end key would make
             // the range unbounded.
             Direction::Reverse if last.key.is_empty() => return Ok(printed),

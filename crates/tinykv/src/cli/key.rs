@@ -3,13 +3,16 @@
 use std::{
     fs::{self, File},
     io::{self, Write as _},
-    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
 use clap::{Args, Subcommand};
 use encryption::MasterKeys;
-use runtime::{Fs as _, real::RealFs};
+use runtime::{
+    Fs as _,
+    real::{Access, RealFs, replace_file},
+};
 use serde_json::json;
 use types::Code;
 
@@ -92,14 +95,13 @@ pub(super) fn read(path: &Path) -> Result<MasterKeys, CliError> {
 }
 
 /// Durably creates a file that only its owner can read. Fails if the file exists.
-fn create(path: &Path, contents: &[u8]) -> io::Result<File> {
+fn create(path: &Path, contents: &[u8]) -> io::Result<()> {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     if let Err(error) = file.write_all(contents).and_then(|()| file.sync_all()) {
         fs::remove_file(path)?;
         return Err(error);
     }
-    sync_parent(path)?;
-    Ok(file)
+    sync_parent(path)
 }
 
 /// Atomically adds `key` to a key file. The file keeps its comments, owner and permissions.
@@ -108,17 +110,7 @@ fn prepend(path: &Path, key: &MasterKeys) -> io::Result<()> {
     let metadata = path.metadata()?;
     let older = fs::read_to_string(&path)?;
     let contents = [key.to_file().as_str(), older.trim_start_matches('\u{feff}')].concat();
-
-    let temporary = path.with_added_extension("new");
-    let file = create(&temporary, contents.as_bytes())?;
-    let replaced = fchown(&file, Some(metadata.uid()), Some(metadata.gid()))
-        .and_then(|()| file.set_permissions(metadata.permissions()))
-        .and_then(|()| fs::rename(&temporary, &path));
-    if let Err(error) = replaced {
-        fs::remove_file(&temporary)?;
-        return Err(error);
-    }
-    sync_parent(&path)
+    replace_file(&path, contents.as_bytes(), Access::Like(&metadata))
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {

@@ -26,7 +26,7 @@ const ETCD: Hint = Hint {
 
 /// Searches for a key that a read in `mode` did not find.
 pub(super) async fn for_key(client: &Client, mode: KeyMode, key: &Bytes) -> Option<Hint> {
-    let range = KeyRange::new(key.clone(), [&key[..], &[0]].concat());
+    let range = KeyRange::point(key);
     match for_range(client, mode, range).await {
         Some(hint) => Some(hint),
         None => best_effort(async { Ok(client.has_etcd_key(key).await?.then_some(ETCD)) }).await,

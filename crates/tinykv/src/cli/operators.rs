@@ -3,10 +3,9 @@
 
 use std::io::{self, Write as _};
 
-use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use types::{ApiMode, KeyMode};
+use types::{ApiMode, KeyMode, hex};
 
 use super::{
     CliError, Format, Global,
@@ -154,14 +153,11 @@ async fn request_body(global: &Global, action: Action) -> Result<Value, CliError
                 KeyMode::Raw => client.layout(),
                 KeyMode::Txn => client.txn_layout(),
             };
-            let encode_key = |Key(key): Key| hex(&layout.region_key(&layout.request_key(key)));
+            let encode_key =
+                |Key(key): Key| hex::upper(&layout.region_key(&layout.request_key(key)));
             let keys: Vec<String> = keys.into_iter().map(encode_key).collect();
             json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": keys })
         }
         Action::Show { .. } | Action::Cancel { .. } => Value::Null,
     })
-}
-
-fn hex(key: &Bytes) -> String {
-    key.iter().map(|byte| format!("{byte:02X}")).collect()
 }

@@ -11,14 +11,13 @@
 //! By default, colours are used only on terminals, and setting `NO_COLOR` disables colours.
 
 use std::{
-    fmt::Write as _,
     io::{self, IsTerminal as _},
     time::Duration,
 };
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
-use types::parse;
+use types::{hex, parse};
 
 pub(crate) use health::format::{bytes, count, duration, escape};
 
@@ -141,14 +140,7 @@ pub(crate) fn json_bytes(
 ) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), text.into()),
-        Err(_) => {
-            let mut hex = String::with_capacity(2 + 2 * bytes.len());
-            hex.push_str("0x");
-            for byte in bytes {
-                write!(hex, "{byte:02x}").expect("writing to a string cannot fail");
-            }
-            object.insert(format!("{name}_hex"), hex.into())
-        }
+        Err(_) => object.insert(format!("{name}_hex"), format!("0x{}", hex::lower(bytes)).into()),
     };
 }
 

@@ -25,7 +25,11 @@ use std::{
     time::Duration,
 };
 
-use runtime::{Clock, real::RealClock};
+use runtime::{
+    Clock,
+    real::RealClock,
+    real::{Access, replace_file},
+};
 use server::{
     Config, Ready, Roles, Server, StartError, StopCause,
     config::{Loaded, LogFormat, Origin, Problem, advertised, as_configured},
@@ -434,11 +438,7 @@ impl Addresses {
 
 /// Writes the ready file atomically, so that a reader never sees partial content.
 fn write_ready_file(path: &Path, json: &str) -> Result<(), CliError> {
-    let mut name = path.file_name().unwrap_or_default().to_os_string();
-    name.push(".tmp");
-    let temporary = path.with_file_name(name);
-    std::fs::write(&temporary, json)
-        .and_then(|()| std::fs::rename(&temporary, path))
+    replace_file(path, json.as_bytes(), Access::Mode(0o666))
         .map_err(|error| ready_file_error(path, &error))
 }
 

@@ -4,7 +4,7 @@ use std::ops::{
     Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
 };
 
-use types::{ApiMode, Bytes, Code, KeyRange, key};
+use types::{ApiMode, Bytes, Code, KeyRange, key, key::successor};
 
 use crate::{Error, Result};
 
@@ -74,17 +74,6 @@ pub(super) fn prefixed(prefix: &[u8]) -> KeyRange {
         None => Bytes::new(),
     };
     KeyRange { start: Bytes::copy_from_slice(prefix), end }
-}
-
-/// Returns the range that contains only `key`.
-pub(super) fn single(key: &[u8]) -> KeyRange {
-    let end = successor(key);
-    KeyRange { start: end.slice(..key.len()), end }
-}
-
-/// Returns the smallest key that is greater than `key`.
-pub(super) fn successor(key: &[u8]) -> Bytes {
-    [key, b"\0"].concat().into()
 }
 
 /// Returns the keyspace prefix of a key in API mode v2, if the key is long enough.

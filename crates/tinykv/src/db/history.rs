@@ -4,8 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use storage::RangeSet;
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::RangeSet};
 
 /// The maximum memory of the finished rounds. It holds 200,000 keys of 50 bytes. A transaction
 /// fails to commit if the history has dropped a round that the transaction does not see.

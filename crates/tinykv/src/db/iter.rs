@@ -6,9 +6,9 @@
 use std::{collections::VecDeque, fmt, iter::FusedIterator};
 
 use storage::{KvPair, PageLimits};
-use types::{Bytes, KeyRange};
+use types::{Bytes, KeyRange, key::successor};
 
-use super::{Snapshot, bounds, transaction::ReadSet};
+use super::{Snapshot, transaction::ReadSet};
 use crate::Result;
 
 /// The first page is small, because many iterators return only a few pairs. Each further page has
@@ -91,7 +91,7 @@ impl Iter {
         if let (Some(reads), Ok(pair)) = (&self.reads, &next) {
             let mut consumed = self.range.clone();
             match (pair, end) {
-                (Some((key, _)), End::Front) => consumed.end = bounds::successor(key),
+                (Some((key, _)), End::Front) => consumed.end = successor(key),
                 (Some((key, _)), End::Back) => consumed.start = Bytes::copy_from_slice(key),
                 (None, _) => {}
             }
@@ -147,7 +147,7 @@ impl Iter {
             End::Back => view.local_last(unread, self.page),
         })?;
         match (pairs.last().filter(|_| has_more), end) {
-            (Some(last), End::Front) => unread.start = bounds::successor(&last.key),
+            (Some(last), End::Front) => unread.start = successor(&last.key),
             (Some(last), End::Back) => unread.end = last.key.clone(),
             (None, _) => self.unread = None,
         }

@@ -28,14 +28,14 @@ use std::{
 };
 
 use runtime::{Clock, real::RealClock};
-use storage::{RangeSet, Storage, View};
+use storage::{Storage, View};
 use types::{
-    Code, key,
+    Code, KeyRange, key,
+    key::RangeSet,
     sync::{Condvar, Mutex, MutexGuard, RwLock},
 };
 
 use super::{
-    bounds,
     history::{Conflict, History, Written},
     store::Store,
 };
@@ -195,7 +195,7 @@ impl Rounds {
 
         // Join the round. Later writes to the same keys wait for this transaction.
         let keys = match &written {
-            Written::Keys(keys) => keys.iter().map(|key| bounds::single(key)).collect(),
+            Written::Keys(keys) => keys.iter().map(|key| KeyRange::point(key)).collect(),
             Written::Range(range) => vec![range.clone()],
         };
         self.add_member(&mut state, storage, written)?;

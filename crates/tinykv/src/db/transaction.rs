@@ -5,8 +5,7 @@
 
 use std::{fmt, sync::Arc};
 
-use storage::RangeSet;
-use types::{Bytes, KeyRange, sync::Mutex};
+use types::{Bytes, KeyRange, key::RangeSet, sync::Mutex};
 
 use super::{
     Batch, Iter, KeyBounds, Snapshot, bounds,
@@ -69,7 +68,7 @@ impl Transaction {
             return self.snapshot.read(|_| Ok(change.value().cloned()));
         }
         let value = self.snapshot.get(key)?;
-        self.reads.add(bounds::single(key));
+        self.reads.add(KeyRange::point(key));
         Ok(value)
     }
 
@@ -129,7 +128,7 @@ impl Transaction {
     pub fn commit(mut self) -> Result<()> {
         let mut keys = self.reads.take();
         for (key, _) in self.writes.changes(&KeyRange::all()) {
-            keys.add(bounds::single(key));
+            keys.add(KeyRange::point(key));
         }
         self.writes.write(Some((Reads { keys: &keys, since: self.round }, self.priority.as_ref())))
     }
