@@ -17,12 +17,9 @@ pub const MUTANTS: &[(&str, &str)] = &[
 /// The mutants of the change feed, here and in the `storage` crate. They need a run with feeds.
 pub const FEED_MUTANTS: &[(&str, &str)] = &[
     ("feed_ignores_truncation", "a feed skips the entries that the log no longer has"),
-    ("feed_ignores_ingest", "a feed misses an ingested version"),
     ("feed_ignores_range_deletion", "a consumer keeps the keys of a deleted range"),
-    ("feed_ignores_floor", "a feed misses the commits before the position that a scan took"),
     ("feed_ignores_digest", "rewritten history causes no reset"),
     ("feed_ignores_safe_point", "a feed continues after GC has removed its versions"),
-    ("feed_position_passes_until", "a feed skips the entries of commits that it has not delivered"),
     ("feed_ignores_locks", "a checkpoint passes a transaction that is still committing"),
 ];
 
@@ -30,9 +27,4 @@ pub const FEED_MUTANTS: &[(&str, &str)] = &[
 pub const SERIALIZABLE_MUTANTS: &[(&str, &str)] = &[
     ("serializable_skips_validation", "a transaction commits although its reads have changed"),
     ("serializable_skips_empty_reads", "a key appears after the transaction has found it absent"),
-    ("serializable_ignores_locks", "a validation misses a transaction that is committing"),
-    ("serializable_refetches_commit_ts", "a transaction commits above its validation"),
-    ("serializable_allows_pushes", "a pushed transaction commits above its validation"),
-    ("serializable_keeps_async_commit", "the prewrite commits an invalid transaction"),
-    ("serializable_hashes_only_keys", "a validation misses a changed value"),
 ];

@@ -173,13 +173,9 @@ impl Commit {
         }
 
         // Async commit and 1PC would decide the transaction before the validation.
-        if !mutant!("serializable_keeps_async_commit") {
-            self.pending_prewrite.mode = CommitMode::TwoPhase;
-            self.pending_prewrite.secondaries.clear();
-        }
-        if !mutant!("serializable_allows_pushes") {
-            self.pending_prewrite.min_commit_ts = TimeStamp::ZERO;
-        }
+        self.pending_prewrite.mode = CommitMode::TwoPhase;
+        self.pending_prewrite.secondaries.clear();
+        self.pending_prewrite.min_commit_ts = TimeStamp::ZERO;
         self.reads = reads;
         self
     }
@@ -391,13 +387,6 @@ impl Commit {
             }
         }
 
-        if mutant!("serializable_allows_pushes") {
-            self.reads = ReadSet::default();
-        }
-        if mutant!("serializable_refetches_commit_ts") {
-            self.reads = ReadSet::default();
-            return self.fetch_commit_ts();
-        }
         self.commit_primary(now, validation.commit_ts())
     }
 

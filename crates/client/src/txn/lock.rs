@@ -11,7 +11,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use types::{Bytes, TimeStamp, marks::mutant};
+use types::{Bytes, TimeStamp};
 
 use super::{
     command::{Command, KeyError, LockKeys, Reply, TxnResponse},
@@ -128,10 +128,8 @@ impl Lock {
                 // Lock all keys again at the new timestamp, because values read earlier may be
                 // stale.
                 self.for_update_ts = ts?;
-                if !mutant!("client_keeps_old_values") || self.remaining_keys.is_empty() {
-                    self.remaining_keys = self.plan.keys.clone();
-                    self.pairs.clear();
-                }
+                self.remaining_keys = self.plan.keys.clone();
+                self.pairs.clear();
                 self.read_held(now)
             }
             (State::ReadingHeld, Input::Ran(response)) => self.on_held_read(now, response?),

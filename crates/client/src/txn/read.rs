@@ -162,9 +162,7 @@ impl Read {
                 return match resolved.blocked_by.filter(|_| !self.is_looking_ahead) {
                     None => self.read_remaining(now),
                     Some((Error::Locked { lock_ts, .. }, _))
-                        if mutant!("client_bypasses_live_locks")
-                            || (self.validated_txn.is_some()
-                                && mutant!("serializable_ignores_locks")) =>
+                        if mutant!("client_bypasses_live_locks") =>
                     {
                         if let Some(at) = self.read_at() {
                             at.resolved.push(lock_ts);
@@ -190,7 +188,6 @@ impl Read {
         if let Some(start_ts) = self.validated_txn
             && let Error::Locked { lock_ts, key } = blocked_by
             && *lock_ts > start_ts
-            && !mutant!("serializable_waits_for_newer")
         {
             return Err(yield_to_newer(start_ts, key, *lock_ts));
         }

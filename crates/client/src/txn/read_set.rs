@@ -50,9 +50,7 @@ impl KeyRead {
         match (self, pair) {
             (KeyRead::Absent, None) => true,
             (KeyRead::Absent, Some(_)) | (_, None) => false,
-            (KeyRead::Copied(value), Some(pair)) => {
-                *value == pair.value || mutant!("serializable_hashes_only_keys")
-            }
+            (KeyRead::Copied(value), Some(pair)) => *value == pair.value,
             (KeyRead::Hashed { digest: old, .. }, Some(pair)) => digest([pair]) == *old,
         }
     }
@@ -197,10 +195,8 @@ pub fn digest<'a>(pairs: impl IntoIterator<Item = &'a Pair>) -> [u8; 32] {
     for Pair { key, value } in pairs {
         hasher.update((key.len() as u64).to_be_bytes());
         hasher.update(key);
-        if !mutant!("serializable_hashes_only_keys") {
-            hasher.update((value.len() as u64).to_be_bytes());
-            hasher.update(value);
-        }
+        hasher.update((value.len() as u64).to_be_bytes());
+        hasher.update(value);
     }
     hasher.finalize().into()
 }

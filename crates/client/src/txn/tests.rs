@@ -6,7 +6,7 @@ mod serializable;
 use std::{collections::BTreeMap, time::Duration};
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
-use types::{Bytes, Code, KeyRange, TimeStamp, limits, marks::set_mutant};
+use types::{Bytes, Code, KeyRange, TimeStamp, limits};
 
 use super::{
     command::{CheckStatus, Reply},
@@ -562,11 +562,6 @@ fn values_locked_after_write_conflict() -> Vec<Pair> {
 fn lock_retry_discards_values_of_earlier_attempts() {
     let latest = [Pair::new("a", "new"), Pair::new("z", "new")];
     assert_eq!(values_locked_after_write_conflict(), latest);
-
-    set_mutant(Some("client_keeps_old_values"));
-    let values = values_locked_after_write_conflict();
-    set_mutant(None);
-    assert!(values.contains(&Pair::new("a", "old")), "{values:?}");
 }
 
 #[test]

@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use types::{Bytes, KeyRange, TimeStamp, limits, marks::mutant, sync::Mutex};
+use types::{Bytes, KeyRange, TimeStamp, limits, sync::Mutex};
 
 use super::{
     HeartBeat,
@@ -122,7 +122,7 @@ impl Transaction {
         for (key, entry) in &self.buffer {
             if *entry != Entry::CheckNotExists {
                 reads.remove_key(key);
-            } else if !mutant!("serializable_omits_existence_checks") {
+            } else {
                 // The check takes no lock, so it is a read like any other.
                 reads.record_key(key, None);
             }

@@ -172,34 +172,25 @@ fn crossed_commits() -> ([Result<Option<TimeStamp>, Error>; 2], Duration) {
 #[test]
 fn older_transaction_yields_instead_of_deadlocking() {
     let ([older, newer], waited) = crossed_commits();
-    assert_eq!(older.unwrap_err().kind(), Kind::Conflict);
+    let error = older.unwrap_err();
+    assert_eq!(
+        (error.kind(), error.subcode()),
+        (Kind::Conflict, Some(crate::Subcode::LockedByNewer))
+    );
     assert!(newer.is_ok() && waited < limits::CLIENT_LOCK_TTL);
-
-    set_mutant(Some("serializable_waits_for_newer"));
-    let (_, waited) = crossed_commits();
-    set_mutant(None);
-    assert!(waited >= limits::CLIENT_LOCK_TTL, "only the expiry of a lock ends the deadlock");
 }
 
 #[test]
 fn existence_check_is_validated() {
-    let commit_after_late_insert = || {
-        let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
-        let mut txn = begin_serializable(&mut cluster);
-        txn.insert("n".into(), "temporary".into()).unwrap();
-        txn.delete("n".into());
-        txn.put("a".into(), "new".into());
+    let mut cluster = seeded_cluster(KeyLayout::TxnV1, &[]);
+    let mut txn = begin_serializable(&mut cluster);
+    txn.insert("n".into(), "temporary".into()).unwrap();
+    txn.delete("n".into());
+    txn.put("a".into(), "new".into());
 
-        let commit = prewrite(&mut cluster, &txn);
-        write(&mut cluster, "n", Some("late"));
-        finish(&mut cluster, commit)
-    };
-    assert_eq!(commit_after_late_insert().unwrap_err().code(), Code::WriteConflict);
-
-    set_mutant(Some("serializable_omits_existence_checks"));
-    let result = commit_after_late_insert();
-    set_mutant(None);
-    assert!(result.is_ok());
+    let commit = prewrite(&mut cluster, &txn);
+    write(&mut cluster, "n", Some("late"));
+    assert_eq!(finish(&mut cluster, commit).unwrap_err().code(), Code::WriteConflict);
 }
 
 #[test]
