@@ -12,9 +12,13 @@ use std::{
 };
 
 use client::{CertificateFiles, Security, shell::http};
+use testkit::{
+    block_on,
+    command::{Running, output},
+};
 use types::catalogue::CATALOGUE;
 
-use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on, output};
+use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
 /// Compares `docs/reference/{name}.md` with the generated text. If `UPDATE_DOCS` is set, rewrites
 /// the page first.
@@ -129,7 +133,9 @@ fn cli_page_is_current() {
 #[test]
 fn bench_page_is_current() {
     let mut body = "`tinykv bench` measures a cluster. Its commands also take the \
-                    [global options](cli.md#tinykv). [Benchmarks](benchmarks.md) has results.\n"
+                    [global options](cli.md#tinykv). [Benchmarks](benchmarks.md) has results.\n\n\
+                    A command without a section of its own takes only the \
+                    [workload options](#workload-options).\n"
         .to_owned();
     let raw_get = without_global_options(&help(&["bench".to_owned(), "raw-get".to_owned()]));
     let shared = raw_get.split_once("\nOptions:\n").unwrap().1.trim_end();
@@ -140,7 +146,13 @@ fn bench_page_is_current() {
         let text = without_global_options(&text)
             .replace(shared, "      (the workload options)")
             .replace(without_target, "      (the workload options, except --target)");
-        body += &command_section(&path, 2, &text);
+
+        // The command list already has the first line of each help text.
+        let usage = format!("Usage: tinykv {} [OPTIONS]", path.join(" "));
+        let rest: Vec<&str> = text.trim().lines().skip(1).map(str::trim).collect();
+        if rest != ["", &usage, "", "Options:", "(the workload options)"] {
+            body += &command_section(&path, 2, &text);
+        }
     }
 
     writeln!(body, "\n## Workload options\n\n```text\n{shared}\n```").unwrap();
