@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 mod addresses;
+mod admin_failover;
 mod api_mode;
 mod backup;
 mod backup_coverage;
