@@ -26,6 +26,14 @@ impl StallingEngine {
 }
 
 impl Engine for StallingEngine {
+    fn inner(&self) -> Option<&dyn Engine> {
+        Some(&*self.inner)
+    }
+
+    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        self.inner.ingest(name, ranges)
+    }
+
     fn would_block(&self, _: usize) -> bool {
         self.is_stalled.load(Ordering::SeqCst)
     }

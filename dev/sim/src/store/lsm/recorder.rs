@@ -3,8 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use engine::{
-    ColumnFamily, Engine, Error, Op, Pairs, Progress, Result, Scrubbed, Snapshot, Stager,
-    Statistics, WriteBatch,
+    ColumnFamily, Engine, Error, Op, Pairs, Progress, Result, Snapshot, Stager, Statistics,
+    WriteBatch,
 };
 use types::{Bytes, KeyRange, sync::Mutex};
 
@@ -44,6 +44,10 @@ impl Recorder {
 }
 
 impl Engine for Recorder {
+    fn inner(&self) -> Option<&dyn Engine> {
+        Some(&*self.engine)
+    }
+
     fn write(&self, batch: WriteBatch) -> Result<()> {
         self.record_write(batch.ops().to_vec(), self.engine.write(batch))
     }
@@ -66,10 +70,6 @@ impl Engine for Recorder {
         let Some(stager) = self.engine.stage(name)? else { return Ok(None) };
         let model = self.model.clone();
         Ok(Some(Box::new(StageRecorder { stager, model, name: name.to_owned(), puts: Vec::new() })))
-    }
-
-    fn staged(&self) -> Vec<String> {
-        self.engine.staged()
     }
 
     fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
@@ -119,30 +119,6 @@ impl Engine for Recorder {
 
     fn middle_key(&self, cf: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.engine.middle_key(cf, range)
-    }
-
-    fn would_block(&self, bytes: usize) -> bool {
-        self.engine.would_block(bytes)
-    }
-
-    fn corrupt_ranges(&self) -> Vec<KeyRange> {
-        self.engine.corrupt_ranges()
-    }
-
-    fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
-        self.engine.scrub(bytes_max)
-    }
-
-    fn has_space_to_flush(&self) -> bool {
-        self.engine.has_space_to_flush()
-    }
-
-    fn headroom(&self) -> u64 {
-        self.engine.headroom()
-    }
-
-    fn reclaim_space(&self) {
-        self.engine.reclaim_space();
     }
 
     fn statistics(&self) -> Statistics {
