@@ -13,7 +13,7 @@ mod state;
 use std::time::Duration;
 
 use runtime::Rng;
-use types::{PeerId, PeerRole, RegionId, StoreId, limits, marks::mutant};
+use types::{PeerId, PeerRole, RegionId, limits, marks::mutant};
 
 use crate::{
     DispatchedStep, Error, LogPosition, OperatorInfo, Record, RegionInfo, Response, Result,
@@ -390,7 +390,7 @@ fn is_empty(view: &ClusterView<'_>, known: &KnownStore) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use types::{ApiMode, ClusterId, KeyRange, Peer, Region, RegionEpoch};
+    use types::{ApiMode, ClusterId, KeyRange, Peer, Region, RegionEpoch, StoreId};
 
     use super::*;
     use crate::{Now, StoreStats};

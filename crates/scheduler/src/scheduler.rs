@@ -652,8 +652,8 @@ impl Scheduler {
         self.oracle.restart();
     }
 
-    /// Applies a `MemberPut` or `MemberRemoved` record and queues it in the outbox. The caller keeps
-    /// the members in step with its Raft configuration.
+    /// Applies a `MemberPut` or `MemberRemoved` record and queues it in the outbox. The caller
+    /// keeps the members in step with its Raft configuration.
     pub fn commit_membership(&mut self, record: Record) {
         let is_membership = matches!(record, Record::MemberPut(_) | Record::MemberRemoved { .. });
         assert!(is_membership, "other records must come from a validated request");
