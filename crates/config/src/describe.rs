@@ -76,7 +76,9 @@ impl Config {
             Some(origin) => Some((setting.name, origin)),
             None => Some((setting.name, Origin::Flag(SET_BY_PROGRAM.to_owned()))),
         };
-        SETTINGS.iter().filter_map(explicit).collect()
+        let mut origins = BTreeMap::new();
+        origins.extend(SETTINGS.iter().filter_map(explicit));
+        origins
     }
 
     /// Records the origin of a setting's current value.
@@ -102,7 +104,9 @@ impl Loaded {
     /// Copies the origins into the configuration, so that they travel with it.
     pub(super) fn record_origins(&mut self) {
         let rows = self.rows().map(|(name, value, origin)| (name, (value, origin)));
-        self.config.origins = Origins(Arc::new(rows.collect()));
+        let mut origins = BTreeMap::new();
+        origins.extend(rows);
+        self.config.origins = Origins(Arc::new(origins));
     }
 }
 

@@ -40,7 +40,7 @@ pub(crate) fn entries(file: &File) -> Result<Vec<Entry>, Vec<Problem>> {
     }
     let mut entries = Vec::new();
     collect(file, "", table.get_ref(), &mut entries);
-    entries.sort_by_key(|entry| (entry.location.line, entry.location.column));
+    entries.sort_unstable_by_key(|entry| (entry.location.line, entry.location.column));
     Ok(entries)
 }
 
@@ -131,11 +131,14 @@ fn input(value: &Spanned<DeValue<'_>>) -> Input {
             None => Input::Other("a list with non-string items"),
         },
         DeValue::Table(table) => {
-            let pairs: Option<BTreeMap<String, String>> = table
-                .iter()
-                .map(|(key, value)| Some((key.get_ref().clone().into_owned(), text(value)?)))
-                .collect();
-            pairs.map_or(Input::Other("a table with non-string values"), Input::Table)
+            let mut pairs = BTreeMap::new();
+            for (key, value) in table {
+                let Some(value) = text(value) else {
+                    return Input::Other("a table with non-string values");
+                };
+                pairs.insert(key.get_ref().clone().into_owned(), value);
+            }
+            Input::Table(pairs)
         }
         DeValue::Float(x) => match x.as_str().replace('_', "").parse() {
             Ok(x) => Input::Float(x),

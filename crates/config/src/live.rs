@@ -51,23 +51,28 @@ pub fn is_live(name: &str) -> bool {
 impl Overrides {
     /// Extracts the overrides from the scheduler's persisted settings.
     pub fn from_persisted(persisted: &BTreeMap<String, String>) -> Overrides {
-        let entries = SETTINGS.iter().filter_map(|setting| {
+        let mut overrides = BTreeMap::new();
+        for setting in SETTINGS {
             let name = setting.name;
-            let value = persisted.get(persisted_name(name))?;
+            let Some(value) = persisted.get(persisted_name(name)) else { continue };
             let is_set = !value.is_empty() || is_replication(name);
-            (is_set && is_live(name)).then(|| (name.to_owned(), value.clone()))
-        });
-        Overrides(entries.collect())
+            if is_set && is_live(name) {
+                overrides.insert(name.to_owned(), value.clone());
+            }
+        }
+        Overrides(overrides)
     }
 
     /// Returns the settings that the scheduler must persist to replace `previous` with these
     /// overrides. The result excludes [`MAX_REPLICAS`].
     pub fn to_persisted(&self, previous: &Overrides) -> BTreeMap<String, String> {
         let names = previous.0.keys().chain(self.0.keys()).filter(|name| *name != MAX_REPLICAS);
-        let entry = |name: &String| {
-            (persisted_name(name).to_owned(), self.0.get(name).cloned().unwrap_or_default())
-        };
-        names.map(entry).collect()
+        let mut persisted = BTreeMap::new();
+        for name in names {
+            let value = self.0.get(name).cloned().unwrap_or_default();
+            persisted.insert(persisted_name(name).to_owned(), value);
+        }
+        persisted
     }
 }
 

@@ -143,7 +143,11 @@ pub fn placement_to_json(
         Value::Array(_) => Value::String((setting.to_text)(&config)),
         other => other,
     };
-    section.settings().map(|(name, setting)| (name, to_json(setting))).collect()
+    let mut values = BTreeMap::new();
+    for (name, setting) in section.settings() {
+        values.insert(name, to_json(setting));
+    }
+    values
 }
 
 /// Applies the persisted overrides to the configured `schedule` of a new scheduler leader.

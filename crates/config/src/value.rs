@@ -357,17 +357,16 @@ impl SettingValue for BTreeMap<String, String> {
                 let table = text.trim().parse::<toml::Value>().and_then(toml::Value::try_into);
                 table.map_err(|_| format!("must be {}, got {text}", Self::TAKES))
             }
-            Input::Text(text) => text
-                .split([',', ';'])
-                .map(str::trim)
-                .filter(|pair| !pair.is_empty())
-                .map(|pair| {
-                    let (key, value) = pair.split_once('=').ok_or_else(|| {
-                        format!("must be a list of KEY=VALUE pairs, got \"{pair}\"")
-                    })?;
-                    Ok((key.trim().to_owned(), value.trim().to_owned()))
-                })
-                .collect(),
+            Input::Text(text) => {
+                let mut table = BTreeMap::new();
+                for pair in text.split([',', ';']).map(str::trim).filter(|pair| !pair.is_empty()) {
+                    let Some((key, value)) = pair.split_once('=') else {
+                        return Err(format!("must be a list of KEY=VALUE pairs, got \"{pair}\""));
+                    };
+                    table.insert(key.trim().to_owned(), value.trim().to_owned());
+                }
+                Ok(table)
+            }
             other => Err(other.mismatch(Self::TAKES)),
         }
     }

@@ -117,7 +117,9 @@ impl KeySet {
 
     /// Keeps only the newest data key, and stops accepting plaintext.
     pub fn retire_old_keys(&mut self) {
-        self.secrets = self.secrets.pop_last().into_iter().collect();
+        while self.secrets.len() > 1 {
+            self.secrets.pop_first();
+        }
         self.plaintext = Plaintext::Rejected;
         self.generation += 1;
     }

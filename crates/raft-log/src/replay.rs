@@ -116,11 +116,12 @@ impl Replay {
     /// # Errors
     /// Returns a description of what is missing if any region is incomplete.
     pub(crate) fn finish(self) -> Result<BTreeMap<u64, Region>, String> {
-        let finish = |(id, partial): (u64, PartialRegion)| {
+        let mut regions = BTreeMap::new();
+        for (id, partial) in self.regions {
             let region = partial.finish().map_err(|detail| format!("region {id}: {detail}"))?;
-            Ok((id, region))
-        };
-        self.regions.into_iter().map(finish).collect()
+            regions.insert(id, region);
+        }
+        Ok(regions)
     }
 }
 

@@ -15,6 +15,8 @@ pub fn spawn<T: Send + 'static>(
     name: &str,
     body: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<thread::JoinHandle<T>> {
+    // Starting a thread takes a lot of generic code. With a box, all bodies share one copy of it.
+    let body: Box<dyn FnOnce() -> T + Send> = Box::new(body);
     thread::Builder::new().name(name.to_owned()).spawn(body)
 }
 

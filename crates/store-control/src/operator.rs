@@ -43,8 +43,9 @@ pub fn action(instruction: Instruction) -> Option<Action> {
 /// most [`SPLIT_REGIONS_MAX`] keys.
 pub fn split_keys(region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
     let is_inside = |key: &Bytes| region.range.start < key && region.range.contains(key);
-    let keys: BTreeSet<Bytes> = keys.into_iter().filter(is_inside).collect();
-    keys.into_iter().take(SPLIT_REGIONS_MAX as usize).collect()
+    let mut sorted = BTreeSet::new();
+    sorted.extend(keys.into_iter().filter(is_inside));
+    sorted.into_iter().take(SPLIT_REGIONS_MAX as usize).collect()
 }
 
 /// Pairs each split key with the IDs that the scheduler allocated for its new region.

@@ -1,6 +1,6 @@
 //! Opens and accepts connections according to a process's TLS settings.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, pin::Pin, sync::Arc, time::Duration};
 
 use rustls::pki_types::{ServerName, UnixTime};
 use tokio::{
@@ -179,7 +179,16 @@ impl Security {
         Ok(firewall.filter(self.connect_unfiltered(address, protocol).await?, port))
     }
 
-    async fn connect_unfiltered(&self, address: &str, protocol: Protocol) -> io::Result<Stream> {
+    /// Returns a boxed future, so that the handshake is not compiled again in each calling crate.
+    fn connect_unfiltered<'a>(
+        &'a self,
+        address: &'a str,
+        protocol: Protocol,
+    ) -> Pin<Box<dyn Future<Output = io::Result<Stream>> + Send + Sync + 'a>> {
+        Box::pin(self.dial_and_handshake(address, protocol))
+    }
+
+    async fn dial_and_handshake(&self, address: &str, protocol: Protocol) -> io::Result<Stream> {
         let stream = dial(address).await?;
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
 

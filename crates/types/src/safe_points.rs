@@ -15,10 +15,6 @@ use crate::{
 /// carries all of them, at 12 bytes each.
 pub const KEYSPACES_MAX: usize = 4096;
 
-/// The ID prefix of the GC barriers that apply to one keyspace. The keyspace ID, a slash and the
-/// barrier's name follow.
-pub const KEYSPACE_BARRIER_PREFIX: &str = "tinykv-keyspace/";
-
 /// The highest keyspace ID.
 pub const KEYSPACE_ID_MAX: u32 = (1 << 24) - 1;
 
@@ -98,7 +94,9 @@ impl KeyspaceSafePoints {
 /// Skips IDs that no keyspace can have.
 impl FromIterator<(u32, TimeStamp)> for KeyspaceSafePoints {
     fn from_iter<I: IntoIterator<Item = (u32, TimeStamp)>>(pairs: I) -> KeyspaceSafePoints {
-        KeyspaceSafePoints(pairs.into_iter().filter(|(id, _)| *id <= KEYSPACE_ID_MAX).collect())
+        let mut safe_points = BTreeMap::new();
+        safe_points.extend(pairs.into_iter().filter(|(id, _)| *id <= KEYSPACE_ID_MAX));
+        KeyspaceSafePoints(safe_points)
     }
 }
 

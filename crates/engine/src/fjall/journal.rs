@@ -128,7 +128,7 @@ pub(super) fn journals(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
             .and_then(|name| name.to_str()?.strip_suffix(".jnl")?.parse::<u64>().ok());
         journals.extend(number.map(|number| (number, path)));
     }
-    journals.sort();
+    journals.sort_unstable();
     Ok(journals)
 }
 

@@ -114,7 +114,7 @@ impl Damage {
             }
         }
 
-        holes.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        holes.sort_unstable_by(|a, b| a.range.start.cmp(&b.range.start));
         holes.dedup_by(|next, hole| {
             let overlaps = next.range.start < hole.range.end;
             if overlaps {

@@ -113,7 +113,7 @@ impl GarbageFinder {
 
         self.checked.retain(|id, _| !skipped.contains(id));
         self.is_behind = !skipped.is_empty();
-        self.suspects.sort_by(|a, b| (&b.start, &b.end).cmp(&(&a.start, &a.end)));
+        self.suspects.sort_unstable_by(|a, b| (&b.start, &b.end).cmp(&(&a.start, &a.end)));
         self.suspects.dedup();
         Ok(())
     }

@@ -55,7 +55,7 @@ impl Fs for RealFs {
         let mut paths = fs::read_dir(or_current_dir(dir))?
             .map(|entry| Ok(dir.join(entry?.file_name())))
             .collect::<io::Result<Vec<PathBuf>>>()?;
-        paths.sort();
+        paths.sort_unstable();
         Ok(paths)
     }
 

@@ -118,13 +118,12 @@ impl SimFs {
         }
 
         // If a directory was lost, everything in it is lost too.
-        let reachable: BTreeSet<PathBuf> = names
-            .keys()
-            .filter(|path| {
-                path.ancestors().skip(1).all(|dir| is_root(dir) || names.contains_key(dir))
-            })
-            .cloned()
-            .collect();
+        let mut reachable = BTreeSet::new();
+        for path in names.keys() {
+            if path.ancestors().skip(1).all(|dir| is_root(dir) || names.contains_key(dir)) {
+                reachable.insert(path.clone());
+            }
+        }
         names.retain(|path, _| reachable.contains(path));
 
         // Decide which unsynced writes survive in each file.
