@@ -361,7 +361,7 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
         } else {
             ("follower", if facts.has_leader() { Severity::Good } else { Severity::Warning })
         };
-        let is_slow = facts.faults.scheduler_disk_delay_ms.contains_key(&member.id);
+        let is_slow = snapshot.faults.scheduler_disk_delay_ms.contains_key(&member.id);
         let severity = if is_slow { Severity::Critical } else { severity };
         model::Scheduler {
             id: member.id,
