@@ -76,7 +76,8 @@ impl Scan {
         };
         let end = self.read_page(target, &source, add).await?;
 
-        let mut response = Map::from_iter([("pairs".to_owned(), pairs.into())]);
+        let mut response = Map::new();
+        response.insert("pairs".to_owned(), pairs.into());
         match end {
             PageEnd::After(key) => Encoding::Base64.set(&mut response, "cursor", key.as_deref()),
             PageEnd::Last(digest) => {

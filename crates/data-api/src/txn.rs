@@ -182,11 +182,16 @@ impl Txn {
                 let mut pair = Map::new();
                 self.encoding.set(&mut pair, "key", Some(key));
                 self.encoding.set(&mut pair, "value", values.next().flatten().as_deref());
-                Map::from_iter([("get".to_owned(), pair.into())]).into()
+                let mut result = Map::new();
+                result.insert("get".to_owned(), pair.into());
+                result.into()
             }
         });
-        let results = ("results".to_owned(), results.collect());
-        Map::from_iter([("succeeded".to_owned(), outcome.has_succeeded.into()), results])
+
+        let mut response = Map::new();
+        response.insert("succeeded".to_owned(), outcome.has_succeeded.into());
+        response.insert("results".to_owned(), results.collect());
+        response
     }
 
     fn branch(&self, has_succeeded: bool) -> &[Op] {
