@@ -13,7 +13,7 @@ use raft_log::RaftLog;
 use types::{
     KeyMode, KeyRange, TimeStamp,
     changes::{Change, Limits, Outcome, Page, Poll, Position, Request},
-    marks::{mutant, sometimes},
+    marks::sometimes,
 };
 
 use crate::{command::Command, layout::Layout};
@@ -95,8 +95,7 @@ impl ChangeBudget {
 impl PageReader<'_> {
     pub(crate) fn read(mut self, key_mode: KeyMode) -> txn::Result<Outcome> {
         let position = self.valid_position();
-        let is_below_floor = position.is_some_and(|position| self.poll.since < position.floor)
-            && !mutant!("feed_ignores_floor");
+        let is_below_floor = position.is_some_and(|position| self.poll.since < position.floor);
         let from_log = match (key_mode, position) {
             (KeyMode::Txn, Some(position)) if !is_below_floor => {
                 self.versions_from_log(position)?

@@ -71,9 +71,6 @@ impl PageReader<'_> {
         };
         let ts = history::visible_from(ts, &write);
         if write.ingested_by.is_some() {
-            if mutant!("feed_ignores_ingest") {
-                return true;
-            }
             // A leader of release 0.1.0 can apply an ingest after a poll has passed its timestamp.
             let is_new = self.poll.position.is_some_and(|position| index > position.applied_index);
             if is_new && ts <= self.poll.since {
@@ -114,9 +111,6 @@ impl PageReader<'_> {
         if has_more && versions.is_empty() {
             sometimes!("feed: one transaction exceeds a page");
             return Ok(None);
-        }
-        if mutant!("feed_position_passes_until") {
-            commits.done_index = self.applied.index;
         }
 
         let position = Position { index: commits.done_index, floor: commits.until, ..self.applied };
