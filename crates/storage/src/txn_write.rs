@@ -13,7 +13,7 @@ use txn::{
 use types::{Bytes, Modify, TimeStamp, safe_points::SafePoints};
 
 /// A transactional command that a [`Storage`](crate::Storage) can execute.
-pub trait TxnWrite: Command<Response: Send> + Sync {
+pub trait TxnWrite: Command<Response: Send + Sync> + Sync {
     /// What the command is for.
     const PURPOSE: Purpose;
 

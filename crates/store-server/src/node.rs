@@ -92,18 +92,8 @@ pub struct StoreNode {
 impl StoreNode {
     /// Starts the `nth` store of this process (counting from 0) and spawns its background tasks
     /// into `tasks`. An empty listen address disables the corresponding port.
-    pub async fn start(
-        config: &Arc<Config>,
-        nth: usize,
-        process: &Process,
-        scheduler: SchedulerClient,
-        tasks: &mut JoinSet<()>,
-    ) -> Result<StoreNode, StartError> {
-        StoreNode::start_on(&StoreMemory::default(), config, nth, process, scheduler, tasks).await
-    }
-
-    /// Like [`StoreNode::start`], but an in-memory store keeps its data in `memory`. No other
-    /// running store may use `memory`.
+    ///
+    /// An in-memory store keeps its data in `memory`. No other running store may use `memory`.
     ///
     /// The future is boxed, so that the calling crates do not compile the whole server again.
     pub fn start_on<'a>(

@@ -123,7 +123,7 @@ impl RpcLatency {
     }
 
     /// Counts `response` if it reports a failure.
-    pub(crate) fn count_errors(&self, response: &(impl Outcome + ?Sized)) {
+    pub(crate) fn count_errors(&self, response: &impl Outcome) {
         if response.region_error().is_some() {
             self.errors.region.fetch_add(1, Relaxed);
         } else if response.has_other_error() {
@@ -200,12 +200,11 @@ impl RpcLatency {
         }
     }
 
-    fn complete(&self, trace: &Trace, response: &dyn Outcome) {
+    fn complete(&self, trace: &Trace, outcome: &'static str) {
         let total_us = self.micros_since(trace.start);
         self.count_latency(trace.method, total_us, 1);
-        self.count_errors(response);
         if self.slow_log.is_slow(total_us) {
-            self.slow_log.add(*trace, total_us, outcome_name(response), 1);
+            self.slow_log.add(*trace, total_us, outcome, 1);
         }
     }
 
@@ -264,7 +263,8 @@ impl<F: Future<Output: Outcome>> Future for Timed<'_, F> {
         });
 
         if let Poll::Ready(response) = &poll {
-            timer.latency.complete(&timer.trace, response);
+            timer.latency.count_errors(response);
+            timer.latency.complete(&timer.trace, outcome_name(response));
         }
         poll
     }
@@ -283,7 +283,7 @@ impl Drop for Timer<'_> {
     }
 }
 
-fn outcome_name(response: &dyn Outcome) -> &'static str {
+fn outcome_name(response: &impl Outcome) -> &'static str {
     if response.region_error().is_some() {
         "region_error"
     } else if response.has_other_error() {

@@ -79,7 +79,7 @@ impl KvService {
                 };
             }
 
-            range.start = key::successor(last);
+            range.start = key::successor(&last);
             runtime::offload::enter_heavy().await;
         }
     }

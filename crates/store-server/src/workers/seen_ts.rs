@@ -9,6 +9,8 @@ use rpc::{
 use storage::Storage;
 use types::{ClusterLevel, Seen};
 
+use crate::start_error;
+
 /// Periodically fetches a TSO timestamp and persists it. Runs until the process drains.
 pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process) {
     let mut tick = timer::ticks(storage::PERSIST_INTERVAL);
@@ -23,7 +25,8 @@ pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process)
 
         let Some(ts) = storage.ts_to_resolve().await else { continue };
         let recorder = storage.clone();
-        let recorded = blocking(move || recorder.persist_seen(ts)).await;
+        let persist = move || recorder.persist_seen(ts).map_err(start_error::from_storage);
+        let recorded = blocking(persist).await;
         if let Err(error) = recorded {
             tracing::warn!(%error, "failed to persist the latest seen timestamp");
         }

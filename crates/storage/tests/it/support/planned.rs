@@ -64,6 +64,18 @@ impl fmt::Debug for PlannedEngine {
 }
 
 impl Engine for PlannedEngine {
+    fn inner(&self) -> Option<&dyn Engine> {
+        Some(&self.memory)
+    }
+
+    fn progress(&self) -> engine::Progress {
+        engine::Progress::UNKNOWN
+    }
+
+    fn ingest(&self, name: &str, ranges: &[(ColumnFamily, KeyRange)]) -> Result<()> {
+        self.run_planned(|| self.memory.ingest(name, ranges))
+    }
+
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
         self.memory.snapshot()
     }

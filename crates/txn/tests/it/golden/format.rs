@@ -125,7 +125,9 @@ fn lock_details(info: &LockInfo) -> String {
     if info.use_async_commit {
         out += ", async";
     }
-    if !info.secondaries.is_empty() {
+    // A flashback fence is a delete lock that keeps its end key in this list.
+    let may_be_fence = info.kind == LockKind::Delete && !info.use_async_commit;
+    if !info.secondaries.is_empty() && !may_be_fence {
         out += &format!(" with {}", text_list(&info.secondaries));
     }
     out
