@@ -12,18 +12,22 @@ use rpc::{
     net::{acceptor::Access, listen::Phase},
     process::Process,
 };
-use runtime::real::RealClock;
+use runtime::{Backoff, real::RealClock};
 use scheduler_server::SchedulerNode;
 use storage::Storage;
 use store_server::{
-    SchedulerClient, StoreNode,
+    SchedulerClient, StoreMemory, StoreNode,
     waiting::{self, Waiting},
 };
 use tls::Security;
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{sync::watch, task::JoinSet, time::Instant};
 use types::{ClusterId, Code, StoreId};
 
 use crate::web;
+
+/// How long a starting store retries while the scheduler in the same process is unavailable. The
+/// limit only needs to cover elections on an overloaded machine.
+const START_RETRY: Duration = Duration::from_secs(20);
 
 /// The cluster ID and listening addresses of a started server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,8 +95,8 @@ fn check_data_dir(config: &Config) -> Result<(), StartError> {
 pub struct Server {
     ready: Ready,
     process: Process,
-    /// All listener and background tasks, in no particular order.
-    tasks: JoinSet<()>,
+    /// All listener and background tasks. Each store has its own set.
+    tasks: Vec<JoinSet<()>>,
     /// The task that reloads certificates and logs warnings about them. The task runs until this
     /// `JoinSet` is dropped.
     monitor: JoinSet<()>,
@@ -185,17 +189,26 @@ impl Server {
             Some(scheduler) => SchedulerClient::Local(scheduler.local()),
             None => SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?,
         };
+        // The caller retries if the scheduler is remote.
+        let retry_for = if roles.scheduler { START_RETRY } else { Duration::ZERO };
+
+        let mut tasks = vec![tasks];
         let mut stores = Vec::new();
         let store_count = if roles.store { config.node.stores } else { 0 };
         for nth in 0..store_count {
             let config = Arc::new(config.of_store(nth));
             let placement = placement.clone();
-            let started = StoreNode::start(&config, nth, &process, placement, &mut tasks).await;
-            if started.is_err() {
-                // Release the ports, because the caller may bind them again.
-                tasks.shutdown().await;
+            match start_store(&config, nth, &process, placement, retry_for).await {
+                Ok((store, store_tasks)) => {
+                    stores.push(store);
+                    tasks.push(store_tasks);
+                }
+                Err(error) => {
+                    // Release the ports, because the caller may bind them again.
+                    abort_all(&mut tasks).await;
+                    return Err(error);
+                }
             }
-            stores.push(started?);
         }
 
         Ok(Server::assemble(process, tasks, schedulers, stores))
@@ -204,7 +217,7 @@ impl Server {
     /// Creates the server that owns the started `schedulers` and `stores`.
     fn assemble(
         process: Process,
-        tasks: JoinSet<()>,
+        tasks: Vec<JoinSet<()>>,
         schedulers: Vec<SchedulerNode>,
         stores: Vec<StoreNode>,
     ) -> Server {
@@ -279,14 +292,16 @@ impl Server {
         }
 
         let drained = tokio::time::timeout(deadline, async {
-            while self.tasks.join_next().await.is_some() {}
+            for tasks in &mut self.tasks {
+                while tasks.join_next().await.is_some() {}
+            }
         });
         if drained.await.is_err() {
             tracing::warn!(?deadline, "requests still in flight at the shutdown deadline");
         }
 
         self.process.phase.send_replace(Phase::Stopped);
-        self.tasks.shutdown().await;
+        abort_all(&mut self.tasks).await;
 
         let stores = std::mem::take(&mut self.stores);
         let schedulers = std::mem::take(&mut self.schedulers);
@@ -356,6 +371,54 @@ async fn start_schedulers_for_stores(
     started
 }
 
+/// Starts the `nth` store of this process, and returns it with its tasks. Retries for `retry_for`
+/// while the scheduler is unavailable, because the group can lose its leader at any time.
+async fn start_store(
+    config: &Arc<Config>,
+    nth: usize,
+    process: &Process,
+    scheduler: SchedulerClient,
+    retry_for: Duration,
+) -> Result<(StoreNode, JoinSet<()>), StartError> {
+    // An in-memory store must keep its identity, because a failed attempt may have registered it.
+    let memory = StoreMemory::default();
+    let started_at = Instant::now();
+    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+
+    loop {
+        let mut tasks = JoinSet::new();
+        let started =
+            StoreNode::start_on(&memory, config, nth, process, scheduler.clone(), &mut tasks).await;
+        let error = match started {
+            Ok(store) => return Ok((store, tasks)),
+            Err(error) => error,
+        };
+
+        // Release the ports, because the next attempt binds them again.
+        tasks.shutdown().await;
+        if !is_scheduler_unavailable(&error) || started_at.elapsed() >= retry_for {
+            return Err(error);
+        }
+        tracing::info!(%error, "scheduler is unavailable; retrying the store's startup");
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
+/// Returns true if `error` may end with the next election of a scheduler leader.
+fn is_scheduler_unavailable(error: &StartError) -> bool {
+    matches!(error.code(), Code::SchedulerUnreachable | Code::SchedulerFollows | Code::ServerIsBusy)
+}
+
+/// Aborts all tasks at once, and waits until they have ended.
+async fn abort_all(sets: &mut [JoinSet<()>]) {
+    for tasks in &mut *sets {
+        tasks.abort_all();
+    }
+    for tasks in sets {
+        tasks.shutdown().await;
+    }
+}
+
 /// Waits for the first fatal error that a component reports on `stopped`.
 async fn wait_for_failure(mut stopped: watch::Receiver<Option<StopCause>>) -> StopCause {
     let cause = stopped.wait_for(Option::is_some).await.map(|cause| cause.clone());
@@ -363,5 +426,32 @@ async fn wait_for_failure(mut stopped: watch::Receiver<Option<StopCause>>) -> St
         Ok(cause) => cause.expect("stop cause should be set after the wait"),
         // The server was dropped, so nothing can fail any more.
         Err(_) => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use config::EngineKind;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn store_retries_until_the_limit_while_the_scheduler_is_unavailable() {
+        let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoints = [unresponsive.local_addr().unwrap().to_string()];
+        let process = Process::new(Access::default());
+        let scheduler = SchedulerClient::remote(&endpoints, &process.access.security).unwrap();
+
+        let mut config = Config::default();
+        config.storage.engine = EngineKind::Memory;
+        config.server.addr.clear();
+        config.server.status_addr.clear();
+
+        let started_at = Instant::now();
+        let started = start_store(&Arc::new(config), 0, &process, scheduler, START_RETRY).await;
+        assert_eq!(started.unwrap_err().code(), Code::SchedulerUnreachable);
+        assert!((START_RETRY..2 * START_RETRY).contains(&started_at.elapsed()));
     }
 }

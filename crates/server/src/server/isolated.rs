@@ -17,8 +17,6 @@ mod machine;
 mod node;
 mod thread;
 
-use std::time::Duration;
-
 use config::{ApiModeSource, Config, StartError, StopCause, as_configured};
 use futures_util::{
     FutureExt as _,
@@ -31,15 +29,11 @@ use tokio::{sync::watch, task::JoinSet};
 use types::Code;
 
 use self::machine::{Role, SchedulerLink, Shared};
-use super::{Ready, check_data_dir, wait_for_failure};
+use super::{Ready, START_RETRY, check_data_dir, wait_for_failure};
 
 pub use node::{Identity, IsolatedNode, State};
 pub use scheduler_server::{MemberView, RegionsView, SchedulerNode};
 pub use store_server::{Replica, StoreNode};
-
-/// How long a store of a starting cluster retries while the scheduler is unavailable. The scheduler
-/// runs in the same process, so the limit only needs to cover elections on an overloaded machine.
-const START_RETRY: Duration = Duration::from_secs(20);
 
 /// A running cluster of isolated nodes. Dropping the value crashes all nodes.
 #[derive(Debug)]

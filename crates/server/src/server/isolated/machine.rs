@@ -10,9 +10,9 @@ use scheduler_server::SchedulerNode;
 use store_server::{SchedulerClient, StoreMemory, StoreNode};
 use tls::Firewall;
 use tokio::{net::TcpSocket, sync::watch, task::JoinSet, time::Instant};
-use types::{Code, sync::Mutex};
+use types::sync::Mutex;
 
-use crate::{Ready, Server};
+use crate::{Ready, Server, server::is_scheduler_unavailable, web};
 
 /// The delay before a starting store tries the scheduler again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -147,7 +147,7 @@ impl Machine {
                     &config,
                     self.nth,
                     &process,
-                    crate::web::mount,
+                    web::mount,
                     &mut tasks,
                 );
                 schedulers.push(member.await?);
@@ -170,12 +170,11 @@ impl Machine {
             }
         }
 
-        Ok(Server::assemble(process, tasks, schedulers, stores))
+        Ok(Server::assemble(process, vec![tasks], schedulers, stores))
     }
 
     fn is_transient(&self, error: &StartError) -> bool {
-        let codes = [Code::SchedulerUnreachable, Code::SchedulerFollows, Code::ServerIsBusy];
-        matches!(self.role, Role::Store(..)) && codes.contains(&error.code())
+        matches!(self.role, Role::Store(..)) && is_scheduler_unavailable(error)
     }
 
     /// Replaces the configured listen addresses, whose port may be 0, with the bound addresses.
