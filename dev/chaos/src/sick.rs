@@ -13,11 +13,15 @@ mod moves;
 use std::{convert::Infallible, time::Duration};
 
 use anyhow::{Context, ensure};
-use selfks::Checks;
 use testkit::{cluster::NodeId, network::Flow};
 use tokio::{task::JoinSet, time::sleep};
 use types::StoreId;
 
+use self::checks::{Checks, Expected};
+pub(crate) use self::{
+    checks::{REACTION_TIMEOUT, wait_until_healthy},
+    moves::MoveCounter,
+};
 use crate::{
     admin::Admin,
     connect::wait_for,
@@ -26,11 +30,6 @@ use crate::{
     load::{self, Profile},
     nemesis::isolate,
     stage::Stage,
-};
-
-pub(crate) use self::{
-    checks::{REACTION_TIMEOUT, wait_until_healthy},
-    moves::MoveCounter,
 };
 
 /// The number of stores. Replicas can move only if there are more stores than replicas.
