@@ -21,7 +21,7 @@ use client::{Client, Options, scheduler::Scheduler};
 use eventually::{WithDeadline, eventually};
 use proto::pdpb;
 use server::{Config, Server, config::EngineKind};
-use testkit::http::{http, http_with};
+use testkit::http::{http, send_http};
 use tokio::sync::watch;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status};
@@ -394,10 +394,13 @@ async fn test_not_leader() {
 
     // PD's test requests the member list, but every tinykv member serves the member list locally.
     // Request a path that followers forward instead.
-    let get = async |headers| {
-        let address = servers[1].ready().scheduler;
-        http_with(address, "GET", "/pd/api/v1/config/replicate", headers, "").await.0
+    let get = async |headers: &str| {
+        let address = servers[1].ready().scheduler.unwrap();
+        let headers = format!("Host: test\r\n{headers}");
+        let response = send_http(address, "GET", "/pd/api/v1/config/replicate", &headers, b"");
+        let mut response = response.await.unwrap();
+        (response.status, response.headers.remove("tinykv-not-applied"))
     };
-    assert_eq!(get("").await, 200);
-    assert_eq!(get("PD-Redirector: pd\r\n").await, 500);
+    assert_eq!(get("").await, (200, None));
+    assert_eq!(get("PD-Redirector: pd\r\n").await, (500, Some("true".to_owned())));
 }
