@@ -63,7 +63,9 @@ async fn only_the_current_follower_can_write() {
     assert_eq!(put(1).await, Ok(()));
     let mut txn = client.txn().begin().await.unwrap();
     txn.put("k", "v").await.unwrap();
-    assert!(txn.commit().await.unwrap_err().to_string().contains("read-only standby"));
+    let error = txn.commit().await.unwrap_err();
+    assert!(error.to_string().contains("read-only standby"));
+    assert_eq!(error.subcode(), Some(client::Subcode::ReadOnlyStandby));
     let response =
         http::delete(&cluster.endpoints()[0], "/api/v1/kv/k?mode=raw", TIMEOUT).await.unwrap();
     assert!(response.status == 400 && response.body.contains("--promote"), "{response:?}");
