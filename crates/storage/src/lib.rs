@@ -72,4 +72,3 @@ pub use shell::{Driven, Driver, EntryApplier};
 pub use statistics::Statistics;
 pub use traffic::pick;
 pub use txn_write::{Purpose, TxnWrite};
-pub use types::key::RangeSet;
