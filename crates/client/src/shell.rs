@@ -35,6 +35,9 @@
 //!
 //! Routing and retry decisions for store requests are made in `call.rs`, not here. The client's
 //! futures can be dropped at any point, but the outcome of an in-flight write is then unknown.
+//!
+//! The body of an `async fn` is compiled again in every crate that awaits it. Large bodies
+//! therefore return a boxed future, and the public functions above them stay thin.
 
 #[doc(hidden)]
 pub mod admin;
@@ -210,37 +213,43 @@ impl Client {
         options: Options,
         security: Security,
     ) -> Result<Client> {
-        let scheduler =
-            Scheduler::with_security(endpoints, options.connect_timeout, security.clone())?;
-        let scheduler = Arc::new(scheduler);
-        scheduler.ensure_cluster_id().await?;
+        let scheduler = Scheduler::with_security(endpoints, options.connect_timeout, security)?;
+        Client::open(scheduler, options).await
+    }
 
-        let api_mode = match options.api_mode {
-            Some(mode) => Some(mode),
-            None => scheduler.cluster_state().await.map(|_| scheduler.api_mode())?,
-        };
+    fn open(scheduler: Scheduler, options: Options) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(async move {
+            let security = scheduler.security().clone();
+            let scheduler = Arc::new(scheduler);
+            scheduler.ensure_cluster_id().await?;
 
-        let inner = Inner {
-            timestamps: TimestampOracle::new(Arc::clone(&scheduler)),
-            gc_barrier: BarrierKeeper::new(Arc::clone(&scheduler)),
-            scheduler,
-            connections: Connections::new(
-                options.connections_per_store,
-                options.batch,
-                options.connect_timeout,
-                security,
-            ),
-            routes: Mutex::new(RegionCache::new()),
-            call: options.call,
-            seed: options.seed.unwrap_or_else(random_seed),
-            calls: AtomicU64::new(0),
-            epoch: Instant::now(),
-        };
-        Ok(Client {
-            inner: Arc::new(inner),
-            scope: api_mode.map(Scope::of),
-            request_source: "",
-            standby_token: 0,
+            let api_mode = match options.api_mode {
+                Some(mode) => Some(mode),
+                None => scheduler.cluster_state().await.map(|_| scheduler.api_mode())?,
+            };
+
+            let inner = Inner {
+                timestamps: TimestampOracle::new(Arc::clone(&scheduler)),
+                gc_barrier: BarrierKeeper::new(Arc::clone(&scheduler)),
+                scheduler,
+                connections: Connections::new(
+                    options.connections_per_store,
+                    options.batch,
+                    options.connect_timeout,
+                    security,
+                ),
+                routes: Mutex::new(RegionCache::new()),
+                call: options.call,
+                seed: options.seed.unwrap_or_else(random_seed),
+                calls: AtomicU64::new(0),
+                epoch: Instant::now(),
+            };
+            Ok(Client {
+                inner: Arc::new(inner),
+                scope: api_mode.map(Scope::of),
+                request_source: "",
+                standby_token: 0,
+            })
         })
     }
 
@@ -297,46 +306,55 @@ impl Client {
     }
 
     /// Runs one operation to completion.
-    pub(crate) async fn run(&self, request: Request, options: CallOptions) -> Result<Response> {
-        self.run_with_ttls(request, options, None).await
+    pub(crate) fn run(
+        &self,
+        request: Request,
+        options: CallOptions,
+    ) -> BoxFuture<'_, Result<Response>> {
+        self.run_with_ttls(request, options, None)
     }
 
     /// Runs one operation. For a batch put, `ttls` overrides the TTL of the request.
-    async fn run_with_ttls(
-        &self,
+    fn run_with_ttls<'a>(
+        &'a self,
         request: Request,
         mut options: CallOptions,
-        ttls: Option<&send::Ttls>,
-    ) -> Result<Response> {
-        options.timeout = self.wait_for_scope(options.timeout).await?;
-        let inner = &*self.inner;
-        let layout = self.layout_of(&request);
-        let mut call = Call::new(request, layout, options, self.next_seed());
+        ttls: Option<&'a send::Ttls>,
+    ) -> BoxFuture<'a, Result<Response>> {
+        Box::pin(async move {
+            options.timeout = self.wait_for_scope(options.timeout).await?;
+            let inner = &*self.inner;
+            let layout = self.layout_of(&request);
+            let mut call = Call::new(request, layout, options, self.next_seed());
 
-        let mut outputs = Vec::with_capacity(1);
-        let mut in_flight = FuturesUnordered::new();
-        let mut input = Input::Start;
-        loop {
-            {
-                let mut routes = inner.routes.lock();
-                call.step(inner.epoch.elapsed(), input, &mut routes, &mut outputs);
-            }
-
-            // Most operations have one request in flight at a time. Await that request directly, to
-            // avoid the overhead of `FuturesUnordered`.
-            input = match outputs.pop() {
-                Some(Output::Done(result)) => return result,
-                Some(output) if outputs.is_empty() && in_flight.is_empty() => {
-                    self.perform(output, ttls).await
+            let mut outputs = Vec::with_capacity(1);
+            let mut in_flight = FuturesUnordered::new();
+            let mut input = Input::Start;
+            loop {
+                {
+                    let mut routes = inner.routes.lock();
+                    call.step(inner.epoch.elapsed(), input, &mut routes, &mut outputs);
                 }
-                output => {
-                    for output in output.into_iter().chain(outputs.drain(..)) {
-                        in_flight.push(self.perform(output, ttls));
+
+                // Most operations have one request in flight at a time. Await that request
+                // directly, to avoid the overhead of `FuturesUnordered`.
+                input = match outputs.pop() {
+                    Some(Output::Done(result)) => return result,
+                    Some(output) if outputs.is_empty() && in_flight.is_empty() => {
+                        self.perform(output, ttls).await
                     }
-                    in_flight.next().await.expect("an unfinished call must have a pending output")
-                }
-            };
-        }
+                    output => {
+                        for output in output.into_iter().chain(outputs.drain(..)) {
+                            in_flight.push(self.perform(output, ttls));
+                        }
+                        in_flight
+                            .next()
+                            .await
+                            .expect("an unfinished call must have a pending output")
+                    }
+                };
+            }
+        })
     }
 
     fn layout_of(&self, request: &Request) -> KeyLayout {
@@ -351,60 +369,57 @@ impl Client {
         self.inner.seed.wrapping_add(self.inner.calls.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Executes an output and returns the resulting input. The future is boxed so that it is
-    /// compiled once here, instead of in every crate that uses the client.
-    fn perform<'a>(&'a self, output: Output, ttls: Option<&'a send::Ttls>) -> BoxFuture<'a, Input> {
-        Box::pin(async move {
-            let inner = &*self.inner;
-            match output {
-                Output::Send { piece, mut target, request, timeout } => {
-                    target.context.cluster_id = inner.scheduler.cluster_id();
-                    let connection = match &request {
-                        Request::Txn(command) if command.is_cleanup() => {
-                            inner.connections.background(&target.address)
-                        }
-                        _ => inner.connections.get(&target.address),
-                    };
-                    let connection = match connection {
-                        Ok(connection) => connection,
-                        Err(reason) => return Input::Failed(piece, Failure::NotSent(reason)),
-                    };
-
-                    let context = self.wire_context(&mut target, &request);
-                    let sending = send::to_store(connection, &target, request, context, ttls);
-                    match tokio::time::timeout(timeout, sending).await {
-                        Ok(Ok(reply)) => {
-                            if let Err(error) = &reply {
-                                inner.connections.on_store_error(&target.address, error);
-                            }
-                            Input::Reply(piece, reply)
-                        }
-                        Ok(Err(failure)) => Input::Failed(piece, failure),
-                        Err(_) => Input::Failed(
-                            piece,
-                            Failure::NoAnswer(format!("timed out after {timeout:?}")),
-                        ),
+    /// Executes an output and returns the resulting input.
+    async fn perform(&self, output: Output, ttls: Option<&send::Ttls>) -> Input {
+        let inner = &*self.inner;
+        match output {
+            Output::Send { piece, mut target, request, timeout } => {
+                target.context.cluster_id = inner.scheduler.cluster_id();
+                let connection = match &request {
+                    Request::Txn(command) if command.is_cleanup() => {
+                        inner.connections.background(&target.address)
                     }
+                    _ => inner.connections.get(&target.address),
+                };
+                let connection = match connection {
+                    Ok(connection) => connection,
+                    Err(reason) => return Input::Failed(piece, Failure::NotSent(reason)),
+                };
+
+                let context = self.wire_context(&mut target, &request);
+                let sending = send::to_store(connection, &target, request, context, ttls);
+                match tokio::time::timeout(timeout, sending).await {
+                    Ok(Ok(reply)) => {
+                        if let Err(error) = &reply {
+                            inner.connections.on_store_error(&target.address, error);
+                        }
+                        Input::Reply(piece, reply)
+                    }
+                    Ok(Err(failure)) => Input::Failed(piece, failure),
+                    Err(_) => Input::Failed(
+                        piece,
+                        Failure::NoAnswer(format!("timed out after {timeout:?}")),
+                    ),
                 }
-                Output::Ask { piece, question, timeout } => {
-                    let query = inner.scheduler.route(question);
-                    let route = match tokio::time::timeout(timeout, query).await {
-                        Ok(route) => route,
-                        Err(_) => Err(Error::Timeout {
-                            operation: "route query to the scheduler".to_owned(),
-                            after: timeout,
-                            cause: None,
-                        }),
-                    };
-                    Input::Route(piece, route)
-                }
-                Output::Wait { piece, duration } => {
-                    tokio::time::sleep(duration).await;
-                    Input::Timer(piece)
-                }
-                Output::Done(_) => unreachable!("Output::Done is handled by the caller"),
             }
-        })
+            Output::Ask { piece, question, timeout } => {
+                let query = inner.scheduler.route(question);
+                let route = match tokio::time::timeout(timeout, query).await {
+                    Ok(route) => route,
+                    Err(_) => Err(Error::Timeout {
+                        operation: "route query to the scheduler".to_owned(),
+                        after: timeout,
+                        cause: None,
+                    }),
+                };
+                Input::Route(piece, route)
+            }
+            Output::Wait { piece, duration } => {
+                tokio::time::sleep(duration).await;
+                Input::Timer(piece)
+            }
+            Output::Done(_) => unreachable!("Output::Done is handled by the caller"),
+        }
     }
 
     /// Builds the protobuf context of `request`. With full keys, the key decides the API version.

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `command.rs` | the commands sent to stores, and their responses |
-//! | `plan.rs` | splitting a command by region, for [`Call`](crate::Call) |
+//! | `plan.rs` | splitting a command by region, for `Call` |
 //! | `transaction.rs` | a transaction's write buffer and locks |
 //! | `machine.rs` | the interface shared by the state machines |
 //! | `read.rs` | snapshot reads |
@@ -19,7 +19,7 @@
 //!
 //! There are two layers of state machines. The state machines in this module implement the
 //! protocol. They issue one command at a time, choose the next command from the previous response,
-//! and are unaware of regions. Each command is executed by a [`Call`](crate::Call), which handles
+//! and are unaware of regions. Each command is executed by a `Call`, which handles
 //! regions, stores and retries, and is unaware of the protocol. Every command is idempotent, so a
 //! call retries the command until a response arrives or the call times out.
 //!

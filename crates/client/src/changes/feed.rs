@@ -280,8 +280,8 @@ impl Feed {
     /// Joins idle neighbours, so that a region ends up with one cursor.
     fn join_cursors(&mut self) {
         // A reset must be able to replace whole cursors.
-        let scan_starts: BTreeSet<Bytes> =
-            self.slots.iter().filter_map(|slot| slot.cursor.scan_start.clone()).collect();
+        let mut scan_starts: BTreeSet<Bytes> = BTreeSet::new();
+        scan_starts.extend(self.slots.iter().filter_map(|slot| slot.cursor.scan_start.clone()));
         self.slots.dedup_by(|next, slot| {
             slot.state == State::Idle
                 && next.state == State::Idle

@@ -28,7 +28,7 @@ pub(super) fn validate(options: &mut FeedOptions, start: &mut Start) -> Result<(
     let invalid = |reason: &str| {
         Err(Error::refused(Code::InvalidRequest, format!("cannot follow changes: {reason}")))
     };
-    options.ranges.sort_by(|a, b| a.start.cmp(&b.start));
+    options.ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
     let Some(covered) = union(options.ranges.iter()).filter(|ranges| !ranges.is_empty()) else {
         return invalid("the key ranges are empty or overlap");
     };
@@ -38,7 +38,7 @@ pub(super) fn validate(options: &mut FeedOptions, start: &mut Start) -> Result<(
             invalid("a digest was given for several key ranges")
         }
         Start::Resume(cursors) => {
-            cursors.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+            cursors.sort_unstable_by(|a, b| a.range.start.cmp(&b.range.start));
             let is_start =
                 |key: &Bytes| cursors.binary_search_by(|it| it.range.start.cmp(key)).is_ok();
             let is_intact = |cursor: &Cursor| {

@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tls::Security;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
 use types::{ClusterId, Code, parse::address};
 
 use super::{Client, dial, http};
@@ -72,7 +73,7 @@ pub enum AdminError {
         /// The server's message, without the code.
         message: String,
     },
-    /// No member served the request, the outcome of a change is unknown, or the response is invalid.
+    /// No member served the request, a change is unconfirmed, or the response is invalid.
     #[error(transparent)]
     Failed(#[from] Error),
 }
@@ -217,6 +218,7 @@ impl AdminClient {
                     reason: format!("scheduler {member}: {}", split_code(&failure.reason).1),
                 });
             }
+            debug!(member, path, reason = %failure.reason, "scheduler request failed");
             failures.push(EndpointFailure { endpoint: member.to_owned(), reason: failure.reason });
             members.retain(|other| *other != member);
         }
@@ -237,7 +239,10 @@ impl AdminClient {
             }
             match timeout(stagger, probes.next()).await {
                 Ok(Some(Ok(member))) => return Ok(member),
-                Ok(Some(Err(failure))) => failures.push(failure),
+                Ok(Some(Err(failure))) => {
+                    debug!(?failure, "scheduler probe failed");
+                    failures.push(failure);
+                }
                 Ok(None) => return Err(failures),
                 // The slow probes keep running while the next one starts.
                 Err(_) => {}

@@ -67,25 +67,7 @@ impl Changes {
             }
 
             let input = self.next_input().await;
-            let inner = &*self.client.inner;
-            let mut outputs = Vec::new();
-            self.feed.step(inner.epoch.elapsed(), input, &mut inner.routes.lock(), &mut outputs);
-
-            let mut events = Vec::new();
-            for output in outputs {
-                match output {
-                    Output::Event(event) => events.push(event),
-                    Output::Failed(error) => self.failure = Some(error),
-                    output => {
-                        self.tasks.spawn(perform(
-                            self.client.clone(),
-                            self.layout,
-                            self.timeout,
-                            output,
-                        ));
-                    }
-                }
-            }
+            let events = self.step(input);
             if !events.is_empty() {
                 return Ok(events);
             }
@@ -106,6 +88,30 @@ impl Changes {
     /// Returns the last error that was retried since the last checkpoint.
     pub fn last_error(&self) -> Option<&Error> {
         self.feed.last_error()
+    }
+
+    /// Steps the feed, starts the requests that it asks for, and returns its events.
+    fn step(&mut self, input: Input) -> Vec<Event> {
+        let inner = &*self.client.inner;
+        let mut outputs = Vec::new();
+        self.feed.step(inner.epoch.elapsed(), input, &mut inner.routes.lock(), &mut outputs);
+
+        let mut events = Vec::new();
+        for output in outputs {
+            match output {
+                Output::Event(event) => events.push(event),
+                Output::Failed(error) => self.failure = Some(error),
+                output => {
+                    self.tasks.spawn(perform(
+                        self.client.clone(),
+                        self.layout,
+                        self.timeout,
+                        output,
+                    ));
+                }
+            }
+        }
+        events
     }
 
     async fn next_input(&mut self) -> Input {

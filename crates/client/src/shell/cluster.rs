@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{future::BoxFuture, future::join_all};
 use proto::{
     internal, metapb,
     pdpb::{self, pd_client::PdClient},
@@ -212,8 +212,11 @@ impl Client {
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn store_binary_versions(&self) -> Result<BTreeMap<StoreId, String>> {
-        let stores = self.all_stores().await?;
-        Ok(stores.into_iter().map(|store| (StoreId(store.id), store.git_hash)).collect())
+        let mut versions = BTreeMap::new();
+        for store in self.all_stores().await? {
+            versions.insert(StoreId(store.id), store.git_hash);
+        }
+        Ok(versions)
     }
 
     /// The former name of [`Self::store_binary_versions`].
@@ -222,12 +225,15 @@ impl Client {
         self.store_binary_versions().await
     }
 
-    async fn all_stores(&self) -> Result<Vec<metapb::Store>> {
-        let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
-        let mut stores = self.inner.scheduler.get_all_stores(request).await?.stores;
-        stores.retain(|store| store.state() != metapb::StoreState::Tombstone);
-        stores.sort_by_key(|store| store.id);
-        Ok(stores)
+    fn all_stores(&self) -> BoxFuture<'_, Result<Vec<metapb::Store>>> {
+        Box::pin(async move {
+            let request =
+                pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
+            let mut stores = self.inner.scheduler.get_all_stores(request).await?.stores;
+            stores.retain(|store| store.state() != metapb::StoreState::Tombstone);
+            stores.sort_unstable_by_key(|store| store.id);
+            Ok(stores)
+        })
     }
 
     /// Health-checks `stores` concurrently, and returns the unreachable ones with the reason for
@@ -235,7 +241,11 @@ impl Client {
     pub async fn unreachable_stores(&self, stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
         let probes =
             stores.iter().map(async |store| Some((store.id, self.probe(&store.address).await?)));
-        join_all(probes).await.into_iter().flatten().collect()
+        let mut unreachable = BTreeMap::new();
+        for (id, reason) in join_all(probes).await.into_iter().flatten() {
+            unreachable.insert(id, reason);
+        }
+        unreachable
     }
 
     /// The former name of [`Self::unreachable_stores`].
@@ -256,7 +266,11 @@ impl Client {
             let url = member.client_urls.first()?;
             Some((member.id, self.probe(url).await?))
         });
-        join_all(probes).await.into_iter().flatten().collect()
+        let mut unreachable = BTreeMap::new();
+        for (id, reason) in join_all(probes).await.into_iter().flatten() {
+            unreachable.insert(id, reason);
+        }
+        unreachable
     }
 
     /// The former name of [`Self::unreachable_members`].
@@ -268,19 +282,21 @@ impl Client {
     /// Returns why `address` is unreachable, or `None` if the server responds. Connecting is not
     /// enough, because the kernel accepts TCP connections even for a paused process. The probe
     /// therefore also sends a health check.
-    async fn probe(&self, address: &str) -> Option<String> {
-        let scheduler = &self.inner.scheduler;
-        let timeout = scheduler.timeout();
-        let dialer = match dial::Dialer::to(address, timeout, scheduler.security()) {
-            Ok(dialer) => dialer,
-            Err(error) => return Some(error.to_string()),
-        };
-        let mut reason = match dialer.connect().await {
-            Ok(channel) => dial::health_check(channel, timeout).await.err()?,
-            Err(error) => dial::innermost(&error),
-        };
-        reason.truncate(reason.find(" (os error").unwrap_or(reason.len()));
-        Some(wire::split_code(&reason).1)
+    fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let scheduler = &self.inner.scheduler;
+            let timeout = scheduler.timeout();
+            let dialer = match dial::Dialer::to(address, timeout, scheduler.security()) {
+                Ok(dialer) => dialer,
+                Err(error) => return Some(error.to_string()),
+            };
+            let mut reason = match dialer.connect().await {
+                Ok(channel) => dial::health_check(channel, timeout).await.err()?,
+                Err(error) => dial::innermost(&error),
+            };
+            reason.truncate(reason.find(" (os error").unwrap_or(reason.len()));
+            Some(wire::split_code(&reason).1)
+        })
     }
 
     /// Returns the statistics from a store's last heartbeat.

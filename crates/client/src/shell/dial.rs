@@ -5,6 +5,7 @@
 
 use std::{error::Error as StdError, io, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use proto::health::{HealthCheckRequest, health_client::HealthClient};
 use tls::{Protocol, Security, Stream};
@@ -160,8 +161,9 @@ impl Dialer {
     ///
     /// # Errors
     /// Returns an error if the connection cannot be established.
-    pub async fn connect(&self) -> Result<Channel, transport::Error> {
-        self.endpoint.connect_with_connector(self.connector()).await
+    pub fn connect(&self) -> BoxFuture<'_, Result<Channel, transport::Error>> {
+        // Without the box, each calling crate would compile its own HTTP/2 client.
+        Box::pin(self.endpoint.connect_with_connector(self.connector()))
     }
 
     /// Returns a connector that enforces the connect timeout itself. With tonic's own timeout
@@ -234,17 +236,19 @@ pub(super) fn is_transport(status: &Status) -> bool {
 ///
 /// # Errors
 /// Returns the reason if the connection fails or there is no response within `time_limit`.
-pub(super) async fn health_check(
+pub(super) fn health_check(
     channel: Channel,
     time_limit: Duration,
-) -> Result<Option<Status>, String> {
-    let mut health = HealthClient::new(channel);
-    match timeout(time_limit, health.check(HealthCheckRequest::default())).await {
-        Ok(Ok(_)) => Ok(None),
-        Ok(Err(status)) if is_transport(&status) => Err(reason(&status)),
-        Ok(Err(status)) => Ok(Some(status)),
-        Err(_) => Err("accepts connections but does not respond".to_owned()),
-    }
+) -> BoxFuture<'static, Result<Option<Status>, String>> {
+    Box::pin(async move {
+        let mut health = HealthClient::new(channel);
+        match timeout(time_limit, health.check(HealthCheckRequest::default())).await {
+            Ok(Ok(_)) => Ok(None),
+            Ok(Err(status)) if is_transport(&status) => Err(reason(&status)),
+            Ok(Err(status)) => Ok(Some(status)),
+            Err(_) => Err("accepts connections but does not respond".to_owned()),
+        }
+    })
 }
 
 /// Returns a short description of why an RPC failed.

@@ -5,6 +5,7 @@ mod copy;
 
 use std::fmt;
 
+use futures_util::future::BoxFuture;
 use proto::{
     errorpb,
     internal::{
@@ -155,23 +156,25 @@ impl Client {
     }
 
     /// Locates the region that contains `range.start`, and restricts `range` to that region.
-    async fn first_part(&self, layout: KeyLayout, range: KeyRange) -> Result<RegionPart> {
-        let request_range = layout.request_range(range.clone());
-        let location = self.locate(layout, &request_range.start).await?;
-        let clamped = raw::clamp(&request_range, &location.range, layout)?;
-        let end = if clamped.end == request_range.end {
-            range.end
-        } else {
-            layout.user_key(&clamped.end).ok_or_else(|| Error::BadAnswer {
-                who: "the scheduler".to_owned(),
-                what: "region end key is outside the keyspace".to_owned(),
-            })?
-        };
-        let target = location.target;
-        let connection = self.inner.connections.get(&target.address);
-        let connection = connection.map_err(|reason| unreachable(&target, reason))?;
-        let range = KeyRange { start: range.start, end };
-        Ok(RegionPart { target, channel: connection.channel(), request_range: clamped, range })
+    fn first_part(&self, layout: KeyLayout, range: KeyRange) -> BoxFuture<'_, Result<RegionPart>> {
+        Box::pin(async move {
+            let request_range = layout.request_range(range.clone());
+            let location = self.locate(layout, &request_range.start).await?;
+            let clamped = raw::clamp(&request_range, &location.range, layout)?;
+            let end = if clamped.end == request_range.end {
+                range.end
+            } else {
+                layout.user_key(&clamped.end).ok_or_else(|| Error::BadAnswer {
+                    who: "the scheduler".to_owned(),
+                    what: "region end key is outside the keyspace".to_owned(),
+                })?
+            };
+            let target = location.target;
+            let connection = self.inner.connections.get(&target.address);
+            let connection = connection.map_err(|reason| unreachable(&target, reason))?;
+            let range = KeyRange { start: range.start, end };
+            Ok(RegionPart { target, channel: connection.channel(), request_range: clamped, range })
+        })
     }
 
     /// Converts the error fields of a response into an error, and updates the region cache on a

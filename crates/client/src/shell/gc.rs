@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use proto::{
     kvrpcpb::ScanLockRequest,
     pdpb::{self, keyspace_scope::Keyspace::KeyspaceId, pd_client::PdClient},
@@ -161,16 +162,18 @@ impl Client {
     }
 
     /// Returns the ID and the GC state of this client's keyspace, if it has its own safe points.
-    async fn keyspace_gc_state(&self) -> Result<Option<(u32, pdpb::GcState)>> {
-        // The keyspace `DEFAULT` always uses the cluster's safe points.
-        let Scope::Keyspace(id @ 1..) = self.scope() else { return Ok(None) };
-        let request = pdpb::GetGcStateRequest {
-            keyspace_scope: keyspace_scope(id),
-            exclude_gc_barriers: true,
-            ..Default::default()
-        };
-        let state = self.inner.scheduler.get_gc_state(request).await?.gc_state;
-        Ok(state.filter(|state| state.is_keyspace_level_gc).map(|state| (id, state)))
+    fn keyspace_gc_state(&self) -> BoxFuture<'_, Result<Option<(u32, pdpb::GcState)>>> {
+        Box::pin(async move {
+            // The keyspace `DEFAULT` always uses the cluster's safe points.
+            let Scope::Keyspace(id @ 1..) = self.scope() else { return Ok(None) };
+            let request = pdpb::GetGcStateRequest {
+                keyspace_scope: keyspace_scope(id),
+                exclude_gc_barriers: true,
+                ..Default::default()
+            };
+            let state = self.inner.scheduler.get_gc_state(request).await?.gc_state;
+            Ok(state.filter(|state| state.is_keyspace_level_gc).map(|state| (id, state)))
+        })
     }
 
     async fn gc_target(&self, life_time: Duration) -> Result<TimeStamp> {
@@ -181,28 +184,30 @@ impl Client {
 
     /// Resolves the old locks in those parts of `ranges` that the safe point of `keyspace` applies
     /// to, where `None` stands for the cluster. Transactions in the other parts may still be alive.
-    async fn resolve_locks_of(
+    fn resolve_locks_of(
         &self,
         keyspace: Option<u32>,
         ranges: Vec<KeyRange>,
         safe_point: TimeStamp,
-    ) -> Result<u64> {
-        let client = self.with_full_keys();
-        let all = self.keyspace_safe_points().await?;
-        let mut resolved = 0;
-        for mut rest in ranges {
-            loop {
-                let (part, owner) = all.first_part(&rest);
-                if owner == keyspace {
-                    resolved += client.resolve_old_locks(&part, safe_point).await?;
+    ) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move {
+            let client = self.with_full_keys();
+            let all = self.keyspace_safe_points().await?;
+            let mut resolved = 0;
+            for mut rest in ranges {
+                loop {
+                    let (part, owner) = all.first_part(&rest);
+                    if owner == keyspace {
+                        resolved += client.resolve_old_locks(&part, safe_point).await?;
+                    }
+                    if part.end == rest.end {
+                        break;
+                    }
+                    rest.start = part.end;
                 }
-                if part.end == rest.end {
-                    break;
-                }
-                rest.start = part.end;
             }
-        }
-        Ok(resolved)
+            Ok(resolved)
+        })
     }
 
     /// Returns the GC safe points of the keyspaces that have their own.
@@ -237,30 +242,36 @@ impl Client {
 
     /// Advances the txn safe point as far towards `target` as the barriers allow, and returns it.
     /// Unlike `AdvanceTxnSafePoint`, the RPC used here accepts a target that has been overtaken.
-    async fn advance_txn_safe_point(&self, target: TimeStamp) -> Result<TimeStamp> {
-        let rpc = self.inner.scheduler.call_with_failover(|channel| {
-            let request = pdpb::UpdateServiceGcSafePointRequest {
-                header: self.gc_header(),
-                service_id: BarrierName::GcWorker.to_bytes(),
-                ttl: i64::MAX,
-                safe_point: target.0,
-            };
-            async move { PdClient::new(channel).update_service_gc_safe_point(request).await }
-        });
-        let response = rpc.await?;
-        check(response.header.as_ref())?;
-        Ok(TimeStamp(response.min_safe_point))
+    fn advance_txn_safe_point(&self, target: TimeStamp) -> BoxFuture<'_, Result<TimeStamp>> {
+        Box::pin(async move {
+            let rpc = self.inner.scheduler.call_with_failover(|channel| {
+                let request = pdpb::UpdateServiceGcSafePointRequest {
+                    header: self.gc_header(),
+                    service_id: BarrierName::GcWorker.to_bytes(),
+                    ttl: i64::MAX,
+                    safe_point: target.0,
+                };
+                async move { PdClient::new(channel).update_service_gc_safe_point(request).await }
+            });
+            let response = rpc.await?;
+            check(response.header.as_ref())?;
+            Ok(TimeStamp(response.min_safe_point))
+        })
     }
 
-    async fn advance_gc_safe_point(&self, target: TimeStamp) -> Result<TimeStamp> {
-        let rpc = self.inner.scheduler.call_with_failover(|channel| {
-            let request =
-                pdpb::UpdateGcSafePointRequest { header: self.gc_header(), safe_point: target.0 };
-            async move { PdClient::new(channel).update_gc_safe_point(request).await }
-        });
-        let response = rpc.await?;
-        check(response.header.as_ref())?;
-        Ok(TimeStamp(response.new_safe_point))
+    fn advance_gc_safe_point(&self, target: TimeStamp) -> BoxFuture<'_, Result<TimeStamp>> {
+        Box::pin(async move {
+            let rpc = self.inner.scheduler.call_with_failover(|channel| {
+                let request = pdpb::UpdateGcSafePointRequest {
+                    header: self.gc_header(),
+                    safe_point: target.0,
+                };
+                async move { PdClient::new(channel).update_gc_safe_point(request).await }
+            });
+            let response = rpc.await?;
+            check(response.header.as_ref())?;
+            Ok(TimeStamp(response.new_safe_point))
+        })
     }
 
     /// Resolves the locks in `range` whose transactions started before `safe_point`, one

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use futures_util::future::BoxFuture;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, kv_client::KvClient};
 use serde_json::{Value, json};
 use types::{
@@ -149,44 +150,52 @@ impl Client {
         Ok(found.map_err(|error| error.during(&format!("read {path}")))?.flatten())
     }
 
-    async fn add_resource_groups(&self, policies: &mut Policies) -> Result<()> {
-        let mut request = RangeRequest {
-            key: RESOURCE_GROUPS.into(),
-            range_end: prefix_end(RESOURCE_GROUPS.as_bytes()).into(),
-            limit: GROUPS_PER_PAGE,
-            ..RangeRequest::default()
-        };
-        loop {
-            let read = |channel| {
-                let request = request.clone();
-                async move { KvClient::new(channel).range(request).await }
+    fn add_resource_groups<'a>(&'a self, policies: &'a mut Policies) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut request = RangeRequest {
+                key: RESOURCE_GROUPS.into(),
+                range_end: prefix_end(RESOURCE_GROUPS.as_bytes()).into(),
+                limit: GROUPS_PER_PAGE,
+                ..RangeRequest::default()
             };
-            let page = self.inner.scheduler.call_with_failover(read).await?;
+            loop {
+                let read = |channel| {
+                    let request = request.clone();
+                    async move { KvClient::new(channel).range(request).await }
+                };
+                let page = self.inner.scheduler.call_with_failover(read).await?;
 
-            for pair in page.kvs {
-                request.key = successor(&pair.key);
-                let key = str::from_utf8(&pair.key).unwrap_or_default();
-                if let Some(id) = key.strip_prefix(RESOURCE_GROUPS) {
-                    policies.insert((PolicyKind::ResourceGroup, id.to_owned()), pair.value);
+                for pair in page.kvs {
+                    request.key = successor(&pair.key);
+                    let key = str::from_utf8(&pair.key).unwrap_or_default();
+                    if let Some(id) = key.strip_prefix(RESOURCE_GROUPS) {
+                        policies.insert((PolicyKind::ResourceGroup, id.to_owned()), pair.value);
+                    }
+                }
+                if !page.more {
+                    return Ok(());
                 }
             }
-            if !page.more {
-                return Ok(());
-            }
-        }
+        })
     }
 
-    async fn set_resource_group(&self, id: &str, definition: Option<&Bytes>) -> Result<()> {
-        let write = |channel| async move {
-            let key = Bytes::from(format!("{RESOURCE_GROUPS}{id}"));
-            let mut etcd = KvClient::new(channel);
-            if let Some(value) = definition.cloned() {
-                etcd.put(PutRequest { key, value, ..PutRequest::default() }).await?;
-            } else {
-                etcd.delete_range(DeleteRangeRequest { key, ..Default::default() }).await?;
-            }
-            Ok(tonic::Response::new(()))
-        };
-        self.inner.scheduler.call_with_failover(write).await
+    fn set_resource_group<'a>(
+        &'a self,
+        id: &'a str,
+        definition: Option<&'a Bytes>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let write = |channel| async move {
+                let key = Bytes::from(format!("{RESOURCE_GROUPS}{id}"));
+                let mut etcd = KvClient::new(channel);
+                if let Some(value) = definition.cloned() {
+                    etcd.put(PutRequest { key, value, ..PutRequest::default() }).await?;
+                } else {
+                    etcd.delete_range(DeleteRangeRequest { key, ..Default::default() }).await?;
+                }
+                Ok(tonic::Response::new(()))
+            };
+            self.inner.scheduler.call_with_failover(write).await
+        })
     }
 }

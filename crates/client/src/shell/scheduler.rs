@@ -12,8 +12,11 @@
 //! the next member.
 
 mod link;
+#[cfg(test)]
+mod tests;
 
 use std::{
+    any::Any,
     collections::{HashMap, HashSet},
     future::Future,
     pin::Pin,
@@ -128,8 +131,11 @@ impl Members {
                 order.push(address.clone());
             }
         }
-        order.sort_by_key(|address| self.unresponsive.contains(address));
-        order
+
+        let (last, mut first): (Vec<_>, Vec<_>) =
+            order.into_iter().partition(|address| self.unresponsive.contains(address));
+        first.extend(last);
+        first
     }
 
     /// Records a response from `address` at `now`. If the member list needs a refresh, returns the
@@ -190,6 +196,13 @@ impl Members {
 /// An in-flight scheduler request. The future is boxed so that it is compiled once here, instead of
 /// in every calling crate.
 type RpcFuture<'a, T> = BoxFuture<'a, Result<T>>;
+
+/// The response of any RPC.
+type AnyResponse = Box<dyn Any + Send>;
+
+/// A function that starts one attempt of an RPC on a member's channel.
+type MakeRpc<'a> =
+    Box<dyn Fn(MemberChannel) -> BoxFuture<'a, Result<AnyResponse, Status>> + Send + 'a>;
 
 /// A function that creates an endless stream of region heartbeats. The function is called once for
 /// each member that is tried, because each attempt consumes its stream.
@@ -275,11 +288,11 @@ macro_rules! own_calls {
             /// # Errors
             /// Returns an error if no member responds or the scheduler rejects the request.
             pub fn $call(&self, request: internal::$request) -> RpcFuture<'_, internal::$response> {
-                Box::pin(self.call_with_failover(move |channel| {
+                self.call_with_failover(move |channel| {
                     let mut request = request.clone();
                     request.cluster_id = self.cluster_id().0;
                     async move { PlacementClient::new(channel).$call(request).await }
-                }))
+                })
             }
         )*}
     };
@@ -321,9 +334,18 @@ impl Scheduler {
         timeout: Duration,
         security: Security,
     ) -> Result<Scheduler> {
+        let endpoints: Vec<String> =
+            endpoints.into_iter().map(|text| text.as_ref().to_owned()).collect();
+        Scheduler::from_endpoints(&endpoints, timeout, security)
+    }
+
+    fn from_endpoints(
+        endpoints: &[String],
+        timeout: Duration,
+        security: Security,
+    ) -> Result<Scheduler> {
         let mut members = Members::default();
-        for endpoint in endpoints {
-            let text = endpoint.as_ref();
+        for text in endpoints {
             for address in address::split_list(text) {
                 let address = dial::host_port_for(address, &security)?.to_owned();
                 if !members.configured.contains(&address) {
@@ -402,31 +424,34 @@ impl Scheduler {
 
     /// Sends `GetMembers` to all addresses concurrently, and returns the cluster ID from the first
     /// successful response.
-    async fn fetch_cluster_id(&self) -> Result<ClusterId> {
-        let mut requests = FuturesUnordered::new();
-        for address in self.in_order() {
-            let channel = self.channel(&address)?;
-            requests.push(async move {
-                let result = with_timeout(self.timeout, get_members(channel)).await;
-                let result = result.and_then(|response| Ok((cluster_id_of(&response)?, response)));
-                (address, result)
-            });
-        }
-
-        // The first valid response wins.
-        let mut failures = Vec::new();
-        while let Some((address, result)) = requests.next().await {
-            match result {
-                Ok((cluster_id, response)) => {
-                    self.members.lock().record_first_response(address, &response);
-                    return Ok(cluster_id);
-                }
-                Err(reason) => failures.push(EndpointFailure { endpoint: address, reason }),
+    fn fetch_cluster_id(&self) -> RpcFuture<'_, ClusterId> {
+        Box::pin(async move {
+            let mut requests = FuturesUnordered::new();
+            for address in self.in_order() {
+                let channel = self.channel(&address)?;
+                requests.push(async move {
+                    let result = with_timeout(self.timeout, get_members(channel)).await;
+                    let result =
+                        result.and_then(|response| Ok((cluster_id_of(&response)?, response)));
+                    (address, result)
+                });
             }
-        }
 
-        failures.sort_by(|a, b| a.endpoint.cmp(&b.endpoint));
-        Err(Error::SchedulerUnreachable { failures })
+            // The first valid response wins.
+            let mut failures = Vec::new();
+            while let Some((address, result)) = requests.next().await {
+                match result {
+                    Ok((cluster_id, response)) => {
+                        self.members.lock().record_first_response(address, &response);
+                        return Ok(cluster_id);
+                    }
+                    Err(reason) => failures.push(EndpointFailure { endpoint: address, reason }),
+                }
+            }
+
+            failures.sort_unstable_by(|a, b| a.endpoint.cmp(&b.endpoint));
+            Err(Error::SchedulerUnreachable { failures })
+        })
     }
 
     /// Records a response from `address`. Refreshes the member list if the list is stale, or if the
@@ -490,42 +515,57 @@ impl Scheduler {
     }
 
     /// Sends a request to each member in turn until one responds.
-    pub(super) async fn call_with_failover<T, F>(
-        &self,
-        make_rpc: impl Fn(MemberChannel) -> F,
-    ) -> Result<T>
+    ///
+    /// The type of the response is erased in between, so that all RPCs share one failover loop.
+    pub(super) fn call_with_failover<'a, T, F>(
+        &'a self,
+        make_rpc: impl Fn(MemberChannel) -> F + Send + 'a,
+    ) -> RpcFuture<'a, T>
     where
-        F: Future<Output = Result<Response<T>, Status>>,
+        T: Send + 'static,
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
-        self.ensure_cluster_id().await?;
-        let mut failover = Failover::new(self);
-        loop {
-            let relay = self.members.lock().relay.clone();
-            let (address, time_limit) = match &relay {
-                Some(relay) => (relay.member.clone(), self.timeout),
-                None => failover.next().await?,
-            };
+        let call = self.call_erased(Box::new(move |channel| {
+            let rpc = make_rpc(channel);
+            Box::pin(async move { Ok(Box::new(rpc.await?.into_inner()) as AnyResponse) })
+        }));
+        Box::pin(async move {
+            Ok(*call.await?.downcast::<T>().expect("the response should come from make_rpc"))
+        })
+    }
 
-            let rpc = make_rpc(member_channel(self.channel(&address)?, relay.as_ref()));
-            match tokio::time::timeout(time_limit, rpc).await {
-                Ok(Ok(response)) => {
-                    self.record_reachable();
-                    if relay.is_none() {
-                        self.record_response(&address).await;
+    fn call_erased<'a>(&'a self, make_rpc: MakeRpc<'a>) -> RpcFuture<'a, AnyResponse> {
+        Box::pin(async move {
+            self.ensure_cluster_id().await?;
+            let mut failover = Failover::new(self);
+            loop {
+                let relay = self.members.lock().relay.clone();
+                let (address, time_limit) = match &relay {
+                    Some(relay) => (relay.member.clone(), self.timeout),
+                    None => failover.next().await?,
+                };
+
+                let rpc = make_rpc(member_channel(self.channel(&address)?, relay.as_ref()));
+                match tokio::time::timeout(time_limit, rpc).await {
+                    Ok(Ok(response)) => {
+                        self.record_reachable();
+                        if relay.is_none() {
+                            self.record_response(&address).await;
+                        }
+                        return Ok(response);
                     }
-                    return Ok(response.into_inner());
+                    Ok(Err(status)) if relay.is_some() && link::is_relay_failure(&status) => {
+                        self.members.lock().relay = None;
+                    }
+                    Err(_) if relay.is_some() => self.members.lock().relay = None,
+                    Ok(Err(status)) if should_fail_over(&status) => {
+                        failover.on_unavailable(address, dial::reason(&status));
+                    }
+                    Ok(Err(status)) => failover.on_rejected(address, status_to_error(&status))?,
+                    Err(_) => failover.on_timeout(address, time_limit),
                 }
-                Ok(Err(status)) if relay.is_some() && link::is_relay_failure(&status) => {
-                    self.members.lock().relay = None;
-                }
-                Err(_) if relay.is_some() => self.members.lock().relay = None,
-                Ok(Err(status)) if should_fail_over(&status) => {
-                    failover.on_unavailable(address, dial::reason(&status));
-                }
-                Ok(Err(status)) => failover.on_rejected(address, status_to_error(&status))?,
-                Err(_) => failover.on_timeout(address, time_limit),
             }
-        }
+        })
     }
 
     /// Opens a region heartbeat stream, and returns the stream of responses.
@@ -571,24 +611,28 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns an error if no member responds or the scheduler rejects the request.
-    pub async fn route(&self, query: RouteQuery) -> Result<Route> {
-        let request = |region_key| pdpb::GetRegionRequest { region_key, ..Default::default() };
-        match query {
-            RouteQuery::RegionOf(key) => region_route(self.get_region(request(key)).await),
-            RouteQuery::RegionBefore(key) => region_route(self.get_prev_region(request(key)).await),
-            RouteQuery::Store(store) => {
-                let request = pdpb::GetStoreRequest { header: None, store_id: store.0 };
-                Ok(match self.get_store(request).await?.store {
-                    Some(found)
-                        if found.state() != metapb::StoreState::Tombstone
-                            && !found.address.is_empty() =>
-                    {
-                        Route::Store { store, address: found.address }
-                    }
-                    _ => Route::NoStore(store),
-                })
+    pub fn route(&self, query: RouteQuery) -> RpcFuture<'_, Route> {
+        Box::pin(async move {
+            let request = |region_key| pdpb::GetRegionRequest { region_key, ..Default::default() };
+            match query {
+                RouteQuery::RegionOf(key) => region_route(self.get_region(request(key)).await),
+                RouteQuery::RegionBefore(key) => {
+                    region_route(self.get_prev_region(request(key)).await)
+                }
+                RouteQuery::Store(store) => {
+                    let request = pdpb::GetStoreRequest { header: None, store_id: store.0 };
+                    Ok(match self.get_store(request).await?.store {
+                        Some(found)
+                            if found.state() != metapb::StoreState::Tombstone
+                                && !found.address.is_empty() =>
+                        {
+                            Route::Store { store, address: found.address }
+                        }
+                        _ => Route::NoStore(store),
+                    })
+                }
             }
-        }
+        })
     }
 
     /// Returns the cluster's API mode and key mode.
@@ -596,10 +640,10 @@ impl Scheduler {
     /// # Errors
     /// Returns an error if no member responds. PD lacks this RPC and returns [`Code::Unsupported`].
     pub fn get_cluster_state(&self) -> RpcFuture<'_, internal::GetClusterStateResponse> {
-        Box::pin(self.call_with_failover(move |channel| {
+        self.call_with_failover(move |channel| {
             let request = internal::GetClusterStateRequest { cluster_id: self.cluster_id().0 };
             async move { PlacementClient::new(channel).get_cluster_state(request).await }
-        }))
+        })
     }
 
     /// Pins the cluster's key mode to `wanted`, unless a key mode is already pinned. Returns the
@@ -609,11 +653,11 @@ impl Scheduler {
     /// Returns an error if no member responds or the scheduler rejects the request.
     pub fn pin_key_mode(&self, wanted: KeyMode) -> RpcFuture<'_, internal::LatchKeyModeResponse> {
         let wanted = wire::key_mode_to_proto(Some(wanted)).into();
-        Box::pin(self.call_with_failover(move |channel| {
+        self.call_with_failover(move |channel| {
             let cluster_id = self.cluster_id().0;
             let request = internal::LatchKeyModeRequest { cluster_id, wanted };
             async move { PlacementClient::new(channel).latch_key_mode(request).await }
-        }))
+        })
     }
 
     /// The former name of [`Self::pin_key_mode`].
@@ -632,10 +676,10 @@ impl Scheduler {
         &self,
         seen: internal::ReportSeenRequest,
     ) -> RpcFuture<'_, internal::ReportSeenResponse> {
-        Box::pin(self.call_with_failover(move |channel| {
+        self.call_with_failover(move |channel| {
             let seen = internal::ReportSeenRequest { cluster_id: self.cluster_id().0, ..seen };
             async move { PlacementClient::new(channel).report_seen(seen).await }
-        }))
+        })
     }
 
     /// Asks the leader to add a new scheduler member whose data directory is empty. Fills in the
@@ -647,11 +691,11 @@ impl Scheduler {
         &self,
         request: internal::TakeInRequest,
     ) -> RpcFuture<'_, internal::TakeInResponse> {
-        Box::pin(self.call_with_failover(move |channel| {
+        self.call_with_failover(move |channel| {
             let request =
                 internal::TakeInRequest { cluster_id: self.cluster_id().0, ..request.clone() };
             async move { MembersClient::new(channel).take_in(request).await }
-        }))
+        })
     }
 
     /// The former name of [`Self::add_member`].
@@ -670,9 +714,9 @@ impl Scheduler {
     /// [`Code::Unsupported`].
     pub fn describe_members(&self) -> RpcFuture<'_, internal::IntroduceResponse> {
         let request = internal::IntroduceRequest {};
-        Box::pin(self.call_with_failover(move |channel| async move {
+        self.call_with_failover(move |channel| async move {
             MembersClient::new(channel).introduce(request).await
-        }))
+        })
     }
 
     /// The former name of [`Self::describe_members`].
@@ -686,10 +730,10 @@ impl Scheduler {
     /// # Errors
     /// Returns an error if no member responds or the leader rejects the request.
     pub fn remove_member(&self, member_id: u64) -> RpcFuture<'_, internal::MemberDone> {
-        Box::pin(self.call_with_failover(move |channel| {
+        self.call_with_failover(move |channel| {
             let request = internal::MemberRequest { cluster_id: self.cluster_id().0, member_id };
             async move { MembersClient::new(channel).remove(request).await }
-        }))
+        })
     }
 
     /// Transfers scheduler leadership to `member_id`, or to any other member if `member_id` is 0.
@@ -697,10 +741,10 @@ impl Scheduler {
     /// # Errors
     /// Returns an error if no member responds or the leader rejects the request.
     pub fn transfer_leader(&self, member_id: u64) -> RpcFuture<'_, internal::MemberDone> {
-        Box::pin(self.call_with_failover(move |channel| {
+        self.call_with_failover(move |channel| {
             let request = internal::MemberRequest { cluster_id: self.cluster_id().0, member_id };
             async move { MembersClient::new(channel).transfer(request).await }
-        }))
+        })
     }
 
     /// Returns the plan for recovering regions from the loss of the given stores. The plan is not
@@ -712,10 +756,10 @@ impl Scheduler {
         &self,
         lost: internal::StoresLost,
     ) -> RpcFuture<'_, internal::RecoveryPlan> {
-        Box::pin(self.call_with_failover(move |channel| {
+        self.call_with_failover(move |channel| {
             let lost = lost.clone();
             async move { RegionsRecoveryClient::new(channel).plan(lost).await }
-        }))
+        })
     }
 
     /// Permanently removes the lost stores, and starts recovering the regions that lost their
@@ -727,10 +771,10 @@ impl Scheduler {
         &self,
         lost: internal::StoresLost,
     ) -> RpcFuture<'_, internal::RecoveryBegun> {
-        Box::pin(self.call_with_failover(move |channel| {
+        self.call_with_failover(move |channel| {
             let lost = lost.clone();
             async move { RegionsRecoveryClient::new(channel).begin(lost).await }
-        }))
+        })
     }
 
     /// Returns the progress of a quorum loss recovery.
@@ -741,31 +785,33 @@ impl Scheduler {
         &self,
         request: internal::ShowRecovery,
     ) -> RpcFuture<'_, internal::RecoveryProgress> {
-        Box::pin(self.call_with_failover(move |channel| async move {
+        self.call_with_failover(move |channel| async move {
             RegionsRecoveryClient::new(channel).show(request).await
-        }))
+        })
     }
 
     /// Returns the cluster's API mode and key mode. PD lacks this RPC, because in TiKV the API mode
     /// is a store setting. For PD, this method assumes the stores' default mode, v1.
-    pub(super) async fn cluster_state(&self) -> Result<ClusterState> {
-        match self.get_cluster_state().await {
-            Ok(state) => {
-                let api_mode = wire::api_mode(state.api_mode).ok_or_else(|| {
-                    let message = format!("unknown cluster API mode {}", state.api_mode);
-                    Error::Scheduler { code: Code::Unsupported, message }
-                })?;
-                if !state.api_mode_undecided {
-                    self.api_mode.get_or_init(|| api_mode);
+    pub(super) fn cluster_state(&self) -> RpcFuture<'_, ClusterState> {
+        Box::pin(async move {
+            match self.get_cluster_state().await {
+                Ok(state) => {
+                    let api_mode = wire::api_mode(state.api_mode).ok_or_else(|| {
+                        let message = format!("unknown cluster API mode {}", state.api_mode);
+                        Error::Scheduler { code: Code::Unsupported, message }
+                    })?;
+                    if !state.api_mode_undecided {
+                        self.api_mode.get_or_init(|| api_mode);
+                    }
+                    Ok(ClusterState { api_mode, key_mode: wire::key_mode(state.key_mode) })
                 }
-                Ok(ClusterState { api_mode, key_mode: wire::key_mode(state.key_mode) })
+                Err(Error::Scheduler { code: Code::Unsupported, .. }) => {
+                    let api_mode = *self.api_mode.get_or_init(|| ApiMode::V1);
+                    Ok(ClusterState { api_mode, key_mode: None })
+                }
+                Err(error) => Err(error),
             }
-            Err(Error::Scheduler { code: Code::Unsupported, .. }) => {
-                let api_mode = *self.api_mode.get_or_init(|| ApiMode::V1);
-                Ok(ClusterState { api_mode, key_mode: None })
-            }
-            Err(error) => Err(error),
-        }
+        })
     }
 
     /// Returns the cached API mode, or `None` if the mode has not been fetched or no store has set
@@ -890,98 +936,4 @@ pub fn check(header: Option<&pdpb::ResponseHeader>) -> Result<()> {
         _ => code.unwrap_or(Code::InvalidRequest),
     };
     Err(Error::Scheduler { code, message })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn member(urls: &[&str]) -> pdpb::Member {
-        pdpb::Member {
-            client_urls: urls.iter().map(|url| (*url).to_owned()).collect(),
-            ..Default::default()
-        }
-    }
-
-    #[test]
-    fn members_are_ordered_by_preference_without_duplicates() {
-        let mut members =
-            Members { configured: vec!["a:1".into(), "b:1".into()], ..Members::default() };
-        members.update(&pdpb::GetMembersResponse {
-            members: vec![
-                member(&["http://a:1"]),
-                member(&["http://b:1", "http://b.local:1"]),
-                member(&["http://c:1"]),
-            ],
-            leader: Some(member(&["http://c:1"])),
-            ..Default::default()
-        });
-        assert_eq!(members.in_order(), ["c:1", "a:1", "b:1", "b.local:1"]);
-
-        members.preferred = Some("b:1".into());
-        assert_eq!(members.in_order(), ["b:1", "c:1", "a:1", "b.local:1"]);
-
-        members.unresponsive.insert("b:1".into());
-        assert_eq!(members.in_order(), ["c:1", "a:1", "b.local:1", "b:1"]);
-        members.unresponsive.clear();
-
-        // An empty member list does not clear the known addresses.
-        members.update(&pdpb::GetMembersResponse::default());
-        assert_eq!(members.in_order(), ["b:1", "a:1", "b.local:1", "c:1"]);
-    }
-
-    #[test]
-    fn member_list_refreshes_after_failover_and_periodically() {
-        let mut members = Members::default();
-        let start = Instant::now();
-        assert_eq!(members.record_response("a:1", start), Some(Duration::MAX));
-        assert_eq!(members.record_response("a:1", start), None);
-        assert_eq!(members.record_response("b:1", start), Some(Duration::MAX));
-        assert_eq!(members.record_response("b:1", start + MEMBERS_REFRESH_INTERVAL / 2), None);
-        assert_eq!(
-            members.record_response("b:1", start + MEMBERS_REFRESH_INTERVAL),
-            Some(LEADER_PROBE_TIMEOUT)
-        );
-        assert_eq!(members.record_response("b:1", start + MEMBERS_REFRESH_INTERVAL), None);
-    }
-
-    #[test]
-    fn scheduler_errors_map_to_error_codes() {
-        assert_eq!(
-            status_to_error(&Status::failed_precondition("mismatch cluster id")).code(),
-            Code::ClusterMismatch
-        );
-        assert_eq!(status_to_error(&Status::unimplemented("")).code(), Code::Unsupported);
-        assert_eq!(
-            status_to_error(&Status::unknown("internal failure")).to_string(),
-            "scheduler error: internal failure"
-        );
-
-        let header = |kind: pdpb::ErrorType| pdpb::ResponseHeader {
-            cluster_id: 1,
-            error: Some(pdpb::Error { r#type: kind.into(), message: "why".to_owned() }),
-        };
-        assert_eq!(check(None), Ok(()));
-        assert_eq!(check(Some(&header(pdpb::ErrorType::Ok))), Ok(()));
-        assert_eq!(
-            check(Some(&header(pdpb::ErrorType::NotBootstrapped))).unwrap_err().code(),
-            Code::NotBootstrapped
-        );
-    }
-
-    #[tokio::test]
-    async fn unreachable_error_lists_every_endpoint() {
-        // Port 1 is privileged, so nothing should be listening on it.
-        for (endpoints, text) in [
-            (
-                &["127.0.0.1:1", "http://localhost:1"][..],
-                "127.0.0.1:1 connection refused, localhost:1 connection refused",
-            ),
-            (&[], "no endpoints given"),
-        ] {
-            let scheduler = Scheduler::new(endpoints, Duration::from_secs(3)).unwrap();
-            let error = scheduler.ensure_cluster_id().await.unwrap_err();
-            assert_eq!(error.to_string(), format!("scheduler unavailable: {text}"));
-        }
-    }
 }

@@ -1,7 +1,7 @@
 //! Probes the TLS setup of servers: which ports accept plaintext, and which certificates are in
 //! use.
 
-use futures_util::future::join_all;
+use futures_util::{future::BoxFuture, future::join_all};
 use proto::health::{HealthCheckRequest, health_client::HealthClient};
 use tls::{Report, Security};
 use tokio::time::timeout;
@@ -46,32 +46,38 @@ impl Client {
         join_all(addresses.iter().map(|address| self.tls_report(address))).await
     }
 
-    async fn tls_report(&self, address: &str) -> Option<Report> {
-        if !self.security().has_tls() {
-            return None;
-        }
-        let probe_timeout = self.inner.scheduler.timeout();
-        let dialer = dial::Dialer::to(address, probe_timeout, self.security()).ok()?;
-        let mut request = tonic::Request::new(HealthCheckRequest::default());
-        request.metadata_mut().insert_bin(Report::METADATA_KEY, MetadataValue::from_bytes(b"1"));
-        let mut health = HealthClient::new(dialer.connect_lazy());
-        let response = timeout(probe_timeout, health.check(request)).await.ok()?.ok()?;
-        let report = response.metadata().get_bin(Report::METADATA_KEY)?.to_bytes().ok()?;
-        Some(Report::decode(&String::from_utf8_lossy(&report)))
+    fn tls_report<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Option<Report>> {
+        Box::pin(async move {
+            if !self.security().has_tls() {
+                return None;
+            }
+            let probe_timeout = self.inner.scheduler.timeout();
+            let dialer = dial::Dialer::to(address, probe_timeout, self.security()).ok()?;
+            let mut request = tonic::Request::new(HealthCheckRequest::default());
+            request
+                .metadata_mut()
+                .insert_bin(Report::METADATA_KEY, MetadataValue::from_bytes(b"1"));
+            let mut health = HealthClient::new(dialer.connect_lazy());
+            let response = timeout(probe_timeout, health.check(request)).await.ok()?.ok()?;
+            let report = response.metadata().get_bin(Report::METADATA_KEY)?.to_bytes().ok()?;
+            Some(Report::decode(&String::from_utf8_lossy(&report)))
+        })
     }
 
-    async fn accepts_plaintext(&self, port: &str) -> bool {
-        let probe_timeout = self.inner.scheduler.timeout();
-        let Ok(dialer) = dial::Dialer::to(port, probe_timeout, &Security::default()) else {
-            return false;
-        };
-        match dial::health_check(dialer.connect_lazy(), probe_timeout).await {
-            Ok(Some(rejection)) => {
-                wire::split_code(rejection.message()).0 != Some(Code::TlsMismatch)
+    fn accepts_plaintext<'a>(&'a self, port: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let probe_timeout = self.inner.scheduler.timeout();
+            let Ok(dialer) = dial::Dialer::to(port, probe_timeout, &Security::default()) else {
+                return false;
+            };
+            match dial::health_check(dialer.connect_lazy(), probe_timeout).await {
+                Ok(Some(rejection)) => {
+                    wire::split_code(rejection.message()).0 != Some(Code::TlsMismatch)
+                }
+                Ok(None) => true,
+                Err(_) => false,
             }
-            Ok(None) => true,
-            Err(_) => false,
-        }
+        })
     }
 }
 

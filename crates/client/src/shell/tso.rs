@@ -38,18 +38,22 @@ impl TimestampOracle {
 
     /// Fetches a unique timestamp.
     pub(super) async fn get(&self) -> Result<TimeStamp> {
-        let waiters = self.waiters.get_or_init(|| {
-            let (waiters, queue) = mpsc::channel(limits::CLIENT_TIMESTAMPS_WAITING_MAX);
-            tokio::spawn(serve(Arc::clone(&self.scheduler), queue));
-            waiters
-        });
         let stopped = || Error::Scheduler {
             code: types::Code::SchedulerUnreachable,
             message: "the TSO client task has stopped".to_owned(),
         };
         let (waiter, response) = oneshot::channel();
-        waiters.send(waiter).await.map_err(|_| stopped())?;
+        self.waiters().send(waiter).await.map_err(|_| stopped())?;
         response.await.map_err(|_| stopped())?
+    }
+
+    /// Returns the queue of the background task, and starts the task on first use.
+    fn waiters(&self) -> &mpsc::Sender<Waiter> {
+        self.waiters.get_or_init(|| {
+            let (waiters, queue) = mpsc::channel(limits::CLIENT_TIMESTAMPS_WAITING_MAX);
+            tokio::spawn(serve(Arc::clone(&self.scheduler), queue));
+            waiters
+        })
     }
 }
 

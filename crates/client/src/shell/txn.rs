@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use proto::pdpb;
 use tokio::task::JoinHandle;
 use types::{Bytes, KeyRange, TimeStamp, barrier::BarrierName, sync::Mutex};
@@ -261,9 +262,9 @@ impl TxnClient {
         self.client.inner.epoch.elapsed()
     }
 
-    async fn read(&self, command: Command) -> Result<Vec<Pair>> {
+    fn read(&self, command: Command) -> BoxFuture<'_, Result<Vec<Pair>>> {
         let seed = self.client.next_seed();
-        self.drive(Read::new(command, self.options.timeout, seed)).await
+        Box::pin(self.drive(Read::new(command, self.options.timeout, seed)))
     }
 
     /// Drives a state machine to completion.
@@ -332,11 +333,8 @@ impl Snapshot {
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Pair>> {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        let mut sorted = keys.clone();
-        sorted.sort_unstable();
-        sorted.dedup();
         let at = read::at(self.version);
-        let found = self.txns.read(Command::BatchGet { keys: sorted, at }).await?;
+        let found = self.txns.read(Command::BatchGet { keys: sorted_set(&keys), at }).await?;
         Ok(in_order(&keys, found))
     }
 
@@ -363,6 +361,13 @@ impl Snapshot {
         let at = read::at(self.version);
         self.txns.read(Command::Scan { range, limit, keys_only, direction, at }).await
     }
+}
+
+fn sorted_set(keys: &[Bytes]) -> Vec<Bytes> {
+    let mut sorted = keys.to_vec();
+    sorted.sort_unstable();
+    sorted.dedup();
+    sorted
 }
 
 /// Arranges the `found` pairs in the order of `keys`.
@@ -579,17 +584,28 @@ impl Transaction {
         if self.core.locking() == Locking::Optimistic {
             return Ok(());
         }
-        let Some(plan) = self.core.lock_plan(keys, intent) else {
-            return Ok(());
-        };
-        let timeout = self.txns.options.timeout;
-        let seed = self.txns.client.next_seed();
-        let finished = self.txns.drive(Lock::new(plan.clone(), timeout, seed)).await;
-        self.txns.spawn_cleanup(finished.then);
-        self.core.on_locked(plan, finished.result?);
+        let keys = keys.into_iter().collect();
+        self.lock_pessimistically(keys, intent).await
+    }
 
-        self.start_heart_beat(self.core.heart_beat());
-        Ok(())
+    fn lock_pessimistically(
+        &mut self,
+        keys: Vec<Bytes>,
+        intent: LockIntent,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some(plan) = self.core.lock_plan(keys, intent) else {
+                return Ok(());
+            };
+            let timeout = self.txns.options.timeout;
+            let seed = self.txns.client.next_seed();
+            let finished = self.txns.drive(Lock::new(plan.clone(), timeout, seed)).await;
+            self.txns.spawn_cleanup(finished.then);
+            self.core.on_locked(plan, finished.result?);
+
+            self.start_heart_beat(self.core.heart_beat());
+            Ok(())
+        })
     }
 
     fn start_heart_beat(&mut self, machine: Option<HeartBeat>) {
@@ -614,16 +630,22 @@ impl Transaction {
     /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other
     /// error, the transaction has not committed and never will.
     pub async fn commit(mut self) -> Result<Option<TimeStamp>> {
-        let timeout = self.txns.options.timeout;
-        let seed = self.txns.client.next_seed();
-        let commit =
-            Commit::new(self.core.commit_plan(), timeout, seed).validating(self.core.read_set());
+        self.run_commit().await
+    }
 
-        self.start_heart_beat(commit.heart_beat());
-        let finished = self.txns.drive(commit).await;
-        self.stop_heart_beat();
-        self.txns.spawn_cleanup(finished.then);
-        finished.result
+    fn run_commit(&mut self) -> BoxFuture<'_, Result<Option<TimeStamp>>> {
+        Box::pin(async move {
+            let timeout = self.txns.options.timeout;
+            let seed = self.txns.client.next_seed();
+            let commit = Commit::new(self.core.commit_plan(), timeout, seed)
+                .validating(self.core.read_set());
+
+            self.start_heart_beat(commit.heart_beat());
+            let finished = self.txns.drive(commit).await;
+            self.stop_heart_beat();
+            self.txns.spawn_cleanup(finished.then);
+            finished.result
+        })
     }
 
     /// Rolls back the transaction. Its locks are released in the background.

@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::{StreamExt as _, future::join_all, stream};
+use futures_util::{StreamExt as _, future::BoxFuture, future::join_all, stream};
 use proto::{
     internal::{
         HashReplicaRequest, HashReplicaResponse, ProposeCheckRequest, verify_client::VerifyClient,
@@ -176,16 +176,18 @@ impl Verifier {
         Ok(())
     }
 
-    async fn check_range(&self, mut range: KeyRange) -> Result<Vec<RegionCheck>> {
-        let mut checks = Vec::new();
-        loop {
-            let check = self.check_region(&range.start).await?;
-            range.start = check.region.range.end.clone();
-            checks.push(check);
-            if range.start.is_empty() || range.is_empty() {
-                return Ok(checks);
+    fn check_range(&self, mut range: KeyRange) -> BoxFuture<'_, Result<Vec<RegionCheck>>> {
+        Box::pin(async move {
+            let mut checks = Vec::new();
+            loop {
+                let check = self.check_region(&range.start).await?;
+                range.start = check.region.range.end.clone();
+                checks.push(check);
+                if range.start.is_empty() || range.is_empty() {
+                    return Ok(checks);
+                }
             }
-        }
+        })
     }
 
     /// Checks the region that contains `key`. Retries until the client's timeout has passed.

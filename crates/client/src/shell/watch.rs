@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep_until, timeout};
 use types::{ApiMode, Cf, Code, KeyMode, TimeStamp};
 
@@ -85,22 +86,27 @@ impl Client {
     }
 
     /// Returns the key mode to watch, or `None` if the cluster has none yet.
-    async fn watched_key_mode(&self, options: &WatchOptions) -> Result<Option<KeyMode>> {
-        let state = self.reported_state().await?;
-        let key_mode = match (state.api_mode, state.key_mode, options.key_mode) {
-            (ApiMode::V1, Some(pinned), Some(named)) if named != pinned => {
-                let message = format!("cannot watch {named} keys: the key mode is {pinned}");
-                return Err(Error::refused(Code::KeyModeConflict, message));
-            }
-            (ApiMode::V1, pinned, _) => pinned,
-            (_, _, named) => named.or(Some(KeyMode::Raw)),
-        };
+    fn watched_key_mode<'a>(
+        &'a self,
+        options: &'a WatchOptions,
+    ) -> BoxFuture<'a, Result<Option<KeyMode>>> {
+        Box::pin(async move {
+            let state = self.reported_state().await?;
+            let key_mode = match (state.api_mode, state.key_mode, options.key_mode) {
+                (ApiMode::V1, Some(pinned), Some(named)) if named != pinned => {
+                    let message = format!("cannot watch {named} keys: the key mode is {pinned}");
+                    return Err(Error::refused(Code::KeyModeConflict, message));
+                }
+                (ApiMode::V1, pinned, _) => pinned,
+                (_, _, named) => named.or(Some(KeyMode::Raw)),
+            };
 
-        if key_mode == Some(KeyMode::Txn) && options.cf != Cf::Default {
-            let message = "cannot watch a column family of transactional keys";
-            return Err(Error::refused(Code::InvalidRequest, message));
-        }
-        Ok(key_mode)
+            if key_mode == Some(KeyMode::Txn) && options.cf != Cf::Default {
+                let message = "cannot watch a column family of transactional keys";
+                return Err(Error::refused(Code::InvalidRequest, message));
+            }
+            Ok(key_mode)
+        })
     }
 }
 
@@ -155,55 +161,59 @@ impl Watch {
 
     /// Checks whether the key mode has been pinned. Reports a failure only after the client's
     /// timeout, so that the consumer does not notice a scheduler failover.
-    async fn poll_key_mode(&mut self) -> Result<()> {
-        let started = Instant::now();
-        loop {
-            sleep_until(self.key_mode_check_at).await;
-            self.key_mode_check_at = Instant::now() + POLL_INTERVAL;
+    fn poll_key_mode(&mut self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let started = Instant::now();
+            loop {
+                sleep_until(self.key_mode_check_at).await;
+                self.key_mode_check_at = Instant::now() + POLL_INTERVAL;
 
-            let result = self.client.watched_key_mode(&self.options).await;
-            let has_time = started.elapsed() < self.client.inner.call.timeout;
-            if !(has_time && result.as_ref().is_err_and(Error::is_retryable)) {
-                self.key_mode = result?;
-                return Ok(());
+                let result = self.client.watched_key_mode(&self.options).await;
+                let has_time = started.elapsed() < self.client.inner.call.timeout;
+                if !(has_time && result.as_ref().is_err_and(Error::is_retryable)) {
+                    self.key_mode = result?;
+                    return Ok(());
+                }
             }
-        }
+        })
     }
 
     /// Passes one batch of the feed to the sequencer.
-    async fn poll_feed(&mut self, key_mode: KeyMode) -> Result<()> {
-        if self.feed.is_none() {
-            let options = self.feed_options(key_mode);
-            self.feed = Some(self.client.changes(options, self.start(key_mode)).await?);
-        }
-        let feed = self.feed.as_mut().expect("the feed should be open");
-        if key_mode == KeyMode::Txn {
-            feed.set_until_max(self.sequencer.until_max());
-        }
-
-        // A timeout without an error means that the feed is scanning a large range.
-        let after = self.client.inner.call.timeout;
-        let events = loop {
-            if let Ok(events) = timeout(after, feed.next()).await {
-                break events?;
+    fn poll_feed(&mut self, key_mode: KeyMode) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if self.feed.is_none() {
+                let options = self.feed_options(key_mode);
+                self.feed = Some(self.client.changes(options, self.start(key_mode)).await?);
             }
-            if let Some(error) = feed.last_error() {
-                let cause = Some(Box::new(error.clone()));
-                return Err(Error::Timeout { operation: "watch".to_owned(), after, cause });
+            let feed = self.feed.as_mut().expect("the feed should be open");
+            if key_mode == KeyMode::Txn {
+                feed.set_until_max(self.sequencer.until_max());
             }
-        };
 
-        for event in events {
-            match self.sequencer.on_event(key_mode, event) {
-                Action::Continue => {}
-                Action::Save => self.cursors = Some(feed.cursors()),
-                Action::Rewind => {
-                    self.feed = None;
-                    break;
+            // A timeout without an error means that the feed is scanning a large range.
+            let after = self.client.inner.call.timeout;
+            let events = loop {
+                if let Ok(events) = timeout(after, feed.next()).await {
+                    break events?;
+                }
+                if let Some(error) = feed.last_error() {
+                    let cause = Some(Box::new(error.clone()));
+                    return Err(Error::Timeout { operation: "watch".to_owned(), after, cause });
+                }
+            };
+
+            for event in events {
+                match self.sequencer.on_event(key_mode, event) {
+                    Action::Continue => {}
+                    Action::Save => self.cursors = Some(feed.cursors()),
+                    Action::Rewind => {
+                        self.feed = None;
+                        break;
+                    }
                 }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     fn feed_options(&self, key_mode: KeyMode) -> FeedOptions {

@@ -173,7 +173,8 @@ impl Lock {
         }
 
         self.pairs.extend(pairs);
-        let held: BTreeSet<_> = self.plan.held.iter().collect();
+        let mut held: BTreeSet<&Bytes> = BTreeSet::new();
+        held.extend(self.plan.held.iter());
         self.remaining_keys.retain(|key| !held.contains(key));
         if self.remaining_keys.is_empty() { Ok(self.finish()) } else { self.lock(now) }
     }

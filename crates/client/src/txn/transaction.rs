@@ -345,8 +345,8 @@ impl Transaction {
             self.for_update_ts = locked.for_update_ts;
         }
 
-        let mut values: BTreeMap<Bytes, Bytes> =
-            locked.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
+        let mut values: BTreeMap<Bytes, Bytes> = BTreeMap::new();
+        values.extend(locked.pairs.into_iter().map(|pair| (pair.key, pair.value)));
         for key in plan.keys {
             let value = values.remove(&key);
             let known = self.locked.entry(key).or_default();

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use proto::pdpb::{self, pd_client::PdClient};
 use tokio::time::Instant;
 use tonic::{
@@ -62,32 +62,34 @@ pub(super) fn is_relay_failure(status: &Status) -> bool {
 impl Scheduler {
     /// Checks whether the leader responds, and chooses between the direct link and a relay.
     #[doc(hidden)]
-    pub async fn probe_leader(&self) -> bool {
-        let started = Instant::now();
-        let mut is_direct = self.probe_directly().await;
-        let relay = if is_direct { None } else { self.find_relay().await };
-        if relay.is_some() && !self.is_forwarded() {
-            // The leader may have been elected just after the direct probe.
-            is_direct = self.probe_directly().await;
-        }
-        let is_reachable = is_direct || relay.is_some();
-        self.members.lock().relay = relay.filter(|_| !is_direct);
-
-        if is_reachable {
-            self.record_reachable();
-            return true;
-        }
-
-        // One failure is not enough, because this process may have been paused during the probe.
-        let mut members = self.members.lock();
-        match members.failing_since {
-            None => members.failing_since = Some(started),
-            Some(since) if since.elapsed() >= UNREACHABLE_AFTER => {
-                self.is_unreachable.send_replace(true);
+    pub fn probe_leader(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let started = Instant::now();
+            let mut is_direct = self.probe_directly().await;
+            let relay = if is_direct { None } else { self.find_relay().await };
+            if relay.is_some() && !self.is_forwarded() {
+                // The leader may have been elected just after the direct probe.
+                is_direct = self.probe_directly().await;
             }
-            Some(_) => {}
-        }
-        false
+            let is_reachable = is_direct || relay.is_some();
+            self.members.lock().relay = relay.filter(|_| !is_direct);
+
+            if is_reachable {
+                self.record_reachable();
+                return true;
+            }
+
+            // One failure is not enough: this process may have been paused during the probe.
+            let mut members = self.members.lock();
+            match members.failing_since {
+                None => members.failing_since = Some(started),
+                Some(since) if since.elapsed() >= UNREACHABLE_AFTER => {
+                    self.is_unreachable.send_replace(true);
+                }
+                Some(_) => {}
+            }
+            false
+        })
     }
 
     /// Returns true if another member forwards this client's requests to the leader.
