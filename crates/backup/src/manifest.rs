@@ -161,7 +161,8 @@ impl Manifest {
     /// Adds completed sections, keeping the list sorted.
     pub fn extend(&mut self, sections: impl IntoIterator<Item = Section>) {
         self.sections.extend(sections);
-        self.sections.sort_by(|a, b| (a.key_set, &a.range.start).cmp(&(b.key_set, &b.range.start)));
+        self.sections
+            .sort_unstable_by(|a, b| (a.key_set, &a.range.start).cmp(&(b.key_set, &b.range.start)));
     }
 
     /// Returns the key ranges of `key_set` that no section covers.

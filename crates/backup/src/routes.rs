@@ -115,8 +115,8 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
 
     // The keyspace IDs that are remapped or skipped. Keys under all other IDs keep their prefix.
     let mut exceptions = BTreeSet::new();
-    let mut destinations: BTreeMap<u32, &str> =
-        cluster.iter().map(|keyspace| (keyspace.id, keyspace.name.as_str())).collect();
+    let mut destinations: BTreeMap<u32, &str> = BTreeMap::new();
+    destinations.extend(cluster.iter().map(|keyspace| (keyspace.id, keyspace.name.as_str())));
     for source in &manifest.keyspaces {
         let id = ids.resolve(source, &mut plan)?;
         destinations.insert(id, &source.name);
@@ -128,13 +128,15 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
     }
 
     // Skip the cluster's keyspaces that are not in the backup.
-    let names: BTreeSet<&str> = manifest.keyspaces.iter().map(|listed| &*listed.name).collect();
+    let mut names: BTreeSet<&str> = BTreeSet::new();
+    names.extend(manifest.keyspaces.iter().map(|listed| &*listed.name));
     for keyspace in cluster.iter().filter(|keyspace| !names.contains(&*keyspace.name)) {
         exceptions.insert(keyspace.id);
         plan.skipped.push(keyspace.name.clone());
     }
 
-    let registered: BTreeSet<u32> = manifest.keyspaces.iter().map(|listed| listed.id).collect();
+    let mut registered: BTreeSet<u32> = BTreeSet::new();
+    registered.extend(manifest.keyspaces.iter().map(|listed| listed.id));
     for key_mode in KEY_MODES {
         let range = |id: &u32| KeyLayout::in_keyspace(key_mode, *id).request_range(KeyRange::all());
         let excepted: Vec<KeyRange> = exceptions.iter().map(range).collect();

@@ -160,7 +160,7 @@ impl Health {
             } else {
                 problems.push(Finding::new(
                     route.to_string(),
-                    "this report is incomplete; check the scheduler's log, and run the command again",
+                    "this report is incomplete; check the scheduler's log, and try again",
                 ));
             }
         }

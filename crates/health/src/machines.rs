@@ -23,7 +23,8 @@ impl Machines {
     pub(crate) fn of<'a>(stores: impl Iterator<Item = &'a StoreInfo>) -> Machines {
         let host =
             |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
-        let hosts: BTreeMap<_, _> = stores.map(|store| (store.id, host(&store.address))).collect();
+        let mut hosts: BTreeMap<StoreId, String> = BTreeMap::new();
+        hosts.extend(stores.map(|store| (store.id, host(&store.address))));
         let count = hosts.values().collect::<BTreeSet<_>>().len();
         Machines { hosts, count, at_risk: BTreeMap::new() }
     }

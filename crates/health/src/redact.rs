@@ -65,12 +65,12 @@ fn is_sensitive(name: &str) -> bool {
 mod tests {
     use serde_json::json;
 
-    use crate::gc::GcState;
+    use crate::gc::fixture;
 
     #[test]
     fn keys_are_removed_and_counts_are_kept() {
         let gc = json!({ "life_time_ms": 1000, "last_round": { "error": "canary is locked" } });
-        let finding = GcState::parse(&gc, 0).advice(true).unwrap().finding;
+        let finding = fixture::parse(gc.clone(), 0).advice(true).unwrap().finding;
         assert!(finding.contains("canary"), "{finding}");
 
         let mut document = json!({

@@ -373,7 +373,7 @@ async fn replica_overrides(admin: &AdminClient) -> Result<Option<ReplicaOverride
         })?;
         segments.push(ReplicaSegment { start: start.into(), ruled: count, adds_default: false });
     }
-    Ok(Some(ReplicaOverrides(segments)))
+    Ok(Some(ReplicaOverrides(segments.into())))
 }
 
 /// Returns the reason why the store's decommission is blocked, or `None` if it is not blocked.
@@ -394,12 +394,14 @@ pub fn replaced_stores(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
         *newest = store.id.max(*newest);
     }
 
-    let newer = |store: &StoreInfo| newest.get(&*store.address).filter(|newer| store.id < **newer);
-    registered
-        .filter_map(|store| {
-            Some((store.id, format!("store {} now uses this address", newer(store)?)))
-        })
-        .collect()
+    let mut replaced = BTreeMap::new();
+    for store in registered {
+        let newer = newest[store.address.as_str()];
+        if store.id < newer {
+            replaced.insert(store.id, format!("store {newer} now uses this address"));
+        }
+    }
+    replaced
 }
 
 /// Fetches all regions from the scheduler, in key order.

@@ -18,7 +18,10 @@ use server::{
     config::{ApiModeSource, as_configured},
     isolated::IsolatedCluster,
 };
-use tokio::runtime::Runtime;
+use tokio::{
+    runtime::{Handle, Runtime},
+    task::JoinHandle,
+};
 use types::Code;
 
 use self::topology::Topology;
@@ -63,10 +66,8 @@ impl Cluster {
         let runtime =
             crate::runtime(1).map_err(|error| StartError::new(error.code(), error.to_string()))?;
         let handle = runtime.handle().clone();
-        let settings = config.clone();
         let runtime = ControlRuntime(Some(Arc::new(runtime)));
-        let nodes = handle
-            .spawn(async move { IsolatedCluster::start(&settings, api_source).await })
+        let nodes = spawn_start(&handle, config.clone(), api_source)
             .await
             .map_err(|error| StartError::new(Code::Bug, error.to_string()))??;
         let topology = Arc::new(Topology::new(nodes, handle));
@@ -167,8 +168,7 @@ impl Cluster {
     /// Shuts down gracefully: ends all pauses and partitions, stops accepting requests, drains
     /// in-flight requests and flushes all data to disk. Crashed nodes stay down.
     pub async fn shutdown(self) -> Result<()> {
-        let topology = Arc::clone(&self.topology);
-        let stopped = self.topology.runtime.spawn(async move { topology.cluster.shutdown().await });
+        let stopped = spawn_shutdown(Arc::clone(&self.topology));
         stopped.await.map_err(|error| Error::new(Code::Bug, error.to_string()))
     }
 }
@@ -186,6 +186,21 @@ impl Drop for ControlRuntime {
             stop_runtime(runtime);
         }
     }
+}
+
+/// Starts the nodes on `runtime`. Inside an `async fn`, the task would be compiled again in every
+/// crate that starts a cluster.
+fn spawn_start(
+    runtime: &Handle,
+    config: Config,
+    api_source: ApiModeSource,
+) -> JoinHandle<Result<IsolatedCluster, StartError>> {
+    runtime.spawn(async move { IsolatedCluster::start(&config, api_source).await })
+}
+
+fn spawn_shutdown(topology: Arc<Topology>) -> JoinHandle<()> {
+    let runtime = topology.runtime.clone();
+    runtime.spawn(async move { topology.cluster.shutdown().await })
 }
 
 /// Formats the socket addresses in `bound` as strings. If the configured address `listen` has a

@@ -7,7 +7,7 @@ use std::{
 };
 
 use client::{Client, ExpiringPair, KeyLayout, Pair};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use runtime::RateLimiter;
 use tokio::time::{Instant, sleep};
 use types::{ApiMode, Bytes, KeyMode, KeyRange, sync::Mutex};
@@ -68,13 +68,13 @@ pub struct BackupSummary {
 /// Returns an error if the cluster or the backup storage fails, the repository is locked, or GC
 /// passes the backup timestamp. Completed sections are kept, and calling this function again
 /// resumes the backup.
-pub async fn back_up(
-    client: &Client,
-    repository: &Repository,
-    options: &BackupOptions,
-    progress: &Progress,
-) -> Result<BackupSummary> {
-    repository.with_lock(back_up_locked(client, repository, options, progress)).await
+pub fn back_up<'a>(
+    client: &'a Client,
+    repository: &'a Repository,
+    options: &'a BackupOptions,
+    progress: &'a Progress,
+) -> LocalBoxFuture<'a, Result<BackupSummary>> {
+    Box::pin(repository.with_lock(back_up_locked(client, repository, options, progress)))
 }
 
 async fn back_up_locked(
@@ -187,7 +187,7 @@ async fn resume_or_start(
     let new = Header::new(cluster, api, now);
     let barrier = |header: &Header| Barrier::of_backup(client, &header.name(), header.backup_ts);
     let mut unfinished = repository.checkpoints(Some(cluster)).await?;
-    unfinished.sort_by_key(|checkpoint| checkpoint.manifest.header.backup_ts);
+    unfinished.sort_unstable_by_key(|checkpoint| checkpoint.manifest.header.backup_ts);
     while let Some(header) = unfinished.last().map(|checkpoint| checkpoint.manifest.header) {
         let first = unfinished
             .partition_point(|checkpoint| checkpoint.manifest.header.backup_ts < header.backup_ts);

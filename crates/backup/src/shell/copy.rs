@@ -18,6 +18,7 @@ mod run;
 use std::time::Duration;
 
 use client::Client;
+use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
 use types::{ApiMode, Bytes, Code, KeyMode, TimeStamp};
 
@@ -114,45 +115,47 @@ impl Error {
 /// # Errors
 /// Returns an error if a cluster fails, or if the options do not fit the clusters or their data.
 /// Keys that were already copied remain in the target.
-pub async fn copy(
-    source: &Client,
-    target: &Client,
-    options: &Options,
-    progress: &Progress,
-) -> Result<Summary> {
-    if source.cluster_id() == target.cluster_id() {
-        let message =
-            format!("the source and the target are the same cluster, {}", source.cluster_id());
-        return Err(Error::new(Code::InvalidRequest, message).with_help(
-            "Both addresses report the same cluster ID.",
-            "name the source with --from, and the target with --endpoints",
-        ));
-    }
+pub fn copy<'a>(
+    source: &'a Client,
+    target: &'a Client,
+    options: &'a Options,
+    progress: &'a Progress,
+) -> LocalBoxFuture<'a, Result<Summary>> {
+    Box::pin(async move {
+        if source.cluster_id() == target.cluster_id() {
+            let message =
+                format!("the source and the target are the same cluster, {}", source.cluster_id());
+            return Err(Error::new(Code::InvalidRequest, message).with_help(
+                "Both addresses report the same cluster ID.",
+                "name the source with --from, and the target with --endpoints",
+            ));
+        }
 
-    let source = &modes::source(source, options).await?;
-    let target = &modes::target(target).await?;
-    let key_sets = modes::key_sets(source, target, options).await?;
-    let read_ts = source.timestamp().await?;
-    let routes = plan::routes(source, target, options, read_ts)?;
+        let source = &modes::source(source, options).await?;
+        let target = &modes::target(target).await?;
+        let key_sets = modes::key_sets(source, target, options).await?;
+        let read_ts = source.timestamp().await?;
+        let routes = plan::routes(source, target, options, read_ts)?;
 
-    let barrier = barriers::for_copy(source, &key_sets, &routes, read_ts);
-    let work = async {
-        barriers::renew(source, &barrier).await?;
-        let tasks = plan::tasks(source, &key_sets, &routes, read_ts).await?;
-        let run = Run::new(source, target, options, progress, read_ts);
-        let summary = run.execute(&tasks, &routes.create).await?;
+        let barrier = barriers::for_copy(source, &key_sets, &routes, read_ts);
+        let work = async {
+            barriers::renew(source, &barrier).await?;
+            let tasks = plan::tasks(source, &key_sets, &routes, read_ts).await?;
+            let run = Run::new(source, target, options, progress, read_ts);
+            let summary = run.execute(&tasks, &routes.create).await?;
 
-        // TiKV does not reject reads below the safe point, so check that the snapshot was intact.
-        barriers::renew(source, &barrier).await?;
-        Ok(summary)
-    };
-    let result: Result<Summary> = tokio::select! {
-        result = work => result,
-        error = barriers::keep_alive(source, &barrier) => Err(error),
-    };
+            // TiKV accepts reads below the safe point, so check that the snapshot was intact.
+            barriers::renew(source, &barrier).await?;
+            Ok(summary)
+        };
+        let result: Result<Summary> = tokio::select! {
+            result = work => result,
+            error = barriers::keep_alive(source, &barrier) => Err(error),
+        };
 
-    let cleanup_error = barrier.remove().await.err().map(|error| error.to_string());
-    Ok(Summary { cleanup_error, ..result? })
+        let cleanup_error = barrier.remove().await.err().map(|error| error.to_string());
+        Ok(Summary { cleanup_error, ..result? })
+    })
 }
 
 /// Waits until the target's TSO has passed the source's current timestamp.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use client::{Client, Kind, changes::is_below_safe_point};
+use futures_util::future::LocalBoxFuture;
 use runtime::Backoff;
 use tokio::time::{Instant, sleep};
 use types::{Bytes, Code, KeyMode, TimeStamp};
@@ -83,31 +84,44 @@ pub async fn follow(
     report: &(dyn Fn(Notice) + Sync),
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
-    let (state, client) = &whole_cluster(client).await?;
-    let header = Header::new(client.cluster_id(), state.api_mode, TimeStamp::ZERO);
-    let follower = Follower {
-        client,
-        backups: repository,
-        logs: repository.for_log(),
-        header,
-        options,
-        report,
-        has_started: AtomicBool::new(false),
-        is_stopping: AtomicBool::new(false),
-    };
+    follow_until(client, repository, options, report, Box::pin(stop)).await
+}
 
-    let deadline = async {
-        stop.await;
-        follower.is_stopping.store(true, Ordering::Relaxed);
-        sleep(STOP_TIMEOUT).await;
-        let message =
-            format!("stopped without saving the last changes, after trying for {STOP_TIMEOUT:?}");
-        client::Error::refused(Code::Timeout, message)
-    };
-    tokio::select! {
-        result = Box::pin(follower.run()) => result,
-        error = deadline => Err(error.into()),
-    }
+fn follow_until<'a>(
+    client: &'a Client,
+    repository: &'a Repository,
+    options: &'a FollowOptions,
+    report: &'a (dyn Fn(Notice) + Sync),
+    stop: LocalBoxFuture<'a, ()>,
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let (state, client) = &whole_cluster(client).await?;
+        let header = Header::new(client.cluster_id(), state.api_mode, TimeStamp::ZERO);
+        let follower = Follower {
+            client,
+            backups: repository,
+            logs: repository.for_log(),
+            header,
+            options,
+            report,
+            has_started: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+        };
+
+        let deadline = async {
+            stop.await;
+            follower.is_stopping.store(true, Ordering::Relaxed);
+            sleep(STOP_TIMEOUT).await;
+            let message = format!(
+                "stopped without saving the last changes, after trying for {STOP_TIMEOUT:?}"
+            );
+            client::Error::refused(Code::Timeout, message)
+        };
+        tokio::select! {
+            result = Box::pin(follower.run()) => result,
+            error = deadline => Err(error.into()),
+        }
+    })
 }
 
 struct Follower<'a> {

@@ -169,7 +169,7 @@ impl Repository {
     pub(super) async fn logs(&self) -> Result<Vec<String>> {
         let mut names = self.list(LOGS).await?;
         names.retain(|name| is_backup_name(name));
-        names.sort();
+        names.sort_unstable();
         Ok(names)
     }
 

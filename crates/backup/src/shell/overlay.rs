@@ -164,7 +164,7 @@ impl Overlay {
     /// Returns the keys that divide the blocks of all runs into groups of the size of a chunk.
     fn bounds(&self, key_set: KeySet) -> Vec<Bytes> {
         let mut blocks: Vec<&Block> = self.runs_of(key_set).flat_map(|run| &run.blocks).collect();
-        blocks.sort_by_key(|block| &block.first_key);
+        blocks.sort_unstable_by_key(|block| &block.first_key);
 
         let mut bounds = Vec::new();
         let mut bytes = 0;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::{future::LocalBoxFuture, future::try_join_all};
 use runtime::{Clock as _, real::RealClock};
 use types::{ClusterId, TimeStamp};
 
@@ -40,12 +40,12 @@ pub struct PruneSummary {
 /// Returns an error if the repository is locked or the storage fails. If a manifest is unreadable,
 /// the prune fails without removing anything, because it cannot tell which chunks that manifest
 /// references. The same applies to the head of a log.
-pub async fn prune(
-    repository: &Repository,
+pub fn prune<'a>(
+    repository: &'a Repository,
     keep: Duration,
-    forgotten: &[ClusterId],
-) -> Result<PruneSummary> {
-    repository.with_lock(prune_locked(repository, keep, forgotten)).await
+    forgotten: &'a [ClusterId],
+) -> LocalBoxFuture<'a, Result<PruneSummary>> {
+    Box::pin(repository.with_lock(prune_locked(repository, keep, forgotten)))
 }
 
 async fn prune_locked(

@@ -5,6 +5,7 @@
 //! write, each key is written at most once, and all restore options apply.
 
 use client::Client;
+use futures_util::future::LocalBoxFuture;
 use types::{KeyRange, TimeStamp};
 
 use super::{
@@ -20,25 +21,27 @@ use crate::{KeySet, Manifest, RestorePoint, Result, Section, log::Segment};
 /// # Errors
 /// Returns the same errors as [`restore`](crate::restore). Returns an error before any write if a
 /// required segment is missing or corrupt.
-pub async fn restore_at(
-    client: &Client,
-    repository: &Repository,
-    point: &RestorePoint,
-    options: &RestoreOptions,
-    progress: &Progress,
-) -> Result<RestoreSummary> {
-    let work = async {
-        let Replay { manifest, overlay, complete_ts, has_later_raw_changes, .. } =
-            Replay::read(repository, point, progress).await?;
-        let summary =
-            restore_pinned(client, repository, &manifest, overlay, options, progress).await?;
-        Ok(RestoreSummary {
-            raw_complete_ts: has_later_raw_changes.then_some(complete_ts),
-            ..summary
-        })
-    };
-    // A prune keeps the segments after every backup that it keeps.
-    repository.with_pin(&point.base.name(), Box::pin(work)).await
+pub fn restore_at<'a>(
+    client: &'a Client,
+    repository: &'a Repository,
+    point: &'a RestorePoint,
+    options: &'a RestoreOptions,
+    progress: &'a Progress,
+) -> LocalBoxFuture<'a, Result<RestoreSummary>> {
+    Box::pin(async move {
+        let work = async {
+            let Replay { manifest, overlay, complete_ts, has_later_raw_changes, .. } =
+                Replay::read(repository, point, progress).await?;
+            let summary =
+                restore_pinned(client, repository, &manifest, overlay, options, progress).await?;
+            Ok(RestoreSummary {
+                raw_complete_ts: has_later_raw_changes.then_some(complete_ts),
+                ..summary
+            })
+        };
+        // A prune keeps the segments after every backup that it keeps.
+        repository.with_pin(&point.base.name(), Box::pin(work)).await
+    })
 }
 
 /// A base backup, and the changes from there to a timestamp.

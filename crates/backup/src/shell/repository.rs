@@ -162,7 +162,7 @@ impl Repository {
     pub async fn names(&self) -> Result<Vec<String>> {
         let mut names = self.list(BACKUPS).await?;
         names.retain(|name| is_backup_name(name));
-        names.sort();
+        names.sort_unstable();
         Ok(names)
     }
 

@@ -10,7 +10,7 @@ use std::sync::{
 };
 
 use client::{Client, ClusterState, ExpiringPair, Pair};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key::display};
 
@@ -86,16 +86,18 @@ pub struct RestoreSummary {
 /// Returns [`Error::Conflict`] before any write if the cluster has a conflicting key and the policy
 /// is [`OnConflict::Fail`]. Other errors may leave the restore partially applied. Call this
 /// function again to resume the restore.
-pub async fn restore(
-    client: &Client,
-    repository: &Repository,
-    manifest: &Manifest,
-    options: &RestoreOptions,
-    progress: &Progress,
-) -> Result<RestoreSummary> {
-    let no_changes = Overlay::new(BUFFER_BYTES);
-    let work = restore_pinned(client, repository, manifest, no_changes, options, progress);
-    repository.with_pin(&manifest.header.name(), work).await
+pub fn restore<'a>(
+    client: &'a Client,
+    repository: &'a Repository,
+    manifest: &'a Manifest,
+    options: &'a RestoreOptions,
+    progress: &'a Progress,
+) -> LocalBoxFuture<'a, Result<RestoreSummary>> {
+    Box::pin(async move {
+        let no_changes = Overlay::new(BUFFER_BYTES);
+        let work = restore_pinned(client, repository, manifest, no_changes, options, progress);
+        repository.with_pin(&manifest.header.name(), work).await
+    })
 }
 
 /// Restores a pinned backup, as modified by `overlay`.

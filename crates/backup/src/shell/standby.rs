@@ -17,6 +17,7 @@ mod gc;
 use std::time::Duration;
 
 use client::{Client, error::Kind};
+use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
 use types::{
     ClusterId, Code, StoreId, TimeStamp,
@@ -64,24 +65,26 @@ pub type Report<'a> = &'a (dyn Fn(Notice) + Sync);
 /// # Errors
 /// Returns an error if the cluster cannot be a standby of `source`, if another follower takes over,
 /// or if the cluster rejects the data. Outages and corrupt files are reported and retried.
-pub async fn follow(
-    client: &Client,
-    repository: &Repository,
+pub fn follow<'a>(
+    client: &'a Client,
+    repository: &'a Repository,
     source: Option<ClusterId>,
-    report: Report<'_>,
-) -> Result<()> {
-    let (_, client) = &whole_cluster(client).await?;
-    let claim = start_following(client, repository, source, report).await?;
-    let token = claim.state().token;
-    let error = tokio::select! {
-        error = keep_replaying(Follower::new(claim, repository, report), report) => error,
-        never = gc::run(client, token, report) => match never {},
-    };
+    report: Report<'a>,
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let (_, client) = &whole_cluster(client).await?;
+        let claim = start_following(client, repository, source, report).await?;
+        let token = claim.state().token;
+        let error = tokio::select! {
+            error = keep_replaying(Follower::new(claim, repository, report), report) => error,
+            never = gc::run(client, token, report) => match never {},
+        };
 
-    match claim::read(client).await?.phase {
-        Phase::Promoting | Phase::Promoted => Ok(()),
-        _ => Err(error),
-    }
+        match claim::read(client).await?.phase {
+            Phase::Promoting | Phase::Promoted => Ok(()),
+            _ => Err(error),
+        }
+    })
 }
 
 /// Fences the follower, replays the backup up to its last checkpoint, and opens the cluster to all
@@ -90,24 +93,26 @@ pub async fn follow(
 /// # Errors
 /// Returns an error if the cluster is not a standby, or if the last checkpoint cannot be reached.
 /// The cluster then stays read-only.
-pub async fn promote(
-    client: &Client,
-    repository: &Repository,
-    report: Report<'_>,
-) -> Result<Standby> {
-    let (_, client) = &whole_cluster(client).await?;
-    let state = claim::read(client).await?;
-    checks::is_standby(&state)?;
-    if state.phase != Phase::Promoted {
-        // A wrong location must not stop the follower.
-        checks::can_promote(&state, &newest_log(repository, Some(state.source)).await?)?;
-    }
+pub fn promote<'a>(
+    client: &'a Client,
+    repository: &'a Repository,
+    report: Report<'a>,
+) -> LocalBoxFuture<'a, Result<Standby>> {
+    Box::pin(async move {
+        let (_, client) = &whole_cluster(client).await?;
+        let state = claim::read(client).await?;
+        checks::is_standby(&state)?;
+        if state.phase != Phase::Promoted {
+            // A wrong location must not stop the follower.
+            checks::can_promote(&state, &newest_log(repository, Some(state.source)).await?)?;
+        }
 
-    let mut claim = Claim::for_promotion(client, report).await?;
-    if claim.state().is_fenced() {
-        claim = Follower::new(claim, repository, report).finish().await?;
-    }
-    open(claim, report).await
+        let mut claim = Claim::for_promotion(client, report).await?;
+        if claim.state().is_fenced() {
+            claim = Follower::new(claim, repository, report).finish().await?;
+        }
+        open(claim, report).await
+    })
 }
 
 /// Like [`promote`], but replays nothing. [`Standby::is_consistent`] tells whether the data ends
@@ -115,8 +120,11 @@ pub async fn promote(
 ///
 /// # Errors
 /// Returns an error if the cluster is unavailable or is not a standby.
-pub async fn force_promote(client: &Client, report: Report<'_>) -> Result<Standby> {
-    open(Claim::for_promotion(client, report).await?, report).await
+pub fn force_promote<'a>(
+    client: &'a Client,
+    report: Report<'a>,
+) -> LocalBoxFuture<'a, Result<Standby>> {
+    Box::pin(async move { open(Claim::for_promotion(client, report).await?, report).await })
 }
 
 async fn start_following(

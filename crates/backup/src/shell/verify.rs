@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, future::LocalBoxFuture, stream};
 
 use super::{Progress, Repository};
 use crate::{Chunk, ChunkId, Error, Result};
@@ -39,23 +39,25 @@ pub struct VerifySummary {
 /// # Errors
 /// Returns an error if the storage cannot be read or a file was written by a newer version.
 /// Corruption is reported in the summary, not as an error.
-pub async fn verify(
-    repository: &Repository,
-    backups: &[String],
-    progress: &Progress,
-) -> Result<VerifySummary> {
-    let mut run =
-        Run { repository, progress, verified: VerifySummary::default(), read: BTreeMap::new() };
-    for name in backups {
-        match repository.with_pin(name, run.verify_backup(name)).await {
-            Ok(()) => run.verified.backups += 1,
-            // A concurrent prune has removed the backup, which is not corruption.
-            Err(Error::NotFound(_)) if backups.len() > 1 => {}
-            Err(error) => return Err(error),
+pub fn verify<'a>(
+    repository: &'a Repository,
+    backups: &'a [String],
+    progress: &'a Progress,
+) -> LocalBoxFuture<'a, Result<VerifySummary>> {
+    Box::pin(async move {
+        let mut run =
+            Run { repository, progress, verified: VerifySummary::default(), read: BTreeMap::new() };
+        for name in backups {
+            match repository.with_pin(name, run.verify_backup(name)).await {
+                Ok(()) => run.verified.backups += 1,
+                // A concurrent prune has removed the backup, which is not corruption.
+                Err(Error::NotFound(_)) if backups.len() > 1 => {}
+                Err(error) => return Err(error),
+            }
         }
-    }
-    run.verified.chunks = run.read.len();
-    Ok(run.verified)
+        run.verified.chunks = run.read.len();
+        Ok(run.verified)
+    })
 }
 
 struct Run<'a> {
@@ -88,8 +90,8 @@ impl Run<'_> {
         }
 
         // Backups share chunks, so read each chunk only once.
-        let chunks: BTreeMap<ChunkId, &Chunk> =
-            manifest.chunks().map(|chunk| (chunk.id, chunk)).collect();
+        let mut chunks: BTreeMap<ChunkId, &Chunk> = BTreeMap::new();
+        chunks.extend(manifest.chunks().map(|chunk| (chunk.id, chunk)));
         let mut unread = Vec::new();
         for (id, chunk) in chunks {
             match read.get(&id) {

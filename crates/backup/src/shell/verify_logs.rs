@@ -1,5 +1,7 @@
 //! Verifies the logs of a repository, and rebuilds lost heads.
 
+use futures_util::future::LocalBoxFuture;
+
 use super::{Progress, Repository, log::SegmentReader};
 use crate::{Error, Head, Header, Result};
 
@@ -18,28 +20,33 @@ pub struct LogSummary {
 /// # Errors
 /// Returns an error if the storage cannot be read or a file was written by a newer version.
 /// Corruption is reported in the summary, not as an error.
-pub async fn verify_logs(repository: &Repository, progress: &Progress) -> Result<LogSummary> {
-    let lost = repository.lost_heads().await?;
-    let mut summary =
-        LogSummary { segments: 0, corrupt: lost.into_iter().map(|(_, error)| error).collect() };
+pub fn verify_logs<'a>(
+    repository: &'a Repository,
+    progress: &'a Progress,
+) -> LocalBoxFuture<'a, Result<LogSummary>> {
+    Box::pin(async move {
+        let lost = repository.lost_heads().await?;
+        let mut summary =
+            LogSummary { segments: 0, corrupt: lost.into_iter().map(|(_, error)| error).collect() };
 
-    let timeline = repository.timeline().await?;
-    for head in &timeline.heads {
-        for base in timeline.bases_at(head, head.written_ts) {
-            let work = verify_from(repository, head, &base.header, progress);
-            match repository.with_pin(&base.header.name(), work).await {
-                Ok(verified) => {
-                    summary.segments += verified.segments;
-                    summary.corrupt.extend(verified.corrupt);
-                    break;
+        let timeline = repository.timeline().await?;
+        for head in &timeline.heads {
+            for base in timeline.bases_at(head, head.written_ts) {
+                let work = verify_from(repository, head, &base.header, progress);
+                match repository.with_pin(&base.header.name(), work).await {
+                    Ok(verified) => {
+                        summary.segments += verified.segments;
+                        summary.corrupt.extend(verified.corrupt);
+                        break;
+                    }
+                    // A concurrent prune has removed the oldest base, so start from the next one.
+                    Err(Error::NotFound(_)) => {}
+                    Err(error) => return Err(error),
                 }
-                // A concurrent prune has removed the oldest base, so start from the next one.
-                Err(Error::NotFound(_)) => {}
-                Err(error) => return Err(error),
             }
         }
-    }
-    Ok(summary)
+        Ok(summary)
+    })
 }
 
 async fn verify_from(

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use client::{Client, ExpiringPair, Pair, TxnClient, chunks};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use runtime::{Clock as _, real::RealClock};
 use types::{Bytes, Code, key::display};
 
@@ -23,31 +23,33 @@ type Mutation = (Bytes, Option<Bytes>);
 /// # Errors
 /// Returns an error if a batch fails, in which case earlier batches remain written. Returns
 /// `TtlNotEnabled` before any write if a transactional pair has an expiry time.
-pub async fn write(
+pub fn write(
     client: &Client,
     key_set: KeySet,
     puts: Vec<ExpiringPair>,
     deletes: Vec<Bytes>,
-) -> Result<()> {
-    let KeySet::Raw(cf) = key_set else {
-        let txns = client.txn();
-        for batch in batches(puts, deletes)? {
-            with_retries(async || commit(&txns, &batch).await).await?;
-        }
-        txns.idle().await;
-        return Ok(());
-    };
+) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let KeySet::Raw(cf) = key_set else {
+            let txns = client.txn();
+            for batch in batches(puts, deletes)? {
+                with_retries(async || commit(&txns, &batch).await).await?;
+            }
+            txns.idle().await;
+            return Ok(());
+        };
 
-    let raw = client.raw().with_cf(cf);
-    let with_ttl =
-        |pair: &ExpiringPair| (Pair::new(pair.key.clone(), pair.value.clone()), ttl(pair));
-    if !puts.is_empty() {
-        with_retries(async || raw.batch_put_with_ttls(puts.iter().map(with_ttl)).await).await?;
-    }
-    if !deletes.is_empty() {
-        with_retries(async || raw.batch_delete(deletes.iter().cloned()).await).await?;
-    }
-    Ok(())
+        let raw = client.raw().with_cf(cf);
+        let with_ttl =
+            |pair: &ExpiringPair| (Pair::new(pair.key.clone(), pair.value.clone()), ttl(pair));
+        if !puts.is_empty() {
+            with_retries(async || raw.batch_put_with_ttls(puts.iter().map(with_ttl)).await).await?;
+        }
+        if !deletes.is_empty() {
+            with_retries(async || raw.batch_delete(deletes.iter().cloned()).await).await?;
+        }
+        Ok(())
+    })
 }
 
 /// Writes only the keys that do not exist, and returns the number of keys written. A value from a
@@ -128,7 +130,8 @@ async fn commit(txns: &TxnClient, batch: &[Mutation]) -> client::Result<()> {
 async fn commit_missing(txns: &TxnClient, batch: &[Mutation]) -> client::Result<u64> {
     let mut txn = txns.begin().await?;
     let found = txn.batch_get(batch.iter().map(|(key, _)| key.clone())).await?;
-    let existing: BTreeSet<Bytes> = found.into_iter().map(|pair| pair.key).collect();
+    let mut existing: BTreeSet<Bytes> = BTreeSet::new();
+    existing.extend(found.into_iter().map(|pair| pair.key));
     let mut written = 0;
     for (key, value) in batch {
         if let Some(value) = value.as_ref().filter(|_| !existing.contains(key)) {

@@ -246,8 +246,8 @@ fn show(loaded: &Loaded, with_origin: bool, format: Format) -> String {
         Format::Json => {
             let mut object = json!({ "format": 1, "config": loaded.config });
             if with_origin {
-                let origins: BTreeMap<&str, String> =
-                    loaded.rows().map(|(name, _, origin)| (name, origin.to_string())).collect();
+                let mut origins: BTreeMap<&str, String> = BTreeMap::new();
+                origins.extend(loaded.rows().map(|(name, _, origin)| (name, origin.to_string())));
                 object["origin"] = json!(origins);
             }
             format!("{object}\n")

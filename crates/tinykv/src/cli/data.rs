@@ -12,14 +12,15 @@
 use std::{
     future::Future,
     io::{self, Read as _, Write},
-    pin::Pin,
     time::Duration,
 };
 
 use bytes::Bytes;
 use clap::Args;
 use client::{Client, Direction, Pair, RawClient, TimeToLive, Transaction};
+use futures_util::future::LocalBoxFuture;
 use serde_json::{Map, Value, json};
+use tokio::runtime::Runtime;
 use types::{Cf, Code, KeyMode, KeyRange, key::prefix_end, key::successor, limits, parse};
 
 use super::{
@@ -494,17 +495,26 @@ impl ScopeArgs {
 
 /// Runs `work` on a new single-threaded runtime until it completes or the user presses Ctrl-C.
 pub(super) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // Erase the future's type, so that `Runtime::block_on` is monomorphized only once.
+    run_on(&tokio::runtime::Builder::new_current_thread().enable_all().build()?, work)
+}
+
+/// Like [`block_on`], but uses an existing runtime.
+pub(super) fn run_on<T>(
+    runtime: &Runtime,
+    work: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
+    // Erase the future's type, so that the runtime and the signal handling are compiled only once.
     let mut result = Err(CliError::interrupted());
-    let work: Pin<Box<dyn Future<Output = ()> + '_>> =
-        Box::pin(async { result = until_interrupted(work).await });
-    runtime.block_on(work);
+    let work: LocalBoxFuture<'_, _> = Box::pin(async {
+        result = work.await;
+        Ok(())
+    });
+    runtime.block_on(until_interrupted(work))?;
     result
 }
 
 /// Awaits `work`. Returns an interrupted error if the user presses Ctrl-C first.
-pub(super) async fn until_interrupted<T>(
+async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
     tokio::select! {

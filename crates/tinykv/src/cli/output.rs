@@ -162,6 +162,10 @@ pub(crate) fn table(
     columns: &[(&str, Align)],
     rows: impl IntoIterator<Item = Vec<String>>,
 ) -> String {
+    format_table(columns, &mut rows.into_iter())
+}
+
+fn format_table(columns: &[(&str, Align)], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
     let Some((last, others)) = columns.split_last() else { return String::new() };
     let mut table = Table::new();
     table.load_style(presets::NOTHING);

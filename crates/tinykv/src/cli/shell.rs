@@ -58,12 +58,12 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     // Use a worker thread, so that connections stay alive while the main thread waits for input.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let (client, mode, pin_notice) = runtime.block_on(data::until_interrupted(async {
+    let (client, mode, pin_notice) = data::run_on(&runtime, async {
         let client = args.scope.connect(global).await?;
         let mode = args.scope.mode(&client).await?;
         let pin_notice = PinNotice::new(&client).await?;
         Ok((client, mode, pin_notice))
-    }))?;
+    })?;
 
     let is_interactive = io::stdin().is_terminal();
     let mut repl = Repl {
@@ -313,7 +313,7 @@ impl Repl {
     /// Switches to the key mode that a write has just pinned, because the other mode now fails.
     fn follow_pin(&mut self) -> Result<(), CliError> {
         let check = async { Ok(self.pin_notice.check(&self.global, &self.client).await) };
-        if let Some(mode) = self.runtime.block_on(data::until_interrupted(check))? {
+        if let Some(mode) = data::run_on(&self.runtime, check)? {
             self.mode = mode;
         }
         Ok(())
@@ -336,7 +336,7 @@ impl Repl {
     }
 
     fn wait<T>(&self, work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
-        self.runtime.block_on(data::until_interrupted(work))
+        data::run_on(&self.runtime, work)
     }
 
     /// Prints an informational message to stderr.

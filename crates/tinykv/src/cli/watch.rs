@@ -59,12 +59,12 @@ pub(super) struct WatchArgs {
 pub(super) fn run(global: &Global, args: &WatchArgs) -> Result<(), CliError> {
     let mut printer = Printer { global, args, checkpoint: None };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(data::until_interrupted(async {
+    let result = data::run_on(&runtime, async {
         tokio::select! {
             result = printer.follow() => result,
             () = stdout_closed() => Err(CliError::silent(Exit::Ok)),
         }
-    }));
+    });
     // Do not wait for a write that is blocked on a full pipe.
     runtime.shutdown_background();
 

@@ -1,6 +1,6 @@
 //! Fault injection: crashes, pauses, partitions, leader transfers and splits.
 
-use std::{future::ready, sync::Arc, time::Duration};
+use std::{future::ready, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use server::isolated::State;
@@ -320,7 +320,10 @@ impl Faults {
         if self.topology.is_in(Node::Scheduler(1), State::Closed) {
             return Err(cluster_stopped());
         }
-        match self.topology.runtime.spawn(call(self.clone())).await {
+
+        // With the box, all calls with the same result type share tokio's task code.
+        let call: Pin<Box<dyn Future<Output = Result<T>> + Send>> = Box::pin(call(self.clone()));
+        match self.topology.runtime.spawn(call).await {
             Ok(result) => result,
             Err(error) if error.is_cancelled() => Err(cluster_stopped()),
             Err(error) => Err(Error::new(Code::Bug, error.to_string())),
@@ -397,7 +400,7 @@ impl Faults {
         let voters = region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let mut replicas: Vec<Node> =
             voters.filter_map(|peer| self.topology.store_by_id(peer.store_id)).collect();
-        replicas.sort();
+        replicas.sort_unstable();
         Placement { id: region.id.0, leader, replicas }
     }
 }

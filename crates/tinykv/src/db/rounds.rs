@@ -30,8 +30,8 @@ use std::{
 use runtime::{Clock, real::RealClock};
 use storage::{Storage, View};
 use types::{
-    Code, KeyRange, key,
-    key::RangeSet,
+    Code, KeyRange,
+    key::{self, RangeSet},
     sync::{Condvar, Mutex, MutexGuard, RwLock},
 };
 

@@ -73,11 +73,11 @@ async fn commands_skip_a_starting_member() {
     start.args(["--initial-cluster", &members.join(",")]);
     let _waiting = Running(start.spawn().unwrap());
 
-    let probe = async || http::get(&members[0], "/readyz", Duration::from_secs(60)).await;
-    eventually("the member is starting", probe, |response| {
-        response.as_ref().is_ok_and(|response| response.status == 503)
-    })
-    .await;
+    let probe = async || {
+        let response = http::get(&members[0], "/readyz", Duration::from_secs(60)).await;
+        response.ok().map(|response| response.status)
+    };
+    eventually("the member is starting", probe, |status| *status == Some(503)).await;
     assert_commands_work(&cluster, &members[0]);
 }
 

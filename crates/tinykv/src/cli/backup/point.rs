@@ -100,7 +100,8 @@ async fn latest(repository: &Repository, intervals: &[Interval]) -> Result<TimeS
 }
 
 fn check_one_cluster(intervals: &[Interval]) -> Result<(), CliError> {
-    let clusters: BTreeSet<_> = intervals.iter().map(|interval| interval.log.cluster).collect();
+    let mut clusters: BTreeSet<ClusterId> = BTreeSet::new();
+    clusters.extend(intervals.iter().map(|interval| interval.log.cluster));
     if clusters.len() < 2 {
         return Ok(());
     }

@@ -139,7 +139,7 @@ fn report(global: &Global, overview: &SettingsOverview) -> String {
         output::warn(global, &format!("store {store} has not confirmed the settings; {reason}"));
     }
 
-    let rows = settings.iter().flat_map(Setting::rows);
+    let rows = settings.iter().flat_map(rows_of);
     match global.output {
         Format::Json => {
             let json =
@@ -158,15 +158,13 @@ fn report(global: &Global, overview: &SettingsOverview) -> String {
     }
 }
 
-impl Setting {
-    /// Returns a row for the scheduler leader, and one for each store that differs.
-    fn rows(&self) -> Vec<[String; 3]> {
-        let note = if self.live { "" } else { " (a change needs a restart)" };
-        let mut rows =
-            vec![[self.name.clone(), self.value.clone(), format!("{}{note}", self.origin)]];
-        for (id, value) in &self.stores {
-            rows.push([self.name.clone(), value.clone(), format!("configuration of store {id}")]);
-        }
-        rows
+/// Returns a row for the scheduler leader, and one for each store that differs.
+fn rows_of(setting: &Setting) -> Vec<[String; 3]> {
+    let note = if setting.live { "" } else { " (a change needs a restart)" };
+    let mut rows =
+        vec![[setting.name.clone(), setting.value.clone(), format!("{}{note}", setting.origin)]];
+    for (id, value) in &setting.stores {
+        rows.push([setting.name.clone(), value.clone(), format!("configuration of store {id}")]);
     }
+    rows
 }

@@ -163,9 +163,12 @@ impl Collector<'_> {
             .iter()
             .filter(|store| store["state"] != "tombstone")
             .chain(list(&from_leader["stores"]).iter().map(|entry| &entry["store"]));
-        let status_ports: BTreeMap<u64, Option<&str>> = stores
-            .filter_map(|store| Some((store["id"].as_u64()?, store["status_address"].as_str())))
-            .collect();
+        let mut status_ports: BTreeMap<u64, Option<&str>> = BTreeMap::new();
+        status_ports.extend(
+            stores.filter_map(|store| {
+                Some((store["id"].as_u64()?, store["status_address"].as_str()))
+            }),
+        );
 
         let stores = status_ports.into_iter().map(async |(id, status_port)| {
             self.add_report(
