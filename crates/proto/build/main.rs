@@ -35,6 +35,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .btree_map(["."]) // ordered maps make the encoding deterministic
         .service_generator(Box::<services::Generator>::default());
 
+    // prost's `Debug` is compiled for every message. The standard derive is compiled only where it
+    // is used.
+    config.skip_debug(["."]).type_attribute(".", "#[derive(Debug)]");
+
     for file in &mut files.file {
         // Drop detached comments (the section headings of the `.proto` files). prost would add them
         // to the doc comment of the next message.

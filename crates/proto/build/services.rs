@@ -144,8 +144,8 @@ fn client(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
 
         writeln!(
             out,
-            "pub async fn {}(&mut self, request: impl {request_bound}) -> \
-             Result<Response<{returns}>, Status> {{ self.0.{}(\"/{name}/{}\", request).await }}",
+            "pub fn {}(&mut self, request: impl {request_bound}) -> impl Future<Output = \
+             Result<Response<{returns}>, Status>> {{ self.0.{}(\"/{name}/{}\", request) }}",
             method.name,
             kind(method),
             method.proto_name,

@@ -3,20 +3,26 @@
 
 pub(crate) use tonic::{IntoRequest, IntoStreamingRequest, Response, Status, Streaming};
 
-use std::future::poll_fn;
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    task::{Context, Poll},
+};
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream::BoxStream};
 use http::{HeaderValue, StatusCode, header, uri::PathAndQuery};
 use http_body::Body;
 use tonic::{
-    Code,
+    Code, Request,
     client::{Grpc, GrpcService},
-    codegen::StdError,
+    codegen::{BoxFuture, StdError},
     metadata::MetadataMap,
 };
 
 use crate::{
-    SizedCodec, Streamed, Wire,
+    Streamed, Wire,
+    codec::{Outgoing, SizedCodec},
     unary::{MESSAGE_BYTES_MAX, OneMessage, receive},
 };
 
@@ -64,60 +70,33 @@ impl<T: Transport> Caller<T> {
     /// # Errors
     /// Returns the server's error status, or a status that describes the transport failure.
     pub async fn call(&mut self, path: &'static str, frame: Bytes) -> Result<Bytes, Status> {
-        let metadata = MetadataMap::new();
-        let extensions = tonic::Extensions::default();
-        self.exchange(path, metadata, extensions, frame).await.map(|(_, response)| response)
+        self.exchange(path, Request::new(frame)).await.map(Response::into_inner)
     }
 
-    pub(crate) async fn unary<Q: Wire, A: Wire>(
+    pub(crate) fn unary<Q: Wire, A: Wire>(
         &mut self,
         path: &'static str,
         request: impl IntoRequest<Q>,
-    ) -> Result<Response<A>, Status> {
-        let (metadata, extensions, message) = request.into_request().into_parts();
-        let frame = message.frame();
-        drop(message);
-        let (metadata, response) = self.exchange(path, metadata, extensions, frame).await?;
-        Ok(Response::from_parts(metadata, A::parse(response)?, Default::default()))
+    ) -> impl Future<Output = Result<Response<A>, Status>> {
+        let request = request.into_request().map(|message| message.frame());
+        async move {
+            let (metadata, message, extensions) = self.exchange(path, request).await?.into_parts();
+            Ok(Response::from_parts(metadata, A::parse(message)?, extensions))
+        }
     }
 
     /// Sends one encoded request and returns the encoded response.
     async fn exchange(
         &mut self,
         path: &'static str,
-        metadata: MetadataMap,
-        extensions: tonic::Extensions,
-        frame: Bytes,
-    ) -> Result<(MetadataMap, Bytes), Status> {
+        request: Request<Bytes>,
+    ) -> Result<Response<Bytes>, Status> {
         self.ready().await?;
-        let body = OneMessage { message: Some(frame), rest: None, trailers: None };
-        let mut request = http::Request::new(tonic::body::Body::new(body));
-        *request.method_mut() = http::Method::POST;
-        *request.version_mut() = http::Version::HTTP_2;
-        *request.uri_mut() = http::Uri::from_static(path);
-        *request.headers_mut() = metadata.into_headers();
-        request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
-        request.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-        *request.extensions_mut() = extensions;
+        let response = self.transport.call(into_http_request(path, request)).await;
+        let response = response.map_err(|error| Status::from_error(error.into()))?;
 
-        let response = self.transport.call(request).await;
-        let (head, body) = response.map_err(|error| Status::from_error(error.into()))?.into_parts();
-        // A trailers-only response carries its status in the headers.
-        if let Some(status) = Status::from_header_map(&head.headers)
-            && status.code() != Code::Ok
-        {
-            return Err(status);
-        }
         let limit = self.max_decoding_message_size.unwrap_or(MESSAGE_BYTES_MAX);
-        let (message, trailers) = receive(body, limit).await?;
-        let status = trailers.as_ref().and_then(Status::from_header_map);
-        match (status, message) {
-            (Some(status), _) if status.code() != Code::Ok => Err(status),
-            (None, _) if head.status != StatusCode::OK => Err(from_http_status(head.status)),
-            (_, Some(message)) => Ok((MetadataMap::from_headers(head.headers), message)),
-            // The error text is copied from tonic.
-            (_, None) => Err(Status::internal("Missing response message.")),
-        }
+        receive_response(response.map(tonic::body::Body::new), limit).await
     }
 
     pub(crate) async fn streaming<Q: Streamed, A: Wire>(
@@ -126,7 +105,7 @@ impl<T: Transport> Caller<T> {
         request: impl IntoStreamingRequest<Message = Q>,
     ) -> Result<Response<Streaming<A>>, Status> {
         let path = PathAndQuery::from_static(path);
-        let request = request.into_streaming_request();
+        let request = request.into_streaming_request().map(outgoing_stream);
         self.streaming_client().await?.streaming(request, path, SizedCodec::default()).await
     }
 
@@ -136,7 +115,7 @@ impl<T: Transport> Caller<T> {
         request: impl IntoStreamingRequest<Message = Q>,
     ) -> Result<Response<A>, Status> {
         let path = PathAndQuery::from_static(path);
-        let request = request.into_streaming_request();
+        let request = request.into_streaming_request().map(outgoing_stream);
         self.streaming_client().await?.client_streaming(request, path, SizedCodec::default()).await
     }
 
@@ -146,7 +125,7 @@ impl<T: Transport> Caller<T> {
         request: impl IntoRequest<Q>,
     ) -> Result<Response<Streaming<A>>, Status> {
         let path = PathAndQuery::from_static(path);
-        let request = request.into_request();
+        let request = request.into_request().map(Outgoing::new);
         self.streaming_client().await?.server_streaming(request, path, SizedCodec::default()).await
     }
 
@@ -162,6 +141,69 @@ impl<T: Transport> Caller<T> {
 
     async fn ready(&mut self) -> Result<(), Status> {
         poll_fn(|cx| self.transport.poll_ready(cx)).await.map_err(not_ready)
+    }
+}
+
+fn into_http_request(
+    path: &'static str,
+    request: Request<Bytes>,
+) -> http::Request<tonic::body::Body> {
+    let (metadata, extensions, frame) = request.into_parts();
+    let body = OneMessage { message: Some(frame), rest: None, trailers: None };
+    let mut request = http::Request::new(tonic::body::Body::new(body));
+    *request.method_mut() = http::Method::POST;
+    *request.version_mut() = http::Version::HTTP_2;
+    *request.uri_mut() = http::Uri::from_static(path);
+    *request.headers_mut() = metadata.into_headers();
+    request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
+    request.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    *request.extensions_mut() = extensions;
+    request
+}
+
+/// Receives the message of a unary response. The future is boxed, so that the crates that make calls
+/// do not compile it again.
+fn receive_response(
+    response: http::Response<tonic::body::Body>,
+    limit: usize,
+) -> BoxFuture<Response<Bytes>, Status> {
+    let (head, body) = response.into_parts();
+    Box::pin(async move {
+        // A trailers-only response carries its status in the headers.
+        if let Some(status) = Status::from_header_map(&head.headers)
+            && status.code() != Code::Ok
+        {
+            return Err(status);
+        }
+
+        let (message, trailers) = receive(body, limit).await?;
+        let status = trailers.as_ref().and_then(Status::from_header_map);
+        match (status, message) {
+            (Some(status), _) if status.code() != Code::Ok => Err(status),
+            (None, _) if head.status != StatusCode::OK => Err(from_http_status(head.status)),
+            (_, Some(message)) => {
+                let metadata = MetadataMap::from_headers(head.headers);
+                Ok(Response::from_parts(metadata, message, Default::default()))
+            }
+            // The error text is copied from tonic.
+            (_, None) => Err(Status::internal("Missing response message.")),
+        }
+    })
+}
+
+/// Erases the type of a request stream.
+fn outgoing_stream(requests: impl Stream<Item: Streamed> + Send + 'static) -> OutgoingStream {
+    OutgoingStream(requests.map(Outgoing::new).boxed())
+}
+
+/// A stream of requests. With a bare trait object, the compiler cannot prove that calls are `Send`.
+struct OutgoingStream(BoxStream<'static, Outgoing>);
+
+impl Stream for OutgoingStream {
+    type Item = Outgoing;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Outgoing>> {
+        self.0.poll_next_unpin(cx)
     }
 }
 

@@ -10,42 +10,54 @@ use tonic::{
 
 use crate::{Streamed, Wire};
 
-/// A codec that encodes outgoing messages of type `T` and decodes incoming messages of type `U`.
-#[derive(Clone, Debug)]
-pub struct SizedCodec<T, U>(PhantomData<(T, U)>);
+/// A message to send on a stream. The type is erased, so that tonic's encoding machinery is compiled
+/// once and not for each method.
+pub(crate) struct Outgoing(Box<dyn Streamed>);
 
-impl<T, U> Default for SizedCodec<T, U> {
-    fn default() -> SizedCodec<T, U> {
+impl Outgoing {
+    pub(crate) fn new(message: impl Streamed) -> Outgoing {
+        Outgoing(Box::new(message))
+    }
+}
+
+/// A codec that encodes any outgoing message, and decodes incoming messages of type `U`.
+pub(crate) struct SizedCodec<U>(PhantomData<U>);
+
+impl<U> Default for SizedCodec<U> {
+    fn default() -> SizedCodec<U> {
         SizedCodec(PhantomData)
     }
 }
 
-impl<T: Streamed, U: Wire> Codec for SizedCodec<T, U> {
-    type Encode = T;
+impl<U: Wire> Codec for SizedCodec<U> {
+    type Encode = Outgoing;
     type Decode = U;
-    type Encoder = SizedCodec<T, U>;
-    type Decoder = SizedCodec<T, U>;
+    type Encoder = OutgoingEncoder;
+    type Decoder = SizedCodec<U>;
 
-    fn encoder(&mut self) -> SizedCodec<T, U> {
-        SizedCodec::default()
+    fn encoder(&mut self) -> OutgoingEncoder {
+        OutgoingEncoder
     }
 
-    fn decoder(&mut self) -> SizedCodec<T, U> {
+    fn decoder(&mut self) -> SizedCodec<U> {
         SizedCodec::default()
     }
 }
 
-impl<T: Streamed, U> Encoder for SizedCodec<T, U> {
-    type Item = T;
+/// The encoder of all streams.
+pub(crate) struct OutgoingEncoder;
+
+impl Encoder for OutgoingEncoder {
+    type Item = Outgoing;
     type Error = Status;
 
-    fn encode(&mut self, item: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        item.write(buffer);
+    fn encode(&mut self, item: Outgoing, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        item.0.write(buffer);
         Ok(())
     }
 }
 
-impl<T, U: Wire> Decoder for SizedCodec<T, U> {
+impl<U: Wire> Decoder for SizedCodec<U> {
     type Item = U;
     type Error = Status;
 

@@ -40,7 +40,6 @@ mod wire;
 
 pub use batch::{Batch, Part};
 pub use call::Caller;
-pub use codec::SizedCodec;
 pub use prost::Message;
 pub use request_quota::{Backlog, MemoryDemand, Permit, PermitFuture, RequestQuota, StreamPermits};
 pub use response_quota::ResponseQuota;

@@ -496,13 +496,17 @@ mod tests {
         let get = BatchGetRequest { keys: vec!["k".into(); 10_000], ..Default::default() };
         let body = OneMessage { message: Some(get.frame()), rest: None, trailers: None };
         let permit = Arc::new(());
-        let weak_permit = Arc::downgrade(&permit);
-        let method = move |request: tonic::Request<BatchGetRequest>| async move {
-            assert_eq!(weak_permit.strong_count(), 1, "permit should be held until the response");
-            Ok(tonic::Response::new(request.into_inner()))
-        };
+        let service = Arc::new(Arc::downgrade(&permit));
         let options = serve::ServerOptions { request_quota: quota, ..Default::default() };
-        let mut call = serve::unary(http::Request::new(body), options, method);
+        let request = http::Request::new(tonic::body::Body::new(body));
+        let mut call = serve::unary(request, &options, &service, |permit, request| {
+            Box::pin(async move {
+                let request = serve::decode::<BatchGetRequest>(request)?;
+                assert_eq!(permit.strong_count(), 1, "permit should be held until the response");
+                Ok(serve::encode(tonic::Response::new(request.into_inner())))
+            })
+        });
+
         assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         assert_eq!(demands.try_recv(), Ok(MemoryDemand::Fields(10_000)));
         grant.send(Box::new(permit)).unwrap();

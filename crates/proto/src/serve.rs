@@ -1,39 +1,46 @@
 //! The server side of all gRPC methods: dispatches an HTTP request to a trait method and encodes
 //! its response.
 //!
-//! Most calls are unary, so they use a custom fast path with one allocation each for the call, the
-//! request and the response. Most of the fast path is not generic over the method, and is therefore
-//! compiled only once. Streaming calls use tonic.
+//! Most calls are unary, so they use a custom fast path. Streaming calls use tonic. There are about
+//! 200 methods, so each one only decodes, calls and encodes. The rest works on boxed bodies and
+//! futures, and is compiled once.
 
 pub(crate) use std::{
     convert::Infallible,
-    future::{Future, ready},
-    pin::pin,
+    future::{Future, Ready, ready},
     sync::Arc,
     task::{Context, Poll},
 };
 
-pub(crate) use http_body::Body;
 pub(crate) use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 pub(crate) use tower_service::Service;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue, header};
-use tonic::{
-    codegen::{BoxFuture, StdError},
-    metadata::MetadataMap,
-    server::Grpc,
-};
+use tonic::{body::Body, codegen::BoxFuture, metadata::MetadataMap, server::Grpc};
 
 use crate::{
-    Permit, RequestQuota, ResponseQuota, SizedCodec, Streamed, Wire, count,
+    Permit, RequestQuota, ResponseQuota, Streamed, Wire,
+    codec::{Outgoing, SizedCodec},
+    count,
     request_quota::Gate,
     unary::{MESSAGE_BYTES_MAX, OneMessage, receive},
     wire::Rest,
 };
 
 /// A future for the HTTP response to a call.
-pub type ResponseFuture = BoxFuture<http::Response<tonic::body::Body>, Infallible>;
+pub type ResponseFuture = BoxFuture<http::Response<Body>, Infallible>;
+
+/// The encoded response of a unary method.
+pub(crate) struct Reply {
+    metadata: MetadataMap,
+    message: Bytes,
+    rest: Rest,
+}
+
+/// A unary method that is bound to its service.
+type UnaryMethod = Box<dyn FnOnce(Request<Bytes>) -> BoxFuture<Reply, Status> + Send>;
 
 /// The size limit and memory quotas that apply to all calls to a server.
 #[derive(Clone, Debug, Default)]
@@ -51,7 +58,7 @@ impl ServerOptions {
 }
 
 /// The default implementation of every service method, which returns UNIMPLEMENTED.
-pub(crate) fn unimplemented<T: Send>() -> impl Future<Output = Result<Response<T>, Status>> + Send {
+pub(crate) fn unimplemented<T>() -> Ready<Result<Response<T>, Status>> {
     ready(Err(unimplemented_status()))
 }
 
@@ -66,34 +73,30 @@ fn unimplemented_status() -> Status {
 }
 
 /// Serves a unary call.
-pub(crate) fn unary<B, Q, A, F>(
-    request: http::Request<B>,
+pub(crate) fn unary<T: Send + Sync + 'static>(
+    request: http::Request<Body>,
+    options: &ServerOptions,
+    service: &Arc<T>,
+    method: fn(Arc<T>, Request<Bytes>) -> BoxFuture<Reply, Status>,
+) -> ResponseFuture {
+    let service = Arc::clone(service);
+    serve_unary(request, options.clone(), Box::new(move |request| method(service, request)))
+}
+
+fn serve_unary(
+    request: http::Request<Body>,
     options: ServerOptions,
-    method: impl FnOnce(Request<Q>) -> F + Send + 'static,
-) -> ResponseFuture
-where
-    B: Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<StdError>,
-    Q: Wire,
-    A: Wire,
-    F: Future<Output = Result<Response<A>, Status>> + Send,
-{
+    method: UnaryMethod,
+) -> ResponseFuture {
     Box::pin(async move {
-        let response = match receive_request(request, &options).await {
+        let reply = match receive_request(request, &options).await {
             // Hold the request's permits until the response is ready.
-            Ok((request, _permits)) => match parse(request) {
-                Ok(request) => method(request).await,
-                Err(status) => Err(status),
-            },
+            Ok((request, _permits)) => method(request).await,
             Err(status) => Err(status),
         };
 
-        Ok(match response {
-            Ok(response) => {
-                let (metadata, response, _) = response.into_parts();
-                let (message, rest) = response.into_chunks();
-                into_http_response(metadata, (options.response_quota.track(message), rest))
-            }
+        Ok(match reply {
+            Ok(reply) => into_http_response(reply, &options.response_quota),
             Err(status) => status.into_http(),
         })
     })
@@ -101,14 +104,10 @@ where
 
 /// Receives the message of a unary request. Also returns the receive permit and the decode permit.
 /// Each permit is `None` if the message did not need it.
-async fn receive_request<B>(
-    request: http::Request<B>,
+async fn receive_request(
+    request: http::Request<Body>,
     options: &ServerOptions,
-) -> Result<(Request<Bytes>, [Option<Permit>; 2]), Status>
-where
-    B: Body<Data = Bytes>,
-    B::Error: Into<StdError>,
-{
+) -> Result<(Request<Bytes>, [Option<Permit>; 2]), Status> {
     let (parts, body) = request.into_parts();
     if let Some(encoding) = parts.headers.get("grpc-encoding")
         && encoding != "identity"
@@ -123,7 +122,6 @@ where
         return Err(status);
     }
 
-    let body = pin!(body);
     let mut body = Gate::new(body, options.request_quota.clone(), options.limit());
     let (message, _) = receive(&mut body, options.limit()).await?;
     // The error text is copied from tonic.
@@ -142,32 +140,39 @@ where
     ))
 }
 
-fn parse<Q: Wire>(request: Request<Bytes>) -> Result<Request<Q>, Status> {
+/// Decodes the request of a unary method.
+pub(crate) fn decode<Q: Wire>(request: Request<Bytes>) -> Result<Request<Q>, Status> {
     let (metadata, extensions, message) = request.into_parts();
     Ok(Request::from_parts(metadata, extensions, Q::parse(message)?))
 }
 
-fn into_http_response(
-    metadata: MetadataMap,
-    (message, rest): (Bytes, Rest),
-) -> http::Response<tonic::body::Body> {
+/// Encodes the response of a unary method.
+pub(crate) fn encode<A: Wire>(response: Response<A>) -> Reply {
+    let (metadata, response, _) = response.into_parts();
+    let (message, rest) = response.into_chunks();
+    Reply { metadata, message, rest }
+}
+
+fn into_http_response(reply: Reply, quota: &ResponseQuota) -> http::Response<Body> {
+    let Reply { metadata, message, rest } = reply;
+    let message = quota.track(message);
+
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
     let body = OneMessage { message: Some(message), rest, trailers: Some(trailers) };
-    let mut response = http::Response::new(tonic::body::Body::new(body));
+    let mut response = http::Response::new(Body::new(body));
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     response
 }
 
-/// Adapts a method to the `Service` trait that tonic expects.
-struct Method<F>(Option<F>);
+/// A streaming method that is bound to its service, in the form that tonic expects.
+struct StreamingMethod<T, Q, A> {
+    service: Arc<T>,
+    method: fn(Arc<T>, Request<Q>) -> BoxFuture<Response<A>, Status>,
+}
 
-impl<Q, A, F, M> Service<Request<Q>> for Method<M>
-where
-    M: FnOnce(Request<Q>) -> F,
-    F: Future<Output = Result<Response<A>, Status>> + Send + 'static,
-{
+impl<T, Q, A> Service<Request<Q>> for StreamingMethod<T, Q, A> {
     type Response = Response<A>;
     type Error = Status;
     type Future = BoxFuture<Response<A>, Status>;
@@ -177,40 +182,55 @@ where
     }
 
     fn call(&mut self, request: Request<Q>) -> Self::Future {
-        let method = self.0.take().expect("method should be called only once");
-        Box::pin(method(request))
+        (self.method)(Arc::clone(&self.service), request)
     }
 }
 
 macro_rules! stream {
     ($name:ident, $request:ty, $response:ty) => {
         /// Serves a streaming call.
-        pub(crate) fn $name<B, Q, A, F>(
-            request: http::Request<B>,
-            options: ServerOptions,
-            method: impl FnOnce(Request<$request>) -> F + Send + 'static,
-        ) -> ResponseFuture
-        where
-            B: Body<Data = Bytes> + Send + 'static,
-            B::Error: Into<StdError> + Send,
-            Q: Wire,
-            A: Streamed,
-            F: Future<Output = Result<Response<$response>, Status>> + Send + 'static,
-        {
-            Box::pin(async move {
-                let mut grpc = Grpc::new(SizedCodec::<A, Q>::default())
-                    .apply_max_message_size_config(options.limit, None);
-                let limit = options.limit();
-                let request = options.request_quota.stream(request, limit);
-                Ok(options.response_quota.stream(grpc.$name(Method(Some(method)), request).await))
-            })
+        pub(crate) fn $name<T: Send + Sync + 'static, Q: Wire>(
+            request: http::Request<Body>,
+            options: &ServerOptions,
+            service: &Arc<T>,
+            method: fn(Arc<T>, Request<$request>) -> BoxFuture<Response<$response>, Status>,
+        ) -> ResponseFuture {
+            let method = StreamingMethod { service: Arc::clone(service), method };
+            let request = gate_stream(request, options);
+            let quota = options.response_quota.clone();
+            let mut grpc = Grpc::new(SizedCodec::<Q>::default())
+                .apply_max_message_size_config(options.limit, None);
+            Box::pin(async move { Ok(quota.stream(grpc.$name(method, request).await)) })
         }
     };
 }
 
-stream!(streaming, Streaming<Q>, BoxStream<A>);
-stream!(client_streaming, Streaming<Q>, A);
-stream!(server_streaming, Q, BoxStream<A>);
+stream!(streaming, Streaming<Q>, BoxStream<Outgoing>);
+stream!(client_streaming, Streaming<Q>, Outgoing);
+stream!(server_streaming, Q, BoxStream<Outgoing>);
+
+/// Makes the large messages of a streaming request wait for the request quota.
+fn gate_stream(request: http::Request<Body>, options: &ServerOptions) -> http::Request<Body> {
+    options.request_quota.clone().stream(request, options.limit()).map(Body::new)
+}
+
+/// Erases the message type of a response stream.
+pub(crate) fn outgoing_stream<A: Streamed>(responses: BoxStream<A>) -> BoxStream<Outgoing> {
+    responses.map_ok(Outgoing::new).boxed()
+}
+
+/// Calls a trait method, and converts its response for the function that serves its kind of call.
+macro_rules! invoke {
+    (unary, $service:ident.$method:ident($request:ident)) => {
+        $service.$method(decode($request)?).await.map(encode)
+    };
+    (client_streaming, $service:ident.$method:ident($request:ident)) => {
+        Ok($service.$method($request).await?.map(crate::codec::Outgoing::new))
+    };
+    ($kind:ident, $service:ident.$method:ident($request:ident)) => {
+        Ok($service.$method($request).await?.map(outgoing_stream))
+    };
+}
 
 /// Defines the server type of a service, which routes each request path to its method.
 macro_rules! server {
@@ -256,7 +276,7 @@ macro_rules! server {
 
         impl<T: $service, B> Service<http::Request<B>> for $server<T>
         where
-            B: Body<Data = bytes::Bytes> + Send + 'static,
+            B: http_body::Body<Data = bytes::Bytes> + Send + 'static,
             B::Error: Into<tonic::codegen::StdError> + Send,
         {
             type Response = http::Response<tonic::body::Body>;
@@ -268,13 +288,11 @@ macro_rules! server {
             }
 
             fn call(&mut self, request: http::Request<B>) -> Self::Future {
+                let request = request.map(tonic::body::Body::new);
                 match request.uri().path() {
-                    $($path => {
-                        let service = self.service.clone();
-                        $kind(request, self.options.clone(), |request| async move {
-                            service.$method(request).await
-                        })
-                    })*
+                    $($path => $kind(request, &self.options, &self.service, |service, request| {
+                        Box::pin(async move { invoke!($kind, service.$method(request)) })
+                    }),)*
                     _ => unknown(),
                 }
             }
@@ -286,4 +304,4 @@ macro_rules! server {
     };
 }
 
-pub(crate) use server;
+pub(crate) use {invoke, server};

@@ -41,7 +41,7 @@ pub trait Wire: Send + Sync + Sized + 'static {
 pub type Rest = Option<Box<dyn Iterator<Item = Bytes> + Send>>;
 
 /// A message that can be sent on a stream.
-pub trait Streamed: Wire {
+pub trait Streamed: Send + Sync + 'static {
     /// Appends the encoded message without a length prefix.
     fn write(&self, buffer: &mut EncodeBuf<'_>);
 }
@@ -64,8 +64,7 @@ macro_rules! message {
             }
 
             fn parse(message: bytes::Bytes) -> Result<Self, tonic::Status> {
-                prost::Message::decode(message)
-                    .map_err(|error| tonic::Status::internal(error.to_string()))
+                prost::Message::decode(message).map_err(crate::wire::malformed)
             }
         }
     };
@@ -110,6 +109,12 @@ macro_rules! streamed {
 }
 
 pub(crate) use {into_chunks, message, streamed};
+
+/// Returns the status for a message that cannot be decoded.
+#[cold]
+pub(crate) fn malformed(error: prost::DecodeError) -> Status {
+    Status::internal(error.to_string())
+}
 
 /// Encodes any protobuf message as a gRPC frame, like [`Wire::frame`].
 pub fn frame(message: &impl prost::Message) -> Bytes {
