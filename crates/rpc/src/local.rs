@@ -10,7 +10,7 @@ use proto::{
     internal::{self, placement_server::Placement},
     pdpb::{self, pd_server::Pd},
 };
-use scheduler::SchedulerHandle;
+use scheduler_group::SchedulerHandle;
 use tls::Security;
 use tonic::{Request, Status, codegen::BoxStream};
 use types::ClusterId;

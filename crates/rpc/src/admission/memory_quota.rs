@@ -22,7 +22,9 @@ use responses::Unsent;
 use storage::Error;
 use tokio::{sync::oneshot, time::timeout};
 use types::{
-    Bytes, RegionError, limits,
+    Bytes, RegionError,
+    catalogue::Subcode,
+    limits,
     sync::{Mutex, MutexGuard},
 };
 
@@ -339,10 +341,11 @@ impl SharedReservation {
 }
 
 fn too_large(bytes_max: usize) -> Error {
-    Error::InvalidRequest(format!(
+    let message = format!(
         "response exceeds the total response memory quota of {bytes_max} bytes \
          (server.end-point-memory-quota): request less data at a time"
-    ))
+    );
+    Error::InvalidRequest(Subcode::ResponseTooLarge.tag(&message))
 }
 
 /// Returns the error for a request that timed out waiting for response memory.

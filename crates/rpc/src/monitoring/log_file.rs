@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(read(&path), "next\n");
 
         let mut backups = log.backups().unwrap();
-        backups.sort();
+        backups.sort_unstable();
         let contents: Vec<String> = backups.iter().map(|path| read(path)).collect();
         assert_eq!(contents, ["1", "12345\n123\n"]);
         assert_eq!(read(&unrelated), "x", "unrelated log files must not be deleted");

@@ -40,22 +40,28 @@ pub use super::log_file::Reopen;
 
 /// The crates that log at the configured level. All other crates log only at `warn` and above,
 /// because their verbose logs are not useful to operators.
-const WORKSPACE_CRATES: [&str; 16] = [
+const WORKSPACE_CRATES: [&str; 22] = [
     "bench",
     "chaos",
     "client",
     "config",
+    "dashboard_server",
+    "data_api",
+    "disk",
     "engine",
+    "etcd_state",
     "raft",
     "rpc",
     "runtime",
     "scheduler",
+    "scheduler_group",
     "scheduler_server",
     "server",
     "storage",
     "store_server",
     "tinykv",
     "tls",
+    "transport",
     "types",
 ];
 

@@ -14,23 +14,13 @@
 //! authorizes the request with the original sender's role, not with the forwarding node's role.
 
 use std::{
-    convert::Infallible,
-    fmt,
-    future::ready,
-    io,
-    net::SocketAddr,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
+    convert::Infallible, fmt, future::ready, io, net::SocketAddr, sync::Arc, time::Duration,
 };
 
 use config::{SecuritySettings, StartError};
-use futures_util::{
-    FutureExt as _, TryFutureExt as _,
-    future::{BoxFuture, Either},
-};
+use futures_util::{FutureExt as _, TryFutureExt as _, future::Either};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
-use hyper::body::Incoming;
+use hyper::{body::Incoming, service::Service};
 use runtime::LogLimiter;
 use tls::{PeerCheck, Security, Stream};
 use tokio::{
@@ -39,11 +29,13 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tonic::{Status, body::Body};
-use tower::Service;
 use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT, sync::Mutex};
 
 use super::links::Links;
-use super::{listen::Phase, mux::is_grpc};
+use super::{
+    listen::Phase,
+    mux::{Mux, ResponseFuture, is_grpc},
+};
 use crate::{
     admission::large_requests::LargeRequestPool,
     auth::{Authorizer, InScope, KeyScope, Role, role_for_request},
@@ -315,10 +307,9 @@ pub fn set_sender_header<B>(request: &mut Request<B>) {
     request.headers_mut().insert(SENDER, sender);
 }
 
-/// Wraps a service to authorize the requests of one connection.
-#[derive(Clone, Debug)]
-pub(crate) struct AuthorizingService<S> {
-    pub service: S,
+/// Wraps a mux to authorize the requests of one connection.
+pub(crate) struct AuthorizingService {
+    pub(crate) mux: Arc<dyn Mux>,
     pub(crate) kind: ConnectionKind,
     pub(crate) from: SocketAddr,
 }
@@ -327,20 +318,12 @@ pub(crate) struct AuthorizingService<S> {
 #[derive(Clone, Copy, Debug)]
 pub struct RemoteAddr(pub SocketAddr);
 
-impl<S> Service<Request<Incoming>> for AuthorizingService<S>
-where
-    S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>,
-    S::Future: Send + 'static,
-{
+impl Service<Request<Incoming>> for AuthorizingService {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+    type Future = ResponseFuture;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(cx)
-    }
-
-    fn call(&mut self, mut request: Request<Incoming>) -> Self::Future {
+    fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
         if !is_grpc(&request) {
             request.extensions_mut().insert(RemoteAddr(self.from));
         }
@@ -355,14 +338,14 @@ where
             ConnectionKind::RejectedPlaintext if is_probe(&request) => {
                 // Headers can select a gRPC service, or have the request forwarded.
                 request.headers_mut().clear();
-                return Either::Right(self.service.call(request).map_ok(verdict_only).boxed());
+                return Either::Left(self.mux.serve(request).map_ok(verdict_only).boxed());
             }
             ConnectionKind::RejectedPlaintext => Some(reject_plaintext(&request)),
         };
 
         match rejection {
-            None => Either::Left(self.service.call(request)),
-            Some(rejection) => Either::Right(ready(Ok(rejection)).boxed()),
+            None => self.mux.serve(request),
+            Some(rejection) => Either::Right(ready(Ok(rejection))),
         }
     }
 }

@@ -1,25 +1,18 @@
 //! The startup gate. A node opens its port before its services exist, because other nodes must
 //! reach it while it joins the cluster. The node decides how to handle these early requests.
 
-use std::{
-    convert::Infallible,
-    fmt::Debug,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::{fmt::Debug, sync::Arc};
 
-use http::{Request, Response};
+use http::Request;
 use hyper::body::Incoming;
 use tokio::sync::SetOnce;
-use tonic::body::Body;
-use tower::Service;
 
-use super::mux::ResponseFuture;
+use super::mux::{Mux, ResponseFuture};
 
 /// The services behind a [`StartupGate`].
-pub trait Gated: Debug + Sized {
+pub trait Gated: Debug + Send + Sync + Sized + 'static {
     /// The service that is available while the gate is closed.
-    type Early: Debug;
+    type Early: Debug + Send + Sync;
 
     /// Routes a request that arrives at `gate`, which may be open or closed.
     fn on_request(gate: &StartupGate<Self>, request: Request<Incoming>) -> ResponseFuture;
@@ -73,16 +66,8 @@ impl<S: Gated> Clone for StartupGate<S> {
     }
 }
 
-impl<S: Gated> Service<Request<Incoming>> for StartupGate<S> {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Incoming>) -> ResponseFuture {
+impl<S: Gated> Mux for StartupGate<S> {
+    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
         S::on_request(self, request)
     }
 }

@@ -23,8 +23,6 @@ pub(crate) struct Handlers {
     started: Arc<Mutex<Vec<Handler>>>,
 }
 
-impl Handlers {}
-
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Handlers {
     fn execute(&self, handler: F) {
         let guarded = AssertUnwindSafe(handler).catch_unwind().map(|result| {

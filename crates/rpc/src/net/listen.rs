@@ -1,19 +1,16 @@
 //! Listens on sockets, serves each connection in its own task and shuts connections down
 //! gracefully. See `net/acceptor.rs` for authentication.
 //!
-//! Services are plain tower services on top of hyper, without a generic router. Dispatching a
+//! A port calls its mux directly from hyper, without a generic router. Dispatching a
 //! request on a store costs only a comparison of the path prefix and a function call.
 
-use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use config::StartError;
-use futures_util::{Stream, StreamExt, stream::BoxStream};
-use http::{Request, Response};
-use hyper::body::Incoming;
+use futures_util::{Stream, StreamExt, future::BoxFuture, stream::BoxStream};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto,
-    service::TowerToHyperService,
 };
 use runtime::LogLimiter;
 use tls::Stream as Socket;
@@ -24,14 +21,13 @@ use tokio::{
     task::JoinSet,
     time::timeout,
 };
-use tonic::body::Body;
-use tower::Service;
 use types::limits;
 
 use super::{
     acceptor::{Acceptor, AuthorizingService, ConnectionKind},
     handlers::{Handlers, WithHandlers},
     links,
+    mux::Mux,
 };
 use crate::admission::memory_quota::{Connection, ProgressStream};
 
@@ -115,14 +111,26 @@ pub enum Phase {
 
 /// Serves connections from `listener`. Returns when the phase reaches [`Phase::Stopped`], or when
 /// all connections have closed while draining.
-pub async fn serve<S>(listener: TcpListener, protocol: Protocol, service: S, acceptor: Acceptor)
-where
-    S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>
-        + Clone
-        + Send
-        + 'static,
-    S::Future: Send + 'static,
-{
+pub fn serve(
+    listener: TcpListener,
+    protocol: Protocol,
+    mux: impl Mux,
+    acceptor: Acceptor,
+) -> BoxFuture<'static, ()> {
+    serve_boxed(listener, protocol, Arc::new(mux), acceptor)
+}
+
+/// Boxes the server, because every crate that polls an unboxed future compiles its code again.
+fn serve_boxed(
+    listener: TcpListener,
+    protocol: Protocol,
+    mux: Arc<dyn Mux>,
+    acceptor: Acceptor,
+) -> BoxFuture<'static, ()> {
+    Box::pin(accept(listener, protocol, mux, acceptor))
+}
+
+async fn accept(listener: TcpListener, protocol: Protocol, mux: Arc<dyn Mux>, acceptor: Acceptor) {
     let mut phase = acceptor.phase.clone();
     let mut connections = JoinSet::new();
     let started_at = tokio::time::Instant::now();
@@ -137,10 +145,10 @@ where
                         tracing::debug!(%from, %error, "failed to set TCP_NODELAY");
                     }
 
-                    let service = service.clone();
+                    let mux = Arc::clone(&mux);
                     let acceptor = acceptor.clone();
                     let pool = acceptor.large_request_pool.clone();
-                    let connection = connection(stream, from, protocol, service, acceptor);
+                    let connection = connection(stream, from, protocol, mux, acceptor);
                     connections.spawn(async move { pool.serve(connection).await });
                 }
                 // An accept error usually means that the process has run out of file descriptors.
@@ -195,19 +203,13 @@ async fn open(acceptor: &Acceptor, stream: TcpStream, from: SocketAddr) -> Optio
     Some(Opened::Link(stream, &**service))
 }
 
-async fn connection<S>(
+async fn connection(
     stream: TcpStream,
     from: SocketAddr,
     protocol: Protocol,
-    service: S,
+    mux: Arc<dyn Mux>,
     acceptor: Acceptor,
-) where
-    S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>
-        + Clone
-        + Send
-        + 'static,
-    S::Future: Send + 'static,
-{
+) {
     let mut phase = acceptor.phase.clone();
     let opened = tokio::select! {
         opened = open(&acceptor, stream, from) => opened,
@@ -219,14 +221,14 @@ async fn connection<S>(
         None => return,
     };
     let is_rejected = matches!(kind, ConnectionKind::RejectedPlaintext);
-    let service = AuthorizingService { service, kind, from };
+    let service = AuthorizingService { mux, kind, from };
 
     let handlers = Handlers::default();
     let builder = connection_builder(protocol, handlers.clone());
 
     let accounting = Connection::new();
     let stream = TokioIo::new(ProgressStream { stream, connection: Arc::clone(&accounting) });
-    let connection = builder.serve_connection(stream, TowerToHyperService::new(service));
+    let connection = builder.serve_connection(stream, service);
     let mut connection = WithHandlers::new(Box::pin(connection), handlers);
 
     let shutdown = async {

@@ -1,11 +1,7 @@
 //! Helpers for routing requests by path. The store and the scheduler each use these helpers to
 //! build their own mux.
 
-use std::{
-    convert::Infallible,
-    future::Ready,
-    task::{Context, Poll},
-};
+use std::{convert::Infallible, future::Ready};
 
 use futures_util::future::{BoxFuture, Either, FutureExt};
 use http::{HeaderValue, Request, Response, Uri, header};
@@ -21,21 +17,20 @@ pub type ResponseFuture = Either<
     Ready<Result<Response<Body>, Infallible>>,
 >;
 
+/// Routes the requests of a port to its services. Ports hold a mux as a trait object, so that the
+/// HTTP server is compiled once.
+pub trait Mux: Send + Sync + 'static {
+    /// Starts serving `request`.
+    fn serve(&self, request: Request<Incoming>) -> ResponseFuture;
+}
+
 /// A mux that only serves HTTP, for a store's status port.
 #[derive(Clone, Debug)]
 pub struct HttpMux(pub axum::Router);
 
-impl Service<Request<Incoming>> for HttpMux {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Incoming>) -> Self::Future {
-        serve_http(self.0.clone(), request)
+impl Mux for HttpMux {
+    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+        Either::Left(serve_http(self.0.clone(), request))
     }
 }
 

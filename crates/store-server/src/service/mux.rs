@@ -26,6 +26,7 @@ use rpc::{
     },
 };
 use tower::Service;
+use transport::Receiver;
 
 use super::{
     change_feed::ChangeFeedService, deadlock::DeadlockService, forward::Forwarding,
@@ -33,7 +34,6 @@ use super::{
     raw_export::RawExportService, recovery::RecoveryService, tikv::TikvService,
     tinykv::TinyKvService, txn_export::TxnExportService, verify::VerifyService,
 };
-use crate::transport::Receiver;
 
 /// The services on a store's gRPC port.
 #[derive(Clone, Debug)]

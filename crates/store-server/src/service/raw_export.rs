@@ -87,7 +87,7 @@ impl Export {
         };
 
         if has_more && let Some((last, _)) = pairs.last() {
-            let start = [&last.key[..], &[0]].concat().into();
+            let start = types::key::successor(&last.key);
             self.remaining.push_front((cf, KeyRange { start, end: range.end }));
         }
 

@@ -15,13 +15,13 @@ use proto::{
 };
 use rpc::{convert, net::listen, process::Process};
 use runtime::RateLimiter;
-use storage::{Error, PendingCheck, RangeSet, Storage};
+use storage::{Error, PendingCheck, Storage};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
 use tonic::{Request, Response, Status, codegen::BoxStream};
-use types::{ClusterLevel, FeatureLevel, KeyRange};
+use types::{ClusterLevel, FeatureLevel, KeyRange, key::RangeSet};
 
 use crate::{kv::errors::ErrorResponse, workers::throttle::allow_blocking};
 
