@@ -169,7 +169,7 @@ fn ratio(ours: Option<f64>, theirs: Option<f64>) -> Option<f64> {
 /// Returns the median, or `None` if `values` is empty. The median of an even number of values is
 /// the mean of the two middle values.
 pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
-    values.sort_by(f64::total_cmp);
+    values.sort_unstable_by(f64::total_cmp);
     let upper = *values.get(values.len() / 2)?;
     match values.len() % 2 {
         0 => Some((values[values.len() / 2 - 1] + upper) / 2.0),

@@ -62,7 +62,7 @@ impl KeyFormat {
     /// Appends the key with the given index to `out`.
     fn write_key(&self, index: u64, out: &mut Vec<u8>) {
         match self {
-            KeyFormat::Table(partition_len) => partition_len.write_key(index, out),
+            KeyFormat::Table(part) => part.write_key(index, out),
             KeyFormat::Named(prefix) => {
                 let start = out.len();
                 out.extend_from_slice(prefix);
@@ -104,19 +104,12 @@ impl Dataset {
 
     /// Creates a dataset stored in a SQL table. For index entries, `value_bytes` is ignored and
     /// values are always [`ENTRY_BYTES`] bytes long.
-    pub(crate) fn of_table(partition_len: TablePart, count: u64, value_bytes: usize) -> Dataset {
-        let value_bytes =
-            if partition_len == TablePart::IndexEntries { ENTRY_BYTES } else { value_bytes };
+    pub(crate) fn of_table(part: TablePart, count: u64, value_bytes: usize) -> Dataset {
+        let value_bytes = if part == TablePart::IndexEntries { ENTRY_BYTES } else { value_bytes };
         let mut end = Vec::new();
-        partition_len.write_key(KEYS_END, &mut end);
-        let header = partition_len.header(value_bytes);
-        Dataset::with_format(
-            KeyFormat::Table(partition_len),
-            header,
-            end.into(),
-            count,
-            value_bytes,
-        )
+        part.write_key(KEYS_END, &mut end);
+        let header = part.header(value_bytes);
+        Dataset::with_format(KeyFormat::Table(part), header, end.into(), count, value_bytes)
     }
 
     fn with_format(
@@ -171,7 +164,7 @@ impl Dataset {
     pub(crate) fn table_part(&self) -> Option<TablePart> {
         match self.format {
             KeyFormat::Named(_) => None,
-            KeyFormat::Table(partition_len) => Some(partition_len),
+            KeyFormat::Table(part) => Some(part),
         }
     }
 
@@ -370,8 +363,8 @@ mod tests {
 
     #[test]
     fn table_keys_are_sorted_and_values_verify() {
-        for partition_len in [TablePart::Rows, TablePart::IndexEntries] {
-            let dataset = Dataset::of_table(partition_len, 300, 100);
+        for part in [TablePart::Rows, TablePart::IndexEntries] {
+            let dataset = Dataset::of_table(part, 300, 100);
             let keys: Vec<Bytes> = (0..=300).map(|index| dataset.key(index)).collect();
             assert!(keys.is_sorted() && keys[300] < dataset.end());
             let mut rng = fastrand::Rng::with_seed(3);

@@ -3,8 +3,12 @@
 
 use std::time::Duration;
 
-use client::{Security, shell::http};
+use client::{
+    Security,
+    admin::{AdminClient, Method},
+};
 use serde::Deserialize;
+use types::barrier::BarrierName;
 
 use crate::{error::Error, generator::clock};
 
@@ -21,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub(crate) struct Pd {
     address: String,
-    security: Security,
+    admin: AdminClient,
 }
 
 /// The peers of a region.
@@ -84,12 +88,8 @@ struct Barrier {
 impl Pd {
     /// Creates a client for the scheduler at `address` (host:port).
     pub(crate) fn new(address: &str, security: &Security) -> Pd {
-        Pd { address: address.to_owned(), security: security.clone() }
-    }
-
-    async fn request(&self, request_line: &str, body: &str) -> Result<http::Response, Error> {
-        let response = http::send(&self.security, &self.address, request_line, body, TIMEOUT).await;
-        response.map_err(|error| self.failed(error))
+        let admin = AdminClient::new(&[address.to_owned()], security.clone(), TIMEOUT);
+        Pd { address: address.to_owned(), admin }
     }
 
     fn failed(&self, reason: impl ToString) -> Error {
@@ -98,9 +98,7 @@ impl Pd {
 
     async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         let path = format!("/pd/api/v1/{path}");
-        let response = self.request(&format!("GET {path}"), "").await?;
-        serde_json::from_str(&response.body)
-            .map_err(|error| self.failed(format!("{path}: {error}: {}", response.body.trim())))
+        self.admin.get(&path).await.map_err(|error| self.failed(error))
     }
 
     /// Returns the peers of the region with the given ID.
@@ -108,10 +106,13 @@ impl Pd {
         self.get(&format!("region/id/{id}")).await
     }
 
-    /// Returns the safe point of the first GC barrier whose name starts with `prefix`.
-    pub(crate) async fn barrier(&self, prefix: &str) -> Result<Option<types::TimeStamp>, Error> {
+    /// Returns the checkpoint of the continuous backup, which keeps a GC barrier there.
+    pub(crate) async fn backup_checkpoint(&self) -> Result<Option<types::TimeStamp>, Error> {
         let barriers = self.get::<Barriers>("gc/safepoint").await?.service_gc_safe_points;
-        let found = barriers.iter().find(|barrier| barrier.service_id.starts_with(prefix));
+        let found = barriers.iter().find(|barrier| {
+            let name = BarrierName::parse(barrier.service_id.as_bytes());
+            matches!(name, BarrierName::ContinuousBackup(_))
+        });
         Ok(found.map(|barrier| types::TimeStamp(barrier.safe_point)))
     }
 
@@ -129,8 +130,9 @@ impl Pd {
     /// Submits a scheduling operator. `operator` is the JSON body for PD's
     /// `POST /pd/api/v1/operators`.
     pub(crate) async fn add_operator(&self, operator: &serde_json::Value) -> Result<(), Error> {
-        let response = self.request("POST /pd/api/v1/operators", &operator.to_string()).await?;
-        if response.is_success() { Ok(()) } else { Err(self.failed(response.body.trim())) }
+        let added =
+            self.admin.request(Method::Post(operator.clone()), "/pd/api/v1/operators").await;
+        added.map(drop).map_err(|error| self.failed(error))
     }
 
     /// Returns the number of leaders on each store.

@@ -166,7 +166,7 @@ impl TxnTarget {
                 // After a full page, continue from the key that follows the last row.
                 match rows.last() {
                     Some(last) if rows.len() == AUDIT_PAGE_ROWS => {
-                        range.start = [&last.key[..], &[0]].concat().into();
+                        range.start = key::successor(&last.key);
                     }
                     _ => break,
                 }

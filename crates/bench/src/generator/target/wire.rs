@@ -403,8 +403,7 @@ mod tests {
             version: 440_000_000_000_000_001,
             ..Default::default()
         };
-        let range =
-            coprocessor::KeyRange { start: key.clone(), end: [&key[..], &[0]].concat().into() };
+        let range = coprocessor::KeyRange { start: key.clone(), end: types::key::successor(&key) };
         let query = coprocessor::Request {
             context,
             tp: 103,

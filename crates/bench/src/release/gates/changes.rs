@@ -40,9 +40,6 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the watch or the backup may take to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The prefix of the GC barrier that a continuous backup keeps at its checkpoint.
-const BARRIER_PREFIX: &str = "tinykv-backup-follow-";
-
 pub(super) async fn run(args: &GatesArgs) -> Measured {
     let mut gates = vec![unless_signalled(watch_latency(args)).await?];
     gates.extend(unless_signalled(continuous_backup(args)).await?);
@@ -91,7 +88,7 @@ async fn watch_latency(args: &GatesArgs) -> Result<Gate, Error> {
     let (sent, received) = tokio::try_join!(write, read)?;
 
     let mut latencies: Vec<Duration> = sent.iter().map(|(key, at)| received[key] - *at).collect();
-    latencies.sort();
+    latencies.sort_unstable();
     let percentile_ms = |percent: usize| latencies[commits * percent / 100].as_secs_f64() * 1e3;
     let note = format!("p50 {:.0} ms; {commits} commits", percentile_ms(50));
     let what = "commit to watcher: p99 in ms";
@@ -164,7 +161,7 @@ impl Backup {
     async fn sample_until(&mut self, target: TimeStamp) -> Result<(), Error> {
         loop {
             self.cluster.check_spawned()?;
-            if let Some(checkpoint) = self.cluster.pd().barrier(BARRIER_PREFIX).await? {
+            if let Some(checkpoint) = self.cluster.pd().backup_checkpoint().await? {
                 let now = self.client.timestamp().await?;
                 let lag_ms = now.physical_ms().saturating_sub(checkpoint.physical_ms());
                 self.lag_max_ms = self.lag_max_ms.max(lag_ms);

@@ -380,7 +380,7 @@ impl Neighbor {
 
     async fn scan_locks(&self, keys: &[Bytes], version: u64) -> Timed {
         let found = Expected::Found(keys.len() * keys[0].len());
-        let end_key: Bytes = [keys.last().unwrap_or(&keys[0]), &b"\0"[..]].concat().into();
+        let end_key = types::key::successor(keys.last().unwrap_or(&keys[0]));
         let scan = |context| kvrpcpb::ScanLockRequest {
             context,
             max_version: version,
