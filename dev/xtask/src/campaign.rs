@@ -18,6 +18,7 @@ use crate::{
     go_clients,
     package::{containers, smoke_test},
     programs::{self, BUILD_TIMEOUT, Engine, Harness},
+    public_api,
     run::{Executed, now, stream, with_timeout},
     simulator::{self, Seeds, World},
 };
@@ -83,6 +84,8 @@ const SUITES: &[Suite] = &[
     Suite::new("builds", 1, 30, |root, _| builds(root)),
     Suite::new("test", 10, 50, |root, share| checks::test_scaled(root, share.amount)),
     Suite::new("rocksdb", 1, 3, |root, _| checks::rocksdb(root)),
+    Suite::new("raft-interop", 320, 5, |root, share| checks::raft_interop(root, share.amount))
+        .at_least(32),
     Suite::new("mutants", 1, 3, |root, _| simulator::mutants(root, World::Group, None)),
     Suite::new("mutants-store", 1, 30, |root, _| simulator::mutants(root, World::Stores, None)),
     Suite::new("large", 1, 6, |root, _| simulator::schedulers(root)),
@@ -92,6 +95,7 @@ const SUITES: &[Suite] = &[
     Suite::new("dashboard", 1, 1, |root, _| browser::run(root)),
     Suite::new("grafana", 1, 1, |root, _| browser::grafana(root)),
     Suite::new("downstream", 1, 4, |root, _| downstream::run(root)),
+    Suite::new("public-api", 1, 15, |root, _| public_api::run(root)),
     Suite::new("s3", 1, 1, |root, _| clients::s3(root)),
     Suite::new("juicefs", 1, 2, |root, _| clients::juicefs(root)),
     Suite::new("bank", 1, 2, |root, _| bank::run(root)),
@@ -271,8 +275,7 @@ struct Gate {
 }
 
 /// Runs the benchmarks and compares the results with the performance targets. A missed target is
-/// reported but does not fail the suite. docs/internals/performance.md lists the targets that are
-/// known to be missed.
+/// reported but does not fail the suite.
 fn gates(root: &Path, share: Budget) -> anyhow::Result<Executed> {
     let stages = GATES.iter().take(usize::try_from(share.amount)?);
     let mut command =

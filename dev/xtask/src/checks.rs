@@ -44,7 +44,7 @@ pub(crate) fn test(root: &Path) -> anyhow::Result<Executed> {
 
 /// The environment variables that set the iteration counts of randomised tests. Each entry is a
 /// variable's name and its default value.
-const ITERATIONS: [(&str, u64); 12] = [
+const ITERATIONS: [(&str, u64); 11] = [
     ("BACKUP_KILLS", 10),
     ("BACKUP_RESTORE_POINTS", 2),
     ("CLIENT_HISTORIES", 300),
@@ -54,7 +54,6 @@ const ITERATIONS: [(&str, u64); 12] = [
     ("COURSE_SEEDS", 1),
     ("RAFT_ARBITRARY_STEPS", 400_000),
     ("RAFT_LOG_STATES", 200_000),
-    ("RAFT_MIXED_SEEDS", 32),
     ("SCHEDULER_ARBITRARY_STEPS", 60_000),
     ("TXN_HISTORIES", 2_000),
 ];
@@ -103,6 +102,21 @@ pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
         on_rocksdb += found;
     }
     Ok(Executed::new(passed, format!("engine tests, {on_rocksdb} of them on RocksDB")))
+}
+
+/// Lints `dev/raft-interop`, and runs `seeds` simulations of groups that mix our Raft with raft-rs.
+pub(crate) fn raft_interop(root: &Path, seeds: u64) -> anyhow::Result<Executed> {
+    let target = programs::target_dir(root)?;
+    let run = |arguments: &[&str]| {
+        let mut command = cargo(&root.join("dev/raft-interop"), BUILD_TIMEOUT);
+        command.env("CARGO_TARGET_DIR", &target).env("RAFT_MIXED_SEEDS", seeds.to_string());
+        stream(command.args(arguments))
+    };
+
+    run(&["fmt", "--check"])?;
+    run(&["clippy", "--locked", "--all-targets", "--", "-D", "warnings"])?;
+    let passed = tests_passed(&run(&["test", "--locked"])?)?;
+    Ok(Executed::new(passed, format!("tests with raft-rs, {seeds} seeds")))
 }
 
 /// Builds the default release binary.

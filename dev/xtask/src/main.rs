@@ -26,6 +26,7 @@ mod lint;
 mod macos;
 mod package;
 mod programs;
+mod public_api;
 mod run;
 mod simulator;
 mod tidy;

@@ -137,6 +137,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::long("bank", "bank test with Go and Java clients while nodes are killed", 4, bank::run),
     Step::long("macos", "type-check tinykv for macOS", 5, macos::check_product),
     Step::long("macos-tests", "type-check all tests for macOS", 7, macos::check_tests),
+    Step::long("raft-interop", "Raft groups that include raft-rs nodes", 3, |root| {
+        checks::raft_interop(root, 32)
+    }),
     Step::long("mutants", "Raft mutants that the simulator must catch", 12, |root| {
         simulator::mutants(root, World::Group, None)
     }),

@@ -11,8 +11,19 @@ const FORMATS: &str = "docs/internals/formats.md";
 
 /// The crates that are checked for undocumented formats. These crates define data that is written
 /// to disk.
-const CRATES: [&str; 8] =
-    ["types", "runtime", "engine", "raft-log", "storage", "scheduler", "raftstore", "txn"];
+const CRATES: [&str; 11] = [
+    "types",
+    "runtime",
+    "disk",
+    "engine",
+    "raft-log",
+    "storage",
+    "scheduler",
+    "scheduler-group",
+    "etcd-state",
+    "raftstore",
+    "txn",
+];
 
 /// Reports undocumented on-disk formats in the crates listed in [`CRATES`]. A type is reported if
 /// it has an `encode` method and docs/internals/formats.md does not mention it.

@@ -11,8 +11,18 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The crates that keep their logic separate from I/O. Their modules must be cores: pure state
 /// machines that do no I/O. Tests and modules under a `shell` directory are exempt.
-const CORE_CRATES: [&str; 8] =
-    ["backup", "client", "raft", "raftstore", "scheduler", "storage", "store-control", "txn"];
+const CORE_CRATES: [&str; 10] = [
+    "backup",
+    "client",
+    "etcd-state",
+    "raft",
+    "raftstore",
+    "scheduler",
+    "scheduler-group",
+    "storage",
+    "store-control",
+    "txn",
+];
 
 /// The identifiers that must not appear in a core module. A core is a pure state machine, so it
 /// must not block, spawn tasks or read the clock.
