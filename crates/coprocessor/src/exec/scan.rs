@@ -159,7 +159,7 @@ impl<'r> Scan<'r> {
             Direction::Forward => {
                 let end = if has_last_key {
                     // Appending a zero byte gives the smallest key after the last key.
-                    [&self.last_key[..], &[0]].concat().into()
+                    types::key::successor(&self.last_key)
                 } else {
                     self.current.or(self.ranges.first())?.start.clone()
                 };

@@ -124,8 +124,9 @@ pub(super) fn compute(
     // Read those rows with point gets, and run the rest of the plan on them.
     let point_bytes = 3 * keys.memory() + keys.len() * size_of::<KeyRange>();
     cx.retain(entries.response.memory() + point_bytes)?;
-    let point = |key: &[u8]| KeyRange::new(key.to_vec(), [key, &[0]].concat());
-    let mut points: Vec<KeyRange> = (0..keys.len()).map(|nth| point(keys.get(nth))).collect();
+
+    let mut points: Vec<KeyRange> =
+        (0..keys.len()).map(|nth| KeyRange::point(keys.get(nth))).collect();
     points.sort_unstable_by(|left, right| left.start.cmp(&right.start));
     let table = Pipeline {
         scan: at - 1,
