@@ -86,8 +86,8 @@ impl Facts {
         !matches!(self.report, Err(Failure::Failed(_)))
     }
 
-    /// Returns the failure to read the faults, which must not look like a healthy cluster. A missing
-    /// leader and a cluster without stores have their own findings.
+    /// Returns the failure to read the faults, which must not look like a healthy cluster. A
+    /// missing leader and a cluster without stores have their own findings.
     fn unread_faults(&self) -> Option<UnreadRoute> {
         let Err(Failure::Failed(reason)) = &self.faults else { return None };
         let is_unexpected = self.has_leader() && self.topology.regions.is_some();

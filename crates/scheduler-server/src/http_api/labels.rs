@@ -157,7 +157,10 @@ impl LabelRequest {
 }
 
 fn rule_json(rule: &LabelRule) -> Value {
-    let range = |range: &KeyRange| json!({ "start_key": hex::lower(&range.start), "end_key": hex::lower(&range.end) });
+    let range = |range: &KeyRange| {
+        let KeyRange { start, end } = range;
+        json!({ "start_key": hex::lower(start), "end_key": hex::lower(end) })
+    };
     let label = |Label { key, value, ttl }: &Label| match *ttl {
         None => json!({ "key": key, "value": value }),
         Some(LabelTtl { start, seconds }) => {

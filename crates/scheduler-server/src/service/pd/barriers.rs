@@ -24,8 +24,8 @@ use super::{PdService, status};
 /// caller can delay GC by this much, but cannot stop it.
 const RESTRICTED_AGE_MAX: Duration = Duration::from_secs(48 * 3600);
 
-/// Returns true if the scheduler keeps the barrier `name` for its own bookkeeping. Such a barrier is
-/// hidden from the barrier lists that clients see, and only an admin may change it.
+/// Returns true if the scheduler keeps the barrier `name` for its own bookkeeping. Such a barrier
+/// is hidden from the barrier lists that clients see, and only an admin may change it.
 pub(crate) fn is_hidden_barrier(name: BarrierName<'_>) -> bool {
     name.is_internal() || matches!(name, BarrierName::Owner(_))
 }
