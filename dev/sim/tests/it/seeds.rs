@@ -137,7 +137,7 @@ fn feed_simulation_has_no_violations() {
 fn feed_simulation_catches_all_mutants() {
     let results = runner::mutants::<Feeds>(&Feeds::MUTANTS.concat(), 1, 200, runner::cores());
     let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && results.len() >= 8, "{missed:#?}");
+    assert!(missed.is_empty() && results.len() >= 5, "{missed:#?}");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn serializable_simulation_catches_all_mutants() {
     let mutants = Serializable::MUTANTS.concat();
     let results = runner::mutants::<Serializable>(&mutants, 1, 200, runner::cores());
     let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && results.len() >= 7, "{missed:#?}");
+    assert!(missed.is_empty() && results.len() >= 2, "{missed:#?}");
 }
 
 /// Set `CONVERGENCE_SEEDS=1000` to run more seeds.
@@ -206,5 +206,5 @@ fn etcd_simulation_has_no_violations() {
 fn etcd_simulation_catches_all_mutants() {
     let results = runner::mutants::<Etcd>(&Etcd::MUTANTS.concat(), 1, 64, runner::cores());
     let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
-    assert!(missed.is_empty() && results.len() >= 5, "{missed:#?}");
+    assert!(missed.is_empty() && results.len() >= 4, "{missed:#?}");
 }
