@@ -430,8 +430,11 @@ async fn execute(
 ) -> Result<usize, CliError> {
     let client = scope.connect(global).await?;
     let mode = scope.mode(&client).await?;
-    let mut notice =
-        if op.is_write() { PinNotice::new(&client).await? } else { PinNotice::default() };
+    let mut notice = if op.is_write() {
+        PinNotice::for_scope(&client, scope).await?
+    } else {
+        PinNotice::default()
+    };
 
     let result = match mode {
         KeyMode::Raw => perform(op, &client.raw().with_cf(scope.cf), format, &mut out).await,

@@ -12,7 +12,7 @@ use types::{ApiMode, Code, KeyMode};
 
 use super::{
     CliError, Format, Global,
-    data::{block_on, connect},
+    data::{ScopeArgs, block_on, connect},
     output,
 };
 
@@ -46,13 +46,24 @@ enum Action {
 #[derive(Clone, Copy, Default)]
 pub(super) struct PinNotice {
     is_unpinned: bool,
+    /// Whether the user chose the mode with a flag, and so needs no advice on undoing it.
+    is_deliberate: bool,
 }
 
 impl PinNotice {
     /// Must be called before the command's first write.
     pub(super) async fn new(client: &Client) -> Result<PinNotice, CliError> {
         let state = client.cluster_state().await?;
-        Ok(PinNotice { is_unpinned: state.api_mode == ApiMode::V1 && state.key_mode.is_none() })
+        let is_unpinned = state.api_mode == ApiMode::V1 && state.key_mode.is_none();
+        Ok(PinNotice { is_unpinned, is_deliberate: false })
+    }
+
+    /// Like [`PinNotice::new`], for a command that takes `--raw` or `--txn`.
+    pub(super) async fn for_scope(
+        client: &Client,
+        scope: &ScopeArgs,
+    ) -> Result<PinNotice, CliError> {
+        Ok(PinNotice { is_deliberate: scope.has_mode(), ..PinNotice::new(client).await? })
     }
 
     /// If the mode is newly pinned, prints the notice and returns the mode. A failed write can also
@@ -71,7 +82,9 @@ impl PinNotice {
 
         self.is_unpinned = false;
         note(global, &format!("the key mode is now {mode}, so {}", consequence(mode)));
-        note(global, "to undo this, delete all keys and run `tinykv key-mode release`");
+        if !self.is_deliberate {
+            note(global, "to undo this, delete all keys and run `tinykv key-mode release`");
+        }
         Some(mode)
     }
 }

@@ -61,7 +61,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     let (client, mode, pin_notice) = data::run_on(&runtime, async {
         let client = args.scope.connect(global).await?;
         let mode = args.scope.mode(&client).await?;
-        let pin_notice = PinNotice::new(&client).await?;
+        let pin_notice = PinNotice::for_scope(&client, &args.scope).await?;
         Ok((client, mode, pin_notice))
     })?;
 
