@@ -77,6 +77,7 @@ fn pinning_commands_print_one_notice() {
     fixture.run("tinykv put a 1; tinykv backup backups; tinykv export > keys.jsonl");
     for script in [
         "tinykv set a 1",
+        "tinykv put --raw a 1",
         "tinykv delete a",
         "! tinykv cas a 1 2",
         r"printf 'put a 1\nput b 2\n' | tinykv shell",
@@ -86,6 +87,7 @@ fn pinning_commands_print_one_notice() {
         fixture.clear();
         let text = fixture.run(script);
         assert_eq!(text.matches("the key mode is now raw").count(), 1, "{script}: {text}");
+        assert_eq!(text.contains("to undo this"), !script.contains("--raw"), "{script}: {text}");
         assert_eq!(fixture.run("tinykv put c 3"), "");
     }
 }
