@@ -319,7 +319,7 @@ impl Storage {
     }
 
     /// Checks the invariants of the latches, the lock wait queues and the in-memory locks of
-    /// unapplied commands. The check blocks all commands, so it is meant for tests and the simulator.
+    /// unapplied commands. The check blocks all commands, so only tests and the simulator call it.
     ///
     /// # Errors
     ///

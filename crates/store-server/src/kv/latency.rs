@@ -230,7 +230,7 @@ impl RpcLatency {
 }
 
 impl Timer<'_> {
-    /// Calls `poll`, which returns true once the request is complete, and tracks the request's waits.
+    /// Calls `poll`, which returns true once the request is complete, and records the waits.
     fn observe(&mut self, poll: &mut dyn FnMut() -> bool) {
         let waited = self.end_wait();
         let (is_complete, notes) = wait::observe(poll);

@@ -102,7 +102,7 @@ impl PoolReadControl {
     }
 }
 
-/// A read in the pool. Its types are erased, so that the pool's code is compiled once for all reads.
+/// A read in the pool. Its types are erased, so that the pool's code is compiled only once.
 /// The two allocations cost little beside the switch of threads.
 type PoolRead = Box<dyn FnMut(&ReadBudget<'_>) -> Result<PoolValue, Error> + Send>;
 
