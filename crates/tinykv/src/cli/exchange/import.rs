@@ -138,7 +138,7 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
 
         // Write the records that precede a bad record before reporting that record.
         let limits = Limits { api, key_set, now_ms: RealClock::new().wall_ms() };
-        let mut notice = PinNotice::new(&client).await?;
+        let mut notice = PinNotice::for_scope(&client, &args.text.scope).await?;
         loop {
             let mut batch = BTreeMap::new();
             let filled = fill(&mut batch, &mut *records, limits, &mut warnings);
