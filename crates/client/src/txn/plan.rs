@@ -281,7 +281,7 @@ fn advance_scan(
     *limit -= pairs.len();
     match direction {
         Direction::Forward => range.start = locked.clone(),
-        Direction::Reverse => range.end = successor(&locked),
+        Direction::Reverse => range.end = successor(locked),
     }
     Ok(true)
 }
