@@ -1,5 +1,5 @@
 //! `cargo xtask ci`: runs the CI steps. *Mandatory steps* run every time. *Long steps* are slow, so
-//! a run starts at the long step that the git tree hash selects, and continues until its time is up.
+//! they run until the time is up. A few always come first. The git tree hash selects the next one.
 //!
 //! Each step prints its duration and a count, such as the number of tests that it ran. A count of
 //! zero fails the step, unless the step was skipped. A step is skipped if the machine lacks a
@@ -36,7 +36,7 @@ pub(crate) struct CiArgs {
     keep_going: bool,
     /// The time limit for the whole run, in minutes. A long step is omitted if it is not expected
     /// to finish within the limit. Mandatory steps always run.
-    #[arg(long, value_name = "N", default_value_t = 30)]
+    #[arg(long, value_name = "N", default_value_t = 58)]
     minutes: u64,
 }
 
@@ -46,6 +46,7 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
         for Step { name, description, minutes, trigger, .. } in STEPS {
             let when = match trigger {
                 Trigger::EveryRun | Trigger::Background => "every run",
+                Trigger::BeforeRotation => "given time",
                 Trigger::InRotation => "in rotation",
             };
             println!("{name:18} {minutes:2} min  {when:12}  {description}");
@@ -127,7 +128,8 @@ impl Run<'_> {
 
     /// Runs the long steps that fit in `limit`, which is the time limit for the whole CI run.
     fn long_steps(&mut self, limit: Duration) {
-        for step in rotation(seed(self.root)) {
+        let first = STEPS.iter().filter(|step| step.trigger == Trigger::BeforeRotation);
+        for step in first.chain(rotation(seed(self.root))) {
             if self.should_stop() {
                 break;
             }
@@ -176,9 +178,10 @@ impl Run<'_> {
     }
 }
 
-/// Returns all long steps, starting at the one that the git tree hash `tree` selects.
+/// Returns the rotating steps, starting at the one that the git tree hash `tree` selects.
 fn rotation(tree: u64) -> Vec<&'static Step> {
-    let mut steps: Vec<&Step> = STEPS.iter().filter(|step| step.is_long()).collect();
+    let mut steps: Vec<&Step> =
+        STEPS.iter().filter(|step| step.trigger == Trigger::InRotation).collect();
     let first = tree % steps.len() as u64;
     steps.rotate_left(first as usize);
     steps
@@ -217,8 +220,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_long_step_comes_first_for_some_tree() {
-        let long: Vec<&Step> = STEPS.iter().filter(|step| step.is_long()).collect();
+    fn every_rotating_step_comes_first_for_some_tree() {
+        let long: Vec<&Step> =
+            STEPS.iter().filter(|step| step.trigger == Trigger::InRotation).collect();
         for (tree, step) in (0..).zip(&long) {
             let order = rotation(tree);
             assert_eq!(order[0].name, step.name);

@@ -29,12 +29,16 @@ pub(crate) struct Step {
 }
 
 /// The condition under which a step runs.
+#[derive(PartialEq, Eq)]
 pub(crate) enum Trigger {
     /// The step runs in every CI run.
     EveryRun,
     /// The step runs in every CI run, at a low priority and beside the steps that follow it. It must
-    /// only compile, and must not use a build directory that those steps need.
+    /// only compile. A step that needs the same build directory waits for it.
     Background,
+    /// The step is a long step whose turn comes before the rotation. Only a run from empty caches
+    /// lacks the time for it.
+    BeforeRotation,
     /// The step is a long step. It runs if enough time is left when its turn comes.
     InRotation,
 }
@@ -62,9 +66,13 @@ impl Step {
         Step { name, description, minutes, trigger: Trigger::InRotation, run }
     }
 
+    const fn first(self) -> Step {
+        Step { trigger: Trigger::BeforeRotation, ..self }
+    }
+
     /// Returns true if the step runs only when there is time for it.
     pub(crate) fn is_long(&self) -> bool {
-        matches!(self.trigger, Trigger::InRotation)
+        matches!(self.trigger, Trigger::BeforeRotation | Trigger::InRotation)
     }
 
     /// Returns true if the step runs beside the steps that follow it.
@@ -118,21 +126,23 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("sim-store", "simulate a cluster with all fault types enabled", 3, |root| {
         seeds(root, World::Stores, STORE_SEEDS)
     }),
-    Step::always("release", "release build of tinykv", 6, checks::release),
-    Step::always("package", "build, install and smoke-test the packages", 1, smoke_test::run),
-    Step::always("chaos-cluster", "all fault types against a real cluster", 3, |root| {
+    // The end of the release build and the package tests leave a core idle.
+    Step::always("clippy", "cargo clippy, warnings are errors", 6, checks::clippy).in_background(),
+    Step::always("release", "release build of tinykv", 11, checks::release),
+    Step::always("package", "build, install and smoke-test the packages", 2, smoke_test::run),
+    Step::long("chaos-cluster", "all fault types against a real cluster", 3, |root| {
         let stores = faults::cluster(root, Harness::Debug, faults::CLUSTER_KILLS_MIN)?;
         let schedulers =
             faults::schedulers(root, Harness::Debug, SCHEDULER_FAULTS, SCHEDULER_FAULT_INTERVAL)?;
         Ok(Executed { description: format!("{}; {schedulers}", stores.description), ..stores })
-    }),
-    // The client tests mostly wait, and need only the release build.
-    Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy).in_background(),
-    Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc).in_background(),
-    Step::always("clients", "third-party TiKV clients", 4, clients::run),
-    Step::always("dashboard", "the dashboard in headless Chromium", 1, browser::run),
-    Step::always("s3", "backup and restore with a mock S3 server", 1, clients::s3),
-    Step::always("go-clients", "etcd's client, and pipelined transactions", 1, go_clients::run),
+    })
+    .first(),
+    Step::long("dashboard", "the dashboard in headless Chromium", 1, browser::run).first(),
+    Step::long("s3", "backup and restore with a mock S3 server", 1, clients::s3).first(),
+    Step::long("go-clients", "etcd's client, and pipelined transactions", 2, go_clients::run)
+        .first(),
+    Step::long("doc", "cargo doc, warnings are errors", 4, checks::doc).first(),
+    Step::long("clients", "third-party TiKV clients", 10, clients::run).first(),
     Step::long("juicefs", "JuiceFS while stores are killed", 2, clients::juicefs),
     Step::long("bank", "bank test with Go and Java clients while nodes are killed", 4, bank::run),
     Step::long("macos", "type-check tinykv for macOS", 5, macos::check_product),
