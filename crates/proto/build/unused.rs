@@ -15,7 +15,6 @@ const METHODS: i32 = 2;
 /// any unknown path. To implement a method, first remove it from this list.
 const UNUSED: &[&str] = &[
     "keyspacepb.Keyspace/LookupKeyspace",
-    "keyspacepb.Keyspace/WatchKeyspaces",
     "keyspacepb.Namespace/CreateNamespace",
     "keyspacepb.Namespace/LoadNamespace",
     "keyspacepb.Namespace/GetAllNamespaces",
@@ -25,10 +24,8 @@ const UNUSED: &[&str] = &[
     "pdpb.PD/GetDCLocationInfo",
     "pdpb.PD/ReportBuckets",
     "pdpb.PD/SyncRegions",
-    "pdpb.PD/GetGCSafePointV2",
     "pdpb.PD/WatchGCSafePointV2",
     "pdpb.PD/UpdateGCSafePointV2",
-    "pdpb.PD/UpdateServiceSafePointV2",
     "pdpb.PD/GetAllGCSafePointV2",
     "pdpb.PD/WatchGlobalConfig",
     "tikvpb.Tikv/KvImport",

@@ -23,7 +23,7 @@ use tonic::{
 use crate::{
     Streamed, Wire,
     codec::{Outgoing, SizedCodec},
-    unary::{MESSAGE_BYTES_MAX, OneMessage, receive},
+    unary::{Compression, MESSAGE_BYTES_MAX, OneMessage, receive},
 };
 
 /// The transport for calls: a tonic channel or a wrapper around one.
@@ -176,7 +176,7 @@ fn receive_response(
             return Err(status);
         }
 
-        let (message, trailers) = receive(body, limit).await?;
+        let (message, trailers) = receive(body, limit, Compression::of(&head.headers)).await?;
         let status = trailers.as_ref().and_then(Status::from_header_map);
         match (status, message) {
             (Some(status), _) if status.code() != Code::Ok => Err(status),

@@ -123,7 +123,7 @@ async fn receive_request(
     }
 
     let mut body = Gate::new(body, options.request_quota.clone(), options.limit());
-    let (message, _) = receive(&mut body, options.limit()).await?;
+    let (message, _) = receive(&mut body, options.limit(), None).await?;
     // The error text is copied from tonic.
     let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
 

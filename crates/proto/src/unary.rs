@@ -2,11 +2,13 @@
 
 use std::{
     future::poll_fn,
+    io::Read as _,
     pin::{Pin, pin},
     task::{Context, Poll},
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use flate2::bufread::{GzDecoder, ZlibDecoder};
 use http::HeaderMap;
 use http_body::{Body, Frame};
 use tonic::Status;
@@ -53,22 +55,61 @@ impl Body for OneMessage {
     }
 }
 
+/// The compression of a response. tinykv never asks for one, but TiKV 8.5.2 and many earlier releases
+/// apply `server.grpc-compression-type` regardless of what the client accepts.
+#[derive(Clone, Copy)]
+pub(crate) enum Compression {
+    Gzip,
+    /// The zlib format, which gRPC calls `deflate`.
+    Zlib,
+}
+
+impl Compression {
+    /// Returns the compression that `headers` announce, if it is supported.
+    pub(crate) fn of(headers: &HeaderMap) -> Option<Compression> {
+        match headers.get("grpc-encoding")?.as_bytes() {
+            b"gzip" => Some(Compression::Gzip),
+            b"deflate" => Some(Compression::Zlib),
+            _ => None,
+        }
+    }
+
+    /// Decompresses `data`. Stops as soon as the result exceeds `limit` or the size of a gRPC frame.
+    fn decompress(self, data: &[u8], limit: usize) -> Result<Bytes, Status> {
+        let limit = limit.min(u32::MAX as usize);
+        let read_max = limit as u64 + 1;
+        let mut message = Vec::new();
+        let result = match self {
+            Compression::Gzip => GzDecoder::new(data).take(read_max).read_to_end(&mut message),
+            Compression::Zlib => ZlibDecoder::new(data).take(read_max).read_to_end(&mut message),
+        };
+        match result {
+            Ok(length) if length <= limit => Ok(message.into()),
+            Ok(_) => {
+                Err(Status::out_of_range(format!("decompressed message exceeds {limit} bytes")))
+            }
+            Err(error) => Err(Status::internal(format!("cannot decompress message: {error}"))),
+        }
+    }
+}
+
 /// Reads `body` to the end. Returns the gRPC message with its length prefix stripped (`None` if the
 /// body has no data), and the trailers, if any.
 ///
 /// # Errors
-/// Returns an error if the connection fails, or if the message is compressed, truncated or longer
-/// than `limit` bytes.
+/// Returns an error if the connection fails, or if the message is truncated, longer than `limit`
+/// bytes, or compressed with anything other than `compression`.
 pub(crate) async fn receive<B>(
     body: B,
     limit: usize,
+    compression: Option<Compression>,
 ) -> Result<(Option<Bytes>, Option<HeaderMap>), Status>
 where
     B: Body<Data = Bytes>,
     B::Error: Into<tonic::codegen::StdError>,
 {
     let mut body = pin!(body);
-    let mut message = Message::new(limit);
+    let mut message = Message { compression, ..Message::new(limit) };
     let mut trailers = None;
     while let Some(frame) = poll_fn(|cx| body.as_mut().poll_frame(cx)).await {
         match frame.map_err(|error| Status::from_error(error.into()))?.into_data() {
@@ -84,12 +125,14 @@ struct Message {
     limit: usize,
     /// The length from the message prefix, or `None` until the prefix is complete.
     length: Option<usize>,
+    /// The announced compression. Cleared if the prefix shows that this message does not use it.
+    compression: Option<Compression>,
     bytes: BytesMut,
 }
 
 impl Message {
     fn new(limit: usize) -> Message {
-        Message { limit, length: None, bytes: BytesMut::new() }
+        Message { limit, length: None, compression: None, bytes: BytesMut::new() }
     }
 
     fn add(&mut self, mut data: Bytes) -> Result<(), Status> {
@@ -107,6 +150,7 @@ impl Message {
                 let compressed = self.bytes.get_u8();
                 let length = self.bytes.get_u32() as usize;
                 self.check_prefix(compressed, length)?;
+                self.compression = self.compression.filter(|_| compressed == 1);
 
                 // Copy into a separate buffer, because a slice would pin the connection's entire
                 // read buffer. Allocate only for the data received so far, so that a length prefix
@@ -131,6 +175,7 @@ impl Message {
     fn check_prefix(&self, compressed: u8, length: usize) -> Result<(), Status> {
         match compressed {
             0 => {}
+            1 if self.compression.is_some() => {}
             1 => {
                 return Err(Status::internal(
                     "protocol error: received message with compressed-flag but no grpc-encoding \
@@ -159,7 +204,10 @@ impl Message {
     fn finish(self) -> Result<Option<Bytes>, Status> {
         match self.length {
             None if self.bytes.is_empty() => Ok(None),
-            Some(length) if self.bytes.len() == length => Ok(Some(self.bytes.freeze())),
+            Some(length) if self.bytes.len() == length => match self.compression {
+                Some(compression) => compression.decompress(&self.bytes, self.limit).map(Some),
+                None => Ok(Some(self.bytes.freeze())),
+            },
             // The error text is copied from tonic.
             _ => Err(Status::internal("Unexpected EOF decoding stream.")),
         }
@@ -205,6 +253,21 @@ mod tests {
         }
         assert!(steps <= 5, "buffer grew {steps} times");
         assert_eq!(message.finish().unwrap().unwrap().len(), LENGTH);
+    }
+
+    #[test]
+    fn compressed_message_must_be_complete_and_within_the_limit() {
+        let read = |flag, data: &[u8], limit| {
+            let mut message =
+                Message { compression: Some(Compression::Zlib), ..Message::new(limit) };
+            message.add([&[flag, 0, 0, 0, data.len() as u8], data].concat().into()).unwrap();
+            message.finish().map(Option::unwrap).map_err(|status| status.code())
+        };
+        let zeros = b"\x78\x9c\x63\x60\xa0\x3d\x00\x00\x00\x64\x00\x01";
+        assert_eq!(read(1, zeros, 100).unwrap(), vec![0; 100]);
+        assert_eq!(read(1, zeros, 99), Err(tonic::Code::OutOfRange));
+        assert_eq!(read(1, &zeros[..6], usize::MAX), Err(tonic::Code::Internal));
+        assert_eq!(read(0, b"plain", 100).unwrap(), "plain");
     }
 
     #[test]

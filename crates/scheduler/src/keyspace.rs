@@ -22,8 +22,9 @@ const DEFAULT: &str = "DEFAULT";
 /// The highest keyspace ID. The ID takes three bytes in a key.
 const ID_MAX: u32 = (1 << 24) - 1;
 
-/// The maximum length of a keyspace name in bytes.
-const NAME_BYTES_MAX: usize = 20;
+/// The maximum length of a keyspace name in bytes. Newer versions of PD allow 20, but PD 8.5 has no
+/// limit, and its keyspaces must keep their names in a copy. A name may be as large as a config.
+const NAME_BYTES_MAX: usize = KEYSPACE_CONFIG_BYTES_MAX;
 
 /// Config keys that PD manages internally. They are dropped from create requests.
 const IGNORED_CONFIG_KEYS: [&str; 3] =
@@ -163,6 +164,26 @@ impl Scheduler {
             config,
         }));
         self.keyspace_by_id(id)
+    }
+
+    /// Adds a keyspace from the cluster's backup to a rebuilt scheduler.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`create_keyspace`](Scheduler::create_keyspace). The caller must
+    /// then discard the scheduler.
+    pub fn restore_keyspace(&mut self, now: Now, keyspace: Keyspace) -> Result<()> {
+        let Keyspace { id, name, state, config, .. } = keyspace;
+        self.restore_level(now, Keyspace::RECORDED_SINCE);
+        if has_entry(&config, KEYSPACE_LEVEL_GC) {
+            // A new keyspace would inherit the cluster's safe point, and GC would remove versions
+            // that this keyspace still needs. The stores report its real safe point.
+            self.restore_level(now, FeatureLevel::SCHEDULER_METADATA);
+            self.commit(Record::KeyspaceGc { id, state: KeyspaceGc::default() });
+        }
+
+        let created = self.create_keyspace(now, &name, Some(id), config)?.value;
+        self.commit(Record::KeyspacePut(Keyspace { state, ..(*created).clone() }));
+        Ok(())
     }
 
     /// Returns the keyspace with the given name.
@@ -358,6 +379,16 @@ mod tests {
         }
         let reenabled = restarted.set_keyspace_state(NOW, 1, KeyspaceState::Enabled);
         assert!(matches!(reenabled, Err(Error::Invalid { .. })), "{reenabled:?}");
+    }
+
+    #[test]
+    fn restored_keyspace_does_not_inherit_the_safe_point() {
+        let mut scheduler = cluster();
+        scheduler.commit(Record::GcSafePoint(types::TimeStamp(77)));
+        let config = BTreeMap::from([(KEYSPACE_LEVEL_GC.0.into(), KEYSPACE_LEVEL_GC.1.into())]);
+        let keyspace = Keyspace { id: 4, name: "a".into(), config, ..Keyspace::default() };
+        scheduler.restore_keyspace(NOW, keyspace).unwrap();
+        assert_eq!(scheduler.keyspace_gc(4).value, Some(KeyspaceGc::default()));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use client::{Client, Keyspace, KeyspaceState};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
-use types::{TimeStamp, barrier::BarrierName};
+use types::{Code, TimeStamp, barrier::BarrierName};
 
 use crate::Error;
 
@@ -58,14 +58,18 @@ impl Barrier {
         Barrier::new(client, BarrierName::Backup(name.as_bytes()), ts, vec![Scope::Cluster])
     }
 
-    /// Registers or renews the barrier with the given TTL. Returns false if the cluster's GC has
+    /// Registers or renews the barrier with the given TTL. Returns false if GC has
     /// already passed the timestamp, in which case earlier reads may be incomplete. For a keyspace,
-    /// PD's protocol reports that case as an error.
+    /// `SetGCBarrier` reports that case as an ordinary error.
     pub(super) async fn update(&self, ttl: Duration) -> client::Result<bool> {
         let Barrier { client, name, ts, scopes } = self;
         for scope in scopes {
             match scope {
-                Scope::Keyspace(id) => client.set_keyspace_barrier(*id, name, *ts, ttl).await?,
+                Scope::Keyspace(id) => match client.set_keyspace_barrier(*id, name, *ts, ttl).await
+                {
+                    Err(error) if error.code() == Code::BackupOutdated => return Ok(false),
+                    result => result?,
+                },
                 Scope::Cluster => {
                     if !client.txn().set_service_safe_point(name, *ts, ttl).await? {
                         return Ok(false);
@@ -113,13 +117,8 @@ impl Barrier {
     }
 }
 
-/// Returns whether a keyspace is enabled and has its own safe points. Older versions of PD mark such
-/// a keyspace with `safe_point_version`.
+/// Returns whether a keyspace is enabled and has its own safe points.
 pub(super) fn has_own_gc(keyspace: &Keyspace) -> bool {
-    let setting = |name: &str| keyspace.config.get(name).map(String::as_str);
-    let is_separate = match setting("gc_management_type") {
-        Some(kind) => kind == "keyspace_level",
-        None => setting("safe_point_version") == Some("v2"),
-    };
-    is_separate && keyspace.state == KeyspaceState::Enabled
+    keyspace.config.get("gc_management_type").is_some_and(|kind| kind == "keyspace_level")
+        && keyspace.state == KeyspaceState::Enabled
 }

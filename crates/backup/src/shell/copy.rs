@@ -15,19 +15,25 @@ mod plan;
 mod reader;
 mod run;
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use client::Client;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
 use types::{ApiMode, Bytes, Code, KeyMode, TimeStamp};
 
-use super::Progress;
+use super::{
+    Progress,
+    history::{self, History},
+};
 use reader::Cluster;
 use run::Run;
 
 /// The longest wait for the target's TSO. A larger lag means that a clock is wrong.
 const TSO_LAG_MAX: Duration = Duration::from_secs(60);
+
+/// How often the remaining wait for the target's TSO is measured and reported.
+const TSO_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options for [`copy`].
 #[derive(Clone, Debug, Default)]
@@ -78,6 +84,8 @@ pub struct Summary {
     pub new_keyspaces: Vec<String>,
     /// The reason why GC barriers remain in the source until they expire, if they do.
     pub cleanup_error: Option<String>,
+    /// A warning, if the target has not recorded where its history begins.
+    pub history_warning: Option<String>,
 }
 
 /// The failure of a copy.
@@ -146,7 +154,15 @@ pub fn copy<'a>(
 
             // TiKV accepts reads below the safe point, so check that the snapshot was intact.
             barriers::renew(source, &barrier).await?;
-            Ok(summary)
+
+            let is_complete = options.action != Action::Verify && options.prefix.is_empty();
+            if !is_complete || !key_sets.contains(&crate::KeySet::Txn) {
+                return Ok(summary);
+            }
+            let ranges = history::ranges(&routes);
+            let recorded = history::record(&target.client, &ranges, read_ts, History::Begins).await;
+            let history_warning = recorded.map_err(|error| Error::at(target.name, error))?;
+            Ok(Summary { history_warning, ..summary })
         };
         let result: Result<Summary> = tokio::select! {
             result = work => result,
@@ -159,11 +175,13 @@ pub fn copy<'a>(
 }
 
 /// Waits until the target's TSO has passed the source's current timestamp.
-async fn wait_for_tso(source: &Cluster, target: &Cluster) -> Result<()> {
+async fn wait_for_tso(source: &Cluster, target: &Cluster, progress: &Progress) -> Result<()> {
     let source_ts = source.timestamp().await?;
     while let Some(lag) = tso_lag(source_ts, target.timestamp().await?)? {
-        sleep(lag).await;
+        progress.tso_wait_ms.store(lag.as_millis() as u64, Ordering::Relaxed);
+        sleep(lag.min(TSO_POLL_INTERVAL)).await;
     }
+    progress.tso_wait_ms.store(0, Ordering::Relaxed);
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use proto::keyspacepb::{
     update_keyspace_state_request,
 };
 use serde_json::json;
+use tonic::{Response, Status};
 use types::{ApiMode, ApiVersion, Code, KeyMode};
 
 use super::{
@@ -140,10 +141,8 @@ impl Client {
                 async move { KeyspaceClient::new(channel).get_all_keyspaces(request).await }
             });
             let page = match listed.await {
-                // A scheduler without this RPC cannot create keyspaces either, so only `DEFAULT`
-                // exists.
                 Err(Error::Scheduler { code: Code::Unsupported, .. }) => {
-                    return Ok(vec![Keyspace::new(DEFAULT_KEYSPACE, DEFAULT_NAME)]);
+                    return self.keyspaces_from_watch().await;
                 }
                 page => page?,
             };
@@ -157,6 +156,33 @@ impl Client {
                 return Ok(all);
             }
         }
+    }
+
+    /// Lists the keyspaces of PD 6.5 or 7.1, which lack `GetAllKeyspaces`. They send all keyspaces
+    /// in the first response of a watch.
+    async fn keyspaces_from_watch(&self) -> Result<Vec<Keyspace>> {
+        let scheduler = &self.inner.scheduler;
+        let first = scheduler.call_with_failover(|channel| {
+            let request = keyspacepb::WatchKeyspacesRequest { header: scheduler.header() };
+            async move {
+                let mut watch = KeyspaceClient::new(channel).watch_keyspaces(request).await?;
+                let first = watch.get_mut().message().await?;
+                first.map(Response::new).ok_or_else(|| Status::unavailable("keyspace watch ended"))
+            }
+        });
+        let first = match first.await {
+            // A scheduler with neither RPC cannot create keyspaces.
+            Err(Error::Scheduler { code: Code::Unsupported, .. }) => Default::default(),
+            first => first?,
+        };
+        check(first.header.as_ref())?;
+
+        // `DEFAULT` exists even if the scheduler does not list it.
+        let mut all = first.keyspaces.into_iter().map(keyspace).collect::<Result<Vec<_>>>()?;
+        all.push(Keyspace::new(DEFAULT_KEYSPACE, DEFAULT_NAME));
+        all.sort_by_key(|keyspace| keyspace.id);
+        all.dedup_by_key(|keyspace| keyspace.id);
+        Ok(all)
     }
 
     /// Registers a keyspace with the given ID, name, settings and state. Requires the `admin` role

@@ -113,6 +113,9 @@ pub(super) fn run(global: &Global, args: &CopyArgs) -> Result<(), CliError> {
     if summary.keys == 0 {
         output::warn(global, "the source has no such keys; check --raw, --txn and --prefix");
     }
+    if let Some(warning) = &summary.history_warning {
+        output::warn(global, warning);
+    }
     if let Some(error) = &summary.cleanup_error {
         output::warn(
             global,
@@ -187,7 +190,14 @@ async fn with_progress_lines<T>(
             return result;
         }
         let (done, total, bytes) = progress.get();
-        note(global, &format!("{done} of {total} ranges done, {} read", output::bytes(bytes)));
+        let line = match progress.tso_wait_ms().div_ceil(1000) {
+            0 => format!("{done} of {total} ranges done, {} read", output::bytes(bytes)),
+            seconds => format!(
+                "waiting {seconds}s for the target's timestamps to pass the source's, which are \
+                 ahead and can occur in copied values"
+            ),
+        };
+        note(global, &line);
     }
 }
 

@@ -41,7 +41,7 @@ enum Action {
     Show(Named),
     /// Create a keyspace.
     Create {
-        /// Name of the keyspace: up to 20 letters, digits, - or _.
+        /// Name of the keyspace: up to 1024 letters, digits, - or _.
         name: String,
         /// Config entries, which clients can read. gc_management_type=keyspace_level gives the
         /// keyspace its own GC safe point.

@@ -2,6 +2,8 @@
 //! source that behaves like TiKV.
 #![cfg(feature = "cli")]
 
+mod tikv_releases;
+
 use std::time::Duration;
 
 use backup::{Progress, copy::Options};

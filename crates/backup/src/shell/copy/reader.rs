@@ -46,10 +46,14 @@ impl Cluster {
             ApiMode::V1Ttl => Some(KeyMode::Raw),
             ApiMode::V1 | ApiMode::V2 => state.and_then(|state| state.key_mode),
         };
-        let keyspaces = match api_mode {
+        let mut keyspaces = match api_mode {
             ApiMode::V2 => client.keyspaces().await.map_err(|error| Error::at(name, error))?,
             ApiMode::V1 | ApiMode::V1Ttl => Vec::new(),
         };
+        if state.is_none() {
+            keyspaces = keyspaces.into_iter().map(with_current_gc_config).collect();
+        }
+
         let client = client.for_copy(api_mode);
         Ok(Cluster { name, client, api_mode, key_mode, keyspaces, is_foreign: state.is_none() })
     }
@@ -87,6 +91,24 @@ impl Cluster {
         }
         Ok(None)
     }
+}
+
+/// Translates the older ways in which PD marks a keyspace that has its own safe points. As in PD's
+/// client, `gc_management_type` takes precedence over `safe_point_version`.
+fn with_current_gc_config(mut keyspace: Keyspace) -> Keyspace {
+    let config = &mut keyspace.config;
+    let is_v2 = config.get("safe_point_version").is_some_and(|version| version == "v2");
+    let has_own_gc = match config.get("gc_management_type") {
+        Some(kind) => kind == "keyspace_level" || kind == "keyspace_level_gc",
+        None => is_v2,
+    };
+    if has_own_gc {
+        config.insert("gc_management_type".to_owned(), "keyspace_level".to_owned());
+    } else if is_v2 {
+        // The target would reject the contradiction.
+        config.remove("safe_point_version");
+    }
+    keyspace
 }
 
 /// All pairs of a key range.

@@ -5,14 +5,18 @@ use client::{ExpiringPair, Keyspace};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, RateLimiter, real::RealClock};
 use tokio::time::{Instant, sleep};
-use types::{Bytes, Code, TimeStamp, key::display, sync::Mutex};
+use types::{
+    Bytes, Code, KeyRange, TimeStamp,
+    key::{display, successor},
+    sync::Mutex,
+};
 
 use super::{
     Action, Error, Options, Result, Summary,
     diff::{Diff, diff},
     plan::Task,
     reader::{Cluster, Page, Reader},
-    wait_for_tso,
+    tso_lag, wait_for_tso,
 };
 use crate::{KeySet, Progress, shell::write::write};
 
@@ -78,8 +82,11 @@ impl<'a> Run<'a> {
         if self.action == Action::Verify {
             self.run_pass(tasks, Pass::Main).await?;
         } else {
+            // Fail now if the final wait would be too long.
+            tso_lag(self.source.timestamp().await?, self.target.timestamp().await?)?;
+            self.check_empty_key(tasks).await?;
             self.check_target(tasks).await?;
-            wait_for_tso(self.source, self.target).await?;
+
             for keyspace in keyspaces {
                 self.target
                     .retry(async || self.target.client.create_keyspace(keyspace).await)
@@ -87,11 +94,28 @@ impl<'a> Run<'a> {
             }
             self.run_pass(tasks, Pass::Main).await?;
             // Raw values can be newer than the start of the copy.
-            wait_for_tso(self.source, self.target).await?;
+            wait_for_tso(self.source, self.target, self.progress).await?;
         }
 
         let new_keyspaces = keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect();
         Ok(Summary { new_keyspaces, ..self.summary.lock().clone() })
+    }
+
+    /// Fails if the copy would write the empty key, which TiKV can store and tinykv cannot.
+    async fn check_empty_key(&self, tasks: &[Task<'_>]) -> Result<()> {
+        for task in tasks.iter().filter(|task| task.rewrite.range(&task.range).start.is_empty()) {
+            let key = &task.range.start;
+            let range = KeyRange::new(key.clone(), successor(key));
+            if self.source.first_key(task.key_set, range, self.read_ts).await?.is_some() {
+                let message = "the source has a value for the empty key";
+                return Err(Error::new(Code::InvalidRequest, message).with_help(
+                    "tinykv can store the empty key only in a keyspace. Nothing was changed.",
+                    "delete that key in the source, select other keys with --prefix, or copy into \
+                     a cluster in API mode v2",
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the copy would destroy data that the user probably wants to keep.

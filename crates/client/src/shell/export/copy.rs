@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use proto::pdpb::{self, keyspace_scope::Keyspace::KeyspaceId, pd_client::PdClient};
+use proto::pdpb::{
+    self, get_gc_safe_point_v2_request, keyspace_scope::Keyspace::KeyspaceId, pd_client::PdClient,
+    update_service_safe_point_v2_request,
+};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp};
 
 use super::COPY_SOURCE;
@@ -83,6 +86,7 @@ impl Client {
         ts: TimeStamp,
         ttl: Duration,
     ) -> Result<()> {
+        let ttl_seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
         let scheduler = &self.inner.scheduler;
         let call = scheduler.call_with_failover(|channel| {
             let request = pdpb::SetGcBarrierRequest {
@@ -90,11 +94,19 @@ impl Client {
                 keyspace_scope: Some(pdpb::KeyspaceScope { keyspace: Some(KeyspaceId(keyspace)) }),
                 barrier_id: id.to_owned(),
                 barrier_ts: ts.0,
-                ttl_seconds: i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX),
+                ttl_seconds,
             };
             async move { PdClient::new(channel).set_gc_barrier(request).await }
         });
-        check(call.await?.header.as_ref())
+        if let Some(response) = if_supported(call.await)? {
+            return check(response.header.as_ref());
+        }
+
+        if self.update_safe_point_v2(keyspace, id, ts, ttl_seconds).await? > ts {
+            let message = format!("the GC safe point of keyspace {keyspace} has passed {}", ts.0);
+            return Err(Error::refused(Code::BackupOutdated, message));
+        }
+        Ok(())
     }
 
     /// Removes the GC barrier `id` from a keyspace.
@@ -112,7 +124,57 @@ impl Client {
             };
             async move { PdClient::new(channel).delete_gc_barrier(request).await }
         });
-        check(call.await?.header.as_ref())
+        match if_supported(call.await)? {
+            Some(response) => check(response.header.as_ref()),
+            None => self.update_safe_point_v2(keyspace, id, TimeStamp::ZERO, -1).await.map(drop),
+        }
+    }
+
+    /// Sets a keyspace's service safe point in PD 8.5 or earlier, which has no GC barriers. Only a
+    /// negative `ttl` removes it. Returns the timestamp up to which the keyspace's GC may have run.
+    async fn update_safe_point_v2(
+        &self,
+        keyspace: u32,
+        id: &str,
+        ts: TimeStamp,
+        ttl: i64,
+    ) -> Result<TimeStamp> {
+        let scheduler = &self.inner.scheduler;
+        let call = scheduler.call_with_failover(|channel| {
+            let request = pdpb::UpdateServiceSafePointV2Request {
+                header: scheduler.header(),
+                keyspace: Some(update_service_safe_point_v2_request::Keyspace::KeyspaceId(
+                    keyspace,
+                )),
+                service_id: id.to_owned().into(),
+                safe_point: ts.0,
+                ttl,
+            };
+            async move { PdClient::new(channel).update_service_safe_point_v2(request).await }
+        });
+        // PD 7.1 and earlier have only the cluster's safe point, whatever a keyspace's config says.
+        let Some(services) = if_supported(call.await)? else { return Ok(TimeStamp::ZERO) };
+        check(services.header.as_ref())?;
+
+        // PD does not compare the two kinds of safe point. Read this one last, to miss no advance.
+        let call = scheduler.call_with_failover(|channel| {
+            let request = pdpb::GetGcSafePointV2Request {
+                header: scheduler.header(),
+                keyspace: Some(get_gc_safe_point_v2_request::Keyspace::KeyspaceId(keyspace)),
+            };
+            async move { PdClient::new(channel).get_gc_safe_point_v2(request).await }
+        });
+        let gc = call.await?;
+        check(gc.header.as_ref())?;
+        Ok(TimeStamp(services.min_safe_point.max(gc.safe_point)))
+    }
+}
+
+/// Returns `None` if the scheduler lacks the RPC.
+fn if_supported<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.code() == Code::Unsupported => Ok(None),
+        result => result.map(Some),
     }
 }
 
