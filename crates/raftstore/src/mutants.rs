@@ -24,10 +24,12 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("merge_needs_only_a_quorum", "a store commits a merge without the source's last writes"),
     ("overlap_is_not_checked", "a snapshot overwrites the keys of another region on the store"),
     ("read_before_applied", "a read misses an acknowledged write"),
+    ("removal_ignores_corruption", "a region loses its only intact replica"),
     (
         "resolved_ts_ignores_applied_index",
         "a replica serves a stale read before applying the required entries",
     ),
+    ("restart_forgets_corruption", "a store's first heartbeat omits its corrupt replicas"),
     ("restart_forgets_merge", "a merge never ends after a restart"),
     ("sick_store_keeps_leaders", "a slow or cut-off store keeps its leaders"),
     (

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use engine::Engine;
 use raft_log::RaftLog;
-use types::{LogPoint, Replica, ReplicaContents, StoreId};
+use types::{KeyRange, LogPoint, Replica, ReplicaContents, StoreId};
 
 use crate::{
     error::Result,
@@ -26,6 +26,7 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, store_id: StoreId) -> Result
     }
 
     let snapshot = engine.snapshot()?;
+    let corrupt_ranges = engine.corrupt_ranges();
     let mut replicas = Vec::new();
     for region_state in state::region_states(&*snapshot)? {
         let region = region_state.region;
@@ -42,9 +43,19 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, store_id: StoreId) -> Result
 
         let merge = MergeState::load(&*snapshot, region.id)?;
         let absorbing = merge.as_ref().and_then(MergeState::source).cloned();
-        replicas.push(Replica { region, peer, holds, applied, last: last.max(applied), absorbing });
+        let end = absorbing.as_ref().unwrap_or(&region).range.end.clone();
+        let corrupt = span_within(&corrupt_ranges, &KeyRange::new(region.range.start.clone(), end));
+        let last = last.max(applied);
+        replicas.push(Replica { region, peer, holds, applied, last, absorbing, corrupt });
     }
     Ok(replicas)
+}
+
+/// Returns the smallest range that covers the parts of the sorted `ranges` within `bounds`.
+fn span_within(ranges: &[KeyRange], bounds: &KeyRange) -> Option<KeyRange> {
+    let first = ranges.iter().find(|range| range.overlaps(bounds))?;
+    let last = ranges.iter().rfind(|range| range.overlaps(bounds))?;
+    Some(KeyRange::new(first.start.clone(), last.end.clone()).intersect(bounds))
 }
 
 /// Returns the base index of a region's log and the position of its last entry.

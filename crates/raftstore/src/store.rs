@@ -29,6 +29,7 @@ mod open;
 mod reads;
 mod region_events;
 mod region_map;
+mod removal_guard;
 mod repair;
 mod reports;
 mod requests;

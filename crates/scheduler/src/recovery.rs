@@ -10,7 +10,9 @@ mod regions;
 
 pub use rebuild::{RebuildError, Rebuilt, rebuild};
 pub(crate) use regions::needs_recovery;
-pub use regions::{BlockedRegion, EmptyRegion, ForceLeader, RegionsPlan, plan_regions};
+pub use regions::{
+    BlockedRegion, DiscardedReplica, EmptyRegion, ForceLeader, RegionsPlan, plan_regions,
+};
 
 use types::{Inventory, KeyRange, key::RangeSet};
 

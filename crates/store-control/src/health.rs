@@ -119,6 +119,13 @@ impl HealthMonitor {
         }
     }
 
+    /// Records the corruption that the raftstore knows at startup. Call this method before the
+    /// first heartbeat, which may precede the first sample.
+    pub fn on_store_opened(&mut self, raftstore: StoreHealth) {
+        self.report.corrupt_regions = raftstore.corrupt_regions;
+        self.report.corrupt_count = raftstore.corrupt_count as u64;
+    }
+
     /// Records a sample, and returns what has changed. Call this method about once a second.
     pub fn observe(&mut self, now: Duration, sample: Sample) -> Vec<Change> {
         // A paused process had no chance to reach the scheduler.

@@ -156,11 +156,11 @@ impl StoreNode {
         let config = &live.current();
         data.snapshots = data.snapshots.with_level(registrar.level());
 
-        let key_rotation = data.key_rotation();
+        let key_rotation = data.key_rotation(config);
         let health = Health::new(
             process.clock.monotonic(),
             config.raftstore.raft_base_tick_interval,
-            key_rotation.as_ref().map(KeyRotation::remaining),
+            key_rotation.as_ref().map(KeyRotation::state),
         );
         let context = Context {
             config,
@@ -206,6 +206,7 @@ impl StoreNode {
         context.pin_configured_key_mode(&storage).await?;
 
         // Connect the raftstore to the scheduler.
+        context.health.on_store_opened(&storage);
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
         tasks.spawn(boxed(
             context.watch_health(&storage, &leader_transfer.heartbeats, &transport).run(),

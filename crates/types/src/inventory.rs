@@ -1,7 +1,7 @@
 //! A store's report of its replicas. Recovery uses these reports to rebuild a lost scheduler, or to
 //! repair a region that has lost its quorum.
 
-use crate::{ApiMode, ClusterId, PeerId, Region, Seen, StoreId};
+use crate::{ApiMode, ClusterId, FeatureLevel, KeyRange, PeerId, Region, Seen, StoreId};
 
 /// A position in a region's Raft log, ordered by term and then by index. Raft elections use the
 /// same order: of two logs, the log with the greater last position is more up to date. It contains
@@ -45,6 +45,8 @@ pub struct Replica {
     pub last: LogPoint,
     /// The right neighbour that the region waits to absorb in a merge, if any.
     pub absorbing: Option<Region>,
+    /// The range that spans all keys known to be unreadable, including those of `absorbing`.
+    pub corrupt: Option<KeyRange>,
 }
 
 /// The information about the cluster that a store has persisted.
@@ -56,6 +58,8 @@ pub struct Inventory {
     pub store_id: StoreId,
     /// The cluster's API mode.
     pub api_mode: ApiMode,
+    /// The cluster's feature level, or the first level if the store does not report it.
+    pub level: FeatureLevel,
     /// The highest IDs and timestamps that the store has seen. The scheduler must not allocate them
     /// again.
     pub seen: Seen,

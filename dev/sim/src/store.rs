@@ -12,6 +12,7 @@
 //! - `feeds` defines a variant of the simulation with change feeds.
 //! - `placement` simulates an admin that splits and merges regions and moves peers at random.
 //! - `sickness` and `corruption` inject lasting faults, and `liveness` checks that the cluster copes.
+//! - `last_copy` checks that no region loses its only intact replica.
 //! - `invariants` and `merges` check the stores, and `check::history` checks the client histories.
 
 mod clients;
@@ -21,6 +22,7 @@ mod feeds;
 mod final_state;
 mod harness;
 mod invariants;
+mod last_copy;
 mod liveness;
 mod lsm;
 mod machine;

@@ -152,8 +152,8 @@ impl Core {
             core.finalize_upgrade(Format::Compressed)?;
             core.encrypt_manifest()?;
         }
+        core.restore_damage(&env.fs)?;
         if core.has_slices() {
-            core.resume_scrub();
             core.space.restore_ballast();
         }
         Ok(core)

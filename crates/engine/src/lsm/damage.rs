@@ -1,13 +1,22 @@
 //! Tracks the damaged SSTs, and the key ranges in which they are unreadable.
 //!
 //! This knowledge only guides compactions and repairs. Reads rely on checksums alone, so they stay
-//! correct while damage is undiscovered or has been forgotten in a restart.
+//! correct while damage is undiscovered.
+//!
+//! An empty *marker* file names each SST with unreadable data, so that the engine finds the damage
+//! again when it opens. A marker needs no data block on a full disk, and has no keys to encrypt.
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicU64, Ordering},
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
+use runtime::Fs;
 use types::{KeyRange, key::RangeSet, sync::Mutex};
 
 use super::runs::Runs;
@@ -16,6 +25,8 @@ use crate::{ColumnFamily, Error};
 /// An SST with more unreadable ranges counts as unreadable from the first to the last. Each range
 /// needs compactions of its own.
 const RANGES_MAX: usize = 16;
+
+const MARKER_PREFIX: &str = "CORRUPT-";
 
 /// The ID and the column family of an SST.
 pub(super) type TableKey = (u64, ColumnFamily);
@@ -26,6 +37,8 @@ pub(super) struct Damage {
     /// The unreadable ranges of each damaged SST. An SST without any only needs a rewrite.
     tables: Mutex<BTreeMap<TableKey, Vec<KeyRange>>>,
     discoveries: AtomicU64,
+    /// The file system and the directory of the markers, once the engine has opened its SSTs.
+    markers: OnceLock<(Arc<dyn Fs>, PathBuf)>,
 }
 
 /// A key range that is unreadable in at least one run.
@@ -37,6 +50,12 @@ pub(super) struct Hole {
 }
 
 impl Damage {
+    /// Starts to write markers to `dir`, and returns the SSTs that already have one.
+    pub(super) fn open_markers(&self, fs: &Arc<dyn Fs>, dir: &Path) -> io::Result<Vec<TableKey>> {
+        self.markers.get_or_init(|| (Arc::clone(fs), dir.to_owned()));
+        Ok(fs.list(dir)?.iter().filter_map(|path| parse_marker(path)).collect())
+    }
+
     /// Records that `error` makes `range` of an SST unreadable, and returns the reader's error.
     /// Errors other than the corruption of user data are returned unchanged.
     pub(super) fn report(&self, table: TableKey, range: KeyRange, error: Error) -> Error {
@@ -46,6 +65,11 @@ impl Damage {
             }
             error => return error,
         };
+
+        // The marker comes first, so that a restart cannot retract what the store has reported.
+        if self.ranges_of(table).is_empty() {
+            self.write_marker(table);
+        }
 
         let mut tables = self.tables.lock();
         let known = tables.entry(table).or_default();
@@ -80,7 +104,30 @@ impl Damage {
 
     /// Forgets a deleted SST.
     pub(super) fn forget(&self, table: TableKey) {
-        self.tables.lock().remove(&table);
+        let was_damaged = self.tables.lock().remove(&table).is_some();
+        if was_damaged {
+            self.remove_marker(table);
+        }
+    }
+
+    /// Creates a marker durably. If that fails, the next scrub step still records the SST.
+    fn write_marker(&self, table: TableKey) {
+        let Some((fs, dir)) = self.markers.get() else { return };
+        let path = marker_path(dir, table);
+        let created = fs.open(&path).and_then(|file| file.sync());
+        if let Err(error) = created.and_then(|()| fs.sync_dir(dir)) {
+            tracing::warn!(path = %path.display(), %error, "cannot create corruption marker");
+        }
+    }
+
+    pub(super) fn remove_marker(&self, table: TableKey) {
+        let Some((fs, dir)) = self.markers.get() else { return };
+        let path = marker_path(dir, table);
+        if let Err(error) = fs.remove(&path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot delete corruption marker");
+        }
     }
 
     /// Returns a number that grows whenever new damage is found.
@@ -125,6 +172,15 @@ impl Damage {
         });
         holes
     }
+}
+
+fn marker_path(dir: &Path, (id, cf): TableKey) -> PathBuf {
+    dir.join(format!("{MARKER_PREFIX}{}-{id}", cf.name()))
+}
+
+fn parse_marker(path: &Path) -> Option<TableKey> {
+    let (name, id) = path.file_name()?.to_str()?.strip_prefix(MARKER_PREFIX)?.split_once('-')?;
+    Some((id.parse().ok()?, ColumnFamily::ALL.into_iter().find(|cf| cf.name() == name)?))
 }
 
 /// Returns the parts of `range` in which `runs` use the SST `id`.

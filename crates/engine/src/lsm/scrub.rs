@@ -3,8 +3,9 @@
 //! A pass visits the SSTs that existed at its start, in the order of their IDs. A file records the
 //! position and the damaged SSTs. It is never fsynced, because losing it only restarts the pass.
 
-use std::{io, path::Path};
+use std::{collections::BTreeSet, io, path::Path, sync::Arc};
 
+use runtime::Fs;
 use types::{
     Bytes, KeyRange,
     codec::{self, DecodeError, Reader, Writer},
@@ -12,7 +13,7 @@ use types::{
 };
 
 use super::{Core, damage::TableKey, metadata, run::Slice, table::ScanOptions};
-use crate::{ColumnFamily, Result, Scrubbed, or_if_corrupt};
+use crate::{ColumnFamily, Error, Result, Scrubbed, or_if_corrupt};
 
 const FILE: &str = "SCRUB";
 const RECORD_VERSION: u8 = 1;
@@ -118,26 +119,48 @@ impl Core {
         }
     }
 
-    /// Restores the position, and marks the SSTs that were damaged for a rewrite. The rewrite either
-    /// finds the damage again, or succeeds because the fault was temporary.
-    pub(super) fn resume_scrub(&self) {
+    /// Reads the SSTs that were damaged before the restart, and marks them for a rewrite. This
+    /// either finds the damage again, or shows that the fault was temporary. It usually reads
+    /// little, because compactions have already moved the readable parts of these SSTs.
+    pub(super) fn restore_damage(&self, fs: &Arc<dyn Fs>) -> Result<()> {
+        let marked = self.damage().open_markers(fs, &self.dir);
+        let marked = marked.map_err(|error| Error::io("list", &self.dir, error))?;
+        if !self.has_slices() {
+            return Ok(());
+        }
+
+        let damaged: BTreeSet<TableKey> = marked.into_iter().chain(self.resume_scrub()).collect();
+        let version = self.version();
+        let slices = version.iter().flat_map(|runs| runs.slices());
+        for slice in slices.filter(|slice| damaged.contains(&slice.table.key())) {
+            self.damage().mark(slice.table.key());
+            let mut position = Position::START;
+            while position.key < slice.range.end {
+                self.scrub_slice(slice, &mut position, u64::MAX)?;
+            }
+        }
+
+        for table in damaged.into_iter().filter(|table| !self.damage().contains(*table)) {
+            self.damage().remove_marker(table);
+        }
+        Ok(())
+    }
+
+    /// Restores the position, and returns the SSTs that were damaged at the last step.
+    fn resume_scrub(&self) -> Vec<TableKey> {
         let path = self.dir.join(FILE);
-        let Some(record) = self.files.fs().read(&path).transpose() else { return };
+        let Some(record) = self.files.fs().read(&path).transpose() else { return Vec::new() };
         let (position, damaged) = match record.and_then(|record| self.decode_file(&path, record)) {
             Ok(saved) => saved,
             Err(error) => {
                 tracing::info!(path = %path.display(), %error, "cannot resume scrub, restarting it");
                 self.files.caches.descriptors.remove_unused(&path);
-                return;
+                return Vec::new();
             }
         };
 
         *self.scrub_position.lock() = position;
-        for slice in self.version().iter().flat_map(|runs| runs.slices()) {
-            if damaged.contains(&slice.table.key()) {
-                self.damage().mark(slice.table.key());
-            }
-        }
+        damaged
     }
 
     /// Rejects a file with a stale key, because later records would overwrite only its start.

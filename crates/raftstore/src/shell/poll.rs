@@ -124,6 +124,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     /// completes.
     pub(super) fn start(&mut self) -> Result<()> {
         self.store.record_region_events();
+        *self.views.health.write() = self.store.health();
         self.process_outputs()
     }
 

@@ -6,7 +6,7 @@ use super::{DiskSpace, Store};
 use crate::message::StoreStatus;
 
 /// The maximum number of corrupt regions that a store lists.
-const LISTED_REGIONS_MAX: usize = 256;
+pub(super) const LISTED_REGIONS_MAX: usize = 256;
 
 /// Leaders start to reject new data when the applier is this many ticks behind. The share of
 /// rejected writes then grows, so that clients back off gradually.

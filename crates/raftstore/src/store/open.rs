@@ -105,6 +105,7 @@ impl<A> Store<A> {
         let mut store = Store::new(config, engine, log, rng);
         store.open_regions(snapshots)?;
         store.delete_unused_snapshots(snapshots);
+        store.restore_repairs();
         Ok(store)
     }
 

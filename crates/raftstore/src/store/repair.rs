@@ -26,7 +26,7 @@ const PAUSE_FACTOR: u64 = 2;
 /// The interval at which the store deletes corrupt keys that belong to no replica, in ticks.
 const SWEEP_TICKS: u64 = 50;
 
-/// The corrupt replicas of a store. After a restart, the engine finds the corruption again.
+/// The corrupt replicas of a store. The engine remembers the corruption across restarts.
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
     pub(super) corrupt: BTreeSet<RegionId>,
@@ -71,6 +71,15 @@ impl Repairs {
 }
 
 impl<A> Store<A> {
+    /// Finds the corrupt replicas at startup, so that the store never reports them as intact.
+    pub(super) fn restore_repairs(&mut self) {
+        if !mutant!("restart_forgets_corruption") {
+            let ranges = self.cx.engine.corrupt_ranges();
+            self.find_corrupt_replicas(&ranges);
+            self.publish_status();
+        }
+    }
+
     pub(super) fn tick_repairs(&mut self) {
         let ranges = self.cx.engine.corrupt_ranges();
         self.find_corrupt_replicas(&ranges);

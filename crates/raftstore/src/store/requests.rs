@@ -58,7 +58,10 @@ impl<A> Store<A> {
             RequestKind::Read { replica_read: true } | RequestKind::ReadAt { .. }
         );
 
-        let admission = match self.check_capacity(region_id, request.kind.required_space()) {
+        let checked = self
+            .check_removal(peer, &request.kind)
+            .and_then(|()| self.check_capacity(region_id, request.kind.required_space()));
+        let admission = match checked {
             Ok(()) => self.dispatch(request)?,
             Err(error) => Err(error.into()),
         };

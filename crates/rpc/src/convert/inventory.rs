@@ -2,7 +2,10 @@
 //! use in recovery. It is streamed as a header message followed by chunks of replicas.
 
 use proto::internal;
-use types::{ApiMode, ClusterId, Inventory, LogPoint, PeerId, Replica, ReplicaContents, StoreId};
+use types::{
+    ApiMode, ClusterId, FeatureLevel, Inventory, KeyRange, LogPoint, PeerId, Replica,
+    ReplicaContents, StoreId,
+};
 
 use crate::convert;
 
@@ -20,6 +23,7 @@ pub fn to_parts(
         cluster_id: inventory.cluster_id.0,
         api_mode: convert::api_mode_to_proto(inventory.api_mode).into(),
         store: Some(store),
+        feature_level: inventory.level.0,
         seen: Some(convert::seen_to_proto(inventory.store_id, &inventory.seen)),
     };
     let first = internal::InventoryPart { head: Some(head), replicas: Vec::new() };
@@ -38,6 +42,7 @@ pub fn from_head(head: &internal::InventoryHead) -> Option<Inventory> {
         cluster_id: ClusterId(head.cluster_id),
         store_id: StoreId(head.store.as_ref()?.id),
         api_mode,
+        level: FeatureLevel::from_wire(head.feature_level),
         seen: convert::seen(&head.seen.unwrap_or_default()),
         replicas: Vec::new(),
     })
@@ -57,6 +62,7 @@ fn replica_to_proto(replica: &Replica) -> internal::Replica {
         applied: point(replica.applied),
         last: point(replica.last),
         absorbing: replica.absorbing.as_ref().map(convert::region_to_proto),
+        corrupt: replica.corrupt.clone().map(corrupt_keys_to_proto),
     }
 }
 
@@ -78,14 +84,23 @@ pub fn replica(replica: internal::Replica) -> Replica {
         applied: point(replica.applied),
         last: point(replica.last),
         absorbing: replica.absorbing.map(convert::region),
+        corrupt: replica.corrupt.map(corrupt_keys),
     }
+}
+
+/// Encodes the unreadable range of a replica.
+pub fn corrupt_keys_to_proto(range: KeyRange) -> internal::CorruptKeys {
+    internal::CorruptKeys { start_key: range.start, end_key: range.end }
+}
+
+/// Decodes the unreadable range of a replica.
+pub fn corrupt_keys(keys: internal::CorruptKeys) -> KeyRange {
+    KeyRange::new(keys.start_key, keys.end_key)
 }
 
 #[cfg(test)]
 mod tests {
-    use types::{
-        KeyMode, KeyRange, Peer, PeerRole, Region, RegionEpoch, RegionId, Seen, TimeStamp,
-    };
+    use types::{KeyMode, Peer, PeerRole, Region, RegionEpoch, RegionId, Seen, TimeStamp};
 
     use super::*;
 
@@ -105,6 +120,7 @@ mod tests {
             absorbing: id
                 .is_multiple_of(2)
                 .then(|| Region { id: RegionId(99), ..Region::default() }),
+            corrupt: id.is_multiple_of(5).then(KeyRange::all),
         };
 
         let kinds = [ReplicaContents::Data, ReplicaContents::Part, ReplicaContents::Nothing];
@@ -112,6 +128,7 @@ mod tests {
             cluster_id: ClusterId(1),
             store_id: StoreId(4),
             api_mode: ApiMode::V2,
+            level: FeatureLevel(5),
             seen: Seen {
                 id: 10,
                 timestamp: TimeStamp(11),

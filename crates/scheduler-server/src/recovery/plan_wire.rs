@@ -1,22 +1,32 @@
 //! Protobuf conversions for recovery plans and progress.
 
 use proto::internal;
-use rpc::convert;
-use scheduler::recovery::{BlockedRegion, EmptyRegion, ForceLeader, RegionsPlan};
+use rpc::convert::{
+    self,
+    inventory::{corrupt_keys, corrupt_keys_to_proto},
+};
+use scheduler::recovery::{BlockedRegion, DiscardedReplica, EmptyRegion, ForceLeader, RegionsPlan};
 use types::{KeyRange, LogPoint, RegionId, StoreId};
 
 use super::quorum_loss::{Assessment, Progress, Stage};
 
 pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryPlan {
     let Assessment { plan, unreachable, alive } = assessment;
-    let RegionsPlan { force_leaders, empty, waiting, healthy } = plan;
+    let RegionsPlan { force_leaders, empty, waiting, healthy, corrupt } = plan;
 
+    let discarded = |replica: DiscardedReplica| internal::DiscardedReplica {
+        store_id: replica.store.0,
+        last: Some(internal::LogPoint { term: replica.last.term, index: replica.last.index }),
+        corrupt: replica.corrupt.map(corrupt_keys_to_proto),
+    };
     let force_leaders = force_leaders.into_iter().map(|leader| internal::RegionAlone {
         store_id: leader.store.0,
         epoch: Some(convert::epoch_to_proto(leader.epoch)),
         region: Some(convert::region_to_proto(&leader.region)),
         last: Some(internal::LogPoint { term: leader.last.term, index: leader.last.index }),
         lost: to_raw_ids(&leader.lost),
+        corrupt: leader.corrupt.map(corrupt_keys_to_proto),
+        discarded: leader.discarded.into_iter().map(discarded).collect(),
     });
     let empty = empty.into_iter().map(|empty| internal::RegionEmpty {
         store_id: empty.store.0,
@@ -37,12 +47,18 @@ pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryP
         empty: empty.collect(),
         waiting: waiting.collect(),
         healthy: healthy as u64,
+        corrupt: corrupt.iter().map(|id| id.0).collect(),
         silent: unreachable.collect(),
         alive: to_raw_ids(&alive),
     }
 }
 
 pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment {
+    let discarded = |replica: internal::DiscardedReplica| {
+        let internal::LogPoint { term, index } = replica.last.unwrap_or_default();
+        let corrupt = replica.corrupt.map(corrupt_keys);
+        DiscardedReplica::new(StoreId(replica.store_id), LogPoint { term, index }, corrupt)
+    };
     let force_leaders = plan.alone.into_iter().map(|leader| {
         let internal::LogPoint { term, index } = leader.last.unwrap_or_default();
         ForceLeader {
@@ -51,6 +67,8 @@ pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment 
             region: leader.region.map(convert::region).unwrap_or_default(),
             last: LogPoint { term, index },
             lost: from_raw_ids(&leader.lost),
+            corrupt: leader.corrupt.map(corrupt_keys),
+            discarded: leader.discarded.into_iter().map(discarded).collect(),
         }
     });
     let empty = plan.empty.into_iter().map(|empty| EmptyRegion {
@@ -71,6 +89,7 @@ pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment 
             empty: empty.collect(),
             waiting: waiting.collect(),
             healthy: usize::try_from(plan.healthy).unwrap_or(usize::MAX),
+            corrupt: plan.corrupt.into_iter().map(RegionId).collect(),
         },
         unreachable: unreachable.collect(),
         alive: from_raw_ids(&plan.alive),
@@ -118,12 +137,15 @@ mod tests {
 
     #[test]
     fn plan_and_progress_round_trip() {
+        let last = LogPoint { term: 17, index: 18 };
         let force_leader = ForceLeader {
             store: StoreId(1),
             epoch: RegionEpoch { conf_ver: 2, version: 3 },
             region: Region { id: RegionId(4), range: KeyRange::new("a", "b"), ..Region::default() },
             last: LogPoint { term: 5, index: 6 },
             lost: vec![StoreId(7), StoreId(8)],
+            corrupt: Some(KeyRange::new("a1", "a2")),
+            discarded: vec![DiscardedReplica::new(StoreId(16), last, Some(KeyRange::all()))],
         };
         let empty = EmptyRegion { store: StoreId(9), range: KeyRange::new("b", ""), version: 10 };
         let sent = Assessment {
@@ -132,6 +154,7 @@ mod tests {
                 empty: vec![empty],
                 waiting: vec![BlockedRegion { region: RegionId(11), stores: vec![StoreId(12)] }],
                 healthy: 13,
+                corrupt: vec![RegionId(19)],
             },
             unreachable: vec![(StoreId(14), "refused".to_owned())],
             alive: vec![StoreId(15)],

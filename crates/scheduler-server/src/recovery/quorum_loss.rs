@@ -28,10 +28,14 @@ use scheduler_group::SchedulerHandle;
 use tls::Security;
 use tokio::sync::Notify;
 use types::{
-    Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, sync::Mutex,
+    Code, Inventory, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
+    sync::Mutex,
 };
 
-use super::{fetch_inventory, store_commands};
+use super::{
+    fetch_inventory,
+    store_commands::{self, Command},
+};
 
 /// Timeout for an RPC to a store.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,6 +51,11 @@ const INVENTORY_CONCURRENCY: usize = 16;
 
 /// Maximum number of concurrent force-leader commands.
 const COMMAND_CONCURRENCY: usize = 64;
+
+/// The concurrency and the timeout of commands that read a whole replica. A disk that reads
+/// 20 MiB/s finishes eight regions of 1 GiB in seven minutes.
+const VERIFY_CONCURRENCY: usize = 8;
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum number of [`Stage`] records to keep. The oldest records are dropped first.
 const STAGES_MAX: usize = 1000;
@@ -257,10 +266,17 @@ impl QuorumRecovery {
             .map(|force_leader| self.clone().force_leader(force_leader.clone()))
             .collect();
 
-        let mut results = stream::iter(commands).buffered(COMMAND_CONCURRENCY);
+        let verifies = plan.force_leaders.iter().any(ForceLeader::needs_verification);
+        let concurrency = if verifies { VERIFY_CONCURRENCY } else { COMMAND_CONCURRENCY };
+        let mut results = stream::iter(commands).buffered(concurrency);
         for force_leader in &plan.force_leaders {
             let Some(result) = results.next().await else { break };
-            let action = format!("force leader for region {}", force_leader.region.id);
+            let region = force_leader.region.id;
+            // A failed verification changes the plan that the administrator has seen.
+            if let Some(loss) = force_leader.loss() {
+                stage.details.push(format!("warning: region {region}: {loss}"));
+            }
+            let action = format!("force leader for region {region}");
             record_result(stage, force_leader.store, result?, action);
         }
         Ok(())
@@ -305,11 +321,12 @@ impl QuorumRecovery {
         let requests = stores.into_iter().map(|info| async move {
             let id = info.store.id;
             let address = info.store.address;
+            let corrupt = info.stats.map(|stats| stats.health.corrupt_regions).unwrap_or_default();
             let response = fetch_inventory(&address, Some(cluster), TIMEOUT, &self.security).await;
             // Check the store ID in the response, because a different store may now be listening at
             // this address.
             let response = response.and_then(|survivor| match survivor.inventory.store_id {
-                found if found == id => Ok(survivor),
+                found if found == id => Ok(with_corruption(survivor.inventory, &corrupt)),
                 found => {
                     let message = format!("{address}: expected store {id}, found store {found}");
                     Err(StartError::new(Code::StoreNotMatch, message))
@@ -325,7 +342,7 @@ impl QuorumRecovery {
             match response {
                 Ok(_) if lost_stores.contains(&id) => assessment.alive.push(id),
                 Err(_) if lost_stores.contains(&id) => {}
-                Ok(survivor) => inventories.push(survivor.inventory),
+                Ok(inventory) => inventories.push(inventory),
                 Err(error) => assessment.unreachable.push((id, error.to_string())),
             }
         }
@@ -345,8 +362,13 @@ impl QuorumRecovery {
         force_leader: ForceLeader,
     ) -> BoxFuture<'static, Result<CommandResult, Error>> {
         async move {
+            let command = if force_leader.needs_verification() {
+                Command::VerifyAndForceLeader
+            } else {
+                Command::ForceLeader
+            };
             let ForceLeader { store, epoch, region, .. } = force_leader;
-            self.send_command(store, epoch, &region, store_commands::Command::ForceLeader).await
+            self.send_command(store, epoch, &region, command).await
         }
         .boxed()
     }
@@ -366,9 +388,7 @@ impl QuorumRecovery {
             peers: vec![peer],
         };
 
-        let result = self
-            .send_command(*store, region.epoch, &region, store_commands::Command::CreateEmpty)
-            .await?;
+        let result = self.send_command(*store, region.epoch, &region, Command::CreateEmpty).await?;
         record_result(stage, *store, result, format!("create empty region {}", region.id));
         Ok(())
     }
@@ -381,13 +401,15 @@ impl QuorumRecovery {
         store: StoreId,
         epoch: RegionEpoch,
         region: &Region,
-        command: store_commands::Command,
+        command: Command,
     ) -> Result<CommandResult, Error> {
         let info = self.scheduler.run(move |scheduler, _| scheduler.get_store(store)).await?;
         let cluster = self.scheduler.cluster_id();
         let address = &info.store.address;
+        let timeout =
+            if command == Command::VerifyAndForceLeader { VERIFY_TIMEOUT } else { TIMEOUT };
         let result =
-            store_commands::send(address, cluster, epoch, region, command, TIMEOUT, &self.security);
+            store_commands::send(address, cluster, epoch, region, command, timeout, &self.security);
         Ok(result.await)
     }
 
@@ -400,6 +422,14 @@ impl QuorumRecovery {
         }
         stages.push_back(stage);
     }
+}
+
+/// Adds the corrupt regions from a store's heartbeat, which older stores omit from their inventory.
+fn with_corruption(mut inventory: Inventory, corrupt: &[RegionId]) -> Inventory {
+    for replica in inventory.replicas.iter_mut().filter(|it| corrupt.contains(&it.region.id)) {
+        replica.corrupt.get_or_insert_with(|| replica.region.range.clone());
+    }
+    inventory
 }
 
 /// Records a command's outcome in `stage`. `action` describes the command. A successful command is

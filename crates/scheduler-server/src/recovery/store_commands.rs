@@ -15,6 +15,8 @@ use super::inventory::store_error;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     ForceLeader,
+    /// Like `ForceLeader`, but fails unless the store can read the whole replica.
+    VerifyAndForceLeader,
     CreateEmpty,
 }
 
@@ -41,10 +43,13 @@ pub(super) async fn send(
         cluster_id: cluster.0,
         region: Some(convert::region_to_proto(region)),
         epoch: Some(convert::epoch_to_proto(epoch)),
+        verify: command == Command::VerifyAndForceLeader,
     };
     let call = async {
         match command {
-            Command::ForceLeader => store.go_on_alone(request).await,
+            Command::ForceLeader | Command::VerifyAndForceLeader => {
+                store.go_on_alone(request).await
+            }
             Command::CreateEmpty => store.begin_empty(request).await,
         }
     };

@@ -10,7 +10,13 @@ use std::{
     time::Duration,
 };
 
-use types::{DiskLevel, Peer, PeerRole, StoreId, limits, marks::mutant, region::has_quorum};
+use types::{
+    DiskLevel, Peer, PeerRole, StoreId,
+    integrity::{Integrity, may_keep_only},
+    limits,
+    marks::mutant,
+    region::has_quorum,
+};
 
 use super::{KnownStore, RegionInfo, StoreState};
 use crate::{ScheduleConfig, eviction::Evictions};
@@ -129,6 +135,24 @@ impl<'a> Health<'a> {
     /// Returns whether any replica of the region may be corrupt.
     pub(crate) fn has_corrupt_replica(&self, region: &RegionInfo) -> bool {
         region.region.peers.iter().any(|peer| self.is_corrupt(region.region.id, peer.store_id))
+    }
+
+    /// Returns whether the region may keep only the replicas `kept`, given the known corruption.
+    pub(crate) fn may_keep_only<'p>(
+        &self,
+        region: &RegionInfo,
+        kept: impl Iterator<Item = &'p Peer>,
+    ) -> bool {
+        let integrity = |peer: &Peer| {
+            if self.is_corrupt(region.region.id, peer.store_id) {
+                Integrity::Corrupt
+            } else if self.is_healthy(region, peer) {
+                Integrity::Intact
+            } else {
+                Integrity::Unknown
+            }
+        };
+        may_keep_only(region.region.peers.iter().map(integrity), kept.map(integrity))
     }
 
     /// Returns for how long the region's leader has been unable to reach a running store. This

@@ -278,6 +278,10 @@ fn check_remove_peer(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> P
         return Precondition::Failed("the peer to remove is in a joint state");
     }
 
+    if !health.may_keep_only(region, voters(region).filter(|voter| voter.id != peer.id)) {
+        return Precondition::Failed("a replica is corrupt, and no intact voter would remain");
+    }
+
     // Keep an intact copy until the corrupt voter is rebuilt or removed.
     let is_corrupt = |voter: &Peer| health.is_corrupt(region.region.id, voter.store_id);
     if health.is_healthy(region, peer) && voters(region).any(is_corrupt) {

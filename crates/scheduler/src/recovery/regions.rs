@@ -1,9 +1,10 @@
 //! Plans unsafe recovery for regions that have permanently lost a majority of their voters.
 //!
-//! For each such region, the replica with the most up-to-date log is forced to become the sole
-//! voter, even if it was a learner. This choice preserves all committed entries if any surviving
+//! For each such region, the intact replica with the most up-to-date log is forced to become the
+//! sole voter, even if it was a learner. This choice preserves all committed entries if any intact
 //! replica has them. Acknowledged writes may still be lost, because they may have been stored only
-//! on the lost voters. A region with no surviving replica is recreated empty.
+//! on lost or corrupt replicas. A corrupt replica is the last resort, because it cannot send the
+//! snapshots that new replicas need. A region with no surviving replica is recreated empty.
 //!
 //! The target of a pending merge is recovered before its source, because the target's log may
 //! commit the merge. Replicas of a region that a merge has absorbed are ignored.
@@ -18,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{
     Bytes, Inventory, KeyRange, LogPoint, Peer, PeerRole, Region, RegionEpoch, RegionId, Replica,
     ReplicaContents, StoreId,
+    integrity::{Integrity, may_keep_only},
+    marks::mutant,
 };
 
 /// An upper bound on the number of unreported conf changes that a lost peer could have applied.
@@ -38,6 +41,46 @@ pub struct ForceLeader {
     pub last: LogPoint,
     /// The lost stores that had voters of the region.
     pub lost: Vec<StoreId>,
+    /// The range that spans the replica's unreadable keys, if no survivor is intact.
+    pub corrupt: Option<KeyRange>,
+    /// The other surviving replicas.
+    pub discarded: Vec<DiscardedReplica>,
+}
+
+impl ForceLeader {
+    /// Describes what the region loses because of corruption, if anything.
+    pub fn loss(&self) -> Option<&'static str> {
+        if self.corrupt.is_some() {
+            return Some("every surviving replica is corrupt");
+        }
+        let is_behind = self.discarded.iter().any(|other| other.last > self.last);
+        is_behind.then_some("the newer writes of a corrupt replica are lost")
+    }
+
+    /// Returns whether the store must read the replica first. Corruption that it found only
+    /// afterwards could no longer be repaired from the other survivors.
+    pub fn needs_verification(&self) -> bool {
+        self.corrupt.is_none() && !self.discarded.is_empty()
+    }
+}
+
+/// A surviving replica that recovery deletes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiscardedReplica {
+    /// The store that has the replica.
+    pub store: StoreId,
+    /// The last entry in the replica's Raft log.
+    pub last: LogPoint,
+    /// The range that spans the replica's unreadable keys.
+    pub corrupt: Option<KeyRange>,
+}
+
+impl DiscardedReplica {
+    /// Describes the replica on `store`.
+    pub fn new(store: StoreId, last: LogPoint, corrupt: Option<KeyRange>) -> DiscardedReplica {
+        DiscardedReplica { store, last, corrupt }
+    }
 }
 
 /// A plan to create an empty region for a key range with no surviving replica.
@@ -74,9 +117,18 @@ pub struct RegionsPlan {
     pub waiting: Vec<BlockedRegion>,
     /// The number of regions that still have a quorum and are left unchanged.
     pub healthy: usize,
+    /// The regions that still have a quorum, but may have their only intact replica on a lost store.
+    pub corrupt: Vec<RegionId>,
 }
 
 impl RegionsPlan {
+    /// Returns whether the plan loses more than the latest writes to the lost stores.
+    pub fn has_known_loss(&self) -> bool {
+        !self.empty.is_empty()
+            || !self.corrupt.is_empty()
+            || self.force_leaders.iter().any(|forced| forced.loss().is_some())
+    }
+
     /// Returns whether recovery is complete.
     pub fn is_complete(&self) -> bool {
         self.force_leaders.is_empty() && self.empty.is_empty() && self.waiting.is_empty()
@@ -100,6 +152,11 @@ pub fn plan_regions(
         let mut range = found.newest.range.clone();
         if !planner.has_lost_quorum(found.newest) {
             plan.healthy += 1;
+            let is_affected =
+                found.newest.peers.iter().any(|it| lost_stores.contains(&it.store_id));
+            if is_affected && !may_keep_only(found.integrities(), found.integrities()) {
+                plan.corrupt.push(*id);
+            }
         } else if sources.contains(id) {
             // A later plan recovers the region, unless its target has absorbed it by then.
         } else {
@@ -127,6 +184,28 @@ struct SurvivingRegion<'a> {
     /// The newest region metadata among the replicas.
     newest: &'a Region,
     replicas: Vec<(StoreId, &'a Replica)>,
+}
+
+impl<'a> SurvivingRegion<'a> {
+    /// Returns the replicas that are members of the region, and have received all of its data.
+    fn complete(&self) -> impl Iterator<Item = (StoreId, &'a Replica)> {
+        self.replicas.iter().copied().filter(|(_, replica)| {
+            let is_member = self.newest.peers.iter().any(|peer| peer.id == replica.peer);
+            is_member && replica.holds == ReplicaContents::Data
+        })
+    }
+
+    fn integrities(&self) -> impl Iterator<Item = Integrity> {
+        self.complete().map(|(_, replica)| integrity(replica))
+    }
+}
+
+fn integrity(replica: &Replica) -> Integrity {
+    if replica.corrupt.is_some() && !mutant!("recovery_ignores_corruption") {
+        Integrity::Corrupt
+    } else {
+        Integrity::Intact
+    }
 }
 
 struct Planner<'a> {
@@ -219,18 +298,18 @@ impl<'a> Planner<'a> {
             return Err(blocking_stores.into_iter().collect());
         }
 
-        // Choose the complete replica with the newest log. A voter wins a tie.
-        let complete = found.replicas.iter().filter(|(_, replica)| {
-            let is_member = members.iter().any(|peer| peer.id == replica.peer);
-            is_member && replica.holds == ReplicaContents::Data
-        });
-        let most_up_to_date = complete.max_by_key(|(store, replica)| {
+        // Choose an intact replica if possible, and then the newest log. A voter wins a tie.
+        let best = found.complete().max_by_key(|(store, replica)| {
+            let is_safe = may_keep_only(found.integrities(), [integrity(replica)]);
             let is_voter = members
                 .iter()
                 .any(|peer| peer.id == replica.peer && peer.role != PeerRole::Learner);
-            (replica.last, replica.applied, is_voter, std::cmp::Reverse(*store))
+            (is_safe, replica.last, replica.applied, is_voter, std::cmp::Reverse(*store))
         });
-        let Some((store, replica)) = most_up_to_date else { return Err(Vec::new()) };
+        let Some((store, replica)) = best else { return Err(Vec::new()) };
+        let others = found.complete().filter(|(other, _)| *other != store);
+        let discarded =
+            others.map(|(store, it)| DiscardedReplica::new(store, it.last, it.corrupt.clone()));
 
         let region = &replica.region;
         let lost = members.iter().filter(|peer| {
@@ -246,14 +325,16 @@ impl<'a> Planner<'a> {
             id: region.id,
             range: self.remaining_range(&widest, replica.absorbing.as_ref()),
             epoch: self.superseding_epoch(&widest),
-            peers: vec![Peer { id: replica.peer, store_id: *store, role: PeerRole::Voter }],
+            peers: vec![Peer { id: replica.peer, store_id: store, role: PeerRole::Voter }],
         };
         Ok(ForceLeader {
-            store: *store,
+            store,
             epoch: region.epoch,
             region: recovered,
             last: replica.last,
             lost: lost.map(|peer| peer.store_id).collect(),
+            corrupt: replica.corrupt.clone(),
+            discarded: discarded.collect(),
         })
     }
 

@@ -2,7 +2,7 @@
 //! that have lost quorum.
 
 use raftstore::store::RequestKind;
-use types::{Inventory, RegionEpoch, RegionId};
+use types::{Cf, Inventory, KeyRange, RegionEpoch, RegionId};
 
 use super::{Proposal, Storage, proposal::Slot};
 use crate::{Result, inventory};
@@ -16,6 +16,23 @@ impl Storage {
     pub fn inventory(&self) -> Result<Inventory> {
         let replicated = self.inner().replicated();
         inventory::build(replicated.engine(), replicated.log(), self.seen()?)
+    }
+
+    /// Reads all data in `range` from disk, on the calling thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if some data is corrupt. Later inventories then report that corruption.
+    pub fn check_readable(&self, range: &KeyRange) -> Result<()> {
+        let snapshot = self.inner().replicated().engine().snapshot()?;
+        for cf in Cf::ALL {
+            let mut iter = snapshot.scan(cf.into(), range)?;
+            iter.seek_to_first()?;
+            while iter.valid() {
+                iter.next()?;
+            }
+        }
+        Ok(())
     }
 
     /// Recovers a region that has lost its quorum. `kind` is [`RequestKind::ForceLeader`] or

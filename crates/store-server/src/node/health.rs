@@ -20,7 +20,7 @@ use self::log::HealthLog;
 use super::disk::Disk;
 use crate::{
     scheduler_client::{SchedulerClient, heartbeats::Heartbeats},
-    workers::key_rotation::StaleKeyBytes,
+    workers::key_rotation::KeyState,
 };
 
 /// The interval between samples, and between probes.
@@ -34,25 +34,24 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Health {
     monitor: Arc<Mutex<HealthMonitor>>,
     /// `None` if the store is not encrypted.
-    stale_key_bytes: Option<StaleKeyBytes>,
+    keys: Option<KeyState>,
 }
 
 impl Health {
-    pub(super) fn new(
-        now: Duration,
-        raft_tick: Duration,
-        stale_key_bytes: Option<StaleKeyBytes>,
-    ) -> Health {
-        Health {
-            monitor: Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick))),
-            stale_key_bytes,
-        }
+    pub(super) fn new(now: Duration, raft_tick: Duration, keys: Option<KeyState>) -> Health {
+        Health { monitor: Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick))), keys }
     }
 
     pub(super) fn report(&self) -> HealthReport {
         let mut report = self.monitor.lock().report().clone();
-        report.stale_key_bytes = self.stale_key_bytes.as_ref().map(StaleKeyBytes::get);
+        if let Some(keys) = &self.keys {
+            keys.add_to(&mut report);
+        }
         report
+    }
+
+    pub(super) fn on_store_opened(&self, storage: &Storage) {
+        self.monitor.lock().on_store_opened(storage.raft().health());
     }
 
     pub(super) fn set_evicted(&self, is_evicted: bool) {

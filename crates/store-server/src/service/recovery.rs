@@ -79,6 +79,15 @@ impl RecoveryService {
         };
 
         let region = convert::region(region);
+        if request.verify {
+            let storage = self.storage.clone();
+            let range = region.range.clone();
+            tokio::task::spawn_blocking(move || storage.check_readable(&range))
+                .await
+                .map_err(|error| Status::internal(error.to_string()))?
+                .map_err(|error| Status::unknown(format!("{error} [{}]", error.code())))?;
+        }
+
         let epoch = convert::epoch(&epoch);
         tracing::warn!(region = region.id.0, %epoch, after = %region.epoch, "starting unsafe recovery of region without quorum");
         let result = self.storage.recover_region(region.id, epoch, kind(region)).await;

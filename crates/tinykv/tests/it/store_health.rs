@@ -2,8 +2,9 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use client::{CallOptions, Client, Options, Security, shell::http};
+use client::{CallOptions, Client, Options, Security, dial::Dialer, shell::http};
 use eventually::eventually;
+use proto::internal::{RegionOrder, store_recovery_client::StoreRecoveryClient};
 use tinykv::{Cluster, ClusterBuilder, Db, Key, Node};
 use types::Code;
 
@@ -116,6 +117,34 @@ async fn scrub_finds_cold_corruption_and_the_replica_is_rebuilt() {
     wait_for_metric(&cluster, "tinykv_store_corrupt_replicas 0").await;
     cluster.faults().transfer_leader("cold", Node::Store(1)).await.unwrap();
     assert!(cluster.client().await.unwrap().raw().get("cold").await.unwrap().is_some());
+    cluster.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn recovery_finds_cold_corruption_and_a_crash_does_not_forget_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::builder().data_dir(dir.path()).start().await.unwrap();
+    corrupt_first_store(&cluster, dir.path()).await;
+
+    let address = &cluster.stores()[0];
+    let timeout = Duration::from_secs(120);
+    let security = Security::default();
+    let channel = Dialer::to(address, timeout, &security).unwrap().connect_lazy();
+    let order = RegionOrder {
+        region: Some(Default::default()),
+        epoch: Some(Default::default()),
+        verify: true,
+        ..RegionOrder::default()
+    };
+    let status = StoreRecoveryClient::new(channel).go_on_alone(order).await.unwrap_err();
+    assert!(status.message().contains("TK6003"), "{status}");
+
+    cluster.faults().crash(Node::Store(1)).await.unwrap();
+    cluster.faults().restart(Node::Store(1)).await.unwrap();
+    let metrics = status_request(&cluster, "GET /metrics").await;
+    assert!(metrics.contains("tinykv_store_corrupt_replicas 1"));
+    let survivor = server::recovery::fetch_inventory(address, None, timeout, &security).await;
+    assert!(survivor.unwrap().inventory.replicas.iter().any(|it| it.corrupt.is_some()));
     cluster.shutdown().await.unwrap();
 }
 

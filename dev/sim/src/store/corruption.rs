@@ -1,7 +1,7 @@
 //! Corrupts the data of stores, and finds the replicas that are still corrupt.
 //!
-//! A replica is only corrupted while at least two other voters are intact. Every region can
-//! therefore be rebuilt, and any data loss is a bug.
+//! While clients run, a replica is only corrupted if at least two other voters are intact. Every
+//! region can therefore be rebuilt, and any data loss is a bug. `last_copy` goes further.
 
 use raftstore::state::{self, PeerState};
 use runtime::Rng;
@@ -20,6 +20,16 @@ use crate::{
 impl World {
     /// Corrupts some data on `machine`, unless that would leave too few intact copies.
     pub(super) fn corrupt(&mut self, machine: MachineId, rng: &mut Rng) {
+        self.corrupt_if(machine, rng, |world, region| world.has_intact_copies(region, machine));
+    }
+
+    /// Corrupts some data on `machine`, if `is_allowed` accepts each region that may be affected.
+    pub(super) fn corrupt_if(
+        &mut self,
+        machine: MachineId,
+        rng: &mut Rng,
+        is_allowed: impl Fn(&World, &Region) -> bool,
+    ) {
         let Some(process) = self.store(machine) else { return };
         let regions: Vec<&Region> = process.store.regions().collect();
         if regions.is_empty() || self.harness.options.replicas < 3 {
@@ -28,7 +38,7 @@ impl World {
 
         let what = if let Some(engine) = self.disk(machine).memory_engine() {
             let region = *pick(rng, &regions);
-            if !self.has_intact_copies(region, machine) {
+            if !is_allowed(self, region) {
                 return;
             }
             let range = self.random_part(&region.range, rng);
@@ -36,7 +46,7 @@ impl World {
             format!("{range:?} of region {}", region.id)
         } else {
             // An SST can hold keys of any region.
-            if !regions.iter().all(|region| self.has_intact_copies(region, machine)) {
+            if !regions.iter().all(|region| is_allowed(self, region)) {
                 return;
             }
             let lsm = self.disk_mut(machine).lsm();
@@ -67,15 +77,17 @@ impl World {
 
     /// Returns true if the region has at least two voters outside `machine`, and all are intact.
     fn has_intact_copies(&self, region: &Region, machine: MachineId) -> bool {
-        let is_intact = |peer: &Peer| {
-            let Some(other) = self.harness.machine_of(peer.store_id) else { return false };
-            let Some(process) = self.store(other) else { return false };
-            process.store.regions().any(|found| found == region)
-                && !overlaps(&self.disk(other).suspect_ranges(), &region.range)
-        };
         let store = self.harness.stores[machine];
         let mut others = region.peers.iter().filter(|it| is_voter(it) && it.store_id != store);
-        others.clone().count() >= 2 && others.all(is_intact)
+        others.clone().count() >= 2 && others.all(|peer| self.is_intact(region, peer))
+    }
+
+    /// Returns true if the store of `peer` is running, and has an intact replica of `region`.
+    pub(super) fn is_intact(&self, region: &Region, peer: &Peer) -> bool {
+        let Some(machine) = self.harness.machine_of(peer.store_id) else { return false };
+        let Some(process) = self.store(machine) else { return false };
+        process.store.regions().any(|found| found == region)
+            && !overlaps(&self.disk(machine).suspect_ranges(), &region.range)
     }
 
     /// Returns a few client keys of `range`, all of it, or a cold part that no write ever reads.
@@ -109,6 +121,6 @@ pub(super) fn readable_ranges(corrupt: &[KeyRange]) -> Vec<KeyRange> {
     ranges
 }
 
-fn overlaps(ranges: &[KeyRange], range: &KeyRange) -> bool {
+pub(super) fn overlaps(ranges: &[KeyRange], range: &KeyRange) -> bool {
     ranges.iter().any(|other| other.overlaps(range))
 }

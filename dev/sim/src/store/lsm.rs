@@ -253,7 +253,10 @@ impl Lsm {
             count("engine_steps");
             self.violations.record(check_invariants(manual));
             if files.rng().chance(CHECK_PROBABILITY) {
-                self.violations.record(self.check_content());
+                // A read that finds corruption writes a marker, which a fault can interrupt.
+                let verdict = self.check_content();
+                self.check_readable(files)?;
+                self.violations.record(verdict);
             }
         }
         Ok(has_worked)

@@ -120,6 +120,8 @@ pub(super) struct Options {
     /// Whether the run ends by permanently losing at least half of the stores and recovering the
     /// cluster from the surviving stores.
     pub(super) ends_with_quorum_loss: bool,
+    /// Whether the last phase leaves some regions with a single intact replica.
+    pub(super) ends_with_corruption: bool,
     /// How the stores with even and with odd IDs keep pessimistic locks.
     lock_durability: [LockDurability; 2],
     /// The memory for the pessimistic locks of a region. A store has twice as much.
@@ -211,6 +213,7 @@ impl Options {
             executes_operators: false,
             persist_timestamp_interval: SECOND,
             ends_with_quorum_loss: false,
+            ends_with_corruption: false,
             lock_durability: [LockDurability::InMemory; 2],
             lock_bytes_max: 0,
             sickness: None,
@@ -282,6 +285,11 @@ impl Options {
         let rng = &mut seed.stream("losses");
         self.persist_timestamp_interval = log_uniform(rng, 1e6, 10e6) as u64;
         self.ends_with_quorum_loss = swarm.machines > 1 && rng.chance(0.25);
+        self.ends_with_corruption = self.replicas >= 3 && rng.chance(0.6);
+        if self.ends_with_quorum_loss && self.ends_with_corruption && swarm.machines >= 5 {
+            // Recovery has a choice only if two replicas survive without a quorum.
+            self.replicas = 5;
+        }
 
         let rng = &mut seed.stream("merges");
         if rng.chance(0.75) {
@@ -323,6 +331,7 @@ impl Options {
         self.sickness = Some(sickness);
         self.replicas = self.replicas.max(3);
         self.ends_with_quorum_loss = false;
+        self.ends_with_corruption = false;
         self.round_trip_interval = 0;
         self.replace_interval = 0;
 

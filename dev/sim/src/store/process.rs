@@ -179,6 +179,10 @@ impl StoreProcess {
         let machine =
             Kv { padding: options.padding, entries, history: harness.history.clone(), feed };
 
+        let mut health =
+            Health::new(Duration::from_micros(now), Duration::from_micros(options.tick));
+        health.monitor.on_store_opened(store.health());
+
         Ok(StoreProcess {
             store_id,
             keys,
@@ -204,7 +208,7 @@ impl StoreProcess {
             is_batching: false,
             snapshots_in_flight: 0,
             registration,
-            health: Health::new(Duration::from_micros(now), Duration::from_micros(options.tick)),
+            health,
             storage,
             driver,
             futures: Tasks::default(),

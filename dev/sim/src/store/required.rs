@@ -107,6 +107,7 @@ const COMMON_PROBES: &[&str] = &[
     "store: buffered vote request is delivered to a split child",
     "store: lease is suspended because followers may have applied more",
     "store: leader has old log entries",
+    "store: leader protects the last intact replica",
     "store: follower has old log entries",
     "store: hibernated peer has old log entries",
     "store: follower retains old log entries for other members",

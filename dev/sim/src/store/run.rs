@@ -1,4 +1,4 @@
-//! The cluster scenario. A run has up to five phases:
+//! The cluster scenario. A run has these phases:
 //!
 //! 1. **Chaos**: faults are injected while clients write and read, regions split and merge, and
 //!    peers move.
@@ -11,7 +11,10 @@
 //!    be destroyed, and the regions must cover the key space exactly once.
 //! 5. **Loss** (only in some runs): at least half of the stores are lost permanently, and the
 //!    cluster is recovered from the surviving stores. The cluster must converge again, and a region
-//!    that had a surviving replica must not lose any data. The loss may interrupt merges.
+//!    that had a surviving replica must not lose any data. The loss may interrupt merges, and one
+//!    survivor may be corrupt.
+//! 6. **Last copy** (in some runs without a loss): all but one replica of some regions are corrupt,
+//!    while machines restart and replicas are removed. An intact replica must survive.
 //!
 //! The safety checkers run throughout all phases.
 
@@ -67,6 +70,9 @@ const LIVENESS_CHAOS_DIVISOR: u64 = 12;
 /// cluster needs about 15 s.
 const SICK_TIMEOUT: Time = 120 * SECOND;
 
+/// The duration of the faults in the last copy phase.
+const LAST_COPY_FAULTS: Time = 8 * SECOND;
+
 /// The maximum wall clock jump, which is one hour.
 const CLOCK_JUMP_MAX: Time = 3_600 * SECOND;
 
@@ -87,6 +93,7 @@ enum Phase {
     Sick,
     All,
     Loss,
+    LastCopy { faults_until: Time },
     Done,
 }
 
@@ -159,6 +166,7 @@ impl Simulation for Stores {
             mutant: Some(name),
             engine: Some(engine),
             mode: Some(mode),
+            machines: (name == "recovery_ignores_corruption").then_some(5),
             sickness,
             ..Self::DEFAULT_SETTINGS
         }
@@ -392,7 +400,10 @@ impl Scenario for Cluster {
                 let details = format!("too few writes in {seconds} s{}", self.world.describe());
                 Err(Violation::new("requests finish in time", details))
             }
-            Phase::All | Phase::Loss => {
+            Phase::All | Phase::Loss | Phase::LastCopy { .. } => {
+                if self.options.ends_with_corruption && self.phase != Phase::All {
+                    self.world.check_intact_copies()?;
+                }
                 let reason = self.world.find_divergence().unwrap_or_default();
                 let details = format!(
                     "phase {:?}, not converged after {seconds} s without faults: {reason}; dead \
@@ -828,8 +839,37 @@ impl Cluster {
             survivors.remove(&store);
         }
 
+        // Only one survivor is corrupt, because the pending merges have already passed the guard.
+        if self.options.ends_with_corruption {
+            let running: Vec<MachineId> = self.world.stores().map(|it| it.0).collect();
+            let machine = *pick(&mut self.rng, &running);
+            self.world.corrupt_spare_replicas(machine, &mut self.rng);
+        }
+
         count("quorums_lost");
         self.recovery = Recovery::new(survivors);
+    }
+
+    fn enter_last_copy_phase(&mut self) -> Verdict {
+        // Corrupt data cannot be compared with the client histories.
+        self.check_histories()?;
+        let mut machines: Vec<MachineId> = (0..self.world.harness.stores.len()).collect();
+        shuffle(&mut self.rng, &mut machines);
+        for &machine in &machines {
+            self.world.corrupt_spare_replicas(machine, &mut self.rng);
+        }
+
+        // The last store has the most sole intact replicas. Without it, they rebuild no others.
+        if let Some(&last) = machines.last() {
+            self.world.crash(last);
+            let delay = self.rng.range(1..LAST_COPY_FAULTS);
+            self.world.schedule(delay, NemesisAction::Boot(last).into());
+        }
+
+        let faults_until = self.world.now() + LAST_COPY_FAULTS;
+        self.phase = Phase::LastCopy { faults_until };
+        self.deadline = faults_until + self.options.liveness_bound();
+        Ok(())
     }
 
     /// Returns true if a process is running on every machine. A store cannot register and start
@@ -873,7 +913,16 @@ impl Cluster {
             Phase::All if self.all_running() && self.world.find_divergence().is_none() => {
                 if self.options.ends_with_quorum_loss {
                     self.enter_loss_phase()?
+                } else if self.options.ends_with_corruption {
+                    self.enter_last_copy_phase()?
                 } else {
+                    self.phase = Phase::Done;
+                }
+            }
+            Phase::LastCopy { faults_until } => {
+                if self.world.now() < faults_until {
+                    self.world.endanger_replicas(&mut self.placement, &mut self.rng);
+                } else if self.all_running() && self.world.check_intact_copies().is_ok() {
                     self.phase = Phase::Done;
                 }
             }
@@ -915,7 +964,7 @@ fn sample(root: Seed, swarm: Swarm, settings: Settings) -> (Swarm, Options) {
 }
 
 /// Returns true if the region's log contains a conf change after index `applied`.
-fn has_conf_change(log: &RaftLog, region: RegionId, applied: u64) -> bool {
+pub(super) fn has_conf_change(log: &RaftLog, region: RegionId, applied: u64) -> bool {
     let Some(bounds) = log.bounds(region.0) else { return false };
     let first = (applied + 1).max(bounds.base_index + 1);
     let entries = log.entries(region.0, first, bounds.last_index + 1, usize::MAX);

@@ -83,6 +83,7 @@ impl World {
                 let now = self.monotonic(machine);
                 let rng = self.fork_rng(machine);
                 StoreProcess::open(store_id, self.disk(machine), &self.harness, now, rng)
+                    .inspect(|store| self.check_first_report(machine, store))
                     .map(|store| (Process::Store(Box::new(store)), Event::Started.into()))
                     .map_err(|error| error.to_string())
             }

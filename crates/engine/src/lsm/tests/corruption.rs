@@ -141,8 +141,34 @@ fn scrub_and_its_findings_survive_restarts() {
     assert!(matches!(steps, Some(10..20)), "{steps:?}");
 
     machine.restart();
-    machine.settle();
     assert!(machine.engine.corrupt_ranges()[0].contains(&key(900)));
+}
+
+#[test]
+fn damage_that_a_read_found_is_known_after_a_power_loss_until_it_ends() {
+    let mut machine = Machine::new();
+    machine.put_and_sync(0..90);
+    let sst = machine.ssts().remove(0);
+    let intact = machine.fs.read(&sst).unwrap().unwrap();
+    machine.corrupt(50);
+    machine.restart();
+    machine.leave_free(0);
+    assert!(machine.get(50).unwrap_err().is_corrupt_data());
+    machine.leave_free(32 << 20);
+
+    let marker = Path::new(DIR).join("CORRUPT-default-3");
+    let known = machine.engine.corrupt_ranges();
+    for _ in 0..2 {
+        machine.lose_power();
+        assert_eq!(machine.engine.corrupt_ranges(), known);
+        assert!(machine.fs.exists(&marker).unwrap(), "{:?}", machine.fs.list(Path::new(DIR)));
+    }
+
+    machine.fs.replace(&sst, &intact).unwrap();
+    machine.restart();
+    assert_eq!(machine.engine.corrupt_ranges(), []);
+    machine.settle();
+    assert!(!machine.fs.exists(&marker).unwrap());
 }
 
 #[test]

@@ -73,6 +73,36 @@ fn region_without_an_intact_replica_keeps_its_data_and_serves_the_rest() {
 }
 
 #[test]
+fn only_intact_replica_is_kept_after_the_corrupt_ones_restart() {
+    let mut cluster = cluster(1);
+    cluster.crash(THIRD);
+    for store in [LEADER, SECOND] {
+        corrupt(&cluster, store, "a");
+        cluster.crash(store);
+        cluster.start(store);
+        assert_eq!(cluster.nodes[&store].store.health().corrupt_regions.len(), 1);
+    }
+    ticks(&mut cluster, 100);
+
+    let (leader, region) = cluster.leader_of(b"a").unwrap();
+    let intact = *region.peer_on(THIRD).unwrap();
+    for kind in [
+        RequestKind::ConfChange { changes: vec![(None, intact)] },
+        RequestKind::ConfChange { changes: vec![(Some(types::PeerRole::Learner), intact)] },
+        RequestKind::Merge { source: cluster.leader_of(b"h").unwrap().1 },
+    ] {
+        let token = cluster.request(leader, &region, kind);
+        ticks(&mut cluster, 5);
+        let outcome = format!("{:?}", cluster.outcomes[&token]);
+        assert!(outcome.contains("no intact replica"), "{outcome}");
+    }
+
+    cluster.start(THIRD);
+    wait_for_repair(&mut cluster);
+    assert_eq!(must_get(&mut cluster, "a").unwrap(), "old");
+}
+
+#[test]
 fn rebuild_keeps_the_vote_and_the_acknowledged_entries() {
     for_each_seed(|seed| {
         let mut cluster = cluster(seed);

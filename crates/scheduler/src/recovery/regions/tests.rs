@@ -43,7 +43,7 @@ fn store(id: u64, replicas: &[(&Region, (u64, u64))]) -> Inventory {
             holds: ReplicaContents::Data,
             applied: last,
             last,
-            absorbing: None,
+            ..Replica::default()
         }
     };
     Inventory {
@@ -69,6 +69,26 @@ fn region_with_quorum_is_not_recovered() {
     let survivors = [store(1, &[(&cached, (6, 9))]), store(2, &[(&cached, (6, 9))])];
     let plan = plan_regions(&lost_stores(&[3]), &survivors, std::slice::from_ref(&cached));
     assert_eq!((plan.healthy, plan.is_complete()), (1, true));
+}
+
+#[test]
+fn corrupt_replica_is_the_last_resort() {
+    let cached = region(1, ("", ""), (5, 1), "1 2 3 4");
+    let keys = Some(KeyRange::new("a", "b"));
+    let mut survivors = [store(1, &[(&cached, (6, 12))]), store(2, &[(&cached, (6, 9))])];
+
+    survivors[0].replicas[0].corrupt = keys.clone();
+    let forced = plan_regions(&lost_stores(&[3, 4]), &survivors, &[]).force_leaders.remove(0);
+    let newer = DiscardedReplica::new(StoreId(1), LogPoint { term: 6, index: 12 }, keys.clone());
+    assert!(forced.needs_verification() && forced.loss().is_some());
+    assert_eq!((forced.store, forced.discarded), (StoreId(2), vec![newer]));
+    assert!(plan_regions(&lost_stores(&[4]), &survivors, &[]).corrupt.is_empty());
+
+    survivors[1].replicas[0].corrupt = Some(KeyRange::all());
+    let forced = plan_regions(&lost_stores(&[3, 4]), &survivors, &[]).force_leaders.remove(0);
+    assert!(!forced.needs_verification());
+    assert_eq!((forced.store, forced.corrupt), (StoreId(1), keys));
+    assert_eq!(plan_regions(&lost_stores(&[4]), &survivors, &[]).corrupt, [cached.id]);
 }
 
 #[test]

@@ -289,6 +289,18 @@ fn corrupt_replica_is_removed_first_and_neither_leads_nor_merges() {
 }
 
 #[test]
+fn disconnected_replica_is_kept_while_all_others_are_corrupt() {
+    let mut cluster = cluster(3, &["1* 2 3", "1* 2 3l"]);
+    cluster.scheduler.store_stream_closed(StoreId(3));
+    for region in [1, 2] {
+        cluster.corrupt(1, region);
+        cluster.corrupt(2, region);
+        let rejection = cluster.rejection(region, Change::Remove { store: StoreId(3) });
+        assert!(rejection.contains("no intact voter"), "{rejection}");
+    }
+}
+
+#[test]
 fn unreachable_peer_of_a_hibernated_region_is_replaced() {
     for is_store_down in [true, false] {
         // The region's heartbeats never report the peer as down.

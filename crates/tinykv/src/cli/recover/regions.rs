@@ -9,11 +9,16 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
-use server::recovery::{Assessment, RegionsRecovery, Stage};
+use server::recovery::{Assessment, ForceLeader, RegionsRecovery, Stage};
 use types::{Code, StoreId};
 
 use super::{
-    super::{CliError, Format, Global, config, confirm::confirm, data::block_on, output::count},
+    super::{
+        CliError, Format, Global, config,
+        confirm::confirm,
+        data::block_on,
+        output::{count, warn},
+    },
     scheduler::format_range,
 };
 
@@ -51,6 +56,16 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
         let message =
             format!("cannot recover without store {alive}: the store is still responding");
         return Err(CliError::new(Code::StoreAlive, message));
+    }
+
+    if assessment.plan.force_leaders.iter().any(ForceLeader::needs_verification) {
+        eprintln!(
+            "Stores read each chosen replica before its alternatives are deleted. If it is \
+             corrupt, recovery continues from the next best one, which may lose more data."
+        );
+    }
+    if assessment.plan.has_known_loss() {
+        warn(global, "this recovery loses data or leaves it unreadable; see the plan");
     }
 
     confirm(
@@ -128,6 +143,14 @@ fn to_text(assessment: &Assessment, failed_stores: &[StoreId]) -> String {
             last.term,
             format_stores(&force_leader.lost),
         );
+        out += &losses_text(force_leader);
+    }
+    for region in &plan.corrupt {
+        let _ = writeln!(
+            out,
+            "! region {region} keeps its quorum, but only corrupt replicas responded: a lost store \
+             may have the last intact copy"
+        );
     }
     for empty in &plan.empty {
         let keys = format_range(&empty.range);
@@ -151,11 +174,54 @@ fn to_text(assessment: &Assessment, failed_stores: &[StoreId]) -> String {
     out
 }
 
+/// Describes the surviving replicas that a region gives up, and the data that it loses with them.
+fn losses_text(chosen: &ForceLeader) -> String {
+    let region = chosen.region.id;
+    let mut out = String::new();
+    for other in &chosen.discarded {
+        let state = match &other.corrupt {
+            Some(keys) => format!("corrupt in {}", format_range(keys)),
+            None => "no known corruption".to_owned(),
+        };
+        let (mark, loss) = if other.last > chosen.last {
+            ('!', "its newer writes are lost")
+        } else if chosen.corrupt.is_some() {
+            ('!', "it may have keys that the chosen replica cannot read")
+        } else {
+            (' ', "it has no newer writes")
+        };
+        let _ = writeln!(
+            out,
+            "{mark} region {region} deletes its replica on store {} ({state}, log index {}, term \
+             {}): {loss}",
+            other.store, other.last.index, other.last.term,
+        );
+    }
+
+    if let Some(keys) = &chosen.corrupt {
+        let _ = writeln!(
+            out,
+            "! region {region} has no intact replica: keys in {} stay unreadable; copy the \
+             surviving data directories before you continue",
+            format_range(keys)
+        );
+    }
+    out
+}
+
 /// Formats the recovery plan as a single JSON object.
 fn to_json(assessment: &Assessment) -> String {
     let Assessment { plan, unreachable, alive } = assessment;
     let ids = |stores: &[StoreId]| stores.iter().map(|id| id.0).collect::<Vec<_>>();
     let force_leader = plan.force_leaders.iter().map(|force_leader| {
+        let discarded = force_leader.discarded.iter().map(|other| {
+            json!({
+                "store": other.store.0,
+                "last_index": other.last.index,
+                "last_term": other.last.term,
+                "corrupt_keys": other.corrupt.as_ref().map(format_range),
+            })
+        });
         json!({
             "region": force_leader.region.id.0,
             "keys": format_range(&force_leader.region.range),
@@ -163,6 +229,8 @@ fn to_json(assessment: &Assessment) -> String {
             "last_index": force_leader.last.index,
             "last_term": force_leader.last.term,
             "lost": ids(&force_leader.lost),
+            "corrupt_keys": force_leader.corrupt.as_ref().map(format_range),
+            "discarded": discarded.collect::<Vec<_>>(),
         })
     });
     let empty = plan
@@ -179,6 +247,7 @@ fn to_json(assessment: &Assessment) -> String {
         "empty": empty.collect::<Vec<_>>(),
         "waiting": waiting.collect::<Vec<_>>(),
         "healthy": plan.healthy,
+        "corrupt": plan.corrupt.iter().map(|id| id.0).collect::<Vec<_>>(),
         "silent": unreachable.iter().map(|(store, _)| store.0).collect::<Vec<_>>(),
         "alive": ids(alive),
     });
