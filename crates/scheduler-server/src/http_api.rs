@@ -45,6 +45,8 @@ use types::catalogue::CATALOGUE;
 
 use crate::{recovery::quorum_loss::QuorumRecovery, service::pd::PdService};
 use handler::boxed;
+pub(crate) use labels::parse_label_rule;
+pub(crate) use placement_rules::parse_bundle;
 pub(crate) use unsupported::explain_unsupported;
 
 /// Builds the scheduler's HTTP router.

@@ -36,8 +36,9 @@ use rpc::process::Process;
 use scheduler_group::{SchedulerHandle, Transport};
 use tls::Security;
 use tokio::sync::mpsc;
-use types::sync::Mutex;
+use types::{ClusterId, StoreId, sync::Mutex};
 
+use crate::recovery::foreign_stores::ForeignStores;
 pub(crate) use forward::Forwarder;
 pub(crate) use readiness::Readiness;
 pub(crate) use receive::MembersService;
@@ -93,6 +94,7 @@ pub(crate) struct LocalMember {
     /// or run an older binary. The first store to join a new cluster may choose the cluster's API
     /// mode only if this set is empty.
     requiring_api_mode: Arc<Mutex<BTreeSet<u64>>>,
+    foreign_stores: Arc<Mutex<ForeignStores>>,
 }
 
 impl LocalMember {
@@ -109,7 +111,23 @@ impl LocalMember {
             unreachable: Arc::default(),
             api_source: process.api_source,
             requiring_api_mode: Arc::default(),
+            foreign_stores: Arc::new(Mutex::new(ForeignStores::new())),
         }
+    }
+
+    /// Records a call from a store of another cluster.
+    pub(crate) fn on_foreign_store(&self, store: StoreId, cluster: ClusterId) {
+        let is_empty = self.is_cluster_empty();
+        self.foreign_stores.lock().record(store, cluster, is_empty);
+    }
+
+    /// Returns true if no store has joined the cluster. A member that still waits for its first
+    /// snapshot cannot know that.
+    fn is_cluster_empty(&self) -> bool {
+        let is_empty = self
+            .scheduler
+            .inspect(|core| !core.voters().is_empty() && !core.state().is_bootstrapped().value);
+        matches!(is_empty, Ok(true))
     }
 
     fn hello(&self, to: u64) -> MemberHello {

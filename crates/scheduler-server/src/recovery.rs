@@ -7,6 +7,8 @@
 //! [`write_scheduler`] rebuilds a lost scheduler, or [`RegionsRecovery`] asks the scheduler to
 //! recover regions.
 
+pub(crate) mod foreign_stores;
+mod from_backup;
 mod inventory;
 pub(crate) mod plan_wire;
 pub(crate) mod quorum_loss;
@@ -16,8 +18,10 @@ mod store_commands;
 mod store_dirs;
 
 pub use ::scheduler::recovery::{
-    BlockedRegion, EmptyRegion, ForceLeader, RebuildError, Rebuilt, RegionsPlan, Survivor, rebuild,
+    BlockedRegion, DiscardedReplica, EmptyRegion, ForceLeader, RebuildError, Rebuilt, RegionsPlan,
+    Survivor, rebuild,
 };
+pub use from_backup::BackedUp;
 pub use inventory::fetch_inventory;
 pub use quorum_loss::{Assessment, Progress, Stage};
 pub use remote::RegionsRecovery;

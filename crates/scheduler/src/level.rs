@@ -3,11 +3,11 @@
 //!
 //! Each store reports its highest supported level when it registers, and periodically afterwards.
 //! These reports are not persisted. A store that has not reported since the scheduler started is
-//! assumed to support only the first level.
+//! assumed to support only the cluster's level.
 
 use types::{FeatureLevel, StoreId};
 
-use crate::{Error, Record, Response, Result, Scheduler, StoreState};
+use crate::{Error, Now, Record, Response, Result, Scheduler, StoreState};
 
 /// The level that adds [`Record::InitialLevel`].
 const INITIAL_LEVEL_SINCE: FeatureLevel = FeatureLevel(6);
@@ -49,8 +49,9 @@ impl Scheduler {
         self.cluster.check_bootstrapped()?;
         let stores = self.cluster.stores.values();
         let stores = stores.filter(|known| known.store.state != StoreState::Tombstone);
-        let stores = stores
-            .map(|known| (known.store.id, known.store.address.clone(), known.supported_level));
+        let stores = stores.map(|known| {
+            (known.store.id, known.store.address.clone(), known.supported_level.max(self.level()))
+        });
         let levels = Levels { cluster: self.cluster.level, stores: stores.collect() };
         Ok(self.cluster_response(levels))
     }
@@ -89,6 +90,19 @@ impl Scheduler {
         let level = level.min(FeatureLevel::NEWEST);
         if self.cluster.level < level {
             self.commit(Record::LevelRaised(level));
+        }
+    }
+
+    /// Raises a rebuilt scheduler to a level that the lost scheduler is known to have reached.
+    pub fn restore_level(&mut self, now: Now, level: FeatureLevel) {
+        let had_etcd = self.level() >= FeatureLevel::SCHEDULER_METADATA;
+        self.advance_level(level);
+
+        // Clients may still hold etcd revisions of the lost scheduler, which must not be reused.
+        if !had_etcd && self.level() >= FeatureLevel::SCHEDULER_METADATA {
+            self.etcd.mark_stale();
+            let skip = self.etcd.take_skip(now.wall_ms).expect("the state was just marked stale");
+            self.commit(Record::Etcd(skip));
         }
     }
 

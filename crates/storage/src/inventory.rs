@@ -26,5 +26,6 @@ pub(crate) fn build(engine: &dyn Engine, log: &RaftLog, seen: Seen) -> Result<In
         identity::load(engine)?.ok_or_else(identity::missing_identity_error)?.ident;
     let replicas = raftstore::replicas(engine, log, store_id);
     let replicas = replicas.map_err(|error| Error::Engine(to_engine_error(&error)))?;
-    Ok(Inventory { cluster_id, store_id, api_mode: api, seen, replicas })
+    let level = identity::load_registration_state(engine)?.unwrap_or_default().level;
+    Ok(Inventory { cluster_id, store_id, api_mode: api, level, seen, replicas })
 }

@@ -54,7 +54,7 @@ impl Registration {
 
     /// Returns true if a renewal at `now` should start a new incarnation.
     pub fn is_due(&self, now: Duration) -> bool {
-        self.state.is_none()
+        self.incarnation().is_none()
             || (!self.is_pending() && now >= self.renewed_at + limits::INCARNATION_INTERVAL)
     }
 
@@ -71,6 +71,20 @@ impl Registration {
             identity::save_registration_state(engine, &state)?;
             self.state = Some(state);
         }
+        Ok(())
+    }
+
+    /// Persists a feature level that was just raised, so that a lost scheduler can be rebuilt at
+    /// that level.
+    ///
+    /// # Errors
+    /// Returns an error if writing to the engine fails. The state is unchanged in that case.
+    pub fn save_level(&mut self, engine: &dyn Engine) -> Result<(), Error> {
+        let level = self.level.get();
+        assert!(level >= RegistrationState::SINCE, "a raised level should be above the first");
+        let state = RegistrationState { level, ..self.state.clone().unwrap_or_default() };
+        identity::save_registration_state(engine, &state)?;
+        self.state = Some(state);
         Ok(())
     }
 

@@ -52,6 +52,8 @@ pub fn create(
     if let Ok(existing) = &existing
         && locked.is_new()
         && existing.cluster_id() == scheduler.cluster_id()
+        && !has_state_from_backup(existing)
+        && !has_state_from_backup(scheduler)
     {
         // An earlier call was interrupted just before writing FORMAT.
         return Ok(locked.create(identity(existing, member_id)).map(drop)?);
@@ -69,6 +71,15 @@ pub fn create(
     };
     let detail = format!("already contains {contents}: move it away first");
     Err(disk::Error::Mismatch { path: dir.to_owned(), detail }.into())
+}
+
+/// Returns whether a rebuilt scheduler has keyspaces or policies. An interrupted rebuild is then not
+/// resumed, because its backup may have been a different one.
+fn has_state_from_backup(scheduler: &Scheduler) -> bool {
+    !scheduler.all_keyspaces(1, 1).value.is_empty()
+        || !scheduler.rule_bundles().value.is_empty()
+        || !scheduler.label_rules().value.is_empty()
+        || scheduler.etcd_data_bytes() > 0
 }
 
 /// Prepares `dir` for a member that was added to a group with

@@ -120,6 +120,11 @@ async fn apply(
     call_core(pd, move |scheduler, now| scheduler.patch_label_rules(now, sets, deletes)).await
 }
 
+/// Parses a rule in the form that these routes return.
+pub(crate) fn parse_label_rule(json: &str) -> Result<LabelRule, String> {
+    parse_body(json).and_then(RuleRequest::into_rule).map_err(|ApiError(_, reason)| reason)
+}
+
 impl RuleRequest {
     fn into_rule(self) -> Result<LabelRule, ApiError> {
         let RuleRequest { id, index, labels, rule_type, data } = self;

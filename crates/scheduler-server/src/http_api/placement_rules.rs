@@ -211,16 +211,7 @@ async fn clear_bundle(State(pd): State<PdService>, Path(group_id): Path<String>)
 }
 
 async fn put_bundles(pd: &PdService, requested: Vec<Bundle>) -> Result<(), ApiError> {
-    let mut bundles = BTreeMap::new();
-    for Bundle { group_id, group_index, group_override, rules } in requested {
-        if group_id == DEFAULT_RULE_GROUP {
-            return Err(default_rule_is_fixed());
-        }
-        let rules = rules.into_iter().flatten().map(|rule| rule.convert(&group_id));
-        let rules = rules.collect::<Result<_, _>>()?;
-        let group = RuleGroup { index: group_index, overrides: group_override };
-        bundles.insert(group_id, RuleBundle { group, rules });
-    }
+    let bundles = requested.into_iter().map(Bundle::convert).collect::<Result<_, _>>()?;
     call_core(pd, move |scheduler, _| scheduler.put_rule_bundles(bundles)).await
 }
 
@@ -292,6 +283,24 @@ fn default_rule_is_fixed() -> ApiError {
         "cannot replace or remove placement rule {DEFAULT_RULE_GROUP}/{DEFAULT_RULE}; set \
          replication.max-replicas instead, and replace other bundles with partial=true"
     ))
+}
+
+/// Parses a bundle in the form that these routes return. Returns its group ID too.
+pub(crate) fn parse_bundle(json: &str) -> Result<(String, RuleBundle), String> {
+    parse_body(json).and_then(Bundle::convert).map_err(|ApiError(_, reason)| reason)
+}
+
+impl Bundle {
+    fn convert(self) -> Result<(String, RuleBundle), ApiError> {
+        let Bundle { group_id, group_index, group_override, rules } = self;
+        if group_id == DEFAULT_RULE_GROUP {
+            return Err(default_rule_is_fixed());
+        }
+        let rules = rules.into_iter().flatten().map(|rule| rule.convert(&group_id));
+        let rules = rules.collect::<Result<_, _>>()?;
+        let group = RuleGroup { index: group_index, overrides: group_override };
+        Ok((group_id, RuleBundle { group, rules }))
+    }
 }
 
 impl Rule {

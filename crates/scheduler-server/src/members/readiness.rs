@@ -28,6 +28,9 @@ pub(crate) struct Readiness {
 impl ReplicationCheck for Readiness {
     fn check(&self) -> BoxFuture<'_, CheckResult> {
         Box::pin(async {
+            let is_empty = self.member.is_cluster_empty();
+            self.member.foreign_stores.lock().check(is_empty)?;
+
             let status = self.raft_status()?;
             if status.leader == 0 {
                 return Err(

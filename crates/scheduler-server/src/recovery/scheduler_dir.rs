@@ -11,17 +11,18 @@ use runtime::{
 use scheduler::{ClusterConfig, Now, recovery::Rebuilt};
 use types::{ClusterId, Code, StoreId};
 
-use super::store_dirs;
+use super::{BackedUp, store_dirs};
 
 /// Atomically writes the `rebuilt` scheduler state into the data directory `data`, with a replica
 /// count of `replicas`. Blocks the calling thread.
 ///
 /// # Errors
-/// Fails on an I/O error, or if the directory already holds a scheduler. An existing scheduler is
-/// left untouched.
+/// Fails on an I/O error. Fails without a write if `backed_up` is invalid, or if the directory
+/// already holds a scheduler.
 pub fn write_scheduler(
     data: &Path,
     rebuilt: Rebuilt,
+    backed_up: BackedUp,
     replicas: usize,
     masters: &MasterKeys,
 ) -> Result<(), StartError> {
@@ -29,15 +30,19 @@ pub fn write_scheduler(
     let clock = RealClock::new();
     let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
     let max_peer_count = u32::try_from(replicas).unwrap_or(u32::MAX);
-    let scheduler = rebuilt.into_scheduler(now, ClusterConfig { max_peer_count });
+    let mut scheduler = rebuilt.into_scheduler(now, ClusterConfig { max_peer_count });
+    backed_up.add_to(&mut scheduler, now).map_err(|reason| {
+        StartError::new(Code::InvalidRequest, reason)
+            .with_remedy("use the version of tinykv that took the backup, or omit --backup")
+    })?;
     Ok(scheduler_group::create(fs, &data.join("scheduler"), &scheduler, masters)?)
 }
 
 /// Checks whether the data directory `data` contains a store but no scheduler directory. If so,
 /// returns the store's ID and cluster ID.
 ///
-/// Such a store means that the scheduler's data was lost. The caller must report the loss instead
-/// of bootstrapping a new cluster, which the store would not belong to.
+/// Such a store means that the scheduler's data is lost or elsewhere. The caller must report that
+/// instead of bootstrapping a new cluster, which the store would not belong to.
 pub(crate) fn find_orphan(
     fs: &dyn Fs,
     data: &Path,
@@ -72,6 +77,9 @@ pub(crate) fn orphan_error(data: &Path, (store, cluster): (StoreId, ClusterId)) 
         "{data}/scheduler is missing, but store {store} of cluster {cluster} is in the same \
          directory"
     );
-    StartError::new(Code::SchedulerLost, message)
-        .with_remedy(format!("tinykv recover scheduler --data {data}"))
+    StartError::new(Code::SchedulerLost, message).with_remedy(format!(
+        "if this store has a separate scheduler, such as tinyscheduler-server, start that \
+         scheduler, and start the store with --roles store (tinykv-server: without -standalone); \
+         only if the scheduler's data is lost, run: tinykv recover scheduler --data {data}"
+    ))
 }

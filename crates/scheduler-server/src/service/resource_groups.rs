@@ -31,7 +31,7 @@ use super::{
     idle_streams::IdleStreams,
     pd::PdService,
 };
-pub(super) use group::ROOT;
+pub(crate) use group::ROOT;
 
 /// Implements `resource_manager.ResourceManager` and `meta_storagepb.MetaStorage`. Clones share
 /// state.

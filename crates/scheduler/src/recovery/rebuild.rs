@@ -9,7 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use types::{
-    ApiMode, ClusterId, KeyRange, Region, ReplicaContents, Seen, StoreId, TimeStamp, limits,
+    ApiMode, ClusterId, FeatureLevel, KeyRange, Region, ReplicaContents, Seen, StoreId, TimeStamp,
+    limits,
 };
 
 use super::{Survivor, gaps};
@@ -38,6 +39,9 @@ pub enum RebuildError {
     /// None of the stores has a region, so the cluster's data must be on other stores.
     #[error("none of the queried stores has any regions")]
     NoRegions,
+    /// The cluster's feature level is too high for this binary.
+    #[error("the cluster is at feature level {0}, which needs a newer version of tinykv")]
+    LevelTooHigh(FeatureLevel),
 }
 
 /// Cluster metadata reconstructed from the stores.
@@ -47,6 +51,8 @@ pub struct Rebuilt {
     pub cluster_id: ClusterId,
     /// The cluster's API mode.
     pub api_mode: ApiMode,
+    /// The highest feature level that a store has recorded.
+    pub level: FeatureLevel,
     /// The queried stores, ordered by ID.
     pub stores: Vec<Store>,
     /// The stores that hold peers of the reconstructed regions but were not queried.
@@ -68,6 +74,7 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
 
     let mut stores = BTreeMap::new();
     let mut seen = Seen::default();
+    let mut level = FeatureLevel::FIRST;
     for Survivor { store, inventory } in survivors {
         if inventory.cluster_id != first.cluster_id {
             let store_and_cluster =
@@ -84,6 +91,10 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
             return Err(RebuildError::DuplicateStore { store: id });
         }
         seen = seen.and(inventory.seen);
+        level = level.max(inventory.level);
+    }
+    if level > FeatureLevel::NEWEST {
+        return Err(RebuildError::LevelTooHigh(level));
     }
 
     let regions = newest_regions(survivors);
@@ -97,6 +108,7 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
     Ok(Rebuilt {
         cluster_id: first.cluster_id,
         api_mode: first.api_mode,
+        level,
         missing: referenced.into_iter().filter(|id| !stores.contains_key(id)).collect(),
         stores: stores.into_values().collect(),
         gaps: gaps(regions.iter().map(|region| &region.range)),
@@ -120,9 +132,10 @@ impl Rebuilt {
     /// are eventually replaced.
     pub fn into_scheduler(self, now: Now, config: ClusterConfig) -> Scheduler {
         let end_ms = self.time_ms(now);
-        let Rebuilt { cluster_id, api_mode, stores, missing, regions, seen, .. } = self;
+        let Rebuilt { cluster_id, api_mode, level, stores, missing, regions, seen, .. } = self;
         let mut scheduler = Scheduler::new(cluster_id, api_mode);
         scheduler.commit(Record::Bootstrapped);
+        scheduler.restore_level(now, level);
         if config != ClusterConfig::default() {
             scheduler.commit(Record::ConfigPut(config));
         }
@@ -258,6 +271,7 @@ mod tests {
     #[test]
     fn rebuilt_scheduler_resumes_above_seen_values_after_restart() {
         let mut one = survivor(1, &[region(2, ("", ""), (3, 1), &[1, 2])]);
+        one.inventory.level = FeatureLevel::NEWEST;
         one.inventory.seen = Seen {
             id: 900,
             timestamp: TimeStamp::compose(5_000_000, 3),
@@ -275,6 +289,8 @@ mod tests {
 
         assert_eq!(scheduler.cluster_id(), ClusterId(7));
         assert!(scheduler.is_bootstrapped().value);
+        assert_eq!(scheduler.level(), FeatureLevel::NEWEST);
+        assert!(scheduler.etcd_revision() >= 1_000_000_000, "lost revisions should be skipped");
         assert!(scheduler.alloc_id(1).unwrap().value.first > 900 + limits::IDS_SKIPPED);
         assert!(scheduler.tso(NOW, 1).unwrap().value > TimeStamp::compose(5_000_000, 3));
         assert_eq!(scheduler.gc_safe_point().unwrap().value, TimeStamp(77));

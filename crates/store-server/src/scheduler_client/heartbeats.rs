@@ -25,9 +25,9 @@ use raftstore::{
     traffic::{Query, Traffic, TrafficReport},
 };
 use rpc::{convert, net::listen, process::Process, timer};
-use runtime::Backoff;
+use runtime::{Backoff, LogLimiter};
 use scheduler::DispatchedStep;
-use tokio::{sync::Notify, task::JoinSet};
+use tokio::{sync::Notify, task::JoinSet, time::Instant};
 use tonic::codegen::BoxStream;
 use types::{
     Code, RegionId, Seen, StoreId, TimeStamp, limits::REGION_REPORTS_WAITING_MAX, sync::Mutex,
@@ -213,6 +213,8 @@ impl Reporter {
         let (shortest, longest) = RECONNECT_BACKOFF;
         let mut backoff = Backoff::new(shortest, longest);
         let mut is_first = true;
+        let started_at = Instant::now();
+        let mut mismatches = LogLimiter::new(1, Duration::from_secs(60));
 
         loop {
             let cause = match self.open().await {
@@ -233,6 +235,16 @@ impl Reporter {
 
             if cause.code == Code::StoreRemoved {
                 return cause;
+            }
+            if cause.code == Code::ClusterMismatch
+                && mismatches.admit(started_at.elapsed()).is_some()
+            {
+                tracing::error!(
+                    store = self.reporting.store.id.0, code = %cause.code,
+                    remedy = "keep this store running; if the scheduler lost its data, stop the \
+                              scheduler and run `tinykv recover scheduler`",
+                    "scheduler belongs to another cluster: {cause}"
+                );
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }

@@ -11,6 +11,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use client::scheduler::Scheduler;
 use config::{StartError, StopCause};
 use engine::Engine;
 use proto::internal;
@@ -27,9 +28,9 @@ use scheduler::SplitThresholds;
 use storage::identity;
 use store_control::Registration;
 use tokio::sync::Notify;
-use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch};
+use types::{ApiMode, ClusterId, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch, StoreId};
 
-use super::{ClusterState, Result, SchedulerClient, StoreMeta, store_to_proto};
+use super::{ClusterState, Result, SchedulerClient, StoreMeta, TIMEOUT, store_to_proto};
 use crate::start_error;
 
 /// The maximum number of registration attempts while the scheduler cannot reach the store's host
@@ -185,7 +186,9 @@ impl Registrar {
                 Ok(response) => {
                     let level = FeatureLevel::from_wire(response.feature_level);
                     self.initial_level = FeatureLevel::from_wire(response.initial_level);
-                    log_level(self.state.on_registered(level), level);
+                    if self.state.on_registered(level) {
+                        self.on_level_raised(level).await?;
+                    }
                     return Ok(());
                 }
                 Err(error) if error.code == Code::Unsupported => {
@@ -242,29 +245,34 @@ impl Registrar {
 
         let response = self.scheduler.renew(request).await?;
         let level = FeatureLevel::from_wire(response.feature_level);
-        log_level(self.state.on_renewed(level, now), level);
+        if self.state.on_renewed(level, now) {
+            self.on_level_raised(level).await?;
+        }
         Ok(())
     }
 
-    /// Starts a new incarnation. Runs on the blocking pool because it needs an fsync.
+    async fn on_level_raised(&mut self, level: FeatureLevel) -> Result<(), StartError> {
+        tracing::info!(%level, "cluster feature level raised");
+        self.persist(Registration::save_level).await
+    }
+
     async fn begin_incarnation(&mut self) -> Result<(), StartError> {
+        let number = self.rng.u64();
+        self.persist(move |state, engine| state.begin_incarnation(engine, number)).await
+    }
+
+    /// Runs `change` on the blocking pool, because it needs an fsync.
+    async fn persist(
+        &mut self,
+        change: impl FnOnce(&mut Registration, &dyn Engine) -> storage::Result<()> + Send + 'static,
+    ) -> Result<(), StartError> {
         let mut state = self.state.clone();
         let engine = Arc::clone(&self.engine);
-        let number = self.rng.u64();
         self.state = blocking(move || {
-            state
-                .begin_incarnation(&*engine, number)
-                .map(|()| state)
-                .map_err(start_error::from_storage)
+            change(&mut state, &*engine).map(|()| state).map_err(start_error::from_storage)
         })
         .await?;
         Ok(())
-    }
-}
-
-fn log_level(is_new: bool, level: FeatureLevel) {
-    if is_new {
-        tracing::info!(%level, "cluster feature level raised");
     }
 }
 
@@ -293,6 +301,24 @@ fn initial_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, St
 
 /// The registration RPCs. They fill in the request's cluster ID.
 impl SchedulerClient {
+    /// Sends a renewal with the store's own cluster ID to the schedulers of another cluster. They
+    /// reject it, but learn that they may have replaced a lost scheduler.
+    pub(crate) async fn announce_mismatch(
+        &self,
+        endpoints: &[String],
+        store: StoreId,
+        cluster: ClusterId,
+    ) -> Result<()> {
+        // A scheduler in this process exits together with the store.
+        let SchedulerClient::Remote(remote) = self else { return Ok(()) };
+        let scheduler = Scheduler::with_security(endpoints, TIMEOUT, remote.security().clone())?;
+        let request = internal::StayRequest { store_id: store.0, ..Default::default() };
+        if let Err(error) = scheduler.of_cluster(cluster).stay(request).await {
+            tracing::debug!(%error, "announced this store to another cluster's scheduler");
+        }
+        Ok(())
+    }
+
     async fn join(&self, mut request: internal::JoinRequest) -> Result<internal::JoinResponse> {
         Ok(match &self.leader_client()? {
             SchedulerClient::Local(local) => {

@@ -3,6 +3,7 @@
 //! Each subcommand collects the surviving state and prints a plan, including what may be lost. It
 //! changes nothing until the user confirms, either at the prompt or with `--yes`.
 
+mod lost_state;
 mod regions;
 mod scheduler;
 

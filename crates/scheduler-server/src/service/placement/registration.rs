@@ -11,7 +11,7 @@ use scheduler::{Error, JoinOutcome, JoinRequest, ProbeResult, Responder, SplitTh
 use tls::Security;
 use tokio::time::timeout;
 use tonic::{Response, Status};
-use types::{FeatureLevel, StoreId, limits::STORE_CALLBACK_TIMEOUT};
+use types::{ClusterId, FeatureLevel, StoreId, limits::STORE_CALLBACK_TIMEOUT};
 
 use super::{PlacementService, parse_api_mode};
 use crate::service::pd::{check_address, status};
@@ -79,8 +79,8 @@ impl PlacementService {
         &self,
         request: internal::StayRequest,
     ) -> Result<internal::StayResponse, Status> {
-        self.pd.check_cluster(request.cluster_id)?;
         let id = StoreId(request.store_id);
+        self.check_store_cluster(id, request.cluster_id)?;
         let supported_level = FeatureLevel::from_wire(request.knows_level);
         let registration = request.standing.map(convert::registration_state);
 
@@ -98,6 +98,15 @@ impl PlacementService {
 
         let level = renewed.await.map_err(status)?;
         Ok(internal::StayResponse { feature_level: level.0 })
+    }
+
+    /// Rejects and records a call from a store of another cluster.
+    pub(super) fn check_store_cluster(&self, store: StoreId, cluster: u64) -> Result<(), Status> {
+        let checked = self.pd.check_cluster(cluster);
+        if checked.is_err() && cluster != 0 {
+            self.local_member.on_foreign_store(store, ClusterId(cluster));
+        }
+        checked
     }
 
     /// Finds out which process is listening at the address that store `id` advertises, and whether

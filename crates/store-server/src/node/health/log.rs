@@ -83,7 +83,7 @@ impl HealthLog {
             ),
             Condition::SchedulerUnreachable => warn!(
                 store,
-                remedy = CHECK_NETWORK,
+                remedy = "check the schedulers with `tinykv probe`, and the network to them",
                 "store is cut off from the scheduler, avoiding leaders"
             ),
             Condition::Evicted => warn!(

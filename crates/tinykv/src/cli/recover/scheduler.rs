@@ -6,25 +6,26 @@ use std::{
     path::PathBuf,
 };
 
+use backup::{Manifest, format_time};
 use clap::Args;
 use serde_json::json;
 use server::{
     Roles, StartError,
     config::{Base, Flag},
-    recovery::{self, Rebuilt, Survivor},
+    recovery::{self, BackedUp, RebuildError, Rebuilt, Survivor},
 };
-use types::{Code, KeyMode, KeyRange, StoreId};
+use types::{ClusterId, Code, FeatureLevel, KeyMode, KeyRange, PeerRole, StoreId};
 
-use super::super::{
-    CliError, Format, Global, config,
+use super::lost_state;
+use crate::cli::{
+    CliError, Format, Global,
+    backup::existing_repository,
+    config,
     confirm::confirm,
     data::block_on,
-    output::{Align, count, escape, table},
+    key,
+    output::{Align, count, escape, table, warn},
 };
-
-/// The scheduler state that cannot be recovered, because stores keep no copy of it.
-const UNRECOVERABLE: &str = "settings changed over HTTP, service safe points, and which stores were decommissioned or \
-     removed";
 
 /// Arguments for `tinykv recover scheduler`.
 #[derive(Debug, Args)]
@@ -45,6 +46,13 @@ pub(super) struct SchedulerArgs {
     /// Data directory of additional stopped stores to read. May be repeated.
     #[arg(long, value_name = "DIR")]
     store_data: Vec<PathBuf>,
+    /// Take keyspaces, placement rules, label rules and resource groups from this cluster's newest
+    /// backup in a directory or s3://BUCKET/PREFIX. No keys are restored.
+    #[arg(long, value_name = "DIR")]
+    backup: Option<PathBuf>,
+    /// Key file of an encrypted backup repository.
+    #[arg(long, visible_alias = "key-file", value_name = "FILE", env = "TINYKV_BACKUP_KEY_FILE")]
+    backup_key_file: Option<PathBuf>,
     /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
@@ -71,6 +79,10 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
     }
 
     let rebuilt = recovery::rebuild(&survivors).map_err(|error| {
+        if let RebuildError::LevelTooHigh(_) = error {
+            return CliError::new(Code::Unsupported, error.to_string())
+                .with_remedy("run this command with the stores' version of tinykv");
+        }
         let error = CliError::new(Code::SchedulerLost, error.to_string())
             .with_cause(
                 "The scheduler can be rebuilt only from metadata reported by stores that all \
@@ -82,21 +94,29 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         failures.iter().cloned().fold(error, CliError::and)
     })?;
 
+    let backup = read_backup(global, &args, rebuilt.cluster_id)?;
+
     let plan = match global.output {
-        Format::Json => to_json(&rebuilt, &survivors),
-        Format::Table | Format::Plain => to_text(&rebuilt, &survivors),
+        Format::Json => to_json(&rebuilt, &survivors, backup.as_ref()),
+        Format::Table | Format::Plain => to_text(&rebuilt, backup.as_ref()),
     };
     io::stdout().lock().write_all(plan.as_bytes())?;
     for failure in &failures {
         let text = failure.to_text(global.color.stderr());
         io::stderr().lock().write_all(text.as_bytes())?;
     }
+    warn_about_replicas(global, &rebuilt, replicas);
 
     confirm(
         args.yes,
         &format!("Write the recovered scheduler state to {}/scheduler?", data.display()),
     )?;
-    recovery::write_scheduler(&data, rebuilt, replicas, &masters).map_err(to_cli_error)?;
+    let backed_up = match backup {
+        Some(Manifest { keyspaces, policies, .. }) => BackedUp { keyspaces, policies },
+        None => BackedUp::default(),
+    };
+    recovery::write_scheduler(&data, rebuilt, backed_up, replicas, &masters)
+        .map_err(to_cli_error)?;
     let data = data.display();
     writeln!(
         io::stderr().lock(),
@@ -124,6 +144,47 @@ async fn query_stores(
     Ok((survivors, failures))
 }
 
+/// Reads the newest keyspaces and policies of `cluster`, if the arguments name a repository.
+fn read_backup(
+    global: &Global,
+    args: &SchedulerArgs,
+    cluster: ClusterId,
+) -> Result<Option<Manifest>, CliError> {
+    let Some(dir) = &args.backup else { return Ok(None) };
+    let keys = args.backup_key_file.as_deref().map(key::read).transpose()?.unwrap_or_default();
+    let repository = existing_repository(dir, &keys)?;
+
+    let (newest, skipped) = block_on(async { Ok(repository.newest_metadata(cluster).await?) })?;
+    for error in skipped {
+        warn(global, &format!("newer keyspaces and policies may be missing: {error}"));
+    }
+    if newest.header.is_partial() {
+        warn(global, "the backup has format 1, which contains no keyspace names");
+    }
+    Ok(Some(newest))
+}
+
+/// Warns about replicas that the new scheduler does not know, or may remove.
+fn warn_about_replicas(global: &Global, rebuilt: &Rebuilt, replicas: usize) {
+    if !rebuilt.missing.is_empty() || !rebuilt.gaps.is_empty() {
+        warn(global, "some stores were not read; if they exist, add --stores or --store-data");
+    }
+
+    let surplus = rebuilt.regions.iter().filter(|region| {
+        region.peers.iter().filter(|peer| peer.role == PeerRole::Voter).count() > replicas
+    });
+    let surplus = surplus.count();
+    if surplus > 0 {
+        let message = format!(
+            "the scheduler will reduce {} to {}, unless a placement rule requires more; to keep \
+             all replicas, add --config replication.max-replicas=N",
+            count(surplus, "region"),
+            count(replicas, "replica"),
+        );
+        warn(global, &message);
+    }
+}
+
 fn to_cli_error(error: StartError) -> CliError {
     CliError::new(error.code(), error.to_string()).with_remedy(error.remedy())
 }
@@ -137,7 +198,7 @@ fn read_store_error(error: StartError) -> CliError {
 }
 
 /// Formats the recovery plan as human-readable text.
-fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
+fn to_text(rebuilt: &Rebuilt, backup: Option<&Manifest>) -> String {
     let kind = match rebuilt.seen.key_mode {
         Some(KeyMode::Raw) => " · raw data",
         Some(KeyMode::Txn) => " · transactional data",
@@ -171,18 +232,41 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
     for hole in &rebuilt.gaps {
         out += &format!("! no queried store has the key range {}\n", format_range(hole));
     }
-    out += &format!(
-        "! cannot be recovered from the {}: {UNRECOVERABLE}\n",
-        count(survivors.len(), "store")
-    );
+    if rebuilt.level == FeatureLevel::FIRST {
+        out += "! no store reported a feature level; the stores restore it when they reconnect\n";
+    }
+
+    let time = backup.map(|backup| format_time(backup.header.backup_ts));
+    out += &match backup.zip(time.as_ref()) {
+        Some((backup, time)) => format!(
+            "from the backup, as of {time}: {} and {}\n",
+            count(backup.keyspaces.len(), "keyspace"),
+            count(backup.policies.len(), "policy definition"),
+        ),
+        None => "! add --backup DIR to take keyspaces and policies from a backup\n".to_owned(),
+    };
+    out += "! cannot be recovered from the stores:\n";
+    for (state, action) in lost_state::list(time.as_deref()) {
+        out += &format!("  - {state}. {action}\n");
+    }
     out
 }
 
 /// Formats the recovery plan as a single JSON object.
-fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
+fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor], backup: Option<&Manifest>) -> String {
     let queried: Vec<_> = survivors.iter().map(|survivor| survivor.inventory.store_id.0).collect();
     let missing: Vec<_> = rebuilt.missing.iter().map(|id| id.0).collect();
     let holes: Vec<_> = rebuilt.gaps.iter().map(format_range).collect();
+
+    let time = backup.map(|backup| format_time(backup.header.backup_ts));
+    let lost: Vec<_> = lost_state::list(time.as_deref())
+        .into_iter()
+        .map(|(state, action)| json!({ "state": state, "action": action }))
+        .collect();
+    let backup = backup.map(|Manifest { keyspaces, policies, .. }| {
+        json!({ "time": time, "keyspaces": keyspaces.len(), "policies": policies.len() })
+    });
+
     let plan = json!({
         "cluster_id": rebuilt.cluster_id.0,
         "api_mode": rebuilt.api_mode.name(),
@@ -191,6 +275,9 @@ fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
         "missing_stores": missing,
         "regions": rebuilt.regions.len(),
         "holes": holes,
+        "feature_level": (rebuilt.level > FeatureLevel::FIRST).then_some(rebuilt.level.0),
+        "backup": backup,
+        "lost": lost,
     });
     format!("{plan}\n")
 }
