@@ -21,7 +21,7 @@ use crate::{Header, KeySet, Manifest, chunk::EXPANSION_MAX};
 const VERSION: u8 = 1;
 
 /// The number of resets that a head lists. Their keys take at most 1.6 MiB.
-const RESETS_MAX: usize = 100;
+pub(crate) const RESETS_MAX: usize = 100;
 
 /// The approximate memory use of a record, without its key and value.
 const RECORD_OVERHEAD: usize = 160;
@@ -134,7 +134,7 @@ impl Head {
         self.written_ts = segment.written_ts;
 
         for record in &segment.records {
-            if let (KeySet::Txn, Change::Reset(range)) = (record.key_set, &record.change) {
+            if let Some(range) = record.txn_reset() {
                 self.resets.push((record.ts, range.clone()));
             }
         }
@@ -205,6 +205,14 @@ impl Record {
             Change::Put(pair) => &pair.key,
             Change::Delete(key) => key,
             Change::Reset(range) => &range.start,
+        }
+    }
+
+    /// Returns the range of a reset of transactional keys.
+    pub(crate) fn txn_reset(&self) -> Option<&KeyRange> {
+        match &self.change {
+            Change::Reset(range) if self.key_set == KeySet::Txn => Some(range),
+            _ => None,
         }
     }
 

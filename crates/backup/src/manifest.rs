@@ -132,8 +132,8 @@ pub struct Section {
     /// The key range, in the backup's [`KeyForm`]. If no chunk contains a key of this range, the
     /// key did not exist when the range was read.
     pub range: KeyRange,
-    /// For raw data, the scheduler's time after the read, in Unix milliseconds. Earlier releases
-    /// wrote the backup machine's time before the read. Zero for transactional data.
+    /// The scheduler's time after the read, in Unix milliseconds. Earlier releases wrote zero for
+    /// transactional data, and some wrote the backup machine's time before the read for raw data.
     pub read_at_ms: u64,
     /// The section's chunks, in key order.
     pub chunks: Vec<Chunk>,

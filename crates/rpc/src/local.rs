@@ -91,6 +91,7 @@ dyn_service! {
     report_seen(ReportSeenRequest) -> ReportSeenResponse,
     join(JoinRequest) -> JoinResponse,
     stay(StayRequest) -> StayResponse,
+    update_history(UpdateHistoryRequest) -> UpdateHistoryResponse,
     sync_safe_points(SyncSafePointsRequest) -> SyncSafePointsResponse,
     sync_settings(SyncSettingsRequest) -> SyncSettingsResponse,
     change_settings(ChangeSettingsRequest) -> ChangeSettingsResponse,

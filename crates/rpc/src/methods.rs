@@ -194,6 +194,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
         Peer,
         "ChooseApiMode LatchKeyMode ReportSeen Join Stay SyncSafePoints SyncSettings",
     ),
+    ("tinykv.internal.Placement", Write, "UpdateHistory"),
     ("tinykv.internal.Presence", Read, "WhoIsThere"),
     ("tinykv.internal.Members", Read, "Introduce"),
     ("tinykv.internal.Members", Admin, "Remove Transfer"),

@@ -12,10 +12,11 @@ use engine::Snapshot;
 use raft_log::RaftLog;
 use types::{
     KeyMode, KeyRange, TimeStamp,
-    changes::{Change, Limits, Outcome, Page, Poll, Position, Request},
+    changes::{Change, Digest, Limits, Outcome, Page, Poll, Position, Request},
     marks::sometimes,
 };
 
+use self::versions::FromLog;
 use crate::{command::Command, layout::Layout};
 
 /// The entry that tells feeds to scan a region after `UnsafeDestroyRange`. It changes nothing in any
@@ -100,21 +101,27 @@ impl PageReader<'_> {
             (KeyMode::Txn, Some(position)) if !is_below_floor => {
                 self.versions_from_log(position)?
             }
-            (KeyMode::Raw, Some(position)) => self.raw_from_log(position)?,
-            (KeyMode::Raw, None) if !self.poll.with_contents => Some(self.empty_page()),
-            _ => None,
+            (KeyMode::Raw, Some(position)) => self.raw_from_log(position)?.into(),
+            (KeyMode::Raw, None) if !self.poll.with_contents => FromLog::Page(self.empty_page()),
+            _ => FromLog::NeedsScan,
         };
 
         let page = match from_log {
-            Some(page) => {
+            FromLog::Page(page) => {
                 sometimes!("feed: page is read from the log");
                 self.budget.used.log_pages += 1;
                 page
             }
-            None if self.budget.may_scan => {
+            // The digest at `since` does not cover the erased versions. Changing it makes consumers
+            // of every release reset the range.
+            FromLog::Erased => {
+                let page = self.scan(key_mode, None)?;
+                Page { scanned: page.scanned.map(|digest| digest + Digest(1)), ..page }
+            }
+            FromLog::NeedsScan if self.budget.may_scan => {
                 self.scan(key_mode, position.filter(|_| is_below_floor))?
             }
-            None => return Ok(Outcome::NeedsScan),
+            FromLog::NeedsScan => return Ok(Outcome::NeedsScan),
         };
         self.budget.used.sent_bytes += page.changes.iter().map(Change::size).sum::<usize>() as u64;
         Ok(Outcome::Page(page))

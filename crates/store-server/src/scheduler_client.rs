@@ -36,6 +36,7 @@ use config::StartError;
 use futures_util::{StreamExt, future::BoxFuture};
 use proto::{internal, metapb, pdpb};
 use rpc::{convert, local::LocalScheduler};
+use runtime::{Clock as _, real::RealClock};
 use scheduler::SplitIds;
 use storage::{KeyModePinner, PinKeyModeFuture, TimestampFuture, TimestampOracle};
 use tls::Security;
@@ -307,6 +308,7 @@ impl SchedulerClient {
     /// does not support this RPC.
     pub(crate) async fn report_seen(&self, store: StoreId, seen: &Seen) -> Result<()> {
         let mut request = convert::seen_to_proto(store, seen);
+        request.clock_ms = Some(RealClock::new().wall_ms());
         match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
@@ -399,6 +401,31 @@ impl SchedulerClient {
         let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
         let stores = call_pd!(self.get_all_stores(request)).stores;
         Ok(stores.into_iter().map(|store| (StoreId(store.id), store.git_hash)).collect())
+    }
+
+    /// Returns the origin of the data in `range`.
+    pub(crate) async fn history(&self, range: &types::KeyRange) -> Result<scheduler::History> {
+        let request = internal::UpdateHistoryRequest {
+            start_key: range.start.clone(),
+            end_key: range.end.clone(),
+            ..Default::default()
+        };
+        let response = match &self.leader_client()? {
+            SchedulerClient::Local(local) => {
+                let cluster_id = local.cluster_id.0;
+                let request = internal::UpdateHistoryRequest { cluster_id, ..request };
+                local.internal.update_history(request).await?
+            }
+            SchedulerClient::Remote(scheduler) => match scheduler.update_history(request).await {
+                // A restore warns that such a scheduler records nothing.
+                Err(error) if error.code() == Code::Unsupported => Default::default(),
+                response => response?,
+            },
+        };
+        Ok(scheduler::History {
+            source_ts: TimeStamp(response.source_ts),
+            start_ts: TimeStamp(response.start_ts),
+        })
     }
 
     /// Returns the store that leads the first region, according to the scheduler.

@@ -19,7 +19,7 @@ use super::{
     Repository,
     repository::{LOGS, SEGMENTS, is_backup_name},
 };
-use crate::{BaseInfo, Error, Head, Position, Result, Timeline, log::Segment};
+use crate::{BaseInfo, Error, Head, Position, Result, Timeline, clock::Offsets, log::Segment};
 
 /// The number of segments that a reader fetches at once. Each takes about 16 MiB at most.
 const READ_AHEAD: usize = 4;
@@ -99,7 +99,33 @@ impl Repository {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Timeline { heads, bases, unreadable })
+
+        let mut offsets = BTreeMap::new();
+        for log in heads.iter().map(|head| head.header.name()) {
+            offsets.insert(log.clone(), self.offsets(&log).await?);
+        }
+        Ok(Timeline { heads, bases, unreadable, offsets })
+    }
+
+    /// Reads the clock offsets of a log. The data does not depend on them, so a missing or corrupt
+    /// file only makes them unknown. A restore to a time reports that.
+    pub(super) async fn offsets(&self, log: &str) -> Result<Offsets> {
+        let path = offsets_path(log);
+        let offsets = self.read(&path).await.and_then(|file| match file {
+            Some(file) => Offsets::decode(&file).map_err(|error| Error::undecodable(&path, error)),
+            None => Ok(Offsets::default()),
+        });
+        match offsets {
+            Err(error @ Error::Corrupt { .. }) => {
+                tracing::warn!(%error, "ignoring the clock offsets of a log");
+                Ok(Offsets::default())
+            }
+            offsets => offsets,
+        }
+    }
+
+    pub(super) async fn put_offsets(&self, log: &str, offsets: &Offsets) -> Result<()> {
+        self.write(&offsets_path(log), offsets.encode()).await
     }
 
     /// Returns the intact heads, oldest first, and the errors of the corrupt heads.
@@ -178,6 +204,7 @@ impl Repository {
     }
 
     pub(super) async fn remove_head(&self, log: &str) -> Result<()> {
+        self.remove(&offsets_path(log)).await?;
         self.remove(&head_path(log)).await
     }
 
@@ -281,6 +308,11 @@ impl Repository {
 
 fn head_path(log: &str) -> String {
     format!("{LOGS}/{log}")
+}
+
+/// The offsets have their own file, so that older releases can still read and continue the log.
+fn offsets_path(log: &str) -> String {
+    format!("{LOGS}/{log}.clock")
 }
 
 fn segment_path(log: &str, number: u64) -> String {

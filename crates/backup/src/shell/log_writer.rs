@@ -17,10 +17,13 @@ use super::{
     log::SegmentReader,
     retry::with_retries,
 };
-use crate::{Error, Head, Header, KeyForm, Manifest, Result, log::Record};
+use crate::{Error, Head, Header, KeyForm, Manifest, Result, clock::Offsets, log::Record};
 
 /// The size of the buffered records at which a segment is written early.
 const SEGMENT_BYTES: usize = 16 << 20;
+
+/// Unchanged clock offsets are stored again after this many segments, in case their file was lost.
+const OFFSETS_REWRITE_SEGMENTS: u64 = 30;
 
 /// The writer of a log. It must not be used after an error or a cancelled call.
 pub(super) struct LogWriter<'a> {
@@ -32,6 +35,9 @@ pub(super) struct LogWriter<'a> {
     record_bytes: usize,
     /// The keyspaces and policies that this writer has last written.
     metadata: Option<Manifest>,
+    offsets: Offsets,
+    /// The timestamp at which the clock offset was last measured.
+    measured_ts: TimeStamp,
 }
 
 impl<'a> LogWriter<'a> {
@@ -71,7 +77,9 @@ impl<'a> LogWriter<'a> {
         head: Head,
         feeds: Feeds,
     ) -> Result<LogWriter<'a>> {
-        let writer = LogWriter {
+        let mut writer = LogWriter {
+            offsets: repository.offsets(&head.header.name()).await?,
+            measured_ts: head.written_ts,
             client,
             repository,
             head,
@@ -81,6 +89,8 @@ impl<'a> LogWriter<'a> {
             metadata: None,
         };
         writer.advance_barrier().await?;
+
+        writer.save_offset(client.timestamp().await?).await?;
 
         // Earlier logs are never continued, so they need no barrier.
         for log in repository.logs().await? {
@@ -93,7 +103,7 @@ impl<'a> LogWriter<'a> {
 
     /// Buffers changes until `deadline`, or until they fill a segment.
     pub(super) async fn collect(&mut self, deadline: Instant) -> Result<()> {
-        while !self.is_full() && Instant::now() < deadline {
+        while self.record_bytes < SEGMENT_BYTES && Instant::now() < deadline {
             let Ok(batch) = timeout_at(deadline, self.feeds.next()).await else { break };
             let Some(batch) = batch? else { continue };
             let records = batch.into_records(self.client).await?;
@@ -103,8 +113,11 @@ impl<'a> LogWriter<'a> {
         Ok(())
     }
 
+    /// Returns true if the segment should be closed now. The time of a range deletion is only known
+    /// to precede the end of its segment.
     pub(super) fn is_full(&self) -> bool {
         self.record_bytes >= SEGMENT_BYTES
+            || self.records.iter().any(|record| record.txn_reset().is_some())
     }
 
     /// Writes the buffered changes as a segment. Returns their number, or `None` if the feeds have
@@ -123,6 +136,7 @@ impl<'a> LogWriter<'a> {
         }
 
         let written_ts = with_retries(async || client.timestamp().await).await?;
+        self.save_offset(written_ts).await?;
         let mut segment = self.head.next_segment(self.feeds.checkpoint(), written_ts);
         segment.metadata = self.changed_metadata().await?;
         segment.records = mem::take(&mut self.records);
@@ -136,6 +150,20 @@ impl<'a> LogWriter<'a> {
             self.advance_barrier().await?;
         }
         Ok(Some(changes))
+    }
+
+    /// Measures the clock offset, and stores it if it has changed.
+    async fn save_offset(&mut self, now: TimeStamp) -> Result<()> {
+        let client = self.client;
+        let offset_ms = with_retries(async || client.timestamp_offset_ms().await).await?;
+        let Some(offset_ms) = offset_ms else { return Ok(()) };
+        if self.offsets.add(self.measured_ts, now, offset_ms)
+            || self.head.last.number.is_multiple_of(OFFSETS_REWRITE_SEGMENTS)
+        {
+            self.repository.put_offsets(&self.head.header.name(), &self.offsets).await?;
+        }
+        self.measured_ts = now;
+        Ok(())
     }
 
     async fn changed_metadata(&mut self) -> Result<Option<Manifest>> {
@@ -163,6 +191,6 @@ impl<'a> LogWriter<'a> {
     }
 }
 
-fn barrier(client: &Client, log: &str, ts: TimeStamp) -> Barrier {
+pub(super) fn barrier(client: &Client, log: &str, ts: TimeStamp) -> Barrier {
     Barrier::new(client, BarrierName::ContinuousBackup(log.as_bytes()), ts, vec![Scope::Cluster])
 }

@@ -64,8 +64,12 @@ async fn prune_locked(
     if let Some(error) = unreadable.pop() {
         return Err(error);
     }
-    let timeline =
-        Timeline { heads, bases: backups.iter().map(BaseInfo::of).collect(), unreadable };
+    let timeline = Timeline {
+        heads,
+        bases: backups.iter().map(BaseInfo::of).collect(),
+        unreadable,
+        ..Timeline::default()
+    };
     let bases = timeline.bases_for_window(TimeStamp::compose(oldest_ms, 0));
 
     let mut resumable = Vec::new();

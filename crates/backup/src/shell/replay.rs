@@ -3,10 +3,13 @@
 //! The log is replayed into an [`Overlay`], not into the cluster. An ordinary restore then writes
 //! the base as modified by the overlay. A lost segment therefore fails the restore before any
 //! write, each key is written at most once, and all restore options apply.
+//!
+//! A range deletion has no timestamp. It came after its reset's timestamp, and before the end of the
+//! reset's segment. A restore to a time in between is *inexact*.
 
 use client::Client;
 use futures_util::future::LocalBoxFuture;
-use types::{KeyRange, TimeStamp};
+use types::{KeyMode, KeyRange, TimeStamp, key::display, timestamp::LOGICAL_END};
 
 use super::{
     Progress, Repository, RestoreOptions, RestoreSummary,
@@ -14,7 +17,17 @@ use super::{
     overlay::{BUFFER_BYTES, Overlay},
     restore::restore_pinned,
 };
-use crate::{KeySet, Manifest, RestorePoint, Result, Section, log::Segment};
+use crate::{
+    Error, Head, KeySet, Manifest, OnInexact, RestorePoint, Result, Section,
+    clock::Offsets,
+    format_time,
+    log::{RESETS_MAX, Segment},
+    routes::Routes,
+};
+
+/// Stores keep their Raft logs for this long after a poll. Only these logs show the writes that a
+/// range deletion erased before the backup could save them.
+const RAFT_LOG_HOLD_MS: u64 = 300_000;
 
 /// Restores the cluster's data as of `point`.
 ///
@@ -30,14 +43,8 @@ pub fn restore_at<'a>(
 ) -> LocalBoxFuture<'a, Result<RestoreSummary>> {
     Box::pin(async move {
         let work = async {
-            let Replay { manifest, overlay, complete_ts, has_later_raw_changes, .. } =
-                Replay::read(repository, point, progress).await?;
-            let summary =
-                restore_pinned(client, repository, &manifest, overlay, options, progress).await?;
-            Ok(RestoreSummary {
-                raw_complete_ts: has_later_raw_changes.then_some(complete_ts),
-                ..summary
-            })
+            let replay = Replay::read(repository, point, progress).await?;
+            restore_pinned(client, repository, replay, options, progress).await
         };
         // A prune keeps the segments after every backup that it keeps.
         repository.with_pin(&point.base.name(), Box::pin(work)).await
@@ -47,7 +54,7 @@ pub fn restore_at<'a>(
 /// A base backup, and the changes from there to a timestamp.
 #[derive(Debug)]
 pub(super) struct Replay {
-    ts: TimeStamp,
+    pub(super) ts: TimeStamp,
     /// The base, with the keyspaces and policies at `ts`.
     pub(super) manifest: Manifest,
     pub(super) overlay: Overlay,
@@ -55,9 +62,30 @@ pub(super) struct Replay {
     complete_ts: TimeStamp,
     /// Whether a raw change was skipped. It may have been written any time after `complete_ts`.
     has_later_raw_changes: bool,
+    on_inexact: OnInexact,
+    /// The ranges whose state at `ts` is unknown, each with the period in which it is unknown.
+    inexact: Vec<(KeyRange, [TimeStamp; 2])>,
+    /// The period around `ts` or the base in which the backup was stopped, if it was long.
+    downtime: Option<[TimeStamp; 2]>,
+    offsets: Offsets,
 }
 
 impl Replay {
+    /// Returns a backup without later changes.
+    pub(super) fn of_backup(manifest: Manifest) -> Replay {
+        Replay {
+            ts: manifest.header.backup_ts,
+            complete_ts: manifest.header.backup_ts,
+            manifest,
+            overlay: Overlay::new(BUFFER_BYTES),
+            has_later_raw_changes: false,
+            on_inexact: OnInexact::Fail,
+            inexact: Vec::new(),
+            downtime: None,
+            offsets: Offsets::default(),
+        }
+    }
+
     pub(super) async fn read(
         repository: &Repository,
         point: &RestorePoint,
@@ -65,11 +93,11 @@ impl Replay {
     ) -> Result<Replay> {
         let mut replay = Replay {
             ts: point.ts,
-            manifest: repository.manifest(&point.base.name()).await?,
-            overlay: Overlay::new(BUFFER_BYTES),
-            complete_ts: point.base.backup_ts,
-            has_later_raw_changes: false,
+            on_inexact: point.on_inexact,
+            offsets: repository.offsets(&point.head.header.name()).await?,
+            ..Replay::of_backup(repository.manifest(&point.base.name()).await?)
         };
+        replay.add_deletions_during_base(&point.head);
 
         let first = repository.seek(&point.head, point.base.backup_ts).await?;
         let mut reader = SegmentReader::new(repository, &point.head, first);
@@ -87,8 +115,88 @@ impl Replay {
         Ok(replay)
     }
 
+    /// Returns the timestamp after which raw writes may be missing, if any.
+    pub(super) fn raw_complete_ts(&self) -> Option<TimeStamp> {
+        self.has_later_raw_changes.then_some(self.complete_ts)
+    }
+
+    /// Fails or returns a warning if the keys that `plan` selects may differ from the source's.
+    pub(super) fn check_exact(&self, plan: &Routes) -> Result<Option<String>> {
+        let routes = plan.routes.iter().filter(|route| route.key_mode == KeyMode::Txn);
+        let is_selected = |range: &KeyRange| routes.clone().any(|it| it.source.overlaps(range));
+        let mut inexact = self.inexact.iter().filter(|(range, _)| is_selected(range));
+        let Some((range, period)) = inexact.next() else {
+            let has_txn_keys = self.manifest.sections.iter().any(|it| it.key_set == KeySet::Txn);
+            return Ok(self.downtime.filter(|_| has_txn_keys).map(|period| {
+                format!(
+                    "the backup saved nothing {}; if a range deletion erased writes from that \
+                     period, the restored state of these keys is wrong",
+                    self.describe(period)
+                )
+            }));
+        };
+
+        let period = inexact
+            .fold(*period, |[start, end], (_, other)| [start.min(other[0]), end.max(other[1])]);
+        let reason = format!(
+            "a range deletion removed keys in [{}, {}) at an unknown time {}",
+            display(&range.start),
+            display(&range.end),
+            self.describe(period)
+        );
+        match self.on_inexact {
+            OnInexact::Fail => Err(Error::Inexact(format!("cannot restore exactly: {reason}"))),
+            OnInexact::KeepKeys => Ok(Some(format!("{reason}; they have their last saved state"))),
+            OnInexact::DeleteKeys => Ok(Some(format!("{reason}; they were not restored"))),
+        }
+    }
+
+    /// Formats a period, rounded outwards so that both times are outside it.
+    fn describe(&self, [start, end]: [TimeStamp; 2]) -> String {
+        let [start, _] = self.offsets.times_at(TimeStamp(start.0.saturating_sub(1)));
+        let [_, end] = self.offsets.times_at(TimeStamp(end.0.saturating_add(LOGICAL_END)));
+        format!("between {} and {}", format_time(start), format_time(end))
+    }
+
+    /// Finds the range deletions after `ts` that may have erased keys before the base read them.
+    fn add_deletions_during_base(&mut self, head: &Head) {
+        let mut later: Vec<_> = head.resets.iter().filter(|it| it.0 > self.ts).cloned().collect();
+        if later.len() >= RESETS_MAX {
+            // The head may have dropped some.
+            later.push((self.ts, KeyRange::all()));
+        }
+
+        for section in self.manifest.sections.iter().filter(|it| it.key_set == KeySet::Txn) {
+            let read_ts = TimeStamp(section.read_at_ms.saturating_mul(LOGICAL_END));
+            if later.iter().any(|(ts, range)| *ts < read_ts && range.overlaps(&section.range)) {
+                let period = [self.manifest.header.backup_ts, read_ts];
+                self.inexact.push((section.range.clone(), period));
+            }
+        }
+    }
+
     fn add(&mut self, segment: Segment) -> Result<()> {
+        let Segment { opened_ts, written_ts, .. } = segment;
+        // The first segment after a restart always has metadata.
+        if segment.metadata.is_some()
+            && [self.ts, self.manifest.header.backup_ts]
+                .iter()
+                .any(|ts| (opened_ts..written_ts).contains(ts))
+            && written_ts.physical_ms() - opened_ts.physical_ms() > RAFT_LOG_HOLD_MS
+        {
+            self.downtime = Some([opened_ts, written_ts]);
+        }
+
         for record in segment.records {
+            if let Some(range) = record.txn_reset()
+                && (record.ts..written_ts).contains(&self.ts)
+            {
+                self.inexact.push((range.clone(), [record.ts, written_ts]));
+                if self.on_inexact == OnInexact::KeepKeys {
+                    continue;
+                }
+            }
+
             if record.ts <= self.ts {
                 self.overlay.push(record)?;
             } else if record.key_set != KeySet::Txn {

@@ -6,7 +6,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use client::{Client, ClusterState, ExpiringPair, Pair};
@@ -16,8 +16,10 @@ use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key::display};
 
 use super::{
     Progress, Repository,
-    overlay::{BUFFER_BYTES, Overlay},
+    history::{self, History},
+    overlay::Overlay,
     policies, presplit,
+    replay::Replay,
     retry::with_retries,
     scan::{Scanner, Source},
     whole_cluster,
@@ -78,6 +80,8 @@ pub struct RestoreSummary {
     pub skipped_policies: Option<String>,
     /// For a point-in-time restore, the timestamp after which raw writes may be missing, if any.
     pub raw_complete_ts: Option<TimeStamp>,
+    /// The reasons why the data may differ from the source's, or is not safe from a flashback.
+    pub warnings: Vec<String>,
 }
 
 /// Restores a backup.
@@ -94,18 +98,17 @@ pub fn restore<'a>(
     progress: &'a Progress,
 ) -> LocalBoxFuture<'a, Result<RestoreSummary>> {
     Box::pin(async move {
-        let no_changes = Overlay::new(BUFFER_BYTES);
-        let work = restore_pinned(client, repository, manifest, no_changes, options, progress);
+        let replay = Replay::of_backup(manifest.clone());
+        let work = restore_pinned(client, repository, replay, options, progress);
         repository.with_pin(&manifest.header.name(), work).await
     })
 }
 
-/// Restores a pinned backup, as modified by `overlay`.
+/// Restores a pinned backup, as modified by its log.
 pub(super) async fn restore_pinned(
     client: &Client,
     repository: &Repository,
-    manifest: &Manifest,
-    overlay: Overlay,
+    replay: Replay,
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreSummary> {
@@ -114,12 +117,21 @@ pub(super) async fn restore_pinned(
         ApiMode::V2 => Some(client.keyspaces().await?),
         ApiMode::V1 | ApiMode::V1Ttl => None,
     };
+    let manifest = &replay.manifest;
     let plan =
         routes::plan(manifest, &options.target, options.keyspace.as_deref(), keyspaces.as_deref())?;
-    let written = AtomicU64::new(0);
-    let removed = AtomicU64::new(0);
-    let overlay = Arc::new(overlay);
-    let run = Run { client, repository, overlay, options, progress, written, removed };
+    let mut warnings = Vec::from_iter(replay.check_exact(&plan)?);
+    let raw_complete_ts = replay.raw_complete_ts();
+    let run = Run {
+        client,
+        repository,
+        overlay: Arc::new(replay.overlay),
+        options,
+        progress,
+        written: AtomicU64::new(0),
+        removed: AtomicU64::new(0),
+        has_kept_keys: AtomicBool::new(false),
+    };
 
     // Fail if the backup has a key with no destination in the cluster.
     let steps = run.overlay.split(steps(manifest));
@@ -166,13 +178,23 @@ pub(super) async fn restore_pinned(
         run.run_pass(batch, Pass::Write).await?;
     }
 
+    // A restore of a prefix is an ordinary write to a keyspace that has its own history.
+    if options.target == Target::all() && key_modes.contains(&KeyMode::Txn) {
+        let is_repair = manifest.header.cluster == client.cluster_id()
+            || run.has_kept_keys.load(Ordering::Relaxed);
+        let history = if is_repair { History::Continues } else { History::Begins };
+        warnings
+            .extend(history::record(client, &history::ranges(&plan), replay.ts, history).await?);
+    }
+
     Ok(RestoreSummary {
         written: run.written.into_inner(),
         removed: run.removed.into_inner(),
         created_keyspaces: plan.create.iter().map(|keyspace| keyspace.name.clone()).collect(),
         skipped_keyspaces: plan.skipped.clone(),
         skipped_policies,
-        raw_complete_ts: None,
+        raw_complete_ts,
+        warnings,
     })
 }
 
@@ -199,6 +221,8 @@ struct Run<'a> {
     progress: &'a Progress,
     written: AtomicU64,
     removed: AtomicU64,
+    /// Whether the cluster keeps a key that conflicts with the backup.
+    has_kept_keys: AtomicBool,
 }
 
 impl Run<'_> {
@@ -347,9 +371,10 @@ impl Run<'_> {
     /// Applies `changes` to one scanned page of the cluster. `existing` holds the pairs that the
     /// page currently contains.
     async fn write(&self, key_set: KeySet, changes: Changes, existing: &[Pair]) -> Result<()> {
-        let Changes { mut puts, deletes, .. } = changes;
+        let Changes { mut puts, deletes, conflict } = changes;
         let keep_existing = self.options.on_conflict == OnConflict::Keep;
         if keep_existing {
+            self.has_kept_keys.fetch_or(conflict.is_some(), Ordering::Relaxed);
             puts.retain(|put| existing.binary_search_by(|pair| pair.key.cmp(&put.key)).is_err());
         }
         let bytes = puts.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();

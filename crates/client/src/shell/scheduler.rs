@@ -305,6 +305,7 @@ own_calls! {
     sync_safe_points(SyncSafePointsRequest) -> SyncSafePointsResponse: "Exchanges GC safe points between a store and the scheduler.";
     sync_settings(SyncSettingsRequest) -> SyncSettingsResponse: "Exchanges live settings between a store and the scheduler.";
     change_settings(ChangeSettingsRequest) -> ChangeSettingsResponse: "Changes live settings on all nodes.";
+    update_history(UpdateHistoryRequest) -> UpdateHistoryResponse: "Reads or records where the MVCC history of a key range begins.";
     update_standby(UpdateStandbyRequest) -> UpdateStandbyResponse: "Reads or changes the standby state.";
     get_feature_levels(GetFeatureLevelsRequest) -> FeatureLevels: "Returns the cluster's feature level and the levels that stores support.";
     release_key_mode(ReleaseKeyModeRequest) -> ReleaseKeyModeResponse: "Starts or polls the release of the key mode.";

@@ -2,6 +2,7 @@
 //! clients need but that PD's API lacks. The longer handlers are in `registration.rs`,
 //! `key_mode.rs`, `levels.rs` and `standby.rs`.
 
+mod history;
 mod key_mode;
 mod levels;
 mod registration;
@@ -15,7 +16,7 @@ use proto::internal::{
     LatchKeyModeResponse, ReportSeenRequest, ReportSeenResponse, placement_server::Placement,
 };
 use rpc::convert;
-use scheduler::Error;
+use scheduler::{ClockSource, Error};
 use scheduler_group::SchedulerHandle;
 use tonic::{Request, Response, Status};
 use types::{ApiMode, FeatureLevel, KeyMode, StoreId, TimeStamp, sync::Mutex};
@@ -90,6 +91,7 @@ impl Placement for PlacementService {
                 feature_level: level.0,
                 api_mode_undecided: scheduler.can_choose_api_mode(),
                 key_mode_releasing: scheduler.is_releasing_key_mode(now),
+                timestamp_offset_ms: scheduler.timestamp_offset_ms(now),
             };
             Ok(scheduler::Response { value, after })
         });
@@ -136,6 +138,7 @@ impl Placement for PlacementService {
         let request = request.into_inner();
         self.pd.check_cluster(request.cluster_id)?;
         let store = StoreId(request.store_id);
+        self.scheduler.report_clock(ClockSource::Store(store), request.clock_ms);
         let seen = convert::seen(&request);
         let result =
             self.scheduler.run(move |scheduler, now| scheduler.report_seen(now, store, seen)).await;
@@ -184,8 +187,9 @@ impl Placement for PlacementService {
         request: Request<internal::SyncSettingsRequest>,
     ) -> Result<Response<internal::SyncSettingsResponse>, Status> {
         let request = request.into_inner();
-        self.pd.check_cluster(request.cluster_id)?;
+        self.check_store_cluster(StoreId(request.store_id), request.cluster_id)?;
         let store = StoreId(request.store_id);
+        self.scheduler.report_clock(ClockSource::Store(store), request.clock_ms);
         let confirmed = request.standby_token;
         let mut response = self.settings.sync(store, request.report).await.map_err(status)?;
         let token = self
@@ -193,6 +197,13 @@ impl Placement for PlacementService {
             .run(|scheduler, now| Ok(scheduler.poll_standby_token(now, store, confirmed)));
         response.standby_token = token.await.map_err(status)?;
         Ok(Response::new(response))
+    }
+
+    async fn update_history(
+        &self,
+        request: Request<internal::UpdateHistoryRequest>,
+    ) -> Result<Response<internal::UpdateHistoryResponse>, Status> {
+        self.on_update_history(request).await.map(Response::new)
     }
 
     async fn update_standby(

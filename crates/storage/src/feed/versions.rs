@@ -29,9 +29,22 @@ struct Commits {
     done_index: u64,
 }
 
+/// The result of reading a page from the log.
+pub(super) enum FromLog {
+    Page(Page),
+    NeedsScan,
+    /// A range deletion has erased versions that the consumer has not received.
+    Erased,
+}
+
+impl From<Option<Page>> for FromLog {
+    fn from(page: Option<Page>) -> FromLog {
+        page.map_or(FromLog::NeedsScan, FromLog::Page)
+    }
+}
+
 impl PageReader<'_> {
-    /// Returns `None` if the poll needs a scan.
-    pub(super) fn versions_from_log(&mut self, position: Position) -> txn::Result<Option<Page>> {
+    pub(super) fn versions_from_log(&mut self, position: Position) -> txn::Result<FromLog> {
         let mut commits = Commits {
             entries: BTreeMap::new(),
             bytes: 0,
@@ -49,9 +62,22 @@ impl PageReader<'_> {
             Ok(if is_named { Visit::Continue } else { Visit::NeedsScan })
         })?;
         match stop {
-            Stop::AtEnd => self.load_versions(commits),
-            Stop::Full(_) | Stop::NeedsScan => Ok(None),
+            Stop::AtEnd => Ok(self.load_versions(commits)?.into()),
+            Stop::NeedsScan if self.budget.may_scan && self.lacks_any(&commits)? => {
+                Ok(FromLog::Erased)
+            }
+            Stop::Full(_) | Stop::NeedsScan => Ok(FromLog::NeedsScan),
         }
+    }
+
+    /// Returns true if the snapshot lacks the version of one of `commits`.
+    fn lacks_any(&self, commits: &Commits) -> txn::Result<bool> {
+        for (ts, key) in commits.entries.keys() {
+            if history::version_at(self.snapshot, &Key::new(key.clone()), *ts)?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Adds the commit in `change`, if any. Returns false if the change may rewrite history.

@@ -212,6 +212,7 @@ fn create_backup(
 ) -> Result<BackupSummary, CliError> {
     block_on(async {
         let client = connect(global).await?;
+        warn_if_plaintext(global, &client, repository).await;
         let progress = Progress::default();
         let work = back_up(&client, repository, &options, &progress);
         Ok(with_progress_bar(global, "backup", &progress, work).await?)
@@ -259,6 +260,20 @@ fn show(summary: &BackupSummary, format: Format) -> String {
     }
 }
 
+/// Prints a warning if a cluster that is encrypted at rest is backed up without a key.
+async fn warn_if_plaintext(global: &Global, client: &client::Client, repository: &Repository) {
+    if repository.is_encrypted() {
+        return;
+    }
+    let reason = match client.admin().find::<health::Faults>("/pd/api/v1/faults").await {
+        Ok(Some(faults)) if faults.encryption.is_some() => "is encrypted at rest".to_owned(),
+        Ok(_) => return,
+        Err(error) => format!("may be encrypted at rest (cannot check: {error})"),
+    };
+    let remedy = "back up to a new location with --key-file or TINYKV_BACKUP_KEY_FILE";
+    output::warn(global, &format!("this backup is plaintext, but the cluster {reason}; {remedy}"));
+}
+
 /// Prints a warning if the backup is of an API v2 cluster but contains only the keyspace `DEFAULT`.
 fn warn_if_partial(global: &Global, header: &backup::Header) {
     if header.is_partial() {
@@ -293,7 +308,7 @@ fn keys(number: u64) -> String {
 
 /// Opens a backup repository that should already exist. Returns an error if `dir` is a local path
 /// and no directory exists there.
-fn existing_repository(dir: &Path, keys: &MasterKeys) -> Result<Repository, CliError> {
+pub(super) fn existing_repository(dir: &Path, keys: &MasterKeys) -> Result<Repository, CliError> {
     if !dir.to_string_lossy().contains("://") && !dir.is_dir() {
         return Err(CliError::new(
             Code::BackupNotFound,
@@ -322,7 +337,7 @@ fn repository_for_backup(dir: &Path, keys: &MasterKeys) -> Result<Repository, Cl
 
 /// Returns the storage at `dir`, which is a local directory or an S3 URL. The connections of an S3
 /// client belong to one async runtime, so each runtime needs its own storage.
-fn storage(dir: &Path) -> Result<Arc<dyn Storage>, CliError> {
+pub(super) fn storage(dir: &Path) -> Result<Arc<dyn Storage>, CliError> {
     let storage: Arc<dyn Storage> = match dir.to_str().filter(|text| text.contains("://")) {
         None => Arc::new(LocalStorage::new(dir)),
         Some(text) if text.starts_with(S3_SCHEME) => {
@@ -370,6 +385,9 @@ impl From<backup::Error> for CliError {
                 .with_cause("Only the times that `tinykv backup DIR --follow` has saved can be restored. Nothing \
                      was written.")
                 .with_remedy("choose a time that `tinykv backup list DIR` shows, or omit --at"),
+            backup::Error::Inexact(message) => CliError::new(Code::BackupNotFound, message)
+                .with_cause("A range deletion has no timestamp, and erases history. Nothing was written.")
+                .with_remedy("choose a time outside that period, or add --allow-inexact"),
             backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
                 .with_cause(
                     "The backup contains keys for which this cluster has no matching keyspace.",

@@ -139,6 +139,25 @@ enum Damage {
 const DAMAGES: [Damage; 3] = [Damage::Remove, Damage::Truncate, Damage::Flip];
 
 #[tokio::test]
+async fn newest_metadata_comes_from_the_log_unless_that_is_corrupt() {
+    let fixture = Fixture::new().await;
+    let repository = &fixture.repository;
+    let head = repository.head(&fixture.log()).await.unwrap();
+    let mut segment = head.next_segment(fixture.checkpoint(9), fixture.header(9).backup_ts);
+    let policies = &mut segment.metadata.insert(Manifest::new(head.header)).policies;
+    policies.insert((PolicyKind::LabelRule, "late".to_owned()), "{}".into());
+    repository.append(head, segment).await.unwrap();
+
+    let (newest, skipped) = repository.newest_metadata(ClusterId(1)).await.unwrap();
+    assert_eq!((newest.header, newest.policies.len(), skipped.len()), (fixture.header(9), 1, 0));
+    assert!(matches!(repository.newest_metadata(ClusterId(2)).await, Err(Error::NotFound(_))));
+
+    fixture.damage(&segment_path(&fixture.log(), 9), Damage::Remove).await;
+    let (newest, skipped) = repository.newest_metadata(ClusterId(1)).await.unwrap();
+    assert_eq!((newest.header, newest.policies.len(), skipped.len()), (fixture.header(4), 0, 1));
+}
+
+#[tokio::test]
 async fn lost_segment_is_reported_and_fails_exactly_the_restores_that_need_it() {
     for damage in DAMAGES {
         for lost in 1..=8 {
@@ -241,6 +260,33 @@ async fn log_is_intact_after_power_loss() {
             break;
         }
     }
+}
+
+#[tokio::test]
+async fn later_range_deletion_is_reported_if_the_base_was_still_being_read() {
+    let fixture = Fixture::new().await;
+    let repository = &fixture.repository;
+    let mut base = repository.manifest(&fixture.header(4).name()).await.unwrap();
+    base.sections[0].read_at_ms = fixture.header(6).backup_ts.physical_ms();
+    repository.with_lock(repository.put_manifest(&base)).await.unwrap();
+    let plan = crate::routes::plan(&base, &crate::Target::all(), None, None).unwrap();
+
+    let mut point =
+        repository.timeline().await.unwrap().point(None, fixture.checkpoint(5)).unwrap();
+    for (deleted_at, is_exact) in [(6, false), (7, true)] {
+        point.head.resets = vec![(fixture.checkpoint(deleted_at), KeyRange::new("a", "b"))];
+        let replay = Replay::read(repository, &point, &Progress::default()).await.unwrap();
+        assert_eq!(replay.check_exact(&plan).unwrap().is_none(), is_exact);
+    }
+}
+
+#[test]
+fn clock_offset_format_is_pinned() {
+    let mut offsets = Offsets::default();
+    offsets.add(TimeStamp::ZERO, TimeStamp(9), -4096);
+    let file = offsets.encode();
+    let (version, payload, _) = types::codec::get_record(&file).unwrap();
+    assert_eq!((version, &*types::hex::lower(payload)), (1, "0000000000000009fffffffffffff000"));
 }
 
 #[test]

@@ -50,7 +50,7 @@ impl KvService {
         let range = KeyRange { start: request.start_key, end: request.end_key };
         let commit_ts = TimeStamp(request.commit_ts);
 
-        let finished = self.storage().finish_flashback(&context, flashback, &range, commit_ts);
+        let finished = self.finish_flashback(&context, flashback, &range, commit_ts);
         respond("finish", &context, flashback, self.await_split_reports(pin!(finished)).await)
     }
 
@@ -61,6 +61,9 @@ impl KvService {
         range: &KeyRange,
     ) -> Result<(), Error> {
         check_binaries(&self.scheduler().store_binaries().await.map_err(retry)?)?;
+        if self.predates_restore(flashback, range).await? {
+            return Ok(());
+        }
 
         let mut resolved_below = Bytes::new();
         loop {
@@ -81,6 +84,54 @@ impl KvService {
         // so that the flashback commits later.
         self.scheduler().timestamp().await.map_err(retry)?;
         Ok(())
+    }
+
+    async fn finish_flashback(
+        &self,
+        context: &RequestContext,
+        flashback: Flashback,
+        range: &KeyRange,
+        commit_ts: TimeStamp,
+    ) -> Result<(), Error> {
+        // Only fenced keys are reverted, and a fence must be lifted even after a restore.
+        let result = self.storage().finish_flashback(context, flashback, range, commit_ts).await;
+        if matches!(result, Err(Error::FlashbackNotPrepared(_)))
+            && self.predates_restore(flashback, range).await?
+        {
+            return Ok(());
+        }
+        result
+    }
+
+    /// Returns true if the flashback's job came with restored data. Such a job must succeed without
+    /// effect, because TiDB cannot cancel it, and stays read-only while it retries. A flashback has
+    /// one commit timestamp, so the restored snapshot has all of its changes or none.
+    ///
+    /// Rejects any other flashback to before the start of the range's history.
+    async fn predates_restore(
+        &self,
+        flashback: Flashback,
+        range: &KeyRange,
+    ) -> Result<bool, Error> {
+        let Flashback { start_ts, version } = flashback;
+        let history = self.scheduler().history(range).await.map_err(retry)?;
+        if version < start_ts && start_ts <= history.source_ts.max(history.start_ts) {
+            // If the source's timestamps were ahead, this cluster's own jobs are below them too.
+            let now = self.scheduler().timestamp().await.map_err(retry)?;
+            if version >= history.start_ts && (start_ts..history.source_ts).contains(&now) {
+                return Ok(false);
+            }
+            tracing::warn!(%start_ts, %version, "skipping a flashback that started before a restore");
+            return Ok(true);
+        }
+        if version < history.start_ts {
+            return Err(Error::InvalidRequest(format!(
+                "flashback failed: version {version} is before {}, where the history of this \
+                 restored cluster begins; use `tinykv restore --at` for earlier times",
+                history.start_ts
+            )));
+        }
+        Ok(false)
     }
 
     /// Resolves locks whatever their TTL. The locks of a committed transaction are committed, so that

@@ -32,14 +32,17 @@ fn tables(timeline: &Timeline, intervals: &[Interval]) -> String {
     });
     let text = table(&columns, rows);
 
-    let resets: Vec<_> = intervals.iter().flat_map(|interval| resets(timeline, interval)).collect();
-    if resets.is_empty() {
+    let mut rows = Vec::new();
+    for interval in intervals {
+        for (ts, range) in resets(timeline, interval) {
+            let time = format_time(timeline.time_of(&interval.log, ts).unwrap_or(ts));
+            rows.push(vec![time, display(&range.start), display(&range.end)]);
+        }
+    }
+    if rows.is_empty() {
         return text;
     }
     let columns = ["RESET AT", "START KEY", "END KEY"].map(|title| (title, Align::Left));
-    let rows = resets
-        .iter()
-        .map(|(ts, range)| vec![format_time(*ts), display(&range.start), display(&range.end)]);
     format!("{text}\n{}", table(&columns, rows))
 }
 

@@ -20,6 +20,8 @@ const RAW_LAG_MAX_MS: u64 = 20_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Time {
     At(TimeStamp),
+    /// A wall-clock time, in the form of a timestamp.
+    Wall(TimeStamp),
     Ago(Duration),
     Latest,
 }
@@ -33,7 +35,7 @@ pub(super) fn parse_time(text: &str) -> Result<Time, &'static str> {
     }
     if let Ok(time) = text.parse::<jiff::Timestamp>() {
         let ms = u64::try_from(time.as_millisecond()).unwrap_or(0);
-        return Ok(Time::At(TimeStamp(ms.saturating_mul(LOGICAL_END))));
+        return Ok(Time::Wall(TimeStamp(ms.saturating_mul(LOGICAL_END))));
     }
     if let Ok(ts @ TIMESTAMP_MIN..) = text.parse::<u64>() {
         return Ok(Time::At(TimeStamp(ts)));
@@ -46,27 +48,42 @@ pub(super) fn parse_time(text: &str) -> Result<Time, &'static str> {
     output::parse_duration(duration).map(Time::Ago).map_err(|_| EXPECTED)
 }
 
-/// Finds the restore point for `time`.
+/// Finds the restore point for `time`. Also returns its formatted wall-clock time.
 pub(super) async fn find(
     global: &Global,
     repository: &Repository,
     time: Time,
     cluster: Option<u64>,
-) -> Result<RestorePoint, CliError> {
+) -> Result<(RestorePoint, String), CliError> {
     let now = RealClock::new().wall();
     let cluster = cluster.map(ClusterId);
     let timeline = repository.timeline().await?;
     let mut intervals = timeline.intervals();
     intervals.retain(|interval| cluster.is_none_or(|id| id == interval.log.cluster));
 
-    let ts = match time {
-        Time::At(ts) => ts,
-        Time::Ago(ago) => TimeStamp::compose(now.saturating_sub(ago).as_millis() as u64, 0),
-        Time::Latest => latest(repository, &intervals).await?,
+    let containing = |ts: TimeStamp| {
+        let found = intervals.iter().filter(|it| (it.first_ts..=it.last_ts).contains(&ts));
+        (ts, found.copied().collect::<Vec<_>>())
     };
-    intervals.retain(|interval| (interval.first_ts..=interval.last_ts).contains(&ts));
-    check_one_cluster(&intervals)?;
-    let point = timeline.point(cluster, ts)?;
+    let (ts, found) = match time {
+        Time::At(ts) => containing(ts),
+        Time::Latest => containing(latest(repository, &intervals).await?),
+        Time::Wall(wall) => timeline.locate(&intervals, wall)?,
+        Time::Ago(ago) => {
+            let wall = TimeStamp::compose(now.saturating_sub(ago).as_millis() as u64, 0);
+            timeline.locate(&intervals, wall)?
+        }
+    };
+    check_one_cluster(&found)?;
+    let point = timeline.point(found.first().map(|it| it.log.cluster).or(cluster), ts)?;
+
+    let wall = timeline.time_of(&point.head.header, ts);
+    if wall.is_none() && matches!(time, Time::Wall(_) | Time::Ago(_)) {
+        let message = "the backup has no clock offset for that time, so the restored moment is \
+                       wrong if the source's timestamps differed from its clocks";
+        output::warn(global, message);
+    }
+    let wall = format_time(wall.unwrap_or(ts));
 
     let newest = timeline.bases.iter().rfind(|base| base.header.cluster == point.base.cluster);
     if time == Time::Latest
@@ -78,10 +95,10 @@ pub(super) async fn find(
             &format!("backup {name} is newer than the last checkpoint; omit --at to restore it"),
         );
     }
-    if time != Time::At(ts) && !global.quiet {
-        eprintln!("restoring to {}; if interrupted, resume with --at {}", format_time(ts), ts.0);
+    if time != Time::At(ts) && time != Time::Wall(ts) && !global.quiet {
+        eprintln!("restoring to {wall}; if interrupted, resume with --at {}", ts.0);
     }
-    Ok(point)
+    Ok((point, wall))
 }
 
 async fn latest(repository: &Repository, intervals: &[Interval]) -> Result<TimeStamp, CliError> {
@@ -151,13 +168,14 @@ mod tests {
     #[test]
     fn parses_times_timestamps_and_durations() {
         let ts = TimeStamp::compose(1_769_847_300_123, 0);
-        for text in [&format_time(ts), "2026-01-31 09:15:00.1239+01:00", &ts.0.to_string()] {
-            assert_eq!(parse_time(text), Ok(Time::At(ts)), "{text}");
+        for text in [&format_time(ts), "2026-01-31 09:15:00.1239+01:00"] {
+            assert_eq!(parse_time(text), Ok(Time::Wall(ts)), "{text}");
         }
+        assert_eq!(parse_time(&ts.0.to_string()), Ok(Time::At(ts)));
         for text in ["10m", "-10m", "10m ago"] {
             assert_eq!(parse_time(text), Ok(Time::Ago(Duration::from_secs(600))), "{text}");
         }
-        assert_eq!(parse_time("9999-01-01T00:00:00Z"), Ok(Time::At(TimeStamp::MAX)));
+        assert_eq!(parse_time("9999-01-01T00:00:00Z"), Ok(Time::Wall(TimeStamp::MAX)));
     }
 
     #[test]

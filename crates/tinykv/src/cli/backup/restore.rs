@@ -6,8 +6,8 @@ use std::{
 };
 
 use backup::{
-    Candidates, Manifest, OnConflict, Progress, Repository, RestoreOptions, RestorePoint, Target,
-    format_time,
+    Candidates, Manifest, OnConflict, OnInexact, Progress, Repository, RestoreOptions,
+    RestorePoint, Target,
 };
 use clap::Args;
 use serde_json::json;
@@ -53,6 +53,10 @@ pub(in crate::cli) struct RestoreArgs {
     /// 2026-01-31T14:02:00Z, a timestamp, a duration ago such as 10m, or "latest".
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true, conflicts_with = "backup")]
     at: Option<Time>,
+    /// Restore even if a range deletion may have come before or after TIME. The deleted keys get
+    /// their last saved state.
+    #[arg(long, requires = "at")]
+    allow_inexact: bool,
     /// Restore a backup of the cluster with this ID. Use this option if the location contains
     /// backups of several clusters.
     #[arg(long, value_name = "ID")]
@@ -85,7 +89,8 @@ pub(in crate::cli) struct RestoreArgs {
 /// The data to restore.
 enum Source {
     Backup(Manifest),
-    Point(RestorePoint),
+    /// A point, and its wall-clock time.
+    Point(RestorePoint, String),
 }
 
 /// Runs `tinykv restore`.
@@ -108,7 +113,16 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
 
     let source = match args.at {
         Some(time) => {
-            Source::Point(block_on(point::find(global, &repository, time, args.cluster))?)
+            let (mut point, wall) = block_on(point::find(global, &repository, time, args.cluster))?;
+            point.on_inexact = if args.allow_inexact {
+                OnInexact::KeepKeys
+            } else if point.ts == point.head.checkpoint {
+                // The user wants everything that was saved, and that includes the deletion.
+                OnInexact::DeleteKeys
+            } else {
+                OnInexact::Fail
+            };
+            Source::Point(point, wall)
         }
         None => {
             Source::Backup(find_backup(global, &repository, args.backup.as_deref(), args.cluster)?)
@@ -116,11 +130,11 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     };
     let (backup, ts) = match &source {
         Source::Backup(manifest) => (manifest.header.name(), manifest.header.backup_ts),
-        Source::Point(point) => (point.base.name(), point.ts),
+        Source::Point(point, _) => (point.base.name(), point.ts),
     };
-    let name = match source {
+    let name = match &source {
         Source::Backup(_) => backup.clone(),
-        Source::Point(_) => format!("{backup} and the changes up to {}", format_time(ts)),
+        Source::Point(_, wall) => format!("{backup} and the changes up to {wall}"),
     };
     if args.overwrite {
         confirm(args.yes, &format!("Overwrite the cluster's data with backup {name}?"))?;
@@ -135,7 +149,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
                 Source::Backup(manifest) => {
                     backup::restore(&client, &repository, manifest, &options, &progress).await
                 }
-                Source::Point(point) => {
+                Source::Point(point, _) => {
                     backup::restore_at(&client, &repository, point, &options, &progress).await
                 }
             }
@@ -145,6 +159,9 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         Ok(summary?)
     })?;
 
+    for warning in &summary.warnings {
+        output::warn(global, warning);
+    }
     if let Some(complete_ts) = summary.raw_complete_ts {
         point::warn_if_raw_lags(global, ts, complete_ts);
     }
@@ -169,6 +186,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
                 "removed": summary.removed,
                 "created_keyspaces": summary.created_keyspaces,
                 "skipped_policies": summary.skipped_policies,
+                "warnings": summary.warnings,
             });
             format!("{json}\n")
         }

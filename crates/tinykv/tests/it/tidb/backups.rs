@@ -2,10 +2,13 @@
 
 use std::{path::Path, time::Duration};
 
-use backup::{BackupType, Header, Manifest, OnConflict, Repository, RestoreOptions, Target};
+use backup::{
+    BackupType, Error, Header, Manifest, OnConflict, OnInexact, Progress, Repository,
+    RestoreOptions, Target,
+};
 use client::{Client, shell::http};
 use proto::{
-    kvrpcpb::UnsafeDestroyRangeRequest,
+    kvrpcpb::{DeleteRangeRequest, UnsafeDestroyRangeRequest},
     resource_manager::{self as groups, resource_manager_client::ResourceManagerClient},
     tikvpb::tikv_client::TikvClient,
 };
@@ -202,4 +205,39 @@ async fn restore_to_before_a_drop_has_the_rows_the_index_and_the_rules() {
     restore_to(&client, &repository, after_drop, overwrite()).await.unwrap();
     assert_eq!(contents(&client).await, "meta=dropped");
     assert_eq!(list_policies(&target).await, list_policies(&source).await);
+}
+
+#[tokio::test]
+async fn range_deletion_during_downtime_makes_only_that_period_inexact() {
+    // In the second round, the log never sees the deleted key.
+    for saved_key in ["order", "a"] {
+        let (source, client) = start().await;
+        let dir = tempfile::tempdir().unwrap();
+        let repository = local_repository(dir.path());
+        put(&client, &[("a", "1"), (saved_key, "1")]).await;
+        while_following(&client, &repository, async {}).await;
+
+        put(&client, &[("order", "2")]).await;
+        take_backup(&client, &repository).await.unwrap();
+        let before = client.timestamp().await.unwrap();
+        let (channel, context) = leader_of(&source, "o").await;
+        let context = Some(context);
+        let request = DeleteRangeRequest { context, start_key: "o".into(), ..Default::default() };
+        TikvClient::new(channel).kv_delete_range(request).await.unwrap();
+        let after = while_following(&client, &repository, saved(&client, &repository)).await;
+
+        let timeline = repository.timeline().await.unwrap();
+        assert!(timeline.time_of(&timeline.heads[0].header, after).is_some(), "no clock offset");
+        let restore = async |ts, on_inexact| {
+            let mut point = timeline.point(None, ts).unwrap();
+            point.on_inexact = on_inexact;
+            backup::restore_at(&client, &repository, &point, &overwrite(), &Progress::default())
+                .await
+        };
+        assert!(matches!(restore(before, OnInexact::Fail).await, Err(Error::Inexact(_))));
+        assert_eq!(restore(before, OnInexact::KeepKeys).await.unwrap().warnings.len(), 1);
+        assert_eq!(contents(&client).await, "a=1 order=2");
+        assert_eq!(restore(after, OnInexact::Fail).await.unwrap().warnings, [""; 0]);
+        assert_eq!(contents(&client).await, "a=1");
+    }
 }

@@ -1,5 +1,6 @@
 //! Tests the two RPCs of `FLASHBACK CLUSTER`.
 
+use backup::{Progress, copy, standby};
 use eventually::eventually;
 use proto::{
     kvrpcpb::{self, FlashbackToVersionResponse, PrepareFlashbackToVersionResponse},
@@ -10,6 +11,10 @@ use tinykv::{Cluster, Key, Node};
 use types::{KeyRange, TimeStamp};
 
 use super::{contents, contents_at, leader_of, put};
+use crate::{
+    backup::{local_repository, restore_newest, take_backup},
+    backup_follow::{overwrite, saved, while_following},
+};
 
 /// Sends a request to the leader for a key, and retries while the cluster is changing.
 macro_rules! call {
@@ -214,4 +219,59 @@ async fn invalid_flashback_requests_change_nothing() {
     let resolved = call!(cluster, "b", kv_resolve_lock, resolve.clone());
     assert!(resolved.region_error.unwrap().flashback_in_progress.is_some());
     job.assert_fenced("c").await;
+}
+
+#[tokio::test]
+async fn flashback_cannot_erase_a_restored_copied_or_promoted_cluster() {
+    let source = &Cluster::builder().start().await.unwrap();
+    let from = source.client().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let repository = local_repository(dir.path());
+    put(&from, &[("c", "1")]).await;
+    let version = from.timestamp().await.unwrap().0;
+    put(&from, &[("c", "2")]).await;
+    let start_ts = from.timestamp().await.unwrap().0;
+    while_following(&from, &repository, saved(&from, &repository)).await;
+
+    for method in ["restore", "copy", "promote"] {
+        let cluster = &Cluster::builder().start().await.unwrap();
+        let client = cluster.client().await.unwrap();
+        let now = async || client.timestamp().await.unwrap().0;
+        if method == "restore" {
+            restore_newest(&client, &repository, Default::default()).await.unwrap();
+        } else if method == "copy" {
+            copy::copy(&from, &client, &Default::default(), &Progress::default()).await.unwrap();
+        } else {
+            let state = async || client.update_standby(None).await.unwrap().0;
+            tokio::select! {
+                result = standby::follow(&client, &repository, None, &drop) => panic!("{result:?}"),
+                _ = eventually("the base is loaded", state, |it| it.is_consistent()) => {}
+            }
+            standby::promote(&client, &repository, &drop).await.unwrap();
+        }
+
+        // TiDB resumes the source's job, which must end.
+        let resumed = Job { cluster, version, start_ts };
+        assert_eq!(resumed.prepare("b").await, Default::default());
+        assert_eq!(resumed.finish("b", now().await).await, Default::default());
+        let new = Job { start_ts: now().await, ..resumed };
+        assert!(new.prepare("b").await.error.contains("history"), "{method}");
+        assert_eq!(contents(&client).await, "c=2", "{method}");
+
+        // A restore of the cluster's own backup ends the rejected job, and can itself be undone.
+        let dir = tempfile::tempdir().unwrap();
+        let own = local_repository(dir.path());
+        take_backup(&client, &own).await.unwrap();
+        put(&client, &[("c", "3")]).await;
+        let version = now().await;
+        restore_newest(&client, &own, overwrite()).await.unwrap();
+        assert_eq!(new.prepare("b").await, Default::default());
+
+        // A source whose timestamps were far ahead does not disable later flashbacks.
+        client.record_restore(&KeyRange::all(), TimeStamp::MAX, TimeStamp::ZERO).await.unwrap();
+        let undo = Job { cluster, version, start_ts: now().await };
+        assert_eq!(undo.prepare("b").await, Default::default());
+        assert_eq!(undo.finish("b", now().await).await, Default::default());
+        assert_eq!(contents(&client).await, "c=3", "{method}");
+    }
 }
