@@ -3,7 +3,7 @@
 //! The structs are serialized as JSON output, so fields may be added but not renamed or removed.
 
 use serde::{Deserialize, Serialize};
-use types::standby::Phase;
+use types::{barrier::UNRESTORABLE_SUFFIX, standby::Phase};
 
 use crate::{
     Finding,
@@ -31,9 +31,9 @@ pub struct Backups {
 pub struct BackupProgress {
     /// The name of the backup's GC barrier.
     pub name: String,
-    /// The last durable checkpoint.
+    /// The last checkpoint, or 0 if it cannot be restored.
     pub checkpoint_ts: u64,
-    /// The age of that checkpoint.
+    /// The age of that checkpoint, or of the report that it cannot be restored.
     pub age_seconds: u64,
 }
 
@@ -48,6 +48,8 @@ pub struct StandbyProgress {
     pub checkpoint_ts: Option<u64>,
     /// The age of that checkpoint.
     pub lag_seconds: Option<u64>,
+    /// The checkpoint that is being replayed. It equals `checkpoint_ts` between replay steps.
+    pub target_ts: Option<u64>,
 }
 
 impl Backups {
@@ -59,14 +61,20 @@ impl Backups {
 
     /// Returns whether the GC barrier `name` belongs to a continuous backup.
     pub fn has_barrier(&self, name: &str) -> bool {
-        self.continuous_backups.iter().any(|backup| backup.name == name)
+        let main = name.strip_suffix(UNRESTORABLE_SUFFIX).unwrap_or(name);
+        self.continuous_backups.iter().any(|backup| backup.name == name || backup.name == main)
     }
 }
 
 impl BackupProgress {
     fn finding(&self) -> Finding {
-        let message = format!("continuous backup: last checkpoint {} ago", age(self.age_seconds));
-        if self.age_seconds <= CHECKPOINT_AGE_SECONDS_MAX {
+        let is_restorable = self.checkpoint_ts > 0;
+        let message = if is_restorable {
+            format!("continuous backup: last checkpoint {} ago", age(self.age_seconds))
+        } else {
+            "continuous backup: not restorable until a base backup completes".to_owned()
+        };
+        if is_restorable && self.age_seconds <= CHECKPOINT_AGE_SECONDS_MAX {
             return Finding::without_remedy(message);
         }
 

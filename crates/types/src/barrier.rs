@@ -11,6 +11,11 @@ use std::fmt;
 
 use crate::Bytes;
 
+/// Follows the barrier name of a continuous backup, in a second entry that exists while the log
+/// cannot be restored. The entry expires at once and never advances, so an older scheduler reports
+/// it as a stuck backup.
+pub const UNRESTORABLE_SUFFIX: &str = "-unrestorable";
+
 const GC_WORKER: &[u8] = b"gc_worker";
 const LAST_BACKUP: &[u8] = b"tinykv-last-backup";
 const OTHER_COLLECTOR: &[u8] = b"tinykv-other-collector";

@@ -18,6 +18,7 @@ use super::{
     base::{BackupType, Base},
     retry::{RetryBudget, with_retries},
     scan::{Scanner, Source},
+    standby::snapshot::consistent_ts,
     whole_cluster,
 };
 use crate::{
@@ -131,7 +132,8 @@ async fn back_up_locked(
         return Err(Error::Corrupt { name, detail: defect.to_owned() });
     }
 
-    // The manifest completes the backup.
+    // The manifest completes the backup, unless files were deleted while the backup ran.
+    repository.check_chunks(&manifest).await?;
     repository.put_manifest(&manifest).await?;
     repository.remove_checkpoints(&name).await?;
     // The report is only used for alerting, so a failure to send it does not fail the backup.
@@ -182,7 +184,7 @@ async fn resume_or_start(
     api: ApiMode,
     stored_chunks: &BTreeSet<ChunkId>,
 ) -> Result<(InProgress, Barrier)> {
-    let now = client.timestamp().await?;
+    let now = consistent_ts(client).await?;
     let cluster = client.cluster_id();
     let new = Header::new(cluster, api, now);
     let barrier = |header: &Header| Barrier::of_backup(client, &header.name(), header.backup_ts);
@@ -308,7 +310,9 @@ impl Run<'_> {
         let section = Section {
             key_set: KeySet::Txn,
             range,
-            read_at_ms: 0,
+            // A range deletion up to this time may have removed keys from the snapshot.
+            read_at_ms: with_retries(async || self.client.timestamp().await).await?.physical_ms()
+                + 1,
             chunks: chunks.finish(self).await?,
         };
 

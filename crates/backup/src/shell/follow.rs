@@ -3,20 +3,26 @@
 //! After a failure, the backup starts over from the repository, exactly like a restarted process.
 //! If the log cannot be continued, the backup closes it and starts a new one, which leaves a gap.
 
+mod bases;
+mod key_files;
+
 use std::{
-    convert::Infallible,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
 use client::{Client, Kind, changes::is_below_safe_point};
 use futures_util::future::LocalBoxFuture;
-use runtime::Backoff;
-use tokio::time::{Instant, sleep};
-use types::{Bytes, Code, KeyMode, TimeStamp};
+use tokio::time::{Instant, sleep, timeout};
+use types::{Bytes, Code, KeyMode, TimeStamp, sync::Mutex};
 
+use self::{bases::Bases, key_files::KeyFiles};
 use super::{
-    BackupOptions, BackupSummary, Progress, Repository, back_up, log_writer::LogWriter,
+    BackupOptions, BackupSummary, Repository,
+    backup::key_modes,
+    log_writer::{self, LogWriter},
+    repository::WriteLock,
+    standby::snapshot::check_not_standby,
     whole_cluster,
 };
 use crate::{Error, Head, Header, Result};
@@ -30,8 +36,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stopping backup tries to save the last changes. Kubernetes allows 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The longest delay before a failed base backup is retried.
-const BASE_RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+/// How much of that time it waits for the last audit, and for a running base backup.
+const STOP_AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
+const STOP_BASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options for [`follow`].
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +75,12 @@ pub enum Notice {
     Gap(TimeStamp, Error),
     /// The checkpoint is stuck at this timestamp, possibly because of this error.
     Stalled(TimeStamp, Option<client::Error>),
+    /// The log cannot be restored because of this error. A new base follows.
+    Unrestorable(Error),
+    /// The repository could not be listed in time, so the stop relies on the previous audit.
+    AuditTimedOut,
+    /// This key file was missing or corrupt, and has been written again.
+    KeysRepaired(&'static str),
     /// The backup continues after this error.
     Retrying(Error),
 }
@@ -77,6 +90,7 @@ pub enum Notice {
 /// # Errors
 /// Returns an error if the backup cannot start, another continuous backup holds the lock, the
 /// cluster rejects the backup, or the last changes cannot be saved. Outages are retried.
+/// Returns [`Error::NotRestorable`] if the last changes are saved, but have no complete base.
 pub async fn follow(
     client: &Client,
     repository: &Repository,
@@ -96,6 +110,10 @@ fn follow_until<'a>(
 ) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let (state, client) = &whole_cluster(client).await?;
+        if key_modes(state.api_mode, state.key_mode).contains(&KeyMode::Txn) {
+            check_not_standby(client).await?;
+        }
+
         let header = Header::new(client.cluster_id(), state.api_mode, TimeStamp::ZERO);
         let follower = Follower {
             client,
@@ -104,7 +122,8 @@ fn follow_until<'a>(
             header,
             options,
             report,
-            has_started: AtomicBool::new(false),
+            key_files: KeyFiles::default(),
+            log: Mutex::new(None),
             is_stopping: AtomicBool::new(false),
         };
 
@@ -133,7 +152,9 @@ struct Follower<'a> {
     header: Header,
     options: &'a FollowOptions,
     report: &'a (dyn Fn(Notice) + Sync),
-    has_started: AtomicBool,
+    key_files: KeyFiles,
+    /// The log that this process has last started or resumed.
+    log: Mutex<Option<String>>,
     is_stopping: AtomicBool,
 }
 
@@ -152,7 +173,7 @@ impl Follower<'_> {
         match error {
             Error::Cluster(error) => !matches!(error.kind(), Kind::Refused | Kind::Bug),
             // A storage that has never worked is probably misconfigured.
-            Error::Storage { .. } => self.has_started.load(Ordering::Relaxed),
+            Error::Storage { .. } => self.log.lock().is_some(),
             _ => false,
         }
     }
@@ -172,6 +193,7 @@ impl Follower<'_> {
     }
 
     async fn write_log(&self) -> Result<()> {
+        self.repair_keys().await?;
         let mut writer = match self.open_head().await? {
             Some(head) => {
                 LogWriter::resume(self.client, &self.logs, head, self.poll_interval()).await?
@@ -181,14 +203,32 @@ impl Follower<'_> {
                 LogWriter::create(self.client, &self.logs, now, self.poll_interval()).await?
             }
         };
-        self.has_started.store(true, Ordering::Relaxed);
+        let bases = Bases::new(self, writer.head.clone(), self.client.timestamp().await?);
+        bases.publish(&writer.head).await?;
+        self.retire_other_logs(writer.head.header.name()).await?;
         (self.report)(Notice::Started(writer.head.clone()));
 
-        let log = Head::new(writer.head.header);
         tokio::select! {
-            result = self.write_segments(&mut writer) => result,
-            never = Box::pin(self.take_bases(&log)) => match never {},
+            result = Box::pin(self.write_segments(&mut writer, &bases)) => result,
+            never = Box::pin(bases.keep_auditing()) => match never {},
+            never = Box::pin(bases.keep_taking()) => match never {},
         }
+    }
+
+    /// Removes the scheduler's entries for earlier logs, which it would report as stuck.
+    async fn retire_other_logs(&self, current: String) -> Result<()> {
+        let mut logs = self.logs.logs().await?;
+        // The writer releases only the barriers of logs that still have a head.
+        let previous = self.log.lock().replace(current.clone());
+        if let Some(lost) = previous.filter(|log| *log != current && !logs.contains(log)) {
+            log_writer::barrier(self.client, &lost, TimeStamp::ZERO).release().await;
+            logs.push(lost);
+        }
+
+        for log in logs.iter().filter(|log| **log != current) {
+            bases::marker(self.client, log, TimeStamp::ZERO).release().await;
+        }
+        Ok(())
     }
 
     /// Returns the head of the cluster's newest log, unless that log is closed.
@@ -201,7 +241,7 @@ impl Follower<'_> {
         Ok(newest.filter(|head| !head.feeds.is_empty()))
     }
 
-    async fn write_segments(&self, writer: &mut LogWriter<'_>) -> Result<()> {
+    async fn write_segments(&self, writer: &mut LogWriter<'_>, bases: &Bases<'_>) -> Result<()> {
         let mut flushed_at = Instant::now();
         let mut advanced_at = Instant::now();
 
@@ -221,14 +261,53 @@ impl Follower<'_> {
                 self.flush(writer).await?;
                 flushed_at = Instant::now();
             }
+            bases.publish(&writer.head).await?;
+        }
+        self.finish(writer, bases).await
+    }
+
+    /// Saves the last changes, and fails unless they can be restored.
+    async fn finish(&self, writer: &mut LogWriter<'_>, bases: &Bases<'_>) -> Result<()> {
+        let save = async {
+            let last_reset = writer.head.resets.last().cloned();
+            self.catch_up(writer).await?;
+            // Raw records and resets are exact only after their read, so they need a second round.
+            let has_new_reset = writer.head.resets.last() != last_reset.as_ref();
+            if has_new_reset || writer.feeds.has_mode(KeyMode::Raw) {
+                self.catch_up(writer).await?;
+            }
+            Ok::<_, Error>(())
+        };
+        let (saved, audited) = tokio::join!(save, timeout(STOP_AUDIT_TIMEOUT, bases.audit()));
+        saved?;
+
+        match audited {
+            // Only the newest base was audited, so the last checkpoint must be restored from it.
+            Ok(audited) => {
+                if audited?.is_some_and(|base| base.end_ts > writer.head.checkpoint) {
+                    self.catch_up(writer).await?;
+                }
+            }
+            Err(_) => (self.report)(Notice::AuditTimedOut),
         }
 
-        // Raw records are dated after their read, so only a second checkpoint passes them.
-        self.catch_up(writer).await?;
-        if writer.feeds.has_mode(KeyMode::Raw) {
-            self.catch_up(writer).await?;
+        let deadline = Instant::now() + STOP_BASE_TIMEOUT;
+        loop {
+            bases.publish(&writer.head).await?;
+            match bases.first_ts() {
+                Some(ts) if ts <= writer.head.checkpoint => {
+                    return bases.publish(&writer.head).await;
+                }
+                Some(_) => self.catch_up(writer).await?,
+                None if Instant::now() < deadline => sleep(self.poll_interval()).await,
+                None => break,
+            }
         }
-        Ok(())
+
+        let log = writer.head.header.name();
+        Err(Error::NotRestorable(format!(
+            "stopped, but the last changes cannot be restored: log {log} has no complete base"
+        )))
     }
 
     /// Writes segments until the checkpoint has passed the present.
@@ -242,45 +321,34 @@ impl Follower<'_> {
     }
 
     async fn flush(&self, writer: &mut LogWriter<'_>) -> Result<()> {
+        self.check_lock().await?;
+        self.repair_keys().await?;
+        // A cluster that was empty at the start may have become a standby.
+        if writer.feeds.has_mode(KeyMode::Txn) {
+            check_not_standby(self.client).await?;
+        }
+
         if let Some(changes) = writer.flush().await? {
             (self.report)(Notice::Segment(writer.head.clone(), changes));
         }
         Ok(())
     }
 
-    /// Takes a backup whenever the log has no recent base.
-    async fn take_bases(&self, log: &Head) -> Infallible {
-        let mut backoff = Backoff::new(self.poll_interval(), BASE_RETRY_DELAY_MAX);
-        loop {
-            match self.take_base_if_due(log).await {
-                Ok(next_check) => {
-                    backoff.reset();
-                    sleep(next_check).await;
-                }
-                Err(error) => {
-                    (self.report)(Notice::Retrying(error));
-                    sleep(backoff.next_delay()).await;
-                }
-            }
+    /// Fails if the lock file is gone, because the lock then excludes no other writer.
+    async fn check_lock(&self) -> Result<()> {
+        let lock = WriteLock::LOG.name;
+        if self.logs.list("").await?.iter().any(|name| name == lock) {
+            return Ok(());
         }
+        let reason = format!("{lock} is missing, so the repository may have been deleted");
+        Err(Error::Storage { name: self.logs.storage().name(), reason })
     }
 
-    /// Returns the time until the next check.
-    async fn take_base_if_due(&self, log: &Head) -> Result<Duration> {
-        let timeline = self.backups.timeline().await?;
-        let now_ms = self.client.timestamp().await?.physical_ms();
-        if let Some(base) = timeline.bases_at(log, TimeStamp::MAX).next_back() {
-            let age = Duration::from_millis(now_ms.saturating_sub(base.end_ts.physical_ms()));
-            if age < self.options.base_interval {
-                return Ok(self.options.base_interval - age);
-            }
+    async fn repair_keys(&self) -> Result<()> {
+        for name in self.key_files.repair(&self.logs).await? {
+            (self.report)(Notice::KeysRepaired(name));
         }
-
-        let summary =
-            back_up(self.client, self.backups, &self.options.backup, &Progress::default()).await?;
-        (self.report)(Notice::Base(summary));
-        // Check again soon, because a resumed backup may be older than the log.
-        Ok(self.poll_interval())
+        Ok(())
     }
 
     fn poll_interval(&self) -> Duration {

@@ -28,6 +28,21 @@ impl Repository {
         Ok(Repository::new(storage).with_keys(keys.as_ref()))
     }
 
+    /// Returns the fingerprint of the master key that the repository in `storage` needs, or `None`
+    /// if it has no keys.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Repository::open`].
+    pub async fn master_key(storage: &dyn Storage, masters: &MasterKeys) -> Result<Option<String>> {
+        let keys = read_keys(storage, masters).await?.0;
+        Ok(keys.and_then(|keys| keys.master().newest_fingerprint()))
+    }
+
+    /// Returns whether the repository is encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        self.keyring().is_enabled()
+    }
+
     /// Opens the repository in order to write backups. With a master key, this encrypts an empty
     /// repository, and switches an encrypted one to the newest master key.
     ///

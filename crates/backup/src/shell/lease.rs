@@ -38,7 +38,7 @@ const ATTEMPTS: usize = 3;
 pub(super) type LastRenewal = Arc<Mutex<Option<Instant>>>;
 
 /// This process's handle to a lease object.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Lease {
     store: Arc<dyn ObjectStore>,
     path: Path,
@@ -83,7 +83,8 @@ impl Lease {
     }
 
     /// Acquires the lease. Takes the lease over if the current owner has not renewed it for
-    /// [`LEASE`]. Returns `None` if a live owner holds the lease.
+    /// [`LEASE`]. Returns `None` if a live owner holds the lease. A lease that this owner failed to
+    /// release needs no wait.
     pub(super) async fn acquire(&self) -> Result<Option<OwnedVersion>> {
         let mut mode = PutMode::Create;
         let mut failures = 0;
@@ -98,10 +99,18 @@ impl Lease {
 
             // The write may have succeeded although it returned an error.
             match self.read_if_owned().await {
-                Ok(Some(owned)) => return Ok(Some(owned)),
+                Ok(Some(owned)) if owned.sent_at.elapsed() < RENEW_INTERVAL => {
+                    return Ok(Some(owned));
+                }
+                // Another process may be about to take over, so only a renewal proves ownership.
+                Ok(Some(stale)) if failures < ATTEMPTS => {
+                    failures += 1;
+                    mode = PutMode::Update(stale.version);
+                    continue;
+                }
                 Ok(None) if failures < ATTEMPTS => failures += 1,
                 Ok(None) if is_conflict(&error) => return Ok(None),
-                Ok(None) | Err(_) => return Err(error),
+                Ok(_) | Err(_) => return Err(error),
             }
 
             if is_conflict(&error) {

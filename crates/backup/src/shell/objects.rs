@@ -14,6 +14,7 @@ use object_store::{
     Error as StoreError, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload, path::Path,
 };
 use runtime::{Rng, fs::FileLock};
+use tokio::sync::Mutex;
 use types::Bytes;
 
 use super::{
@@ -38,6 +39,9 @@ pub struct ObjectStorage {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     lock: WriteLock,
+    /// The lock's lease, which keeps its token so that this handle recognizes it after an outage.
+    /// The holder of the lock also holds the mutex, to exclude other users of this handle.
+    lease: Arc<Mutex<Option<Lease>>>,
     /// The time of the last renewal of the lock.
     renewed: LastRenewal,
 }
@@ -46,7 +50,14 @@ impl ObjectStorage {
     /// Creates a storage for the objects under `prefix` in `store`. `name` identifies the storage
     /// in messages.
     pub fn new(name: String, store: Arc<dyn ObjectStore>, prefix: Path) -> ObjectStorage {
-        ObjectStorage { name, store, prefix, lock: WriteLock::BACKUP, renewed: Arc::default() }
+        ObjectStorage {
+            name,
+            store,
+            prefix,
+            lock: WriteLock::BACKUP,
+            lease: Arc::default(),
+            renewed: Arc::default(),
+        }
     }
 
     fn path(&self, name: &str) -> Path {
@@ -209,13 +220,19 @@ impl Storage for ObjectStorage {
     fn lock(&self) -> BoxFuture<'_, Result<FileLock>> {
         async move {
             let path = self.path(self.lock.name);
-            let lease = Lease::new(Arc::clone(&self.store), path.clone());
+            let Ok(mut held) = Arc::clone(&self.lease).try_lock_owned() else {
+                return Err(Error::InUse(self.name.clone()));
+            };
+            let new_lease = || Lease::new(Arc::clone(&self.store), path.clone());
+            let lease = held.get_or_insert_with(new_lease).clone();
+
             let owned =
                 lease.acquire().await.map_err(|error| self.storage_error(self.lock.name, error))?;
             let owned = owned.ok_or_else(|| Error::InUse(self.name.clone()))?;
             let error = match lease.ignored_condition().await {
                 Ok(None) => {
-                    return Ok(FileLock::new(lease.keep_alive(owned, Arc::clone(&self.renewed))));
+                    let renewal_guard = lease.keep_alive(owned, Arc::clone(&self.renewed));
+                    return Ok(FileLock::new((renewal_guard, held)));
                 }
                 Ok(Some(header)) => Error::Unconditional { name: self.name.clone(), header },
                 Err(error) => self.storage_error(self.lock.name, error),
@@ -229,7 +246,10 @@ impl Storage for ObjectStorage {
 
     fn unlock(&self, lock: FileLock) -> BoxFuture<'_, ()> {
         drop(lock);
+        // The delete must not remove a lease that another user of this handle has taken back.
+        let held = self.lease.try_lock();
         async move {
+            let Ok(_held) = held else { return };
             // If the delete fails, the next writer takes over the lock when the lease expires.
             let _ = self.remove(self.lock.name).await;
             *self.renewed.lock() = None;
@@ -310,6 +330,23 @@ mod tests {
         b.put("backups/2", Vec::new()).await.unwrap();
         assert!(a.put("backups/3", Vec::new()).await.is_err());
         b.unlock(lock).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writer_takes_back_its_unreleased_lock_without_waiting() {
+        let [a, b] = two_handles();
+        drop(a.lock().await.unwrap());
+        for outage in [Duration::ZERO, WRITE_WINDOW, 10 * LEASE] {
+            sleep(outage).await;
+            let started = Instant::now();
+            let _lock = a.lock().await.unwrap();
+            a.put("backups/1", Vec::new()).await.unwrap();
+            assert_eq!(started.elapsed(), Duration::ZERO);
+            assert!(matches!(a.lock().await, Err(Error::InUse(_))));
+        }
+
+        let _lock = b.lock().await.unwrap();
+        assert!(matches!(a.lock().await, Err(Error::InUse(_))));
     }
 
     #[tokio::test(start_paused = true)]

@@ -77,6 +77,10 @@ impl Repository {
         Repository { keyring: keys.map(KeySet::keyring).unwrap_or_default(), ..self }
     }
 
+    pub(super) fn storage(&self) -> &dyn Storage {
+        &*self.storage
+    }
+
     pub(super) fn keyring(&self) -> &Keyring {
         &self.keyring
     }
@@ -244,6 +248,16 @@ impl Repository {
     pub(super) async fn chunks(&self) -> Result<BTreeSet<ChunkId>> {
         let names = self.list(CHUNKS).await?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
+    }
+
+    /// Returns [`Error::Corrupt`] if a chunk of `manifest` is missing. Reads no chunk.
+    pub(super) async fn check_chunks(&self, manifest: &Manifest) -> Result<()> {
+        let stored = self.chunks().await?;
+        let Some(lost) = manifest.chunks().find(|chunk| !stored.contains(&chunk.id)) else {
+            return Ok(());
+        };
+        let name = format!("backup {}", manifest.header.name());
+        Err(Error::Corrupt { name, detail: format!("{} is missing", chunk_name(lost.id)) })
     }
 
     /// Reads and verifies a chunk, and returns its pairs.

@@ -13,6 +13,7 @@ mod checks;
 mod claim;
 mod follower;
 mod gc;
+pub(super) mod snapshot;
 
 use std::time::Duration;
 
@@ -20,12 +21,17 @@ use client::{Client, error::Kind};
 use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
 use types::{
-    ClusterId, Code, StoreId, TimeStamp,
+    ClusterId, Code, KeyRange, StoreId, TimeStamp,
     standby::{Phase, Standby},
 };
 
 use self::{claim::Claim, follower::Follower};
-use super::{Repository, retry::with_retries, whole_cluster};
+use super::{
+    Repository,
+    history::{self, History},
+    retry::with_retries,
+    whole_cluster,
+};
 use crate::{Error, Head, Result};
 
 /// How often a follower reads the head of the log.
@@ -44,8 +50,16 @@ pub enum Notice {
     Checkpoint(TimeStamp),
     /// The log is unreadable after the standby's checkpoint, so a newer base replaces that part.
     Gap(Error),
+    /// The promotion omits the changes in this backup, which is newer than the last checkpoint.
+    NewerBackup(String),
+    /// The log was closed by a gap or a repair, so the source may have later changes.
+    ClosedLog(String),
+    /// The promoted data includes a range deletion that may be newer than its checkpoint.
+    Inexact,
     /// A step has failed, and will be retried.
     Retrying(Error),
+    /// The cluster could not record where its history begins. The string is the full warning.
+    HistoryNotRecorded(String),
     /// A GC round has failed.
     GcFailed(Error),
     /// The scheduler has rejected the source's policies for this reason.
@@ -103,8 +117,13 @@ pub fn promote<'a>(
         let state = claim::read(client).await?;
         checks::is_standby(&state)?;
         if state.phase != Phase::Promoted {
-            // A wrong location must not stop the follower.
-            checks::can_promote(&state, &newest_log(repository, Some(state.source)).await?)?;
+            // A promotion that cannot succeed must not stop the follower. If the follower is fenced
+            // already, the promotion first replays what it can, because `--force` replays nothing.
+            let newest = newest_log(repository, Some(state.source)).await?;
+            checks::can_promote(&state, &newest)?;
+            if state.phase != Phase::Promoting {
+                checks::can_reach(repository, &state, &newest).await?;
+            }
         }
 
         let mut claim = Claim::for_promotion(client, report).await?;
@@ -193,6 +212,16 @@ async fn open(mut claim: Claim, report: Report<'_>) -> Result<Standby> {
         let behind = Duration::from_millis(target_ms - now_ms + 1);
         report(Notice::WaitingForTso(behind));
         sleep(behind.min(RETRY_INTERVAL)).await;
+    }
+
+    // Without this record, TiDB could resume a flashback of the source and erase the data.
+    let state = claim.state();
+    if state.is_fenced() {
+        let all = [KeyRange::all()];
+        let recorded = history::record(claim.client(), &all, state.target_ts, History::Begins);
+        if let Some(warning) = recorded.await? {
+            report(Notice::HistoryNotRecorded(warning));
+        }
     }
 
     claim.release(Phase::Promoted, report).await?;

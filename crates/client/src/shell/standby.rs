@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use proto::internal::UpdateStandbyRequest;
-use serde_json::json;
-use types::{Code, StoreId, standby::Standby};
+use proto::internal::{UpdateHistoryRequest, UpdateStandbyRequest};
+use serde_json::{Value, json};
+use types::{Code, KeyRange, StoreId, TimeStamp, standby::Standby};
 
 use super::{
     Client,
@@ -39,6 +39,43 @@ impl Client {
             Error::refused(Code::NewerFormat, format!("cannot decode the standby state: {error}"))
         })?;
         Ok((state, response.pending_stores.into_iter().map(StoreId).collect()))
+    }
+
+    /// Returns a standby's `checkpoint_ts` and `target_ts`, or `None` for any other cluster.
+    #[doc(hidden)]
+    pub async fn standby_progress(&self) -> Result<Option<(TimeStamp, TimeStamp)>> {
+        let backups = self.admin().find::<Value>("/pd/api/v1/backups").await;
+        let backups = backups.map_err(|error| error.during("read the standby state"))?;
+        let Some(standby) = backups.as_ref().and_then(|backups| backups.get("standby")) else {
+            return Ok(None);
+        };
+        if let Some(target_ts) = standby["target_ts"].as_u64() {
+            let checkpoint_ts = standby["checkpoint_ts"].as_u64().unwrap_or(0);
+            return Ok(Some((TimeStamp(checkpoint_ts), TimeStamp(target_ts))));
+        }
+
+        // An older scheduler reports the target only to the `admin` role.
+        let (state, _) = self.update_standby(None).await?;
+        Ok(state.is_fenced().then_some((state.checkpoint_ts, state.target_ts)))
+    }
+
+    /// Records that `range` was restored from a snapshot at `source_ts`. Unless `start_ts` is zero,
+    /// the range's MVCC history begins there.
+    #[doc(hidden)]
+    pub async fn record_restore(
+        &self,
+        range: &KeyRange,
+        source_ts: TimeStamp,
+        start_ts: TimeStamp,
+    ) -> Result<()> {
+        let request = UpdateHistoryRequest {
+            cluster_id: 0,
+            start_key: range.start.clone(),
+            end_key: range.end.clone(),
+            source_ts: source_ts.0,
+            start_ts: start_ts.0,
+        };
+        self.inner.scheduler.update_history(request).await.map(drop)
     }
 
     /// Creates the missing keyspaces of `wanted`, and updates the state and settings of the others.

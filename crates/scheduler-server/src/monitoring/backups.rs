@@ -1,17 +1,27 @@
 //! Reads the progress of continuous backups and of a standby from the replicated state.
 
+use std::collections::BTreeMap;
+
 use health::{BackupProgress, Backups, StandbyProgress};
 use scheduler::Scheduler;
-use types::TimeStamp;
+use types::{TimeStamp, barrier::UNRESTORABLE_SUFFIX};
 
 /// Returns the progress, with ages relative to the Unix time `now_ms`.
 pub fn progress(scheduler: &Scheduler, now_ms: u64) -> Backups {
     let age_seconds = |ts: TimeStamp| now_ms.saturating_sub(ts.physical_ms()) / 1000;
-    let backups = scheduler.backup_checkpoints().map(|(id, checkpoint_ts)| BackupProgress {
-        name: String::from_utf8_lossy(id).into_owned(),
-        checkpoint_ts: checkpoint_ts.0,
-        age_seconds: age_seconds(checkpoint_ts),
-    });
+
+    // The entries are sorted, so the one that marks a log as unrestorable overrides its barrier.
+    let mut backups = BTreeMap::<&[u8], BackupProgress>::new();
+    for (id, ts) in scheduler.backup_checkpoints() {
+        let (barrier, checkpoint_ts) = match id.strip_suffix(UNRESTORABLE_SUFFIX.as_bytes()) {
+            Some(barrier) if backups.contains_key(barrier) => (barrier, 0),
+            Some(_) => (&id[..], 0),
+            None => (&id[..], ts.0),
+        };
+        let name = String::from_utf8_lossy(barrier).into_owned();
+        let progress = BackupProgress { name, checkpoint_ts, age_seconds: age_seconds(ts) };
+        backups.insert(barrier, progress);
+    }
 
     let state = scheduler.standby().value;
     let checkpoint_ts = Some(state.checkpoint_ts).filter(|ts| *ts > TimeStamp::ZERO);
@@ -20,6 +30,7 @@ pub fn progress(scheduler: &Scheduler, now_ms: u64) -> Backups {
         source_cluster: state.source.0,
         checkpoint_ts: checkpoint_ts.map(|ts| ts.0),
         lag_seconds: checkpoint_ts.map(age_seconds),
+        target_ts: Some(state.target_ts.0),
     });
-    Backups { continuous_backups: backups.collect(), standby }
+    Backups { continuous_backups: backups.into_values().collect(), standby }
 }

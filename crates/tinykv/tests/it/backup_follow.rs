@@ -1,13 +1,14 @@
 //! Tests continuous backups and point-in-time restores of in-process clusters.
 #![cfg(feature = "cli")]
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use backup::{
-    Error, FollowOptions, Interval, Notice, OnConflict, Progress, Repository, RestoreOptions,
-    Target, follow, prune, restore_at,
+    Error, FollowOptions, Interval, LocalStorage, Notice, OnConflict, Progress, Repository,
+    RestoreOptions, Target, follow, prune, restore_at,
 };
 use client::{Client, Keyspace, Pair, TimeToLive, scheduler::Scheduler};
+use encryption::MasterKeys;
 use eventually::eventually;
 use proto::pdpb::UpdateGcSafePointRequest;
 use tinykv::{ApiMode, Cf};
@@ -214,6 +215,46 @@ async fn lost_newest_segment_fails_the_restore_and_starts_a_new_log() {
 
     let ts = while_following(&client, &repository, client.timestamp()).await.unwrap();
     assert_eq!(restore(ts).await, Ok(5));
+}
+
+#[tokio::test]
+async fn running_backup_replaces_lost_files_and_keeps_a_rotated_key() {
+    let sites = crate::standby::Sites::start(ApiMode::V1).await;
+    let client = sites.source.clone();
+    let target = sites.target.clone();
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("repository");
+    let storage = || Arc::new(LocalStorage::new(&root));
+    let mut masters = MasterKeys::default().with_new_key();
+    put_all(&client, &numbered(3, "first")).await;
+
+    for lost in ["backups", "pieces", "segments", ""] {
+        let repository = Repository::open_for_backup(storage(), &masters).await.unwrap();
+        masters = masters.with_new_key();
+        let work = async {
+            let rotate = async || Repository::open_for_backup(storage(), &masters).await;
+            eventually("the rotation", rotate, Result::is_ok).await.unwrap();
+            // The first of these segments may have been started before the rotation.
+            saved(&client, &repository).await;
+            put_all(&client, &numbered(3, &format!("lost {lost}"))).await;
+            saved(&client, &repository).await;
+
+            let old = repository.names().await.unwrap().pop();
+            std::fs::rename(root.join(lost), dir.path().join(format!("lost-{lost}"))).unwrap();
+            let newest = async || repository.names().await.unwrap().pop();
+            eventually("a new base", newest, |newest| *newest > old).await;
+        };
+        while_following(&client, &repository, work).await;
+
+        let reopened = Repository::open(storage(), &masters.newest()).await.unwrap();
+        let ts = reopened.heads().await.unwrap().0.pop().unwrap().checkpoint;
+        restore_to(&target, &reopened, ts, overwrite()).await.unwrap();
+        assert_eq!(scan_txn(&target).await, scan_txn(&client).await, "{lost}");
+
+        let status: health::Backups = client.admin().get("/pd/api/v1/backups").await.unwrap();
+        let checkpoints = status.continuous_backups.iter().map(|backup| backup.checkpoint_ts);
+        assert_eq!(Vec::from_iter(checkpoints), [ts.0], "{lost}");
+    }
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ mod fence;
 use std::time::Duration;
 
 use backup::{
-    FollowOptions, Repository,
+    Error, FollowOptions, LocalStorage, Repository, Storage as _,
     standby::{self, Notice},
 };
 use client::{Client, Keyspace, Pair, TimeToLive, shell::http};
@@ -224,6 +224,59 @@ async fn standby_continues_from_a_newer_base_after_a_prune_and_a_gap() {
     sites.write(2, "in the gap").await;
     assert_eq!(sites.promote().await.unwrap().checkpoint_ts, sites.last_ts().await);
     sites.assert_at_checkpoint().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_without_a_base_fails_the_stop_the_status_and_the_promotion() {
+    let sites = Sites::start(ApiMode::V1).await;
+    sites.write(1, "base").await;
+    sites.replay().await;
+    put_all(&sites.source, &numbered(5, "in the gap")).await;
+
+    // A rebuilt head ends the log, and the lock keeps the next log from getting a base.
+    std::fs::remove_dir_all(sites.dir.path().join("logs")).unwrap();
+    backup::rebuild_heads(&sites.repository).await.unwrap();
+    let lock = LocalStorage::new(sites.dir.path()).lock().await.unwrap();
+    let options = FollowOptions { interval: Duration::from_millis(100), ..Default::default() };
+    let stopped = backup::follow(&sites.source, &sites.repository, &options, &drop, async {}).await;
+    assert!(matches!(stopped, Err(Error::NotRestorable(_))), "{stopped:?}");
+    assert!(status(&sites.primary)["problems"].to_string().contains("not restorable"));
+
+    for phase in [Phase::Following, Phase::Promoting] {
+        set_state(&sites.target, |state| state.phase = phase).await;
+        assert!(matches!(sites.promote().await, Err(Error::NotRestorable(_))));
+        assert_eq!(state(&sites.target).await.phase, phase);
+    }
+
+    drop(lock);
+    sites.back_up().await;
+    assert!(!status(&sites.primary)["problems"].to_string().contains("continuous backup"));
+    assert_eq!(sites.promote().await.unwrap().checkpoint_ts, sites.last_ts().await);
+    sites.assert_at_checkpoint().await;
+}
+
+#[tokio::test]
+async fn backup_of_a_standby_waits_for_the_end_of_a_replay_step() {
+    let sites = Sites::start(ApiMode::V1).await;
+    sites.write(2, "old").await;
+    sites.replay().await;
+    let copy = local_repository(&sites.dir.path().join("copy"));
+    let options = FollowOptions::default();
+    assert_rejected(
+        backup::follow(&sites.target, &copy, &options, &drop, async {}).await,
+        "standby",
+    );
+
+    // A follower has died after half of a transaction.
+    sites.write(2, "new").await;
+    let target_ts = sites.last_ts().await;
+    set_state(&sites.target, |state| state.target_ts = target_ts).await;
+    let follower = sites.target.with_standby_token(state(&sites.target).await.token);
+    put_all(&follower, &numbered(1, "new")).await;
+
+    let (summary, _) = tokio::join!(take_backup(&sites.target, &copy), sites.replay());
+    let backup_ts = summary.unwrap().header.backup_ts;
+    assert_eq!(scan(&sites.target, backup_ts).await, scan(&sites.source, target_ts).await);
 }
 
 #[tokio::test]

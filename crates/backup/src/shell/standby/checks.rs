@@ -8,8 +8,9 @@ use types::{
 
 use super::rejected;
 use crate::{
-    Head, Header, KeySet, Result,
+    Error, Head, Header, KeySet, Repository, Result, format_time,
     shell::{
+        audit::Auditor,
         feeds::modes_in_use,
         scan::{Scanner, Source},
     },
@@ -71,6 +72,33 @@ pub(super) fn can_promote(state: &Standby, head: &Head) -> Result<()> {
         )));
     }
     Ok(())
+}
+
+/// Checks that `newest` is the last log, and that it is restorable unless the standby is already
+/// within it.
+pub(super) async fn can_reach(
+    repository: &Repository,
+    state: &Standby,
+    newest: &Head,
+) -> Result<()> {
+    let log = newest.header.name();
+    if let Some((lost, error)) = repository.lost_heads().await?.pop()
+        && lost > log
+    {
+        return Err(error);
+    }
+
+    if state.checkpoint_ts >= newest.header.backup_ts
+        || Auditor::default().base(repository, newest, newest.checkpoint).await?.is_some()
+    {
+        return Ok(());
+    }
+    Err(Error::NotRestorable(format!(
+        "cannot promote this cluster: it has the data as of {}, and the backup continues to {}, \
+         but log {log} has no complete base",
+        format_time(state.checkpoint_ts),
+        format_time(newest.checkpoint)
+    )))
 }
 
 async fn has_keys(client: &Client, log: &Header) -> Result<bool> {

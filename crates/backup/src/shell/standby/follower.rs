@@ -85,11 +85,46 @@ impl<'a> Follower<'a> {
         checks::can_promote(&self.claim.state(), &head)?;
         self.catch_up(&head).await?;
 
-        // An unreadable head may belong to a newer log.
-        match self.repository.heads().await?.1.pop() {
-            Some(unreadable) => Err(unreadable),
-            None => Ok(self.claim),
+        let state = self.claim.state();
+        let newest = newest_log(self.repository, Some(state.source)).await?;
+        checks::can_reach(self.repository, &state, &newest).await?;
+        if newest.header != head.header {
+            self.catch_up(&newest).await?;
         }
+
+        // The repository may show that the source kept running after its continuous backup.
+        let timeline = self.repository.timeline().await?;
+        if let Some(backup) = timeline.bases_at(&newest, TimeStamp::MAX).next_back()
+            && backup.header.backup_ts > self.claim.state().checkpoint_ts
+        {
+            (self.report)(Notice::NewerBackup(backup.header.name()));
+        } else if newest.feeds.is_empty() {
+            (self.report)(Notice::ClosedLog(newest.header.name()));
+        }
+        if self.is_within_reset(&newest).await? {
+            (self.report)(Notice::Inexact);
+        }
+        Ok(self.claim)
+    }
+
+    /// Returns true if a replayed range deletion may have come after the standby's checkpoint.
+    async fn is_within_reset(&self, head: &Head) -> Result<bool> {
+        if head.resets.is_empty() {
+            return Ok(false);
+        }
+        let ts = self.claim.state().checkpoint_ts;
+        let first = self.repository.seek(head, ts).await?;
+        let mut reader = SegmentReader::new(self.repository, head, first);
+        while let Some(segment) = reader.next().await? {
+            if segment.records.iter().any(|record| record.ts <= ts && record.txn_reset().is_some())
+            {
+                return Ok(true);
+            }
+            if segment.checkpoint >= ts {
+                break;
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the newest log that has a base or contains the standby's checkpoint.
@@ -145,6 +180,8 @@ impl<'a> Follower<'a> {
     async fn load(&mut self, point: &RestorePoint) -> Result<()> {
         let name = point.base.name();
         let base = self.repository.manifest(&name).await?;
+        // A load that fails halfway would leave the standby without a consistent state.
+        self.repository.check_chunks(&base).await?;
         (self.report)(Notice::Loading(name));
         self.cursor = None;
         self.claim.update(|state| state.target_ts = point.ts).await?;

@@ -60,6 +60,7 @@ pub(super) fn run(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let client = connect(global).await?;
+        super::warn_if_plaintext(global, &client, repository).await;
         let stop = Notify::new();
         let report = |notice| report(global, notice);
         tokio::select! {
@@ -135,6 +136,19 @@ fn report(global: &Global, notice: Notice) {
                 &format!("the checkpoint is still at {}: {reason}", format_time(checkpoint)),
             );
         }
+        Notice::Unrestorable(error) => {
+            let message = format!("the backup is not restorable; taking a new base: {error}");
+            output::warn(global, &message);
+        }
+        Notice::AuditTimedOut => {
+            output::warn(
+                global,
+                "the last check for lost files timed out; run `tinykv backup verify`",
+            );
+        }
+        Notice::KeysRepaired(name) => {
+            output::warn(global, &format!("rewrote {name}, which was missing or corrupt"));
+        }
         Notice::Retrying(error) => output::warn(global, &format!("{error}; the backup continues")),
     }
 }
@@ -145,6 +159,12 @@ fn print(line: &str) {
 }
 
 fn explain(error: Error) -> CliError {
+    if matches!(error, Error::NotRestorable(_)) {
+        return CliError::from(error)
+            .with_cause("The base backup has not finished, or the repository has lost files.")
+            .with_remedy("rerun the command until `tinykv status` shows a checkpoint");
+    }
+
     let Error::InUse(location) = &error else { return error.into() };
     CliError::new(error.code(), format!("another continuous backup is writing to {location}"))
         .with_cause("A repository accepts one continuous backup at a time.")

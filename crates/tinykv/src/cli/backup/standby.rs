@@ -53,15 +53,18 @@ impl StandbyArgs {
 
         let report = |notice| show_notice(global, notice);
         let promoted = if self.force {
+            output::warn(global, "--force gives up all changes that the standby has not replayed");
             block_on(async { Ok(standby::force_promote(&connect(global).await?, &report).await?) })
         } else {
-            existing_repository(dir, keys).and_then(|repository| {
+            let promoted = existing_repository(dir, keys).and_then(|repository| {
                 block_on(async {
-                    Ok(standby::promote(&connect(global).await?, &repository, &report).await?)
+                    let client = connect(global).await?;
+                    Ok(standby::promote(&client, &repository, &report).await)
                 })
-            })
+            });
+            promoted.map_err(suggest_force)?.map_err(explain_promotion)
         };
-        show_promotion(global, &promoted.map_err(suggest_force)?)
+        show_promotion(global, &promoted?)
     }
 }
 
@@ -90,6 +93,16 @@ fn follow(
     Ok(())
 }
 
+fn explain_promotion(error: backup::Error) -> CliError {
+    if !matches!(error, backup::Error::NotRestorable(_)) {
+        return suggest_force(error.into());
+    }
+    CliError::from(error).with_cause("The backup's last checkpoint is not restorable.").with_remedy(
+        "run `tinykv backup DIR --follow` on the primary until its `tinykv status` shows a \
+         checkpoint; if the primary is lost, let the follower catch up, and add --force",
+    )
+}
+
 fn suggest_force(error: CliError) -> CliError {
     match error.code() {
         Some(Code::BackupStorage | Code::BackupDamaged | Code::BackupNotFound) => error.with_remedy(
@@ -107,7 +120,16 @@ fn show_notice(global: &Global, notice: Notice) {
             return show_progress(global, &format!("replayed up to {}", format_time(ts)));
         }
         Notice::Gap(error) => format!("continuing from a newer base backup: {error}"),
+        Notice::NewerBackup(name) => format!(
+            "backup {name} is newer than the last checkpoint; to get its data, restore it with \
+             --overwrite before the applications start"
+        ),
+        Notice::ClosedLog(log) => {
+            format!("log {log} ends at a gap or a repair, so later changes may be missing")
+        }
         Notice::Retrying(error) => format!("replay failed; retrying: {error} [{}]", error.code()),
+        Notice::HistoryNotRecorded(warning) => warning,
+        Notice::Inexact => "replayed a range deletion that may be newer than the data".to_owned(),
         Notice::GcFailed(error) => format!("GC round failed: {error} [{}]", error.code()),
         Notice::SkippedPolicies(reason) => {
             format!("did not copy resource groups and rules: {reason}")
