@@ -85,6 +85,16 @@ impl Scheduler {
             ));
         }
 
+        let corrupt = self.regions_without_intact_replica();
+        let mut corrupt = corrupt.iter().filter_map(|region| self.cluster.regions.get(*region));
+        if let Some(info) = corrupt.find(|info| info.region.peer_on(id).is_some()) {
+            return Some(format!(
+                "cannot decommission store {id}: region {} has no intact replica to copy from; \
+                 keep the store, or restore a backup into a new cluster",
+                info.region.id
+            ));
+        }
+
         let stranded = self.regions_without_space(id);
         (stranded > 0).then(|| {
             format!(

@@ -286,6 +286,8 @@ fn corrupt_replica_is_removed_first_and_neither_leads_nor_merges() {
         assert_eq!(cluster.repair(1), "none");
     }
     assert_eq!(cluster.scheduler.regions_without_intact_replica(), [RegionId(1)].into());
+    let blocker = cluster.scheduler.decommission_blocker(StoreId(4)).unwrap();
+    assert!(blocker.contains("region 1 has no intact replica"), "{blocker}");
 }
 
 #[test]

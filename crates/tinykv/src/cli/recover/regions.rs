@@ -201,8 +201,9 @@ fn losses_text(chosen: &ForceLeader) -> String {
     if let Some(keys) = &chosen.corrupt {
         let _ = writeln!(
             out,
-            "! region {region} has no intact replica: keys in {} stay unreadable; copy the \
-             surviving data directories before you continue",
+            "! region {region} has no intact replica: keys in {} stay unreadable, and recovery \
+             may never finish if a pending write must read them; copy the surviving data \
+             directories before you continue",
             format_range(keys)
         );
     }
@@ -261,5 +262,38 @@ fn format_stores(ids: &[StoreId]) -> String {
         None => "no store".to_owned(),
         Some((only, [])) => format!("store {only}"),
         Some((last, others)) => format!("stores {} and {last}", others.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use server::recovery::DiscardedReplica;
+    use types::{KeyRange, LogPoint};
+
+    use super::*;
+
+    #[test]
+    fn plan_marks_each_loss() {
+        let keys = Some(KeyRange::new("a", "b"));
+        let text = |index, corrupt| {
+            let other = LogPoint { term: 6, index: 9 };
+            losses_text(&ForceLeader {
+                store: StoreId(1),
+                epoch: Default::default(),
+                region: Default::default(),
+                last: LogPoint { term: 6, index },
+                lost: Vec::new(),
+                corrupt,
+                discarded: vec![DiscardedReplica::new(StoreId(2), other, keys.clone())],
+            })
+        };
+
+        let deletes =
+            "region 0 deletes its replica on store 2 (corrupt in [a, b), log index 9, term 6)";
+        assert_eq!(text(9, None), format!("  {deletes}: it has no newer writes\n"));
+        assert_eq!(text(8, None), format!("! {deletes}: its newer writes are lost\n"));
+        let all_corrupt = text(9, keys.clone());
+        assert!(all_corrupt.starts_with(&format!("! {deletes}: it may have keys")));
+        assert!(all_corrupt.contains("! region 0 has no intact replica: keys in [a, b)"));
     }
 }
