@@ -305,6 +305,19 @@ impl Client {
         self.inner.scheduler.cluster_state().await
     }
 
+    /// Returns how many milliseconds new timestamps are ahead of the clocks of the cluster's
+    /// machines. Returns `None` if no majority agrees on the time, or the scheduler is too old.
+    ///
+    /// # Errors
+    /// Returns an error if the scheduler is unreachable.
+    #[doc(hidden)]
+    pub async fn timestamp_offset_ms(&self) -> Result<Option<i64>> {
+        match self.inner.scheduler.get_cluster_state().await {
+            Err(error) if error.code() == types::Code::Unsupported => Ok(None),
+            state => Ok(state?.timestamp_offset_ms),
+        }
+    }
+
     /// Runs one operation to completion.
     pub(crate) fn run(
         &self,

@@ -27,6 +27,9 @@ pub struct Faults {
     pub stores: BTreeMap<u64, StoreFaults>,
     /// How long a disk write takes on each scheduler member whose disk is slow or hung.
     pub scheduler_disk_delay_ms: BTreeMap<u64, u64>,
+    /// The state of the clocks, if they differ from each other or from the timestamps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clocks: Option<crate::Clocks>,
     /// The regions in which every replica is corrupt.
     pub regions_without_intact_replica: Vec<u64>,
     /// The state of encryption at rest, if any node is encrypted.

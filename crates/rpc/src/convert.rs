@@ -55,6 +55,7 @@ pub fn seen_to_proto(store: StoreId, seen: &Seen) -> internal::ReportSeenRequest
         timestamp_bound: seen.timestamp_bound.0,
         safe_point: seen.safe_point.0,
         key_mode: key_mode_to_proto(seen.key_mode).into(),
+        clock_ms: None,
     }
 }
 

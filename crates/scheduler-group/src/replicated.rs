@@ -26,7 +26,7 @@
 //!   ([`Replicated::may_be_stale`]). Timestamps and revisions therefore increase in real-time order
 //!   across leader changes.
 //! - **Timestamps and IDs** resume after the last committed windows. A new leader continues the
-//!   previous leader's TSO time, regardless of its own wall clock.
+//!   previous leader's TSO time, unless the clocks of most machines are ahead of it.
 //! - **A deposed leader** may have applied records that will never commit. It discards its
 //!   in-memory state and reloads from disk, as it would after a crash
 //!   ([`Replicated::needs_reload`]). A follower's state therefore contains only committed records.
@@ -52,8 +52,8 @@ use std::{collections::VecDeque, time::Duration};
 use raft::{ConfState, Config, HardState, Message, Node, SnapshotMeta, SnapshotStatus};
 use runtime::Rng;
 use scheduler::{
-    Error, Events, LogPosition, Member, Now, Record, RecoveryOutcome, Response, Result,
-    ScheduleConfig, Scheduler,
+    ClockSource, Error, Events, LogPosition, Member, Now, Record, RecoveryOutcome, Response,
+    Result, ScheduleConfig, Scheduler,
 };
 use types::{
     ClusterId,
@@ -280,6 +280,11 @@ impl Replicated {
             }
             Ok(()) | Err(_) => self.drain_ready(now),
         }
+    }
+
+    /// Records another node's wall clock (see [`Scheduler::report_clock`]).
+    pub fn report_clock(&mut self, now: Now, source: ClockSource, clock_ms: Option<u64>) {
+        self.scheduler.report_clock(now, source, clock_ms);
     }
 
     /// Reports that a message to member `id` could not be sent.

@@ -33,6 +33,7 @@ pub use faults::Fault;
 pub(crate) use faults::Symptoms;
 pub(crate) use health::{Health, Liveness, is_pending};
 pub(crate) use history::History;
+pub(crate) use location::host;
 pub use region_tree::{RegionInfo, StoreRegions};
 pub(crate) use region_tree::{RegionTree, StoreRole, is_joint};
 pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};

@@ -62,7 +62,7 @@ impl Evictions {
                 self.automatic.clear();
                 self.automatic.extend(items.filter_map(parse_entry));
             }
-            SettingKey::StoreLabels(_) | SettingKey::Config(_) => {}
+            SettingKey::StoreLabels(_) | SettingKey::TimeSteps | SettingKey::Config(_) => {}
         }
     }
 

@@ -18,10 +18,12 @@
 mod client_barrier;
 mod keyspace;
 mod tidb;
+mod time_step;
 
 use std::time::Duration;
 
 pub use keyspace::{BarrierScope, KeyspaceGc};
+pub use time_step::TimeStep;
 use types::{Bytes, TimeStamp, barrier::BarrierName, limits::SERVICE_ID_BYTES_MAX};
 
 use crate::{
@@ -287,8 +289,8 @@ impl Scheduler {
     }
 
     /// Returns the current time of the clock that expires service safe points, in Unix seconds.
-    /// This clock starts at the TSO time after each restart and then follows the monotonic clock,
-    /// so wall clock jumps do not affect TTLs.
+    /// This clock starts at the TSO time after each restart or step, and then follows the monotonic
+    /// clock, so wall clock jumps do not affect TTLs.
     pub(crate) fn ttl_clock_seconds(&mut self, now: Now) -> u64 {
         let oracle_ms = self.oracle.time_ms(now);
         self.safe_points.clock_seconds(now.monotonic, oracle_ms)
@@ -337,6 +339,7 @@ impl Scheduler {
         let barriers = self.safe_points.barriers(now_seconds);
         let barriers = barriers
             .filter(|barrier| self.barrier_scope(&barrier.service).includes(keyspace))
+            .chain(self.time_step_barrier(target))
             .chain(self.tidb_transactions().remove(&keyspace).unwrap_or_default());
         barriers.min_by_key(|barrier| barrier.safe_point).filter(|low| low.safe_point < target)
     }

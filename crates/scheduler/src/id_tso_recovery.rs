@@ -17,12 +17,11 @@
 //! - Some stores did not report in time. IDs resume [`IDS_SKIPPED`] above the highest ID known from
 //!   the log or any store.
 //!
-//! Timestamps follow the wall clock, so they are usually safe even without recovery. They can
-//! repeat only when the TSO is ahead of the clock. That happens if the clock was set back, or if
-//! the backup is so recent that the clock has not yet passed the backup's TSO window. In addition,
-//! a store can lose track of its latest timestamps in a power failure, and then knows only an upper
-//! bound ([`Seen::timestamp_bound`]). If the TSO is ahead of the clock, timestamps therefore resume
-//! above that bound.
+//! Timestamps follow the clocks, so they are usually safe even without recovery. They can repeat
+//! only when the TSO is ahead of the clocks. A store can lose track of its latest timestamps in a
+//! power failure, and then knows only an upper bound ([`Seen::timestamp_bound`]). That bound is up
+//! to a minute too high. If the TSO is ahead, timestamps resume above the bound or above the highest
+//! time that the clocks allow, whichever is lower.
 //!
 //! Suppose that a backup was taken before the clock was set back. Recovery detects the stale log if
 //! a store has persisted a higher timestamp since the backup was taken. If no store has done so,
@@ -45,7 +44,13 @@ use types::{
     timestamp::LOGICAL_BITS,
 };
 
-use crate::{Error, LogPosition, Now, Record, Response, Result, Scheduler, StoreState, id_alloc};
+use crate::{
+    Error, LogPosition, Now, Record, Response, Result, Scheduler, StoreState, id_alloc, tso,
+};
+
+/// How long a new leader that is unsure of the time waits for the stores' clocks. Stores reconnect
+/// within two seconds.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of ID and TSO recovery.
 #[derive(Debug, Default)]
@@ -68,6 +73,9 @@ enum Phase {
     NotNeeded,
     /// Allocation is blocked until all stores have reported or this deadline passes.
     Waiting(Duration),
+    /// The log is current, but allocation is blocked until the time is known, all stores have
+    /// reported or this deadline passes.
+    WaitingForClocks(Duration),
     /// Allocation has resumed. Late reports are still applied.
     Finished,
 }
@@ -97,6 +105,14 @@ impl Scheduler {
         }
         self.id_tso_recovery.phase = Phase::Waiting(now.monotonic + ID_RECOVERY_TIMEOUT);
         self.maybe_finish_recovery(now);
+    }
+
+    /// Blocks allocation briefly if this scheduler needs the stores' clocks to know the time. A new
+    /// leader calls this instead of starting recovery if its log is known to be current.
+    pub fn wait_for_clocks(&mut self, now: Now) {
+        if !self.knows_the_time(now) && !self.unreported_stores().is_empty() {
+            self.id_tso_recovery.phase = Phase::WaitingForClocks(now.monotonic + CLOCK_TIMEOUT);
+        }
     }
 
     /// Takes the recovery outcome. Returns `None` if there has been no new outcome since the last
@@ -130,8 +146,8 @@ impl Scheduler {
         self.recover_safe_point(seen.safe_point);
 
         match self.id_tso_recovery.phase {
-            Phase::Waiting(_) => self.maybe_finish_recovery(now),
-            Phase::Finished => self.catch_up(Vec::new()),
+            Phase::Waiting(_) | Phase::WaitingForClocks(_) => self.maybe_finish_recovery(now),
+            Phase::Finished => self.catch_up(now, Vec::new()),
             Phase::NotNeeded => {}
         }
         Ok(Response { value: (), after: LogPosition::default() })
@@ -157,7 +173,7 @@ impl Scheduler {
     /// not cover.
     pub fn check_recovered(&self) -> Result<()> {
         match self.id_tso_recovery.phase {
-            Phase::Waiting(_) => {
+            Phase::Waiting(_) | Phase::WaitingForClocks(_) => {
                 Err(Error::Recovering { retry_after: LogPosition(self.position().0 + 1) })
             }
             Phase::NotNeeded | Phase::Finished => Ok(()),
@@ -171,22 +187,22 @@ impl Scheduler {
 
     /// Finishes recovery if all stores have reported or the deadline has passed.
     pub(crate) fn maybe_finish_recovery(&mut self, now: Now) {
-        let Phase::Waiting(deadline) = self.id_tso_recovery.phase else { return };
-        let stores = self.cluster.stores.values().map(|known| &known.store);
-        let expected = stores.filter(|store| store.state != StoreState::Tombstone);
-        let reported = &self.id_tso_recovery.reported;
-        let unreported: Vec<StoreId> =
-            expected.map(|store| store.id).filter(|id| !reported.contains(id)).collect();
-        if !unreported.is_empty() && now.monotonic < deadline {
+        let phase = self.id_tso_recovery.phase;
+        let (Phase::Waiting(deadline) | Phase::WaitingForClocks(deadline)) = phase else { return };
+        let is_log_current = matches!(phase, Phase::WaitingForClocks(_));
+        let unreported = self.unreported_stores();
+        let has_enough = unreported.is_empty() || (is_log_current && self.knows_the_time(now));
+        if !has_enough && now.monotonic < deadline {
             return;
         }
 
-        self.id_tso_recovery.phase = Phase::Finished;
-        self.catch_up(unreported);
-        let bound = self.id_tso_recovery.seen.timestamp_bound;
-        if self.oracle.is_ahead_of_clock(now) && self.oracle.last_timestamp() < bound {
-            // Clients may hold timestamps up to one window beyond what any store has seen.
-            self.resume_timestamps_after(add_duration(bound, TSO_WINDOW));
+        self.review_clocks(now);
+        if is_log_current {
+            self.id_tso_recovery.phase = Phase::NotNeeded;
+        } else {
+            self.id_tso_recovery.phase = Phase::Finished;
+            self.catch_up(now, unreported);
+            self.skip_unconfirmed_timestamps(now);
         }
 
         // Requests that were blocked by recovery wait for the next log record. Write one so
@@ -195,8 +211,34 @@ impl Scheduler {
         self.commit(Record::IdWindow { end });
     }
 
+    fn unreported_stores(&self) -> Vec<StoreId> {
+        let stores = self.cluster.stores.values().map(|known| &known.store);
+        let expected = stores.filter(|store| store.state != StoreState::Tombstone);
+        let reported = &self.id_tso_recovery.reported;
+        expected.map(|store| store.id).filter(|id| !reported.contains(id)).collect()
+    }
+
+    /// Skips the timestamps that stores may have seen and forgotten, unless the clocks have passed
+    /// the log.
+    fn skip_unconfirmed_timestamps(&mut self, now: Now) {
+        let bound = self.id_tso_recovery.seen.timestamp_bound;
+        let last = self.oracle.last_timestamp();
+        if last >= bound || last.physical_ms() < tso::millis(self.oracle.reference(now)) {
+            return;
+        }
+
+        // Clients may hold timestamps up to one window beyond what any store has seen.
+        let mut ts = add_duration(bound, TSO_WINDOW);
+        if let Some(limit_ms) = self.oracle.limit_by_clock(now).map(tso::millis)
+            && limit_ms < ts.physical_ms()
+        {
+            ts = TimeStamp::compose(limit_ms, 1);
+        }
+        self.resume_timestamps_after(now, ts);
+    }
+
     /// Advances the ID allocator and the TSO past the reported values, if necessary.
-    fn catch_up(&mut self, unreported: Vec<StoreId>) {
+    fn catch_up(&mut self, now: Now, unreported: Vec<StoreId>) {
         let seen = self.id_tso_recovery.seen;
         let was_behind =
             self.ids.next() <= seen.id || self.oracle.last_timestamp() < seen.timestamp;
@@ -204,16 +246,18 @@ impl Scheduler {
             self.skip_ids();
         }
         if was_behind {
-            self.resume_timestamps_after(add_duration(seen.timestamp_bound, TS_AHEAD_MAX));
+            self.resume_timestamps_after(now, add_duration(seen.timestamp_bound, TS_AHEAD_MAX));
         }
         if was_behind || !unreported.is_empty() {
             self.set_recovery_outcome(was_behind, unreported);
         }
     }
 
-    fn resume_timestamps_after(&mut self, ts: TimeStamp) {
+    fn resume_timestamps_after(&mut self, now: Now, ts: TimeStamp) {
         if !mutant!("tso_recovery_is_skipped") {
+            let start = self.oracle.reached(now);
             self.oracle.skip_past(ts);
+            self.record_time_step(start, self.oracle.reached(now));
         }
     }
 

@@ -203,6 +203,11 @@ impl SafePoints {
         origin_ms.saturating_add(u64::try_from(elapsed_ms).unwrap_or(u64::MAX)) / 1000
     }
 
+    /// Makes the next call of `clock_seconds` start the TTL clock again.
+    pub(crate) fn reset_clock(&mut self) {
+        self.ttl_origin = None;
+    }
+
     /// Returns the lowest safe point that `service` can still protect, with the entry that sets
     /// this limit.
     pub(crate) fn lowest_for(&self, service: &[u8], now_seconds: u64) -> ServiceSafePoint {

@@ -3,17 +3,16 @@
 //!
 //! A timestamp consists of a physical time in milliseconds and a logical counter. Clients subtract
 //! timestamps to compute durations such as lock TTLs, so the physical part must advance at roughly
-//! the rate of real time. The oracle therefore keeps its own *TSO time*, which slews towards the
-//! wall clock instead of jumping with it. TSO time runs at 0.9 times the rate of the monotonic
-//! clock after the wall clock is set back, and at 1.1 times that rate after the wall clock is set
-//! forward. TSO time jumps only if the wall clock is more than a day ahead.
+//! the rate of real time. The oracle therefore keeps its own *TSO time*, which follows the
+//! monotonic clock and slews by up to 10% towards a *reference clock*. `clocks.rs` chooses that
+//! clock, and steps TSO time forward if it is more than [`CLOCK_TOLERANCE`] behind.
 //!
 //! Timestamps are allocated from a *window*, a range of physical time that is reserved in the log
 //! in advance.
 //!
 //! Invariant: a timestamp is returned to a client only after its window is durable. After a
 //! restart, allocation resumes at the end of the last window. That point is above every earlier
-//! timestamp, regardless of the clock. If the wall clock is behind, TSO time resumes one window
+//! timestamp, regardless of the clock. If the reference is behind, TSO time resumes one window
 //! length before that point, so repeated restarts do not make TSO time drift ahead.
 //!
 //! If demand exceeds the logical range of a millisecond, timestamps run ahead of TSO time by at
@@ -38,12 +37,9 @@ const PHYSICAL_END: u64 = 1 << (64 - LOGICAL_BITS);
 /// skips the rest of the window and so pushes timestamps even further ahead.
 const WINDOW_MIN: Duration = Duration::from_millis(100);
 
-/// The largest forward clock jump that is slewed. A larger jump is applied immediately, because
-/// slewing it would take more than ten days.
-const SLEW_MAX: Duration = Duration::from_secs(24 * 3600);
-
-/// The smallest clock correction that is worth persisting across restarts.
-const CORRECTION_MIN: Duration = Duration::from_secs(1);
+/// Two clocks agree if they differ by at most this much. It covers the delay of a message between
+/// continents, and is well below [`TSO_WINDOW`].
+pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The timestamp oracle.
 #[derive(Clone, Debug, Default)]
@@ -61,21 +57,31 @@ pub(crate) struct Oracle {
     correction: Option<Correction>,
     /// Whether any timestamps were allocated since the window was last extended.
     in_use: bool,
-    /// This follower's estimate of the leader's TSO time. If the follower becomes the leader, its
-    /// TSO time continues from this estimate.
+    /// A lower bound on the TSO time of the previous leader.
     leader_time: Option<TimeSample>,
+    /// The reference clock, or `None` for the local wall clock.
+    reference: Option<TimeSample>,
+    /// Whether this leader has allocated a timestamp. Until then, TSO time is provisional and
+    /// jumps with the reference clock, so that a wrong first guess does no harm.
+    is_started: bool,
 }
 
-/// A TSO time and the monotonic time at which it was computed.
+/// A time since the Unix epoch, and the monotonic time at which it was valid.
 #[derive(Clone, Copy, Debug)]
-struct TimeSample {
-    monotonic: Duration,
-    /// The TSO time since the Unix epoch.
-    time: Duration,
+pub(crate) struct TimeSample {
+    pub(crate) monotonic: Duration,
+    pub(crate) time: Duration,
 }
 
-/// A sample of TSO time, taken while it slews towards a wall clock that was set forward. The sample
-/// is persisted so that slewing can continue after a restart.
+impl TimeSample {
+    /// Extrapolates the sample to `now`.
+    pub(crate) fn at(self, now: Now) -> Duration {
+        self.time + now.monotonic.saturating_sub(self.monotonic)
+    }
+}
+
+/// A sample of TSO time, taken while it is ahead of the reference clock. The sample is persisted so
+/// that a restart can tell a known offset from a clock that has just been set back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Correction {
     /// The TSO time in Unix milliseconds.
@@ -136,6 +142,7 @@ impl Oracle {
         self.physical_ms = physical_ms;
         self.logical = last.logical();
         self.in_use = true;
+        self.is_started = true;
         Ok(last)
     }
 
@@ -159,16 +166,16 @@ impl Oracle {
     }
 
     /// Skips the rest of the window, because it may have been used before the restart or by the
-    /// previous leader. If the previous leader's TSO time is known, TSO time continues from there,
-    /// regardless of the local wall clock.
+    /// previous leader.
     pub(crate) fn restart(&mut self) {
         self.physical_ms = self.physical_ms.max(self.window_end_ms);
         self.logical = 0;
         self.time = self.leader_time;
+        self.is_started = false;
     }
 
-    /// Estimates the leader's TSO time from a window that the leader has just persisted. The
-    /// estimate is accurate to about 100 ms.
+    /// Estimates the leader's TSO time from one of its windows. The estimate is only a lower bound,
+    /// because a member that restarts or catches up applies old windows.
     pub(crate) fn observe_window(&mut self, now: Now, window_end_ms: u64) {
         let time = Duration::from_millis(window_end_ms).saturating_sub(TSO_WINDOW);
         self.leader_time = Some(TimeSample { monotonic: now.monotonic, time });
@@ -179,14 +186,53 @@ impl Oracle {
         if self.last_timestamp() < ts {
             self.physical_ms = ts.physical_ms() + 1;
             self.logical = 0;
-            self.time = None;
+            if std::mem::take(&mut self.is_started) {
+                self.leader_time = self.time;
+            }
         }
+    }
+
+    /// Sets the reference clock. The local wall clock stands in for a clock that it agrees with,
+    /// because it is not subject to network delays.
+    pub(crate) fn set_reference(&mut self, now: Now, time: Duration) {
+        let differs = time.abs_diff(wall(now)) > CLOCK_TOLERANCE;
+        self.reference = differs.then_some(TimeSample { monotonic: now.monotonic, time });
+    }
+
+    /// Reads the reference clock.
+    pub(crate) fn reference(&self, now: Now) -> Duration {
+        self.reference.map_or(wall(now), |sample| sample.at(now))
+    }
+
+    /// Moves TSO time forward to the reference clock.
+    pub(crate) fn step(&mut self, now: Now) {
+        let time = self.reference(now).max(self.time_at(now));
+        self.time = Some(TimeSample { monotonic: now.monotonic, time });
+    }
+
+    /// Returns whether this leader has allocated a timestamp.
+    pub(crate) fn is_started(&self) -> bool {
+        self.is_started
+    }
+
+    /// Returns the TSO time that has certainly been reached, whatever the wall clocks say now.
+    pub(crate) fn reached(&self, now: Now) -> Duration {
+        if self.is_started {
+            return self.time_at(now);
+        }
+        let logged = Duration::from_millis(self.physical_ms).saturating_sub(TSO_WINDOW);
+        self.leader_time.map_or(logged, |sample| sample.at(now).max(logged))
+    }
+
+    /// Returns the physical time of a timestamp that is allocated at `now`.
+    pub(crate) fn next_physical(&self, now: Now) -> Duration {
+        self.time_at(now).max(Duration::from_millis(self.physical_ms))
     }
 
     /// Returns whether `ts` is in the lower half of the timestamp range, so that plenty of
     /// timestamps remain if allocation resumes after `ts`.
     pub(crate) fn can_resume_after(&self, ts: TimeStamp) -> bool {
-        ts.physical_ms() < PHYSICAL_END / 2
+        is_plausible(Duration::from_millis(ts.physical_ms()))
     }
 
     /// Returns an upper bound on all timestamps allocated so far.
@@ -199,11 +245,14 @@ impl Oracle {
         self.window_end_ms
     }
 
-    /// Returns whether the TSO is ahead of the wall clock. This happens if the clock was set back,
-    /// or if a restart skipped to the end of a window that the clock has not reached yet.
-    pub(crate) fn is_ahead_of_clock(&self, now: Now) -> bool {
-        let clock = Duration::from_millis(now.wall_ms);
-        now.wall_ms <= self.physical_ms || clock + CORRECTION_MIN < self.time_at(now)
+    /// Returns the highest physical time that the clocks allow an earlier leader to have reached.
+    /// Returns `None` if they were set back by an unknown amount.
+    pub(crate) fn limit_by_clock(&self, now: Now) -> Option<Duration> {
+        if mutant!("restart_skips_to_store_bound") && now.wall_ms <= self.physical_ms {
+            return None;
+        }
+        let expected = self.extrapolate(self.reference(now));
+        (self.reached(now) <= expected + CLOCK_TOLERANCE).then_some(expected + TSO_AHEAD_MAX)
     }
 
     /// Advances and returns the TSO time in Unix milliseconds.
@@ -218,14 +267,14 @@ impl Oracle {
         millis((last.time + monotonic).saturating_sub(last.monotonic))
     }
 
-    /// Returns a new clock correction to persist. One is needed if TSO time is behind the wall
-    /// clock and differs from the prediction of `extrapolate` by at least `CORRECTION_MIN`.
-    pub(crate) fn next_correction(&mut self, now: Now) -> Option<Correction> {
-        let time_ms = self.advance_time(now);
-        let correction = Correction { time_ms, clock_ms: now.wall_ms };
-        let expected = self.extrapolate(Duration::from_millis(now.wall_ms));
-        let is_expected = millis(expected).abs_diff(time_ms) < millis(CORRECTION_MIN);
-        (time_ms < now.wall_ms && !is_expected).then_some(correction)
+    /// Returns a new clock correction to persist. One is needed if TSO time differs from the
+    /// prediction of `extrapolate`.
+    pub(crate) fn next_correction(&self, now: Now) -> Option<Correction> {
+        let clock = self.reference(now);
+        let time = self.time_at(now).max(clock);
+        let is_expected = self.extrapolate(clock).abs_diff(time) <= CLOCK_TOLERANCE;
+        let correction = Correction { time_ms: millis(time), clock_ms: millis(clock) };
+        (self.is_started && !is_expected).then_some(correction)
     }
 
     /// Applies a persisted clock correction.
@@ -257,35 +306,43 @@ impl Oracle {
 
     /// Computes the TSO time at `now`.
     fn time_at(&self, now: Now) -> Duration {
-        let clock = Duration::from_millis(now.wall_ms);
-        let Some(last) = self.time else {
-            // This is the first use since a restart. TSO time had previously reached at least one
-            // window length before `physical_ms`.
-            let lower_bound = Duration::from_millis(self.physical_ms).saturating_sub(TSO_WINDOW);
-            return self.extrapolate(clock).max(lower_bound);
+        let clock = self.reference(now);
+        let Some(last) = self.time.filter(|_| self.is_started) else {
+            if mutant!("replayed_window_sets_the_time") && self.leader_time.is_some() {
+                return self.reached(now);
+            }
+            return clock.max(self.reached(now));
         };
+        if mutant!("timestamps_jump_with_the_clock") {
+            return wall(now).max(last.time);
+        }
 
         let elapsed = now.monotonic.saturating_sub(last.monotonic);
-        let earliest = last.time + elapsed * 9 / 10;
-        let latest = last.time + elapsed * 11 / 10;
-        if mutant!("timestamps_jump_with_the_clock") {
-            return clock.max(last.time);
+        // Only a step closes a large gap. Slewing would make versions age too fast for GC.
+        if clock > last.time + elapsed + CLOCK_TOLERANCE {
+            return last.time + elapsed;
         }
-        if clock > latest + SLEW_MAX { clock } else { clock.clamp(earliest, latest) }
+        clock.clamp(last.time + elapsed * 9 / 10, last.time + elapsed * 11 / 10)
     }
 
-    /// Predicts the TSO time at wall-clock time `clock`, assuming continuous slewing since the last
-    /// persisted correction.
+    /// Predicts the TSO time when the reference clock reads `clock`, assuming continuous slewing
+    /// since the last persisted correction.
     fn extrapolate(&self, clock: Duration) -> Duration {
         let Some(correction) = self.correction else { return clock };
-        let since = clock.checked_sub(Duration::from_millis(correction.clock_ms));
-        match since.map(|elapsed| Duration::from_millis(correction.time_ms) + elapsed * 11 / 10) {
-            Some(time) if clock <= time + SLEW_MAX => time.min(clock),
-            // The wall clock has jumped again since the correction, either backwards or far
-            // forwards, so the correction no longer applies.
-            _ => clock,
-        }
+        let since = clock.saturating_sub(Duration::from_millis(correction.clock_ms));
+        let offset = Duration::from_millis(correction.time_ms.saturating_sub(correction.clock_ms));
+        clock + offset.saturating_sub(since / 10)
     }
+}
+
+/// Returns the local wall-clock time.
+pub(crate) fn wall(now: Now) -> Duration {
+    Duration::from_millis(now.wall_ms)
+}
+
+/// Returns whether plenty of timestamps remain after `time`.
+pub(crate) fn is_plausible(time: Duration) -> bool {
+    millis(time) < PHYSICAL_END / 2
 }
 
 /// Returns the end of a window that covers `physical_ms` at TSO time `time_ms`.
@@ -294,7 +351,7 @@ fn window_for(physical_ms: u64, time_ms: u64) -> u64 {
     ahead_of_time.max(physical_ms.saturating_add(millis(WINDOW_MIN)))
 }
 
-fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -406,29 +463,6 @@ mod tests {
     }
 
     #[test]
-    fn forward_clock_jump_is_slewed() {
-        let mut oracle = Oracle::default();
-        assert_eq!(next_physical_ms(&mut oracle, now(0, HOUR)), HOUR);
-        let set_forward = |elapsed| now(elapsed, 2 * HOUR + elapsed);
-        for elapsed in (0..10 * HOUR).step_by(7_777) {
-            let expected = HOUR + elapsed * 11 / 10;
-            assert!(
-                next_physical_ms(&mut oracle, set_forward(elapsed)).abs_diff(expected) <= 1,
-                "{elapsed}"
-            );
-        }
-        assert_eq!(next_physical_ms(&mut oracle, set_forward(11 * HOUR)), 13 * HOUR);
-    }
-
-    #[test]
-    fn forward_jump_over_one_day_is_applied_immediately() {
-        let mut oracle = Oracle::default();
-        next_physical_ms(&mut oracle, now(0, HOUR));
-        assert_eq!(next_physical_ms(&mut oracle, now(1, 25 * HOUR)), HOUR + 1);
-        assert_eq!(next_physical_ms(&mut oracle, now(2, 26 * HOUR)), 26 * HOUR);
-    }
-
-    #[test]
     fn restart_resumes_after_window_regardless_of_clock() {
         let mut oracle = Oracle::default();
         allocate_with_window(&mut oracle, now(0, 10_000), 1).unwrap();
@@ -460,33 +494,6 @@ mod tests {
                 assert!(ahead <= 3100, "{ahead} ms ahead");
             }
         }
-    }
-
-    #[test]
-    fn restart_resumes_persisted_clock_correction() {
-        let mut oracle = Oracle::default();
-        next_physical_ms(&mut oracle, now(0, HOUR));
-        assert_eq!(oracle.next_correction(now(0, HOUR)), None);
-
-        let recorded = oracle.next_correction(now(0, 2 * HOUR)).unwrap();
-        assert_eq!(recorded, Correction { time_ms: HOUR, clock_ms: 2 * HOUR });
-        oracle.set_correction(recorded);
-
-        let elapsed = HOUR / 2;
-        assert_eq!(
-            oracle.next_correction(now(elapsed, 2 * HOUR + elapsed)),
-            None,
-            "the persisted correction should still predict TSO time"
-        );
-
-        let before = next_physical_ms(&mut oracle, now(elapsed, 2 * HOUR + elapsed));
-        oracle.restart();
-        let after = next_physical_ms(&mut oracle, now(0, 2 * HOUR + elapsed));
-        assert!((before..before + 3100).contains(&after), "{before}, {after}");
-
-        // After a long downtime, slewing is considered finished and TSO time equals the wall clock.
-        oracle.restart();
-        assert_eq!(next_physical_ms(&mut oracle, now(0, 20 * HOUR)), 20 * HOUR);
     }
 
     #[test]
@@ -527,6 +534,7 @@ mod tests {
             assert_eq!(oracle.next_window(now(0, wall_ms)), None);
         }
         assert_eq!(next_physical_ms(&mut oracle, now(0, HOUR)), HOUR);
+        oracle.restart();
         assert!(allocate_with_window(&mut oracle, now(0, PHYSICAL_END - 3001), 1).is_ok());
     }
 }

@@ -11,6 +11,8 @@
 //! rule changes the number of replicas of a key range. The runs without merges and traffic end
 //! with lasting disk faults (`sickness.rs`).
 //!
+//! Each seed also runs a second scenario, which checks timestamps against the time (`clocks.rs`).
+//!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
 //! simulation tests the scheduler with real stores.
 
@@ -18,6 +20,7 @@
 
 mod chaos;
 mod checks;
+mod clocks;
 mod cluster;
 mod group;
 mod merges;
@@ -107,9 +110,21 @@ impl Simulation for Clusters {
         ],
     }];
     #[cfg(feature = "marks")]
-    const MUTANTS: &'static [&'static [runner::Mutant]] = &[scheduler::MUTANTS];
+    const MUTANTS: &'static [&'static [runner::Mutant]] =
+        &[scheduler::MUTANTS, scheduler::CLOCK_MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
+        // The clock scenario cannot catch a placement mutant.
+        #[cfg(feature = "marks")]
+        if scheduler::MUTANTS.iter().any(|mutant| Some(mutant.0) == settings.mutant) {
+            return runner::run_scenario::<Clusters>(seed, settings);
+        }
+
+        // A replay traces only the scenario that fails.
+        let untraced = Settings { text: crate::world::TraceText::Off, until: None, ..settings };
+        if runner::run_scenario::<clocks::Clocks>(seed, untraced).violation.is_some() {
+            return runner::run_scenario::<clocks::Clocks>(seed, settings);
+        }
         runner::run_scenario::<Clusters>(seed, settings)
     }
 }

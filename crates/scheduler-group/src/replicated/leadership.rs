@@ -31,8 +31,13 @@ impl Replicated {
         self.scheduler.set_schedule_config(schedule);
         self.scheduler.set_rng(self.settings.rng.fork());
 
-        if self.settings.recover_from_stores && !self.process_state.is_log_current {
-            self.scheduler.start_id_tso_recovery(now);
+        self.scheduler.start_clock_comparison(now, &self.settings.member.address);
+        if self.settings.recover_from_stores {
+            if self.process_state.is_log_current {
+                self.scheduler.wait_for_clocks(now);
+            } else {
+                self.scheduler.start_id_tso_recovery(now);
+            }
         }
 
         // Record this member's address in case it has changed. `maintain_members` normally does

@@ -8,6 +8,7 @@ use futures_util::{FutureExt, Stream, StreamExt, stream};
 use proto::internal::{MemberBatch, StatePart, members_client::MembersClient};
 use raft::{Message, MessageBody, Snapshot};
 use rpc::{convert::raft_message, net::listen, process::Process};
+use runtime::{Clock as _, real::RealClock};
 use tokio::{
     sync::mpsc,
     task::{AbortHandle, JoinSet},
@@ -105,7 +106,11 @@ impl Streams {
         let process = self.process.clone();
 
         let send = async move {
-            let hello = MemberBatch { hello: Some(local_member.hello(to)), messages: Vec::new() };
+            let hello = MemberBatch {
+                hello: Some(local_member.hello(to)),
+                messages: Vec::new(),
+                clock_ms: Some(RealClock::new().wall_ms()),
+            };
             let request =
                 async { dial(&local_member, to).await?.messages(stream::iter([hello])).await };
             if let Err(status) = request.await {
@@ -174,10 +179,15 @@ async fn stream_messages(
     queued: mpsc::Receiver<Message>,
 ) -> Status {
     let mut hello = Some(local_member.hello(to));
+    let clock = RealClock::new();
     let batches = ReceiverStream::new(queued).ready_chunks(BATCH_MAX).map(move |messages| {
         let messages = messages.into_iter();
         let messages = messages.map(|message| raft_message::raft_to_wire(message, KeyRange::all()));
-        MemberBatch { hello: hello.take(), messages: messages.collect() }
+        MemberBatch {
+            hello: hello.take(),
+            messages: messages.collect(),
+            clock_ms: Some(clock.wall_ms()),
+        }
     });
     let request = async { dial(local_member, to).await?.messages(batches).await };
     match request.await {

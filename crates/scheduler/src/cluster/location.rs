@@ -86,7 +86,7 @@ fn label_value<'a>(store: &'a Store, label: &str) -> Option<&'a str> {
 
 /// Returns the host part of an address. In-process stores have distinct names without a port, so
 /// each counts as its own host.
-fn host(address: &str) -> &str {
+pub(crate) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod arbitrary;
+mod clocks;
 mod etcd;
 mod golden;
 mod maintenance;

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use client::scheduler::Scheduler;
 use eventually::eventually;
-use proto::pdpb;
+use proto::{internal::SyncSettingsRequest, pdpb};
 use server::{Config, Roles, Server, StartError, config::EngineKind};
 use testkit::http::http;
 use tonic::Code;
@@ -94,6 +94,26 @@ pub(crate) async fn start_three(test: u8) -> [Server; 3] {
     let leader = members.iter().position(|member| url(member) == leader[0]).unwrap();
     members.swap(0, leader);
     members
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_outvote_and_name_a_wrong_clock() {
+    let join = |config: &mut Config| config.scheduler.join = vec![address(0, 8)];
+    let first = start(&address(0, 8), |_| {}).await.unwrap();
+    let servers = [first, start(&address(0, 9), join).await.unwrap()];
+    drop(bootstrap(&servers[0]).await);
+    let client = Scheduler::new([url(&servers[0])], Duration::from_secs(60)).unwrap();
+
+    let clocks = async || {
+        let poll =
+            SyncSettingsRequest { store_id: 1, clock_ms: Some(u64::MAX), ..Default::default() };
+        client.sync_settings(poll).await.unwrap();
+        let (_, body) = http(servers[0].ready().scheduler, "GET", "/pd/api/v1/faults", "").await;
+        serde_json::from_str::<serde_json::Value>(&body).unwrap()["clocks"].take()
+    };
+    let has_no_offset = |clocks: &serde_json::Value| clocks["timestamp_offset_ms"] == 0;
+    let clocks = eventually("a majority agrees on the time", clocks, has_no_offset).await;
+    assert!(clocks["node_offsets_ms"]["127.0.0.1:20001"].as_i64().unwrap() > 1_000_000);
 }
 
 #[tokio::test(flavor = "multi_thread")]

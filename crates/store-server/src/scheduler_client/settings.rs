@@ -17,6 +17,7 @@ use rpc::{
     process::Process,
     timer,
 };
+use runtime::{Clock as _, real::RealClock};
 use storage::Storage;
 use tokio::{sync::Mutex, time::Instant};
 use types::{Code, StoreId};
@@ -165,8 +166,15 @@ impl SchedulerClient {
         report: Option<SettingsReport>,
         standby_token: u64,
     ) -> Result<SyncSettingsResponse> {
-        let mut request =
-            SyncSettingsRequest { cluster_id: 0, store_id: store.0, report, standby_token };
+        // The poll also carries the clock, because heartbeats are too rare for the TSO.
+        let clock_ms = Some(RealClock::new().wall_ms());
+        let mut request = SyncSettingsRequest {
+            cluster_id: 0,
+            store_id: store.0,
+            report,
+            standby_token,
+            clock_ms,
+        };
         Ok(match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;

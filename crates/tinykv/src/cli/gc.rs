@@ -138,7 +138,9 @@ async fn describe_holder(
         Some(name) => state.keyspace_holder_below(name, target),
         None => state.holder_below(target),
     };
-    holder.map(Holder::describe)
+    // Apart from barriers, only a forward step of the timestamps holds a safe point back.
+    let skipped = "a recent outage or clock step, or a barrier that has just ended";
+    Some(holder.map_or_else(|| skipped.to_owned(), Holder::describe))
 }
 
 /// Returns `gc.life-time`, unless another collector manages the keys.

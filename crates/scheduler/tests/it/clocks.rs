@@ -1,0 +1,171 @@
+//! Tests of timestamps and GC under clock changes. The simulator covers failovers and outages.
+
+use std::time::Duration;
+
+use scheduler::{ClockSource, Now, Record, Scheduler, Store};
+use types::{ApiMode, ClusterId, FeatureLevel, Seen, StoreId, TimeStamp};
+
+const HOUR_MS: i64 = 3_600_000;
+
+/// A scheduler and two stores, each on its own machine.
+struct Cluster {
+    core: Scheduler,
+    elapsed_ms: u64,
+    /// The error of each clock, starting with the scheduler's.
+    errors_ms: [i64; 3],
+}
+
+impl Cluster {
+    fn new() -> Cluster {
+        let store = |id| Store { id: StoreId(id), address: format!("s{id}:1"), ..Store::default() };
+        let records = [
+            Record::Created { cluster_id: ClusterId(7), api_mode: ApiMode::V2 },
+            Record::Bootstrapped,
+            Record::LevelRaised(FeatureLevel::NEWEST),
+            Record::StorePut(store(1)),
+            Record::StorePut(store(2)),
+            Record::KeyspaceGc { id: 1, state: Default::default() },
+        ];
+        let core = Scheduler::recover(records, Default::default()).unwrap();
+        let mut cluster = Cluster { core, elapsed_ms: 0, errors_ms: [0; 3] };
+        cluster.run(5);
+        cluster
+    }
+
+    fn clock_ms(&self, machine: usize) -> u64 {
+        self.elapsed_ms.saturating_add_signed(1000 * HOUR_MS + self.errors_ms[machine])
+    }
+
+    fn now(&self) -> Now {
+        Now { monotonic: Duration::from_millis(self.elapsed_ms), wall_ms: self.clock_ms(0) }
+    }
+
+    fn ts(&mut self) -> TimeStamp {
+        self.core.tso(self.now(), 1).unwrap().value
+    }
+
+    /// Returns how far a timestamp is ahead of the true time.
+    fn error_ms(&mut self) -> i64 {
+        (self.ts().physical_ms() - self.elapsed_ms).cast_signed() - 1000 * HOUR_MS
+    }
+
+    fn report_clocks(&mut self) {
+        for id in [1, 2] {
+            let source = ClockSource::Store(StoreId(id as u64));
+            self.core.report_clock(self.now(), source, Some(self.clock_ms(id)));
+        }
+    }
+
+    fn run(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.elapsed_ms += 1000;
+            self.report_clocks();
+            self.core.tick(self.now());
+            self.ts();
+        }
+    }
+
+    fn reopen(&mut self) {
+        self.core = Scheduler::recover(self.core.snapshot(), self.core.position()).unwrap();
+    }
+
+    /// Restarts all nodes, so that the stores know only a loose bound on their timestamps.
+    fn restart(&mut self) {
+        let timestamp_bound = TimeStamp::compose(self.ts().physical_ms() + 60_000, 0);
+        self.reopen();
+        self.core.start_id_tso_recovery(self.now());
+        self.report_clocks();
+        for id in [1, 2] {
+            let seen = Seen { timestamp_bound, ..Seen::default() };
+            let _ = self.core.report_seen(self.now(), StoreId(id), seen).unwrap();
+        }
+    }
+}
+
+#[test]
+fn restarts_do_not_add_to_the_offset() {
+    for error_ms in [0, -HOUR_MS] {
+        let mut cluster = Cluster::new();
+        cluster.errors_ms = [error_ms; 3];
+        for _ in 0..20 {
+            cluster.run(5);
+            cluster.restart();
+            assert!(cluster.error_ms() <= 3_100, "{error_ms}: {}", cluster.error_ms());
+        }
+    }
+}
+
+#[test]
+fn timestamps_follow_only_a_lasting_majority() {
+    let mut cluster = Cluster::new();
+    cluster.errors_ms = [HOUR_MS, 0, 0];
+    cluster.run(100);
+    assert_eq!(cluster.error_ms(), 0);
+    assert_eq!(cluster.core.clock_offsets_ms(cluster.now())[""], HOUR_MS);
+
+    cluster.errors_ms = [0, HOUR_MS, HOUR_MS];
+    cluster.run(2);
+    assert!(!cluster.core.clock_offsets_ms(cluster.now()).contains_key(""), "may be a delay");
+    cluster.run(8);
+    assert_eq!(cluster.core.clock_offsets_ms(cluster.now())[""], -HOUR_MS);
+    assert_eq!(cluster.core.timestamp_offset_ms(cluster.now()), Some(-HOUR_MS));
+    cluster.run(20);
+    assert_eq!(cluster.error_ms(), HOUR_MS);
+}
+
+#[test]
+fn step_of_an_idle_tso_survives_a_restart() {
+    let mut cluster = Cluster::new();
+    cluster.errors_ms = [HOUR_MS; 3];
+    while cluster.core.time_steps().is_empty() && cluster.elapsed_ms < 60_000 {
+        cluster.elapsed_ms += 1000;
+        cluster.report_clocks();
+        cluster.core.tick(cluster.now());
+    }
+
+    cluster.errors_ms = [0; 3];
+    cluster.reopen();
+    assert!(cluster.ts().physical_ms() >= cluster.core.time_steps()[0].end_ms);
+}
+
+#[test]
+fn long_outage_needs_a_majority_of_the_nodes_that_can_report() {
+    let mut cluster = Cluster::new();
+    cluster.errors_ms[0] = HOUR_MS;
+    cluster.reopen();
+    assert!(cluster.error_ms().abs() <= 3_000);
+    assert_eq!(cluster.core.timestamp_offset_ms(cluster.now()), None);
+
+    cluster.reopen();
+    for id in [1, 2] {
+        cluster.core.report_clock(cluster.now(), ClockSource::Store(StoreId(id)), None);
+    }
+    assert_eq!(cluster.error_ms(), HOUR_MS, "older stores should have no vote");
+}
+
+#[test]
+fn clock_steps_age_neither_versions_nor_barriers() {
+    let mut cluster = Cluster::new();
+    let version = cluster.ts();
+    let _ = cluster.core.put_gc_barrier(cluster.now(), b"job", 3600, TimeStamp::MAX).unwrap();
+    for step in 1..=40 {
+        cluster.errors_ms = [step * HOUR_MS; 3];
+        cluster.run(25);
+        cluster.restart();
+        cluster.run(5);
+    }
+    assert_eq!(cluster.core.time_steps().len(), 32);
+    assert_eq!(cluster.core.gc_state(cluster.now()).unwrap().value.barriers.len(), 1);
+
+    // The version is 1,200 seconds old.
+    let now = cluster.now();
+    let target = TimeStamp::compose(cluster.ts().physical_ms() - 1_205_000, 0);
+    let core = &mut cluster.core;
+    for safe_point in [
+        core.update_gc_safe_point(now, target).unwrap().value,
+        core.advance_txn_safe_point(now, target).unwrap().value.new,
+        core.advance_keyspace_txn_safe_point(now, 1, target).unwrap().value.new,
+    ] {
+        assert!(safe_point < version && safe_point.physical_ms() > version.physical_ms() - 100_000);
+    }
+}
