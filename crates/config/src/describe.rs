@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use super::{Config, Loaded, Origin, SETTINGS, Setting, load::find};
+use super::{Config, Loaded, Origin, SETTINGS, Setting, load::find, master_keys::KeySource};
 
 /// The origin that is reported for a value that a program assigned to a field of [`Config`].
 const SET_BY_PROGRAM: &str = "set by the program";
@@ -29,7 +29,10 @@ pub struct SettingInfo {
 /// The origins of a [`Config`]'s values. All `Origins` are equal, so they do not affect whether two
 /// configurations are equal.
 #[derive(Clone, Default)]
-pub struct Origins(Arc<BTreeMap<&'static str, (String, Origin)>>);
+pub struct Origins {
+    values: Arc<BTreeMap<&'static str, (String, Origin)>>,
+    pub(crate) keys: KeySource,
+}
 
 impl PartialEq for Origins {
     fn eq(&self, _: &Origins) -> bool {
@@ -62,7 +65,7 @@ impl Config {
     /// Returns the origin of a setting's value, or `None` if a program has set the value.
     pub(super) fn origin(&self, setting: &Setting) -> Option<Origin> {
         let value = (setting.to_text)(self);
-        match self.origins.0.get(setting.name) {
+        match self.origins.values.get(setting.name) {
             Some((recorded, origin)) => (*recorded == value).then(|| origin.clone()),
             None => ((setting.to_text)(&Config::default()) == value).then_some(Origin::Default),
         }
@@ -84,7 +87,7 @@ impl Config {
     /// Records the origin of a setting's current value.
     pub(super) fn record_origin(&mut self, name: &'static str, origin: Origin) {
         let value = (find(name).expect("setting should exist").to_text)(self);
-        Arc::make_mut(&mut self.origins.0).insert(name, (value, origin));
+        Arc::make_mut(&mut self.origins.values).insert(name, (value, origin));
     }
 
     /// Records that the settings that differ from `base` were derived from it for `server`.
@@ -93,7 +96,7 @@ impl Config {
             let value = (setting.to_text)(&self);
             if value != (setting.to_text)(base) {
                 let origin = Origin::Detected(format!("derived for {server} of this process"));
-                Arc::make_mut(&mut self.origins.0).insert(setting.name, (value, origin));
+                Arc::make_mut(&mut self.origins.values).insert(setting.name, (value, origin));
             }
         }
         self
@@ -106,7 +109,7 @@ impl Loaded {
         let rows = self.rows().map(|(name, value, origin)| (name, (value, origin)));
         let mut origins = BTreeMap::new();
         origins.extend(rows);
-        self.config.origins = Origins(Arc::new(origins));
+        self.config.origins.values = Arc::new(origins);
     }
 }
 

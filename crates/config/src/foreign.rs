@@ -5,6 +5,8 @@
 //! not prevent startup. The exception is a setting that would be unsafe to ignore, such as an
 //! access restriction or a member list.
 
+mod encryption;
+
 use std::time::Duration;
 
 use types::{
@@ -12,6 +14,7 @@ use types::{
     parse::{self, ByteSize, address},
 };
 
+pub(crate) use self::encryption::EncryptionSettings;
 use super::{Input, Origin, Problem, SETTINGS, Setting, load::find};
 
 /// TiKV's name for `node.labels`. Under both names, the value is a table.
@@ -20,10 +23,6 @@ pub(crate) const LABELS: &str = "server.labels";
 /// The TiKV and PD setting that lists the accepted certificate common names. PD's configuration
 /// template includes this setting even though the template does not enable TLS.
 pub(crate) const ALLOWED_NAMES: &str = "security.cert-allowed-cn";
-
-/// The TiKV and PD setting that enables encryption at rest. tinykv has only one cipher, so any method
-/// merely requires a key file.
-pub(crate) const ENCRYPTION_METHOD: &str = "security.encryption.data-encryption-method";
 
 /// The result of translating a setting.
 pub(crate) enum Translation {
@@ -184,19 +183,6 @@ fn reject_unsafe(name: &str, input: &Input) -> Option<Translation> {
         ALLOWED_NAMES if is_set(input) && !means_unset(input) => {
             let message = format!("{name} is not supported, use security.roles-path instead");
             (message, "add the line \"NAME\" = \"peer\" to the roles file for each allowed name")
-        }
-        ENCRYPTION_METHOD
-            if is_set(input) && !matches!(input, Input::Text(method) if method == "plaintext") =>
-        {
-            let message = format!("{name} is set, but there is no key file");
-            (message, "create one with `tinykv key new FILE`, and set security.encryption.key-file")
-        }
-        "security.encryption.master-key.type" | "security.encryption.previous-master-key.type" => {
-            if !matches!(input, Input::Text(kind) if kind != "file" && kind != "plaintext") {
-                return Some(Translation::NotSet);
-            }
-            let message = format!("{name} must be \"file\", because tinykv has no KMS client");
-            (message, "have your secret manager write the key to security.encryption.key-file")
         }
         "security.ca" | "security.cert" | "security.key" if is_set(input) => {
             let message = format!("{name} is not supported and would not enable TLS");

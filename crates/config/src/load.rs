@@ -315,9 +315,7 @@ pub(super) struct Layers {
     /// Problems with the [`foreign::ALLOWED_NAMES`] setting. They become errors only if TLS is
     /// enabled.
     allowed_names: Vec<Problem>,
-    /// Problems with the [`foreign::ENCRYPTION_METHOD`] setting. They become errors only if there is no
-    /// key file.
-    encryption_method: Vec<Problem>,
+    encryption: foreign::EncryptionSettings,
 }
 
 impl Layers {
@@ -355,12 +353,16 @@ impl Layers {
             ignored: foreign::IgnoredSettings::default(),
             time_to_live: None,
             allowed_names: Vec::new(),
-            encryption_method: Vec::new(),
+            encryption: foreign::EncryptionSettings::default(),
         }
     }
 
     /// Applies one value from one source, recording an error or warning if necessary.
     fn apply(&mut self, name: &str, input: &Input, origin: Origin) {
+        if self.encryption.record(name, input, &origin) {
+            return;
+        }
+
         let (setting, input) = match foreign::translate(name, input) {
             foreign::Translation::Native { setting, input } => (setting, input),
             foreign::Translation::NotSet => return,
@@ -386,7 +388,6 @@ impl Layers {
                 };
                 return match name {
                     foreign::ALLOWED_NAMES => self.allowed_names.push(problem),
-                    foreign::ENCRYPTION_METHOD => self.encryption_method.push(problem),
                     _ => self.errors.push(problem),
                 };
             }
@@ -433,9 +434,11 @@ impl Layers {
             }
         }
 
-        if !self.config.security.encrypts_data() {
-            self.errors.append(&mut self.encryption_method);
-        }
+        let security = &self.config.security;
+        let (scope, warnings) = self.encryption.scope(security);
+        self.errors.extend(self.encryption.errors(security));
+        self.warnings.extend(warnings);
+        self.config.origins.keys.loaded = (security.encryption_key_file.clone(), scope);
 
         self.config.normalize_addresses();
         self.derive();

@@ -1,53 +1,12 @@
-//! Loads the TLS certificates and the master keys named in the `[security]` section.
+//! Loads the TLS certificates named in the `[security]` section.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use encryption::MasterKeys;
 use tls::{Files, Security};
 use types::Code;
 
-use super::{Config, SecuritySettings};
+use super::SecuritySettings;
 use crate::StartError;
-
-impl Config {
-    /// Loads the keys that encrypt the data directory. There are none without
-    /// `security.encryption.key-file`, or if the data is kept in memory.
-    ///
-    /// # Errors
-    /// Returns an error if a key file is unreadable or invalid, or is inside the data directory.
-    pub fn master_keys(&self) -> Result<MasterKeys, StartError> {
-        let mut keys = MasterKeys::default();
-        if !self.security.encrypts_data() || self.is_in_memory() {
-            return Ok(keys);
-        }
-
-        let files = [
-            ("security.encryption.key-file", &self.security.encryption_key_file),
-            ("security.encryption.previous-key-file", &self.security.encryption_previous_key_file),
-        ];
-        for (setting, path) in files.into_iter().filter(|(_, path)| !path.as_os_str().is_empty()) {
-            let invalid = |reason: String, remedy: &str| {
-                let message = format!("{setting}: {} {reason}", path.display());
-                StartError::new(Code::InvalidSetting, message).with_remedy(remedy.to_owned())
-            };
-            if is_inside(path, &self.node.data_dir) {
-                let reason = "is inside the data directory, so a copy of the data would reveal it";
-                return Err(invalid(reason.to_owned(), "move the key file to another disk"));
-            }
-
-            let remedy = "check the path and its permissions; only for data that is not encrypted \
-                          yet, create a key with `tinykv key new FILE`";
-            let read = MasterKeys::read(path).map_err(|error| invalid(error.to_string(), remedy));
-            keys = keys.followed_by(read?);
-        }
-        Ok(keys)
-    }
-}
-
-fn is_inside(file: &Path, dir: &Path) -> bool {
-    let resolved = file.canonicalize().and_then(|file| Ok((file, dir.canonicalize()?)));
-    resolved.is_ok_and(|(file, dir)| file.starts_with(dir))
-}
 
 impl SecuritySettings {
     /// Returns whether `security.encryption.key-file` is set.

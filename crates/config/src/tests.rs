@@ -418,6 +418,12 @@ cert = \"a.pem\"
 }
 
 #[test]
+fn leftover_kms_settings_only_warn_while_encryption_is_off() {
+    let loaded = load(with_file("[security.encryption.master-key]\ntype = \"kms\"\n")).unwrap();
+    assert!(report(&loaded.warnings).contains("no KMS client"));
+}
+
+#[test]
 fn accepts_the_file_based_master_keys_of_tikv() {
     let text = "[security.encryption]\ndata-encryption-method = \"aes256-ctr\"\n\
                 [security.encryption.master-key]\ntype = \"file\"\npath = \"/new\"\n\

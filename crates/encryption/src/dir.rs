@@ -67,6 +67,11 @@ impl DirKeys {
         &self.keyring
     }
 
+    /// Returns the fingerprint of the master key that the directory needs, if it is encrypted.
+    pub fn master_key(&self) -> Option<String> {
+        self.set.lock().as_ref()?.master().newest_fingerprint()
+    }
+
     /// Returns whether the directory may still hold plaintext or data with an older key.
     pub fn has_old_keys(&self) -> bool {
         self.set.lock().as_ref().is_some_and(KeySet::has_old_keys)

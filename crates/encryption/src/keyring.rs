@@ -7,6 +7,9 @@
 //! The cipher is AES-256-GCM. Its key is derived from a data key and the salt, and its nonce is the
 //! counter. A keyring draws its salts at random, and never stores or restores its counter. A nonce
 //! therefore cannot repeat after a crash, or in a copy of a directory.
+//!
+//! Nonces do repeat in a copy of the process's memory, such as a VM snapshot that is resumed twice. A
+//! process cannot reliably detect that, so docs/operating/encryption.md rules it out.
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -117,6 +117,11 @@ impl MasterKeys {
         self.secrets.iter().map(|secret| hex::lower(&fingerprint(secret))).collect()
     }
 
+    /// Returns the fingerprint of the newest key, if there is a key.
+    pub fn newest_fingerprint(&self) -> Option<String> {
+        self.fingerprints().into_iter().next()
+    }
+
     /// Returns the newest key's fingerprint, and a keyring with that key.
     pub(crate) fn newest_keyring(&self) -> Result<(Fingerprint, Keyring)> {
         let secret = self.secrets.first().ok_or(Error::NoKey)?;

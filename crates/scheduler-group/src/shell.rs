@@ -159,7 +159,7 @@ struct Inner {
     shared: Arc<Shared>,
     cluster_id: ClusterId,
     member_id: u64,
-    is_encrypted: bool,
+    master_key: Option<String>,
     log_writer: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -260,8 +260,8 @@ impl SchedulerHandle {
         })?;
 
         let log_writer = Mutex::new(Some(log_writer));
-        let is_encrypted = !options.master_keys.is_empty();
-        let inner = Inner { shared, cluster_id, member_id, is_encrypted, log_writer };
+        let master_key = options.master_keys.newest_fingerprint();
+        let inner = Inner { shared, cluster_id, member_id, master_key, log_writer };
         Ok(SchedulerHandle { inner: Arc::new(inner) })
     }
 
@@ -295,7 +295,12 @@ impl SchedulerHandle {
     /// Returns whether this member's data directory is encrypted. All its files then have the newest
     /// key.
     pub fn is_encrypted(&self) -> bool {
-        self.inner.is_encrypted
+        self.inner.master_key.is_some()
+    }
+
+    /// Returns the fingerprint of the master key that this member's data directory needs.
+    pub fn master_key(&self) -> Option<String> {
+        self.inner.master_key.clone()
     }
 
     /// Returns how long a write to this member's disk takes, if the disk is slow or hung.
@@ -366,6 +371,14 @@ impl SchedulerHandle {
             {
                 let _ = member.put_member(Member { address: address.to_owned(), ..known })?;
             }
+            Ok(())
+        });
+    }
+
+    /// Records another node's wall clock (see [`Scheduler::report_clock`]).
+    pub fn report_clock(&self, source: scheduler::ClockSource, clock_ms: Option<u64>) {
+        self.inner.shared.input(|member, now| {
+            member.report_clock(now, source, clock_ms);
             Ok(())
         });
     }

@@ -45,7 +45,7 @@ use crate::{
     gc::Collector,
     http_api,
     members::{self, Forwarder, LocalMember, MembersService, join::JoiningService},
-    monitoring::{member_disk, metrics::ClusterMetrics, store_states},
+    monitoring::{clocks, member_disk, metrics::ClusterMetrics, store_states},
     recovery::{self, quorum_loss::QuorumRecovery},
     service::{
         etcd::EtcdService,
@@ -152,6 +152,7 @@ impl SchedulerNode {
         let max_replicas = u32::try_from(config.replication.max_replicas).unwrap_or(u32::MAX);
         let pd = PdService::new(scheduler.clone(), cluster_id, member, max_replicas, process);
         tasks.spawn(push_operator_steps(pd.clone(), process.clone()).boxed());
+        tasks.spawn(clocks::run(scheduler.clone(), process.clone()).boxed());
         tasks.spawn(member_disk::run(scheduler.clone(), process.clone()).boxed());
         tasks.spawn(store_states::run(scheduler.clone(), process.clone()).boxed());
         let settings = Settings::new(scheduler.clone(), Arc::clone(config));
@@ -172,9 +173,8 @@ impl SchedulerNode {
             tasks.spawn(collector.clone().run(scheduler, member, addr, process.clone()).boxed());
         }
 
-        let guard = Guard::new(config, &address);
         let mut services =
-            build_services(&pd, &placement, &local_member, collector, guard, process, tasks);
+            build_services(&pd, &placement, &local_member, collector, config, process, tasks);
         if addr.is_some() {
             let web = mount(config, &pd, process, tasks);
             services.http = http_api::explain_unsupported(services.http.merge(web));
@@ -252,7 +252,7 @@ fn build_services(
     placement: &PlacementService,
     local_member: &LocalMember,
     collector: Collector,
-    guard: Guard,
+    config: &Config,
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> SchedulerMux {
@@ -263,6 +263,9 @@ fn build_services(
     let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
     let readiness = Arc::new(members::Readiness::new(local_member.clone()));
     let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]), readiness);
+    let guard = Guard::new(config, &pd.member().client_address);
+    let keys = config::KeyWatch::new(config, scheduler.master_key());
+    let members = MembersService::new(local_member.clone(), keys.clone(), process.phase());
     let etcd = EtcdService::new(pd.clone(), process);
     let groups = ResourceGroupService::new(pd.clone(), etcd.clone(), process);
 
@@ -278,11 +281,11 @@ fn build_services(
         etcd_maintenance: MaintenanceServer::new(etcd),
         placement: PlacementServer::new(placement.clone()),
         recovery: RegionsRecoveryServer::new(RegionsRecoveryService(recovery.clone())),
-        members: MembersServer::new(MembersService::new(local_member.clone(), process.phase()))
-            .max_decoding_message_size(members::MESSAGE_BYTES_MAX),
+        members: MembersServer::new(members).max_decoding_message_size(members::MESSAGE_BYTES_MAX),
         health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
         http: http_api::router(probes, pd.clone(), recovery)
             .layer(axum::Extension(collector))
+            .layer(axum::Extension(keys))
             .layer(axum::Extension(placement.settings.clone())),
         forward: Forwarder::new(pd.clone()),
         guard,

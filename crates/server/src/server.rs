@@ -132,7 +132,7 @@ impl Server {
     ) -> BoxFuture<'static, Result<Server, StartError>> {
         Box::pin(async move {
             check_data_dir(&config)?;
-            crate::check_master_keys(&config)?;
+            crate::check_master_keys(&config, roles)?;
             let config = Arc::new(config);
             let access = Access::open(&config.security, config.storage.api)?;
 

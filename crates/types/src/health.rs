@@ -55,6 +55,11 @@ pub struct HealthReport {
     /// The size of the files that do not have the newest encryption key yet, or `None` if the store
     /// is not encrypted.
     pub stale_key_bytes: Option<u64>,
+    /// The fingerprint of the master key that the data directory needs. Empty if the store is not
+    /// encrypted, or runs a release that does not report it.
+    pub master_key: String,
+    /// The fingerprints in the store's key files, newest first. Empty if a file is unreadable.
+    pub listed_keys: Vec<String>,
 }
 
 impl HealthReport {

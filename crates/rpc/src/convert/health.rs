@@ -29,6 +29,8 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
         is_backlogged: report.is_backlogged,
         is_forwarded: report.is_forwarded,
         stale_key_bytes: report.stale_key_bytes,
+        master_key: report.master_key.clone(),
+        listed_keys: report.listed_keys.clone(),
     }
 }
 
@@ -53,6 +55,8 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
     report.is_backlogged = health.is_backlogged;
     report.is_forwarded = health.is_forwarded;
     report.stale_key_bytes = health.stale_key_bytes;
+    report.master_key.clone_from(&health.master_key);
+    report.listed_keys.clone_from(&health.listed_keys);
     report
 }
 
@@ -77,6 +81,8 @@ mod tests {
             is_backlogged: true,
             is_forwarded: true,
             stale_key_bytes: Some(0),
+            master_key: "old".to_owned(),
+            listed_keys: vec!["new".to_owned()],
         };
         assert_eq!(to_proto(&from_proto(&health)), health);
         assert_eq!(from_proto(&StoreHealth::default()), HealthReport::default());

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use axum::{Json, extract::State};
+use axum::{Extension, Json, extract::State};
+use config::KeyWatch;
 use futures_util::future::join_all;
-use health::{Encryption, Faults, StoreFaults};
+use health::{Encryption, Faults, NodeKeys, StoreFaults};
 use scheduler::{LogPosition, Response, Scheduler, StoreFilter, StoreInfo};
 
 use super::{ApiError, call_core};
@@ -19,14 +20,17 @@ use crate::{
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Lists the faults. Does not wait for durability, because this member's disk may hang.
-pub(super) async fn list(State(pd): State<PdService>) -> Result<Json<Faults>, ApiError> {
-    let disks = member_disks(&pd, &pd.members()?.0).await;
+pub(super) async fn list(
+    State(pd): State<PdService>,
+    Extension(keys): Extension<KeyWatch>,
+) -> Result<Json<Faults>, ApiError> {
+    let disks = member_disks(&pd, &keys, &pd.members()?.0).await;
     let mut scheduler_disk_delay_ms = BTreeMap::new();
     for (id, disk) in disks.iter().filter(|(_, disk)| disk.delay_ms > 0) {
         scheduler_disk_delay_ms.insert(*id, disk.delay_ms);
     }
 
-    let faults = call_core(&pd, |scheduler, _| {
+    let faults = call_core(&pd, |scheduler, now| {
         let stores = scheduler.all_stores(StoreFilter::ExceptTombstone)?.value;
         let encryption = encryption(&stores, &disks);
         let mut faulty = BTreeMap::new();
@@ -37,6 +41,7 @@ pub(super) async fn list(State(pd): State<PdService>) -> Result<Json<Faults>, Ap
         let regions = scheduler.regions_without_intact_replica();
         let value = Faults {
             stores: faulty,
+            clocks: crate::monitoring::clocks::report(scheduler, now),
             scheduler_disk_delay_ms,
             regions_without_intact_replica: regions.iter().map(|id| id.0).collect(),
             encryption,
@@ -64,10 +69,13 @@ fn encryption(stores: &[StoreInfo], members: &BTreeMap<u64, MemberDisk>) -> Opti
     for info in stores {
         if let Some(stats) = &info.stats {
             encryption.stores.insert(info.store.id.0, stats.health.stale_key_bytes);
+            let keys = NodeKeys::new(&stats.health.master_key, &stats.health.listed_keys);
+            encryption.store_keys.extend(keys.map(|keys| (info.store.id.0, keys)));
         }
     }
     for (id, disk) in members {
         encryption.schedulers.insert(*id, disk.is_encrypted.then_some(0));
+        encryption.scheduler_keys.extend(disk.keys.clone().map(|keys| (*id, keys)));
     }
     encryption.is_in_use().then_some(encryption)
 }
@@ -77,21 +85,31 @@ struct MemberDisk {
     /// The duration of a write if the disk is slow or hung, and otherwise 0.
     delay_ms: u64,
     is_encrypted: bool,
+    keys: Option<NodeKeys>,
 }
 
 /// Asks each member about its disk. Omits the members that do not respond in time.
-async fn member_disks(pd: &PdService, members: &[Member]) -> BTreeMap<u64, MemberDisk> {
+async fn member_disks(
+    pd: &PdService,
+    watch: &KeyWatch,
+    members: &[Member],
+) -> BTreeMap<u64, MemberDisk> {
     let disks = members.iter().map(|member| async {
         if member.id == pd.member().id {
             let delay_ms = member_disk::delay_ms(pd.scheduler());
             let is_encrypted = pd.scheduler().is_encrypted();
-            return Some((member.id, MemberDisk { delay_ms, is_encrypted }));
+            watch.refresh().await;
+            let keys = NodeKeys::new(&watch.master_key(), &watch.listed_keys());
+            return Some((member.id, MemberDisk { delay_ms, is_encrypted, keys }));
         }
 
         let call = introduce(&member.client_address, pd.security());
         let response = tokio::time::timeout(MEMBER_TIMEOUT, call).await.ok()??;
-        let disk =
-            MemberDisk { delay_ms: response.disk_delay_ms, is_encrypted: response.is_encrypted };
+        let disk = MemberDisk {
+            delay_ms: response.disk_delay_ms,
+            is_encrypted: response.is_encrypted,
+            keys: NodeKeys::new(&response.master_key, &response.listed_keys),
+        };
         (response.member_id == member.id).then_some((member.id, disk))
     });
     let mut by_member = BTreeMap::new();

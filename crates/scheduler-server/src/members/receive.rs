@@ -1,6 +1,7 @@
 //! The `Members` gRPC service. It receives Raft messages and snapshots from other members, and
 //! handles requests to add or remove a member or to transfer leadership.
 
+use config::KeyWatch;
 use futures_util::StreamExt;
 use proto::internal::{
     IntroduceRequest, IntroduceResponse, MemberBatch, MemberDone, MemberHello, MemberRequest,
@@ -11,7 +12,7 @@ use rpc::{
     convert::{self, raft_message},
     net::listen::{self, Phase},
 };
-use scheduler::Error;
+use scheduler::{ClockSource, Error};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::{Bytes, Code};
@@ -23,12 +24,17 @@ use crate::service::pd::status;
 #[derive(Clone, Debug)]
 pub(crate) struct MembersService {
     local_member: LocalMember,
+    keys: KeyWatch,
     phase: watch::Receiver<Phase>,
 }
 
 impl MembersService {
-    pub(crate) fn new(local_member: LocalMember, phase: watch::Receiver<Phase>) -> MembersService {
-        MembersService { local_member, phase }
+    pub(crate) fn new(
+        local_member: LocalMember,
+        keys: KeyWatch,
+        phase: watch::Receiver<Phase>,
+    ) -> MembersService {
+        MembersService { local_member, keys, phase }
     }
 
     /// Validates the hello message that opens a stream. The sender must be a member of this
@@ -78,7 +84,7 @@ impl MembersService {
         let mut sender = None;
         let mut leadership = self.local_member.scheduler.leadership();
         while let Some(batch) = batches.next().await {
-            let MemberBatch { hello, messages } = batch?;
+            let MemberBatch { hello, messages, clock_ms } = batch?;
             let sender = match &sender {
                 Some(sender) => sender,
                 None => sender.insert(self.accept_hello(hello)?),
@@ -93,6 +99,8 @@ impl MembersService {
                 self.local_member.scheduler.update_member_address(sender.from, &sender.address);
             }
 
+            // Record the clock first, because a vote in this batch may make this member the leader.
+            self.local_member.scheduler.report_clock(ClockSource::Member(sender.from), clock_ms);
             for message in messages {
                 let message = raft_message::raft_from_wire(message).map_err(invalid)?;
                 self.local_member.scheduler.receive(message.0);
@@ -166,6 +174,7 @@ impl Members for MembersService {
         &self,
         _: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceResponse>, Status> {
+        self.keys.refresh().await;
         let cluster_id = self.local_member.scheduler.cluster_id().0;
         let learners = self.local_member.scheduler.inspect(|core| {
             let members = core.state().members().keys().copied();
@@ -182,6 +191,8 @@ impl Members for MembersService {
             member_addresses: self.local_member.addresses(),
             disk_delay_ms: crate::monitoring::member_disk::delay_ms(&self.local_member.scheduler),
             is_encrypted: self.local_member.scheduler.is_encrypted(),
+            master_key: self.keys.master_key(),
+            listed_keys: self.keys.listed_keys(),
             ..IntroduceResponse::default()
         };
         Ok(Response::new(response))

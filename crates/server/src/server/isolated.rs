@@ -66,7 +66,7 @@ impl IsolatedCluster {
         api_source: ApiModeSource,
     ) -> Result<IsolatedCluster, StartError> {
         check_data_dir(config)?;
-        crate::check_master_keys(config)?;
+        crate::check_master_keys(config, crate::Roles::ALL)?;
         let access = Access::open(&config.security, config.storage.api)?;
         let mut monitor = JoinSet::new();
         monitor.spawn(certificates::monitor(access.security.clone()).boxed());

@@ -119,9 +119,10 @@ impl StoreData {
     }
 
     /// Returns the task that completes a key rotation, if the store is encrypted.
-    pub(crate) fn key_rotation(&self) -> Option<KeyRotation> {
+    pub(crate) fn key_rotation(&self, config: &Config) -> Option<KeyRotation> {
         let keys = self.keys.clone()?;
-        Some(KeyRotation::new(keys, self.engine.clone(), self.log.clone(), self.snapshots.clone()))
+        let engine = self.engine.clone();
+        Some(KeyRotation::new(config, keys, engine, self.log.clone(), self.snapshots.clone()))
     }
 }
 
@@ -163,7 +164,12 @@ pub(crate) async fn agree_on_api_mode(
             // An unreadable identity is reported later, when the directory is opened.
             Ok::<_, StartError>(data_dir::read_identity(&*fs, &path).ok().flatten())
         });
-        if found.await?.is_some_and(|found| found.cluster_id != cluster.cluster_id) {
+        if let Some(found) = found.await?.filter(|found| found.cluster_id != cluster.cluster_id) {
+            if let Owner::Store { id, .. } = found.owner {
+                let endpoints = &config.scheduler.endpoints;
+                scheduler.announce_mismatch(endpoints, id, found.cluster_id).await?;
+            }
+
             // A store from another cluster must not choose this cluster's API mode. The cluster ID
             // mismatch is reported later, when the store's data directory is opened.
             return Ok(cluster);

@@ -7,6 +7,7 @@
 
 use std::{
     io::{self, Write as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -155,15 +156,34 @@ fn probe_node(global: &Global, data: Option<PathBuf>) -> Vec<Finding> {
     findings
 }
 
-/// Checks that the key file decrypts the data directory. Reports nothing if neither is encrypted.
+/// Checks that the key files decrypt the data directory and are private. Reports nothing if the node
+/// does not use encryption.
 fn check_encryption(config: &Config) -> Option<Finding> {
     const CHECK: &str = "encryption";
-    if let Err(error) = server::check_master_keys(config) {
-        let remedy = "set security.encryption.key-file to the key file of this node";
-        return Some(Finding::failed(CHECK, error.to_string(), remedy));
+    match server::check_master_keys(config, Roles::ALL).and_then(|()| config.master_keys()) {
+        Ok(keys) if keys.is_empty() => return None,
+        Ok(_) => {}
+        Err(error) => {
+            let remedy = "set security.encryption.key-file to the key file of this node; if the \
+                          directory belongs to a removed node, move it out of the data directory";
+            return Some(Finding::failed(CHECK, error.to_string(), remedy));
+        }
     }
-    let found = "the key file is valid for the data directory";
-    config.security.encrypts_data().then(|| Finding::passed(CHECK, found))
+
+    // The group may read a key, because Kubernetes grants access to a Secret that way.
+    let security = &config.security;
+    for path in [&security.encryption_key_file, &security.encryption_previous_key_file] {
+        let file = path.metadata().ok().filter(std::fs::Metadata::is_file);
+        let mode = file.map_or(0, |file| file.mode() & 0o777);
+        if mode & 0o026 != 0 {
+            let path = path.display();
+            let found = format!("other users can read or change {path} (mode {mode:04o})");
+            let remedy =
+                format!("run `chmod 600 {path}`, and rotate the key if it may have leaked");
+            return Some(Finding::failed(CHECK, found, remedy));
+        }
+    }
+    Some(Finding::passed(CHECK, "the key file is valid for the data directory"))
 }
 
 fn to_text(findings: &[Finding], style: Style) -> String {
@@ -300,7 +320,15 @@ async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding
             round_trips.push(clock.monotonic().saturating_sub(start));
         }
         findings.push(check_round_trip(median(round_trips)));
-        findings.push(check_clock_skew(clock.wall_ms(), scheduler_ms));
+
+        // An offset of the timestamps is not the fault of this machine's clock.
+        let local_ms = clock.wall_ms();
+        let offset_ms = client.timestamp_offset_ms().await?.unwrap_or(0);
+        findings.push(check_clock_skew(local_ms.saturating_add_signed(offset_ms), scheduler_ms));
+    }
+    for found in snapshot.faults.clocks.take().unwrap_or_default().findings() {
+        let remedy = found.separate_remedy().unwrap_or_default();
+        findings.push(Finding::failed("clock", &found.line, remedy));
     }
 
     let problems = Health::of(&snapshot).problems;
@@ -358,12 +386,11 @@ fn check_round_trip(median: Duration) -> Finding {
     }
 }
 
-/// Checks the skew between the local clock and a timestamp from the scheduler. The TSO follows the
-/// scheduler's clock gradually, so a temporary lag of the TSO also shows up as skew.
+/// Checks the skew between the local clock and the clocks of the cluster's machines.
 fn check_clock_skew(local_ms: u64, scheduler_ms: u64) -> Finding {
     let skew_ms = local_ms.abs_diff(scheduler_ms);
     let summary = format!(
-        "the local clock and the cluster's timestamps differ by {}",
+        "the local clock and the cluster's clocks differ by {}",
         output::duration(Duration::from_millis(skew_ms))
     );
     if skew_ms > CLOCK_WARN_MS {

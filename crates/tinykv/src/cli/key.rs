@@ -1,5 +1,7 @@
 //! `tinykv key`: creates and rotates the key files that encrypt data directories and backups.
 
+mod check;
+
 use std::{
     fs::{self, File},
     io::{self, Write as _},
@@ -53,16 +55,36 @@ enum Action {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
+    /// Check whether the older keys in a key file can be discarded.
+    ///
+    /// Lists the nodes and repositories that need each key. Exits with code 0 if none needs an older
+    /// key, and with 8 if one does or if a node's key is unknown. Other clusters, other repositories
+    /// and copies of data directories are not checked.
+    Check {
+        /// Path of the key file.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// Also check the repository in this directory or s3://BUCKET/PREFIX. May be repeated.
+        #[arg(long, value_name = "DIR")]
+        backup: Vec<PathBuf>,
+    },
 }
 
 /// Runs `tinykv key`.
 pub(super) fn run(global: &Global, args: KeyArgs) -> Result<(), CliError> {
-    let (Action::New { file } | Action::Rotate { file } | Action::List { file }) = &args.action;
+    let (Action::New { file }
+    | Action::Rotate { file }
+    | Action::List { file }
+    | Action::Check { file, .. }) = &args.action;
     let new_key = MasterKeys::default().with_new_key();
-    let keys = match args.action {
+    let keys = match &args.action {
         Action::New { .. } => {
             create(file, new_key.to_file().as_bytes()).map_err(|error| write_error(file, error))?;
             new_key
+        }
+        Action::Rotate { .. } if file.exists() && !file.is_file() => {
+            return Err(CliError::usage(format!("{} is not a regular file", file.display()))
+                .with_remedy("save the keys to a file, and rotate that file"));
         }
         Action::Rotate { .. } => {
             let older = read(file)?;
@@ -70,6 +92,7 @@ pub(super) fn run(global: &Global, args: KeyArgs) -> Result<(), CliError> {
             new_key.followed_by(older)
         }
         Action::List { .. } => read(file)?,
+        Action::Check { backup, .. } => return check::run(global, file, backup),
     };
 
     let fingerprints = keys.fingerprints();

@@ -5,11 +5,13 @@
 use std::{
     collections::BTreeMap,
     fs,
+    io::Write as _,
+    os::{fd::AsRawFd as _, unix::fs::PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
 use eventually::eventually_blocking;
-use server::config::Compression;
+use server::config::{Base, Compression, Sources, load};
 use testkit::command::output;
 use tinykv::{Cluster, Config, Db, Key};
 use types::{Code, KeyRange};
@@ -139,9 +141,65 @@ fn db_is_encrypted_in_the_background_and_then_needs_its_key() {
 }
 
 #[test]
-fn key_file_is_private_and_never_replaced() {
-    use std::os::unix::fs::PermissionsExt as _;
+fn only_unambiguous_settings_encrypt_existing_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let key_file = new_key(dir.path(), "data.key");
+    Db::open(dir.path().join("plain")).unwrap().close().unwrap();
+    Db::builder().key_file(&key_file).open(dir.path().join("encrypted")).unwrap().close().unwrap();
 
+    for (name, method, expected) in [
+        ("master-key.path", Some("plaintext"), [false, false, true]),
+        ("master-key.path", None, [false, true, true]),
+        ("master-key.path", Some("aes128-ctr"), [true; 3]),
+        ("key-file", Some("plaintext"), [false, true, true]),
+        ("key-file", None, [true; 3]),
+    ] {
+        let mut settings = vec![format!("security.encryption.{name}={}", key_file.display())];
+        let setting = |method| format!("security.encryption.data-encryption-method={method}");
+        settings.extend(method.map(setting));
+        let mut loaded = load(Sources { settings, ..Sources::new(Base::Dev) }).unwrap();
+
+        let has_keys = ["plain", "new", "encrypted"].map(|data| {
+            loaded.config.node.data_dir = dir.path().join(data);
+            !loaded.config.master_keys().unwrap().is_empty()
+        });
+        assert_eq!(has_keys, expected, "{name} with {method:?}");
+        assert_eq!(loaded.warnings.is_empty(), expected == [true; 3], "{:?}", loaded.warnings);
+    }
+}
+
+#[test]
+fn key_can_come_from_a_pipe() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    let key_file = new_key(dir.path(), "data.key");
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(&fs::read(&key_file).unwrap()).unwrap();
+    drop(writer);
+
+    let pipe = format!("/dev/fd/{}", reader.as_raw_fd());
+    Db::builder().key_file(pipe).open(&data).unwrap().close().unwrap();
+    assert_eq!(Db::open(&data).unwrap_err().code(), Code::EncryptionKey);
+    Db::builder().key_file(key_file).open(&data).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_key_file_that_others_can_access() {
+    let dir = tempfile::tempdir().unwrap();
+    let key_file = new_key(dir.path(), "k");
+    let cluster = Cluster::builder().start().await.unwrap();
+    let endpoints = cluster.endpoints().join(",");
+    let doctor = ["doctor", "-e", &endpoints, "--config", "security.encryption.key-file=k"];
+
+    for (mode, expected) in [(0o440, "the key file is valid"), (0o644, "chmod 600 k")] {
+        fs::set_permissions(&key_file, fs::Permissions::from_mode(mode)).unwrap();
+        let report = output(TINYKV, dir.path(), &doctor).1;
+        assert!(report.contains(expected), "{report}");
+    }
+}
+
+#[test]
+fn key_file_is_private_and_never_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let key = |action| output(TINYKV, dir.path(), &["key", action, "k"]);
     assert_eq!(key("rotate").0, 3);

@@ -47,13 +47,30 @@ pub(super) fn rotate(section: &Section, site: &mut Site) {
     let key_file = site.dir("shell").join("data.key");
     let old_key = fs::read_to_string(&key_file).unwrap();
     site.ok(&in_site(section.command("tinykv key rotate")));
-    assert_eq!(site.ok(&in_site(section.command("tinykv key list"))).lines().count(), 2);
+    let fingerprints = site.ok(&in_site(section.command("tinykv key list")));
+    let (new, old) = fingerprints.trim().split_once('\n').unwrap();
+    let check = in_site(section.command("tinykv key check"));
+
+    // No rotation reaches the directory of a scheduler that the machine no longer runs.
+    for file in ["scheduler/FORMAT", "scheduler/KEYS"] {
+        site.copy(&format!("scheduler-1/sched/{file}"), &format!("store-1/store/{file}"));
+    }
+
     for node in NODES {
         restart_with_key(site, node);
+        if node != "store-3" {
+            wait_for_note(site, "tinykv status", &format!("still needs the old key {old}"));
+            assert_eq!(site.run_at("shell", &check).code, 8);
+        }
     }
+    wait_for_note(site, &check, &format!("{old}  can be discarded"));
+    assert!(site.ok(&check).contains(&format!("{new}  keep: needed by scheduler 1")));
     let new_key = fs::read_to_string(&key_file).unwrap().replace(&old_key, "");
 
     fs::write(&key_file, old_key).unwrap();
+    let status = site.run_at("shell", "tinykv status");
+    assert!(status.out.contains(&format!("master key {new}: scheduler 1")), "{status:?}");
+    wait_for_note(site, &check, &format!("): cannot restart until the key {new} is back"));
     for (node, data) in [("scheduler-1", "sched"), ("store-1", "store")] {
         site.kill(node);
         let before = files(&site.dir(node).join(data));
@@ -78,7 +95,11 @@ pub(super) fn rotate(section: &Section, site: &mut Site) {
 /// Takes full and continuous backups, restores from them, and feeds a standby.
 pub(super) fn backups(section: &Section, site: &mut Site) {
     let command = |prefix| in_site(section.command(prefix));
-    site.ok("tinykv backup plain");
+    let plain = site.run_at("shell", "tinykv backup plain");
+    assert!(
+        plain.code == 0 && plain.err.contains("plaintext, but the cluster is enc"),
+        "{plain:?}"
+    );
     assert!(!marked_files(&site.dir("shell/plain")).is_empty());
     site.remove("shell/plain");
 
@@ -87,6 +108,13 @@ pub(super) fn backups(section: &Section, site: &mut Site) {
     site.ok("tinykv delete CANARY1");
     site.ok(&format!("{} --only-missing", command("tinykv restore")));
     assert_eq!(site.ok("tinykv get CANARY1"), "CANARY\n");
+
+    site.ok("tinykv key rotate backup.key");
+    let check = "tinykv key check backup.key --backup vault";
+    assert_eq!(site.run_at("shell", check).code, 8);
+    assert_eq!(site.run_at("shell", "tinykv backup vault --key-file backup.key").err, "");
+    assert!(site.ok(check).contains("can be discarded"));
+    assert_eq!(site.run_at("shell", "tinykv key check backup.key").code, 8);
 
     let before = files(&site.dir("shell/vault"));
     for key in ["", "--key-file data.key"] {
