@@ -61,6 +61,9 @@ pub enum Error {
     /// No restorable interval contains the requested time.
     #[error("{0}")]
     NotRestorable(String),
+    /// The log does not show whether a range deletion came before the requested time.
+    #[error("{0}")]
+    Inexact(String),
     /// Another process holds the repository's write lock.
     #[error("another backup or prune is writing to {0}")]
     InUse(String),
@@ -99,6 +102,7 @@ impl Error {
             Error::Key { .. } => Code::EncryptionKey,
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) | Error::NotRestorable(_) => Code::BackupNotFound,
+            Error::Inexact(_) => Code::BackupNotFound,
             Error::InUse(_) => Code::BackupInUse,
             Error::Conflict(_) | Error::PolicyConflict(..) | Error::NoDestination(_) => {
                 Code::RestoreOccupied

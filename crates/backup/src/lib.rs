@@ -12,6 +12,7 @@
 //! | `chunker.rs` | content-defined chunk boundaries |
 //! | `manifest.rs` | manifest encoding, and the key ranges still to be backed up |
 //! | `log.rs` | encoding of the change log that a continuous backup writes |
+//! | `clock.rs` | conversion between a log's timestamps and wall-clock time |
 //! | `timeline.rs` | restorable intervals, and the choice of a base for a point in time |
 //! | `target.rs` | key prefix rewriting, and the diff between a backup and a cluster |
 //! | `routes.rs` | mapping of a backup's keyspaces to those of a cluster |
@@ -31,6 +32,7 @@
 
 mod chunk;
 mod chunker;
+mod clock;
 mod error;
 mod log;
 mod manifest;
@@ -52,4 +54,4 @@ pub use shell::{
     follow, prune, rebuild_heads, restore, restore_at, standby, verify, verify_logs, write,
 };
 pub use target::Target;
-pub use timeline::{BaseInfo, Interval, RestorePoint, Timeline, format_time};
+pub use timeline::{BaseInfo, Interval, OnInexact, RestorePoint, Timeline, format_time};

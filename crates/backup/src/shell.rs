@@ -3,16 +3,19 @@
 //! Dropping a future from this module at any point is equivalent to a crash. The next run resumes
 //! the work.
 
+mod audit;
 mod backup;
 mod barrier;
 mod base;
 pub mod copy;
 mod feeds;
 mod follow;
+mod history;
 mod keys;
 mod lease;
 mod log;
 mod log_writer;
+mod metadata;
 mod objects;
 mod overlay;
 mod pairs;
@@ -66,6 +69,7 @@ pub struct Progress {
     steps: AtomicU64,
     completed: AtomicU64,
     bytes: AtomicU64,
+    tso_wait_ms: AtomicU64,
 }
 
 impl Progress {
@@ -73,6 +77,11 @@ impl Progress {
     pub fn get(&self) -> (u64, u64, u64) {
         let read = |number: &AtomicU64| number.load(Ordering::Relaxed);
         (read(&self.completed), read(&self.steps), read(&self.bytes))
+    }
+
+    /// Returns how much longer a copy must wait for the target's TSO, or 0 if it is not waiting.
+    pub fn tso_wait_ms(&self) -> u64 {
+        self.tso_wait_ms.load(Ordering::Relaxed)
     }
 
     fn add_steps(&self, steps: usize) {

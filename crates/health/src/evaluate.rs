@@ -165,8 +165,12 @@ impl Health {
             }
         }
 
+        if let Some(clocks) = &snapshot.faults.clocks {
+            let findings = if clocks.is_critical() { &mut problems } else { &mut notes };
+            findings.extend(clocks.findings());
+        }
         notes.extend(snapshot.faults.eviction_notes());
-        notes.extend(encryption_notes(snapshot).into_iter().map(Finding::without_remedy));
+        notes.extend(crate::encryption::notes(snapshot).into_iter().map(Finding::without_remedy));
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
         notes.extend(decommissioning(snapshot, &counts).map(Finding::without_remedy));
         notes.extend(upgrade_notes(snapshot));
@@ -306,13 +310,6 @@ fn gc_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
             Some(Finding::without_remedy(format!("cannot list the GC barriers: {reason}")))
         }
     })
-}
-
-fn encryption_notes(snapshot: &ClusterSnapshot) -> Vec<String> {
-    let Some(encryption) = &snapshot.faults.encryption else { return Vec::new() };
-    let stores = snapshot.stores.iter().filter(|(store, _)| store.state != StoreState::Tombstone);
-    let ids: Vec<u64> = stores.map(|(store, _)| store.id.0).collect();
-    encryption.notes(&snapshot.members, &ids)
 }
 
 /// Returns a note for each scheduler member that does not vote.

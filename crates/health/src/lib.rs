@@ -12,6 +12,7 @@
 pub mod api;
 mod backups;
 pub mod certificates;
+mod clocks;
 mod encryption;
 mod evaluate;
 mod faults;
@@ -25,7 +26,8 @@ pub mod redact;
 mod snapshot;
 
 pub use backups::{BackupProgress, Backups, StandbyProgress};
-pub use encryption::Encryption;
+pub use clocks::Clocks;
+pub use encryption::{Encryption, KeyUsage, NodeKeys};
 pub use evaluate::{
     Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, node_problems,
 };

@@ -54,6 +54,7 @@
 
 mod balance;
 mod checker;
+mod clocks;
 mod cluster;
 mod config;
 mod error;
@@ -62,6 +63,7 @@ mod events;
 mod eviction;
 mod filter;
 mod gc_state;
+mod history;
 mod id_alloc;
 mod id_tso_recovery;
 mod join;
@@ -96,6 +98,7 @@ mod tso;
 use std::time::Duration;
 
 pub use checker::merge::is_merge_barrier;
+pub use clocks::ClockSource;
 pub use cluster::{
     ClusterConfig, Direction, Fault, HotRegion, Rate, RegionInfo, Store, StoreFilter, StoreInfo,
     StoreRegions, StoreState, StoreStats, Traffic,
@@ -104,7 +107,8 @@ pub use config::{ChangeStyle, ScheduleConfig, SplitThresholds};
 pub use error::{Error, Result};
 pub use events::{Event, Events};
 pub use filter::FilterReason;
-pub use gc_state::{BarrierScope, GcState, KeyspaceGc, SafePointAdvance};
+pub use gc_state::{BarrierScope, GcState, KeyspaceGc, SafePointAdvance, TimeStep};
+pub use history::History;
 pub use id_alloc::IdBatch;
 pub use id_tso_recovery::RecoveryOutcome;
 pub use join::{JoinOutcome, JoinRequest, ProbeResult, Responder};
@@ -114,7 +118,7 @@ pub use level::Levels;
 pub use member::Member;
 pub use metadata::MetadataChange;
 #[cfg(feature = "mutants")]
-pub use mutants::{MUTANTS, MUTANTS_WITH_STORES};
+pub use mutants::{CLOCK_MUTANTS, MUTANTS, MUTANTS_WITH_STORES};
 pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };

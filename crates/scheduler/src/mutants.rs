@@ -40,6 +40,15 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("store_with_peers_becomes_tombstone", "a store becomes a tombstone while it still has peers"),
 ];
 
+/// The mutants that make timestamps or GC lose track of the time.
+pub const CLOCK_MUTANTS: &[(&str, &str)] = &[
+    ("gc_counts_skipped_time", "a clock step lets GC remove young versions"),
+    ("leader_trusts_its_own_clock", "one wrong clock moves the timestamps"),
+    ("replayed_window_sets_the_time", "timestamps lag by the length of an outage"),
+    ("restart_skips_to_store_bound", "each quick restart moves timestamps a minute ahead"),
+    ("timestamps_never_step", "timestamps stay behind clocks that were set forward"),
+];
+
 /// The mutants of store registration and scheduler replication. Detecting them requires real stores
 /// and several scheduler members.
 pub const MUTANTS_WITH_STORES: &[(&str, &str)] = &[
@@ -57,6 +66,7 @@ pub const MUTANTS_WITH_STORES: &[(&str, &str)] = &[
     ),
     ("member_keeps_id_after_disk_loss", "a member that lost its disk votes under its old id"),
     ("new_leader_reuses_id_window", "two leaders allocate the same ids"),
+    ("recovery_ignores_corruption", "recovery keeps a corrupt replica and deletes an intact one"),
     (
         "restore_skips_id_recovery",
         "a restored scheduler allocates ids and timestamps that are already in use",

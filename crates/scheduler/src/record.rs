@@ -19,6 +19,8 @@ use crate::{
 };
 
 /// A single change to the scheduler's persistent state.
+///
+/// State that the stores cannot supply needs a row in `tinykv/cli/recover/lost_state.rs`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// Creates the cluster. This is always the first record and occurs exactly once.

@@ -15,6 +15,7 @@ use types::{
 use crate::{
     ClusterConfig, DispatchedStep, Error, IdBatch, LogPosition, Member, Now, Record, RegionInfo,
     Response, Result, Store, StoreFilter, StoreInfo,
+    clocks::Clocks,
     cluster::{AddressClaim, Cluster, KnownStore, RegionUpdate},
     etcd::Etcd,
     id_alloc::{self, IdAllocator},
@@ -38,6 +39,7 @@ pub struct Scheduler {
     pub(crate) placement: Placement,
     pub(crate) ids: IdAllocator,
     pub(crate) oracle: Oracle,
+    pub(crate) clocks: Clocks,
     /// The state of ID and TSO recovery. It is not persisted, since the stores report again after
     /// every restart.
     pub(crate) id_tso_recovery: IdTsoRecovery,
@@ -112,6 +114,7 @@ impl Scheduler {
             placement: Placement::new(Rng::new(cluster_id.0)),
             ids: IdAllocator::default(),
             oracle: Oracle::default(),
+            clocks: Clocks::default(),
             id_tso_recovery: IdTsoRecovery::default(),
             key_mode_release: None,
             safe_points: SafePoints::default(),
@@ -254,6 +257,7 @@ impl Scheduler {
     /// [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL), and then collect operator steps
     /// with [`take_dispatched_steps`](Scheduler::take_dispatched_steps).
     pub fn tick(&mut self, now: Now) {
+        self.tick_clocks(now);
         self.maybe_finish_recovery(now);
         if let Some(end_ms) = self.oracle.next_window(now) {
             self.commit(Record::TsoWindow { end_ms });
@@ -278,6 +282,9 @@ impl Scheduler {
     /// `Exhausted` if the timestamp would overflow.
     pub fn tso(&mut self, now: Now, count: u32) -> Result<Response<TimeStamp>> {
         self.check_recovered()?;
+        if !self.oracle.is_started() {
+            self.start_tso_time(now);
+        }
 
         let mut last = self.oracle.allocate(now, count);
         if let Err(tso::AllocError::NeedWindow { end_ms }) = last {

@@ -12,6 +12,7 @@ use types::StoreId;
 
 const MANUAL_EVICTIONS: &str = "evict-leader-stores";
 const AUTOMATIC_EVICTIONS: &str = "evict-slow-stores";
+const TIME_STEPS: &str = "tso-steps";
 const STORE_LABELS_PREFIX: &str = "store-labels-";
 
 /// The parsed name of a persisted setting.
@@ -23,6 +24,8 @@ pub(crate) enum SettingKey<'a> {
     AutomaticEvictions,
     /// The labels that were assigned to a store, as in `zone=a,rack=2`.
     StoreLabels(StoreId),
+    /// The forward steps of TSO time, each as its end and its size in milliseconds.
+    TimeSteps,
     /// A configuration setting that was changed at run time.
     Config(&'a str),
 }
@@ -32,6 +35,7 @@ impl<'a> SettingKey<'a> {
         match name {
             MANUAL_EVICTIONS => SettingKey::ManualEvictions,
             AUTOMATIC_EVICTIONS => SettingKey::AutomaticEvictions,
+            TIME_STEPS => SettingKey::TimeSteps,
             _ => match name.strip_prefix(STORE_LABELS_PREFIX).map(str::parse) {
                 Some(Ok(id)) => SettingKey::StoreLabels(StoreId(id)),
                 _ => SettingKey::Config(name),
@@ -47,6 +51,7 @@ impl fmt::Display for SettingKey<'_> {
             SettingKey::ManualEvictions => f.write_str(MANUAL_EVICTIONS),
             SettingKey::AutomaticEvictions => f.write_str(AUTOMATIC_EVICTIONS),
             SettingKey::StoreLabels(id) => write!(f, "{STORE_LABELS_PREFIX}{id}"),
+            SettingKey::TimeSteps => f.write_str(TIME_STEPS),
             SettingKey::Config(name) => f.write_str(name),
         }
     }
@@ -61,6 +66,7 @@ mod tests {
         for (stored, key) in [
             ("evict-leader-stores", SettingKey::ManualEvictions),
             ("evict-slow-stores", SettingKey::AutomaticEvictions),
+            ("tso-steps", SettingKey::TimeSteps),
             ("store-labels-7", SettingKey::StoreLabels(StoreId(7))),
             ("store-labels-x", SettingKey::Config("store-labels-x")),
             ("location-labels", SettingKey::Config("location-labels")),

@@ -302,7 +302,7 @@ catalogue! {
     SchedulerLost = "TK3020" {
         title: "scheduler data is lost",
         cause: "The stores belong to an existing cluster, but the scheduler's data directory is \
-                missing or corrupt.",
+                corrupt, lost or in another location.",
         remedy: "rebuild the scheduler from the stores with `tinykv recover scheduler`; if the \
                  scheduler had only one member, you can instead start it from a copy of its data \
                  directory",

@@ -30,6 +30,7 @@ pub mod hex;
 pub mod histogram;
 pub mod ids;
 pub mod incarnation;
+pub mod integrity;
 pub mod inventory;
 pub mod key;
 pub mod keyspace;

@@ -29,6 +29,7 @@ mod keyspaces;
 mod live_settings;
 mod local_cluster;
 mod logs;
+mod lost_scheduler;
 mod merges;
 mod operations;
 mod pessimistic_locks;
