@@ -55,6 +55,8 @@ pub fn restore_at<'a>(
 #[derive(Debug)]
 pub(super) struct Replay {
     pub(super) ts: TimeStamp,
+    /// The timestamp up to which raw records apply.
+    raw_ts: TimeStamp,
     /// The base, with the keyspaces and policies at `ts`.
     pub(super) manifest: Manifest,
     pub(super) overlay: Overlay,
@@ -75,6 +77,7 @@ impl Replay {
     pub(super) fn of_backup(manifest: Manifest) -> Replay {
         Replay {
             ts: manifest.header.backup_ts,
+            raw_ts: manifest.header.backup_ts,
             complete_ts: manifest.header.backup_ts,
             manifest,
             overlay: Overlay::new(BUFFER_BYTES),
@@ -93,6 +96,7 @@ impl Replay {
     ) -> Result<Replay> {
         let mut replay = Replay {
             ts: point.ts,
+            raw_ts: raw_ts(repository, point).await?,
             on_inexact: point.on_inexact,
             offsets: repository.offsets(&point.head.header.name()).await?,
             ..Replay::of_backup(repository.manifest(&point.base.name()).await?)
@@ -197,7 +201,8 @@ impl Replay {
                 }
             }
 
-            if record.ts <= self.ts {
+            let end_ts = if record.key_set == KeySet::Txn { self.ts } else { self.raw_ts };
+            if record.ts <= end_ts {
                 self.overlay.push(record)?;
             } else if record.key_set != KeySet::Txn {
                 self.has_later_raw_changes = true;
@@ -243,4 +248,19 @@ impl Replay {
             self.manifest.extend(KeySet::RAW.map(empty));
         }
     }
+}
+
+/// Returns the timestamp up to which a restore applies raw records.
+///
+/// A checkpoint promises every earlier write, but a raw record is dated after its read. A restore of
+/// exactly a checkpoint therefore takes all raw records up to the end of that checkpoint's segment.
+async fn raw_ts(repository: &Repository, point: &RestorePoint) -> Result<TimeStamp> {
+    let first = repository.seek(&point.head, point.ts).await?;
+    let mut reader = SegmentReader::new(repository, &point.head, first);
+    while let Some(segment) = reader.next().await? {
+        if segment.checkpoint >= point.ts {
+            return Ok(if segment.checkpoint == point.ts { segment.written_ts } else { point.ts });
+        }
+    }
+    Ok(point.ts)
 }

@@ -280,6 +280,25 @@ async fn later_range_deletion_is_reported_if_the_base_was_still_being_read() {
     }
 }
 
+#[tokio::test]
+async fn checkpoint_includes_the_raw_writes_that_were_read_after_it() {
+    let fixture = Fixture::new().await;
+    let repository = &fixture.repository;
+    let head = repository.head(&fixture.log()).await.unwrap();
+    let checkpoint = fixture.checkpoint(9);
+    let mut segment = head.next_segment(checkpoint, fixture.header(9).backup_ts);
+    let key_set = KeySet::Raw(Cf::Default);
+    let ts = TimeStamp(checkpoint.0 + 1);
+    segment.records.push(Record { key_set, ts, change: Change::Delete("k".into()) });
+    repository.append(head, segment).await.unwrap();
+
+    for (ts, is_included) in [(TimeStamp(checkpoint.0 - 1), false), (checkpoint, true)] {
+        let point = repository.timeline().await.unwrap().point(None, ts).unwrap();
+        let replay = Replay::read(repository, &point, &Progress::default()).await.unwrap();
+        assert_eq!(replay.overlay.has_changes(key_set), is_included);
+    }
+}
+
 #[test]
 fn clock_offset_format_is_pinned() {
     let mut offsets = Offsets::default();
