@@ -144,6 +144,11 @@ impl Status {
         Ok(())
     }
 
+    /// Returns true if store `id` is a tombstone, or is no longer listed.
+    pub(crate) fn is_removed(&self, id: u64) -> bool {
+        self.stores.iter().all(|store| store.id != id || store.state == "gone")
+    }
+
     fn store(&self, id: u64) -> anyhow::Result<&StoreStatus> {
         let store = self.stores.iter().find(|store| store.id == id);
         store.ok_or_else(|| anyhow!("status does not list store {id}: {self:?}"))

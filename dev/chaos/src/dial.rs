@@ -69,6 +69,10 @@ pub struct Tinykv {
 }
 
 impl Tinykv {
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// Returns the transactional client.
     pub(crate) fn txn(&self) -> client::TxnClient {
         self.client.txn()

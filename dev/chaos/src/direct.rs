@@ -9,6 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use anyhow::ensure;
 use bytes::Bytes;
 use check::{history::Action, transactions::Key};
 use client::{KeyLayout, key_mode::DEFAULT_KEYSPACE};
@@ -19,7 +20,7 @@ use tokio::{
     task::JoinSet,
 };
 use tonic::transport::{Channel, Endpoint};
-use types::{Peer, Region, RegionId, sync::Mutex};
+use types::{KeyRange, Peer, Region, RegionId, sync::Mutex};
 
 use crate::{
     history::Recorder,
@@ -192,6 +193,57 @@ impl Direct {
             return Err(Failure::Rejected(format!("{error:?}")));
         }
         Ok((!response.not_found).then_some(response.value))
+    }
+
+    /// Deletes all versions of the transactional `keys`.
+    pub(crate) async fn delete_txn_range(
+        &self,
+        region: &Region,
+        keys: KeyRange,
+    ) -> anyhow::Result<()> {
+        let request = kvrpcpb::DeleteRangeRequest {
+            context: Some(self.context(region, TXN, ReadAs::Leader)?),
+            start_key: TXN.request_key(keys.start),
+            end_key: TXN.request_key(keys.end),
+            ..kvrpcpb::DeleteRangeRequest::default()
+        };
+        let response = self.client.clone().kv_delete_range(request).await?.into_inner();
+        ensure!(response.region_error.is_none() && response.error.is_empty(), "{response:?}");
+        Ok(())
+    }
+
+    /// Flashes the transactional `keys` back to `version`, unless the store rejects the first phase.
+    pub(crate) async fn try_flashback(
+        &self,
+        region: &Region,
+        keys: KeyRange,
+        version: u64,
+        [start_ts, commit_ts]: [u64; 2],
+    ) -> anyhow::Result<()> {
+        let flashback = kvrpcpb::FlashbackToVersionRequest {
+            context: Some(self.context(region, TXN, ReadAs::Leader)?),
+            start_key: TXN.request_key(keys.start),
+            end_key: TXN.request_key(keys.end),
+            version,
+            start_ts,
+            commit_ts,
+        };
+        let prepare = kvrpcpb::PrepareFlashbackToVersionRequest {
+            context: flashback.context.clone(),
+            start_key: flashback.start_key.clone(),
+            end_key: flashback.end_key.clone(),
+            version,
+            start_ts,
+        };
+
+        let mut client = self.client.clone();
+        let response = client.kv_prepare_flashback_to_version(prepare).await?.into_inner();
+        ensure!(response.region_error.is_none(), "{response:?}");
+        if response.error.is_empty() {
+            let response = client.kv_flashback_to_version(flashback).await?.into_inner();
+            ensure!(response.region_error.is_none() && response.error.is_empty(), "{response:?}");
+        }
+        Ok(())
     }
 
     /// Builds the request context for this store's peer of `region`.

@@ -12,6 +12,7 @@
 //! | nemeses | [`nemesis`] plans faults; [`stage`], `members` and `one_store` inject them |
 //! | lasting faults | [`sick`], [`fsync_delay`], [`throughput`] |
 //! | region merge | [`merges`], `emptied` |
+//! | recovery procedures | [`drills`] |
 //! | clients | [`kv`], [`txns`], [`dial`], `connect`, `admin` |
 //! | workloads | [`load`], [`txn_load`], [`lists`], [`direct`], [`pollers`], [`probe`], [`values`] |
 //! | checkers | [`history`], [`txn_history`], [`monitor`], [`verify`] |
@@ -25,6 +26,7 @@ pub mod dial;
 pub mod direct;
 pub mod disk;
 pub mod disks;
+pub mod drills;
 mod emptied;
 pub mod fsync_delay;
 pub mod history;

@@ -16,6 +16,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use chaos::{
+    drills,
     load::Profile,
     nemesis::{Nemesis, Scenario},
     run::{Mode, Options, run},
@@ -67,6 +68,13 @@ struct Cli {
     /// gets this fault.
     #[arg(long, value_name = "FAULT", conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions", "sick_stores", "only", "load", "minutes"])]
     throughput: Option<Fault>,
+    /// Instead of injecting faults under load, carry out the manual's recovery procedures. Runs the
+    /// drills whose name contains one of these comma-separated strings [default: all].
+    #[arg(long, value_name = "FILTERS", num_args = 0.., value_delimiter = ',', conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions", "sick_stores", "throughput", "only", "load", "minutes", "engine"])]
+    drills: Option<Vec<String>>,
+    /// The number of concurrent drills.
+    #[arg(long, default_value_t = 6, value_name = "N", requires = "drills", value_parser = clap::value_parser!(u8).range(1..))]
+    jobs: u8,
     /// The request rate of a cluster's workloads, as a percentage of the default.
     #[arg(long, default_value_t = 100, value_name = "PERCENT", conflicts_with = "one_store", value_parser = clap::value_parser!(u32).range(1..=1000))]
     load: u32,
@@ -198,6 +206,17 @@ fn main() -> anyhow::Result<ExitCode> {
     if let Some(fault) = options.throughput {
         let throughput = block_on(throughput::measure(fault, binary, dir, settings))??;
         print(&throughput, &throughput.to_string(), &options)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    if let Some(filters) = options.drills.clone() {
+        let jobs = options.jobs.into();
+        let drills = drills::Options { binary, dir, settings, filters, jobs, seed: options.seed };
+        let report = block_on(drills::run(drills))??;
+        print(&report, &report.to_string(), &options)?;
+        if !report.failed.is_empty() {
+            bail!("the logs and data of the failed drills are in {}", scratch.keep().display());
+        }
         return Ok(ExitCode::SUCCESS);
     }
 

@@ -7,7 +7,7 @@
 
 mod bulk;
 mod checks;
-mod corruption;
+pub(crate) mod corruption;
 mod moves;
 
 use std::{convert::Infallible, time::Duration};

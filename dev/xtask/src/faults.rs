@@ -283,6 +283,22 @@ pub(crate) fn sick_stores(root: &Path, faults: u64) -> anyhow::Result<Executed> 
     Ok(Executed::new(report.rounds_executed, description))
 }
 
+/// The fields that xtask reads from the `chaos` report after the drills.
+#[derive(Debug, Deserialize)]
+struct DrillsReport {
+    passed: BTreeMap<String, String>,
+}
+
+/// Carries out the manual's recovery procedures, also from damaged states and with interruptions.
+pub(crate) fn drills(root: &Path) -> anyhow::Result<Executed> {
+    let arguments = ["--drills".to_owned()];
+    let report: DrillsReport =
+        chaos(root, Engine::Default, Harness::Release, "drills", &arguments, 60 * ROUND_TIMEOUT)?;
+    let objections = report.passed.values().filter(|outcome| *outcome != "completed").count();
+    let description = format!("drills, {objections} with a rejected command or a warning");
+    Ok(Executed::new(report.passed.len() as u64, description))
+}
+
 /// Runs the `chaos` binary against a release build of tinykv, and returns its JSON report.
 fn chaos<R: DeserializeOwned>(
     root: &Path,

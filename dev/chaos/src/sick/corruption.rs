@@ -18,6 +18,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use client::shell::http;
+use testkit::cluster::Cluster;
 
 use super::{REACTION_TIMEOUT, Renewal, bulk, checks::Checks};
 use crate::{
@@ -35,6 +36,9 @@ const DATA_FAMILIES: [&str; 3] = ["default", "lock", "write"];
 
 /// The length of the random bytes by which a value is found. Compression leaves them unchanged.
 const PATTERN_BYTES: usize = 32;
+
+const CORRUPT: &str = "tinykv_store_corrupt_replicas";
+const REBUILT: &str = "tinykv_store_rebuilt_replicas_total";
 
 /// Which bit to flip.
 enum Target {
@@ -102,20 +106,44 @@ impl Stage {
     }
 
     fn victim(&mut self, store: &Direct) -> Victim {
-        let node = self.cluster.node(store.node_id);
+        Victim::new(&self.cluster, store, self.rng.fork())
+    }
+}
+
+/// Flips a bit in each SST with user data, and waits until the store has found corruption.
+pub(crate) async fn corrupt_until_noticed(
+    cluster: &Cluster,
+    store: &Direct,
+    rng: fastrand::Rng,
+) -> anyhow::Result<()> {
+    let mut victim = Victim::new(cluster, store, rng);
+    victim.compact().await?;
+    for path in data_ssts(&victim.data)? {
+        // The data blocks come first.
+        flip_bit(&path, victim.rng.u64(..=fs::metadata(&path)?.len() / 2), 0)?;
+    }
+
+    let has_noticed = async || {
+        let count = victim.metric(CORRUPT).await? + victim.metric(REBUILT).await?;
+        ensure!(count > 0.0, "{} has not found the corruption", store.node_id);
+        Ok(())
+    };
+    retry(DETECTION_TIMEOUT, has_noticed).await
+}
+
+impl Victim {
+    fn new(cluster: &Cluster, store: &Direct, rng: fastrand::Rng) -> Victim {
+        let node = cluster.node(store.node_id);
         Victim {
             store: store.clone(),
             data: node.data.clone(),
             status_addr: node.status_addr.clone(),
-            rng: self.rng.fork(),
+            rng,
         }
     }
-}
 
-impl Victim {
     /// Flips a bit, and waits until the store has rebuilt the affected replicas.
     async fn damage_until_rebuilt(mut self, checks: &Checks, target: Target) -> anyhow::Result<()> {
-        const REBUILT: &str = "tinykv_store_rebuilt_replicas_total";
         let node_id = self.store.node_id;
 
         let rebuilt = retry(REACTION_TIMEOUT, async || {
@@ -135,7 +163,7 @@ impl Victim {
 
     async fn wait_until_intact(&self) -> anyhow::Result<()> {
         let is_intact = async || {
-            let count = self.metric("tinykv_store_corrupt_replicas").await?;
+            let count = self.metric(CORRUPT).await?;
             ensure!(count == 0.0, "{} still has {count} corrupt replicas", self.store.node_id);
             Ok(())
         };
@@ -214,7 +242,7 @@ fn find(paths: Vec<PathBuf>, pattern: &[u8]) -> io::Result<Option<(PathBuf, u64)
     Ok(None)
 }
 
-fn flip_bit(path: &Path, offset: u64, bit: u8) -> io::Result<()> {
+pub(crate) fn flip_bit(path: &Path, offset: u64, bit: u8) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset)?;
