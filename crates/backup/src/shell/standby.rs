@@ -54,7 +54,7 @@ pub enum Notice {
     NewerBackup(String),
     /// The log was closed by a gap or a repair, so the source may have later changes.
     ClosedLog(String),
-    /// The promoted data includes a range deletion that may be newer than its checkpoint.
+    /// A range deletion may have come before or after the last checkpoint.
     Inexact,
     /// A step has failed, and will be retried.
     Retrying(Error),

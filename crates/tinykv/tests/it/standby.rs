@@ -280,6 +280,34 @@ async fn backup_of_a_standby_waits_for_the_end_of_a_replay_step() {
 }
 
 #[tokio::test]
+async fn promotion_includes_the_raw_writes_of_the_last_segment() {
+    let sites = Sites::start(ApiMode::V1Ttl).await;
+    sites.back_up().await;
+    sites.replay().await;
+    sites.source.raw().put("last", "v").await.unwrap();
+    let written_ts = sites.source.timestamp().await.unwrap();
+
+    // The backup dies at the first checkpoint after the write.
+    let saved = tokio::sync::Notify::new();
+    let report = |notice| {
+        if matches!(notice, backup::Notice::Segment(head, _) if head.checkpoint >= written_ts) {
+            saved.notify_one();
+        }
+    };
+    let options = FollowOptions { interval: Duration::from_millis(100), ..Default::default() };
+    let never = std::future::pending();
+    tokio::select! {
+        result = backup::follow(&sites.source, &sites.repository, &options, &report, never) => {
+            panic!("the backup stopped: {result:?}")
+        }
+        () = saved.notified() => {}
+    }
+
+    sites.promote().await.unwrap();
+    assert_eq!(sites.target.raw().get("last").await.unwrap(), Some("v".into()));
+}
+
+#[tokio::test]
 async fn corrupt_segment_fails_a_promotion_until_it_is_forced() {
     let sites = Sites::start(ApiMode::V1).await;
     sites.write(2, "base").await;

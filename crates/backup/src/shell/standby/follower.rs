@@ -14,8 +14,8 @@ use super::{
     newest_log,
 };
 use crate::{
-    Error, Head, Manifest, OnConflict, Progress, Repository, RestoreOptions, RestorePoint, Result,
-    restore_at,
+    Error, Head, KeySet, Manifest, OnConflict, Progress, Repository, RestoreOptions, RestorePoint,
+    Result, restore_at,
     shell::{log::SegmentReader, policies, retry::with_retries},
 };
 
@@ -101,30 +101,33 @@ impl<'a> Follower<'a> {
         } else if newest.feeds.is_empty() {
             (self.report)(Notice::ClosedLog(newest.header.name()));
         }
-        if self.is_within_reset(&newest).await? {
-            (self.report)(Notice::Inexact);
-        }
+        self.replay_tail(&newest).await?;
         Ok(self.claim)
     }
 
-    /// Returns true if a replayed range deletion may have come after the standby's checkpoint.
-    async fn is_within_reset(&self, head: &Head) -> Result<bool> {
-        if head.resets.is_empty() {
-            return Ok(false);
-        }
+    /// Applies the raw writes that the last checkpoint covers. They are dated after their read, so
+    /// a step leaves them to the next checkpoint. Also reports range deletions of uncertain order.
+    async fn replay_tail(&self, head: &Head) -> Result<()> {
         let ts = self.claim.state().checkpoint_ts;
         let first = self.repository.seek(head, ts).await?;
         let mut reader = SegmentReader::new(self.repository, head, first);
+        let mut is_exact = true;
         while let Some(segment) = reader.next().await? {
-            if segment.records.iter().any(|record| record.ts <= ts && record.txn_reset().is_some())
-            {
-                return Ok(true);
-            }
+            let mut records = segment.records;
+            is_exact &=
+                !records.iter().any(|record| record.ts <= ts && record.txn_reset().is_some());
+            // A raw reset is safe to apply, because its segment also has the range's new contents.
+            records.retain(|record| record.key_set != KeySet::Txn && record.ts > ts);
+            apply::records(self.claim.client(), &head.header, records).await?;
             if segment.checkpoint >= ts {
                 break;
             }
         }
-        Ok(false)
+
+        if !is_exact {
+            (self.report)(Notice::Inexact);
+        }
+        Ok(())
     }
 
     /// Returns the newest log that has a base or contains the standby's checkpoint.
