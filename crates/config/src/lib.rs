@@ -258,7 +258,8 @@ settings! {
         accept_plain "security.accept-plain": bool = false;
         /// The file with the master keys that encrypt the data directory, newest first. `tinykv key
         /// new` creates it. It must be outside the data directory. If no file is set, the data is not
-        /// encrypted. TiKV's `security.encryption.master-key.path` is accepted as an alias.
+        /// encrypted. TiKV's `security.encryption.master-key.path` also sets this file, but encrypts
+        /// existing data only if `data-encryption-method` names a cipher.
         encryption_key_file "security.encryption.key-file": PathBuf = PathBuf::new();
         /// A second key file with older master keys, for a rotation. TiKV's
         /// `security.encryption.previous-master-key.path` is accepted as an alias.
