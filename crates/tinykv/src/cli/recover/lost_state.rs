@@ -26,7 +26,7 @@ const ALWAYS_LOST: &[(&str, &str)] = &[
     ("GC barriers (service safe points)", "Have their owners set them again."),
     (
         "The record of recent forward clock steps",
-        "After such a step, raise `gc.life-time` by its size.",
+        "After such a step, raise the GC life time by its size.",
     ),
     ("The status of backups", "Take a backup, and check that continuous backups resume."),
     (
