@@ -162,7 +162,8 @@ impl Scheduler {
         } else if survey.clocks.len() >= survey.quorum {
             vote(&survey.clocks, survey.quorum, reached)
         } else {
-            let guess = vote(&survey.clocks, majority(survey.clocks.len()), reached);
+            // The wrong clocks may be most of those that have reported, so all must be ahead.
+            let guess = vote(&survey.clocks, survey.clocks.len(), reached);
             let is_credible = reached.is_zero() || guess <= reached + UNCONFIRMED_GAP_MAX;
             if !is_started && is_credible { guess } else { reached }
         };

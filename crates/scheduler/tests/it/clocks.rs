@@ -129,6 +129,21 @@ fn step_of_an_idle_tso_survives_a_restart() {
 }
 
 #[test]
+fn wrong_clocks_that_report_first_move_nothing() {
+    let mut cluster = Cluster::new();
+    let mut records = cluster.core.snapshot();
+    for id in 3..=6 {
+        let store = Store { id: StoreId(id), address: format!("s{id}:1"), ..Store::default() };
+        records.push(Record::StorePut(store));
+    }
+    cluster.core = Scheduler::recover(records, cluster.core.position()).unwrap();
+
+    cluster.errors_ms = [0, 70_000, 70_000];
+    cluster.report_clocks();
+    assert!(cluster.error_ms().abs() <= 3_000);
+}
+
+#[test]
 fn long_outage_needs_a_majority_of_the_nodes_that_can_report() {
     let mut cluster = Cluster::new();
     cluster.errors_ms[0] = HOUR_MS;
