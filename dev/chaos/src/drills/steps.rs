@@ -467,9 +467,13 @@ impl Runner {
 
         let mut line = "recover scheduler --yes --data first/scheduler-1/data".to_owned();
         for store in site.cluster.stores() {
-            if site.cluster.is_running(store) {
+            // A store that has restarted without a scheduler does not respond, and must be stopped.
+            if let Ok(process) = site.cluster.process(store)
+                && process.ready(Duration::ZERO).await.is_ok()
+            {
                 line += &format!(" --stores {}", site.cluster.node(store).addr);
             } else {
+                site.kill(&[store])?;
                 line += &format!(" --store-data first/{store}/data");
             }
         }
