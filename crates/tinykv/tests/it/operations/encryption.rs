@@ -110,7 +110,7 @@ pub(super) fn backups(section: &Section, site: &mut Site) {
     assert_eq!(site.ok("tinykv get CANARY1"), "CANARY\n");
 
     site.ok("tinykv key rotate backup.key");
-    let check = "tinykv key check backup.key --backup vault";
+    let check = &command("tinykv key check").replace("FILE", "backup.key").replace("DIR", "vault");
     assert_eq!(site.run_at("shell", check).code, 8);
     assert_eq!(site.run_at("shell", "tinykv backup vault --key-file backup.key").err, "");
     assert!(site.ok(check).contains("can be discarded"));
