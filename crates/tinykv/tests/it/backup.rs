@@ -354,9 +354,15 @@ async fn interrupted_backup_is_invisible_until_resumed() {
 
 #[tokio::test]
 async fn backups_share_chunks_and_prune_keeps_referenced_ones() {
-    let (_cluster, client) = cluster(ApiMode::V1).await;
+    // Chunks end at region boundaries, so no region may split between the backups.
+    let cluster = Cluster::builder().api(ApiMode::V1).start().await.unwrap();
+    let client = cluster.client().await.unwrap();
     put_all(&client, &numbered(60, "first")).await;
+    for key in ["key/0015", "key/0030", "key/0045"] {
+        cluster.faults().split(key).await.unwrap();
+    }
     wait_for_splits(&client).await;
+
     let dir = tempfile::tempdir().unwrap();
     let repository = local_repository(dir.path());
     let first = take_backup(&client, &repository).await.unwrap();
