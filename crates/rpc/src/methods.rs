@@ -161,6 +161,9 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ),
     ("keyspacepb.Keyspace", Read, "LoadKeyspace LoadKeyspaceByID GetAllKeyspaces"),
     ("keyspacepb.Keyspace", Admin, "UpdateKeyspaceState"),
+    // tinykv only calls these on PD. Its own servers return UNIMPLEMENTED, as for unlisted methods.
+    ("keyspacepb.Keyspace", Peer, "WatchKeyspaces"),
+    ("pdpb.PD", Peer, "GetGCSafePointV2 UpdateServiceSafePointV2"),
     ("meta_storagepb.MetaStorage", Read, "Get Watch"),
     (
         "resource_manager.ResourceManager",
