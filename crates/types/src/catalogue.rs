@@ -557,7 +557,7 @@ catalogue! {
     }
     BackupNotFound = "TK8003" {
         title: "backup not found",
-        cause: "The backup storage contains no backups, or none with the given name.",
+        cause: "The backup storage has no backup with that name, or cannot restore that time.",
         remedy: "run `tinykv backup list DIR` to see the available backups",
         retryable: false, alias: ""
     }
