@@ -896,6 +896,7 @@ impl Cluster {
                     self.to_take_down = None;
                     self.take_down(machine);
                     self.require_progress();
+                    self.deadline = self.world.now() + self.options.liveness_bound();
                 } else if self.is_serving() && self.txns.lagging_feed().is_none() {
                     match self.options.sickness {
                         Some(sickness) => self.try_enter_sick_phase(sickness),
