@@ -590,9 +590,23 @@ impl Engine for WriteBuffer {
 
     fn corrupt_ranges(&self) -> Vec<KeyRange> {
         let writer = self.core.writer();
-        let corrupt = ColumnFamily::ALL.map(|cf| writer.newest.corrupt_ranges(cf));
+        let mut corrupt = ColumnFamily::ALL.map(|cf| writer.newest.corrupt_ranges(cf)).concat();
+        let deleted = writer.newest.deleted.clone();
+        let draining = writer.draining.as_ref().map(|frozen| frozen.layer.deleted.clone());
         drop(writer);
-        RangeSet::from_iter(corrupt.concat()).into_ranges()
+
+        // The scrub and compactions also find damage in SSTs that are newer than the buffer's
+        // snapshot. Only a poisoned engine has no snapshot, and every other call reports that.
+        if let Ok(current) = self.core.engine.snapshot() {
+            for cf in ColumnFamily::ALL {
+                let mut ranges = current.corrupt_ranges(cf);
+                for deleted in draining.iter().chain([&deleted]) {
+                    ranges = ranges.iter().flat_map(|range| deleted.remainder(cf, range)).collect();
+                }
+                corrupt.extend(ranges);
+            }
+        }
+        RangeSet::from_iter(corrupt).into_ranges()
     }
 
     fn flush(&self) -> Result<()> {

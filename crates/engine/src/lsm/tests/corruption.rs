@@ -145,6 +145,25 @@ fn scrub_and_its_findings_survive_restarts() {
 }
 
 #[test]
+fn damage_in_a_new_sst_is_known_before_readers_use_that_sst() {
+    let mut machine = Machine::new();
+    machine.put_and_sync(0..60);
+    machine.put_and_sync(30..90);
+    let replaced = machine.ssts();
+
+    // Compact below the write buffer, which therefore keeps reading the replaced SSTs.
+    machine.engine.inner().unwrap().compact().unwrap();
+    let sst = machine.ssts().into_iter().find(|sst| !replaced.contains(sst)).unwrap();
+    machine.fs.flip_bit(&sst, 8 * 1_000).unwrap();
+    machine.scrub();
+
+    let corrupt = machine.engine.corrupt_ranges();
+    assert_eq!(corrupt.len(), 1);
+    machine.delete_range(&corrupt[0]);
+    assert_eq!(machine.engine.corrupt_ranges(), []);
+}
+
+#[test]
 fn damage_that_a_read_found_is_known_after_a_power_loss_until_it_ends() {
     let mut machine = Machine::new();
     machine.put_and_sync(0..90);
