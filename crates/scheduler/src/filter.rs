@@ -72,10 +72,6 @@ impl ClusterView<'_> {
         if let Some(reason) = self.filter_target(store) {
             return Some(reason);
         }
-        // A manual eviction is no sign of sickness, and concerns only leaders.
-        if self.health.has_fault(store, Fault::Evicted) {
-            return Some(FilterReason::Sick);
-        }
 
         let stats = self.health.store(store).and_then(|known| known.stats.as_ref());
         let Some(stats) = stats else { return Some(FilterReason::Disconnected) };
@@ -92,6 +88,9 @@ impl ClusterView<'_> {
             Some(FilterReason::Limit)
         } else if self.health.has_fault(store, Fault::Corrupt) {
             Some(FilterReason::Corrupt)
+        } else if self.health.has_fault(store, Fault::Evicted) {
+            // A manual eviction is no sign of sickness, and concerns only leaders.
+            Some(FilterReason::Evicted)
         } else {
             None
         }
@@ -155,9 +154,11 @@ impl ClusterView<'_> {
             return best;
         }
 
-        // A replica that cannot be rebuilt stays corrupt. It must not block other regions' repairs.
+        // A replica that cannot be rebuilt stays corrupt, and a recovered store can stay on
+        // probation for half an hour. Neither may block the repair of a region.
         let is_last_resort = |&store: &StoreId| {
-            self.filter_peer_target(store) == Some(FilterReason::Corrupt)
+            let reason = self.filter_peer_target(store);
+            matches!(reason, Some(FilterReason::Corrupt | FilterReason::Evicted))
                 && !self.health.is_corrupt(region.region.id, store)
         };
         self.stores().filter(is_allowed).filter(is_last_resort).min_by_key(rank)
@@ -168,6 +169,7 @@ impl ClusterView<'_> {
         use FilterReason::{Limit, Pending, Snapshots};
         matches!(self.filter_peer_target(store), None | Some(Limit | Pending | Snapshots))
             && !self.health.has_fault(store, Fault::Corrupt)
+            && !self.health.has_fault(store, Fault::Evicted)
     }
 
     /// Returns the stores that can take over the region's peer from store `source` without reducing

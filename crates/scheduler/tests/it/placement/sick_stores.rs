@@ -254,6 +254,20 @@ fn unfit_store_leads_only_as_a_last_resort() {
 }
 
 #[test]
+fn store_on_probation_receives_repairs_that_have_no_other_target() {
+    let mut cluster = cluster(3, &["1* 2"]);
+    cluster.set_latency(3, 250);
+    cluster.advance_time(0);
+    cluster.advance_time(15);
+    assert!(!cluster.pass(60));
+
+    cluster.set_latency(3, 2);
+    cluster.pass(25);
+    assert_eq!(cluster.faults(3), [Fault::Evicted]);
+    assert_eq!(cluster.replicas(3), 1);
+}
+
+#[test]
 fn sick_stores_receive_no_replicas() {
     let mut cluster = cluster(5, &["1* 2"]);
     cluster.set_latency(3, 250);
