@@ -25,6 +25,8 @@ const SAMPLES_MAX: usize = 16_384;
 pub(crate) struct Offsets(Vec<(TimeStamp, i64)>);
 
 impl Offsets {
+    pub(crate) const UNKNOWN: &Offsets = &Offsets(Vec::new());
+
     /// Adds the offset at `ts`. The previous measurement was at `previous_ts`. Returns true if the
     /// samples have changed.
     pub(crate) fn add(&mut self, previous_ts: TimeStamp, ts: TimeStamp, offset_ms: i64) -> bool {

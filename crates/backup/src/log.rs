@@ -21,7 +21,7 @@ use crate::{Header, KeySet, Manifest, chunk::EXPANSION_MAX};
 const VERSION: u8 = 1;
 
 /// The number of resets that a head lists. Their keys take at most 1.6 MiB.
-pub(crate) const RESETS_MAX: usize = 100;
+const RESETS_MAX: usize = 100;
 
 /// The approximate memory use of a record, without its key and value.
 const RECORD_OVERHEAD: usize = 160;
@@ -66,7 +66,8 @@ pub(crate) struct Segment {
     pub(crate) written_ts: TimeStamp,
     /// This segment and the earlier ones have every change up to this timestamp.
     pub(crate) checkpoint: TimeStamp,
-    /// The keyspaces and policies just after `written_ts`, if they may have changed.
+    /// The keyspaces and policies just after `written_ts`, if they may have changed. The sections
+    /// mark the range deletions since the previous checkpoint.
     pub(crate) metadata: Option<Manifest>,
     pub(crate) records: Vec<Record>,
 }

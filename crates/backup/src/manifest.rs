@@ -132,8 +132,9 @@ pub struct Section {
     /// The key range, in the backup's [`KeyForm`]. If no chunk contains a key of this range, the
     /// key did not exist when the range was read.
     pub range: KeyRange,
-    /// The scheduler's time after the read, in Unix milliseconds. Earlier releases wrote zero for
-    /// transactional data, and some wrote the backup machine's time before the read for raw data.
+    /// A time in Unix milliseconds after which no change has affected the section. For raw data,
+    /// some earlier releases wrote the time before the read. For transactional data, it is zero
+    /// unless a range deletion may have removed keys from the snapshot.
     pub read_at_ms: u64,
     /// The section's chunks, in key order.
     pub chunks: Vec<Chunk>,
@@ -185,6 +186,25 @@ impl Manifest {
         key_sets.dedup();
         let has_gaps = key_sets.iter().any(|&key_set| !self.gaps(key_set).is_empty());
         has_gaps.then_some("the manifest's sections do not cover all key ranges")
+    }
+
+    /// Marks the sections that overlap `deletions`. The sections were read before `read_ts`.
+    pub(crate) fn mark_deletions(
+        &mut self,
+        deletions: &[(KeyRange, TimeStamp)],
+        read_ts: TimeStamp,
+    ) {
+        for section in self.sections.iter_mut().filter(|it| it.key_set == KeySet::Txn) {
+            let overlapping = deletions.iter().filter(|(range, _)| range.overlaps(&section.range));
+            let end_ts = overlapping.map(|(_, end_ts)| read_ts.min(*end_ts)).max();
+            section.read_at_ms = end_ts.map_or(0, |ts| ts.physical_ms() + 1);
+        }
+    }
+
+    /// Returns the marked ranges in which a range deletion may have run after `ts`.
+    pub(crate) fn deleted_after(&self, ts: TimeStamp) -> impl Iterator<Item = &KeyRange> {
+        let sections = self.sections.iter().filter(|it| it.key_set == KeySet::Txn);
+        sections.filter(move |it| it.read_at_ms > ts.physical_ms()).map(|it| &it.range)
     }
 
     fn is_in_order(&self) -> bool {

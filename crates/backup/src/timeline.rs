@@ -10,7 +10,7 @@ use types::{
     timestamp::{LOGICAL_END, utc},
 };
 
-use crate::{Error, Head, Header, KeySet, Manifest, Result, clock::Offsets};
+use crate::{Error, Head, Header, Manifest, Result, clock::Offsets};
 
 /// The uncertainty up to which a time is converted to a timestamp. An ordinary restart changes the
 /// offset by a TSO window of 3 s, and a measurement adds up to 1 s.
@@ -36,7 +36,7 @@ pub struct Timeline {
 pub struct BaseInfo {
     /// The source cluster and the backup timestamp.
     pub header: Header,
-    /// The backup has no write from after this timestamp.
+    /// No write or range deletion from after this timestamp has affected the backup.
     pub end_ts: TimeStamp,
 }
 
@@ -82,8 +82,7 @@ pub enum OnInexact {
 
 impl BaseInfo {
     pub(crate) fn of(manifest: &Manifest) -> BaseInfo {
-        let raw = manifest.sections.iter().filter(|section| section.key_set != KeySet::Txn);
-        let read_at_ms = raw.map(|section| section.read_at_ms).max();
+        let read_at_ms = manifest.sections.iter().map(|section| section.read_at_ms).max();
         let read_ts = TimeStamp(read_at_ms.unwrap_or(0).saturating_mul(LOGICAL_END));
         BaseInfo { header: manifest.header, end_ts: read_ts.max(manifest.header.backup_ts) }
     }
@@ -180,8 +179,8 @@ impl Timeline {
         offsets.is_known_at(ts).then(|| offsets.times_at(ts)[1])
     }
 
-    fn offsets_of(&self, log: &Header) -> Offsets {
-        self.offsets.get(&log.name()).cloned().unwrap_or_default()
+    fn offsets_of(&self, log: &Header) -> &Offsets {
+        self.offsets.get(&log.name()).unwrap_or(Offsets::UNKNOWN)
     }
 
     fn not_restorable(&self, ts: TimeStamp) -> Error {

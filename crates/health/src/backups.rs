@@ -72,7 +72,7 @@ impl BackupProgress {
         let message = if is_restorable {
             format!("continuous backup: last checkpoint {} ago", age(self.age_seconds))
         } else {
-            "continuous backup: not restorable until a base backup completes".to_owned()
+            "continuous backup: not restorable until it has found a complete base".to_owned()
         };
         if is_restorable && self.age_seconds <= CHECKPOINT_AGE_SECONDS_MAX {
             return Finding::without_remedy(message);

@@ -92,6 +92,7 @@ dyn_service! {
     join(JoinRequest) -> JoinResponse,
     stay(StayRequest) -> StayResponse,
     update_history(UpdateHistoryRequest) -> UpdateHistoryResponse,
+    record_deletion(RecordDeletionRequest) -> RecordDeletionResponse,
     sync_safe_points(SyncSafePointsRequest) -> SyncSafePointsResponse,
     sync_settings(SyncSettingsRequest) -> SyncSettingsResponse,
     change_settings(ChangeSettingsRequest) -> ChangeSettingsResponse,

@@ -195,9 +195,9 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     (
         "tinykv.internal.Placement",
         Peer,
-        "ChooseApiMode LatchKeyMode ReportSeen Join Stay SyncSafePoints SyncSettings",
+        "ChooseApiMode LatchKeyMode ReportSeen Join Stay SyncSafePoints SyncSettings RecordDeletion",
     ),
-    ("tinykv.internal.Placement", Write, "UpdateHistory"),
+    ("tinykv.internal.Placement", Write, "UpdateHistory ListDeletions"),
     ("tinykv.internal.Presence", Read, "WhoIsThere"),
     ("tinykv.internal.Members", Read, "Introduce"),
     ("tinykv.internal.Members", Admin, "Remove Transfer"),

@@ -6,6 +6,8 @@
 //! Each range is an item of the global configuration, outside the paths that PD's API can reach.
 //! Older versions therefore replicate and keep it, and it needs no new feature level.
 
+mod deletions;
+
 use types::{
     KeyRange, TimeStamp,
     codec::{DecodeError, Reader, Writer},

@@ -470,12 +470,17 @@ impl KvService {
             let error = errors::text(&Error::KeyModeUnavailable { reason: error.to_string() });
             return UnsafeDestroyRangeResponse { error, ..Default::default() };
         }
-        write_response(
-            self.await_split_reports(pin!(
-                self.storage.unsafe_destroy_range(request.start_key, request.end_key)
-            ))
-            .await,
-        )
+
+        let range = KeyRange::new(request.start_key, request.end_key);
+        let KeyRange { start, end } = range.clone();
+        // The call starts the deletion, so it must not be made before the future is polled.
+        let destroy = async { self.storage.unsafe_destroy_range(start, end).await };
+        match Box::pin(self.with_deletion_record(&range, destroy)).await {
+            Err(error @ Error::Region(RegionError::ServerIsBusy { .. })) => {
+                UnsafeDestroyRangeResponse { error: errors::text(&error), ..Default::default() }
+            }
+            result => write_response(result),
+        }
     }
 
     /// Awaits `request`. If the request fails with `EpochNotMatch`, delays the error until the

@@ -13,6 +13,7 @@
 //!   regions and stores.
 //! - Lock waits, which look up the deadlock detector and the region of the lock's primary.
 //! - Splits, which need IDs for the new regions.
+//! - Deletions of transactional ranges, which the scheduler records for backups.
 //!
 //! These calls fail at once while probes show that the scheduler leader is unreachable.
 //!
@@ -426,6 +427,28 @@ impl SchedulerClient {
             source_ts: TimeStamp(response.source_ts),
             start_ts: TimeStamp(response.start_ts),
         })
+    }
+
+    /// Records that a deletion of `range` runs during `period`. An older scheduler records nothing.
+    pub(crate) async fn record_deletion(
+        &self,
+        range: &types::KeyRange,
+        period: [TimeStamp; 2],
+    ) -> Result<()> {
+        let [TimeStamp(start_ts), TimeStamp(end_ts)] = period;
+        let types::KeyRange { start: start_key, end: end_key } = range.clone();
+        let deletion = Some(internal::RangeDeletion { start_key, end_key, end_ts });
+        let mut request = internal::RecordDeletionRequest { cluster_id: 0, start_ts, deletion };
+        match &self.leader_client()? {
+            SchedulerClient::Local(local) => {
+                request.cluster_id = local.cluster_id.0;
+                Ok(local.internal.record_deletion(request).await.map(drop)?)
+            }
+            SchedulerClient::Remote(scheduler) => match scheduler.record_deletion(request).await {
+                Err(error) if error.code() == Code::Unsupported => Ok(()),
+                response => Ok(response.map(drop)?),
+            },
+        }
     }
 
     /// Returns the store that leads the first region, according to the scheduler.

@@ -14,6 +14,8 @@ use crate::{BaseInfo, Error, Head, Manifest, Result};
 pub(super) struct Auditor {
     /// A base and its first segment. This is cached because the search downloads segments.
     start: Option<(BaseInfo, u64)>,
+    /// The errors of the corrupt manifests that audits have skipped, for the caller to report.
+    pub(super) skipped: Vec<Error>,
 }
 
 impl Auditor {
@@ -28,7 +30,7 @@ impl Auditor {
         head: &Head,
         ts: TimeStamp,
     ) -> Result<Option<BaseInfo>> {
-        while let Some(manifest) = newest_base(repository, head, ts).await? {
+        while let Some(manifest) = newest_base(repository, head, ts, &mut self.skipped).await? {
             let checked = self.check_files(repository, head, &manifest).await;
             // A concurrent prune removes a manifest before its files, and leaves a newer base.
             if checked.is_ok() || repository.names().await?.contains(&manifest.header.name()) {
@@ -51,10 +53,13 @@ impl Auditor {
         }
 
         let log = head.header.name();
-        let stored = repository.segment_numbers().await?.remove(&log).unwrap_or_default();
-        let first = match self.start {
-            Some((cached, first)) if cached == base => first,
-            _ => repository.seek_among(head, &stored, base.header.backup_ts).await?,
+        let cached = self.start.filter(|(cached, _)| *cached == base).map(|(_, first)| first);
+        // A newer base needs no earlier segment, so only the first audit lists the whole log.
+        let known = self.start.filter(|(old, _)| old.header.backup_ts <= base.header.backup_ts);
+        let stored = repository.segments_from(&log, known.map_or(0, |(_, first)| first)).await?;
+        let first = match cached {
+            Some(first) => first,
+            None => repository.seek_among(head, &stored, base.header.backup_ts).await?,
         };
         if let Some(lost) = (first..=head.last.number).find(|n| stored.binary_search(n).is_err()) {
             let detail = format!("segment {lost} is missing");
@@ -70,6 +75,7 @@ async fn newest_base(
     repository: &Repository,
     head: &Head,
     ts: TimeStamp,
+    skipped: &mut Vec<Error>,
 ) -> Result<Option<Manifest>> {
     let is_base = |manifest: &Manifest| {
         head.precedes(&manifest.header)
@@ -81,7 +87,11 @@ async fn newest_base(
     for name in repository.names().await?.into_iter().rev().take_while(|name| *name >= log) {
         match repository.manifest(&name).await {
             Ok(manifest) if is_base(&manifest) => return Ok(Some(manifest)),
-            Ok(_) | Err(Error::Corrupt { .. } | Error::NotFound(_)) => {}
+            Ok(_) | Err(Error::NotFound(_)) => {}
+            Err(error @ Error::Corrupt { .. }) => {
+                tracing::warn!(%error, "skipping a corrupt manifest");
+                skipped.push(error);
+            }
             Err(error) => return Err(error),
         }
     }

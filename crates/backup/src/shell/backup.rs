@@ -16,6 +16,7 @@ use super::{
     Progress, Repository,
     barrier::{BASE_SAFE_POINT_TTL, Barrier, RENEW_INTERVAL, SAFE_POINT_TTL},
     base::{BackupType, Base},
+    replay::deletion_warning,
     retry::{RetryBudget, with_retries},
     scan::{Scanner, Source},
     standby::snapshot::consistent_ts,
@@ -61,6 +62,8 @@ pub struct BackupSummary {
     pub chunks: usize,
     /// The number of chunks that this run wrote. The other chunks were already in the repository.
     pub new_chunks: usize,
+    /// Set if a range deletion may have removed keys before the backup read them.
+    pub warning: Option<String>,
 }
 
 /// Backs up all data in the cluster.
@@ -122,6 +125,12 @@ async fn back_up_locked(
         manifest.keyspaces = with_retries(async || client.keyspaces().await).await?;
     }
 
+    // A range deletion ignores the safe point. It does not fail the backup, because TiDB deletes
+    // the ranges of dropped tables all the time.
+    let backup_ts = manifest.header.backup_ts;
+    let deletions = with_retries(async || client.range_deletions(backup_ts).await).await?;
+    manifest.mark_deletions(&deletions, with_retries(async || client.timestamp().await).await?);
+
     // The GC safe point only advances. If the safe point has not passed the backup timestamp by
     // now, the snapshot was intact for the whole read.
     if key_modes.contains(&KeyMode::Txn) && !barrier.update(BASE_SAFE_POINT_TTL).await? {
@@ -156,6 +165,7 @@ async fn back_up_locked(
         bytes: manifest.chunks().map(|chunk| chunk.bytes).sum(),
         chunks: manifest.chunks().map(|chunk| chunk.id).collect::<BTreeSet<_>>().len(),
         new_chunks: run.new_chunks.into_inner(),
+        warning: deletion_warning(manifest.deleted_after(backup_ts)),
     })
 }
 
@@ -310,9 +320,7 @@ impl Run<'_> {
         let section = Section {
             key_set: KeySet::Txn,
             range,
-            // A range deletion up to this time may have removed keys from the snapshot.
-            read_at_ms: with_retries(async || self.client.timestamp().await).await?.physical_ms()
-                + 1,
+            read_at_ms: 0,
             chunks: chunks.finish(self).await?,
         };
 

@@ -36,8 +36,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stopping backup tries to save the last changes. Kubernetes allows 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// How much of that time it waits for the last audit, and for a running base backup.
-const STOP_AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How much of that time it waits for a running base backup.
 const STOP_BASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options for [`follow`].
@@ -47,6 +46,8 @@ pub struct FollowOptions {
     pub interval: Duration,
     /// The age of the newest backup at which a new base is taken.
     pub base_interval: Duration,
+    /// How long a stopping backup waits for its last audit.
+    pub audit_timeout: Duration,
     /// The options for base backups.
     pub backup: BackupOptions,
 }
@@ -57,6 +58,7 @@ impl Default for FollowOptions {
             interval: Duration::from_secs(10),
             // More than a day, so that a nightly backup comes first.
             base_interval: Duration::from_secs(26 * 3600),
+            audit_timeout: Duration::from_secs(20),
             backup: BackupOptions::default(),
         }
     }
@@ -77,8 +79,6 @@ pub enum Notice {
     Stalled(TimeStamp, Option<client::Error>),
     /// The log cannot be restored because of this error. A new base follows.
     Unrestorable(Error),
-    /// The repository could not be listed in time, so the stop relies on the previous audit.
-    AuditTimedOut,
     /// This key file was missing or corrupt, and has been written again.
     KeysRepaired(&'static str),
     /// The backup continues after this error.
@@ -89,7 +89,7 @@ pub enum Notice {
 ///
 /// # Errors
 /// Returns an error if the backup cannot start, another continuous backup holds the lock, the
-/// cluster rejects the backup, or the last changes cannot be saved. Outages are retried.
+/// cluster rejects the backup, or the last changes cannot be saved and audited. Outages are retried.
 /// Returns [`Error::NotRestorable`] if the last changes are saved, but have no complete base.
 pub async fn follow(
     client: &Client,
@@ -278,17 +278,20 @@ impl Follower<'_> {
             }
             Ok::<_, Error>(())
         };
-        let (saved, audited) = tokio::join!(save, timeout(STOP_AUDIT_TIMEOUT, bases.audit()));
+        let limit = self.options.audit_timeout;
+        let (saved, audited) = tokio::join!(save, timeout(limit, bases.audit()));
         saved?;
+        let Ok(audited) = audited else {
+            let reason = format!(
+                "saved the last changes, but could not confirm within {limit:?} that they are \
+                 restorable; run `tinykv backup verify`"
+            );
+            return Err(Error::NotRestorable(reason));
+        };
 
-        match audited {
-            // Only the newest base was audited, so the last checkpoint must be restored from it.
-            Ok(audited) => {
-                if audited?.is_some_and(|base| base.end_ts > writer.head.checkpoint) {
-                    self.catch_up(writer).await?;
-                }
-            }
-            Err(_) => (self.report)(Notice::AuditTimedOut),
+        // Only the newest base was audited, so the last checkpoint must be restored from it.
+        if audited?.is_some_and(|base| base.end_ts > writer.head.checkpoint) {
+            self.catch_up(writer).await?;
         }
 
         let deadline = Instant::now() + STOP_BASE_TIMEOUT;

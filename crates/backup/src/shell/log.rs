@@ -260,6 +260,16 @@ impl Repository {
         Ok(logs)
     }
 
+    /// Lists the numbers of the stored segments of `log`, in order. May omit those below `first`.
+    pub(super) async fn segments_from(&self, log: &str, first: u64) -> Result<Vec<u64>> {
+        let after = segment_path(log, first.saturating_sub(1));
+        let names = self.storage().list_after(SEGMENTS, &after).await?;
+        let number = |name: &String| name.strip_prefix(log)?.strip_prefix('.')?.parse().ok();
+        let mut numbers: Vec<u64> = names.iter().filter_map(number).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
     /// Returns the number of the first segment that can have a change from after `ts`. If that
     /// segment may be lost, returns the number of a lost segment, so that reading it fails.
     pub(super) async fn seek(&self, head: &Head, ts: TimeStamp) -> Result<u64> {

@@ -8,7 +8,7 @@ use std::{mem, time::Duration};
 
 use client::Client;
 use tokio::time::{Instant, timeout_at};
-use types::{Code, KeyMode, TimeStamp, barrier::BarrierName};
+use types::{Code, KeyMode, TimeStamp, barrier::BarrierName, key::RangeSet};
 
 use super::{
     Repository,
@@ -17,7 +17,9 @@ use super::{
     log::SegmentReader,
     retry::with_retries,
 };
-use crate::{Error, Head, Header, KeyForm, Manifest, Result, clock::Offsets, log::Record};
+use crate::{
+    Error, Head, Header, KeyForm, KeySet, Manifest, Result, Section, clock::Offsets, log::Record,
+};
 
 /// The size of the buffered records at which a segment is written early.
 const SEGMENT_BYTES: usize = 16 << 20;
@@ -33,6 +35,7 @@ pub(super) struct LogWriter<'a> {
     pub(super) feeds: Feeds,
     records: Vec<Record>,
     record_bytes: usize,
+    has_txn_reset: bool,
     /// The keyspaces and policies that this writer has last written.
     metadata: Option<Manifest>,
     offsets: Offsets,
@@ -86,6 +89,7 @@ impl<'a> LogWriter<'a> {
             feeds,
             records: Vec::new(),
             record_bytes: 0,
+            has_txn_reset: false,
             metadata: None,
         };
         writer.advance_barrier().await?;
@@ -108,6 +112,7 @@ impl<'a> LogWriter<'a> {
             let Some(batch) = batch? else { continue };
             let records = batch.into_records(self.client).await?;
             self.record_bytes += records.iter().map(Record::bytes).sum::<usize>();
+            self.has_txn_reset |= records.iter().any(|record| record.txn_reset().is_some());
             self.records.extend(records);
         }
         Ok(())
@@ -116,8 +121,7 @@ impl<'a> LogWriter<'a> {
     /// Returns true if the segment should be closed now. The time of a range deletion is only known
     /// to precede the end of its segment.
     pub(super) fn is_full(&self) -> bool {
-        self.record_bytes >= SEGMENT_BYTES
-            || self.records.iter().any(|record| record.txn_reset().is_some())
+        self.record_bytes >= SEGMENT_BYTES || self.has_txn_reset
     }
 
     /// Writes the buffered changes as a segment. Returns their number, or `None` if the feeds have
@@ -138,9 +142,10 @@ impl<'a> LogWriter<'a> {
         let written_ts = with_retries(async || client.timestamp().await).await?;
         self.save_offset(written_ts).await?;
         let mut segment = self.head.next_segment(self.feeds.checkpoint(), written_ts);
-        segment.metadata = self.changed_metadata().await?;
+        segment.metadata = self.changed_metadata(written_ts).await?;
         segment.records = mem::take(&mut self.records);
         self.record_bytes = 0;
+        self.has_txn_reset = false;
 
         self.head.feeds = self.feeds.save();
         self.head = self.repository.append(self.head.clone(), segment).await?;
@@ -166,7 +171,7 @@ impl<'a> LogWriter<'a> {
         Ok(())
     }
 
-    async fn changed_metadata(&mut self) -> Result<Option<Manifest>> {
+    async fn changed_metadata(&mut self, written_ts: TimeStamp) -> Result<Option<Manifest>> {
         let client = self.client;
         let mut metadata = Manifest::new(self.head.header);
         metadata.policies = with_retries(async || client.policies().await).await?;
@@ -174,7 +179,16 @@ impl<'a> LogWriter<'a> {
             metadata.keyspaces = with_retries(async || client.keyspaces().await).await?;
         }
 
-        if self.metadata.as_ref() == Some(&metadata) {
+        // The feeds miss a deletion that has erased only versions that they had not read.
+        let since = self.head.checkpoint;
+        let deletions = with_retries(async || client.range_deletions(since).await).await?;
+        let ranges: RangeSet = deletions.iter().map(|(range, _)| range.clone()).collect();
+        let section =
+            |range| Section { key_set: KeySet::Txn, range, read_at_ms: 0, chunks: Vec::new() };
+        metadata.extend(ranges.into_ranges().into_iter().map(section));
+        metadata.mark_deletions(&deletions, written_ts);
+
+        if deletions.is_empty() && self.metadata.as_ref() == Some(&metadata) {
             return Ok(None);
         }
         self.metadata = Some(metadata.clone());

@@ -9,7 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
+use futures_util::{FutureExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture};
 use object_store::{
     Error as StoreError, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload, path::Path,
 };
@@ -104,6 +104,17 @@ impl ObjectStorage {
     }
 }
 
+/// Returns the names of the objects directly in `dir`. Subdirectories belong to a nested repository,
+/// and some servers list their objects despite a delimiter.
+fn children(dir: &Path, objects: &[ObjectMeta]) -> Vec<String> {
+    let child = |object: &ObjectMeta| {
+        let mut parts = object.location.prefix_match(dir)?;
+        let name = parts.next()?;
+        parts.next().is_none().then(|| name.as_ref().to_owned())
+    };
+    objects.iter().filter_map(child).collect()
+}
+
 /// Returns the name prefix of the leases that pin the file `name`.
 fn pin_prefix(name: &str) -> String {
     format!("{READERS}/{}.", name.replace('/', "."))
@@ -143,16 +154,19 @@ impl Storage for ObjectStorage {
             let list = || self.store.list_with_delimiter(Some(&path));
             let listed = list().or_else(|_| list()).await;
             let objects = listed.map_err(|error| self.storage_error(dir, error))?.objects;
-            // Skip objects in subdirectories, which belong to a nested repository. Some servers
-            // ignore the delimiter and list these objects too.
-            let child = |object: &ObjectMeta| {
-                let mut parts = object.location.prefix_match(&path)?;
-                let name = parts.next()?;
-                parts.next().is_none().then(|| name.as_ref().to_owned())
-            };
-            Ok(objects.iter().filter_map(child).collect())
+            Ok(children(&path, &objects))
         }
         .boxed()
+    }
+
+    fn list_after<'a>(&'a self, dir: &'a str, after: &str) -> BoxFuture<'a, Result<Vec<String>>> {
+        let path = self.path(dir);
+        let listed = self.store.list_with_offset(Some(&path), &self.path(after)).try_collect();
+        let list_all = move |error: StoreError| {
+            tracing::debug!(%error, "cannot list from an offset; listing all objects");
+            self.list(dir)
+        };
+        listed.map_ok(move |objects: Vec<_>| children(&path, &objects)).or_else(list_all).boxed()
     }
 
     fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {

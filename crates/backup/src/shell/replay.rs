@@ -6,10 +6,17 @@
 //!
 //! A range deletion has no timestamp. It came after its reset's timestamp, and before the end of the
 //! reset's segment. A restore to a time in between is *inexact*.
+//!
+//! A deletion that erased only unsaved versions may cause no reset. Manifests and segments therefore
+//! mark all deleted ranges. A mark only causes a warning, because the range may have been empty.
 
 use client::Client;
 use futures_util::future::LocalBoxFuture;
-use types::{KeyMode, KeyRange, TimeStamp, key::display, timestamp::LOGICAL_END};
+use types::{
+    KeyMode, KeyRange, TimeStamp,
+    key::{RangeSet, display},
+    timestamp::LOGICAL_END,
+};
 
 use super::{
     Progress, Repository, RestoreOptions, RestoreSummary,
@@ -18,16 +25,9 @@ use super::{
     restore::restore_pinned,
 };
 use crate::{
-    Error, Head, KeySet, Manifest, OnInexact, RestorePoint, Result, Section,
-    clock::Offsets,
-    format_time,
-    log::{RESETS_MAX, Segment},
-    routes::Routes,
+    Error, KeySet, Manifest, OnInexact, RestorePoint, Result, Section, clock::Offsets, format_time,
+    log::Segment, routes::Routes,
 };
-
-/// Stores keep their Raft logs for this long after a poll. Only these logs show the writes that a
-/// range deletion erased before the backup could save them.
-const RAFT_LOG_HOLD_MS: u64 = 300_000;
 
 /// Restores the cluster's data as of `point`.
 ///
@@ -55,8 +55,8 @@ pub fn restore_at<'a>(
 #[derive(Debug)]
 pub(super) struct Replay {
     pub(super) ts: TimeStamp,
-    /// The timestamp up to which raw records apply.
-    raw_ts: TimeStamp,
+    /// The timestamp up to which raw records apply. Unknown until one is later than `ts`.
+    raw_ts: Option<TimeStamp>,
     /// The base, with the keyspaces and policies at `ts`.
     pub(super) manifest: Manifest,
     pub(super) overlay: Overlay,
@@ -67,8 +67,14 @@ pub(super) struct Replay {
     on_inexact: OnInexact,
     /// The ranges whose state at `ts` is unknown, each with the period in which it is unknown.
     inexact: Vec<(KeyRange, [TimeStamp; 2])>,
-    /// The period around `ts` or the base in which the backup was stopped, if it was long.
-    downtime: Option<[TimeStamp; 2]>,
+    /// The ranges in which a deletion may have erased unsaved versions from before `ts`.
+    erased: RangeSet,
+    /// The ranges in which the base may have deleted keys that the log has never seen.
+    stale: RangeSet,
+    /// The ranges in which the log has replaced the base.
+    resets: RangeSet,
+    /// The checkpoint of the last added segment.
+    checkpoint: TimeStamp,
     offsets: Offsets,
 }
 
@@ -77,14 +83,17 @@ impl Replay {
     pub(super) fn of_backup(manifest: Manifest) -> Replay {
         Replay {
             ts: manifest.header.backup_ts,
-            raw_ts: manifest.header.backup_ts,
+            raw_ts: None,
             complete_ts: manifest.header.backup_ts,
             manifest,
             overlay: Overlay::new(BUFFER_BYTES),
             has_later_raw_changes: false,
             on_inexact: OnInexact::Fail,
             inexact: Vec::new(),
-            downtime: None,
+            erased: RangeSet::default(),
+            stale: RangeSet::default(),
+            resets: RangeSet::default(),
+            checkpoint: TimeStamp::ZERO,
             offsets: Offsets::default(),
         }
     }
@@ -96,18 +105,21 @@ impl Replay {
     ) -> Result<Replay> {
         let mut replay = Replay {
             ts: point.ts,
-            raw_ts: raw_ts(repository, point).await?,
             on_inexact: point.on_inexact,
             offsets: repository.offsets(&point.head.header.name()).await?,
             ..Replay::of_backup(repository.manifest(&point.base.name()).await?)
         };
-        replay.add_deletions_during_base(&point.head);
 
         let first = repository.seek(&point.head, point.base.backup_ts).await?;
         let mut reader = SegmentReader::new(repository, &point.head, first);
         while let Some(segment) = reader.next().await? {
             let is_last = segment.checkpoint >= point.ts;
             progress.add_bytes(segment.records.iter().map(|record| record.bytes() as u64).sum());
+            if replay.raw_ts.is_none()
+                && segment.records.iter().any(|it| it.key_set != KeySet::Txn && it.ts > point.ts)
+            {
+                replay.raw_ts = Some(raw_ts(repository, point, &segment).await?);
+            }
             replay.add(segment)?;
             if is_last {
                 break;
@@ -130,14 +142,13 @@ impl Replay {
         let is_selected = |range: &KeyRange| routes.clone().any(|it| it.source.overlaps(range));
         let mut inexact = self.inexact.iter().filter(|(range, _)| is_selected(range));
         let Some((range, period)) = inexact.next() else {
-            let has_txn_keys = self.manifest.sections.iter().any(|it| it.key_set == KeySet::Txn);
-            return Ok(self.downtime.filter(|_| has_txn_keys).map(|period| {
-                format!(
-                    "the backup saved nothing {}; if a range deletion erased writes from that \
-                     period, the restored state of these keys is wrong",
-                    self.describe(period)
-                )
-            }));
+            let mut ranges = self.erased.clone();
+            let stale = self.stale.clone().into_ranges();
+            let stale = stale.iter().flat_map(|range| self.resets.gaps(range));
+            for range in stale.chain(self.manifest.deleted_after(self.ts).cloned()) {
+                ranges.add(range);
+            }
+            return Ok(deletion_warning(ranges.into_ranges().iter().filter(|it| is_selected(it))));
         };
 
         let period = inexact
@@ -162,35 +173,17 @@ impl Replay {
         format!("between {} and {}", format_time(start), format_time(end))
     }
 
-    /// Finds the range deletions after `ts` that may have erased keys before the base read them.
-    fn add_deletions_during_base(&mut self, head: &Head) {
-        let mut later: Vec<_> = head.resets.iter().filter(|it| it.0 > self.ts).cloned().collect();
-        if later.len() >= RESETS_MAX {
-            // The head may have dropped some.
-            later.push((self.ts, KeyRange::all()));
-        }
-
-        for section in self.manifest.sections.iter().filter(|it| it.key_set == KeySet::Txn) {
-            let read_ts = TimeStamp(section.read_at_ms.saturating_mul(LOGICAL_END));
-            if later.iter().any(|(ts, range)| *ts < read_ts && range.overlaps(&section.range)) {
-                let period = [self.manifest.header.backup_ts, read_ts];
-                self.inexact.push((section.range.clone(), period));
+    fn add(&mut self, segment: Segment) -> Result<()> {
+        if let Some(metadata) = &segment.metadata {
+            metadata.deleted_after(self.ts).for_each(|range| self.erased.add(range.clone()));
+            let base_ts = self.manifest.header.backup_ts;
+            if self.checkpoint < base_ts {
+                metadata.deleted_after(base_ts).for_each(|range| self.stale.add(range.clone()));
             }
         }
-    }
+        self.checkpoint = segment.checkpoint;
 
-    fn add(&mut self, segment: Segment) -> Result<()> {
-        let Segment { opened_ts, written_ts, .. } = segment;
-        // The first segment after a restart always has metadata.
-        if segment.metadata.is_some()
-            && [self.ts, self.manifest.header.backup_ts]
-                .iter()
-                .any(|ts| (opened_ts..written_ts).contains(ts))
-            && written_ts.physical_ms() - opened_ts.physical_ms() > RAFT_LOG_HOLD_MS
-        {
-            self.downtime = Some([opened_ts, written_ts]);
-        }
-
+        let written_ts = segment.written_ts;
         for record in segment.records {
             if let Some(range) = record.txn_reset()
                 && (record.ts..written_ts).contains(&self.ts)
@@ -201,8 +194,11 @@ impl Replay {
                 }
             }
 
-            let end_ts = if record.key_set == KeySet::Txn { self.ts } else { self.raw_ts };
+            let end_ts = self.raw_ts.filter(|_| record.key_set != KeySet::Txn).unwrap_or(self.ts);
             if record.ts <= end_ts {
+                if let Some(range) = record.txn_reset() {
+                    self.resets.add(range.clone());
+                }
                 self.overlay.push(record)?;
             } else if record.key_set != KeySet::Txn {
                 self.has_later_raw_changes = true;
@@ -254,13 +250,31 @@ impl Replay {
 ///
 /// A checkpoint promises every earlier write, but a raw record is dated after its read. A restore of
 /// exactly a checkpoint therefore takes all raw records up to the end of that checkpoint's segment.
-async fn raw_ts(repository: &Repository, point: &RestorePoint) -> Result<TimeStamp> {
-    let first = repository.seek(&point.head, point.ts).await?;
-    let mut reader = SegmentReader::new(repository, &point.head, first);
-    while let Some(segment) = reader.next().await? {
-        if segment.checkpoint >= point.ts {
-            return Ok(if segment.checkpoint == point.ts { segment.written_ts } else { point.ts });
-        }
+/// That segment is `current` or a later one.
+async fn raw_ts(
+    repository: &Repository,
+    point: &RestorePoint,
+    current: &Segment,
+) -> Result<TimeStamp> {
+    let Segment { mut checkpoint, mut written_ts, number, .. } = *current;
+    let mut reader = SegmentReader::new(repository, &point.head, number + 1);
+    while checkpoint < point.ts
+        && let Some(segment) = reader.next().await?
+    {
+        Segment { checkpoint, written_ts, .. } = segment;
     }
-    Ok(point.ts)
+    Ok(if checkpoint == point.ts { written_ts } else { point.ts })
+}
+
+/// Returns a warning about the sorted `ranges` that a deletion may have affected, if there are any.
+pub(super) fn deletion_warning<'a>(
+    mut ranges: impl Iterator<Item = &'a KeyRange>,
+) -> Option<String> {
+    let first = ranges.next()?;
+    Some(format!(
+        "a range deletion within [{}, {}) overlapped the backup, so the deleted keys may be missing \
+         or outdated; this is harmless for tables that TiDB had already dropped",
+        display(&first.start),
+        display(&ranges.last().unwrap_or(first).end)
+    ))
 }

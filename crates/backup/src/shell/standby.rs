@@ -46,6 +46,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 pub enum Notice {
     /// The restore of the base backup with this name has started.
     Loading(String),
+    /// The restore of a base backup has returned this warning.
+    LoadWarning(String),
     /// The cluster holds the source's data as of this timestamp.
     Checkpoint(TimeStamp),
     /// The log is unreadable after the standby's checkpoint, so a newer base replaces that part.

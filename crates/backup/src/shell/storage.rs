@@ -33,6 +33,11 @@ pub trait Storage: fmt::Debug + Send + Sync {
     /// Lists the file names in a directory. A missing directory is treated as empty.
     fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
 
+    /// Like [`Storage::list`], but may omit the files up to the path `after`.
+    fn list_after<'a>(&'a self, dir: &'a str, _after: &str) -> BoxFuture<'a, Result<Vec<String>>> {
+        self.list(dir)
+    }
+
     /// Removes a file if it exists.
     fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>>;
 

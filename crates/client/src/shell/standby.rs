@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use proto::internal::{UpdateHistoryRequest, UpdateStandbyRequest};
+use proto::internal::{
+    ListDeletionsRequest, RangeDeletion, UpdateHistoryRequest, UpdateStandbyRequest,
+};
 use serde_json::{Value, json};
 use types::{Code, KeyRange, StoreId, TimeStamp, standby::Standby};
 
@@ -76,6 +78,20 @@ impl Client {
             start_ts: start_ts.0,
         };
         self.inner.scheduler.update_history(request).await.map(drop)
+    }
+
+    /// Returns the range and the end of each range deletion that may have run after `since`.
+    #[doc(hidden)]
+    pub async fn range_deletions(&self, since: TimeStamp) -> Result<Vec<(KeyRange, TimeStamp)>> {
+        let request = ListDeletionsRequest { cluster_id: 0, since: since.0 };
+        let deletions = match self.inner.scheduler.list_deletions(request).await {
+            // An older cluster records none, and must still be backed up before its upgrade.
+            Err(error) if error.code() == Code::Unsupported => Vec::new(),
+            response => response?.deletions,
+        };
+        let convert =
+            |it: RangeDeletion| (KeyRange::new(it.start_key, it.end_key), TimeStamp(it.end_ts));
+        Ok(deletions.into_iter().map(convert).collect())
     }
 
     /// Creates the missing keyspaces of `wanted`, and updates the state and settings of the others.

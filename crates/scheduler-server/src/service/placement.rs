@@ -206,6 +206,20 @@ impl Placement for PlacementService {
         self.on_update_history(request).await.map(Response::new)
     }
 
+    async fn record_deletion(
+        &self,
+        request: Request<internal::RecordDeletionRequest>,
+    ) -> Result<Response<internal::RecordDeletionResponse>, Status> {
+        self.on_record_deletion(request).await.map(Response::new)
+    }
+
+    async fn list_deletions(
+        &self,
+        request: Request<internal::ListDeletionsRequest>,
+    ) -> Result<Response<internal::ListDeletionsResponse>, Status> {
+        self.on_list_deletions(request).await.map(Response::new)
+    }
+
     async fn update_standby(
         &self,
         request: Request<internal::UpdateStandbyRequest>,

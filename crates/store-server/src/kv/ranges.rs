@@ -7,10 +7,10 @@ use proto::kvrpcpb::{
     SplitRegionResponse,
 };
 use rpc::convert::{self, context};
-use storage::Error;
+use storage::{Error, TimestampOracle as _};
 use txn::{commands::DeleteKeys, mvcc};
 use types::{
-    ApiMode, Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, key,
+    ApiMode, Bytes, KeyMode, KeyRange, Region, RegionError, RequestContext, TimeStamp, key,
     limits::{KEY_BYTES_MAX, RETRY_STOPPED_AFTER, SPLIT_REGIONS_MAX},
 };
 
@@ -23,6 +23,9 @@ const DELETE_BATCH_KEYS: usize = 256;
 const PROPOSAL_CHANGES_MAX: usize = 2048;
 /// The cost of finding one batch of keys in all column families, in cursor steps.
 const DELETE_BATCH_STEPS: usize = 3 * DELETE_BATCH_KEYS;
+
+/// How long backups assume that a range deletion runs if its end is never recorded.
+const DELETE_DURATION_MS: u64 = 600_000;
 
 impl KvService {
     /// Deletes the raw keys in a range within the region, as one Raft command.
@@ -48,11 +51,46 @@ impl KvService {
             Ok(()) => {}
             Err(error) => return DeleteRangeResponse::failed(&error),
         }
-        match self.await_split_reports(pin!(self.delete_range(&context, range))).await {
+        let deleted = self.with_deletion_record(&range, self.delete_range(&context, range.clone()));
+        match self.await_split_reports(pin!(Box::pin(deleted))).await {
             Ok(None) => DeleteRangeResponse::default(),
             Ok(Some(error)) => DeleteRangeResponse { error, ..Default::default() },
             Err(error) => DeleteRangeResponse::failed(&error),
         }
+    }
+
+    /// Runs `delete` once the scheduler has recorded it. A backup that misses a version because of
+    /// the deletion is therefore certain to find the record afterwards.
+    pub(super) async fn with_deletion_record<T>(
+        &self,
+        range: &KeyRange,
+        delete: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let modes = (self.storage().ident().api, self.storage().key_mode());
+        if matches!(modes, (ApiMode::V1Ttl, _) | (ApiMode::V1, Some(KeyMode::Raw))) {
+            return delete.await;
+        }
+
+        let busy = |error: String| RegionError::ServerIsBusy {
+            reason: format!("cannot record the range deletion in the scheduler: {error}"),
+            retry_after: RETRY_STOPPED_AFTER,
+        };
+        let scheduler = self.scheduler();
+        let start_ts = scheduler.timestamp().await.map_err(busy)?;
+        let record = |end_ts| async move {
+            scheduler.record_deletion(range, [start_ts, end_ts]).await.map_err(|e| e.to_string())
+        };
+        let deadline = TimeStamp::compose(start_ts.physical_ms() + DELETE_DURATION_MS, 0);
+        record(deadline).await.map_err(busy)?;
+
+        let result = delete.await;
+        let finish = async { record(scheduler.timestamp().await?).await };
+        if !matches!(result, Err(Error::Region(RegionError::Undetermined { .. })))
+            && let Err(error) = finish.await
+        {
+            tracing::warn!(%error, "cannot record the end of a range deletion");
+        }
+        result
     }
 
     /// Deletes the range one batch of keys at a time. Returns the message of the first key error,

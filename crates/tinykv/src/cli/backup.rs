@@ -215,13 +215,18 @@ fn create_backup(
         warn_if_plaintext(global, &client, repository).await;
         let progress = Progress::default();
         let work = back_up(&client, repository, &options, &progress);
-        Ok(with_progress_bar(global, "backup", &progress, work).await?)
+        let summary = with_progress_bar(global, "backup", &progress, work).await?;
+        if let Some(warning) = &summary.warning {
+            output::warn(global, warning);
+        }
+        Ok(summary)
     })
 }
 
 fn show(summary: &BackupSummary, format: Format) -> String {
-    let BackupSummary { name, header, resumed, backup_type, pairs, bytes, chunks, new_chunks } =
-        summary;
+    let BackupSummary {
+        name, header, resumed, backup_type, pairs, bytes, chunks, new_chunks, ..
+    } = summary;
     let (incremental_base, expired_base) = match backup_type {
         BackupType::Full => (None, None),
         BackupType::Incremental(base) => (Some(base), None),
@@ -445,6 +450,7 @@ mod tests {
             bytes: 3 << 20,
             chunks: 5,
             new_chunks: 2,
+            warning: None,
         };
 
         insta::assert_snapshot!(show(&backup, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 chunks new; resumed an interrupted backup");

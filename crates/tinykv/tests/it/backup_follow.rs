@@ -11,6 +11,7 @@ use client::{Client, Keyspace, Pair, TimeToLive, scheduler::Scheduler};
 use encryption::MasterKeys;
 use eventually::eventually;
 use proto::pdpb::UpdateGcSafePointRequest;
+use serde_json::Value;
 use tinykv::{ApiMode, Cf};
 use types::{KeyRange, TimeStamp};
 
@@ -284,4 +285,28 @@ async fn backups_and_prunes_run_beside_one_continuous_backup() {
     let (_target, target) = cluster(ApiMode::V1).await;
     restore_to(&target, &repository, ts, overwrite()).await.unwrap();
     assert_eq!(scan_txn(&target).await, scan_txn(&client).await);
+}
+
+#[tokio::test]
+async fn log_is_not_restorable_while_its_audit_hangs() {
+    let (_cluster, client) = cluster(ApiMode::V1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let repository = local_repository(dir.path());
+    while_following(&client, &repository, async {}).await;
+
+    // Reading the newest manifest blocks while this pipe is open.
+    let path = dir.path().join("backups/99990101-000000-000");
+    assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+    let _pipe = std::fs::File::options().read(true).write(true).open(&path).unwrap();
+
+    let stop = async {
+        let status =
+            async || client.admin().find::<Value>("/pd/api/v1/backups").await.unwrap().unwrap();
+        let is_marked = |status: &Value| status["continuous_backups"][0]["checkpoint_ts"] == 0;
+        eventually("the log is unrestorable", status, is_marked).await;
+    };
+    let options = FollowOptions { audit_timeout: Duration::from_millis(100), ..options() };
+    let result = follow(&client, &repository, &options, &drop, stop).await;
+    std::fs::remove_file(path).unwrap();
+    assert!(result.unwrap_err().to_string().contains("could not confirm"));
 }

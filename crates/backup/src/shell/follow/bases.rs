@@ -60,7 +60,7 @@ struct State {
 /// The restorable checkpoints of a log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Coverage {
-    /// The first audit of a resumed log has not finished.
+    /// The first audit of a resumed log has not finished, so the log counts as unrestorable.
     Unknown,
     Nothing,
     Since(TimeStamp),
@@ -88,7 +88,7 @@ impl<'a> Bases<'a> {
         {
             let mut state = self.state.lock();
             state.head = head.clone();
-            if state.coverage == Coverage::Unknown || state.published == Some(is_restorable) {
+            if state.published == Some(is_restorable) {
                 return Ok(());
             }
         }
@@ -109,6 +109,9 @@ impl<'a> Bases<'a> {
         let mut auditor = self.auditor.lock().await;
         let head = self.state.lock().head.clone();
         let audited = auditor.base(self.follower.backups, &head, TimeStamp::MAX).await;
+        for error in auditor.skipped.drain(..) {
+            (self.follower.report)(Notice::Retrying(error));
+        }
 
         let coverage = match &audited {
             // The previous base applies until the checkpoint has passed a new one.

@@ -263,21 +263,23 @@ async fn log_is_intact_after_power_loss() {
 }
 
 #[tokio::test]
-async fn later_range_deletion_is_reported_if_the_base_was_still_being_read() {
+async fn base_is_used_only_after_the_range_deletions_that_overlapped_it() {
     let fixture = Fixture::new().await;
     let repository = &fixture.repository;
     let mut base = repository.manifest(&fixture.header(4).name()).await.unwrap();
-    base.sections[0].read_at_ms = fixture.header(6).backup_ts.physical_ms();
+    base.mark_deletions(&[(KeyRange::new("a", "b"), fixture.checkpoint(6))], TimeStamp::MAX);
     repository.with_lock(repository.put_manifest(&base)).await.unwrap();
-    let plan = crate::routes::plan(&base, &crate::Target::all(), None, None).unwrap();
 
-    let mut point =
-        repository.timeline().await.unwrap().point(None, fixture.checkpoint(5)).unwrap();
-    for (deleted_at, is_exact) in [(6, false), (7, true)] {
-        point.head.resets = vec![(fixture.checkpoint(deleted_at), KeyRange::new("a", "b"))];
-        let replay = Replay::read(repository, &point, &Progress::default()).await.unwrap();
-        assert_eq!(replay.check_exact(&plan).unwrap().is_none(), is_exact);
-    }
+    assert_eq!(fixture.replay(6).await.unwrap(), "123456");
+    assert_eq!(fixture.replay(7).await.unwrap(), "567");
+}
+
+#[tokio::test]
+async fn object_store_lists_only_the_needed_segments() {
+    let storage = ObjectStorage::new("s3".to_owned(), Arc::new(InMemory::new()), "b".into());
+    let fixture = Fixture { repository: Repository::new(Arc::new(storage)), start_ms: 0 };
+    fixture.write().await.unwrap();
+    assert_eq!(fixture.repository.segments_from(&fixture.log(), 6).await.unwrap(), [6, 7, 8]);
 }
 
 #[tokio::test]

@@ -116,6 +116,7 @@ impl<'a> Follower<'a> {
             let mut records = segment.records;
             is_exact &=
                 !records.iter().any(|record| record.ts <= ts && record.txn_reset().is_some());
+            is_exact &= segment.metadata.is_none_or(|it| it.deleted_after(ts).next().is_none());
             // A raw reset is safe to apply, because its segment also has the range's new contents.
             records.retain(|record| record.key_set != KeySet::Txn && record.ts > ts);
             apply::records(self.claim.client(), &head.header, records).await?;
@@ -192,7 +193,10 @@ impl<'a> Follower<'a> {
 
         let options = RestoreOptions { on_conflict: OnConflict::Overwrite, ..Default::default() };
         let progress = Progress::default();
-        restore_at(self.claim.client(), self.repository, point, &options, &progress).await?;
+        let restored = restore_at(self.claim.client(), self.repository, point, &options, &progress);
+        for warning in restored.await?.warnings {
+            (self.report)(Notice::LoadWarning(warning));
+        }
         self.save_checkpoint().await
     }
 

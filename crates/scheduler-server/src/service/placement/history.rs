@@ -1,6 +1,9 @@
-//! The RPC with which a restore records the start of the MVCC history, and a store reads it.
+//! The RPCs that record and read the gaps in the MVCC history: restores and range deletions.
 
-use proto::internal::{UpdateHistoryRequest, UpdateHistoryResponse};
+use proto::internal::{
+    ListDeletionsRequest, ListDeletionsResponse, RangeDeletion, RecordDeletionRequest,
+    RecordDeletionResponse, UpdateHistoryRequest, UpdateHistoryResponse,
+};
 use rpc::net::acceptor::Caller;
 use scheduler::History;
 use tonic::{Request, Status};
@@ -14,12 +17,7 @@ impl PlacementService {
         &self,
         request: Request<UpdateHistoryRequest>,
     ) -> Result<UpdateHistoryResponse, Status> {
-        if let Some(caller) = request.extensions().get::<Caller>()
-            && let Some(scope) = caller.scope()
-        {
-            return Err(caller.reject_out_of_scope(&scope));
-        }
-        let request = request.into_inner();
+        let request = unscoped(request)?;
         self.pd.check_cluster(request.cluster_id)?;
 
         let range = KeyRange::new(request.start_key, request.end_key);
@@ -38,4 +36,43 @@ impl PlacementService {
         let history = self.scheduler.run(|core, _| core.history(&range)).await.map_err(status)?;
         Ok(UpdateHistoryResponse { source_ts: history.source_ts.0, start_ts: history.start_ts.0 })
     }
+
+    pub(super) async fn on_record_deletion(
+        &self,
+        request: Request<RecordDeletionRequest>,
+    ) -> Result<RecordDeletionResponse, Status> {
+        let RecordDeletionRequest { cluster_id, start_ts, deletion } = request.into_inner();
+        self.pd.check_cluster(cluster_id)?;
+
+        let RangeDeletion { start_key, end_key, end_ts } = deletion.unwrap_or_default();
+        let deletion = (KeyRange::new(start_key, end_key), TimeStamp(end_ts));
+        let done =
+            self.scheduler.run(|core, _| core.record_deletion(TimeStamp(start_ts), &deletion));
+        done.await.map(|()| RecordDeletionResponse {}).map_err(status)
+    }
+
+    pub(super) async fn on_list_deletions(
+        &self,
+        request: Request<ListDeletionsRequest>,
+    ) -> Result<ListDeletionsResponse, Status> {
+        let ListDeletionsRequest { cluster_id, since } = unscoped(request)?;
+        self.pd.check_cluster(cluster_id)?;
+
+        let found = self.scheduler.run(|core, _| core.deletions(TimeStamp(since))).await;
+        let mut deletions = Vec::new();
+        for (range, TimeStamp(end_ts)) in found.map_err(status)? {
+            deletions.push(RangeDeletion { start_key: range.start, end_key: range.end, end_ts });
+        }
+        Ok(ListDeletionsResponse { deletions })
+    }
+}
+
+/// Returns the message, unless its caller is limited to some keys.
+fn unscoped<T>(request: Request<T>) -> Result<T, Status> {
+    if let Some(caller) = request.extensions().get::<Caller>()
+        && let Some(scope) = caller.scope()
+    {
+        return Err(caller.reject_out_of_scope(&scope));
+    }
+    Ok(request.into_inner())
 }

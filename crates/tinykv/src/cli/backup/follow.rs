@@ -55,6 +55,7 @@ pub(super) fn run(
         interval: args.interval.unwrap_or(defaults.interval),
         base_interval: args.base_interval.unwrap_or(defaults.base_interval),
         backup,
+        ..defaults
     };
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -140,12 +141,6 @@ fn report(global: &Global, notice: Notice) {
             let message = format!("the backup is not restorable; taking a new base: {error}");
             output::warn(global, &message);
         }
-        Notice::AuditTimedOut => {
-            output::warn(
-                global,
-                "the last check for lost files timed out; run `tinykv backup verify`",
-            );
-        }
         Notice::KeysRepaired(name) => {
             output::warn(global, &format!("rewrote {name}, which was missing or corrupt"));
         }
@@ -161,7 +156,9 @@ fn print(line: &str) {
 fn explain(error: Error) -> CliError {
     if matches!(error, Error::NotRestorable(_)) {
         return CliError::from(error)
-            .with_cause("The base backup has not finished, or the repository has lost files.")
+            .with_cause(
+                "The base backup has not finished, or the repository is slow or has lost files.",
+            )
             .with_remedy("rerun the command until `tinykv status` shows a checkpoint");
     }
 

@@ -128,7 +128,7 @@ fn show_notice(global: &Global, notice: Notice) {
             format!("log {log} ends at a gap or a repair, so later changes may be missing")
         }
         Notice::Retrying(error) => format!("replay failed; retrying: {error} [{}]", error.code()),
-        Notice::HistoryNotRecorded(warning) => warning,
+        Notice::HistoryNotRecorded(warning) | Notice::LoadWarning(warning) => warning,
         Notice::Inexact => "replayed a range deletion that may be newer than the data".to_owned(),
         Notice::GcFailed(error) => format!("GC round failed: {error} [{}]", error.code()),
         Notice::SkippedPolicies(reason) => {

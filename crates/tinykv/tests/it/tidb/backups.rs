@@ -7,6 +7,7 @@ use backup::{
     RestoreOptions, Target,
 };
 use client::{Client, shell::http};
+use eventually::eventually;
 use proto::{
     kvrpcpb::{DeleteRangeRequest, UnsafeDestroyRangeRequest},
     resource_manager::{self as groups, resource_manager_client::ResourceManagerClient},
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 use testkit::wire;
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;
-use types::TimeStamp;
+use types::{TimeStamp, key};
 
 use super::{contents, contents_at, ingest::ingest, leader_of, put};
 use crate::{
@@ -38,6 +39,14 @@ async fn begin_backup(client: &Client, dir: &Path) -> TimeStamp {
     let checkpoint = unfinished.join(format!("{}.0", header.name()));
     std::fs::write(checkpoint, Manifest::new(header).encode()).unwrap();
     header.backup_ts
+}
+
+async fn destroy(cluster: &Cluster, prefix: &str) {
+    let start_key = prefix.to_owned().into();
+    let end_key = key::prefix_end(prefix.as_bytes()).into();
+    let request = UnsafeDestroyRangeRequest { start_key, end_key, ..Default::default() };
+    let mut store = TikvClient::new(wire::dial_lazy(&cluster.stores()[0]));
+    assert_eq!(store.unsafe_destroy_range(request).await.unwrap().into_inner().error, "");
 }
 
 async fn restored_contents(repository: &Repository) -> String {
@@ -184,15 +193,7 @@ async fn restore_to_before_a_drop_has_the_rows_the_index_and_the_rules() {
         put(&client, &[("meta", "dropped")]).await;
         saved(&client, &repository).await;
         add_policies(&source, "orders", 3).await;
-        let request = UnsafeDestroyRangeRequest {
-            start_key: "t".into(),
-            end_key: "u".into(),
-            ..Default::default()
-        };
-        TikvClient::new(leader_of(&source, "t").await.0)
-            .unsafe_destroy_range(request)
-            .await
-            .unwrap();
+        destroy(&source, "t").await;
         (before_drop, policies, saved(&client, &repository).await)
     };
     let (before_drop, policies, after_drop) = while_following(&client, &repository, work).await;
@@ -239,5 +240,58 @@ async fn range_deletion_during_downtime_makes_only_that_period_inexact() {
         assert_eq!(contents(&client).await, "a=1 order=2");
         assert_eq!(restore(after, OnInexact::Fail).await.unwrap().warnings, [""; 0]);
         assert_eq!(contents(&client).await, "a=1");
+    }
+}
+
+#[tokio::test]
+async fn range_deletion_during_a_backup_warns_even_after_its_record_is_evicted() {
+    let (source, client) = start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let repository = local_repository(dir.path());
+    let long_key = "o".repeat(100);
+    put(&client, &[("a", "1")]).await;
+
+    let backup_ts = begin_backup(&client, dir.path()).await;
+    destroy(&source, &long_key).await;
+    for _ in 0..257 {
+        destroy(&source, "z").await;
+    }
+    let deletions = client.range_deletions(backup_ts).await.unwrap();
+    assert_eq!(deletions.len(), 257);
+    assert!(deletions.iter().any(|(range, _)| range.contains(long_key.as_bytes())));
+
+    let warning = take_backup(&client, &repository).await.unwrap().warning.unwrap();
+    let restored = restore_newest(&client, &repository, overwrite()).await.unwrap();
+    assert_eq!(restored.warnings, [warning]);
+}
+
+#[tokio::test]
+async fn deletion_of_unsaved_writes_is_reported_after_a_split() {
+    let (source, client) = start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let repository = local_repository(dir.path());
+    put(&client, &[("a", "1")]).await;
+    let exact = while_following(&client, &repository, saved(&client, &repository)).await;
+
+    put(&client, &[("order", "1")]).await;
+    let lacks_key = client.timestamp().await.unwrap();
+    take_backup(&client, &repository).await.unwrap();
+    destroy(&source, "o").await;
+    let split = async || client.split_regions(&[key::encode(b"m")]).await.unwrap();
+    eventually("the region has split", split, |percent| *percent >= 100).await;
+    // Marks have a resolution of one millisecond.
+    let now = async || client.timestamp().await.unwrap();
+    let deleted_ms = now().await.physical_ms();
+    let revives_key = eventually("time passes", now, |ts| ts.physical_ms() > deleted_ms).await;
+    assert_eq!(take_backup(&client, &repository).await.unwrap().warning, None);
+    let after = while_following(&client, &repository, saved(&client, &repository)).await;
+
+    let timeline = repository.timeline().await.unwrap();
+    for (ts, warnings) in [(exact, 0), (lacks_key, 1), (revives_key, 1), (after, 0)] {
+        let point = timeline.point(None, ts).unwrap();
+        let restored =
+            backup::restore_at(&client, &repository, &point, &overwrite(), &Progress::default())
+                .await;
+        assert_eq!(restored.unwrap().warnings.len(), warnings, "{ts}");
     }
 }
