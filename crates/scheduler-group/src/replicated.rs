@@ -49,7 +49,9 @@ mod time;
 
 use std::{collections::VecDeque, time::Duration};
 
-use raft::{ConfState, Config, HardState, Message, Node, SnapshotMeta, SnapshotStatus};
+use raft::{
+    ConfState, Config, HardState, Message, MessageBody, Node, SnapshotMeta, SnapshotStatus,
+};
 use runtime::Rng;
 use scheduler::{
     ClockSource, Error, Events, LogPosition, Member, Now, Record, RecoveryOutcome, Response,
@@ -118,6 +120,8 @@ pub struct Replicated {
     is_standalone: bool,
     /// Whether the member lost leadership while serving and must reload from disk.
     needs_reload: bool,
+    /// The last vote request that the reload would otherwise lose.
+    deferred_vote: Option<Message>,
     /// Records that have been applied but not yet proposed.
     batch: Batch,
     /// The entries that this leader has proposed but not yet committed. Each is given by its Raft
@@ -221,6 +225,7 @@ impl Replicated {
             role: Role::Follower,
             is_standalone,
             needs_reload: false,
+            deferred_vote: None,
             batch: Batch::new(position),
             proposed: VecDeque::new(),
             committed: position,
@@ -271,15 +276,22 @@ impl Replicated {
     /// Any error is fatal, and the member must stop. For example, this member's log may conflict
     /// with the sender's log.
     pub fn step(&mut self, message: Message, now: Now) -> Result<()> {
-        if self.needs_reload {
-            return Ok(());
-        }
-        match self.node.step(message) {
-            Err(error) if error.class() == types::ErrorClass::Fatal => {
-                Err(ready::fatal_raft_error(error))
+        let vote = matches!(message.body, MessageBody::Vote { .. }).then(|| message.clone());
+        if !self.needs_reload {
+            match self.node.step(message) {
+                Err(error) if error.class() == types::ErrorClass::Fatal => {
+                    return Err(ready::fatal_raft_error(error));
+                }
+                Ok(()) | Err(_) => self.drain_ready(now)?,
             }
-            Ok(()) | Err(_) => self.drain_ready(now),
         }
+
+        // A deposed leader drops its unpersisted vote. A transferee asks only once, and needs that
+        // vote if another member is down or still a learner.
+        if self.needs_reload && vote.is_some() {
+            self.deferred_vote = vote;
+        }
+        Ok(())
     }
 
     /// Records another node's wall clock (see [`Scheduler::report_clock`]).
