@@ -21,6 +21,13 @@ const SPLIT_RETRY_LIMIT: u64 = 3;
 /// progress.
 const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long to wait for a leader transfer before requesting it again. The leader abandons a transfer
+/// within two election timeouts. An earlier request could reach the transferee and depose it.
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The time between two checks for the result of a leader transfer.
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A scheduler member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
@@ -191,11 +198,39 @@ impl Client {
     }
 
     /// Transfers scheduler leadership to member `to`, or to any other member if `to` is `None`.
+    /// Returns once that member is the leader.
     ///
     /// # Errors
     /// Returns an error if no member responds, or if the transferee cannot become leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<()> {
-        retry_member_change(|| self.inner.scheduler.transfer_leader(to.unwrap_or(0))).await
+        let to = to.filter(|&id| id != 0);
+        let started = tokio::time::Instant::now();
+        let mut next_request = Duration::ZERO;
+        let mut old_leader = None;
+
+        loop {
+            let leader = self.members().await?.iter().find(|it| it.is_leader).map(|it| it.id);
+            if let (Some(old), Some(leader)) = (old_leader, leader)
+                && to.map_or(leader != old, |to| leader == to)
+            {
+                return Ok(());
+            }
+
+            // The leader only starts a transfer. The transferee may be down or lose the election.
+            let elapsed = started.elapsed();
+            if elapsed >= next_request.max(MEMBER_CHANGE_TIMEOUT) {
+                let operation = "scheduler leader transfer".to_owned();
+                let after = Duration::from_secs(elapsed.as_secs());
+                return Err(Error::Timeout { operation, after, cause: None });
+            }
+            if elapsed >= next_request && leader.is_some() {
+                old_leader = old_leader.or(leader);
+                retry_member_change(|| self.inner.scheduler.transfer_leader(to.unwrap_or(0)))
+                    .await?;
+                next_request = started.elapsed() + TRANSFER_RETRY_INTERVAL;
+            }
+            tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns all stores except tombstones, sorted by ID.

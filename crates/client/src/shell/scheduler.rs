@@ -306,6 +306,8 @@ own_calls! {
     sync_settings(SyncSettingsRequest) -> SyncSettingsResponse: "Exchanges live settings between a store and the scheduler.";
     change_settings(ChangeSettingsRequest) -> ChangeSettingsResponse: "Changes live settings on all nodes.";
     update_history(UpdateHistoryRequest) -> UpdateHistoryResponse: "Reads or records where the MVCC history of a key range begins.";
+    record_deletion(RecordDeletionRequest) -> RecordDeletionResponse: "Records the start or the end of a range deletion.";
+    list_deletions(ListDeletionsRequest) -> ListDeletionsResponse: "Lists the recent range deletions.";
     update_standby(UpdateStandbyRequest) -> UpdateStandbyResponse: "Reads or changes the standby state.";
     get_feature_levels(GetFeatureLevelsRequest) -> FeatureLevels: "Returns the cluster's feature level and the levels that stores support.";
     release_key_mode(ReleaseKeyModeRequest) -> ReleaseKeyModeResponse: "Starts or polls the release of the key mode.";
@@ -737,7 +739,7 @@ impl Scheduler {
         })
     }
 
-    /// Transfers scheduler leadership to `member_id`, or to any other member if `member_id` is 0.
+    /// Starts a leader transfer to `member_id`, or to any other member if `member_id` is 0.
     ///
     /// # Errors
     /// Returns an error if no member responds or the leader rejects the request.

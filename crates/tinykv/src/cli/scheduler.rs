@@ -64,7 +64,11 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
             Some(Action::Remove { id }) => client.remove_member(id).await,
         };
         let remedy = "run `tinykv scheduler members` to list the members with their IDs and roles";
-        result.map_err(|error| CliError::from(error).with_remedy_if_invalid(remedy))?;
+        result.map_err(|error| match error {
+            client::Error::Timeout { .. } => CliError::from(error)
+                .with_remedy("run `tinykv scheduler` to check that the members are reachable"),
+            _ => CliError::from(error).with_remedy_if_invalid(remedy),
+        })?;
 
         let members = client.members().await?;
         Ok(if wants_leader {

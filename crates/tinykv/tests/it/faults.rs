@@ -228,6 +228,19 @@ async fn partition_separates_a_store_from_the_scheduler() {
 }
 
 #[tokio::test]
+async fn scheduler_transfer_to_a_crashed_member_fails() {
+    let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
+    let client = cluster.client().await.unwrap();
+    let learners = async || client.learner_members().await.unwrap();
+    eventually::eventually("all members vote", learners, Vec::is_empty).await;
+    let last = client.members().await.unwrap().iter().map(|member| member.id).max();
+
+    cluster.faults().crash(Node::Scheduler(3)).await.unwrap();
+    cluster.scheduler_leader().await.unwrap();
+    client.transfer_leader(last).await.unwrap_err();
+}
+
+#[tokio::test]
 async fn scheduler_fails_over_under_each_fault() {
     let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
     let faults = cluster.faults();
