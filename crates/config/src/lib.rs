@@ -32,6 +32,7 @@ mod load;
 mod machine;
 mod master_keys;
 mod memory;
+mod node_dirs;
 mod persisted;
 mod problem;
 mod sample;
@@ -53,6 +54,7 @@ pub use live::{ChangeError, Changes, MAX_REPLICAS, Overrides, is_live, setting_n
 pub use load::{ApiModeSource, Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
 pub use master_keys::KeyWatch;
+pub use node_dirs::{scheduler_dir, store_dir};
 pub use persisted::PersistedNodes;
 pub use problem::{LoadError, Location, Problem};
 pub use sample::sample;

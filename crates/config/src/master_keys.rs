@@ -13,7 +13,7 @@ use engine::data_dir;
 use runtime::{Fs as _, real::RealFs};
 use types::{Code, sync::Mutex};
 
-use crate::{Config, StartError};
+use crate::{Config, StartError, node_dirs::is_node_dir};
 
 /// How long [`KeyWatch::refresh`] waits. The scheduler leader gives a member 600 ms to respond.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -173,12 +173,6 @@ impl KeyWatch {
             tracing::warn!(%error, "cannot read the key file, which the next start needs");
         }
     }
-}
-
-fn is_node_dir(dir: &Path) -> bool {
-    let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    let number = name.strip_prefix("store-").or(name.strip_prefix("scheduler-"));
-    name == "scheduler" || number.is_some_and(|number| number.parse::<usize>().is_ok())
 }
 
 fn is_inside(file: &Path, dir: &Path) -> bool {

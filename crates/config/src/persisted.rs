@@ -13,7 +13,7 @@ use engine::{
 use runtime::real::RealFs;
 use types::Code;
 
-use super::{Config, EngineKind, LoadError, Loaded, Origin, Problem};
+use super::{Config, EngineKind, LoadError, Loaded, Origin, Problem, scheduler_dir, store_dir};
 
 /// The number of nodes in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,10 +153,10 @@ fn read_identities(config: &Config) -> Vec<Identity> {
     }
     let data = &config.node.data_dir;
     let fs = RealFs::new();
-    let identity = |name: &str| data_dir::read_identity(&fs, &data.join(name)).ok().flatten();
-    let stores = (1..).map_while(|nth| identity(&format!("store-{nth}")));
-    let others = (2..).map_while(|nth| identity(&format!("scheduler-{nth}")));
-    identity("scheduler").into_iter().chain(others).chain(stores).collect()
+    let identity = |dir: &Path| data_dir::read_identity(&fs, dir).ok().flatten();
+    let stores = (0..).map_while(|nth| identity(&store_dir(data, nth)));
+    let others = (1..).map_while(|nth| identity(&scheduler_dir(data, nth)));
+    identity(&scheduler_dir(data, 0)).into_iter().chain(others).chain(stores).collect()
 }
 
 #[cfg(test)]

@@ -341,10 +341,7 @@ async fn open_scheduler(
         if config.is_in_memory() { Arc::new(memory.clone()) } else { process.fs.clone() };
     let clock = process.clock.clone();
     let data_dir = config.node.data_dir.clone();
-    let dir = match nth {
-        0 => data_dir.join("scheduler"),
-        _ => data_dir.join(format!("scheduler-{}", nth + 1)),
-    };
+    let dir = config::scheduler_dir(&data_dir, nth);
 
     if members::join::must_join(config, &*fs, &dir)? {
         let security = &process.access.security;

@@ -17,19 +17,19 @@ pub fn check_master_keys(config: &Config, roles: Roles) -> Result<(), StartError
     }
     let masters = config.master_keys()?;
 
-    let mut names = Vec::new();
+    let data = &config.node.data_dir;
+    let mut dirs = Vec::new();
     if roles.scheduler {
-        names.push("scheduler".to_owned());
-        names.extend((2..=config.node.schedulers).map(|number| format!("scheduler-{number}")));
+        dirs.extend((0..config.node.schedulers).map(|nth| config::scheduler_dir(data, nth)));
     }
     if roles.store {
-        names.extend((1..=config.node.stores).map(|number| format!("store-{number}")));
+        dirs.extend((0..config.node.stores).map(|nth| config::store_dir(data, nth)));
     }
 
     // Each node reports all other faults of its directory when it opens that directory.
     let fs = RealFs::new();
-    for name in names {
-        let found = data_dir::master_key_of(&fs, &config.node.data_dir.join(name), &masters);
+    for dir in dirs {
+        let found = data_dir::master_key_of(&fs, &dir, &masters);
         if let Err(error @ disk::Error::Undecryptable { .. }) = found {
             return Err(error.into());
         }

@@ -35,7 +35,7 @@ pub fn write_scheduler(
         StartError::new(Code::InvalidRequest, reason)
             .with_remedy("use the version of tinykv that took the backup, or omit --backup")
     })?;
-    Ok(scheduler_group::create(fs, &data.join("scheduler"), &scheduler, masters)?)
+    Ok(scheduler_group::create(fs, &config::scheduler_dir(data, 0), &scheduler, masters)?)
 }
 
 /// Checks whether the data directory `data` contains a store but no scheduler directory. If so,
@@ -47,7 +47,7 @@ pub(crate) fn find_orphan(
     fs: &dyn Fs,
     data: &Path,
 ) -> Result<Option<(StoreId, ClusterId)>, StartError> {
-    if scheduler_group::exists(fs, &data.join("scheduler"))? {
+    if scheduler_group::exists(fs, &config::scheduler_dir(data, 0))? {
         return Ok(None);
     }
     let stores = store_dirs::stores(fs, data)?;

@@ -23,8 +23,8 @@ pub(super) fn stores(
     data: &Path,
 ) -> Result<Vec<(PathBuf, StoreId, types::ClusterId)>, StartError> {
     let mut stores = Vec::new();
-    for nth in 1.. {
-        let path = data.join(format!("store-{nth}"));
+    for nth in 0.. {
+        let path = config::store_dir(data, nth);
         let Some(identity) = data_dir::read_identity(fs, &path)? else { break };
         if let Owner::Store { id, .. } = identity.owner {
             stores.push((path, id, identity.cluster_id));

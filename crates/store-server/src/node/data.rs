@@ -1,7 +1,7 @@
 //! Opens a store's persistent state: its data directory, identity, engine, Raft log and snapshots.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -71,7 +71,7 @@ impl StoreData {
         cluster: &ClusterState,
         memory: &StoreMemory,
     ) -> Result<StoreData, StartError> {
-        let path = store_dir(config, nth);
+        let path = config::store_dir(&config.node.data_dir, nth);
         let disk = Arc::new(Disk::new(process.fs.clone(), path.clone()));
         let opened = open_engine(config, process, scheduler, cluster, memory, &disk).await?;
         let (engine, ident, persistent) = opened;
@@ -140,10 +140,6 @@ fn fs_with_sync_policy(config: &Config, process: &Process) -> Arc<dyn Fs> {
     Arc::new(SyncedFs { fs: process.fs.clone(), policy })
 }
 
-fn store_dir(config: &Config, nth: usize) -> PathBuf {
-    config.node.data_dir.join(format!("store-{}", nth + 1))
-}
-
 /// Returns the state of the cluster that store `nth` is about to join. If the cluster has no API
 /// mode yet, proposes the store's configured mode.
 ///
@@ -159,7 +155,7 @@ pub(crate) async fn agree_on_api_mode(
     let mut cluster = scheduler.cluster_state().await?;
     if !config.is_in_memory() {
         let fs = process.fs.clone();
-        let path = store_dir(config, nth);
+        let path = config::store_dir(&config.node.data_dir, nth);
         let found = blocking(move || {
             // An unreadable identity is reported later, when the directory is opened.
             Ok::<_, StartError>(data_dir::read_identity(&*fs, &path).ok().flatten())

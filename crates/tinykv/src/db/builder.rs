@@ -85,7 +85,8 @@ impl DbBuilder {
 
 /// Rejects the directory of a scheduler group. Its first member would wait forever for a quorum.
 fn check_schedulers(config: &Config) -> Result<()> {
-    let has_others = !config.is_in_memory() && config.node.data_dir.join("scheduler-2").exists();
+    let has_others =
+        !config.is_in_memory() && server::config::scheduler_dir(&config.node.data_dir, 1).exists();
     if has_others && config.node.schedulers == 1 {
         Err(cluster_error("it has several schedulers"))
     } else {
