@@ -123,7 +123,8 @@ impl Proxy {
     }
 
     async fn connect(self, inbound: TcpStream, peer: SocketAddr) {
-        let source = self.sources.identify(peer.port());
+        let Ok(local) = inbound.local_addr() else { return };
+        let source = self.sources.identify((peer.port(), local.port()));
         let mut request_link =
             Link { links: self.links, source, target: self.to, is_reverse: false };
         let response_link = Link { is_reverse: true, ..request_link.clone() };
@@ -190,6 +191,9 @@ impl Link {
     }
 }
 
+/// A connection's source and target port. Connections to different targets can share a source port.
+type Ports = (u16, u16);
+
 /// Identifies the nodes that open connections.
 #[derive(Debug, Default)]
 struct Sources {
@@ -199,12 +203,12 @@ struct Sources {
 }
 
 impl Sources {
-    /// Starts to identify the source of a connection that was just accepted from `port`.
-    fn identify(self: Arc<Self>, port: u16) -> watch::Receiver<Option<NodeId>> {
+    /// Starts to identify the source of a connection that was just accepted.
+    fn identify(self: Arc<Self>, ports: Ports) -> watch::Receiver<Option<NodeId>> {
         let accepted_at = Instant::now();
         let (sender, receiver) = watch::channel(None);
         tokio::task::spawn_blocking(move || {
-            let inode = self.inode(port, accepted_at);
+            let inode = self.inode(ports, accepted_at);
             let processes = self.processes.lock().clone();
             let owner = inode.and_then(|inode| owner_of(inode, &processes));
             sender.send_replace(Some(owner.unwrap_or(NodeId::Client)));
@@ -212,14 +216,14 @@ impl Sources {
         receiver
     }
 
-    fn inode(&self, port: u16, accepted_at: Instant) -> Option<u64> {
+    fn inode(&self, ports: Ports, accepted_at: Instant) -> Option<u64> {
         let mut guard = self.table.lock();
         let (table, read_at) = &mut *guard;
         if read_at.is_none_or(|read_at| read_at <= accepted_at) {
             *read_at = Some(Instant::now());
             *table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
         }
-        inode_of(table, port)
+        inode_of(table, ports)
     }
 }
 
@@ -235,16 +239,17 @@ fn owner_of(inode: u64, processes: &[(NodeId, u32)]) -> Option<NodeId> {
     processes.iter().find(|(_, pid)| owns_socket(*pid)).map(|(node_id, _)| *node_id)
 }
 
-/// Finds the inode of the loopback socket with the local port `port`. `table` is the contents of
+/// Finds the inode of the loopback socket that opened a connection. `table` is the contents of
 /// `/proc/net/tcp`.
-fn inode_of(table: &str, port: u16) -> Option<u64> {
-    let local = format!("0100007F:{port:04X}");
+fn inode_of(table: &str, (source, target): Ports) -> Option<u64> {
+    let local = format!("0100007F:{source:04X}");
+    let remote_port = format!(":{target:04X}");
     table.lines().skip(1).find_map(|line| {
         let mut columns = line.split_whitespace();
         // The columns are: slot, local address, remote address, state, queues, timer, retransmits,
         // uid, timeout, inode.
-        let is_match = columns.nth(1)? == local;
-        let inode = columns.nth(7)?.parse().ok()?;
+        let is_match = columns.nth(1)? == local && columns.next()?.ends_with(&remote_port);
+        let inode = columns.nth(6)?.parse().ok()?;
         (is_match && inode != 0).then_some(inode)
     })
 }
@@ -330,8 +335,8 @@ mod tests {
              0        0 4711 1 0 100 0 0 10 0\n\
              \x20  1: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     \
              0        0 4712 1 0 20 4 30 10 -1\n";
-        assert_eq!(inode_of(table, 40_000), Some(4712));
-        assert_eq!(inode_of(table, 8080), Some(4711));
-        assert_eq!(inode_of(table, 1), None);
+        assert_eq!(inode_of(table, (40_000, 8080)), Some(4712));
+        assert_eq!(inode_of(table, (40_000, 8081)), None);
+        assert_eq!(inode_of(table, (8080, 40_000)), None);
     }
 }
