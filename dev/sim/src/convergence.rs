@@ -233,6 +233,9 @@ impl Scenario for Clusters {
 
     fn finish(&mut self) -> Verdict {
         self.cluster.check_cluster_view();
+        if self.phase == Phase::Done {
+            self.cluster.request_unsafe_removal();
+        }
         Ok(())
     }
 }

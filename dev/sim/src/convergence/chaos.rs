@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use scheduler::{
-    ClusterConfig, JoinRequest, ProbeResult, Responder, Response, Store, StoreFilter, StoreState,
+    Change, ClusterConfig, JoinRequest, ProbeResult, Responder, Response, Store, StoreFilter,
+    StoreState,
 };
 use types::{Bytes, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
@@ -285,6 +286,28 @@ impl Cluster {
                 ),
                 "tombstone store {id} was able to register again"
             );
+        }
+    }
+
+    /// Stops one of a region's three voters, and asks the scheduler to remove another.
+    /// [`Cluster::check_step`] fails unless the removal waits.
+    pub(crate) fn request_unsafe_removal(&mut self) {
+        let Some(group) = self.groups.values().find(|group| group.voters() == 3) else { return };
+        let Region { id, epoch, .. } = group.info.region;
+        let leader = group.info.leader.map(|leader| leader.store_id);
+        let stores = group.peers().iter().map(|peer| peer.store_id);
+        let followers: Vec<StoreId> = stores.filter(|store| Some(*store) != leader).collect();
+        let &[stopped, store] = &followers[..] else { return };
+        if !self.can_tolerate_loss_of(&[stopped]) {
+            return;
+        }
+
+        self.stop(stopped);
+        self.run_for(40 * SECOND);
+        if self.groups.get(&id).is_some_and(|group| group.info.region.epoch == epoch)
+            && self.call(|core, _| core.add_operator(id, Change::Remove { store })).is_ok()
+        {
+            self.run_for(20 * SECOND);
         }
     }
 
