@@ -528,7 +528,7 @@ fn adopt_api_mode(config: &Arc<Config>, process: &Process, api: ApiMode) -> Arc<
 }
 
 /// Builds the metadata that the store registers with the scheduler.
-async fn store_meta(
+pub(crate) async fn store_meta(
     config: &Config,
     id: StoreId,
     addr: Option<SocketAddr>,

@@ -21,3 +21,4 @@ pub(crate) mod tikv;
 pub(crate) mod tinykv;
 pub(crate) mod txn_export;
 pub(crate) mod verify;
+pub(crate) mod waiting;

@@ -23,6 +23,9 @@ use types::{
 use super::liveness::{Liveness, enable_keepalive};
 use crate::{Error, Result, request::Failure};
 
+/// The gRPC metadata key that marks a rejection by a store that is waiting for its scheduler.
+pub const STORE_WAITING_KEY: &str = "tinykv-store-waiting";
+
 /// The keepalive ping interval and timeout for idle connections. If a server disappears without
 /// closing the connection, for example on power loss, the client detects the failure after
 /// `PING_INTERVAL + PING_TIMEOUT`.
@@ -231,6 +234,11 @@ pub(super) fn is_transport(status: &Status) -> bool {
     StdError::source(status).is_some()
 }
 
+/// Returns whether the status comes from a store that has not started, and has executed nothing.
+pub(super) fn is_store_waiting(status: &Status) -> bool {
+    status.metadata().contains_key(STORE_WAITING_KEY)
+}
+
 /// Sends a health check to test whether the server responds at all. Returns the error status from
 /// the server, or `None` if the check succeeded.
 ///
@@ -244,7 +252,9 @@ pub(super) fn health_check(
         let mut health = HealthClient::new(channel);
         match timeout(time_limit, health.check(HealthCheckRequest::default())).await {
             Ok(Ok(_)) => Ok(None),
-            Ok(Err(status)) if is_transport(&status) => Err(reason(&status)),
+            Ok(Err(status)) if is_transport(&status) || is_store_waiting(&status) => {
+                Err(reason(&status))
+            }
             Ok(Err(status)) => Ok(Some(status)),
             Err(_) => Err("accepts connections but does not respond".to_owned()),
         }

@@ -104,6 +104,9 @@ pub(super) fn classify_status(status: &Status) -> Result<StoreError, Failure> {
     if dial::is_transport(status) {
         return Err(dial::failure(status));
     }
+    if dial::is_store_waiting(status) {
+        return Err(Failure::NotSent(dial::reason(status)));
+    }
 
     let (code, message) = wire::split_code(status.message());
     match (status.code(), code) {
@@ -339,6 +342,10 @@ mod tests {
             classify_status(&Status::unimplemented("")),
             Ok(StoreError::Refused { code: Code::Unsupported, message: String::new() })
         );
+
+        let mut waiting = Status::unavailable("waiting");
+        waiting.metadata_mut().insert(dial::STORE_WAITING_KEY, "true".parse().unwrap());
+        assert!(matches!(classify_status(&waiting), Err(Failure::NotSent(_))));
 
         let undetermined = Status::unavailable("the store stopped [TK5009]; try: read the key");
         assert_eq!(

@@ -1,7 +1,7 @@
 //! Waits for an unavailable scheduler at store startup. There is no time limit, because machines
 //! can boot in any order after a power outage.
 //!
-//! A waiting store does not open its data directory or accept requests. Its status port reports
+//! A waiting store serves only its inventory (see `service/waiting.rs`). Its status port reports
 //! that the store is starting. The reason for the wait is logged after one second, and then at
 //! increasing intervals.
 
@@ -18,11 +18,14 @@ use rpc::{
     process::Process,
 };
 use runtime::{Backoff, Clock};
-use tokio::{sync::watch, task::JoinSet};
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinSet,
+};
 use types::Code;
 
 use super::SchedulerClient;
-use crate::task::boxed;
+use crate::{service::waiting::WaitingStore, task::boxed};
 
 /// The initial and maximum backoff between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -75,10 +78,17 @@ impl Waiting {
         error: StartError,
     ) -> Result<(), StartError> {
         let reason = watch::Sender::new(error.to_string());
-        let mut probes = serve_probes(config, access, &reason).await;
+        let process = Process::new(access.clone());
+        let reads = Arc::new(Semaphore::new(1));
+        let mut ports = serve_probes(config, access, &reason).await;
+        serve_inventories(config, &process, &reads, &mut ports).await;
+
         let waited = self.wait_for_response(config, access, error, &reason).await;
-        // Release the status ports, because the next startup attempt binds them again.
-        probes.shutdown().await;
+
+        // Release the ports and the directories, because the next startup attempt needs them.
+        ports.shutdown().await;
+        let _last_permit = reads.acquire().await;
+        reads.close();
         waited
     }
 
@@ -155,6 +165,26 @@ pub async fn serve_probes(
         }
     }
     tasks
+}
+
+/// Serves the inventory of each store that has data, on the store's gRPC port.
+async fn serve_inventories(
+    config: &Config,
+    process: &Process,
+    reads: &Arc<Semaphore>,
+    tasks: &mut JoinSet<()>,
+) {
+    for nth in 0..PersistedNodes::of(config).stores.min(config.node.stores) {
+        let config = Arc::new(config.of_store(nth));
+        // Startup itself reports a port that is in use.
+        if let Ok(listener) = listen::bind(&config.server.addr).await
+            && let Ok(addr) = listener.local_addr()
+        {
+            let dir = config::store_dir(&config.node.data_dir, nth);
+            let store = WaitingStore { config, dir, addr, reads: Arc::clone(reads) };
+            tasks.spawn(listen::serve(listener, Protocol::Http2, store, process.acceptor()));
+        }
+    }
 }
 
 /// The schedule for the "waiting for the scheduler" log message.

@@ -4,7 +4,7 @@
 use serde_json::json;
 use testkit::{
     address::reserve_address,
-    command::{Running, output},
+    command::{Running, command, output},
 };
 use tinykv::{
     Client, FeatureLevel,
@@ -25,7 +25,8 @@ async fn lost_scheduler_is_reported_and_rebuilt_with_a_backup() {
     };
     let scheduler_in =
         |data| start(&format!("start --roles scheduler --data {data} --scheduler-addr {address}"));
-    let node = "start --data store --addr 127.0.0.1:0 --status-addr 127.0.0.1:0";
+    let (_store_reserved, store_address) = reserve_address();
+    let node = format!("start --data store --addr {store_address} --status-addr 127.0.0.1:0");
     let store_line = format!("{node} --roles store --config storage.api=v2 -e {address}");
 
     let scheduler = scheduler_in("lost");
@@ -58,12 +59,20 @@ async fn lost_scheduler_is_reported_and_rebuilt_with_a_backup() {
     // A store that is started with both roles may have lost nothing.
     assert!(run(1, &format!("{node} --scheduler-addr {address}")).contains("separate scheduler"));
 
-    let plan = run(0, "recover scheduler --data new --store-data store --backup backups --yes");
+    // The store can be read while it is stopped, and while it waits for its scheduler.
+    let recover = "recover scheduler --backup backups --yes";
+    assert!(
+        run(0, &format!("{recover} --data offline --store-data store")).contains("2 keyspaces")
+    );
+    let mut store =
+        Running(command(TINYKV, dir.path()).args(store_line.split(' ')).spawn().unwrap());
+    store.wait_for("waiting for the scheduler");
+    let plan = run(0, &format!("{recover} --data new --stores {store_address} --timeout 60s"));
     assert!(plan.contains("2 keyspaces and 3 policy") && plan.contains("evictions"), "{plan}");
     let _scheduler = scheduler_in("new");
     let client = Client::connect([address.to_string()], Options::default()).await.unwrap();
     assert_eq!(client.feature_levels().await.unwrap().cluster, FeatureLevel::NEWEST);
-    let _store = start(&store_line);
+    store.wait_for(": ready ");
     assert_eq!(client.keyspaces().await.unwrap(), keyspaces);
     assert_eq!(client.policies().await.unwrap(), policies);
     run(0, &probe);

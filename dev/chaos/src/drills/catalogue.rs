@@ -179,6 +179,10 @@ pub(super) const PROCEDURES: &[Procedure] = &[
         damaged: &[
             Start::new("empty-scheduler", &[LoseSchedulers, StartNodes, Idle(5)]),
             Start::new("lagging-store", &[Kill(Store(1)), Write, LoseSchedulers]),
+            Start::new(
+                "stopped-stores",
+                &[LoseSchedulers, Kill(Store(1)), Kill(Store(2)), Kill(Store(3))],
+            ),
             Start::new("restarted-stores", &[LoseSchedulers, Crash]),
         ],
     },

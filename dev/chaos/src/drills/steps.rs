@@ -7,9 +7,11 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use proto::internal::{TakeInventoryRequest, store_recovery_client::StoreRecoveryClient};
 use serde_json::Value;
 use testkit::cluster::NodeId;
 use tokio::time::sleep;
+use tonic::transport::Endpoint;
 use types::{Code, KeyRange};
 
 use super::{
@@ -467,13 +469,17 @@ impl Runner {
 
         let mut line = "recover scheduler --yes --data first/scheduler-1/data".to_owned();
         for store in site.cluster.stores() {
-            // A store that has restarted without a scheduler does not respond, and must be stopped.
-            if let Ok(process) = site.cluster.process(store)
-                && process.ready(Duration::ZERO).await.is_ok()
-            {
-                line += &format!(" --stores {}", site.cluster.node(store).addr);
+            if site.cluster.is_running(store) {
+                let addr = &site.cluster.node(store).addr;
+                // A store that has just been started may not be listening yet.
+                let responds = async || {
+                    let channel = Endpoint::try_from(format!("http://{addr}"))?.connect().await?;
+                    let mut client = StoreRecoveryClient::new(channel);
+                    Ok(client.take_inventory(TakeInventoryRequest::default()).await?)
+                };
+                retry(TIMEOUT, responds).await?;
+                line += &format!(" --stores {addr}");
             } else {
-                site.kill(&[store])?;
                 line += &format!(" --store-data first/{store}/data");
             }
         }

@@ -138,14 +138,7 @@ async fn query_stores(
     for address in addresses {
         match recovery::fetch_inventory(address, None, global.timeout, &security).await {
             Ok(survivor) => survivors.push(survivor),
-            Err(error) => {
-                let remedy = format!(
-                    "{}; if the store is waiting for the scheduler after a restart, stop it and \
-                     pass --store-data DIR",
-                    error.remedy()
-                );
-                failures.push(to_cli_error(error).with_remedy(remedy));
-            }
+            Err(error) => failures.push(to_cli_error(error)),
         }
     }
     Ok((survivors, failures))
