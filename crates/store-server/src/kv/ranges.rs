@@ -1,6 +1,6 @@
 //! Handlers for the range operations RawDeleteRange, KvDeleteRange and SplitRegion.
 
-use std::pin::pin;
+use std::{pin::pin, time::Duration};
 
 use proto::kvrpcpb::{
     DeleteRangeRequest, DeleteRangeResponse, RawDeleteRangeRequest, SplitRegionRequest,
@@ -26,6 +26,8 @@ const DELETE_BATCH_STEPS: usize = 3 * DELETE_BATCH_KEYS;
 
 /// How long backups assume that a range deletion runs if its end is never recorded.
 const DELETE_DURATION_MS: u64 = 600_000;
+/// How often a running deletion extends that time.
+const DELETE_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 impl KvService {
     /// Deletes the raw keys in a range within the region, as one Raft command.
@@ -80,10 +82,21 @@ impl KvService {
         let record = |end_ts| async move {
             scheduler.record_deletion(range, [start_ts, end_ts]).await.map_err(|e| e.to_string())
         };
-        let deadline = TimeStamp::compose(start_ts.physical_ms() + DELETE_DURATION_MS, 0);
-        record(deadline).await.map_err(busy)?;
+        let deadline =
+            |now: TimeStamp| TimeStamp::compose(now.physical_ms() + DELETE_DURATION_MS, 0);
+        record(deadline(start_ts)).await.map_err(busy)?;
 
-        let result = delete.await;
+        let mut delete = pin!(delete);
+        let result = loop {
+            if let Ok(result) = tokio::time::timeout(DELETE_RENEW_INTERVAL, &mut delete).await {
+                break result;
+            }
+            let renew = async { record(deadline(scheduler.timestamp().await?)).await };
+            if let Err(error) = renew.await {
+                tracing::warn!(%error, "cannot renew the record of a range deletion");
+            }
+        };
+
         let finish = async { record(scheduler.timestamp().await?).await };
         if !matches!(result, Err(Error::Region(RegionError::Undetermined { .. })))
             && let Err(error) = finish.await
