@@ -310,6 +310,13 @@ async fn one_live_scheduler_member_is_enough() {
 }
 
 #[tokio::test]
+async fn slow_request_waits_for_a_responsive_scheduler_leader() {
+    let cluster = Cluster::start(3, 1);
+    let scheduler = Scheduler::new(cluster.endpoints(), Duration::from_secs(60)).unwrap();
+    assert_eq!(scheduler.alloc_id(Default::default()).await.unwrap().id, 7);
+}
+
+#[tokio::test]
 async fn non_grpc_server_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
