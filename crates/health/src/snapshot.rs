@@ -38,6 +38,10 @@ pub const NEARLY_EMPTY_BYTES: u64 = 8 << 20;
 /// report.
 const TXN_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long to wait for a cluster to settle. It covers an election and a store's next report.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+const SETTLE_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A snapshot of the cluster's state, as input for the health evaluation.
 #[derive(Clone, Debug)]
 pub struct ClusterSnapshot {
@@ -132,6 +136,25 @@ impl ClusterSnapshot {
         Box::pin(ClusterSnapshot::fetch(client, endpoints))
     }
 
+    /// Like [`Self::gather`], but waits a few seconds for the evidence that is missing after a
+    /// start, an election or a split.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::gather`].
+    pub async fn gather_settled(
+        client: &Client,
+        endpoints: &[String],
+    ) -> client::Result<ClusterSnapshot> {
+        let start = tokio::time::Instant::now();
+        loop {
+            let snapshot = ClusterSnapshot::gather(client, endpoints).await?;
+            if start.elapsed() >= SETTLE_TIMEOUT || !crate::evaluate::is_settling(&snapshot) {
+                return Ok(snapshot);
+            }
+            tokio::time::sleep(SETTLE_INTERVAL).await;
+        }
+    }
+
     async fn fetch(client: &Client, endpoints: &[String]) -> client::Result<ClusterSnapshot> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
@@ -161,9 +184,14 @@ impl ClusterSnapshot {
             admin.find::<Faults>("/pd/api/v1/faults"),
             admin.find::<Backups>("/pd/api/v1/backups"),
         );
-        let gc = gc.map(|report| GcState::new(report, now_ms)).map_err(|error| error.to_string());
 
         let mut unread_routes = Vec::new();
+        if let Err(error) = &gc
+            && !matches!(error, AdminError::Rejected { status: 404, .. })
+        {
+            unread_routes.push(UnreadRoute::new("the state of GC", error));
+        }
+        let gc = gc.map(|report| GcState::new(report, now_ms)).map_err(|error| error.to_string());
         let faults = or_record(faults, "the faults of the nodes", &mut unread_routes);
         let backups = or_record(backups, "the progress of backups", &mut unread_routes);
         let down_after = or_record(down_after, "the scheduling settings", &mut unread_routes);

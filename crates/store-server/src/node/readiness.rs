@@ -8,7 +8,8 @@
 //! each hibernated region once. Later probes send no messages.
 //!
 //! Afterwards, the store is ready unless all its regions have lost quorum. One unavailable region
-//! must not take the stores that serve many others out of service.
+//! must not take the stores that serve many others out of service. For the same reason, the
+//! problems in the store's health report count only if they stop this store from serving any region.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,9 +24,9 @@ use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
 };
-use types::{Bytes, KeyRange, PeerRole, Region, StoreId};
+use types::{Bytes, KeyRange, PeerRole, Region, StoreId, health::ProblemKind};
 
-use super::replicas;
+use super::{health::Health, replicas};
 use crate::scheduler_client::SchedulerClient;
 
 /// The number of regions that are fetched and checked together.
@@ -45,6 +46,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct Readiness {
     storage: Storage,
     scheduler: SchedulerClient,
+    health: Health,
     probed: Notify,
     /// The reason why the store has not caught up, or `None` once it has.
     lag: watch::Sender<Option<String>>,
@@ -63,6 +65,11 @@ impl ReplicationCheck for Readiness {
             if self.has_lost_all_quorums() {
                 return Err("no region of this store has a leader and a quorum".to_owned());
             }
+            for problem in self.health.report().problems.unwrap_or_default() {
+                if matches!(problem.kind, ProblemKind::StalledRaftThread | ProblemKind::ReadProbe) {
+                    return Err(format!("store has the problem {}", problem.kind.name()));
+                }
+            }
             Ok("store has caught up")
         })
     }
@@ -70,12 +77,16 @@ impl ReplicationCheck for Readiness {
 
 impl Readiness {
     /// Creates the check for a store that has just started. The caller must spawn [`Self::run`].
-    pub(super) fn new(storage: Storage, scheduler: SchedulerClient) -> Arc<Readiness> {
+    pub(super) fn new(
+        storage: Storage,
+        scheduler: SchedulerClient,
+        health: Health,
+    ) -> Arc<Readiness> {
         // A store that shares no region with another store cannot have missed any entries.
         let shares_regions =
             storage.raft().views().all().iter().any(|view| view.region.peers.len() > 1);
         let lag = watch::Sender::new(shares_regions.then(|| "checking its replicas".to_owned()));
-        Arc::new(Readiness { storage, scheduler, probed: Notify::new(), lag })
+        Arc::new(Readiness { storage, scheduler, health, probed: Notify::new(), lag })
     }
 
     /// Runs until the store has caught up or the process shuts down.
