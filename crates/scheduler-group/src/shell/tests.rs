@@ -444,7 +444,7 @@ fn log_is_compacted_while_serving_requests() {
         .map(|path| path.file_name().unwrap().to_string_lossy().into_owned())
         .collect();
     assert!(
-        matches!(&names[..], [f, l, log, s] if f == "FORMAT" && l == "LOCK" && log != "LOG-1" && s == "SNAPSHOT")
+        matches!(&names[..], [f, l, log, r, s] if f == "FORMAT" && l == "LOCK" && log != "LOG-1" && r == "RESERVE" && s == "SNAPSHOT")
     );
 
     let handle = env.open_with(options).unwrap();
