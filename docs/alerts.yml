@@ -76,6 +76,11 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations: { summary: "The cluster is not healthy" }
+      - alert: TinykvOldLocks
+        expr: max by (job, namespace, cluster) (tinykv_scheduler_health_problem{problem="old_locks"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "Locks hold back the resolved timestamp on {{ $value }} stores" }
       - alert: TinykvNetworkSlow
         expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="network_slow"}) > 0
         for: 1m
