@@ -290,6 +290,7 @@ impl StoreProcess {
 
     fn dispatch(&mut self, event: Event, context: &mut ProcessContext<'_>) -> StepResult {
         match event {
+            Event::Request(_) | Event::Txn(_) if context.disk.condition.drops_requests => Ok(()),
             Event::Started => self.on_started(context),
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
@@ -412,8 +413,8 @@ impl StoreProcess {
                 | Output::PeerStopped { .. }
                 | Output::Resolved { .. }
                 | Output::MaintainLog
-                | Output::ReportSplit { .. }
-                | Output::LeadersDrained { .. } => {}
+                | Output::ReportSplit { .. } => {}
+                Output::LeadersDrained { .. } => context.stop(),
                 Output::ScanLocks { since } => {
                     let body = Box::pin(txn::resolve(self.storage.clone(), since));
                     self.futures.spawn(0, body);
@@ -528,9 +529,7 @@ fn flush_engine_at_random(context: &mut ProcessContext<'_>) -> StepResult {
 /// Samples the latency of the next disk operation, including any stall.
 fn disk_delay(context: &mut ProcessContext<'_>) -> Time {
     let now = context.now();
-    context.disk.files.free_at(now) - now
-        + context.disk.files.latency()
-        + context.disk.condition.fsync_delay
+    context.disk.files.free_at(now) - now + context.disk.files.latency()
 }
 
 /// Samples the delay between two steps of a reader thread.

@@ -37,10 +37,19 @@ impl StoreProcess {
             return Ok(());
         }
         self.is_syncing_log = true;
+        let is_throttled = context.disk.files.bandwidth.is_some();
+        if is_throttled {
+            let now = context.now();
+            context.disk.files.throttle(now, self.unsynced_bytes());
+        }
+
         // Sometimes fsync right away, because data may become durable long before the completion is
-        // reported.
-        let early_ticket =
-            if context.rng.chance(0.5) { Some(self.write_log(context)?) } else { None };
+        // reported. A throttled disk must not write the entries that arrive in between.
+        let early_ticket = if is_throttled || context.rng.chance(0.5) {
+            Some(self.write_log(context)?)
+        } else {
+            None
+        };
         let delay = disk_delay(context);
         context.after(delay, Event::LogSync(early_ticket).into());
         Ok(())
