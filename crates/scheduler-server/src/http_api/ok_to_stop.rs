@@ -17,7 +17,7 @@ use client::{
     dial::{self, Dialer},
     shell::http,
 };
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join};
 use health::api::StopVerdict;
 use proto::{
     etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient},
@@ -25,6 +25,7 @@ use proto::{
     metapb,
 };
 use scheduler::{Store, StoreFilter, StoreState};
+use serde_json::Value;
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, timeout},
@@ -187,8 +188,11 @@ async fn check_members(pd: &PdService, stopping: Vec<u64>) -> Result<Option<Stri
     remaining.retain(|member| !member.is_learner && !stopping.contains(&member.id));
 
     let checks = remaining.iter().map(|member| async {
-        let problem = match timeout(MEMBER_TIMEOUT, ask_member(pd, member, &raft)).await {
-            Ok(result) => result.err()?,
+        let check = try_join(ask_member(pd, member, &raft), count_links(pd, member, &remaining));
+        let problem = match timeout(MEMBER_TIMEOUT, check).await {
+            Ok(Ok(((), links))) if links > voters / 2 => return None,
+            Ok(Ok(_)) => "it would reach no majority".to_owned(),
+            Ok(Err(problem)) => problem,
             Err(_) => "it is catching up, or does not respond".to_owned(),
         };
         Some(format!("; scheduler {}: {problem}", member.id))
@@ -196,9 +200,8 @@ async fn check_members(pd: &PdService, stopping: Vec<u64>) -> Result<Option<Stri
     let problems: Vec<String> = join_all(checks).await.into_iter().flatten().collect();
 
     let live = remaining.len() - problems.len();
-    Ok((live <= voters / 2).then(|| {
-        format!("the scheduler would keep only {live} of {voters} voters{}", problems.concat())
-    }))
+    Ok((live <= voters / 2)
+        .then(|| format!("the scheduler would have no quorum{}", problems.concat())))
 }
 
 /// Waits until `member` has applied what the leader had committed, and checks that it is ready.
@@ -229,6 +232,22 @@ async fn ask_member(pd: &PdService, member: &Member, leader: &raft::Status) -> R
 
     let is_ready = probe.map_err(|error| error.to_string())?.is_success();
     if is_ready { Ok(()) } else { Err("it is not ready".to_owned()) }
+}
+
+/// Returns how many of the `remaining` members `member` reaches, including itself.
+async fn count_links(
+    pd: &PdService,
+    member: &Member,
+    remaining: &[Member],
+) -> Result<usize, String> {
+    let request = "GET /pd/api/v1/health";
+    let response = http::send(pd.security(), &member.client_address, request, "", MEMBER_TIMEOUT);
+    let body = response.await.map_err(|error| error.to_string())?.body;
+    let probes: Vec<Value> = serde_json::from_str(&body).map_err(|_| "it is not ready")?;
+
+    let is_reached =
+        |id: u64| probes.iter().any(|it| it["member_id"] == id && it["health"] == true);
+    Ok(remaining.iter().filter(|other| is_reached(other.id)).count())
 }
 
 fn connect(pd: &PdService, address: &str) -> Result<Channel, String> {

@@ -19,7 +19,8 @@ fn ask(cluster: &Cluster, node: Node, wait: &str) -> (i32, String, String) {
     let flag = if matches!(node, Store(_)) { "--store" } else { "--scheduler" };
     let id = cluster.node_info(node).unwrap().id.to_string();
     let endpoints = cluster.endpoints().join(",");
-    output(TINYKV, Path::new("."), &["ok-to-stop", "-e", &endpoints, flag, &id, "--wait", wait])
+    let args = ["ok-to-stop", "-e", &endpoints, flag, &id, "--wait", wait, "--timeout", "60s"];
+    output(TINYKV, Path::new("."), &args)
 }
 
 fn expect_yes(cluster: &Cluster, node: Node) {
@@ -29,9 +30,9 @@ fn expect_yes(cluster: &Cluster, node: Node) {
 
 async fn expect_no(cluster: &Cluster, node: Node, reason: &str) {
     let check = async || {
-        let (code, stdout, _) = ask(cluster, node, "1ms");
+        let (code, stdout, stderr) = ask(cluster, node, "1ms");
         assert_ne!(code, 0, "{stdout}");
-        (code, stdout)
+        (code, stdout + &stderr)
     };
     eventually(reason, check, |(code, stdout)| *code == 8 && stdout.contains(reason)).await;
 }
@@ -46,6 +47,10 @@ async fn only_running_connected_and_current_nodes_count() {
     expect_yes(&cluster, Scheduler(1));
     expect_yes(&cluster, Store(1));
 
+    faults.partition([Scheduler(1)], [Scheduler(2)]).await.unwrap();
+    expect_no(&cluster, Scheduler(3), "would have no quorum").await;
+    faults.heal().await.unwrap();
+
     faults.partition([Store(2)], [Store(3)]).await.unwrap();
     expect_no(&cluster, Store(1), "would have no quorum").await;
 
@@ -53,7 +58,7 @@ async fn only_running_connected_and_current_nodes_count() {
     faults.crash(Store(3)).await.unwrap();
     faults.crash(Scheduler(3)).await.unwrap();
     expect_no(&cluster, Store(2), "would have no quorum").await;
-    expect_no(&cluster, Scheduler(1), "1 of 3 voters").await;
+    expect_no(&cluster, Scheduler(1), "would have no quorum").await;
     expect_yes(&cluster, Scheduler(3));
 
     faults.heal().await.unwrap();
