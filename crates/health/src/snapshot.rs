@@ -15,11 +15,11 @@ use futures_util::future::LocalBoxFuture;
 use runtime::{Clock as _, real::RealClock};
 use serde_json::Value;
 use types::{
-    ApiMode, Bytes, KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, parse,
+    ApiMode, Bytes, KeyRange, RegionId, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, parse,
 };
 
 use crate::{
-    Backups, Faults,
+    Backups, Faults, ReportedProblem,
     api::ReplicaCount,
     certificates::Reports,
     gc::{Advice, GcState},
@@ -146,12 +146,17 @@ impl ClusterSnapshot {
         endpoints: &[String],
     ) -> client::Result<ClusterSnapshot> {
         let start = tokio::time::Instant::now();
+        let mut lagging = None;
         loop {
-            let snapshot = ClusterSnapshot::gather(client, endpoints).await?;
+            let mut snapshot = ClusterSnapshot::gather(client, endpoints).await?;
+            // A snapshot with missing reports does not show all regions that lag.
+            if !snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start) {
+                lagging = Some(keep_lasting_lag(&mut snapshot.regions, lagging.as_ref()));
+            }
             if start.elapsed() >= SETTLE_TIMEOUT || !crate::evaluate::is_settling(&snapshot) {
                 return Ok(snapshot);
             }
-            tokio::time::sleep(SETTLE_INTERVAL).await;
+            tokio::time::sleep(SETTLE_INTERVAL.max(start.elapsed() / 4)).await;
         }
     }
 
@@ -293,6 +298,25 @@ impl ClusterSnapshot {
         available_stores.retain(|store| !self.unreachable_stores.contains_key(store));
         available_stores
     }
+}
+
+/// Clears the pending peers of the regions that did not lag `before`, and returns the regions that
+/// still lag. Followers are pending for a moment after each split and leader transfer, so a busy
+/// cluster always has some.
+fn keep_lasting_lag(
+    regions: &mut [RegionInfo],
+    before: Option<&BTreeSet<RegionId>>,
+) -> BTreeSet<RegionId> {
+    let mut lagging = BTreeSet::new();
+    for info in regions {
+        if before.is_some_and(|before| !before.contains(&info.region.id)) {
+            info.pending.clear();
+        }
+        if !info.pending.is_empty() || !info.down.is_empty() {
+            lagging.insert(info.region.id);
+        }
+    }
+    lagging
 }
 
 /// Returns the name and address of each reachable store.
@@ -447,4 +471,25 @@ async fn all_regions(client: &Client) -> client::Result<Vec<RegionInfo>> {
         }
     }
     Ok(regions)
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{Peer, Region};
+
+    use super::*;
+
+    #[test]
+    fn only_regions_that_lag_in_every_snapshot_stay_pending() {
+        let pending = |id| RegionInfo {
+            region: Region { id: RegionId(id), ..Region::default() },
+            leader: None,
+            down: Vec::new(),
+            pending: vec![Peer::default()],
+        };
+        let before = keep_lasting_lag(&mut [1, 2].map(pending), None);
+        let mut regions = [2, 3].map(pending);
+        assert_eq!(keep_lasting_lag(&mut regions, Some(&before)), [RegionId(2)].into());
+        assert_eq!(regions.map(|info| info.pending.len()), [1, 0]);
+    }
 }

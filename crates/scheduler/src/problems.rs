@@ -52,7 +52,7 @@ impl Scheduler {
         }
 
         let mut unreported = Problem::new(ProblemKind::UnreportedRegions);
-        unreported.count = (self.cluster.regions.len() - self.cluster.regions.reported()) as u64;
+        unreported.count = self.cluster.regions.awaited() as u64;
         if unreported.count > 0 {
             problems.push((None, unreported));
         }

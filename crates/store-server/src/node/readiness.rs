@@ -24,7 +24,10 @@ use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
 };
-use types::{Bytes, KeyRange, PeerRole, Region, StoreId, health::ProblemKind};
+use types::{
+    Bytes, KeyRange, PeerRole, Region, StoreId,
+    health::{Problem, ProblemKind},
+};
 
 use super::{health::Health, replicas};
 use crate::scheduler_client::SchedulerClient;
@@ -65,12 +68,7 @@ impl ReplicationCheck for Readiness {
             if self.has_lost_all_quorums() {
                 return Err("no region of this store has a leader and a quorum".to_owned());
             }
-            for problem in self.health.report().problems.unwrap_or_default() {
-                if matches!(problem.kind, ProblemKind::StalledRaftThread | ProblemKind::ReadProbe) {
-                    return Err(format!("store has the problem {}", problem.kind.name()));
-                }
-            }
-            Ok("store has caught up")
+            check_problems(&self.health.report().problems.unwrap_or_default())
         })
     }
 }
@@ -177,6 +175,16 @@ impl Readiness {
     }
 }
 
+/// Fails if a problem lies in this store alone, and affects all its regions.
+fn check_problems(problems: &[Problem]) -> CheckResult {
+    for problem in problems {
+        if matches!(problem.kind, ProblemKind::StalledRaftThread | ProblemKind::ReadProbe) {
+            return Err(format!("store has the problem {}", problem.kind.name()));
+        }
+    }
+    Ok("store has caught up")
+}
+
 /// Returns whether the region's voters on reachable stores form a quorum.
 fn has_quorum(region: &Region, unreachable: &[StoreId]) -> bool {
     region.has_quorum(|peer| !unreachable.contains(&peer.store_id))
@@ -187,6 +195,14 @@ mod tests {
     use types::{Peer, PeerId, RegionEpoch, RegionId};
 
     use super::*;
+
+    #[test]
+    fn only_problems_of_the_whole_store_make_it_unready() {
+        for &(kind, name) in ProblemKind::ALL {
+            let is_unready = check_problems(&[Problem::new(kind)]).is_err();
+            assert_eq!(is_unready, ["stalled_raft_thread", "read_probe"].contains(&name), "{name}");
+        }
+    }
 
     #[test]
     fn joint_configuration_needs_both_majorities() {

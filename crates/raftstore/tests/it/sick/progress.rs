@@ -1,8 +1,8 @@
 //! A store reports the replicas, probes and resolved timestamps that make no progress.
 
-use raftstore::{StoreConfig, testing::Cluster};
+use raftstore::{StoreConfig, message::MessageBody, testing::Cluster};
 use types::{
-    StoreId,
+    KeyRange, StoreId, TimeStamp,
     health::ProblemKind::{self, *},
 };
 
@@ -57,7 +57,31 @@ fn restarted_replica_is_reported_until_it_has_caught_up() {
 
     cluster.start(THIRD);
     assert_eq!(cluster.nodes[&THIRD].store.health().problems[0].kind, Starting);
+
+    // The replica responds to heartbeats, but does not get the entry that it missed.
+    cluster.add_filter(|sent, _| {
+        let MessageBody::Raft { message, .. } = &sent.body else { return false };
+        matches!(message.body, raft::MessageBody::Append { .. })
+    });
+    ticks(&mut cluster, 50);
+    assert!(cluster.reports.values().any(|report| report.pending_peers.len() == 1));
+
+    cluster.clear_filters();
+    cluster.run_until(100, "no peer is pending", |cluster| {
+        cluster.reports.values().all(|report| report.pending_peers.is_empty())
+    });
     expect(&mut cluster, 50, THIRD, &[]);
+}
+
+#[test]
+fn only_old_locks_are_reported() {
+    let mut cluster = idle_cluster(0, 10);
+    let locked = [(KeyRange::all(), TimeStamp::compose(1000, 0))];
+    for (now_ms, kinds) in [(60_000, &[][..]), (62_000, &[OldLocks])] {
+        let ts = TimeStamp::compose(now_ms, 0).0;
+        cluster.run_until(30, "locks are scanned", |cluster| cluster.resolve(LEADER, ts, &locked));
+        expect(&mut cluster, 1, LEADER, kinds);
+    }
 }
 
 #[test]
