@@ -26,6 +26,10 @@ const WRITE_SPREAD: u32 = 3;
 /// A leader's disk is the bottleneck if it is this many times slower than its followers' disks.
 const SLOW_FACTOR: u64 = 5;
 
+/// The longest that a leader waits for a write that its followers have, in election timeouts. One
+/// follower's stall inflates the latency sample, and a stalled leader may take no further sample.
+const LAG_TIMEOUTS_MAX: u64 = 12;
+
 /// The limit on a backoff, in election timeouts. By default, it allows for fsyncs of 6 s.
 const BACKOFF_TIMEOUTS_MAX: u32 = 16;
 
@@ -126,9 +130,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return self.is_quorum(|member| member != self.config.id);
         }
 
-        let age = self.write_age();
-        age > u64::from(self.config.election_ticks)
-            && age > SLOW_FACTOR * leader.follower_latency.ticks
+        let timeout = u64::from(self.config.election_ticks);
+        let age_max = SLOW_FACTOR * leader.follower_latency.ticks;
+        self.write_age() > age_max.clamp(timeout, LAG_TIMEOUTS_MAX * timeout)
             && self.have_followers_persisted(leader, write.last)
     }
 

@@ -92,3 +92,14 @@ fn leader_moves_on_request_or_for_faster_followers() {
     }
     assert_ne!(slow.stable_leader(), target);
 }
+
+#[test]
+fn slow_followers_do_not_excuse_a_stalled_leader_for_long() {
+    let mut slow = SlowGroup::new(&[30; 3]);
+    let leader = slow.stable_leader();
+    slow.disks[leader as usize - 1].fsync_ticks = u64::MAX;
+    for _ in 0..80 {
+        slow.tick();
+    }
+    assert_ne!(slow.group.leader(), Some(leader));
+}
