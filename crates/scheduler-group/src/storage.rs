@@ -434,6 +434,11 @@ impl Storage {
         self.reserved_range().is_some()
     }
 
+    /// Returns whether the disk has a known capacity. An in-memory member needs no reserve.
+    pub(crate) fn can_fill_up(&self) -> bool {
+        self.reserve.is_some() || self.fs.space(&self.dir).0 > 0
+    }
+
     /// Grows the reserve with the files, or leaves it if the disk has space again. Call this after
     /// each write.
     ///

@@ -89,7 +89,9 @@ fn perform(shared: &Shared, task: &Task, storage: &mut Storage) -> Result<TaskRe
     }
 
     let result = result.map_err(poisoned)?;
-    storage.maintain_reserve().map_err(poisoned)?;
+    if storage.can_fill_up() {
+        storage.maintain_reserve().map_err(poisoned)?;
+    }
     shared.is_disk_full.store(storage.is_in_reserve(), Ordering::Relaxed);
     Ok(result)
 }

@@ -426,6 +426,7 @@ fn interrupted_first_start_can_be_retried() {
 #[test]
 fn log_is_compacted_while_serving_requests() {
     let env = TestEnv::new();
+    env.fs.set_capacity(Some(1 << 30));
     let options = Options { log_bytes: 2000, ..options() };
     let handle = env.open_with(options.clone()).unwrap();
     handle.run_blocking(|s, _| s.bootstrap(store(1), vec![], ApiMode::V1)).unwrap();

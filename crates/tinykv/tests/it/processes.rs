@@ -78,10 +78,16 @@ fn leaked_connections_and_a_lack_of_descriptors_do_not_stop_a_node() {
     process.wait_for("connection limit reached");
     let reports_both = |status: &String| status.matches("at its connection limit").count() >= 2;
     eventually_blocking("status reports the limit", || run(&["status"]).1, reports_both);
-    eventually_blocking("a new client writes", || run(&["put", "a", "1"]), |put| put.0 == 0);
 
-    // Shutdown flushes the write to a new file.
-    limit_files(3);
+    // A new client gets in. Its second write can only be flushed after the descriptors have run out.
+    block_on(async {
+        let options = client::Options { connections_per_store: 1, ..Default::default() };
+        let connected = client::Client::connect([addrs[0]], options);
+        let raw = connected.await.unwrap().raw();
+        raw.put("a", "1").await.unwrap();
+        limit_files(3);
+        raw.put("a", "2").await.unwrap();
+    });
     process.signal(Signal::TERM);
     process.wait_for("waiting for a file descriptor");
     limit_files(256);
