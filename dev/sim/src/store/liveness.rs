@@ -337,7 +337,15 @@ impl Liveness {
             }
 
             let leader = StalledLeader { region, term: status.term, persisted: status.persisted };
-            let since = *self.stalled_since.entry(leader).or_insert(world.now());
+
+            // A leader steps down only for faster followers, and one may still be catching up.
+            let mut healthy = world
+                .stores()
+                .filter(|it| !self.sick.contains(&it.0))
+                .filter_map(|it| it.2.store.raft_status(region));
+            let is_lagging = healthy.any(|follower| follower.persisted < status.persisted);
+            let grace = if is_lagging { ROUND_TIMEOUT } else { 0 };
+            let since = *self.stalled_since.entry(leader).or_insert(world.now() + grace);
             if world.now() > since + timeout {
                 let details = format!(
                     "m{machine} leads region {region}, and has not persisted entry {} for {} ms",

@@ -398,6 +398,12 @@ impl Options {
         if fault.kind == Sickness::Deaf {
             self.store.probe_ticks = 0;
         }
+        // With one entry per round trip, slow followers could not keep up with any workload.
+        if fault.service() == Service::Slow || fault.kind == Sickness::SlowNetwork {
+            self.store.core.max_inflight_messages = 256;
+            self.store.core.max_message_bytes = 8 << 10;
+            self.client_timeout = SECOND;
+        }
         if fault.is_harmless() {
             self.store.resolve_ticks = 10;
         }

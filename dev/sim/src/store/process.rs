@@ -95,8 +95,6 @@ pub(super) struct StoreProcess {
     has_missed_maintenance: bool,
     /// Whether another log fsync is needed after the in-flight fsync completes.
     needs_log_sync: bool,
-    /// The payload bytes that had been appended to the log at the last fsync.
-    synced_bytes: u64,
     /// The region state that is published to reader threads.
     views: Arc<Views>,
     clock: Arc<SimClock>,
@@ -198,7 +196,6 @@ impl StoreProcess {
             is_syncing_log: false,
             has_missed_maintenance: false,
             needs_log_sync: false,
-            synced_bytes: 0,
             views,
             clock,
             clock_reading: now,
