@@ -2,7 +2,6 @@
 //! clients and authorizes their requests, and [`mux`] provides routing helpers.
 
 pub mod acceptor;
-pub mod connections;
 pub mod gate;
 mod handlers;
 pub mod links;

@@ -6,7 +6,6 @@ use config::{ApiModeSource, StartError, StopCause};
 use runtime::{
     Clock, Fs,
     real::{RealClock, RealFs},
-    retry_fs::Retrying,
 };
 use tokio::sync::watch;
 use types::Code;
@@ -15,7 +14,6 @@ use crate::{
     admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
     net::{
         acceptor::{Acceptor, Access},
-        connections::DescriptorSupplier,
         listen::Phase,
     },
 };
@@ -48,7 +46,7 @@ impl Process {
     pub fn new(access: Access) -> Process {
         Process {
             clock: Arc::new(RealClock::new()),
-            fs: Retrying::<dyn Fs>::new(Arc::new(RealFs), Arc::new(DescriptorSupplier)),
+            fs: Arc::new(RealFs::new()),
             access,
             phase: watch::Sender::new(Phase::Running),
             stopped: watch::Sender::new(None),

@@ -17,7 +17,6 @@
 
 pub(crate) mod api_mode;
 pub(crate) mod copies;
-pub(crate) mod echo;
 mod forward;
 pub(crate) mod join;
 pub(crate) mod locate;

@@ -1,11 +1,9 @@
 //! The available nemeses (types of fault), and the random plans that determine their order in a
 //! run.
 
-use std::time::Duration;
-
 use testkit::cluster::NodeId;
 
-use crate::{health::Outage, sick::Sickness};
+use crate::sick::Sickness;
 
 /// A type of fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,10 +36,6 @@ pub enum Nemesis {
     DiskFull,
     /// Keeps a store sick until the cluster has reacted.
     Sick(Sickness),
-    /// Keeps the cluster unavailable for over 30 s, and judges `tinykv status`.
-    Outage(Outage),
-    /// Injects no fault for this long. `tinykv status` must stay healthy.
-    NoFault(Duration),
     /// Kills the scheduler leader with SIGKILL, and restarts it after a failover.
     KillSchedulerLeader,
     /// Pauses the scheduler leader with SIGSTOP, and resumes it after a failover.
@@ -182,8 +176,6 @@ impl Nemesis {
             Nemesis::SyncFailure => "sync-failure",
             Nemesis::DiskFull => "disk-full",
             Nemesis::Sick(sickness) => sickness.name(),
-            Nemesis::Outage(_) => "outage",
-            Nemesis::NoFault(_) => "no-fault",
             Nemesis::KillSchedulerLeader => "kill-leading-scheduler",
             Nemesis::PauseSchedulerLeader => "pause-leading-scheduler",
             Nemesis::PartitionSchedulerLeader => "cut-leading-scheduler",

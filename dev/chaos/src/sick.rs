@@ -302,7 +302,7 @@ impl Stage {
         Ok(())
     }
 
-    pub(crate) fn cut_links(&self, store: NodeId, others: &[NodeId]) {
+    fn cut_links(&self, store: NodeId, others: &[NodeId]) {
         for (from, to) in isolate(store, others) {
             self.network.set(from, to, Flow::Cut);
         }

@@ -8,7 +8,6 @@
 
 pub mod append;
 pub mod feed;
-pub mod health;
 pub mod history;
 pub mod transactions;
 

@@ -3,7 +3,6 @@
 mod corruption;
 mod flow_control;
 mod leaders;
-mod progress;
 mod space;
 
 use raftstore::{

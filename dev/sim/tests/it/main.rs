@@ -1,5 +1,4 @@
 //! The simulator's integration tests, built as one binary.
 
 mod cli;
-mod guarantees;
 mod seeds;
