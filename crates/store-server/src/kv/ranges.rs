@@ -54,7 +54,7 @@ impl KvService {
             Err(error) => return DeleteRangeResponse::failed(&error),
         }
         let deleted = self.with_deletion_record(&range, self.delete_range(&context, range.clone()));
-        match self.await_split_reports(pin!(Box::pin(deleted))).await {
+        match self.await_split_reports(Box::pin(deleted).as_mut()).await {
             Ok(None) => DeleteRangeResponse::default(),
             Ok(Some(error)) => DeleteRangeResponse { error, ..Default::default() },
             Err(error) => DeleteRangeResponse::failed(&error),

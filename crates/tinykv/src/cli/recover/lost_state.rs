@@ -34,6 +34,10 @@ const ALWAYS_LOST: &[(&str, &str)] = &[
         "Set up a new standby. This one accepts writes, and may hold partial transactions.",
     ),
     ("The start of a restored cluster's history", "Do not flash back to before the restore."),
+    (
+        "The records of range deletions",
+        "Take a full backup. Restores to just before the loss may lack a warning.",
+    ),
     ("Keys and leases of the etcd API", "Restart TiDB and other etcd clients."),
     ("The global configuration and the external timestamp", "Have their clients set them again."),
     (
