@@ -1,10 +1,12 @@
 # Prometheus alert rules for tinykv. The scrape job names must contain "tinykv".
+# Clusters must differ in the label job, namespace or cluster. Every rule keeps these labels.
+# The schedulers of one cluster must share them.
 # See docs/operating/monitoring.md for how to respond to each alert.
 groups:
   - name: tinykv
     rules:
       - alert: TinykvKeysUnavailable
-        expr: max(tinykv_scheduler_regions_unavailable) > 0
+        expr: max by (job, namespace, cluster) (tinykv_scheduler_regions_unavailable) > 0
         for: 30s
         labels: { severity: critical }
         annotations: { summary: "{{ $value }} regions cannot serve reads or writes" }
@@ -14,24 +16,24 @@ groups:
         labels: { severity: critical }
         annotations: { summary: "Cannot scrape {{ $labels.instance }}" }
       - alert: TinykvStoreSilent
-        expr: max by (address, store) (tinykv_scheduler_store_silence_seconds) > 60
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_silence_seconds) > 60
         labels: { severity: critical }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has sent no heartbeat for over a minute" }
       - alert: TinykvStoreDown
-        expr: max(pd_cluster_status{type="store_down_count"}) > 0
+        expr: max by (job, namespace, cluster) (pd_cluster_status{type="store_down_count"}) > 0
         labels: { severity: critical }
         annotations: { summary: "{{ $value }} stores are down" }
       - alert: TinykvStoreDiskHung
-        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="disk_hung"}) > 0
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="disk_hung"}) > 0
         labels: { severity: critical }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has an fsync that does not return" }
       - alert: TinykvStoreFull
-        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="disk_full"}) > 0
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="disk_full"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has no space for new data" }
       - alert: TinykvReplicasCorrupt
-        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="corrupt"}) > 0
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="corrupt"}) > 0
         for: 5m
         labels: { severity: critical }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has corrupt replicas that were not rebuilt" }
@@ -40,22 +42,22 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} has rebuilt corrupt replicas, so its disk may be failing" }
       - alert: TinykvStoreSlow
-        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="disk_slow"}) > 0
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="disk_slow"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has a much slower disk than other stores" }
       - alert: TinykvStoreBacklogged
-        expr: max by (address, store) (tinykv_scheduler_store_fault{fault="backlogged"}) > 0
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="backlogged"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} cannot keep up with writes" }
       - alert: TinykvLinkBroken
-        expr: max by (address, store) (tinykv_scheduler_store_fault{fault=~"scheduler_link|store_link"}) > 0
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault=~"scheduler_link|store_link"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} cannot reach another running node" }
       - alert: TinykvLeadersEvicted
-        expr: max by (address, store) (tinykv_scheduler_store_fault{fault=~"evicted|evicted_manually"}) > 0
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault=~"evicted|evicted_manually"}) > 0
         for: 1h
         labels: { severity: warning }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has had its leaders evicted for an hour" }
@@ -64,13 +66,43 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations: { summary: "A disk write of the scheduler {{ $labels.instance }} has taken {{ $value | humanizeDuration }}" }
+      - alert: TinykvRequestsStall
+        expr: max by (job, namespace, cluster, problem) (tinykv_scheduler_health_problem{problem=~"leaderless|stalled_.*|.*_probe"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "{{ $value }} stores report the problem {{ $labels.problem }}" }
+      - alert: TinykvClusterUnhealthy
+        expr: min by (job, namespace, cluster) (tinykv_cluster_healthy) == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "The cluster is not healthy" }
+      - alert: TinykvOldLocks
+        expr: max by (job, namespace, cluster) (tinykv_scheduler_health_problem{problem="old_locks"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "Locks hold back the resolved timestamp on {{ $value }} stores" }
+      - alert: TinykvNetworkSlow
+        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault="network_slow"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has a much slower network than other stores" }
+      - alert: TinykvSchedulerDiskFull
+        expr: tinykv_scheduler_disk_full > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "The disk of the scheduler {{ $labels.instance }} is full" }
+      - alert: TinykvTooManyConnections
+        expr: tinykv_client_connections / tinykv_client_connections_limit > 0.9
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its client connection limit" }
       - alert: TinykvReplicasMissing
-        expr: max(pd_regions_status{type=~"miss-peer-region-count|down-peer-region-count"}) > 0
+        expr: max by (job, namespace, cluster) (pd_regions_status{type=~"miss-peer-region-count|down-peer-region-count"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations: { summary: "{{ $value }} regions are under-replicated" }
       - alert: TinykvStoreDoesNotLeave
-        expr: max(pd_cluster_status{type="store_offline_count"}) > 0
+        expr: max by (job, namespace, cluster) (pd_cluster_status{type="store_offline_count"}) > 0
         for: 1d
         labels: { severity: warning }
         annotations: { summary: "{{ $value }} stores are still being decommissioned after a day" }
@@ -92,27 +124,27 @@ groups:
       - alert: TinykvSchedulerHasNoLeader
         # During an upgrade, the leader may run a version without tinykv_scheduler_is_leader. Only a
         # leader exports pd_cluster_status, so that metric's presence suppresses the alert.
-        expr: max(tinykv_scheduler_is_leader) == 0 unless on() pd_cluster_status
+        expr: max by (job, namespace, cluster) (tinykv_scheduler_is_leader) == 0 unless on (job, namespace, cluster) pd_cluster_status
         for: 30s
         labels: { severity: critical }
         annotations: { summary: "Schedulers are running, but none is the leader" }
       - alert: TinykvBackupsStopped
         # The metric is 0 until the first backup. The 1h range covers gaps during scheduler failover.
-        expr: time() - (max(max_over_time(tinykv_backup_last_success_timestamp_seconds[1h])) > 0) > 30 * 3600
+        expr: time() - (max by (job, namespace, cluster) (max_over_time(tinykv_backup_last_success_timestamp_seconds[1h])) > 0) > 30 * 3600
         labels: { severity: warning }
         annotations: { summary: "The last backup completed {{ $value | humanizeDuration }} ago" }
       - alert: TinykvContinuousBackupLags
         # The metric is 0 without a continuous backup. It outlives the GC barrier of a dead backup.
-        expr: time() - (max by (job) (max_over_time(tinykv_backup_checkpoint_timestamp_seconds[5m])) > 0) > 300
+        expr: time() - (max by (job, namespace, cluster) (max_over_time(tinykv_backup_checkpoint_timestamp_seconds[5m])) > 0) > 300
         for: 1m
         labels: { severity: warning }
         annotations: { summary: "The last checkpoint of a continuous backup is {{ $value | humanizeDuration }} old" }
       - alert: TinykvStandbyLags
-        expr: time() - (max by (job) (tinykv_standby_checkpoint_timestamp_seconds) > 0) > 300
+        expr: time() - (max by (job, namespace, cluster) (tinykv_standby_checkpoint_timestamp_seconds) > 0) > 300
         labels: { severity: warning }
         annotations: { summary: "The standby is {{ $value | humanizeDuration }} behind its primary" }
       - alert: TinykvStandbyNotReady
-        expr: max by (job) (tinykv_standby) == 1 and max by (job) (tinykv_standby_checkpoint_timestamp_seconds) == 0
+        expr: max by (job, namespace, cluster) (tinykv_standby) == 1 and max by (job, namespace, cluster) (tinykv_standby_checkpoint_timestamp_seconds) == 0
         for: 6h
         labels: { severity: warning }
         annotations: { summary: "The standby has not finished restoring its base backup" }

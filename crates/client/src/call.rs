@@ -415,10 +415,7 @@ impl Call {
         let error = match error {
             StoreError::Region(error) => error,
             StoreError::NotNow(reason) => {
-                let error = match crate::error::split_code(&reason) {
-                    (Some(Code::Corrupt), message) => Error::refused(Code::Corrupt, message),
-                    _ => Error::refused(Code::ServerIsBusy, reason),
-                };
+                let error = Error::not_now(reason);
                 return self.back_off(id, BackoffReason::NoLeader, Duration::ZERO, error, ctx);
             }
             StoreError::Refused { code: Code::InvalidRequest, message }
@@ -549,7 +546,7 @@ impl Call {
     }
 
     /// Backs off for at least `min_delay` before retrying a sub-request. Records `error` if it is
-    /// the sub-request's first error.
+    /// the sub-request's first error, or a permanent one that an earlier error must not hide.
     fn back_off(
         &mut self,
         id: SubRequestId,
@@ -561,7 +558,14 @@ impl Call {
         let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
             return Ok(());
         };
-        if sub_request.first_error.is_none() || error.code() == Code::Corrupt {
+
+        // Corruption no longer explains a failure once another replica has taken over.
+        let has_new_leader =
+            matches!(error, Error::Region(RegionError::NotLeader { leader: Some(_), .. }));
+        let is_outdated = |first: &Error| first.code() == Code::Corrupt && has_new_leader;
+        if sub_request.first_error.as_ref().is_none_or(is_outdated)
+            || error.kind() == crate::error::Kind::Refused
+        {
             sub_request.first_error = Some(error);
         }
         let duration = sub_request.backoff.next(reason).max(min_delay);

@@ -187,6 +187,15 @@ impl Error {
         Error::Refused { code, message: message.into() }
     }
 
+    /// Converts the reason of a store that cannot serve a request now. Corruption keeps its code,
+    /// because it ends only if an intact replica takes over.
+    pub(crate) fn not_now(reason: String) -> Error {
+        match split_code(&reason) {
+            (Some(Code::Corrupt), message) => Error::refused(Code::Corrupt, message),
+            _ => Error::refused(Code::ServerIsBusy, reason),
+        }
+    }
+
     /// Returns the error's catalogue code. A timeout has the code of its first error, because that
     /// error is the root cause.
     pub fn code(&self) -> Code {
@@ -232,6 +241,11 @@ impl Error {
     /// Returns the error's category.
     pub fn kind(&self) -> Kind {
         match self {
+            // The client retries corruption and rejected certificates in case another replica takes
+            // over. If none did, the failure is permanent.
+            Error::Timeout { cause: Some(cause), .. } if cause.kind() == Kind::Refused => {
+                Kind::Refused
+            }
             Error::Locked { .. } | Error::Timeout { .. } => Kind::Unavailable,
             Error::WriteConflict { .. } | Error::Deadlock { .. } | Error::Aborted { .. } => {
                 Kind::Conflict

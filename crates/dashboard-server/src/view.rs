@@ -51,8 +51,7 @@ impl View {
             } else {
                 health::has_quorum(info, &available)
             };
-            region.is_available &=
-                !snapshot.faults.regions_without_intact_replica.contains(&region.id);
+            region.is_available &= !snapshot.faults.blocks(region.id);
             for replica in &mut region.replicas {
                 replica.is_down |= !available.contains(&StoreId(replica.store));
             }
@@ -86,16 +85,16 @@ impl Facts {
         !matches!(self.report, Err(Failure::Failed(_)))
     }
 
-    /// Returns the failure to read the faults, which must not look like a healthy cluster. A
+    /// Returns the failure to read a route, which must not look like a healthy cluster. A
     /// missing leader and a cluster without stores have their own findings.
-    fn unread_faults(&self) -> Option<UnreadRoute> {
-        let Err(Failure::Failed(reason)) = &self.faults else { return None };
+    fn unread_route(&self) -> Option<UnreadRoute> {
+        let (subject, reason) = match (&self.faults, &self.gc) {
+            (Err(Failure::Failed(reason)), _) => ("the faults of the nodes", reason),
+            (Ok(_), Err(reason)) => ("the state of GC", reason),
+            _ => return None,
+        };
         let is_unexpected = self.has_leader() && self.topology.regions.is_some();
-        is_unexpected.then(|| UnreadRoute {
-            subject: "the faults of the nodes",
-            reason: reason.clone(),
-            is_denied: false,
-        })
+        is_unexpected.then(|| UnreadRoute { subject, reason: reason.clone(), is_denied: false })
     }
 
     fn reported(&self, store: StoreId) -> Option<&ReportedStore> {
@@ -196,7 +195,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
             .map(|report| Duration::from_millis(report.max_store_down_time_ms)),
         gc: facts.gc.clone(),
         faults: facts.faults.clone().unwrap_or_default(),
-        unread_routes: facts.unread_faults().into_iter().collect(),
+        unread_routes: facts.unread_route().into_iter().collect(),
         backups: facts.backups.clone(),
         tls,
     }

@@ -163,20 +163,30 @@ impl Stream {
 
     async fn forward(&mut self) -> Result<(), Ended> {
         loop {
-            let next = timeout(KEEPALIVE_INTERVAL, self.watch.next()).await;
-
-            // The roles file may have changed since the watch was opened.
-            self.context.reload_scope();
-            self.context.authorize_scan(&self.range).map_err(Ended::Failed)?;
-
-            match next {
-                Ok(Ok(Some(event))) => self.send(event).await?,
-                Ok(Ok(None)) => return Ok(()),
-                Ok(Err(error)) if error.is_retryable() && !self.once => {
+            match self.next_authorized().await? {
+                Some(Ok(Some(event))) => self.send(event).await?,
+                Some(Ok(None)) => return Ok(()),
+                Some(Err(error)) if error.is_retryable() && !self.once => {
                     self.sink.send(&format!(": retrying after {}\n\n", error.code())).await?;
                 }
-                Ok(Err(error)) => return Err(Ended::Failed(self.context.problem(&error))),
-                Err(_) => self.sink.send(": keepalive\n\n").await?,
+                Some(Err(error)) => return Err(Ended::Failed(self.context.problem(&error))),
+                None => self.sink.send(": keepalive\n\n").await?,
+            }
+        }
+    }
+
+    /// Waits for the next event, or returns `None` if a keepalive is due. Rechecks the role
+    /// meanwhile, so that a revoked client learns the reason before its connection closes.
+    async fn next_authorized(
+        &mut self,
+    ) -> Result<Option<client::Result<Option<WatchEvent>>>, Ended> {
+        let mut next = std::pin::pin!(timeout(KEEPALIVE_INTERVAL, self.watch.next()));
+        loop {
+            let polled = timeout(rpc::auth::RECHECK_INTERVAL, &mut next).await;
+            self.context.reload_scope();
+            self.context.authorize_scan(&self.range).map_err(Ended::Failed)?;
+            if let Ok(next) = polled {
+                return Ok(next.ok());
             }
         }
     }

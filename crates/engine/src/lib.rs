@@ -75,7 +75,7 @@ pub use metered::Meter;
 #[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
 pub use newest::{past_versions, versioned};
-pub use open::{Compression, Options, finalize_upgrade, open};
+pub use open::{Compression, Options, finalize_upgrade, open, open_on};
 use types::{Bytes, Cf, KeyRange};
 
 use std::{borrow::Cow, fmt, path::PathBuf, sync::Arc, time::Duration};

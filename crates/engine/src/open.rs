@@ -109,6 +109,16 @@ impl Default for Options {
 /// The caller must hold the data directory's lock, and must have checked that the directory was
 /// created for the engine `kind` (see [`data_dir`](crate::data_dir)).
 pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>> {
+    open_on(&(Arc::new(runtime::real::RealFs) as Arc<dyn Fs>), kind, dir, options)
+}
+
+/// Like [`open`], but the default engine uses `fs`, which must wrap the real file system.
+pub fn open_on(
+    fs: &Arc<dyn Fs>,
+    kind: Kind,
+    dir: &Path,
+    options: &Options,
+) -> Result<Arc<dyn Engine>> {
     #[cfg(any(feature = "fjall", feature = "rocksdb"))]
     let buffered = |engine: Arc<dyn Engine>, bytes| -> Result<Arc<dyn Engine>> {
         let rows = options.row_cache_bytes;
@@ -133,7 +143,8 @@ pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>
             // SSTs are opened on demand, and the working directory may change in the meantime.
             let absolute = std::path::absolute(dir);
             let dir = absolute.map_err(|error| crate::Error::io("engine open", dir, error))?;
-            let lsm = crate::lsm::Lsm::open(&Environment::real(), &dir, &options)?;
+            let environment = Environment { fs: Arc::clone(fs), ..Environment::real() };
+            let lsm = crate::lsm::Lsm::open(&environment, &dir, &options)?;
             buffered(Arc::new(lsm), options.memtable_bytes)
         }
         #[cfg(feature = "rocksdb")]
@@ -146,7 +157,7 @@ pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>
         }
         #[cfg(not(all(feature = "fjall", feature = "rocksdb")))]
         kind => {
-            let _ = (dir, options);
+            let _ = (fs, dir, options);
             Err(crate::Error::NotBuilt { kind })
         }
     }

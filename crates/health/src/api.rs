@@ -11,6 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::gc::LastRound;
 
+/// The response to `GET /pd/api/v1/ok-to-stop`. Its status is 409 unless `ok` is true.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct StopVerdict {
+    /// Whether every quorum survives if all `nodes` stop now.
+    pub ok: bool,
+    /// The nodes that the request selected.
+    pub nodes: Vec<String>,
+    /// The first reasons why the nodes must keep running.
+    pub reasons: Vec<String>,
+}
+
 /// The response to `GET /pd/api/v1/gc/safepoint`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -13,7 +13,7 @@ use serde::Serialize;
 use types::{Peer, PeerRole, StoreId, limits::DISK_RESERVE_BYTES};
 
 use crate::{
-    ClusterSnapshot, Finding,
+    ClusterSnapshot, Finding, ReportedProblem,
     faults::ADD_SPACE,
     format::{self, count},
     machines::Machines,
@@ -91,7 +91,7 @@ pub struct RegionCounts {
     /// The number of regions.
     pub count: usize,
     /// The number of regions that cannot serve reads or writes, because they have no leader, no
-    /// quorum or no intact replica.
+    /// quorum or no intact replica, or make no progress.
     pub unavailable: usize,
     /// The number of regions without a leader on a reachable store.
     pub leaderless: usize,
@@ -142,6 +142,19 @@ impl Health {
         problems.extend(region_problems(snapshot, &regions, replicas));
 
         let mut notes = Vec::new();
+        // An unavailable store already has a problem, and its last report is outdated.
+        let available = snapshot.available_stores();
+        for problem in snapshot.faults.problems.iter().flatten() {
+            if problem.store.is_none_or(|id| available.contains(&StoreId(id))) {
+                let findings = if problem.kind().is_note() { &mut notes } else { &mut problems };
+                findings.push(problem.finding());
+            }
+        }
+        if snapshot.faults.problems.is_none() && snapshot.unread_routes.is_empty() {
+            let message = "the scheduler leader's release does not collect health probes";
+            notes.push(Finding::new(message, "upgrade the schedulers"));
+        }
+
         // With too few machines, no placement avoids the risk, so it is only a note.
         if machines.count() < replicas {
             notes.extend(machines.findings("add a store on another machine"));
@@ -152,17 +165,14 @@ impl Health {
             ));
         }
 
-        // An unread route may hide a fault, so the cluster cannot be called healthy. A denial is
-        // only a note, because it describes the caller's role and not the cluster.
+        // An unread route may hide a fault, so the cluster cannot be called healthy.
         for route in &snapshot.unread_routes {
-            if route.is_denied {
-                notes.push(Finding::without_remedy(route.to_string()));
+            let remedy = if route.is_denied {
+                "this report is incomplete; use a certificate with the role `read` on every scheduler"
             } else {
-                problems.push(Finding::new(
-                    route.to_string(),
-                    "this report is incomplete; check the scheduler's log, and try again",
-                ));
-            }
+                "this report is incomplete; check the scheduler's log, and try again"
+            };
+            problems.push(Finding::new(route.to_string(), remedy));
         }
 
         if let Some(clocks) = &snapshot.faults.clocks {
@@ -195,6 +205,32 @@ impl Health {
     }
 }
 
+/// Returns true if all stores work, and the cluster is in a state that normally ends within seconds.
+/// Such states follow each start, election and split.
+pub fn is_settling(snapshot: &ClusterSnapshot) -> bool {
+    let Health { stores, regions, .. } = Health::of(snapshot);
+    let is_working = |store: &StoreHealth| {
+        use StoreCondition::{Evicted, Tombstone, Up};
+        matches!(store.condition, Up | Evicted | Tombstone)
+    };
+    stores.iter().all(is_working)
+        && (regions.leaderless + regions.unknown_ranges + regions.under_replicated > 0
+            || !lagging_voters(snapshot).is_empty()
+            || snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start))
+}
+
+/// Counts the voters on each available store that cannot contribute to a quorum yet.
+fn lagging_voters(snapshot: &ClusterSnapshot) -> BTreeMap<StoreId, usize> {
+    let available = snapshot.available_stores();
+    let mut counts = BTreeMap::new();
+    for peer in snapshot.regions.iter().flat_map(|info| &info.pending) {
+        if peer.role != PeerRole::Learner && available.contains(&peer.store_id) {
+            *counts.entry(peer.store_id).or_default() += 1;
+        }
+    }
+    counts
+}
+
 /// Returns the problems that probing the nodes reveals. Unlike the other problems, these remain
 /// valid if the snapshot was taken from a scheduler member that is not the leader.
 pub fn node_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
@@ -223,6 +259,7 @@ fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     }
 
     problems.extend(snapshot.faults.scheduler_problems(&snapshot.members));
+    problems.extend(snapshot.faults.scheduler_limit_problems(&snapshot.members));
     if !has_leader {
         problems.push(Finding::new(
             "the scheduler has no leader",
@@ -269,6 +306,13 @@ fn region_problems(
         ));
     }
 
+    for (store, lagging) in lagging_voters(snapshot) {
+        problems.push(Finding::new(
+            format!("store {store}: {} still catching up", count(lagging, "replica")),
+            "stop no other store yet; `tinykv regions --check pending-peer` lists the regions",
+        ));
+    }
+
     if regions.under_replicated > 0 {
         let under_replicated = count(regions.under_replicated, "region");
         let shortfall = if snapshot.replica_overrides.0.is_empty() {
@@ -306,6 +350,7 @@ fn gc_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
             "; ",
             "if it is no longer needed, remove it with `tinykv barriers remove NAME`",
         )),
+        Err(_) if !snapshot.unread_routes.is_empty() => None,
         Err(reason) => {
             Some(Finding::without_remedy(format!("cannot list the GC barriers: {reason}")))
         }
@@ -348,8 +393,8 @@ fn count_regions(
     for info in &snapshot.regions {
         let live = live_voters(info, &available);
         regions.leaderless += usize::from(!has_leader(info, &available));
-        let is_corrupt = snapshot.faults.regions_without_intact_replica.contains(&info.region.id.0);
-        regions.unavailable += usize::from(is_corrupt || !is_available(info, &available));
+        let is_blocked = snapshot.faults.blocks(info.region.id.0);
+        regions.unavailable += usize::from(is_blocked || !is_available(info, &available));
         let is_leader_full = info.leader.is_some_and(|leader| full.contains(&leader));
         let needs_full_store = has_quorum(info, &available) && !has_quorum(info, &writable);
         regions.read_only += usize::from(is_leader_full || needs_full_store);

@@ -3,14 +3,17 @@
 //! Several nodes may have a fault at once, and an operator may follow all remedies together. No
 //! remedy therefore stops a node or deletes its data.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use client::MemberInfo;
 use serde::{Deserialize, Serialize};
 use types::StoreId;
 
 use crate::{
-    Encryption, Finding, StoreCondition,
+    Encryption, Finding, ReportedProblem, StoreCondition,
     format::{self, count},
     snapshot::describe_member,
 };
@@ -18,6 +21,15 @@ use crate::{
 /// The remedy for a store that is running out of disk space.
 pub(crate) const ADD_SPACE: &str =
     "delete data, enlarge the disk or add a store; do not delete files in the data directory";
+
+/// The faults that leave a cluster healthy. Any other fault is a problem, even an unknown one.
+pub const HARMLESS_FAULTS: &[&str] = &["low_space", "evicted", "evicted_manually", "distant"];
+
+const CHECK_LINK: &str = "check the node's network for congestion, packet loss and changed routes";
+
+/// The remedy for a node that is at its connection limit.
+pub(crate) const CLOSE_CONNECTIONS: &str = "find the client that leaks connections in the node's \
+     log, or raise the node's open-file limit and memory.limit";
 
 /// The response to `GET /pd/api/v1/faults`. Fields may be added, but not renamed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -27,9 +39,22 @@ pub struct Faults {
     pub stores: BTreeMap<u64, StoreFaults>,
     /// How long a disk write takes on each scheduler member whose disk is slow or hung.
     pub scheduler_disk_delay_ms: BTreeMap<u64, u64>,
+    /// The round-trip time of each scheduler member whose network has become slow.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub scheduler_round_trip_ms: BTreeMap<u64, u64>,
+    /// The scheduler members that write to their reserve, or wait for disk space.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub schedulers_with_full_disk: Vec<u64>,
+    /// The scheduler members whose clients use at least 90% of the connection limit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub schedulers_at_connection_limit: Vec<u64>,
     /// The state of the clocks, if they differ from each other or from the timestamps.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clocks: Option<crate::Clocks>,
+    /// The negative or missing evidence of health. `None` if the scheduler's release collects none.
+    pub problems: Option<Vec<ReportedProblem>>,
+    /// The regions whose leader makes no progress, up to a few hundred per store.
+    pub stalled_regions: BTreeSet<u64>,
     /// The regions in which every replica is corrupt.
     pub regions_without_intact_replica: Vec<u64>,
     /// The state of encryption at rest, if any node is encrypted.
@@ -45,6 +70,8 @@ pub struct StoreFaults {
     pub faults: Vec<String>,
     /// The median fsync latency, or the age of a hung fsync.
     pub disk_latency_ms: u64,
+    /// The round-trip time to the store's nearest peers, rounded down to Raft ticks.
+    pub round_trip_ms: u64,
     /// The number of corrupt replicas.
     pub corrupt_replicas: usize,
     /// The regions of up to 256 corrupt replicas.
@@ -59,6 +86,12 @@ impl Faults {
         self.stores.get(&store.0).map_or(&[], |store| &store.faults)
     }
 
+    /// Returns true if a region cannot serve requests even if its stores are running.
+    pub fn blocks(&self, region: u64) -> bool {
+        self.stalled_regions.contains(&region)
+            || self.regions_without_intact_replica.contains(&region)
+    }
+
     pub(crate) fn has(&self, store: StoreId, fault: &str) -> bool {
         self.of(store).iter().any(|name| name == fault)
     }
@@ -67,7 +100,7 @@ impl Faults {
     pub(crate) fn condition(&self, store: StoreId) -> Option<StoreCondition> {
         self.of(store).iter().find_map(|fault| match fault.as_str() {
             "disk_hung" => Some(StoreCondition::Hung),
-            "disk_slow" => Some(StoreCondition::Slow),
+            "disk_slow" | "network_slow" => Some(StoreCondition::Slow),
             "disk_full" => Some(StoreCondition::Full),
             "backlogged" => Some(StoreCondition::Backlogged),
             "corrupt" => Some(StoreCondition::Corrupt),
@@ -92,6 +125,14 @@ impl Faults {
                     "store {id}: leaders are evicted until the store has stayed healthy for a while"
                 )));
             }
+            if self.has(id, "distant") {
+                notes.push(Finding::new(
+                    format!(
+                        "store {id}: far from most stores since it started, so it avoids leaders"
+                    ),
+                    "check its network, unless it is at a distant site",
+                ));
+            }
             if self.has(id, "evicted_manually") {
                 notes.push(Finding::joined(
                     &format!("store {id}: leaders are evicted by an administrator"),
@@ -107,7 +148,11 @@ impl Faults {
         &self,
         members: &[MemberInfo],
     ) -> impl Iterator<Item = Finding> {
-        self.scheduler_disk_delay_ms.iter().map(move |(&id, &delay_ms)| {
+        let networks = self.scheduler_round_trip_ms.iter().map(move |(&id, &ms)| {
+            let member = describe_member(members, id);
+            Finding::new(format!("{member}: slow network: a round trip takes {ms} ms"), CHECK_LINK)
+        });
+        let disks = self.scheduler_disk_delay_ms.iter().map(move |(&id, &delay_ms)| {
             let member = describe_member(members, id);
             let delay = format::duration(Duration::from_millis(delay_ms));
             Finding::new(
@@ -115,7 +160,23 @@ impl Faults {
                 "check the disk and the kernel log, and keep the data directory; if this member \
                  is the leader, choose a healthy one with `tinykv scheduler transfer`",
             )
-        })
+        });
+        disks.chain(networks)
+    }
+
+    pub(crate) fn scheduler_limit_problems(&self, members: &[MemberInfo]) -> Vec<Finding> {
+        let free_space = "free space on the disk; do not delete files in the data directory";
+        let mut problems = Vec::new();
+        for (ids, problem, remedy) in [
+            (&self.schedulers_with_full_disk, "disk full", free_space),
+            (&self.schedulers_at_connection_limit, "at its connection limit", CLOSE_CONNECTIONS),
+        ] {
+            for &id in ids {
+                let member = describe_member(members, id);
+                problems.push(Finding::new(format!("{member}: {problem}"), remedy));
+            }
+        }
+        problems
     }
 
     pub(crate) fn region_problem(&self) -> Option<Finding> {
@@ -164,20 +225,25 @@ impl StoreFaults {
                      {retire}"
                 ),
             ),
+            "network_slow" => (
+                format!("slow network: a round trip takes {} ms", self.round_trip_ms),
+                CHECK_LINK.to_owned(),
+            ),
             "scheduler_link" => {
                 ("cannot reach the scheduler leader directly".to_owned(), check_network)
             }
             "store_link" => {
                 (format!("cannot reach store {}", list(&self.unreachable_stores)), check_network)
             }
-            _ => return None,
+            _ if fault == "disk_full" || HARMLESS_FAULTS.contains(&fault) => return None,
+            _ => (format!("has the fault {fault}"), "check the store's log".to_owned()),
         };
         Some(Finding::new(format!("store {id}: {problem}"), remedy))
     }
 }
 
 /// Lists the first few IDs.
-fn list(ids: &[u64]) -> String {
+pub(crate) fn list(ids: &[u64]) -> String {
     const NAMED: usize = 5;
     let named: Vec<String> = ids.iter().take(NAMED).map(u64::to_string).collect();
     named.join(", ") + if ids.len() > NAMED { " and others" } else { "" }

@@ -6,7 +6,8 @@
 //!
 //! A cluster is healthy if every node is reachable and free of faults, and every region has a leader
 //! and the expected number of live replicas. The expected number is the configured replica count,
-//! capped at the number of stores.
+//! capped at the number of stores. Every store must also have reported recently that its replicas
+//! and probes make progress.
 #![forbid(unsafe_code)]
 
 pub mod api;
@@ -21,6 +22,7 @@ pub mod format;
 pub mod gc;
 mod keys;
 mod machines;
+mod problems;
 mod quorum;
 pub mod redact;
 mod snapshot;
@@ -29,9 +31,11 @@ pub use backups::{BackupProgress, Backups, StandbyProgress};
 pub use clocks::Clocks;
 pub use encryption::{Encryption, KeyUsage, NodeKeys};
 pub use evaluate::{
-    Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, node_problems,
+    Health, RegionCounts, StoreCondition, StoreHealth, has_quorum, is_available, is_settling,
+    node_problems,
 };
-pub use faults::{Faults, StoreFaults};
+pub use faults::{Faults, HARMLESS_FAULTS, StoreFaults};
 pub use finding::Finding;
 pub use keys::KeyFormat;
+pub use problems::ReportedProblem;
 pub use snapshot::{ClusterSnapshot, NEARLY_EMPTY_BYTES, UnreadRoute, replaced_stores};

@@ -15,11 +15,11 @@ use futures_util::future::LocalBoxFuture;
 use runtime::{Clock as _, real::RealClock};
 use serde_json::Value;
 use types::{
-    ApiMode, Bytes, KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, parse,
+    ApiMode, Bytes, KeyRange, RegionId, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, parse,
 };
 
 use crate::{
-    Backups, Faults,
+    Backups, Faults, ReportedProblem,
     api::ReplicaCount,
     certificates::Reports,
     gc::{Advice, GcState},
@@ -37,6 +37,10 @@ pub const NEARLY_EMPTY_BYTES: u64 = 8 << 20;
 /// The time limit for finding transactional data, so that an unavailable region does not delay the
 /// report.
 const TXN_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long to wait for a cluster to settle. It covers an election and a store's next report.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+const SETTLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A snapshot of the cluster's state, as input for the health evaluation.
 #[derive(Clone, Debug)]
@@ -132,6 +136,30 @@ impl ClusterSnapshot {
         Box::pin(ClusterSnapshot::fetch(client, endpoints))
     }
 
+    /// Like [`Self::gather`], but waits a few seconds for the evidence that is missing after a
+    /// start, an election or a split.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::gather`].
+    pub async fn gather_settled(
+        client: &Client,
+        endpoints: &[String],
+    ) -> client::Result<ClusterSnapshot> {
+        let start = tokio::time::Instant::now();
+        let mut lagging = None;
+        loop {
+            let mut snapshot = ClusterSnapshot::gather(client, endpoints).await?;
+            // A snapshot with missing reports does not show all regions that lag.
+            if !snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start) {
+                lagging = Some(keep_lasting_lag(&mut snapshot.regions, lagging.as_ref()));
+            }
+            if start.elapsed() >= SETTLE_TIMEOUT || !crate::evaluate::is_settling(&snapshot) {
+                return Ok(snapshot);
+            }
+            tokio::time::sleep(SETTLE_INTERVAL.max(start.elapsed() / 4)).await;
+        }
+    }
+
     async fn fetch(client: &Client, endpoints: &[String]) -> client::Result<ClusterSnapshot> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
@@ -161,9 +189,14 @@ impl ClusterSnapshot {
             admin.find::<Faults>("/pd/api/v1/faults"),
             admin.find::<Backups>("/pd/api/v1/backups"),
         );
-        let gc = gc.map(|report| GcState::new(report, now_ms)).map_err(|error| error.to_string());
 
         let mut unread_routes = Vec::new();
+        if let Err(error) = &gc
+            && !matches!(error, AdminError::Rejected { status: 404, .. })
+        {
+            unread_routes.push(UnreadRoute::new("the state of GC", error));
+        }
+        let gc = gc.map(|report| GcState::new(report, now_ms)).map_err(|error| error.to_string());
         let faults = or_record(faults, "the faults of the nodes", &mut unread_routes);
         let backups = or_record(backups, "the progress of backups", &mut unread_routes);
         let down_after = or_record(down_after, "the scheduling settings", &mut unread_routes);
@@ -265,6 +298,25 @@ impl ClusterSnapshot {
         available_stores.retain(|store| !self.unreachable_stores.contains_key(store));
         available_stores
     }
+}
+
+/// Clears the pending peers of the regions that did not lag `before`, and returns the regions that
+/// still lag. Followers are pending for a moment after each split and leader transfer, so a busy
+/// cluster always has some.
+fn keep_lasting_lag(
+    regions: &mut [RegionInfo],
+    before: Option<&BTreeSet<RegionId>>,
+) -> BTreeSet<RegionId> {
+    let mut lagging = BTreeSet::new();
+    for info in regions {
+        if before.is_some_and(|before| !before.contains(&info.region.id)) {
+            info.pending.clear();
+        }
+        if !info.pending.is_empty() || !info.down.is_empty() {
+            lagging.insert(info.region.id);
+        }
+    }
+    lagging
 }
 
 /// Returns the name and address of each reachable store.
@@ -419,4 +471,25 @@ async fn all_regions(client: &Client) -> client::Result<Vec<RegionInfo>> {
         }
     }
     Ok(regions)
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{Peer, Region};
+
+    use super::*;
+
+    #[test]
+    fn only_regions_that_lag_in_every_snapshot_stay_pending() {
+        let pending = |id| RegionInfo {
+            region: Region { id: RegionId(id), ..Region::default() },
+            leader: None,
+            down: Vec::new(),
+            pending: vec![Peer::default()],
+        };
+        let before = keep_lasting_lag(&mut [1, 2].map(pending), None);
+        let mut regions = [2, 3].map(pending);
+        assert_eq!(keep_lasting_lag(&mut regions, Some(&before)), [RegionId(2)].into());
+        assert_eq!(regions.map(|info| info.pending.len()), [1, 0]);
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! - Election timeouts are randomized, so that one node usually campaigns first. Lower-priority
 //!   nodes wait longer. A candidate that is denied a vote retries sooner, because the vote may be
-//!   split.
+//!   split. Timeouts back off if votes are slow (`slow_disk.rs`).
 //! - **Pre-vote**: a node checks that it could win before it increments its term. A node that
 //!   rejoins after a partition therefore does not disrupt the group.
 //! - **CheckQuorum**: a leader steps down if it does not hear from a quorum. A node that has
@@ -82,8 +82,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     pub(crate) fn tick_election(&mut self) {
+        // Votes and vote requests cannot leave during a slow write, so that time does not count.
+        if self.write_age() > 1 && !mutant!("election_timeout_is_fixed") {
+            return;
+        }
+
+        // Repeating a pre-vote aborts no election, so it needs no backoff.
+        let awaits_result = self.vote != 0 && !matches!(self.role, Role::PreCandidate(_));
+        let backoff = if awaits_result { self.election_backoff } else { 0 };
         self.election_elapsed = self.election_elapsed.saturating_add(1);
-        if self.election_elapsed >= self.election_timeout && self.is_promotable() {
+        if self.election_elapsed >= self.election_timeout + backoff && self.is_promotable() {
             self.election_elapsed = 0;
             self.start_campaign(Campaign::Timeout);
         }
@@ -277,7 +285,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
     ) -> Result<(), Error> {
         let can_vote =
             term > self.term || self.vote == from || (self.vote == 0 && self.leader == 0);
-        let granted = can_vote && self.log.is_up_to_date(last_index, last_term)?;
+        // A voter with a fast disk times out early, and must not abort a slow election.
+        let awaits_slow_votes = matches!(self.role, Role::Candidate(_))
+            && self.election_elapsed < self.election_backoff;
+        let granted =
+            can_vote && !awaits_slow_votes && self.log.is_up_to_date(last_index, last_term)?;
 
         let term = if granted { term } else { self.term };
         if term == 0 {
@@ -299,6 +311,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Handles a vote response for the current term.
     pub(crate) fn on_vote_response(&mut self, from: u64, granted: bool) -> Result<(), Error> {
+        if granted && matches!(self.role, Role::PreCandidate(_)) {
+            self.record_late_vote();
+        }
+
         let Role::Candidate(votes) = &mut self.role else { return Ok(()) }; // Election is over.
         votes.record(from, granted);
         self.count_votes();
@@ -370,14 +386,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.become_follower(self.term, from);
         }
         self.election_elapsed = 0;
+        self.election_backoff = 0;
         self.ticks_since_leader = 0;
         Ok(())
     }
 
-    /// Steps down if no quorum has been active since the last check, or if the local disk has
+    /// Steps down if no quorum has been active since the last check, or if only the local disk has
     /// stalled. Resets the activity flags for the next check.
     pub(crate) fn check_quorum(&mut self) {
-        let now = self.now;
         let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
 
@@ -390,9 +406,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         // A leader with a stalled disk cannot apply entries or respond to clients, so let another
         // node take over.
-        let write_age = self.log.oldest_write().map_or(0, |write| now - write.submitted_at);
-        let is_disk_stalled = write_age > u64::from(self.config.election_ticks)
-            && !mutant!("leader_ignores_disk_stall");
+        let is_disk_stalled =
+            self.is_slower_than_followers() && !mutant!("leader_ignores_disk_stall");
 
         if is_disk_stalled {
             sometimes!("raft: leader steps down on disk stall");

@@ -108,7 +108,8 @@
 //! - A removed leader keeps leading until a majority of the remaining voters know that the removal
 //!   is committed. If the removal is a simple (non-joint) change, the leader also delays applying
 //!   it until then.
-//! - A leader steps down if its disk stalls for an election timeout.
+//! - A leader steps down if its disk is much slower than its followers' disks, and election timeouts
+//!   back off if votes are slow (`slow_disk.rs`).
 //!
 //! # Not implemented
 //!
@@ -139,6 +140,7 @@ mod read;
 mod ready;
 mod replication;
 mod role;
+mod slow_disk;
 mod snapshot;
 mod storage;
 #[cfg(feature = "testing")]

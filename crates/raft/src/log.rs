@@ -71,6 +71,10 @@ pub(crate) struct Log<S> {
     held_removal: Option<NonZeroU64>,
     applied: u64,
     writes: VecDeque<Write>,
+    /// The duration of the last completed write.
+    pub(crate) last_write_ticks: u32,
+    /// Whether a completed write contains the node's current term.
+    pub(crate) is_term_durable: bool,
 }
 
 /// An in-flight write: a Ready that the driver is persisting.
@@ -79,7 +83,7 @@ pub(crate) struct Write {
     pub(crate) number: u64,
     /// The last index that this write makes durable. It is lowered if the log is truncated while
     /// the write is in flight.
-    last: u64,
+    pub(crate) last: u64,
     /// The index of the snapshot in this write, or 0 if there is none.
     snapshot: u64,
     /// The hard state that is durable once this write completes.
@@ -143,6 +147,8 @@ impl<S: Storage> Log<S> {
             held_removal: None,
             applied,
             writes: VecDeque::new(),
+            last_write_ticks: 0,
+            is_term_durable: true,
         })
     }
 

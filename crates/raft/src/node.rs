@@ -49,6 +49,8 @@ pub struct Node<S, R> {
     pub(crate) election_elapsed: u32,
     /// The randomized election timeout. The node campaigns when `election_elapsed` reaches it.
     pub(crate) election_timeout: u32,
+    /// The additional ticks for which this node awaits the result of an election that it voted in.
+    pub(crate) election_backoff: u32,
     /// Ticks since the last message from any leader. While this is below `election_ticks`, the node
     /// has promised not to vote. Leases depend on that promise, so a term change does not reset
     /// this counter.
@@ -199,6 +201,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             now: 0,
             election_elapsed: 0,
             election_timeout: 0,
+            election_backoff: 0,
             ticks_since_leader: if has_promised { 0 } else { config.election_ticks },
             peer_commit: 0,
             forwarded_reads: Vec::new(),
@@ -499,6 +502,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
             if matches!(message.body, MessageBody::Committed { .. }) {
                 return true;
             }
+            if matches!(message.body, MessageBody::VoteResponse { granted: true }) {
+                self.record_late_vote();
+            }
             self.respond_to_stale_term(message);
             return false;
         }
@@ -567,6 +573,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.log.push(Entry { term: self.term, index, kind, data });
         if let Role::Leader(leader) = &mut self.role {
             leader.append_times.record(index, self.now);
+            leader.follower_latency.on_append(index, self.now);
         }
         index
     }

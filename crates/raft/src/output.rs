@@ -167,7 +167,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         assert!(number <= self.ready_number, "cannot persist a Ready that was never returned");
 
         let committed_before = self.log.committed();
+        let write_age = self.write_age();
         let durable_hard_state = self.log.persist(number);
+        if let Some(hard_state) = durable_hard_state {
+            self.record_write(hard_state.term, write_age);
+        }
         if self.log.committed() > committed_before {
             self.announce_durable_commit();
         }

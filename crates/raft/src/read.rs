@@ -101,6 +101,10 @@ enum Origin {
 }
 
 impl Reads {
+    pub(crate) fn confirmed_round(&self) -> u64 {
+        self.confirmed
+    }
+
     pub(crate) fn last_round(&self) -> u64 {
         self.round
     }
@@ -172,7 +176,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let id = self.next_read_id;
         self.next_read_id += 1;
         self.forwarded_reads.push(ForwardedRead { id, context, sent_at: self.now });
-        self.send(self.leader, MessageBody::ReadIndex { id });
+        self.send_without_fsync(self.leader, MessageBody::ReadIndex { id });
         Ok(())
     }
 

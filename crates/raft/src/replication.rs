@@ -368,6 +368,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn tick_leader(&mut self) {
         self.tick_snapshots();
         self.tick_transfer();
+        self.tick_follower_latency();
         self.tick_quorum_check();
         self.tick_heartbeat();
     }
@@ -476,7 +477,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         self.record_peer_commit(commit);
 
-        self.send(from, MessageBody::HeartbeatResponse { round });
+        self.send_without_fsync(from, MessageBody::HeartbeatResponse { round });
 
         // The leader sends no append that this node could reject if their logs already match.
         if self.needs_snapshot() {

@@ -19,6 +19,7 @@ use crate::{
     progress::{Progress, ProgressState},
     read::Reads,
     ready::RoleKind,
+    slow_disk::FollowerLatency,
     storage::Storage,
     transfer::Transfer,
 };
@@ -48,6 +49,7 @@ pub(crate) struct Leader {
     /// The commit index to send to followers even if there are no entries to send.
     pub(crate) commit_to_send: u64,
     pub(crate) append_times: AppendTimes,
+    pub(crate) follower_latency: FollowerLatency,
     pub(crate) heartbeat_elapsed: u32,
     pub(crate) quorum_elapsed: u32,
     pub(crate) transfer: Option<Transfer>,
@@ -131,6 +133,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         if term > self.term {
             self.term = term;
+            self.log.is_term_durable = false;
             self.vote = 0;
         }
 
@@ -168,6 +171,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         self.reject_pending_reads();
         self.term += 1;
+        self.log.is_term_durable = false;
         self.vote = self.config.id;
         self.role = Role::Candidate(Votes::default());
         self.leader = 0;
@@ -198,6 +202,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             must_send_appends: true,
             commit_to_send: 0,
             append_times: AppendTimes::default(),
+            follower_latency: FollowerLatency::default(),
             heartbeat_elapsed: 0,
             quorum_elapsed: 0,
             transfer: None,
@@ -210,6 +215,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             removed_at: None,
         }));
         self.leader = id;
+        self.election_backoff = 0;
         self.reset_election_timeout();
 
         let index = self.append_entry(EntryKind::Normal, bytes::Bytes::new());

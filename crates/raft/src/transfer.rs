@@ -16,7 +16,7 @@
 //!
 //! Step 1 must finish within one election timeout, and steps 2 and 3 together within another. An
 //! unresponsive node never becomes the transferee, so a transfer to such a node neither blocks
-//! writes nor ends the lease.
+//! writes nor ends the lease. Both limits grow on a slow disk or network.
 
 use types::marks::sometimes;
 
@@ -37,6 +37,8 @@ pub(crate) struct Transfer {
     pub(crate) transferee: Option<u64>,
     /// Ticks since the transfer started, or since the transferee was chosen.
     elapsed: u32,
+    /// The ticks that a quorum took to acknowledge the first round, up to two election timeouts.
+    round_trip: u32,
     /// A follower counts as alive only if it has acknowledged this heartbeat round or a later one.
     round: u64,
     /// The leader's last index when the transfer started.
@@ -134,7 +136,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let last = self.log.last_index();
         let Role::Leader(leader) = &mut self.role else { return };
         let round = leader.reads.last_round();
-        leader.transfer = Some(Transfer { requested, transferee: None, elapsed: 0, round, last });
+        leader.transfer =
+            Some(Transfer { requested, transferee: None, elapsed: 0, round_trip: 0, round, last });
         leader.must_send_appends = true;
     }
 
@@ -195,10 +198,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     pub(crate) fn tick_transfer(&mut self) {
+        // The transferee must persist the last entries, and then its vote.
+        let timeout = self.config.election_ticks + 2 * self.fsync_allowance();
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(transfer) = &mut leader.transfer else { return };
         transfer.elapsed += 1;
-        if transfer.elapsed >= self.config.election_ticks {
+
+        // A leader behind a slow network must be able to leave. Each step takes up to two
+        // round trips.
+        if transfer.transferee.is_none() && leader.reads.confirmed_round() < transfer.round {
+            transfer.round_trip = transfer.elapsed.min(2 * self.config.election_ticks);
+        }
+        if transfer.elapsed >= timeout + 2 * transfer.round_trip {
             sometimes!("raft: leader transfer timed out");
             leader.transfer = None;
         }

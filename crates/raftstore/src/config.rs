@@ -96,6 +96,10 @@ pub struct StoreConfig {
     /// The interval between resolved timestamp updates for regions led by this store, in ticks. 0
     /// disables the updates.
     pub resolve_ticks: u64,
+    /// The interval between two probes, in ticks. The default of 0 disables the prober.
+    pub probe_ticks: u64,
+    /// The number of ticks after which an unfinished election, proposal or probe is reported.
+    pub stall_ticks: u64,
     /// The maximum bytes of requests queued for the poll thread. Further requests fail with
     /// `ServerIsBusy`.
     pub inbox_request_bytes_max: usize,
@@ -161,6 +165,8 @@ impl StoreConfig {
             hibernate_recheck_ticks: 6000,
             early_votes_max: 256,
             resolve_ticks: 10,
+            probe_ticks: 0,
+            stall_ticks: 100,
             inbox_request_bytes_max: limits::WRITE_BYTES_WAITING_MAX,
             inbox_message_bytes_max: limits::RAFT_BYTES_WAITING_MAX,
         }

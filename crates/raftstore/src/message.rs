@@ -50,6 +50,11 @@ pub enum MessageBody {
     /// A store-level report that the sender is impaired or has recovered. Earlier releases receive
     /// it as a [`MessageBody::Ping`].
     Status(StoreStatus),
+    /// A store-level request to return this tick count, which measures the round trip. Earlier
+    /// releases receive it as a [`MessageBody::Ping`].
+    Echo(u64),
+    /// The response to [`MessageBody::Echo`].
+    EchoResponse(u64),
     /// Notifies the receiver that it was removed from the region and must destroy itself.
     PeerRemoved {
         /// A newer state of the region that does not include the receiver.

@@ -14,6 +14,7 @@ mod atomic_writes;
 mod backlog;
 mod context;
 mod drain;
+mod echoes;
 mod full_followers;
 mod health;
 mod hibernate;
@@ -26,6 +27,7 @@ mod log_hold;
 mod merger;
 mod messages;
 mod open;
+mod prober;
 mod reads;
 mod region_events;
 mod region_map;
@@ -40,6 +42,7 @@ mod split_checker;
 mod status;
 mod statuses;
 mod truncations;
+mod watchdog;
 mod worklist;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -114,6 +117,7 @@ pub struct Store<A> {
     backlog: backlog::Backlog,
     large_writes: large_writes::LargeWrites,
     statuses: statuses::Statuses,
+    echoes: echoes::Echoes,
     full_followers: full_followers::FullFollowers,
     repairs: repair::Repairs,
     shedding: leader_shedding::LeaderShedding,
@@ -125,6 +129,8 @@ pub struct Store<A> {
     /// The snapshots that have arrived since the last [`Store::handle_ready`].
     arrived_snapshots: Vec<Descriptor>,
     resolver: resolved::Resolver,
+    watchdog: watchdog::Watchdog,
+    prober: prober::Prober,
     follower_reads: reads::FollowerReads,
     atomic_writes: atomic_writes::AtomicWrites<A>,
     /// The leader drain. It is `None` until the store starts shutting down.
@@ -260,6 +266,7 @@ impl<A> Store<A> {
         }
         self.regions.release_accepted();
         self.delete_dropped_snapshots();
+        self.prober.take_reply(&mut self.cx.out);
         self.atomic_writes.join_replies(&mut self.cx.out);
 
         // One log fsync covers all Readies. At most one engine sync is in progress.

@@ -3,12 +3,13 @@
 //!
 //! Without a roles file, every certificate signed by the CA has full access, as in TiKV. With a
 //! roles file, a common name that is not listed has no access. The file is reloaded when it
-//! changes. The new roles also apply to open connections, so a revocation takes effect immediately.
+//! changes. The new roles also apply to open connections (`auth/revocation.rs`).
 
 mod batch;
 mod key_scope;
 mod limits;
 mod redact;
+mod revocation;
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -25,6 +26,8 @@ pub use key_scope::InScope;
 pub use key_scope::{KeyScope, Primary};
 pub use limits::Limits;
 pub use redact::Redact;
+pub use revocation::RECHECK_INTERVAL;
+pub(crate) use revocation::Revocation;
 
 /// The role of a certificate. Each role includes the permissions of the roles listed before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

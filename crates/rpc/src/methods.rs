@@ -201,7 +201,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("tinykv.internal.Presence", Read, "WhoIsThere"),
     ("tinykv.internal.Members", Read, "Introduce"),
     ("tinykv.internal.Members", Admin, "Remove Transfer"),
-    ("tinykv.internal.Members", Peer, "Messages State TakeIn"),
+    ("tinykv.internal.Members", Peer, "Echo Messages State TakeIn"),
     ("tinykv.internal.Console", Peer, "Probe GetUsage Sync GetReport ListRegions"),
     ("tinykv.internal.StoreMonitor", Peer, "Probe ListTransactions Diagnose"),
     ("tinykv.internal.ChangeFeed", Read, "Changes"),
@@ -211,7 +211,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("tinykv.internal.StoreRecovery", Peer, "GoOnAlone BeginEmpty ForgetKeyMode CheckEmpty"),
     ("tinykv.internal.StoreTransport", Peer, "Messages Snapshot"),
     ("tinykv.internal.TxnExport", Read, "Written"),
-    ("tinykv.internal.Verify", Admin, "HashReplica ProposeCheck"),
+    ("tinykv.internal.Verify", Admin, "HashReplica ProposeCheck CheckStop"),
     (HTTP, Read, "GET HEAD"),
     (HTTP, Admin, "POST PUT PATCH DELETE"),
 ];
@@ -235,6 +235,13 @@ pub(crate) fn required_role(service: &str, method: &str) -> Option<Role> {
     static ALL: LazyLock<HashMap<(&str, &str), Role>> = LazyLock::new(|| methods().collect());
     let all: &HashMap<(&str, &str), Role> = &ALL;
     all.get(&(service, method)).copied()
+}
+
+/// Returns whether `path` is an RPC that only nodes call. Key-value RPCs skip the lookup.
+pub(crate) fn is_peer_rpc(path: &str) -> bool {
+    let rpc = path.strip_prefix('/').filter(|rpc| !rpc.starts_with("tikvpb."));
+    let rpc = rpc.and_then(|rpc| rpc.split_once('/'));
+    rpc.is_some_and(|(service, method)| required_role(service, method) == Some(Peer))
 }
 
 /// Returns whether `path` is a route of the JSON API for keys and values.

@@ -2,6 +2,7 @@
 //! clients and authorizes their requests, and [`mux`] provides routing helpers.
 
 pub mod acceptor;
+pub mod connections;
 pub mod gate;
 mod handlers;
 pub mod links;

@@ -6,6 +6,7 @@ use config::{ApiModeSource, StartError, StopCause};
 use runtime::{
     Clock, Fs,
     real::{RealClock, RealFs},
+    retry_fs::Retrying,
 };
 use tokio::sync::watch;
 use types::Code;
@@ -14,6 +15,7 @@ use crate::{
     admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
     net::{
         acceptor::{Acceptor, Access},
+        connections::DescriptorSupplier,
         listen::Phase,
     },
 };
@@ -46,7 +48,7 @@ impl Process {
     pub fn new(access: Access) -> Process {
         Process {
             clock: Arc::new(RealClock::new()),
-            fs: Arc::new(RealFs::new()),
+            fs: Retrying::<dyn Fs>::new(Arc::new(RealFs), Arc::new(DescriptorSupplier)),
             access,
             phase: watch::Sender::new(Phase::Running),
             stopped: watch::Sender::new(None),

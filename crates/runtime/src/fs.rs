@@ -135,9 +135,26 @@ pub trait File: fmt::Debug + Send + Sync {
     fn evict_from(&self, _offset: u64) {}
 }
 
+/// Fills a range of `file`. Merely extending the file would leave a hole that takes no space.
+pub fn write_zeros(file: &dyn File, start: u64, end: u64) -> io::Result<()> {
+    const CHUNK_BYTES: u64 = 1 << 20;
+    let zeros = vec![0; CHUNK_BYTES.min(end.saturating_sub(start)) as usize];
+    for offset in (start..end).step_by(CHUNK_BYTES as usize) {
+        file.write_all_at(&zeros[..CHUNK_BYTES.min(end - offset) as usize], offset)?;
+        file.start_writeback()?;
+    }
+    Ok(())
+}
+
 /// Returns true if `error` means that the process or the system has reached its open-file limit.
 pub fn is_out_of_descriptors(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+}
+
+/// Pauses before the next attempt to get a file descriptor.
+pub fn pause_for_descriptor() {
+    #[expect(clippy::disallowed_methods, reason = "no event announces a free descriptor")]
+    std::thread::sleep(std::time::Duration::from_millis(50));
 }
 
 /// Returns true if [`Fs::sync_dir`] has failed because the process cannot read the directory, or

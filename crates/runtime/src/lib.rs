@@ -16,6 +16,7 @@ pub mod platform;
 pub mod pool;
 mod rate;
 pub mod real;
+pub mod retry_fs;
 pub mod rng;
 pub mod sim;
 pub mod task;

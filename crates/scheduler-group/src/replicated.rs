@@ -24,7 +24,7 @@
 //!   *after* the response is computed. A valid lease proves that no newer leader had served a
 //!   request up to that point. A response that depends on an entry in flight requires a lease too
 //!   ([`Replicated::may_be_stale`]). Timestamps and revisions therefore increase in real-time order
-//!   across leader changes.
+//!   across leader changes. Without a lease, a response waits for a new entry to commit.
 //! - **Timestamps and IDs** resume after the last committed windows. A new leader continues the
 //!   previous leader's TSO time, unless the clocks of most machines are ahead of it.
 //! - **A deposed leader** may have applied records that will never commit. It discards its
@@ -43,6 +43,7 @@
 mod leadership;
 mod log;
 mod members;
+mod network;
 mod ready;
 mod task;
 mod time;
@@ -139,6 +140,7 @@ pub struct Replicated {
     checkpoint_reasons: CheckpointReasons,
     messages: Vec<Message>,
     ticks: Ticks,
+    network: network::Network,
     process_state: ProcessState,
 }
 
@@ -236,6 +238,7 @@ impl Replicated {
             checkpoint: None,
             checkpoint_reasons: CheckpointReasons::default(),
             messages: Vec::new(),
+            network: network::Network::default(),
             ticks: Ticks::new(now.monotonic),
             process_state: process_state
                 .unwrap_or(ProcessState { last_index_at_start, ..ProcessState::default() }),
@@ -263,6 +266,7 @@ impl Replicated {
             self.maintain_members();
         }
 
+        self.review_network(now.monotonic);
         if self.is_serving() {
             self.scheduler.tick(now);
             self.drain_outbox();
@@ -332,6 +336,7 @@ impl Replicated {
         call: impl FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
     ) -> Result<(Result<T>, LogPosition)> {
         self.check_admission()?;
+        self.scheduler.report_durable(self.committed);
         let response = call(&mut self.scheduler, now);
         self.drain_outbox();
 
@@ -340,6 +345,7 @@ impl Replicated {
             // An error depends on all earlier records.
             Err(error) => (Err(error), self.scheduler.position()),
         };
+        let after = self.confirm_through_log(after, now.monotonic);
         if self.may_be_stale(after, now.monotonic) {
             Err(self.not_leader())
         } else {

@@ -22,7 +22,10 @@ mod progress;
 use std::{
     fmt,
     path::Path,
-    sync::{Arc, Condvar, MutexGuard, PoisonError},
+    sync::{
+        Arc, Condvar, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     thread::JoinHandle,
     time::Duration,
 };
@@ -35,6 +38,7 @@ use scheduler::{
     ScheduleConfig, Scheduler, etcd::Revision,
 };
 use tokio::sync::watch;
+use types::health::network::Latency;
 use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES, sync::Mutex};
 
 use crate::{
@@ -193,6 +197,7 @@ struct Shared {
     work: Condvar,
     progress: Progress,
     disk_timer: Mutex<DiskTimer>,
+    is_disk_full: AtomicBool,
     operator_log: Mutex<OperatorLog>,
     leadership: watch::Sender<Leadership>,
     api_mode: watch::Sender<ApiMode>,
@@ -309,6 +314,11 @@ impl SchedulerHandle {
         shared.disk_timer.lock().delay(shared.clock.monotonic())
     }
 
+    /// Returns whether this member writes to its reserve, or waits for disk space.
+    pub fn is_disk_full(&self) -> bool {
+        self.inner.shared.is_disk_full.load(Ordering::Relaxed)
+    }
+
     /// Subscribes to this member's view of the leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.shared.leadership.subscribe()
@@ -381,6 +391,19 @@ impl SchedulerHandle {
             member.report_clock(now, source, clock_ms);
             Ok(())
         });
+    }
+
+    /// Records a round trip to another member (see [`Replicated::report_round_trip`]).
+    pub fn report_round_trip(&self, id: u64, round_trip: Duration, latency: Option<Latency>) {
+        self.inner.shared.input(|member, now| {
+            member.report_round_trip(now, id, round_trip, latency);
+            Ok(())
+        });
+    }
+
+    /// Returns this member's round-trip time to its nearest peers, if it is known.
+    pub fn network_latency(&self) -> Option<Latency> {
+        self.inspect(|member| member.network_latency(self.inner.shared.now())).ok()?
     }
 
     /// Reports that a message to the given member could not be sent.
@@ -507,15 +530,23 @@ impl SchedulerHandle {
         let shared = &self.inner.shared;
         let mut outcome = None;
         let mut unlogged = Events::default();
+        let mut has_lost_lease = false;
         shared.input(|member, now| {
             outcome = member.take_recovery_outcome();
             let result = member.tick(now);
+            has_lost_lease = member.take_lease_warning(now.monotonic);
             unlogged = member.take_unlogged_events();
             result
         });
 
         // The core's mutex is released, so requests do not wait for the log output.
         shared.operator_log.lock().write(unlogged, shared.clock.monotonic());
+        if has_lost_lease {
+            tracing::warn!(
+                remedy = "check the CPU load of the scheduler members and the network between them",
+                "scheduler leader lease has lapsed, so requests wait for a quorum"
+            );
+        }
         outcome
     }
 
@@ -601,6 +632,7 @@ impl Shared {
             work: Condvar::new(),
             progress: Progress::new(position),
             disk_timer: Mutex::default(),
+            is_disk_full: AtomicBool::new(false),
             operator_log: Mutex::default(),
             leadership: watch::Sender::default(),
             api_mode: watch::Sender::new(api_mode),

@@ -17,15 +17,21 @@
 //! A member that has always been standalone uses the file format of the first release.
 //! [`Storage::put_group_snapshot`] irreversibly converts the member's files to the group format.
 //!
+//! On a full disk, the snapshot and the log move to the `RESERVE` file. The reserve is in use
+//! exactly while the log that `SNAPSHOT` names is missing, which makes both moves atomic. A write
+//! that fails with `DiskFull` does not fit there either, and the caller must repeat it later.
+//!
 //! With encryption, both files have the same key. Opening them with a newer key replaces both.
 //!
 //! The formats are described in docs/internals/formats.md. This is not a general-purpose log: it
 //! has a single writer and is read only at startup.
 
 mod format;
+mod reserve;
 
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -33,19 +39,27 @@ use std::{
 use disk::{Error, Result};
 use encryption::{Context, FileKind, Keyring};
 use raft::{Entry, HardState, SnapshotMeta};
-use runtime::{File, Fs};
+use runtime::{File, Fs, fs::write_zeros};
 use scheduler::{LogPosition, Record};
-use tracing::{debug, warn};
-use types::codec::Writer;
+use tracing::{debug, info, warn};
+use types::{codec::Writer, marks::mutant};
 
 use format::{FileFormat, Replayed, Snapshot};
 pub(crate) use format::{decode_records, decode_state, encode_state};
+use reserve::{RESERVE_FILE, Reserve};
 
 const SNAPSHOT_FILE: &str = "SNAPSHOT";
 const LOG_PREFIX: &str = "LOG-";
+const SNAPSHOT_TEMPORARY: &str = "SNAPSHOT.tmp";
+
+/// The reserve grows in steps of an eighth of the log limit, but at least this size.
+const RESERVE_STEP_BYTES_MIN: u64 = 8 << 10;
+
+/// Under a quota, the disk seems to have space. Ten TSO windows take up to 30 seconds.
+const LEAVE_BACKOFF_WRITES: u32 = 10;
 
 /// A batch of records that is persisted atomically.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Batch {
     before: LogPosition,
     count: u32,
@@ -110,7 +124,7 @@ pub struct Recovered {
     /// The Raft log that follows the snapshot. `None` for a standalone member, because all of its
     /// records are committed.
     pub group: Option<GroupLog>,
-    /// The number of bytes truncated from a torn log tail.
+    /// The number of bytes truncated from a torn log tail, or left unused in the reserve.
     pub truncated_bytes: u64,
 }
 
@@ -144,7 +158,17 @@ pub struct Storage {
     /// threshold and also larger than the snapshot.
     log_bytes: u64,
     keyring: Keyring,
+    reserve: Option<Reserve>,
+    /// The number of writes until the next attempt to leave the reserve.
+    leave_backoff: u32,
     poisoned: Option<Arc<Error>>,
+}
+
+/// An encoded snapshot and its log.
+struct Contents {
+    sequence: u64,
+    snapshot: Vec<u8>,
+    log: Vec<u8>,
 }
 
 /// The contents of a new snapshot and the log that follows it.
@@ -154,6 +178,22 @@ struct Checkpoint<'a> {
     /// For a group member, the snapshot's Raft metadata and the Raft state that follows the
     /// snapshot.
     group: Option<(&'a SnapshotMeta, &'a Write)>,
+}
+
+impl Checkpoint<'_> {
+    fn contents(&self, sequence: u64, keyring: &Keyring) -> Contents {
+        let Checkpoint { records, position, group } = *self;
+        let file_format = if group.is_some() { FileFormat::Group } else { FileFormat::Standalone };
+        let mut log = format::encode_log_header(file_format, sequence, position);
+        if let Some((_, raft_state)) = group {
+            let frame = format::encode_write(0, raft_state);
+            log.extend(format::encrypt_frame(keyring, sequence, frame));
+        }
+
+        let meta = group.map(|(meta, _)| meta);
+        let snapshot = format::encode_snapshot(sequence, records, position, meta);
+        Contents { sequence, snapshot: keyring.wrap(snapshot_context(), snapshot), log }
+    }
 }
 
 impl Storage {
@@ -182,7 +222,7 @@ impl Storage {
         keyring: Keyring,
     ) -> Result<Storage> {
         let checkpoint = Checkpoint { records, position, group: None };
-        Storage::create_log(fs, dir, 1, log_bytes, keyring, &checkpoint)
+        Storage::create_log(fs, dir, log_bytes, keyring, &checkpoint)
     }
 
     /// Creates the files of a member that is joining a group and has not yet received a snapshot.
@@ -200,7 +240,7 @@ impl Storage {
         let position = LogPosition(records.len() as u64);
         let group = Some((&SnapshotMeta::default(), &Write::default()));
         let checkpoint = Checkpoint { records, position, group };
-        Storage::create_log(fs, dir, 1, log_bytes, Keyring::default(), &checkpoint)
+        Storage::create_log(fs, dir, log_bytes, Keyring::default(), &checkpoint)
     }
 
     /// Returns whether the directory contains an initialized member. Only the snapshot file is
@@ -216,11 +256,14 @@ impl Storage {
             path: path.clone(),
             source: Arc::new(source),
         })?;
-        let is_joining = |bytes: &[u8]| {
-            let snapshot = format::decode_snapshot(bytes);
-            snapshot.is_ok_and(|snapshot| snapshot.meta.is_some_and(|meta| meta.index == 0))
-        };
-        Ok(found.is_some_and(|bytes| !is_joining(&bytes)))
+        let Some(bytes) = found else { return Ok(false) };
+        match format::decode_snapshot(&bytes) {
+            // The group's snapshot may have gone to the reserve.
+            Ok(Snapshot { meta: Some(meta), sequence, .. }) if meta.index == 0 => {
+                Ok(!exists(fs, &dir.join(log_name(sequence)))?)
+            }
+            _ => Ok(true),
+        }
     }
 
     /// Opens and recovers the files written by [`create`](Storage::create).
@@ -243,27 +286,45 @@ impl Storage {
         log_bytes: u64,
         keyring: Keyring,
     ) -> Result<Recovered> {
+        let decode = |path: &Path, bytes: Vec<u8>| {
+            let len = bytes.len() as u64;
+            let (bytes, key_id) = keyring
+                .unwrap_record(snapshot_context(), bytes)
+                .map_err(|error| Error::undecryptable(path, error))?;
+            let snapshot = format::decode_snapshot(&bytes)
+                .map_err(|error| format::unreadable(path, 0, &error))?;
+            Ok::<_, Error>((snapshot, len, key_id))
+        };
         let snapshot_path = dir.join(SNAPSHOT_FILE);
-        let bytes = read(&*fs, &snapshot_path)?;
-        let snapshot_len = bytes.len() as u64;
-        let (bytes, key_id) = keyring
-            .unwrap_record(snapshot_context(), bytes)
-            .map_err(|error| Error::undecryptable(&snapshot_path, error))?;
-        let mut snapshot = format::decode_snapshot(&bytes)
-            .map_err(|error| format::unreadable(&snapshot_path, 0, &error))?;
+        let (mut snapshot, mut snapshot_len, key_id) =
+            decode(&snapshot_path, read(&*fs, &snapshot_path)?)?;
         // If the previous process crashed between a rename and the directory fsync, the rename may
         // not be durable yet.
         fs.sync_dir(dir).map_err(|error| io_error("sync", dir, error))?;
 
+        let mut log_path = dir.join(log_name(snapshot.sequence));
+        let has_reserve = exists(&*fs, &dir.join(RESERVE_FILE))?;
+        let mut reserve = if has_reserve { Some(Reserve::open(&*fs, dir)?) } else { None };
+        let mut reserved_log = None;
+        if let Some(reserve) = &mut reserve {
+            if exists(&*fs, &log_path)? {
+                reserve.deactivate()?;
+            } else if let Some(contents) = reserve.read()? {
+                (snapshot, snapshot_len, _) = decode(&reserve.path, contents.snapshot)?;
+                reserve.persist_headers()?;
+                log_path.clone_from(&reserve.path);
+                reserved_log = Some(contents.log);
+            }
+        }
+
         let sequence = snapshot.sequence;
-        let log_path = dir.join(log_name(sequence));
-        let bytes = read(&*fs, &log_path)?;
+        let bytes = reserved_log.map_or_else(|| read(&*fs, &log_path), Ok)?;
         let replayed = format::replay(&bytes, &log_path, &keyring, &mut snapshot)?;
         let log = fs.open(&log_path).map_err(|error| io_error("open", &log_path, error))?;
         let truncated_bytes = bytes.len() as u64 - replayed.len;
-        make_durable(&*log, &bytes, &replayed)
+        make_durable(&*log, reserve.as_ref().and_then(Reserve::log_range), &bytes, &replayed)
             .map_err(|error| io_error("sync", &log_path, error))?;
-        remove_leftovers(&*fs, dir, sequence)?;
+        remove_leftovers(&*fs, dir, &log_path)?;
 
         let Replayed { len, position, writes, hard_state, entries, .. } = replayed;
         let Snapshot { records, meta, .. } = snapshot;
@@ -281,14 +342,17 @@ impl Storage {
             snapshot_len,
             log_bytes,
             keyring,
+            reserve,
+            leave_backoff: 0,
             poisoned: None,
         };
 
         let raft_state = Write { hard_state, entries };
         if has_stale_key {
+            storage.remove_reserve()?;
             let group = meta.as_ref().map(|meta| (meta, &raft_state));
             storage.rotate(&Checkpoint { records: &records, position, group })?;
-            remove_leftovers(&*storage.fs, dir, storage.sequence)?;
+            remove_leftovers(&*storage.fs, dir, &storage.log_path)?;
         }
 
         let Write { hard_state, entries } = raft_state;
@@ -311,8 +375,8 @@ impl Storage {
         Storage::open_with_keys(self.fs, &self.dir, self.log_bytes, self.keyring)
     }
 
-    /// Appends a batch to a standalone member's log and fsyncs it. After an error it is unknown
-    /// what is durable, so all later calls fail.
+    /// Appends a batch to a standalone member's log and fsyncs it. After an error other than
+    /// `DiskFull` it is unknown what is durable, so all later calls fail.
     ///
     /// # Errors
     /// Returns `Io` if the write or fsync fails, and `Poisoned` after an earlier write error.
@@ -339,21 +403,73 @@ impl Storage {
     fn append_frame(&mut self, frame: Vec<u8>) -> Result<()> {
         self.check_poison()?;
         let bytes = format::encrypt_frame(&self.keyring, self.sequence, frame);
-        let written = self
-            .log
-            .write_all_at(&bytes, self.len)
-            .map_err(|error| io_error("write", &self.log_path, error));
-        let synced = written.and_then(|()| {
-            self.log.sync().map_err(|error| io_error("sync", &self.log_path, error))
-        });
-        self.poison_on_error(synced)?;
+        let mut result = self.write_at_end(&bytes);
+        if matches!(result, Err(Error::DiskFull { .. })) && self.reserve.is_some() {
+            result = self.relocate(&bytes);
+        }
+        self.poison_on_error(result)?;
         self.len += bytes.len() as u64;
         Ok(())
+    }
+
+    fn write_at_end(&self, bytes: &[u8]) -> Result<()> {
+        let range = self.reserved_range().unwrap_or(0..u64::MAX);
+        let offset = range.start + self.len;
+        if offset + bytes.len() as u64 > range.end {
+            return Err(Error::DiskFull { path: self.log_path.clone() });
+        }
+        let written = self.log.write_all_at(bytes, offset);
+        written.map_err(|error| Error::io("write", &self.log_path, error))?;
+        self.log.sync().map_err(|error| io_error("sync", &self.log_path, error))
     }
 
     /// Returns whether the log is large enough to be compacted into a snapshot.
     pub fn needs_snapshot(&self) -> bool {
         self.len > self.log_bytes.max(self.snapshot_len)
+            || self.reserved_range().is_some_and(|range| self.len > (range.end - range.start) / 2)
+    }
+
+    /// Returns whether a full disk has forced the snapshot and the log into the reserve.
+    pub fn is_in_reserve(&self) -> bool {
+        self.reserved_range().is_some()
+    }
+
+    /// Returns whether the disk has a known capacity. An in-memory member needs no reserve.
+    pub(crate) fn can_fill_up(&self) -> bool {
+        self.reserve.is_some() || self.fs.space(&self.dir).0 > 0
+    }
+
+    /// Grows the reserve with the files, or leaves it if the disk has space again. Call this after
+    /// each write.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`append`](Storage::append), except for `DiskFull`.
+    pub fn maintain_reserve(&mut self) -> Result<()> {
+        self.check_poison()?;
+        if mutant!("full_scheduler_has_no_reserve") {
+            return Ok(());
+        }
+
+        // The two extra steps, 1 MiB by default, let the state grow while the disk is full.
+        let step = (self.log_bytes / 8).max(RESERVE_STEP_BYTES_MIN);
+        let slot_bytes = (self.snapshot_len + self.len).next_multiple_of(step) + 2 * step;
+        let mut result = Ok(());
+        if !self.is_in_reserve() {
+            result = self.grow_reserve(slot_bytes);
+        } else if self.leave_backoff > 0 {
+            self.leave_backoff -= 1;
+        } else if self.fs.space(&self.dir).1 > 2 * slot_bytes {
+            result = self.relocate(&[]);
+            self.leave_backoff = if result.is_ok() { 0 } else { LEAVE_BACKOFF_WRITES };
+        }
+
+        match result {
+            Err(Error::DiskFull { .. }) => {
+                debug!("no space to grow or leave the scheduler reserve")
+            }
+            result => self.poison_on_error(result)?,
+        }
+        Ok(())
     }
 
     /// Durably replaces the log and snapshot with a snapshot at `position` and an empty log.
@@ -387,62 +503,118 @@ impl Storage {
         self.check_poison()?;
         assert!(self.position <= checkpoint.position, "a snapshot must not be behind the log");
 
-        let fs = Arc::clone(&self.fs);
-        let sequence = self.sequence + 1;
-        let keyring = self.keyring.clone();
-        let created =
-            Storage::create_log(fs, &self.dir, sequence, self.log_bytes, keyring, checkpoint);
-        let old_path = self.log_path.clone();
-        *self = self.poison_on_error(created)?;
+        let contents = checkpoint.contents(self.sequence + 1, &self.keyring);
+        let result = match self.switch_to_files(&contents) {
+            Err(Error::DiskFull { .. }) => remove_leftovers(&*self.fs, &self.dir, &self.log_path)
+                .and_then(|()| self.switch_to_reserve(&contents)),
+            result => result,
+        };
+        self.poison_on_error(result)?;
 
-        // If the removal fails, the old log file is removed at the next startup.
-        if let Err(error) = self.fs.remove(&old_path) {
-            warn!(path = %old_path.display(), %error, "cannot remove the old scheduler log");
-        }
-        debug!(sequence, bytes = self.snapshot_len, "wrote a scheduler snapshot");
+        self.sequence = contents.sequence;
+        self.len = contents.log.len() as u64;
+        self.snapshot_len = contents.snapshot.len() as u64;
+        self.position = checkpoint.position;
+        self.writes = checkpoint.group.map(|_| 1);
+        debug!(sequence = self.sequence, bytes = self.snapshot_len, "wrote a scheduler snapshot");
         Ok(())
+    }
+
+    /// Moves the snapshot and the log into the reserve or out of it, and appends `frame`.
+    fn relocate(&mut self, frame: &[u8]) -> Result<()> {
+        let mut contents = match self.reserve.as_ref().map_or(Ok(None), Reserve::read)? {
+            Some(contents) => contents,
+            None => Contents {
+                sequence: self.sequence,
+                snapshot: read(&*self.fs, &self.dir.join(SNAPSHOT_FILE))?,
+                log: read(&*self.fs, &self.log_path)?,
+            },
+        };
+        contents.log.truncate(self.len as usize);
+        contents.log.extend_from_slice(frame);
+
+        if self.is_in_reserve() {
+            self.switch_to_files(&contents)
+        } else {
+            self.switch_to_reserve(&contents)
+        }
+    }
+
+    fn switch_to_files(&mut self, contents: &Contents) -> Result<()> {
+        self.log = write_files(&*self.fs, &self.dir, contents)?;
+        if self.is_in_reserve() {
+            info!(path = %self.dir.display(), "disk space recovered, scheduler left its reserve");
+        } else if let Err(error) = self.fs.remove(&self.log_path) {
+            // The next startup removes the file.
+            warn!(path = %self.log_path.display(), %error, "cannot remove the old scheduler log");
+        }
+        self.log_path = self.dir.join(log_name(contents.sequence));
+        self.reserve.as_mut().map_or(Ok(()), Reserve::deactivate)
+    }
+
+    fn switch_to_reserve(&mut self, contents: &Contents) -> Result<()> {
+        let Some(reserve) = &mut self.reserve else {
+            return Err(Error::DiskFull { path: self.dir.clone() });
+        };
+        reserve.write(contents)?;
+        if self.log_path != reserve.path {
+            let removed = self.fs.remove(&self.log_path).and_then(|()| self.fs.sync_dir(&self.dir));
+            removed.map_err(|error| io_error("removal", &self.log_path, error))?;
+            self.log = Arc::clone(&reserve.file);
+            self.log_path.clone_from(&reserve.path);
+            warn!(path = %self.dir.display(), "disk full, scheduler continues in its reserve");
+        }
+        Ok(())
+    }
+
+    fn grow_reserve(&mut self, slot_bytes: u64) -> Result<()> {
+        if self.reserve.is_none() {
+            self.reserve = Some(Reserve::open(&*self.fs, &self.dir)?);
+            self.fs.sync_dir(&self.dir).map_err(|error| io_error("sync", &self.dir, error))?;
+        }
+        self.reserve.as_mut().map_or(Ok(()), |reserve| reserve.grow(slot_bytes))
+    }
+
+    /// Removes the reserve, whose slots may hold plaintext or data with an old key.
+    fn remove_reserve(&mut self) -> Result<()> {
+        if self.is_in_reserve() {
+            self.relocate(&[])?;
+        }
+        let Some(Reserve { path, .. }) = self.reserve.take() else { return Ok(()) };
+        self.fs.remove(&path).map_err(|error| io_error("removal", &path, error))
+    }
+
+    fn reserved_range(&self) -> Option<Range<u64>> {
+        self.reserve.as_ref()?.log_range()
     }
 
     fn create_log(
         fs: Arc<dyn Fs>,
         dir: &Path,
-        sequence: u64,
         log_bytes: u64,
         keyring: Keyring,
         checkpoint: &Checkpoint<'_>,
     ) -> Result<Storage> {
-        let Checkpoint { records, position, group } = *checkpoint;
-
-        // Create the log first, so that the snapshot never refers to a missing file.
-        let log_path = dir.join(log_name(sequence));
-        let file_format = if group.is_some() { FileFormat::Group } else { FileFormat::Standalone };
-        let mut bytes = format::encode_log_header(file_format, sequence, position);
-        if let Some((_, raft_state)) = group {
-            let frame = format::encode_write(0, raft_state);
-            bytes.extend(format::encrypt_frame(&keyring, sequence, frame));
+        let stale = dir.join(RESERVE_FILE);
+        if exists(&*fs, &stale)? {
+            fs.remove(&stale).map_err(|error| io_error("removal", &stale, error))?;
         }
-        let log = create_file(&*fs, dir, &log_path, &bytes)
-            .map_err(|error| io_error("creation", &log_path, error))?;
 
-        let snapshot_path = dir.join(SNAPSHOT_FILE);
-        let meta = group.map(|(meta, _)| meta);
-        let snapshot = format::encode_snapshot(sequence, records, position, meta);
-        let snapshot = keyring.wrap(snapshot_context(), snapshot);
-        fs.replace(&snapshot_path, &snapshot)
-            .map_err(|error| io_error("write", &snapshot_path, error))?;
-
+        let contents = checkpoint.contents(1, &keyring);
         Ok(Storage {
+            log: write_files(&*fs, dir, &contents)?,
             fs,
             dir: dir.to_owned(),
-            log,
-            log_path,
-            sequence,
-            len: bytes.len() as u64,
-            position,
-            writes: group.map(|_| 1),
-            snapshot_len: snapshot.len() as u64,
+            log_path: dir.join(log_name(contents.sequence)),
+            sequence: contents.sequence,
+            len: contents.log.len() as u64,
+            position: checkpoint.position,
+            writes: checkpoint.group.map(|_| 1),
+            snapshot_len: contents.snapshot.len() as u64,
             log_bytes,
             keyring,
+            reserve: None,
+            leave_backoff: 0,
             poisoned: None,
         })
     }
@@ -455,19 +627,37 @@ impl Storage {
     }
 
     fn poison_on_error<T>(&mut self, result: Result<T>) -> Result<T> {
-        if let Err(error) = &result {
+        if let Err(error) = &result
+            && !matches!(error, Error::DiskFull { .. })
+        {
             self.poisoned = Some(Arc::new(error.clone()));
         }
         result
     }
 }
 
-fn create_file(fs: &dyn Fs, dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<Arc<dyn File>> {
+/// Durably writes a log and `SNAPSHOT`, and returns the log. `DiskFull` leaves only temporary files.
+fn write_files(fs: &dyn Fs, dir: &Path, contents: &Contents) -> Result<Arc<dyn File>> {
+    let log_path = dir.join(log_name(contents.sequence));
+    let new_log = dir.join(format!("{LOG_PREFIX}new.tmp"));
+    let new_snapshot = dir.join(SNAPSHOT_TEMPORARY);
+    let created = create_file(fs, &new_snapshot, &contents.snapshot)
+        .and_then(|_| create_file(fs, &new_log, &contents.log));
+    let log = created.map_err(|error| Error::io("write of a snapshot", dir, error))?;
+
+    // Install the log first, so that the snapshot never refers to a missing file.
+    for (source, target) in [(new_log, log_path), (new_snapshot, dir.join(SNAPSHOT_FILE))] {
+        let renamed = fs.rename(&source, &target).and_then(|()| fs.sync_dir(dir));
+        renamed.map_err(|error| io_error("creation", &target, error))?;
+    }
+    Ok(log)
+}
+
+fn create_file(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> io::Result<Arc<dyn File>> {
     let file = fs.open(path)?;
     file.set_len(0)?;
     file.write_all_at(bytes, 0)?;
     file.sync()?;
-    fs.sync_dir(dir)?;
     Ok(file)
 }
 
@@ -476,12 +666,28 @@ fn create_file(fs: &dyn Fs, dir: &Path, path: &Path, bytes: &[u8]) -> io::Result
 /// If the previous process crashed before its fsync, or the fsync failed, the last batch and the
 /// file length may exist only in the page cache. Another fsync is not guaranteed to flush that
 /// data, so the batch is rewritten and the file length is set again before the fsync.
-fn make_durable(log: &dyn File, bytes: &[u8], replayed: &Replayed) -> io::Result<()> {
+fn make_durable(
+    log: &dyn File,
+    reserved: Option<Range<u64>>,
+    bytes: &[u8],
+    replayed: &Replayed,
+) -> io::Result<()> {
     let Replayed { last, len, .. } = *replayed;
-    log.write_all_at(&bytes[last as usize..len as usize], last)?;
+    let last_frame = &bytes[last as usize..len as usize];
+    if let Some(Range { start, end }) = reserved {
+        log.write_all_at(last_frame, start + last)?;
+        write_zeros(log, start + len, end)?;
+        return log.sync();
+    }
+
+    log.write_all_at(last_frame, last)?;
     log.set_len(len + 1)?;
     log.set_len(len)?;
     log.sync()
+}
+
+fn exists(fs: &dyn Fs, path: &Path) -> Result<bool> {
+    fs.exists(path).map_err(|error| io_error("stat", path, error))
 }
 
 /// Reads a required file. A missing file is reported as corruption.
@@ -494,12 +700,11 @@ fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>> {
 }
 
 /// Removes log files that the snapshot does not refer to, and partially written snapshots.
-fn remove_leftovers(fs: &dyn Fs, dir: &Path, sequence: u64) -> Result<()> {
-    let current = log_name(sequence);
+fn remove_leftovers(fs: &dyn Fs, dir: &Path, log_path: &Path) -> Result<()> {
     for path in fs.list(dir).map_err(|error| io_error("read", dir, error))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let is_old_log = name.starts_with(LOG_PREFIX) && name != *current;
-        if is_old_log || name == "SNAPSHOT.tmp" {
+        let is_old_log = name.starts_with(LOG_PREFIX) && path != log_path;
+        if is_old_log || name == SNAPSHOT_TEMPORARY {
             fs.remove(&path).map_err(|error| io_error("removal", &path, error))?;
         }
     }

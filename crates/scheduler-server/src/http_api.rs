@@ -13,6 +13,7 @@ mod keyspaces;
 mod labels;
 mod levels;
 mod members;
+mod ok_to_stop;
 mod operators;
 mod placement_rules;
 mod region_queries;
@@ -97,6 +98,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/min-resolved-ts", get(boxed(resolved::by_scope)))
         .route("/min-resolved-ts/{store}", get(boxed(resolved::by_store)))
         .route("/faults", get(boxed(faults::list)))
+        .route("/ok-to-stop", get(boxed(ok_to_stop::check)))
         .route("/backups", get(boxed(backups)))
         .merge(labels::router())
         .merge(members::router())

@@ -17,6 +17,7 @@
 
 pub(crate) mod api_mode;
 pub(crate) mod copies;
+pub(crate) mod echo;
 mod forward;
 pub(crate) mod join;
 pub(crate) mod locate;

@@ -129,6 +129,7 @@ impl SchedulerNode {
         let scheduler = open_scheduler(memory, config, nth, process, &address, transport).await?;
         let local_member = LocalMember::new(scheduler.clone(), address.clone(), process);
         tasks.spawn(members::api_mode::sync_to_authorizer(&local_member, process).boxed());
+        tasks.spawn(members::echo::run(local_member.clone(), process.clone()).boxed());
         tasks.spawn(members::run_sender(queue, local_member.clone(), process.clone()).boxed());
         tasks.spawn(
             members::locate::run(

@@ -3,7 +3,8 @@
 //! An administrator can evict any store. The scheduler evicts a sick store (`cluster/faults.rs`) if
 //! a majority of the stores is well. That eviction ends once the store has been well for a
 //! *probation* time. A store may be sick only while it leads, so each relapse extends the
-//! probation. Afterwards, the leader balancer gives the store its share of the leaders back.
+//! probation. Afterwards, the leader balancer gives the store its share of the leaders back. A store
+//! that is far from the others is evicted in the same way.
 //!
 //! Both kinds of eviction are persisted as settings, so they survive a scheduler failover. Older
 //! versions ignore these settings.
@@ -17,7 +18,7 @@ use std::{
 use types::{RegionId, StoreId, marks::mutant};
 
 use crate::{
-    Change, Response, Result, Scheduler, StoreState,
+    Change, Now, Response, Result, Scheduler, StoreState,
     cluster::{ClusterView, Health, StoreRole},
     operator::{Cause, Class, Plan, Priority, Step},
     setting_key::SettingKey,
@@ -31,6 +32,10 @@ const RELAPSE_TIME: Duration = Duration::from_secs(30 * 60);
 
 /// For how long the leader balancer ignores its tolerance in favour of a recovered store.
 const RETURN_TIME: Duration = Duration::from_secs(2 * 60);
+
+/// A new scheduler leader treats a store with a shorter uptime as restarted. A rolling restart also
+/// replaces the scheduler leader, which forgets the stores that wait for their leaders.
+const RECENT_START: Duration = Duration::from_secs(5 * 60);
 
 /// The number of leaders that are checked per evicted store and tick.
 const LEADERS_PER_TICK: usize = 64;
@@ -109,7 +114,9 @@ impl Health<'_> {
     fn can_evict_another(&self) -> bool {
         let slow_latency = self.slow_latency();
         let can_take_over = |id: &StoreId| {
-            self.is_well(*id, slow_latency) && !self.evictions.automatic.contains_key(id)
+            // A distant site must not prevent the eviction of a sick store for good.
+            self.is_well(*id, slow_latency)
+                && (!self.evictions.automatic.contains_key(id) || self.stays_far(*id))
         };
         2 * self.serving_stores().filter(can_take_over).count() > self.serving_stores().count()
     }
@@ -136,6 +143,12 @@ impl Scheduler {
         if !stores.remove(&id) {
             return self.cluster_response(false);
         }
+
+        // The eviction may have been too short for any heartbeat to see it.
+        let now = self.health().now;
+        if let Some(known) = self.cluster.stores.get_mut(&id) {
+            known.eviction.returning = now..now + RETURN_TIME;
+        }
         Response { value: true, after: self.put_manual_evictions(&stores).after }
     }
 
@@ -156,7 +169,8 @@ impl Scheduler {
         let health = self.health();
         let Some(known) = health.store(id) else { return };
         let mut progress = known.eviction.clone();
-        let is_well = health.is_well(id, health.slow_latency());
+        let is_well = health.is_well(id, health.slow_latency()) && !health.is_far(id);
+        let is_unfit = health.is_sick(id) || health.stays_far(id);
         progress.well_since = is_well.then(|| progress.well_since.unwrap_or(now));
 
         let is_enabled = health.config.enable_evict_slow_store;
@@ -166,7 +180,7 @@ impl Scheduler {
                 progress.last_eviction = Some((now, probation));
                 self.put_automatic_eviction(id, None);
             }
-        } else if is_enabled && !is_well && health.is_sick(id) && health.can_evict_another() {
+        } else if is_enabled && !is_well && is_unfit && health.can_evict_another() {
             let relapse = progress.last_eviction.filter(|(end, _)| now < *end + RELAPSE_TIME);
             let first = health.config.eviction_probation;
             let probation = relapse.map_or(first, |(_, last)| PROBATION_MAX.min(4 * last));
@@ -183,10 +197,14 @@ impl Scheduler {
     }
 
     /// Reviews the time since a store's previous heartbeat, before the new one is recorded. A store
-    /// gives its leaders away by itself while it is full or cannot reach the scheduler. It gets them
-    /// back like an evicted store.
-    pub(crate) fn review_absence(&mut self, id: StoreId, start_time: u32, now: Duration) {
-        let probation_end = now + self.schedule_config().eviction_probation;
+    /// gives its leaders away by itself when it stops, is full or cannot reach the scheduler. It
+    /// gets them back like an evicted store.
+    pub(crate) fn review_absence(&mut self, id: StoreId, start_time: u32, now: Now) {
+        let uptime_s = (now.wall_ms / 1000).saturating_sub(start_time.into());
+        // A new store has at most the first region.
+        let has_rejoined =
+            uptime_s < RECENT_START.as_secs() && self.cluster.regions.store_counts(id).regions > 1;
+        let probation_end = now.monotonic + self.schedule_config().eviction_probation;
         let was_absent = self.health().is_heartbeat_overdue(id);
         let was_full = self.health().is_full(id);
         let has_leaders = self.cluster.regions.store_counts(id).leaders > 0;
@@ -198,6 +216,9 @@ impl Scheduler {
         if was_absent || has_restarted {
             progress.well_since = None;
         }
+        if has_restarted && (known.stats.is_some() || has_rejoined) {
+            progress.returning = probation_end..probation_end + RETURN_TIME;
+        }
         if has_restarted || !(was_absent || was_full) {
             progress.had_leaders = has_leaders && keeps_leaders;
         } else if progress.had_leaders && !has_leaders {
@@ -207,7 +228,14 @@ impl Scheduler {
 
     /// Reviews the steps of a new operator. If they take the last leader from a store that is fit to
     /// lead, that store has no leaders to get back after it misses a few heartbeats.
-    pub(crate) fn review_transfers(&mut self, steps: &[Step]) {
+    pub(crate) fn review_transfers(&mut self, plan: &Plan, steps: &[Step]) {
+        // Returning stores must not undo an administrator's choice of a leader.
+        if plan.cause == Cause::Admin && matches!(plan.change, Change::TransferLeader { .. }) {
+            for known in self.cluster.stores.values_mut() {
+                known.eviction.returning = Range::default();
+            }
+        }
+
         for step in steps {
             if let Step::TransferLeader { from, .. } = *step
                 && !self.health().is_unfit_to_lead(from)

@@ -79,6 +79,7 @@ mod mutants;
 mod operator;
 mod placement;
 mod placement_rule;
+mod problems;
 mod record;
 pub mod recovery;
 mod region_label;
@@ -94,6 +95,7 @@ mod store_lifecycle;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod tso;
+mod windows;
 
 use std::time::Duration;
 

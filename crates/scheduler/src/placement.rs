@@ -318,7 +318,7 @@ impl Scheduler {
             depends_on = LogPosition::default();
         }
         let Some(steps) = build(plan, &region, &self.view(), new_peer_id) else { return false };
-        self.review_transfers(&steps);
+        self.review_transfers(plan, &steps);
 
         // The other region of a merge gets an operator that has only the final merge step.
         let now = self.placement.now();

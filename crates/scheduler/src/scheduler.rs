@@ -27,6 +27,7 @@ use crate::{
     safe_point::{SafePoints, ServiceEntry},
     setting_key::SettingKey,
     tso::{self, Correction, Oracle},
+    windows::Windows,
 };
 
 /// The scheduler's state machine.
@@ -79,28 +80,6 @@ pub(crate) struct Dependencies {
     pub(crate) metadata: LogPosition,
     ids: Windows,
     timestamps: Windows,
-}
-
-/// The last two ID or TSO windows, each as the window's end and the log position of its record.
-/// Requests are served from the older window while the newest window is being persisted.
-#[derive(Debug, Default)]
-struct Windows {
-    older: (u64, LogPosition),
-    newest: (u64, LogPosition),
-}
-
-impl Windows {
-    fn extend(&mut self, end: u64, position: LogPosition) {
-        self.older = self.newest;
-        self.newest = (end, position);
-    }
-
-    /// Returns the log position of the window that contains `value`. The log must be durable up to
-    /// that position before `value` is sent to a client.
-    fn position_for(&self, value: u64) -> LogPosition {
-        assert!(value < self.newest.0, "allocated value must be within the window");
-        if value < self.older.0 { self.older.1 } else { self.newest.1 }
-    }
 }
 
 impl Scheduler {
@@ -216,6 +195,12 @@ impl Scheduler {
         self.position
     }
 
+    /// Reports that the log is durable up to `position`, so that timestamps can avoid a window that
+    /// still waits for a slow disk.
+    pub fn report_durable(&mut self, position: LogPosition) {
+        self.depends_on.timestamps.durable = Some(position);
+    }
+
     /// Takes the records produced since the last call. The records of one request must be persisted
     /// atomically.
     pub fn take_outbox(&mut self) -> Vec<Record> {
@@ -286,7 +271,9 @@ impl Scheduler {
             self.start_tso_time(now);
         }
 
-        let mut last = self.oracle.allocate(now, count);
+        let last_ms = self.oracle.last_timestamp().physical_ms();
+        let pending = self.depends_on.timestamps.pending_after(last_ms);
+        let mut last = self.oracle.allocate_before(now, count, pending);
         if let Err(tso::AllocError::NeedWindow { end_ms }) = last {
             self.commit(Record::TsoWindow { end_ms });
             last = self.oracle.allocate(now, count);

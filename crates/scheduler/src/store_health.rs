@@ -15,7 +15,7 @@ impl Scheduler {
     pub fn store_heartbeat(&mut self, now: Now, stats: StoreStats) -> Result<Response<()>> {
         let id = stats.store_id;
         self.cluster.check_reporting_store(id)?;
-        self.review_absence(id, stats.start_time, now.monotonic);
+        self.review_absence(id, stats.start_time, now);
         self.cluster.meters.on_store_heartbeat(&stats, now.monotonic);
 
         let weight = self.store_weight(id);

@@ -16,9 +16,11 @@
 //! length before that point, so repeated restarts do not make TSO time drift ahead.
 //!
 //! If demand exceeds the logical range of a millisecond, timestamps run ahead of TSO time by at
-//! most [`TSO_AHEAD_MAX`].
+//! most [`TSO_AHEAD_MAX`]. If the next window waits for a slow disk, timestamps stay in the current
+//! window as in PD, and fall behind TSO time by at most [`LAG_MAX`]. A longer window would avoid
+//! that lag, but recovery and other members rely on the window length.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use types::{
     FeatureLevel, TimeStamp,
@@ -36,6 +38,13 @@ const PHYSICAL_END: u64 = 1 << (64 - LOGICAL_BITS);
 /// applies when timestamps already run ahead of TSO time. It is kept short, because each restart
 /// skips the rest of the window and so pushes timestamps even further ahead.
 const WINDOW_MIN: Duration = Duration::from_millis(100);
+
+/// The disk is slow if a window is still not durable after this time.
+const SLOW_WINDOW: Duration = Duration::from_millis(500);
+
+/// How far timestamps may fall behind TSO time before requests wait for the disk. It covers three
+/// fsyncs of 3 s.
+const LAG_MAX: Duration = Duration::from_secs(10);
 
 /// Two clocks agree if they differ by at most this much. It covers the delay of a message between
 /// continents, and is well below [`TSO_WINDOW`].
@@ -115,13 +124,24 @@ impl Oracle {
     /// Allocates `count` consecutive timestamps with the same physical time and returns the last
     /// one.
     pub(crate) fn allocate(&mut self, now: Now, count: u32) -> Result<TimeStamp, AllocError> {
+        self.allocate_before(now, count, None)
+    }
+
+    /// Like [`Oracle::allocate`], but tries to stay below a `pending` window if the disk is slow.
+    pub(crate) fn allocate_before(
+        &mut self,
+        now: Now,
+        count: u32,
+        pending: Option<Range<u64>>,
+    ) -> Result<TimeStamp, AllocError> {
         if count == 0 || count > TSO_COUNT_MAX {
             return Err(AllocError::Count);
         }
 
         // A batch that does not fit into the current millisecond moves to the next one.
         let time_ms = self.advance_time(now);
-        let (mut physical_ms, mut logical) = self.allocation_start(time_ms);
+        let start_ms = pending.map_or(time_ms, |pending| time_before(pending, time_ms));
+        let (mut physical_ms, mut logical) = self.allocation_start(start_ms);
         if logical + u64::from(count) >= LOGICAL_END {
             physical_ms += 1;
             logical = 0;
@@ -343,6 +363,16 @@ pub(crate) fn wall(now: Now) -> Duration {
 /// Returns whether plenty of timestamps remain after `time`.
 pub(crate) fn is_plausible(time: Duration) -> bool {
     millis(time) < PHYSICAL_END / 2
+}
+
+/// Returns the physical time to allocate from at `time_ms`, while a window is not durable yet.
+fn time_before(pending: Range<u64>, time_ms: u64) -> u64 {
+    let requested_ms = pending.end.saturating_sub(millis(TSO_WINDOW));
+    let is_slow = time_ms > requested_ms + millis(SLOW_WINDOW);
+
+    // The rest of the current window has room for 26 million timestamps.
+    let held_ms = pending.start.saturating_sub(millis(WINDOW_MIN)).min(time_ms);
+    if is_slow && time_ms - held_ms <= millis(LAG_MAX) { held_ms } else { time_ms }
 }
 
 /// Returns the end of a window that covers `physical_ms` at TSO time `time_ms`.

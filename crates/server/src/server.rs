@@ -170,6 +170,9 @@ impl Server {
         let large_request_pool =
             LargeRequestPool::new(config.server.threads(Machine::processors()));
         let response_quota = MemoryQuota::new(bytes(config.response_memory_quota()));
+        if !config.server.addr.is_empty() || !roles.store {
+            rpc::net::connections::CONNECTIONS.set_memory_limit(config.memory.limit.0);
+        }
         let process = Process {
             large_request_pool,
             response_quota,

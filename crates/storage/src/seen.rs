@@ -4,7 +4,8 @@
 //! IDs are persisted in the region states and the Raft log ([`raftstore::highest_id`]). Read and
 //! commit timestamps are only tracked in memory and are lost in a crash. The store therefore
 //! persists a TSO timestamp periodically. No timestamp that the store sees exceeds the last
-//! persisted timestamp by more than [`UNPERSISTED_MAX`].
+//! persisted timestamp by more than [`UNPERSISTED_MAX`], unless the store has persisted an extended
+//! bound because its disk is slow.
 
 use std::time::Duration;
 
@@ -25,6 +26,16 @@ use crate::{
 
 /// The key kind of the persisted timestamp.
 const SEEN_TIMESTAMP: u8 = 0x13;
+
+/// The key kind of the extended bound.
+const EXTENDED_BOUND: u8 = 0x19;
+
+/// An engine sync takes about ten fsyncs, and may queue behind another. From this fsync latency on,
+/// requests would have to wait for the next persisted timestamp.
+pub(crate) const SLOW_FSYNC: Duration = Duration::from_millis(300);
+
+/// The distance of the extended bound. It covers two such syncs at fsyncs of 6 s.
+const EXTENSION_MS: u64 = 300_000;
 
 /// The maximum amount by which a timestamp that the store has seen can exceed the last persisted
 /// timestamp. It is three times [`PERSIST_INTERVAL`], to allow for slow disks. If a clock change
@@ -54,7 +65,7 @@ pub fn seen_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Seen> {
     Ok(Seen {
         id: highest.max(ident.store_id.0),
         timestamp,
-        timestamp_bound: bound_after_crash(timestamp),
+        timestamp_bound: load_bound(&*snapshot)?,
         safe_point: state::newest_safe_point(&*snapshot)?,
         key_mode,
     })
@@ -68,7 +79,21 @@ pub(crate) fn load_persisted_ts(snapshot: &dyn Snapshot) -> Result<TimeStamp> {
 
 /// Returns an upper bound on the timestamps that the store saw before it was last started.
 pub(crate) fn bound_before_start(engine: &dyn Engine) -> Result<TimeStamp> {
-    Ok(bound_after_crash(load_persisted_ts(&*engine.snapshot()?)?))
+    load_bound(&*engine.snapshot()?)
+}
+
+fn load_bound(snapshot: &dyn Snapshot) -> Result<TimeStamp> {
+    let extended = state::read(snapshot, &meta_key(RegionId(0), EXTENDED_BOUND), decode)?;
+    Ok(bound_after_crash(load_persisted_ts(snapshot)?).max(extended.unwrap_or(TimeStamp::ZERO)))
+}
+
+/// Writes and returns a bound far above `ts`. The next [`persist_ts`] makes it durable.
+pub(crate) fn extend_bound(engine: &dyn Engine, ts: TimeStamp) -> Result<TimeStamp> {
+    let bound = TimeStamp(ts.0.saturating_add(EXTENSION_MS << LOGICAL_BITS));
+    let mut batch = WriteBatch::new();
+    batch.put(ColumnFamily::Meta, meta_key(RegionId(0), EXTENDED_BOUND), encode(bound));
+    engine.write(batch)?;
+    Ok(bound)
 }
 
 /// Returns an upper bound on the timestamps seen before a crash, given the last persisted
@@ -132,5 +157,10 @@ mod tests {
         let engine = engine.crash(&mut runtime::Rng::new(1));
         assert_eq!(load_persisted_ts(&*engine.snapshot().unwrap()).unwrap(), seen);
         assert_eq!(bound_after_crash(seen), TimeStamp::compose(1_060_000, 7));
+
+        extend_bound(&engine, seen).unwrap();
+        persist_ts(&engine, seen).unwrap();
+        let engine = engine.crash(&mut runtime::Rng::new(1));
+        assert_eq!(bound_before_start(&engine).unwrap(), TimeStamp::compose(1_300_000, 7));
     }
 }

@@ -4,7 +4,11 @@
 use std::{collections::VecDeque, time::Duration};
 
 use raftstore::{StoreHealth, store::DiskSpace};
-use types::{DiskLevel, HealthReport, health::STALL_THRESHOLD};
+use types::health::network::RoundTrips;
+use types::{
+    DiskLevel, HealthReport,
+    health::{PROGRESS_TIMEOUT, Problem, ProblemKind, STALL_THRESHOLD},
+};
 
 /// The disk latency is the median of the samples in this period.
 const LATENCY_WINDOW: Duration = Duration::from_secs(10);
@@ -31,6 +35,10 @@ pub struct Sample {
     pub is_engine_stalled: bool,
     /// Whether another scheduler member forwards the store's requests to the leader.
     pub is_forwarded: bool,
+    /// How long the prober has been trying to get a timestamp.
+    pub timestamp_wait: Duration,
+    /// How long the prober has been trying to read from the engine.
+    pub read_wait: Duration,
     /// The raftstore's health.
     pub raftstore: StoreHealth,
 }
@@ -60,11 +68,13 @@ pub enum Condition {
     SchedulerUnreachable,
     /// The scheduler keeps leaders off the store.
     Evicted,
+    /// The watchdog or the prober has found a problem.
+    NoProgress,
 }
 
 impl Condition {
     /// All conditions, each with its name in logs and metrics.
-    pub const ALL: [(Condition, &str); 11] = [
+    pub const ALL: [(Condition, &str); 12] = [
         (Condition::DiskLow, "disk_low"),
         (Condition::DiskFull, "disk_full"),
         (Condition::DiskSlow, "disk_slow"),
@@ -76,6 +86,7 @@ impl Condition {
         (Condition::SchedulerForwarded, "scheduler_forwarded"),
         (Condition::SchedulerUnreachable, "scheduler_unreachable"),
         (Condition::Evicted, "evicted"),
+        (Condition::NoProgress, "no_progress"),
     ];
 }
 
@@ -98,8 +109,11 @@ pub struct HealthMonitor {
     conditions: Vec<Condition>,
     /// The time and the fsync latency of recent samples.
     latencies: VecDeque<(Duration, Duration)>,
+    round_trips: RoundTrips,
     engine_stalled_since: Option<Duration>,
     last_sample: Duration,
+    /// The raftstore's tick count, and the time of the first sample that showed it.
+    last_tick: (u64, Duration),
     last_scheduler_response: Duration,
     is_evicted: bool,
 }
@@ -112,24 +126,28 @@ impl HealthMonitor {
             report: HealthReport::default(),
             conditions: Vec::new(),
             latencies: VecDeque::new(),
+            round_trips: RoundTrips::default(),
             engine_stalled_since: None,
             last_sample: now,
+            last_tick: (0, now),
             last_scheduler_response: now,
             is_evicted: false,
         }
     }
 
-    /// Records the corruption that the raftstore knows at startup. Call this method before the
+    /// Records the problems that the raftstore knows at startup. Call this method before the
     /// first heartbeat, which may precede the first sample.
     pub fn on_store_opened(&mut self, raftstore: StoreHealth) {
+        self.report.problems = Some(raftstore.problems);
         self.report.corrupt_regions = raftstore.corrupt_regions;
         self.report.corrupt_count = raftstore.corrupt_count as u64;
     }
 
     /// Records a sample, and returns what has changed. Call this method about once a second.
     pub fn observe(&mut self, now: Duration, sample: Sample) -> Vec<Change> {
-        // A paused process had no chance to reach the scheduler.
+        // A paused process had no chance to tick or to reach the scheduler.
         if now > self.last_sample + STALL_THRESHOLD {
+            self.last_tick.1 = now;
             self.last_scheduler_response = now;
         }
         self.last_sample = now;
@@ -184,9 +202,16 @@ impl HealthMonitor {
     }
 
     fn update_report(&mut self, now: Duration, sample: Sample) {
+        self.report.problems = Some(self.find_problems(now, &sample));
         self.report.disk_latency = self.update_latency(now, &sample);
         self.engine_stalled_since =
             sample.is_engine_stalled.then(|| self.engine_stalled_since.unwrap_or(now));
+
+        for &(store, ticks) in &sample.raftstore.round_trip_ticks {
+            let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);
+            self.round_trips.record(now, store.0, self.raft_tick.saturating_mul(ticks));
+        }
+        self.report.network = self.round_trips.latency(now);
 
         let report = &mut self.report;
         report.disk = match sample.disk_space {
@@ -208,6 +233,25 @@ impl HealthMonitor {
         report.log_bytes = raftstore.log_bytes;
         report.apply_backlog_bytes = raftstore.apply_backlog_bytes;
         report.is_backlogged = raftstore.is_backlogged;
+    }
+
+    /// Returns the raftstore's problems, and those that the raftstore cannot see itself.
+    fn find_problems(&mut self, now: Duration, sample: &Sample) -> Vec<Problem> {
+        if sample.raftstore.ticks != self.last_tick.0 {
+            self.last_tick = (sample.raftstore.ticks, now);
+        }
+
+        let mut problems = sample.raftstore.problems.clone();
+        for (kind, wait) in [
+            (ProblemKind::StalledRaftThread, now.saturating_sub(self.last_tick.1 + self.raft_tick)),
+            (ProblemKind::TimestampProbe, sample.timestamp_wait),
+            (ProblemKind::ReadProbe, sample.read_wait),
+        ] {
+            if wait >= PROGRESS_TIMEOUT {
+                problems.push(Problem::new(kind));
+            }
+        }
+        problems
     }
 
     /// Adds a sample to the window, and returns the disk latency.
@@ -243,6 +287,10 @@ impl HealthMonitor {
             Condition::SchedulerForwarded => report.is_forwarded,
             Condition::SchedulerUnreachable => now >= self.last_scheduler_response + CUT_OFF_AFTER,
             Condition::Evicted => self.is_evicted,
+            Condition::NoProgress => {
+                let mut kinds = report.problems.iter().flatten().map(|problem| problem.kind);
+                kinds.any(|kind| kind != ProblemKind::Starting && !kind.is_note())
+            }
         }
     }
 
@@ -270,6 +318,7 @@ mod tests {
         for second in 0..60 {
             let now = Duration::from_secs(second);
             let mut sample = Sample::default();
+            sample.raftstore.ticks = second;
             fill(second, &mut sample);
             monitor.on_scheduler_response(now);
             changes.extend(monitor.observe(now, sample).into_iter().map(|change| (second, change)));
@@ -294,6 +343,17 @@ mod tests {
     fn hung_fsync_is_reported_before_it_returns() {
         let changes = changes(|second, sample| sample.fsync_age = Duration::from_secs(second));
         assert_eq!(changes, [(3, Started(DiskSlow)), (5, Started(DiskHung))]);
+    }
+
+    #[test]
+    fn stopped_raft_thread_and_failing_probes_are_reported() {
+        let changes = changes(|second, sample| match second {
+            0..20 => sample.raftstore.ticks = 0,
+            20..40 => sample.timestamp_wait = Duration::from_secs(second - 20),
+            _ => sample.read_wait = Duration::from_secs(second - 40),
+        });
+        let [start, end] = [Started(NoProgress), Ended(NoProgress)];
+        assert_eq!(changes, [(11, start), (20, end), (30, start), (40, end), (50, start)]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ mod region_log;
 mod replicas;
 mod services;
 mod settings;
+pub(crate) mod stop_check;
 
 use std::{convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -175,6 +176,7 @@ impl StoreNode {
             health,
             unreported: Unreported::default(),
             wake_gc: Arc::default(),
+            is_stopping: Arc::default(),
         };
         let ports = Ports { addr, gate, links, status_addr, status_gate };
         StoreNode::start_registered(context, data, registrar, key_rotation, ports, tasks).await
@@ -362,6 +364,8 @@ struct Context<'a> {
     unreported: Unreported,
     /// Makes the MVCC GC worker poll the safe point now.
     wake_gc: Arc<Notify>,
+    /// Set when the store starts to transfer its leaders for a shutdown.
+    is_stopping: Arc<std::sync::atomic::AtomicBool>,
 }
 
 impl Context<'_> {

@@ -24,6 +24,7 @@ mod key_hints;
 mod key_mode;
 mod keyspaces;
 mod level;
+mod ok_to_stop;
 mod operators;
 mod output;
 mod pd;
@@ -169,6 +170,8 @@ enum Command {
     Status(status::StatusArgs),
     /// Check whether one node is ready or live.
     Probe(probe::ProbeArgs),
+    /// Check whether a store, a scheduler or a machine can stop without an outage.
+    OkToStop(ok_to_stop::OkToStopArgs),
     /// List stores, decommission a store, or cancel a decommission.
     Stores(stores::StoresArgs),
     /// List regions with their key ranges, leaders and replicas.
@@ -244,6 +247,7 @@ pub fn main() -> ExitCode {
         Command::Shell(args) => shell::run(global, args),
         Command::Status(args) => status::run(global, args),
         Command::Probe(args) => probe::run(global, &args),
+        Command::OkToStop(args) => ok_to_stop::run(global, &args),
         Command::Stores(args) => stores::run(global, args),
         Command::Regions(args) => regions::run(global, args),
         Command::Operators(args) => operators::run(global, args),

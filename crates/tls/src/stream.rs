@@ -80,7 +80,7 @@ impl Encrypted {
     }
 
     /// Requires the remote side to have the role `peer`. The role is checked immediately, and is
-    /// rechecked on later writes at most once per `ROLE_CHECK_INTERVAL`.
+    /// rechecked on later reads and writes at most once per `ROLE_CHECK_INTERVAL`.
     pub(crate) fn require_peer(&mut self, node: Arc<Node>) -> io::Result<()> {
         self.role_check = Some((node, Instant::now()));
         self.check_role()
@@ -133,7 +133,7 @@ impl Stream {
 
     fn check_role(&mut self) -> io::Result<()> {
         match self {
-            // The stream inside a filtered stream checks the role when it is written to.
+            // The stream inside a filtered stream checks the role itself.
             Stream::Plain(_) | Stream::Filtered(_) => Ok(()),
             Stream::Tls(tls) => tls.check_role(),
         }
@@ -170,6 +170,7 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check_role()?;
         let filled = buffer.filled().len();
         ready!(forward_poll!(Read, self.poll_read(cx, buffer)))?;
         self.count(&RECEIVED_BYTES, buffer.filled().len() - filled);

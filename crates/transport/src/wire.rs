@@ -82,6 +82,8 @@ pub(crate) fn weight(message: &StoreMessage) -> usize {
             StoreBody::CheckStalePeer
             | StoreBody::Wake
             | StoreBody::Ping
+            | StoreBody::Echo(_)
+            | StoreBody::EchoResponse(_)
             | StoreBody::CheckMerge(_)
             | StoreBody::CheckMergeResponse(_) => 0,
             StoreBody::Status(status) => status.corrupt_regions.len() * REGION_ID,
@@ -192,9 +194,17 @@ pub(crate) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
             regions: regions.into_iter().map(hibernated_to_wire).collect(),
         }),
         StoreBody::Wake => store_message::Body::Wake(wire::Nothing {}),
-        StoreBody::Ping => store_message::Body::Ping(wire::Ping { status: None }),
+        StoreBody::Ping => store_message::Body::Ping(wire::Ping::default()),
+        StoreBody::Echo(tick) => {
+            store_message::Body::Ping(wire::Ping { echo: Some(tick), ..Default::default() })
+        }
+        StoreBody::EchoResponse(tick) => store_message::Body::Ping(wire::Ping {
+            echo_response: Some(tick),
+            ..Default::default()
+        }),
         StoreBody::Status(status) => {
-            store_message::Body::Ping(wire::Ping { status: Some(status_to_wire(&status)) })
+            let status = Some(status_to_wire(&status));
+            store_message::Body::Ping(wire::Ping { status, ..Default::default() })
         }
         StoreBody::PeerRemoved { region } => store_message::Body::Gone(wire::Gone {
             region: Some(convert::region_to_proto(&region)),
@@ -306,7 +316,11 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
             regions: regions.into_iter().map(hibernated_from_wire).collect(),
         },
         store_message::Body::Wake(_) => StoreBody::Wake,
-        store_message::Body::Ping(wire::Ping { status }) => {
+        store_message::Body::Ping(wire::Ping { echo: Some(tick), .. }) => StoreBody::Echo(tick),
+        store_message::Body::Ping(wire::Ping { echo_response: Some(tick), .. }) => {
+            StoreBody::EchoResponse(tick)
+        }
+        store_message::Body::Ping(wire::Ping { status, .. }) => {
             status.map(status_from_wire).map_or(StoreBody::Ping, StoreBody::Status)
         }
         store_message::Body::Gone(wire::Gone { region }) => {

@@ -81,7 +81,7 @@ fn record_checksum(len: u32, version: u8, payload: &[u8]) -> u32 {
 }
 
 /// Encodes values into a byte buffer. [`Reader`] decodes them.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Writer {
     out: Vec<u8>,
 }

@@ -1,5 +1,7 @@
 //! The health that a store reports to the scheduler in each store heartbeat.
 
+pub mod network;
+
 use std::time::Duration;
 
 use crate::{RegionId, StoreId};
@@ -7,6 +9,13 @@ use crate::{RegionId, StoreId};
 /// A disk counts as hung once an fsync has been in flight for this long. The engine and the applier
 /// count as stalled after the same time. A busy cloud disk can take a second or two.
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
+
+/// An election, a proposal or a probe is a [`Problem`] once it has taken this long. That covers
+/// several election timeouts.
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The interval between two probes of the same kind on one store.
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Which writes a store's free disk space allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,10 +30,112 @@ pub enum DiskLevel {
     Full,
 }
 
+/// A way in which the evidence of health is negative or missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// Replicas have not caught up with a leader since the store started.
+    Starting,
+    /// Replicas know no leader.
+    Leaderless,
+    /// Replicas have entries that are not committed and applied in time.
+    StalledProposals,
+    /// The store's leaders do not advance their resolved timestamps.
+    StalledResolvedTs,
+    /// The store's Raft thread does not tick.
+    StalledRaftThread,
+    /// A leader does not complete the prober's ReadIndex or empty entry.
+    RaftProbe,
+    /// The prober cannot read from the engine.
+    ReadProbe,
+    /// The prober gets no timestamp.
+    TimestampProbe,
+    /// The store's disk is slow, and so are those of the other stores.
+    SlowDisk,
+    /// Clients have reached the connection limit of the store's process.
+    ConnectionLimit,
+    /// The scheduler leader has no recent heartbeat from the store.
+    NoReport,
+    /// Regions have sent no heartbeat to the current scheduler leader.
+    UnreportedRegions,
+    /// Locks hold back the resolved timestamps of regions.
+    OldLocks,
+    /// The store runs a release without a prober.
+    NoProber,
+    /// A problem that only a newer release knows.
+    Unknown,
+}
+
+impl ProblemKind {
+    /// All kinds in declaration order, each with its name on the wire, in JSON and in metrics.
+    pub const ALL: &[(ProblemKind, &str)] = &[
+        (ProblemKind::Starting, "starting"),
+        (ProblemKind::Leaderless, "leaderless"),
+        (ProblemKind::StalledProposals, "stalled_proposals"),
+        (ProblemKind::StalledResolvedTs, "stalled_resolved_ts"),
+        (ProblemKind::StalledRaftThread, "stalled_raft_thread"),
+        (ProblemKind::RaftProbe, "raft_probe"),
+        (ProblemKind::ReadProbe, "read_probe"),
+        (ProblemKind::TimestampProbe, "timestamp_probe"),
+        (ProblemKind::SlowDisk, "slow_disk"),
+        (ProblemKind::ConnectionLimit, "connection_limit"),
+        (ProblemKind::NoReport, "no_report"),
+        (ProblemKind::UnreportedRegions, "unreported_regions"),
+        (ProblemKind::OldLocks, "old_locks"),
+        (ProblemKind::NoProber, "no_prober"),
+        (ProblemKind::Unknown, "unknown"),
+    ];
+
+    /// Returns the kind with this name, or [`ProblemKind::Unknown`].
+    pub fn from_name(name: &str) -> ProblemKind {
+        let known = ProblemKind::ALL.iter().find(|(_, known)| *known == name);
+        known.map_or(ProblemKind::Unknown, |(kind, _)| *kind)
+    }
+
+    /// Returns the stable name.
+    pub fn name(self) -> &'static str {
+        ProblemKind::ALL[self as usize].1
+    }
+
+    /// Returns true if the cluster still counts as healthy. Any client can hold a lock, and a
+    /// rolling upgrade waits for a healthy cluster while older stores remain.
+    pub fn is_note(self) -> bool {
+        matches!(self, ProblemKind::OldLocks | ProblemKind::NoProber)
+    }
+}
+
+/// A problem, and the regions that it affects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Problem {
+    /// What is wrong.
+    pub kind: ProblemKind,
+    /// The number of affected regions, or 0 if the problem affects a whole store.
+    pub count: u64,
+    /// Up to 256 of those regions.
+    pub regions: Vec<RegionId>,
+}
+
+impl Problem {
+    /// Creates a problem without regions.
+    pub fn new(kind: ProblemKind) -> Problem {
+        Problem { kind, count: 0, regions: Vec::new() }
+    }
+
+    /// Creates a problem of `regions`, unless there are none.
+    pub fn of(kind: ProblemKind, mut regions: impl Iterator<Item = RegionId>) -> Option<Problem> {
+        let listed: Vec<RegionId> = regions.by_ref().take(256).collect();
+        let count = (listed.len() + regions.count()) as u64;
+        (count > 0).then_some(Problem { kind, count, regions: listed })
+    }
+}
+
 /// A store's view of its own health. The default value describes a healthy store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HealthReport {
+    /// The findings of the watchdog and the prober, or `None` if the store's release has neither.
+    pub problems: Option<Vec<Problem>>,
     /// Which writes the free disk space allows.
     pub disk: DiskLevel,
     /// The median fsync latency of the last ten seconds, or the age of a hung fsync. Zero if the
@@ -44,6 +155,8 @@ pub struct HealthReport {
     pub rebuilt_replicas: u64,
     /// The stores that share a region with this store and do not respond to it.
     pub unreachable_stores: Vec<StoreId>,
+    /// The round-trip time to the stores that share a region with this store, if it is known.
+    pub network: Option<network::Latency>,
     /// The size of the Raft log.
     pub log_bytes: u64,
     /// The size of the committed entries that are not applied yet.

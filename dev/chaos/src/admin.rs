@@ -31,8 +31,8 @@ pub(crate) struct Admin {
 /// The output of `tinykv status`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Status {
-    healthy: bool,
-    problems: Vec<String>,
+    pub(crate) healthy: bool,
+    pub(crate) problems: Vec<String>,
     stores: Vec<StoreStatus>,
 }
 

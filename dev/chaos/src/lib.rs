@@ -15,7 +15,7 @@
 //! | recovery procedures | [`drills`] |
 //! | clients | [`kv`], [`txns`], [`dial`], `connect`, `admin` |
 //! | workloads | [`load`], [`txn_load`], [`lists`], [`direct`], [`pollers`], [`probe`], [`values`] |
-//! | checkers | [`history`], [`txn_history`], [`monitor`], [`verify`] |
+//! | checkers | [`history`], [`txn_history`], [`monitor`], [`health`], [`verify`] |
 //!
 //! The harness uses only tinykv's public API, and tinykv does not link this crate.
 #![forbid(unsafe_code)]
@@ -29,6 +29,7 @@ pub mod disks;
 pub mod drills;
 mod emptied;
 pub mod fsync_delay;
+pub mod health;
 pub mod history;
 pub mod kv;
 pub mod lists;

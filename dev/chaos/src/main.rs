@@ -26,6 +26,19 @@ use clap::{Parser, ValueEnum};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
+/// The options that conflict with a run that judges `tinykv status`.
+const OTHER_MODES: [&str; 9] = [
+    "one_store",
+    "kills",
+    "losses",
+    "older",
+    "emptied_regions",
+    "sick_stores",
+    "throughput",
+    "drills",
+    "only",
+];
+
 /// Inject faults into tinykv processes under load. By default, runs every nemesis against three
 /// stores and one scheduler.
 #[derive(Debug, Parser)]
@@ -64,6 +77,13 @@ struct Cli {
     /// The number of seconds for which a lasting fault stays after the cluster has reacted to it.
     #[arg(long, default_value_t = 20, value_name = "S", requires = "sick_stores")]
     hold: u64,
+    /// Instead of brief faults, cause this many long outages, and judge `tinykv status`. Each takes
+    /// two minutes.
+    #[arg(long, value_name = "N", conflicts_with_all = OTHER_MODES)]
+    outages: Option<usize>,
+    /// Run without faults for this many minutes, and fail if `tinykv status` reports any problem.
+    #[arg(long, value_name = "M", conflicts_with_all = OTHER_MODES)]
+    fault_free: Option<u32>,
     /// Instead of checking histories, measure put throughput a minute after one of three stores
     /// gets this fault.
     #[arg(long, value_name = "FAULT", conflicts_with_all = ["one_store", "kills", "losses", "older", "emptied_regions", "sick_stores", "only", "load", "minutes"])]
@@ -111,6 +131,11 @@ struct Cli {
 
 impl Cli {
     fn mode(&self) -> anyhow::Result<Mode> {
+        if self.outages.is_some() || self.fault_free.is_some() {
+            let fault_free = Duration::from_mins(self.fault_free.unwrap_or(0).into());
+            return Ok(Mode::Health { fault_free, outages: self.outages.unwrap_or(0) });
+        }
+
         let only = self.only.clone();
         if let Some(faults) = self.sick_stores {
             return Ok(Mode::SickStores { faults, only, hold: Duration::from_secs(self.hold) });

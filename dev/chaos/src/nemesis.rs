@@ -1,9 +1,11 @@
 //! The available nemeses (types of fault), and the random plans that determine their order in a
 //! run.
 
+use std::time::Duration;
+
 use testkit::cluster::NodeId;
 
-use crate::sick::Sickness;
+use crate::{health::Outage, sick::Sickness};
 
 /// A type of fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +38,10 @@ pub enum Nemesis {
     DiskFull,
     /// Keeps a store sick until the cluster has reacted.
     Sick(Sickness),
+    /// Keeps the cluster unavailable for over 30 s, and judges `tinykv status`.
+    Outage(Outage),
+    /// Injects no fault for this long. `tinykv status` must stay healthy.
+    NoFault(Duration),
     /// Kills the scheduler leader with SIGKILL, and restarts it after a failover.
     KillSchedulerLeader,
     /// Pauses the scheduler leader with SIGSTOP, and resumes it after a failover.
@@ -176,6 +182,8 @@ impl Nemesis {
             Nemesis::SyncFailure => "sync-failure",
             Nemesis::DiskFull => "disk-full",
             Nemesis::Sick(sickness) => sickness.name(),
+            Nemesis::Outage(_) => "outage",
+            Nemesis::NoFault(_) => "no-fault",
             Nemesis::KillSchedulerLeader => "kill-leading-scheduler",
             Nemesis::PauseSchedulerLeader => "pause-leading-scheduler",
             Nemesis::PartitionSchedulerLeader => "cut-leading-scheduler",

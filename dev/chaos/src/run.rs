@@ -38,6 +38,7 @@ use crate::{
     direct::{Direct, RAW, ReadAs, Readers, Regions},
     disks::Disks,
     emptied, fsync_delay,
+    health::{HealthWatch, Outage},
     history::Recorder,
     lists,
     load::{Profile, RawLoad, Tally},
@@ -136,6 +137,13 @@ pub enum Mode {
         /// How long a fault stays in place after the cluster has reacted to it.
         hold: Duration,
     },
+    /// Judges `tinykv status` on three stores and three scheduler members.
+    Health {
+        /// The time without faults at the start.
+        fault_free: Duration,
+        /// The number of long outages that follow.
+        outages: usize,
+    },
     /// Three stores without faults, on which many regions are emptied and must merge. Clients must
     /// see no errors.
     EmptiedRegions {
@@ -157,7 +165,7 @@ impl Options {
     fn launch(&self) -> ClusterLaunch {
         let (schedulers, stores, settings) = match self.mode {
             Mode::AllFaults { .. } => (1, STORES, &SETTINGS[..]),
-            Mode::SchedulerFaults { .. } => (3, STORES, &SETTINGS[..]),
+            Mode::SchedulerFaults { .. } | Mode::Health { .. } => (3, STORES, &SETTINGS[..]),
             Mode::SickStores { .. } => (3, sick::STORES, &sick::SETTINGS[..]),
             Mode::EmptiedRegions { .. } => (1, STORES, &emptied::SETTINGS[..]),
             Mode::OneStore { .. } => (0, 1, &[][..]),
@@ -184,6 +192,10 @@ impl Options {
                 plan_scheduler_faults(*leader_faults, rng)
             }
             Mode::SickStores { faults, only, .. } => plan_sick_stores(*faults, only, rng),
+            Mode::Health { fault_free, outages } => {
+                let outages = Outage::ALL.into_iter().cycle().take(*outages).map(Nemesis::Outage);
+                [Nemesis::NoFault(*fault_free)].into_iter().chain(outages).collect()
+            }
             Mode::EmptiedRegions { regions } => vec![Nemesis::EmptyRegions(*regions)],
             Mode::OneStore { scenario, rounds, .. } => scenario.plan(*rounds, rng),
         };
@@ -203,6 +215,7 @@ impl Options {
             Mode::AllFaults { .. }
             | Mode::SchedulerFaults { .. }
             | Mode::SickStores { .. }
+            | Mode::Health { .. }
             | Mode::EmptiedRegions { .. } => (200, 800),
         }
     }
@@ -217,6 +230,10 @@ impl Options {
         }
     }
 
+    fn has_lasting_faults(&self) -> bool {
+        matches!(self.mode, Mode::SickStores { .. } | Mode::Health { .. })
+    }
+
     fn has_sick_stores(&self) -> bool {
         matches!(self.mode, Mode::SickStores { .. })
     }
@@ -228,6 +245,7 @@ pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
     let report = match options.mode {
         Mode::AllFaults { kills, .. } => Report::new(options.seed, kills, 0),
         Mode::SchedulerFaults { leader_faults, .. } => Report::new(options.seed, 0, leader_faults),
+        Mode::Health { .. } => Report::new(options.seed, 0, 0),
         Mode::SickStores { .. } => Report::sick_stores(options.seed),
         Mode::EmptiedRegions { regions } => Report::emptied_regions(options.seed, regions),
         Mode::OneStore { scenario, rounds, .. } => {
@@ -293,7 +311,7 @@ impl Run {
         if disks.is_none() {
             cluster.ignore_disk_usage();
         }
-        if self.options.has_sick_stores() {
+        if self.options.has_lasting_faults() {
             fsync_delay::install(&mut cluster)?;
         }
 
@@ -322,6 +340,7 @@ impl Run {
             recorder: self.recorder.clone(),
             txns: self.txns.clone(),
             monitor: self.monitor.clone(),
+            health: HealthWatch::new(self.monitor.clone()),
             load: None,
             failures: Tally::default(),
             writers: if let Mode::OneStore { writers, .. } = self.options.mode {
@@ -358,7 +377,8 @@ impl Run {
     /// Returns the client configuration. Clients use a short per-attempt timeout only if the run
     /// injects store faults and there are other replicas to fail over to.
     fn dialer(&self) -> fn(u64) -> Dialer {
-        if matches!(self.options.mode, Mode::AllFaults { .. } | Mode::SickStores { .. }) {
+        if matches!(self.options.mode, Mode::AllFaults { .. }) || self.options.has_lasting_faults()
+        {
             workload_dialer
         } else {
             Dialer::without_failover
@@ -398,7 +418,7 @@ impl Run {
         let mut background = JoinSet::new();
         background.spawn(watch_regions(client.clone(), stage.regions.clone()));
         // A run with lasting faults must pass on a machine that is too slow for short timeouts.
-        let dialer = if self.options.has_sick_stores() { workload_dialer } else { probe_dialer };
+        let dialer = if self.options.has_lasting_faults() { workload_dialer } else { probe_dialer };
         stage
             .start_probes(&dial_all(&stage.cluster.endpoints(), other_seed, PROBES, dialer).await?);
         let _pollers = Pollers::start(
@@ -419,6 +439,7 @@ impl Run {
             bulk_tasks = stage.prepare_sick_stores(profile).await?;
         }
 
+        stage.health.start(&client, Admin::of(&stage.cluster), &mut background);
         stage.begin = Instant::now();
         let seed = stage.rng.u64(..);
         let recorder = &self.recorder;

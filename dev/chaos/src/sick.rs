@@ -302,7 +302,7 @@ impl Stage {
         Ok(())
     }
 
-    fn cut_links(&self, store: NodeId, others: &[NodeId]) {
+    pub(crate) fn cut_links(&self, store: NodeId, others: &[NodeId]) {
         for (from, to) in isolate(store, others) {
             self.network.set(from, to, Flow::Cut);
         }

@@ -18,6 +18,7 @@ use crate::{
     dial::Tinykv,
     direct::{Direct, RAW, ReadAs, Regions},
     disks::Disks,
+    health::HealthWatch,
     history::Recorder,
     load::{RawLoad, Tally},
     monitor::Monitor,
@@ -63,6 +64,8 @@ pub struct Stage {
     pub txns: TxnRecorder,
     /// Checks IDs and timestamps.
     pub monitor: Monitor,
+    /// Checks the verdicts of `tinykv status`.
+    pub health: HealthWatch,
     /// The raw workload, while it is running.
     pub load: Option<RawLoad>,
     /// The accumulated failures of all stopped workloads.
@@ -134,6 +137,8 @@ impl Stage {
             Nemesis::SyncFailure => self.sync_failure().await?,
             Nemesis::DiskFull => self.disk_full().await?,
             Nemesis::Sick(sickness) => Box::pin(self.sicken(sickness)).await?,
+            Nemesis::Outage(outage) => self.outage(outage).await?,
+            Nemesis::NoFault(time) => self.run_without_faults(time).await?,
             Nemesis::Upgrade => self.switch_version(Version::Newer).await?,
             Nemesis::Downgrade => self.switch_version(Version::Older).await?,
             Nemesis::RaiseLevel => self.raise_level().await?,

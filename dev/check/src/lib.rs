@@ -8,6 +8,7 @@
 
 pub mod append;
 pub mod feed;
+pub mod health;
 pub mod history;
 pub mod transactions;
 

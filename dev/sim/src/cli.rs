@@ -93,6 +93,12 @@ pub(crate) struct Overrides {
     /// Lasting fault of the `store` simulation. Implies `--mode liveness`.
     #[arg(long)]
     sickness: Option<Sickness>,
+    /// Machines that have the lasting fault. Implies `--mode liveness`.
+    #[arg(long)]
+    scope: Option<runner::Scope>,
+    /// Inject only the lasting fault, at this strength, and use the production timeouts.
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
+    drill: Option<u8>,
     /// Name of a mutant (a deliberate bug) to enable.
     #[arg(long)]
     mutant: Option<String>,
@@ -131,7 +137,7 @@ impl Command {
 }
 
 fn settings<S: Simulation>(overrides: Overrides) -> Settings {
-    let Overrides { chaos, machines, engine, mode, sickness, mutant } = overrides;
+    let Overrides { chaos, machines, engine, mode, sickness, scope, drill, mutant } = overrides;
     let mutant = mutant.map(|name| {
         let known = S::MUTANTS.iter().copied().flatten().find(|mutant| mutant.0 == name);
         known.unwrap_or_else(|| panic!("unknown mutant {name}; run `mutants` to list them")).0
@@ -139,12 +145,24 @@ fn settings<S: Simulation>(overrides: Overrides) -> Settings {
     let machines = machines.map(usize::from);
     let defaults = mutant.map_or(S::DEFAULT_SETTINGS, S::mutant_settings);
     let chaos = chaos.map_or(defaults.chaos, |seconds| seconds * SECOND);
+    // A mutant's scope belongs to its own fault.
+    let scope = scope.or(defaults.scope.filter(|_| sickness.is_none()));
+    let sickness = sickness.or(defaults.sickness);
+    if let Some((sickness, scope)) = sickness.zip(scope)
+        && !sickness.scopes().contains(&scope)
+    {
+        let message = format!("{sickness:?} needs one of the scopes {:?}\n", sickness.scopes());
+        clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, message).exit();
+    }
+
     Settings {
         chaos,
         machines,
         engine: engine.or(defaults.engine),
         mode: mode.or(defaults.mode),
-        sickness: sickness.or(defaults.sickness),
+        sickness,
+        scope,
+        drill: drill.or(defaults.drill),
         ..defaults
     }
 }

@@ -50,6 +50,11 @@ pub struct Settings {
     pub mode: Option<Mode>,
     /// Overrides the lasting fault that the seed picks. Implies [`Mode::Liveness`].
     pub sickness: Option<Sickness>,
+    /// Overrides the machines that have the lasting fault. Implies [`Mode::Liveness`].
+    pub scope: Option<Scope>,
+    /// Makes the run a drill: only the lasting fault, at this strength in percent, and with the
+    /// production timeouts. Implies [`Mode::Liveness`].
+    pub drill: Option<u8>,
     /// Whether a cluster has consumers of change feeds.
     pub has_feeds: bool,
     /// Whether a cluster has serializable transactions.
@@ -70,19 +75,23 @@ pub enum EngineKind {
 pub enum Mode {
     /// A long chaos phase with a heavy workload.
     Safety,
-    /// A short chaos phase, after which a minority of the stores stays sick.
+    /// A short chaos phase, after which some or all machines stay sick.
     Liveness,
 }
 
-/// A lasting fault of a store.
+/// A lasting fault of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Sickness {
     /// The machine has no power.
     Down,
+    /// The store transfers its leaders and exits, as after SIGTERM.
+    Stopped,
     /// The disk has almost no free space.
     Full,
-    /// Every fsync takes hundreds of milliseconds.
+    /// Every fsync takes 250 ms to 3 s.
     SlowDisk,
+    /// The disk has less bandwidth than the writers need.
+    ThrottledDisk,
     /// No fsync completes.
     HungDisk,
     /// The engine and the applier are slower than the writers. The Raft log is fast.
@@ -97,6 +106,31 @@ pub enum Sickness {
     CutOneWay,
     /// The links to all scheduler members are cut.
     CutScheduler,
+    /// The store reaches the scheduler leader only through another member.
+    Relayed,
+    /// All links are cut, including those to clients.
+    Isolated,
+    /// The store still sends messages, but receives neither messages nor requests.
+    Deaf,
+    /// Every round trip takes longer.
+    SlowNetwork,
+    /// Messages with data are lost and heartbeats arrive, as with a wrong MTU.
+    BlackHole,
+}
+
+/// The machines that have a lasting fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Scope {
+    /// As many stores as every region tolerates.
+    Minority,
+    /// The stores and the scheduler member in one of three zones.
+    Zone,
+    /// The leader of three scheduler members.
+    SchedulerLeader,
+    /// So many stores that no region has a healthy majority.
+    Majority,
+    /// All stores and all scheduler members.
+    All,
 }
 
 impl Settings {
@@ -111,9 +145,16 @@ impl Settings {
             engine: None,
             mode: None,
             sickness: None,
+            scope: None,
+            drill: None,
             has_feeds: false,
             has_serializable_txns: false,
         }
+    }
+
+    /// Returns true if the settings restrict the lasting fault.
+    pub(crate) fn selects_fault(&self) -> bool {
+        self.sickness.is_some() || self.scope.is_some() || self.drill.is_some()
     }
 }
 
@@ -281,6 +322,10 @@ fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     command += &flag("engine", settings.engine);
     command += &flag("mode", settings.mode);
     command += &flag("sickness", settings.sickness);
+    command += &flag("scope", settings.scope);
+    if let Some(strength) = settings.drill {
+        command += &format!(" --drill {strength}");
+    }
     if let Some(mutant) = settings.mutant {
         command += &format!(" --mutant {mutant}");
     }

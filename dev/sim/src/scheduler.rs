@@ -129,6 +129,9 @@ impl<N: Node> Input<N> {
 
 /// Hooks that connect a scheduler process to the rest of a simulation.
 pub(crate) trait SchedulerEnv: Node {
+    /// Whether the members reserve space for a full disk.
+    const HAS_RESERVE: bool = false;
+
     /// Delivers an operator step to the leader of its region.
     fn deliver(_step: DispatchedStep, _context: &mut Context<'_, Self>) {}
 
@@ -149,8 +152,8 @@ pub(crate) trait SchedulerEnv: Node {
 
 /// A running scheduler process.
 pub(crate) struct SchedulerProcess<N: Node> {
-    id: u64,
-    member: Replicated,
+    pub(crate) id: u64,
+    pub(crate) member: Replicated,
     storage: Storage,
     in_flight: Option<InFlight>,
     /// Responses that wait for their log position to commit.
@@ -311,6 +314,7 @@ where
             Input::Synced => self.finish_task(now)?,
             Input::CoreRequest(request) | Input::ForLeader(request) if self.is_serving() => {
                 if let Some((after, respond)) = self.call(now, request)?
+                    && let after = self.member.confirm_through_log(after, now.monotonic)
                     && !self.member.may_be_stale(after, now.monotonic)
                 {
                     self.defer(after, respond, context);
@@ -471,6 +475,7 @@ where
         });
         let now = context.now();
         let files = context.disk.files_mut();
+        files.throttle(now, LOG_BYTES);
         let done = files.free_at(now) + files.latency();
         context.after(done - now, Input::Synced.into());
         Ok(())
@@ -478,6 +483,9 @@ where
 
     fn perform(&mut self, task: Task) -> Result<TaskResult> {
         let done = task.perform(&mut self.storage)?;
+        if N::HAS_RESERVE {
+            self.storage.maintain_reserve()?;
+        }
         if self.storage.needs_snapshot() {
             self.member.request_compaction();
         }

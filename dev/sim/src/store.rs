@@ -12,6 +12,7 @@
 //! - `feeds` defines a variant of the simulation with change feeds.
 //! - `placement` simulates an admin that splits and merges regions and moves peers at random.
 //! - `sickness` and `corruption` inject lasting faults, and `liveness` checks that the cluster copes.
+//! - `status` computes the production health verdict, and checks it against the clients.
 //! - `last_copy` checks that no region loses its only intact replica.
 //! - `invariants` and `merges` check the stores, and `check::history` checks the client histories.
 
@@ -39,6 +40,7 @@ mod run;
 mod schedulers;
 mod serializable;
 mod sickness;
+mod status;
 mod txn;
 mod world;
 
@@ -82,6 +84,8 @@ pub(crate) enum Action {
     FreeSpace(MachineId),
     /// Checks whether the current phase has reached its goal.
     CheckPhase,
+    /// The admin asks for the health verdict.
+    CheckStatus,
 }
 
 impl From<NemesisAction> for Action {

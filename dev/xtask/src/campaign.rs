@@ -129,6 +129,7 @@ const SUITES: &[Suite] = &[
     })
     .at_least(3),
     Suite::new("chaos-sick-stores", 28, 40, |root, share| faults::sick_stores(root, share.amount)),
+    Suite::new("chaos-health", 10, 32, |root, share| faults::health(root, share.amount)),
     Suite::new("drills", 1, 10, |root, _| faults::drills(root)),
     Suite::new("upgrade", 30, 15, |root, share| {
         faults::upgrade(root, Harness::Release, programs::PREVIOUS_RELEASE, share.amount)

@@ -283,6 +283,15 @@ pub(crate) fn sick_stores(root: &Path, faults: u64) -> anyhow::Result<Executed> 
     Ok(Executed::new(report.rounds_executed, description))
 }
 
+/// Judges `tinykv status` for `rounds` minutes without faults, and then in as many long outages.
+pub(crate) fn health(root: &Path, rounds: u64) -> anyhow::Result<Executed> {
+    let limit = 5 * ROUND_TIMEOUT * u32::try_from(rounds)?.max(2);
+    let arguments = [format!("--fault-free={rounds}"), format!("--outages={rounds}")];
+    let report: ClusterReport =
+        chaos(root, Engine::Default, Harness::Release, "health", &arguments, limit)?;
+    Ok(Executed::new(report.nemeses.get("outage").copied().unwrap_or(0), "outages"))
+}
+
 /// The fields that xtask reads from the `chaos` report after the drills.
 #[derive(Debug, Deserialize)]
 struct DrillsReport {

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, Kind, changes::is_below_safe_point};
+use client::{Client, changes::is_below_safe_point};
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep, timeout};
 use types::{Bytes, Code, KeyMode, TimeStamp, sync::Mutex};
@@ -171,7 +171,7 @@ impl Follower<'_> {
 
     fn can_retry(&self, error: &Error) -> bool {
         match error {
-            Error::Cluster(error) => !matches!(error.kind(), Kind::Refused | Kind::Bug),
+            Error::Cluster(error) => !super::retry::is_final(error),
             // A storage that has never worked is probably misconfigured.
             Error::Storage { .. } => self.log.lock().is_some(),
             _ => false,

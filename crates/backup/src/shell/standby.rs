@@ -17,7 +17,7 @@ pub(super) mod snapshot;
 
 use std::time::Duration;
 
-use client::{Client, error::Kind};
+use client::Client;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::sleep;
 use types::{
@@ -193,7 +193,7 @@ async fn keep_replaying(mut follower: Follower<'_>, report: Report<'_>) -> Error
 
 fn is_permanent(error: &Error) -> bool {
     match error {
-        Error::Cluster(error) => matches!(error.kind(), Kind::Refused | Kind::Bug),
+        Error::Cluster(error) => super::retry::is_final(error),
         Error::Storage { .. }
         | Error::Corrupt { .. }
         | Error::NotFound(_)

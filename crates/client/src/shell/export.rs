@@ -18,9 +18,7 @@ use types::{Bytes, Cf, Code, KeyRange, TimeStamp};
 
 use super::{Client, send, wire};
 use crate::{
-    Error, ExpiringPair, KeyLayout, Result,
-    error::names_corruption,
-    raw,
+    Error, ExpiringPair, KeyLayout, Result, raw,
     request::{Failure, StoreError, Target},
 };
 
@@ -82,7 +80,8 @@ impl Client {
     ///
     /// # Errors
     /// Returns an error if the store does not respond, or [`Code::Unsupported`] if the store is too
-    /// old to support exports. The request is not retried.
+    /// old to support exports. The request is not retried. After [`Code::Corrupt`], an intact
+    /// replica takes over within seconds, if the region has one.
     pub async fn export_raw(&self, range: KeyRange) -> Result<RawExport> {
         let layout = self.layout();
         let RegionPart { target, channel, request_range, range } =
@@ -189,18 +188,13 @@ impl Client {
             let error = wire::region_error(*error, &target.context);
             self.inner.connections.on_store_error(&target.address, &error);
             return Err(match error {
-                // A healthy replica is about to take over, so the caller should retry.
-                StoreError::NotNow(reason) if names_corruption(&reason) => {
-                    Error::refused(Code::NotLeader, wire::split_code(&reason).1)
-                }
                 StoreError::Region(error) => {
                     self.inner.routes.lock().on_region_error(target, &error);
                     Error::Region(error)
                 }
                 StoreError::Refused { code, message } => Error::Refused { code, message },
-                StoreError::NotNow(reason) | StoreError::Nonsense(reason) => {
-                    unreachable(target, reason)
-                }
+                StoreError::NotNow(reason) => Error::not_now(reason),
+                StoreError::Nonsense(what) => invalid_response(target, &what),
             });
         }
         if !error.is_empty() {

@@ -317,7 +317,7 @@ impl Client {
         let mut backoff = Backoff::new(self.next_seed());
         loop {
             match self.try_scan_locks(region_key, range, safe_point).await {
-                Err(error) if error.is_retryable() => {
+                Err(error) if error.is_retryable() || error.code() == Code::Corrupt => {
                     if started.elapsed() >= self.inner.call.timeout {
                         return Err(Error::Timeout {
                             operation: "lock scan".to_owned(),

@@ -549,23 +549,23 @@ impl Scheduler {
                 };
 
                 let rpc = make_rpc(member_channel(self.channel(&address)?, relay.as_ref()));
-                match tokio::time::timeout(time_limit, rpc).await {
-                    Ok(Ok(response)) => {
+                match self.attempt(&address, time_limit, rpc).await {
+                    Some(Ok(response)) => {
                         self.record_reachable();
                         if relay.is_none() {
                             self.record_response(&address).await;
                         }
                         return Ok(response);
                     }
-                    Ok(Err(status)) if relay.is_some() && link::is_relay_failure(&status) => {
+                    Some(Err(status)) if relay.is_some() && link::is_relay_failure(&status) => {
                         self.members.lock().relay = None;
                     }
-                    Err(_) if relay.is_some() => self.members.lock().relay = None,
-                    Ok(Err(status)) if should_fail_over(&status) => {
+                    None if relay.is_some() => self.members.lock().relay = None,
+                    Some(Err(status)) if should_fail_over(&status) => {
                         failover.on_unavailable(address, dial::reason(&status));
                     }
-                    Ok(Err(status)) => failover.on_rejected(address, status_to_error(&status))?,
-                    Err(_) => failover.on_timeout(address, time_limit),
+                    Some(Err(status)) => failover.on_rejected(address, status_to_error(&status))?,
+                    None => failover.on_timeout(address, time_limit),
                 }
             }
         })

@@ -100,16 +100,16 @@ async fn fetch(
     if let Some(open) = stream {
         let address = open.address.to_string();
         let attempt_timeout = failover.attempt_timeout();
-        match tokio::time::timeout(attempt_timeout, exchange(scheduler, open, count)).await {
-            Ok(Ok(last)) => {
+        match scheduler.attempt(&address, attempt_timeout, exchange(scheduler, open, count)).await {
+            Some(Ok(last)) => {
                 scheduler.record_response(&address).await;
                 return Ok(last);
             }
-            Ok(Err(TsoError::Rejected(error))) => failover.on_rejected(address, error)?,
+            Some(Err(TsoError::Rejected(error))) => failover.on_rejected(address, error)?,
             // The stream may have broken while it was idle, so reconnect without counting this as a
             // failure.
-            Ok(Err(TsoError::Unavailable(_))) => {}
-            Err(_) => failover.on_timeout(address, attempt_timeout),
+            Some(Err(TsoError::Unavailable(_))) => {}
+            None => failover.on_timeout(address, attempt_timeout),
         }
         *stream = None;
     }
@@ -117,15 +117,15 @@ async fn fetch(
     // Open a new stream to each member in turn.
     loop {
         let (address, attempt_timeout) = failover.next().await?;
-        match tokio::time::timeout(attempt_timeout, open(scheduler, &address, count)).await {
-            Ok(Ok((new, last))) => {
+        match scheduler.attempt(&address, attempt_timeout, open(scheduler, &address, count)).await {
+            Some(Ok((new, last))) => {
                 scheduler.record_response(&new.address).await;
                 *stream = Some(new);
                 return Ok(last);
             }
-            Ok(Err(TsoError::Rejected(error))) => failover.on_rejected(address, error)?,
-            Ok(Err(TsoError::Unavailable(reason))) => failover.on_unavailable(address, reason),
-            Err(_) => failover.on_timeout(address, attempt_timeout),
+            Some(Err(TsoError::Rejected(error))) => failover.on_rejected(address, error)?,
+            Some(Err(TsoError::Unavailable(reason))) => failover.on_unavailable(address, reason),
+            None => failover.on_timeout(address, attempt_timeout),
         }
     }
 }

@@ -331,7 +331,9 @@ impl Verifier {
     ) -> Result<Hashed> {
         let mut waiting = waiting?;
         proposed.map_err(|error| {
-            Error::refused(Code::NotLeader, format!("cannot propose the check: {error}"))
+            // The leader's corruption says nothing about this replica.
+            let code = if error.code() == Code::Corrupt { Code::NotLeader } else { error.code() };
+            Error::refused(code, format!("cannot propose the check: {error}"))
         })?;
 
         let started = Instant::now();

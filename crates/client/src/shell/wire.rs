@@ -179,6 +179,10 @@ pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> S
             code: Code::DiskFull,
             message: format!("disk full: {}", full.reason),
         };
+    } else if let (Some(code), message) = split_code(&error.message)
+        && !code.entry().retryable
+    {
+        return StoreError::Refused { code, message };
     } else {
         return StoreError::NotNow(if error.message.is_empty() {
             "region is temporarily unavailable".to_owned()
@@ -287,9 +291,11 @@ mod tests {
     }
 
     #[test]
-    fn unknown_region_errors_are_transient() {
+    fn unknown_region_errors_are_transient_unless_their_code_is_permanent() {
         let merging = errorpb::Error { message: "merging".into(), ..Default::default() };
         assert_eq!(convert(merging), StoreError::NotNow("merging".into()));
+        let invalid = errorpb::Error { message: "bad key [TK4108]".into(), ..Default::default() };
+        assert!(matches!(convert(invalid), StoreError::Refused { code: Code::InvalidRequest, .. }));
         let stale = errorpb::Error {
             message: "it stopped [TK5009]".into(),
             stale_command: Some(errorpb::StaleCommand {}),

@@ -20,6 +20,9 @@ pub struct HeartBeat {
     start_ts: TimeStamp,
     started_at: Duration,
     ttl: Duration,
+    /// The timeout for one heartbeat. It doubles after a failure, so that heartbeats do not pile up
+    /// on the primary key's latch if writes are slow.
+    timeout: Duration,
     /// Whether the primary key may not be prewritten yet.
     is_beside_commit: bool,
 }
@@ -34,7 +37,7 @@ impl HeartBeat {
         started_at: Duration,
         ttl: Duration,
     ) -> HeartBeat {
-        HeartBeat { primary, start_ts, started_at, ttl, is_beside_commit: false }
+        HeartBeat { primary, start_ts, started_at, ttl, timeout: ttl / 2, is_beside_commit: false }
     }
 
     /// Adapts the heartbeat to run beside the commit of an optimistic transaction. It then continues
@@ -65,10 +68,14 @@ impl Machine for HeartBeat {
                     start_ts: self.start_ts,
                     ttl_ms: u64::try_from((age + self.ttl).as_millis()).unwrap_or(u64::MAX),
                 },
-                timeout: self.ttl / 2,
+                timeout: self.timeout,
             },
             // Continue after a failed request too, because the next heartbeat may succeed.
-            Input::Start | Input::Ran(_) | Input::Timestamp(_) => Output::Wait(self.interval()),
+            Input::Ran(Err(_)) => {
+                self.timeout = self.timeout.saturating_mul(2).min(self.ttl.saturating_mul(4));
+                Output::Wait(self.interval())
+            }
+            Input::Start | Input::Ran(Ok(_)) | Input::Timestamp(_) => Output::Wait(self.interval()),
         }
     }
 }

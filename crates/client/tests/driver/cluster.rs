@@ -80,6 +80,7 @@ struct MockState {
     messages: u64,
     last_context: pb::Context,
     last_timestamp: i64,
+    leader_probes: Arc<tokio::sync::Notify>,
     streams: Vec<tokio::sync::watch::Sender<()>>,
 }
 
@@ -316,6 +317,23 @@ impl Pd for Scheduler {
             members,
             ..Default::default()
         }))
+    }
+
+    async fn is_bootstrapped(
+        &self,
+        _: Request<pdpb::IsBootstrappedRequest>,
+    ) -> RpcResult<pdpb::IsBootstrappedResponse> {
+        self.world.lock().leader_probes.notify_waiters();
+        Ok(Response::new(Default::default()))
+    }
+
+    /// Simulates a slow disk. Three probes take longer than the timeout of one attempt.
+    async fn alloc_id(&self, _: Request<pdpb::AllocIdRequest>) -> RpcResult<pdpb::AllocIdResponse> {
+        let probes = Arc::clone(&self.world.lock().leader_probes);
+        for _ in 0..3 {
+            probes.notified().await;
+        }
+        Ok(Response::new(pdpb::AllocIdResponse { id: 7, ..Default::default() }))
     }
 
     async fn get_region(

@@ -163,20 +163,28 @@ async fn lost_write_response_is_undetermined_unless_retryable() {
 #[tokio::test]
 async fn concurrent_requests_are_batched_and_stream_reopens() {
     let cluster = Cluster::start(1, 1);
-    let options = Options { batch: Some(64), connections_per_store: 1, ..options() };
+    // After the stream breaks, 500 puts look up their routes at once, which is slow under load.
+    let timeout = Duration::from_secs(120);
+    let options = Options {
+        call: CallOptions { timeout, attempt: timeout, ..Default::default() },
+        connect_timeout: timeout,
+        batch: Some(64),
+        connections_per_store: 1,
+        ..options()
+    };
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     let put_many = async || {
         let puts = (0..500).map(|n| {
             let raw = client.raw();
             async move { raw.put(format!("{n}"), "v").await }
         });
-        futures_util::future::join_all(puts).await
+        futures_util::future::join_all(puts).await.into_iter().find_map(Result::err)
     };
     // The first put caches the route, so that only the stream determines how later commands are
     // batched.
     client.raw().put("0", "v").await.unwrap();
     let before = cluster.messages();
-    assert!(put_many().await.iter().all(Result::is_ok));
+    assert_eq!(put_many().await, None);
     assert_eq!(cluster.stored_keys().len(), 500);
     let messages = cluster.messages() - before;
     assert!(messages < 20, "{messages} messages for 500 puts");
@@ -184,7 +192,7 @@ async fn concurrent_requests_are_batched_and_stream_reopens() {
     // Commands in flight on a broken stream are retried by default, and reported as undetermined in
     // `Report` mode.
     cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("the stream broke")));
-    assert!(put_many().await.iter().all(Result::is_ok));
+    assert_eq!(put_many().await, None);
     cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("the stream broke")));
     let strict = client.raw().with_ambiguous_writes(AmbiguousWrites::Report);
     assert_eq!(strict.put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
@@ -307,6 +315,13 @@ async fn one_live_scheduler_member_is_enough() {
         endpoints.iter().map(|endpoint| format!("{endpoint} connection refused")).collect();
     assert_eq!(error.code(), Code::SchedulerUnreachable);
     assert!(refused.iter().all(|reason| error.to_string().contains(reason)), "{error}");
+}
+
+#[tokio::test]
+async fn slow_request_waits_for_a_responsive_scheduler_leader() {
+    let cluster = Cluster::start(3, 1);
+    let scheduler = Scheduler::new(cluster.endpoints(), Duration::from_secs(60)).unwrap();
+    assert_eq!(scheduler.alloc_id(Default::default()).await.unwrap().id, 7);
 }
 
 #[tokio::test]

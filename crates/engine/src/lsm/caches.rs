@@ -224,17 +224,21 @@ impl Descriptors {
     }
 
     /// Runs an idempotent `operation` that opens a file. While the process has no descriptor left,
-    /// closes some SSTs and tries again.
+    /// closes some SSTs and tries again. Waits if no SST is open.
     pub(super) fn with_spare<T>(
         &self,
         operation: impl Fn(&dyn Fs) -> io::Result<T>,
     ) -> io::Result<T> {
+        let mut has_warned = false;
         loop {
             match operation(&*self.fs) {
                 Err(error) if runtime::fs::is_out_of_descriptors(&error) => {
                     let open: Vec<_> = self.open.0.iter().take(DESCRIPTORS_TO_FREE).collect();
                     if open.is_empty() {
-                        return Err(error);
+                        if !std::mem::replace(&mut has_warned, true) {
+                            tracing::warn!(%error, "engine is waiting for a file descriptor");
+                        }
+                        runtime::fs::pause_for_descriptor();
                     }
                     for (key, _) in open {
                         self.open.remove(key);

@@ -8,4 +8,5 @@ mod golden;
 mod project2a;
 mod project2c;
 mod project3a;
+mod slow_disks;
 mod snapshot;

@@ -17,6 +17,8 @@ pub(super) struct LastHeartbeat {
 struct Unhealthy {
     pending: Box<[PeerId]>,
     down: Box<[PeerId]>,
+    /// The commit index at the time of the heartbeat.
+    committed: u64,
 }
 
 impl Peer {
@@ -42,7 +44,8 @@ impl Peer {
 
         let down: Box<[PeerId]> = down.into_iter().map(|(id, _)| id).collect();
         let is_healthy = pending.is_empty() && down.is_empty();
-        let unhealthy = (!is_healthy).then(|| Box::new(Unhealthy { pending, down }));
+        let committed = self.node.committed();
+        let unhealthy = (!is_healthy).then(|| Box::new(Unhealthy { pending, down, committed }));
         self.last_heartbeat = LastHeartbeat { term: report.term, unhealthy };
         report
     }
@@ -65,13 +68,23 @@ impl Peer {
 }
 
 /// Returns the pending peers, which need a snapshot, get no entries or lag far behind the leader.
+/// A peer that was down or pending also counts until it has the entries that it missed.
 fn pending<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = PeerId> + 'a {
     let first = peer.node.first_index();
     let last = peer.node.last_index();
     let max_lag = config.log_gc_entries;
+    let down_ticks = config.down_ticks;
+    let is_catching_up = move |member: &raft::PeerStatus| {
+        let Some(reported) = &peer.last_heartbeat.unhealthy else { return false };
+        let id = PeerId(member.id);
+        let has_returned = reported.down.contains(&id) && member.ticks_since_contact < down_ticks;
+        (has_returned && member.matched < peer.node.committed())
+            || (reported.pending.contains(&id) && member.matched < reported.committed)
+    };
     let is_pending = move |member: &raft::PeerStatus| {
         member.needs_snapshot
             || member.is_suspended
+            || is_catching_up(member)
             || member.matched + 1 < first
             || member.matched.saturating_add(max_lag) < last
     };

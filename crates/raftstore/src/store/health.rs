@@ -1,6 +1,6 @@
 //! Summarizes a store's health for its driver and for the other stores, and admits writes by it.
 
-use types::{RegionError, RegionId, StoreId};
+use types::{RegionError, RegionId, StoreId, health::Problem};
 
 use super::{DiskSpace, Store};
 use crate::message::StoreStatus;
@@ -19,6 +19,10 @@ const BUSY_ALL_TICKS: u64 = 50;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoreHealth {
+    /// The number of ticks so far. If it stops growing, the other fields are stale.
+    pub ticks: u64,
+    /// The replicas, probes and resolved timestamps that make no progress.
+    pub problems: Vec<Problem>,
     /// The first 256 regions whose replica is corrupt.
     pub corrupt_regions: Vec<RegionId>,
     /// The number of corrupt replicas.
@@ -27,6 +31,8 @@ pub struct StoreHealth {
     pub rebuilt_replicas: u64,
     /// The stores that share a region with this store, and do not respond.
     pub unreachable_stores: Vec<StoreId>,
+    /// The last round trip to each store that shares a region with this store, in whole ticks.
+    pub round_trip_ticks: Vec<(StoreId, u64)>,
     /// The size of the Raft log's files.
     pub log_bytes: u64,
     /// The size of the entries that wait in memory for the applier.
@@ -40,11 +46,18 @@ pub struct StoreHealth {
 impl<A> Store<A> {
     /// Returns the store's health as of the last tick.
     pub fn health(&self) -> StoreHealth {
+        let mut problems = self.watchdog.problems().to_vec();
+        problems.extend(self.prober.problem(&self.cx));
+        problems.extend(self.resolver.problem(&self.cx));
+
         StoreHealth {
+            ticks: self.cx.ticks,
+            problems,
             corrupt_regions: self.statuses.local().corrupt_regions.clone(),
             corrupt_count: self.repairs.corrupt.len(),
             rebuilt_replicas: self.repairs.rebuilt,
             unreachable_stores: self.hibernator.down_stores(&self.cx.config, self.cx.ticks),
+            round_trip_ticks: self.echoes.round_trips(),
             log_bytes: self.cx.log.statistics().disk_bytes,
             apply_backlog_bytes: self.apply_queue.bytes() as u64,
             apply_stalled_ticks: self.apply_queue.delay(self.cx.ticks),
@@ -59,9 +72,13 @@ impl<A> Store<A> {
         self.tick_repairs();
         self.publish_status();
 
+        self.echoes.tick(&mut self.cx, &self.hibernator);
         self.statuses.tick(&self.cx, &self.hibernator);
         self.full_followers.tick(&mut self.cx, &self.statuses);
         self.shed_leaders();
+
+        self.watchdog.tick(&mut self.cx);
+        self.tick_prober();
     }
 
     pub(super) fn publish_status(&mut self) {

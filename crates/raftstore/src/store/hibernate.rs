@@ -13,7 +13,8 @@
 //! because the leader may have been destroyed while its store is still up.
 //!
 //! A member whose store is down does not keep a region awake, as long as the others form a quorum.
-//! The leader wakes when that store sends a message again, so that the member can catch up.
+//! The leader wakes when that store sends a message again, so that the member can catch up. A
+//! leader also wakes when it loses its quorum, so that it steps down.
 //!
 //! Safety does not depend on hibernation, because a hibernated peer merely receives no ticks. A
 //! leader gives up its lease before it hibernates, and contacts a quorum before its first read
@@ -22,7 +23,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raft::{Message, MessageBody as RaftBody, ProgressKind, RoleKind};
-use types::{Bytes, Peer as Member, RegionId, StoreId};
+use types::{Bytes, Peer as Member, RegionId, StoreId, marks::mutant};
 
 use super::{Context, RegionMap};
 use crate::{
@@ -105,6 +106,11 @@ impl Hibernator {
     /// Returns whether this store pings `store`, because they share a hibernated region.
     pub(super) fn is_partner(&self, store: StoreId) -> bool {
         self.partners.contains_key(&store)
+    }
+
+    /// Returns the stores that share a hibernated region with this store.
+    pub(super) fn partner_stores(&self) -> impl Iterator<Item = StoreId> {
+        self.partners.keys().copied()
     }
 
     /// Returns the stores that have sent a message since the tick `since`.
@@ -332,9 +338,35 @@ impl Hibernator {
         }
 
         self.wake_followers_of_unreachable(cx);
+        self.wake_leaders_without_quorum(cx);
         self.wake_leaders_of_returned(cx);
         self.wake_unconfirmed(cx, regions);
         self.shrink_hibernated(cx);
+    }
+
+    /// Wakes the hibernated leaders that have lost their quorum. A store that receives nothing may
+    /// still send pings, which would keep the followers from electing another leader.
+    fn wake_leaders_without_quorum<A>(&mut self, cx: &mut Context<A>) {
+        // A leader hibernates with a reachable quorum, so one scan per lost store is enough.
+        let timeout = cx.config.down_ticks.max(cx.config.store_timeout_ticks);
+        let silence = |store: StoreId| self.ticks_since_contact(store, cx.ticks);
+        let has_lost_store = self.partners.keys().any(|store| silence(*store) == timeout);
+        if !has_lost_store || mutant!("deaf_leader_stays_hibernated") {
+            return;
+        }
+
+        let mut leaders = Vec::new();
+        for (region_id, peer) in cx.peers.iter().filter(|(_, peer)| peer.is_leader()) {
+            let is_up = |member: Member| member.id == peer.id || silence(member.store_id) < timeout;
+            if !peer.node.is_quorum(|id| peer.find(id).is_some_and(is_up)) {
+                leaders.push(*region_id);
+            }
+        }
+
+        leaders.sort_unstable();
+        for region_id in leaders {
+            self.wake(cx, region_id);
+        }
     }
 
     /// Wakes some of the leaders whose absent member's store is reachable again.

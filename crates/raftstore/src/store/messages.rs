@@ -40,7 +40,10 @@ impl<A> Store<A> {
         if message.to.store_id != self.cx.config.store_id {
             return Ok(());
         }
-        self.hibernator.record_contact(from_store, self.cx.ticks);
+        // Echoes are rarer than the store timeout, so they would make a store's reachability flap.
+        if !matches!(message.body, MessageBody::Echo(_) | MessageBody::EchoResponse(_)) {
+            self.hibernator.record_contact(from_store, self.cx.ticks);
+        }
         if self.regions.destroying(region_id).is_some() {
             return Ok(());
         }
@@ -62,6 +65,12 @@ impl<A> Store<A> {
             }
             MessageBody::Ping => {}
             MessageBody::Status(status) => self.statuses.receive(from_store, status, self.cx.ticks),
+            MessageBody::Echo(sent) => {
+                self.cx.send_to_store(from_store, MessageBody::EchoResponse(sent));
+            }
+            MessageBody::EchoResponse(sent) => {
+                self.echoes.on_response(from_store, sent, self.cx.ticks);
+            }
             MessageBody::Hibernate { regions } => {
                 for notice in regions {
                     if let Some(heartbeat) =

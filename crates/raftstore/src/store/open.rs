@@ -106,6 +106,7 @@ impl<A> Store<A> {
         store.open_regions(snapshots)?;
         store.delete_unused_snapshots(snapshots);
         store.restore_repairs();
+        store.watchdog.tick(&mut store.cx);
         Ok(store)
     }
 
@@ -137,6 +138,7 @@ impl<A> Store<A> {
             large_writes: Default::default(),
             backlog: Default::default(),
             statuses: Default::default(),
+            echoes: Default::default(),
             full_followers: Default::default(),
             repairs: Default::default(),
             shedding: Default::default(),
@@ -147,6 +149,8 @@ impl<A> Store<A> {
             snapshots: Default::default(),
             arrived_snapshots: Vec::new(),
             resolver: Default::default(),
+            watchdog: Default::default(),
+            prober: Default::default(),
             follower_reads: Default::default(),
             atomic_writes: Default::default(),
             drain: None,

@@ -16,7 +16,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{KeyRange, RegionId, StoreId, TimeStamp};
+use types::{
+    KeyRange, RegionId, StoreId, TimeStamp,
+    health::{Problem, ProblemKind},
+};
 
 use super::{Context, Output, RegionMap, merger::Merger};
 use crate::{
@@ -24,9 +27,12 @@ use crate::{
     peer::Peer,
 };
 
-/// The number of ticks to wait for `CheckLeader` responses, so that an unreachable store cannot
-/// block a round.
+/// The number of ticks to wait for the `CheckLeader` responses that no quorum needs. A round waits
+/// for the other responses until the next round starts, because stores may be far apart.
 const TIMEOUT_TICKS: u64 = 2;
+
+/// The age from which a lock that holds back a resolved timestamp is reported.
+const OLD_LOCK_MS: u64 = 60_000;
 
 /// The interval, in rounds, at which hibernated regions are included. They are not included in
 /// every round, because they can outnumber awake regions tenfold.
@@ -36,6 +42,10 @@ const HIBERNATED_ROUND_INTERVAL: u64 = 5;
 #[derive(Debug, Default)]
 pub(super) struct Resolver {
     rounds: u64,
+    /// The last tick at which a round succeeded, or at which there was nothing to resolve.
+    succeeded_at: u64,
+    /// The regions with old locks, as of the last scan.
+    old_locks: Option<Problem>,
     /// This store's round in progress.
     current_round: Option<Round>,
     /// The latest `CheckLeader` request from each other store, kept until that store reports the
@@ -67,6 +77,11 @@ impl Round {
         })
     }
 
+    fn has_all_quorums<A>(&self, cx: &Context<A>) -> bool {
+        let mut leaders = self.regions.iter().filter_map(|(it, _)| cx.peers.get(&it.region_id));
+        leaders.all(|leader| self.has_quorum(leader, cx.config.store_id))
+    }
+
     fn has_confirmed(&self, store: StoreId, region: RegionId) -> bool {
         let response = self.responses.get(&store).and_then(Option::as_ref);
         response.is_some_and(|except| !except.contains(&region))
@@ -74,15 +89,33 @@ impl Round {
 }
 
 impl Resolver {
+    /// Returns the reason why resolved timestamps do not advance, if any.
+    pub(super) fn problem<A>(&self, cx: &Context<A>) -> Option<Problem> {
+        if self.is_stalled(cx) {
+            return Some(Problem::new(ProblemKind::StalledResolvedTs));
+        }
+        self.old_locks.clone()
+    }
+
+    /// Allows for one lost round of the hibernated regions.
+    fn is_stalled<A>(&self, cx: &Context<A>) -> bool {
+        let interval = HIBERNATED_ROUND_INTERVAL * cx.config.resolve_ticks;
+        cx.ticks > self.succeeded_at + 2 * interval + cx.config.stall_ticks
+    }
+
     /// Finishes the current round if it has timed out, and requests a lock scan when one is due.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, leads_any: bool) {
         if let Some(round) = &self.current_round
             && cx.ticks >= round.since + TIMEOUT_TICKS
+            && round.has_all_quorums(cx)
         {
             self.finish_round(cx);
         }
         let period = cx.config.resolve_ticks;
-        if period != 0 && cx.ticks.is_multiple_of(period) && leads_any {
+        if period == 0 || !leads_any {
+            self.succeeded_at = cx.ticks;
+            self.old_locks = None;
+        } else if cx.ticks.is_multiple_of(period) {
             cx.out.push(Output::ScanLocks { since: cx.ticks });
         }
     }
@@ -102,8 +135,12 @@ impl Resolver {
         self.finish_round(cx);
         self.rounds += 1;
 
+        let old = locked.iter().filter(|(_, at)| ts.physical_ms() > at.physical_ms() + OLD_LOCK_MS);
+        self.old_locks = Problem::of(ProblemKind::OldLocks, old.map(|(id, _)| *id));
+
         // Propose a resolved timestamp for each region, and group the claims by follower store.
-        let with_hibernated = self.rounds.is_multiple_of(HIBERNATED_ROUND_INTERVAL);
+        let with_hibernated =
+            self.rounds.is_multiple_of(HIBERNATED_ROUND_INTERVAL) || self.is_stalled(cx);
         let local_store = cx.config.store_id;
         let mut regions = Vec::new();
         let mut claims = BTreeMap::<StoreId, Vec<_>>::new();
@@ -127,6 +164,10 @@ impl Resolver {
             for member in peer.region.peers.iter().filter(|member| member.store_id != local_store) {
                 claims.entry(member.store_id).or_default().push(resolved);
             }
+        }
+
+        if with_hibernated && regions.is_empty() {
+            self.succeeded_at = cx.ticks;
         }
 
         let responses = claims.keys().map(|store| (*store, None)).collect();
@@ -206,6 +247,7 @@ impl Resolver {
         }
 
         if !resolved.is_empty() {
+            self.succeeded_at = cx.ticks;
             for store in round.responses.into_keys() {
                 let except = except.clone();
                 cx.send_to_store(store, MessageBody::Resolved { ts: round.ts, except });

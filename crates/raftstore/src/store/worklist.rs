@@ -12,6 +12,10 @@ impl Worklist {
         self.0.is_empty()
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &RegionId> {
+        self.0.iter()
+    }
+
     /// Adds a region, which may already be in the list.
     pub(super) fn push(&mut self, region: RegionId) {
         if self.0.last() != Some(&region) {

@@ -39,7 +39,8 @@ fn idle_region_hibernates_and_wakes_on_request() {
     let before = cluster.sent;
     ticks(&mut cluster, 100);
     // The only traffic is pings. Every two ticks, each of the three stores pings the other two.
-    assert_eq!(cluster.sent - before, 300);
+    // Every ten ticks, it also exchanges an echo with them.
+    assert_eq!(cluster.sent - before, 300 + 120);
 
     must_put(&mut cluster, "b", "2");
     assert_eq!(must_get(&mut cluster, "a").as_deref(), Some("1"));
@@ -75,7 +76,7 @@ fn ping_traffic_is_independent_of_region_count() {
     wait_all_hibernated(&mut cluster);
     let before = cluster.sent;
     ticks(&mut cluster, 100);
-    assert_eq!(cluster.sent - before, 300);
+    assert_eq!(cluster.sent - before, 300 + 120);
 }
 
 #[test]
@@ -93,6 +94,16 @@ fn followers_wake_and_elect_when_leader_store_fails() {
         converge(&mut cluster);
         assert_eq!(cluster.leader_of(b"a").unwrap().1, region);
     }
+}
+
+#[test]
+fn leader_that_pings_but_receives_nothing_is_replaced() {
+    let (mut cluster, leader, _) = hibernated_cluster(1, config());
+    cluster.add_filter(move |message, _| message.to.store_id == leader);
+    cluster.run_until(80, "a new leader is elected", |cluster| {
+        cluster.leader_of(b"a").is_some_and(|(other, _)| other != leader)
+    });
+    must_put(&mut cluster, "b", "2");
 }
 
 #[test]
@@ -210,7 +221,7 @@ fn hibernated_follower_wakes_periodically() {
     wait_all_hibernated(&mut cluster);
     assert_eq!(cluster.nodes[&leader].store.raft_status(region.id).unwrap().term, term);
     assert!(
-        cluster.sent > 1200 + 20,
+        cluster.sent > 1200 + 480 + 20,
         "expected traffic besides pings, got {} messages",
         cluster.sent
     );

@@ -173,7 +173,7 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
     // Besides pings, each round costs at most three messages per pair of stores, regardless of the
     // number of regions. The bound is 2 rounds * 3 stores * 2 other stores * 3 messages.
     let round_messages = 2 * 3 * 2 * 3;
-    assert!(cluster.sent - before <= 300 + round_messages, "{} messages", cluster.sent - before);
+    assert!(cluster.sent - before <= 420 + round_messages, "{} messages", cluster.sent - before);
 }
 
 #[test]

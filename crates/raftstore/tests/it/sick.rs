@@ -3,6 +3,7 @@
 mod corruption;
 mod flow_control;
 mod leaders;
+mod progress;
 mod space;
 
 use raftstore::{

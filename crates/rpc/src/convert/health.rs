@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use proto::pdpb::{StoreHealth, store_health};
-use types::{DiskLevel, HealthReport, RegionId, StoreId};
+use types::health::network::Latency;
+use types::{
+    DiskLevel, HealthReport, RegionId, StoreId,
+    health::{Problem, ProblemKind},
+};
 
 /// Encodes a store's health.
 pub fn to_proto(report: &HealthReport) -> StoreHealth {
@@ -15,6 +19,8 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
     };
 
     StoreHealth {
+        problems: report.problems.iter().flatten().map(problem_to_proto).collect(),
+        has_prober: report.problems.is_some(),
         disk: disk.into(),
         disk_latency_us: saturate(report.disk_latency.as_micros()),
         fsync_age_ms: saturate(report.fsync_age.as_millis()),
@@ -24,6 +30,8 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
         corrupt_count: report.corrupt_count,
         rebuilt_replicas: report.rebuilt_replicas,
         unreachable_stores: report.unreachable_stores.iter().map(|id| id.0).collect(),
+        round_trip_ms: report.network.map(|it| saturate(it.current.as_millis())),
+        baseline_round_trip_ms: report.network.map_or(0, |it| saturate(it.baseline.as_millis())),
         log_bytes: report.log_bytes,
         apply_backlog_bytes: report.apply_backlog_bytes,
         is_backlogged: report.is_backlogged,
@@ -37,6 +45,8 @@ pub fn to_proto(report: &HealthReport) -> StoreHealth {
 /// Decodes a store's health.
 pub fn from_proto(health: &StoreHealth) -> HealthReport {
     let mut report = HealthReport::default();
+    report.problems =
+        health.has_prober.then(|| health.problems.iter().map(problem_from_proto).collect());
     report.disk = match health.disk() {
         store_health::DiskLevel::Sufficient => DiskLevel::Sufficient,
         store_health::DiskLevel::Low => DiskLevel::Low,
@@ -50,6 +60,8 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
     report.corrupt_count = health.corrupt_count;
     report.rebuilt_replicas = health.rebuilt_replicas;
     report.unreachable_stores = health.unreachable_stores.iter().copied().map(StoreId).collect();
+    report.network =
+        health.round_trip_ms.map(|ms| Latency::from_millis(ms, health.baseline_round_trip_ms));
     report.log_bytes = health.log_bytes;
     report.apply_backlog_bytes = health.apply_backlog_bytes;
     report.is_backlogged = health.is_backlogged;
@@ -60,13 +72,28 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
     report
 }
 
+fn problem_to_proto(problem: &Problem) -> store_health::Problem {
+    let regions = problem.regions.iter().map(|id| id.0).collect();
+    store_health::Problem { kind: problem.kind.name().to_owned(), count: problem.count, regions }
+}
+
+fn problem_from_proto(encoded: &store_health::Problem) -> Problem {
+    let mut problem = Problem::new(ProblemKind::from_name(&encoded.kind));
+    problem.count = encoded.count;
+    problem.regions = encoded.regions.iter().copied().map(RegionId).collect();
+    problem
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn health_round_trips() {
+        let problem = |kind| store_health::Problem { kind, count: 2, regions: vec![3] };
         let health = StoreHealth {
+            problems: ProblemKind::ALL.iter().map(|&(_, name)| problem(name.into())).collect(),
+            has_prober: true,
             disk: 1,
             disk_latency_us: 2,
             fsync_age_ms: 3,
@@ -76,6 +103,8 @@ mod tests {
             corrupt_count: 7,
             rebuilt_replicas: 8,
             unreachable_stores: vec![9],
+            round_trip_ms: Some(30),
+            baseline_round_trip_ms: 31,
             log_bytes: 10,
             apply_backlog_bytes: 11,
             is_backlogged: true,

@@ -16,6 +16,8 @@ use prometheus_client::{
 use runtime::{Clock as _, platform, real::RealClock};
 use types::Histogram;
 
+use crate::net::connections::CONNECTIONS;
+
 /// The registry of metrics served on one port.
 pub struct Metrics(Registry);
 
@@ -172,6 +174,16 @@ impl Collector for ProcessMetrics {
         counter(e, "process_network_receive_bytes", help, tls::received_bytes())?;
         let help = "Bytes that the process has sent to clients and other nodes";
         counter(e, "process_network_transmit_bytes", help, tls::sent_bytes())?;
+
+        let connections = CONNECTIONS.statistics();
+        let help = "Open client connections on all ports of the process";
+        gauge(e, "tinykv_client_connections", help, None, connections.clients as f64)?;
+        let help = "Limit on the client connections of the process";
+        gauge(e, "tinykv_client_connections_limit", help, None, connections.clients_max as f64)?;
+        let help = "Client connections that were closed at the connection or open-file limit";
+        counter(e, "tinykv_client_connections_evicted", help, connections.evicted)?;
+        let files_max = platform::open_file_limit().unwrap_or(u64::MAX) as f64;
+        gauge(e, "process_max_fds", "Open-file limit of the process", None, files_max)?;
 
         let started = self.started.as_secs_f64();
         gauge(

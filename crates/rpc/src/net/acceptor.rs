@@ -20,6 +20,7 @@ use std::{
 use config::{SecuritySettings, StartError};
 use futures_util::{FutureExt as _, TryFutureExt as _, future::Either};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http_body_util::BodyExt as _;
 use hyper::{body::Incoming, service::Service};
 use runtime::LogLimiter;
 use tls::{PeerCheck, Security, Stream};
@@ -33,12 +34,14 @@ use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT, sync::Mutex};
 
 use super::links::Links;
 use super::{
+    connections::Slot,
     listen::Phase,
     mux::{Mux, ResponseFuture, is_grpc},
 };
 use crate::{
     admission::large_requests::LargeRequestPool,
-    auth::{Authorizer, InScope, KeyScope, Role, role_for_request},
+    auth::{Authorizer, InScope, KeyScope, Revocation, Role, role_for_request},
+    methods,
     monitoring::probes,
 };
 
@@ -170,6 +173,15 @@ pub(crate) enum ConnectionKind {
     Tls(Caller),
     /// A plaintext connection to a node that requires TLS.
     RejectedPlaintext,
+}
+
+impl ConnectionKind {
+    /// Starts watching the client's access.
+    pub(super) fn revocation(&self) -> Revocation {
+        let ConnectionKind::Tls(Caller(info)) = self else { return Revocation::default() };
+        let client = info.authorizer.clone().zip(info.name.clone());
+        client.map(|(authorizer, name)| Revocation::new(authorizer, name)).unwrap_or_default()
+    }
 }
 
 /// The authenticated sender of a request. Every request from a TLS client has a `Caller` in its
@@ -312,6 +324,28 @@ pub(crate) struct AuthorizingService {
     pub(crate) mux: Arc<dyn Mux>,
     pub(crate) kind: ConnectionKind,
     pub(crate) from: SocketAddr,
+    pub(crate) slot: Arc<Slot>,
+}
+
+impl AuthorizingService {
+    /// Serves an authorized request, and records it for the connection limit.
+    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+        if request.version() == Version::HTTP_2 {
+            if methods::is_peer_rpc(request.uri().path()) {
+                self.slot.mark_as_peer();
+            }
+            return self.mux.serve(request);
+        }
+
+        // HTTP/1 bypasses `Handlers`, so the response body keeps the connection busy.
+        let in_flight = self.slot.start_request();
+        let hold = move |error: Status| {
+            let _held = &in_flight;
+            error
+        };
+        let track = |response: Response<Body>| response.map(|body| Body::new(body.map_err(hold)));
+        Either::Left(self.mux.serve(request).map_ok(track).boxed())
+    }
 }
 
 /// The address of the client. Every HTTP request other than gRPC has it in its extensions.
@@ -344,7 +378,7 @@ impl Service<Request<Incoming>> for AuthorizingService {
         };
 
         match rejection {
-            None => self.mux.serve(request),
+            None => self.serve(request),
             Some(rejection) => Either::Right(ready(Ok(rejection))),
         }
     }

@@ -15,17 +15,29 @@ use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use hyper::rt::Executor;
 use types::sync::Mutex;
 
+use super::connections::Slot;
+
 type Handler = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A hyper executor that collects the request handlers of one connection instead of spawning them.
 #[derive(Clone, Default)]
 pub(crate) struct Handlers {
     started: Arc<Mutex<Vec<Handler>>>,
+    slot: Option<Arc<Slot>>,
+}
+
+impl Handlers {
+    /// Creates an executor that marks `slot` as busy while a handler runs.
+    pub(crate) fn new(slot: Arc<Slot>) -> Handlers {
+        Handlers { started: Arc::default(), slot: Some(slot) }
+    }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Handlers {
     fn execute(&self, handler: F) {
-        let guarded = AssertUnwindSafe(handler).catch_unwind().map(|result| {
+        let in_flight = self.slot.as_ref().map(Slot::start_request);
+        let guarded = AssertUnwindSafe(handler).catch_unwind().map(move |result| {
+            drop(in_flight);
             // A panic drops the handler and thereby resets its HTTP/2 stream. Other requests on the
             // connection are unaffected.
             if result.is_err() {

@@ -7,7 +7,11 @@
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use config::StartError;
-use futures_util::{Stream, StreamExt, future::BoxFuture, stream::BoxStream};
+use futures_util::{
+    Stream, StreamExt,
+    future::{AbortHandle, Abortable, BoxFuture},
+    stream::BoxStream,
+};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::conn::auto,
@@ -25,11 +29,15 @@ use types::limits;
 
 use super::{
     acceptor::{Acceptor, AuthorizingService, ConnectionKind},
+    connections::{CONNECTIONS, Slot},
     handlers::{Handlers, WithHandlers},
     links,
     mux::Mux,
 };
-use crate::admission::memory_quota::{Connection, ProgressStream};
+use crate::{
+    admission::memory_quota::{Connection, ProgressStream},
+    auth::Revocation,
+};
 
 /// How long a rejected plaintext connection stays open. The timeout is long enough to deliver the
 /// error.
@@ -148,8 +156,14 @@ async fn accept(listener: TcpListener, protocol: Protocol, mux: Arc<dyn Mux>, ac
                     let mux = Arc::clone(&mux);
                     let acceptor = acceptor.clone();
                     let pool = acceptor.large_request_pool.clone();
-                    let connection = connection(stream, from, protocol, mux, acceptor);
-                    connections.spawn(async move { pool.serve(connection).await });
+                    let (abort, eviction) = AbortHandle::new_pair();
+                    let slot = CONNECTIONS.admit(from, abort);
+                    let connection = connection(stream, from, protocol, mux, acceptor, slot);
+                    let served = async move { pool.serve(connection).await };
+                    connections.spawn(Abortable::new(served, eviction));
+
+                    // Let an evicted connection close before the next one takes a descriptor.
+                    tokio::task::yield_now().await;
                 }
                 // An accept error usually means that the process has run out of file descriptors.
                 // Back off instead of spinning.
@@ -157,6 +171,9 @@ async fn accept(listener: TcpListener, protocol: Protocol, mux: Arc<dyn Mux>, ac
                     if let Some(suppressed) = error_log.admit(started_at.elapsed()) {
                         let suppressed = (suppressed > 0).then_some(suppressed);
                         tracing::warn!(%error, suppressed, "failed to accept connection");
+                    }
+                    if runtime::fs::is_out_of_descriptors(&error) {
+                        CONNECTIONS.evict_idle();
                     }
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
@@ -179,7 +196,7 @@ async fn accept(listener: TcpListener, protocol: Protocol, mux: Arc<dyn Mux>, ac
 /// An authenticated connection whose protocol is known.
 enum Opened<'a> {
     Http(BufReader<Socket>, ConnectionKind),
-    Link(BufReader<Socket>, &'a dyn links::LinkService),
+    Link(BufReader<Socket>, &'a dyn links::LinkService, Revocation),
 }
 
 /// Authenticates a connection and detects its protocol. Returns `None` if it must be closed.
@@ -196,11 +213,12 @@ async fn open(acceptor: &Acceptor, stream: TcpStream, from: SocketAddr) -> Optio
         return Some(Opened::Http(stream, kind));
     }
 
+    let revocation = kind.revocation();
     if !links::is_allowed(&kind) {
         return None;
     }
     let service = timeout(links::STARTUP_WAIT, links.wait()).await.ok()?;
-    Some(Opened::Link(stream, &**service))
+    Some(Opened::Link(stream, &**service, revocation))
 }
 
 async fn connection(
@@ -209,21 +227,29 @@ async fn connection(
     protocol: Protocol,
     mux: Arc<dyn Mux>,
     acceptor: Acceptor,
+    slot: Arc<Slot>,
 ) {
     let mut phase = acceptor.phase.clone();
     let opened = tokio::select! {
         opened = open(&acceptor, stream, from) => opened,
         () = wait_for_phase(&mut phase, Phase::Draining) => None,
     };
+    if matches!(opened, Some(Opened::Link(..))) {
+        slot.mark_as_peer();
+    }
     let (stream, kind) = match opened {
         Some(Opened::Http(stream, kind)) => (stream, kind),
-        Some(Opened::Link(stream, service)) => return service.serve(stream).await,
+        Some(Opened::Link(stream, service, revocation)) => tokio::select! {
+            () = service.serve(stream) => return,
+            () = revocation.wait() => return,
+        },
         None => return,
     };
+    let revocation = kind.revocation();
     let is_rejected = matches!(kind, ConnectionKind::RejectedPlaintext);
-    let service = AuthorizingService { mux, kind, from };
+    let service = AuthorizingService { mux, kind, from, slot: Arc::clone(&slot) };
 
-    let handlers = Handlers::default();
+    let handlers = Handlers::new(slot);
     let builder = connection_builder(protocol, handlers.clone());
 
     let accounting = Connection::new();
@@ -243,6 +269,13 @@ async fn connection(
     let served = accounting.serve(async move {
         tokio::select! {
             served = &mut connection => served,
+            () = revocation.wait() => {
+                connection.connection().graceful_shutdown();
+                tokio::select! {
+                    served = connection => served,
+                    () = Revocation::grace_period() => Ok(()),
+                }
+            }
             () = shutdown => {
                 connection.connection().graceful_shutdown();
                 connection.await

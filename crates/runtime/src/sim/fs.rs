@@ -515,12 +515,8 @@ impl File for SimFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         let power = state.begin_operation()?;
-        let free_space = state.free_space();
-        let mut image = self.image.lock();
-        if (image.len() as u64).saturating_add(free_space) < len {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        image.set_len(len)?;
+        // A real file system creates a hole, so this succeeds on a full disk.
+        self.image.lock().set_len(len)?;
         power.check()
     }
 

@@ -342,7 +342,8 @@ fn full_disk_writes_what_fits_then_fails() {
     assert_eq!(kind(file.write_all_at(b"abcdef", 8)), Some(io::ErrorKind::StorageFull));
     assert_eq!(fs.read(Path::new("/d/a")).unwrap().unwrap(), b"12345678ab");
     file.write_all_at(b"over", 0).unwrap();
-    assert_eq!(kind(file.set_len(11)), Some(io::ErrorKind::StorageFull));
+    file.set_len(11).expect("a hole should need no space");
+    file.set_len(10).unwrap();
     file.set_len(1).unwrap();
     file.write_all_at(b"fits now", 1).unwrap();
 }

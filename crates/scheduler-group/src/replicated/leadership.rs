@@ -64,6 +64,7 @@ impl Replicated {
             Replicated::init(persisted, self.settings.clone(), now, Some(process_state))?;
         let deposed = std::mem::replace(self, reloaded);
         self.scheduler.inherit_events(deposed.scheduler);
+        self.network = deposed.network;
         deposed.deferred_vote.map_or(Ok(()), |vote| self.step(vote, now))
     }
 }

@@ -75,21 +75,23 @@ impl Task {
     ///
     /// # Errors
     /// Returns the same errors as [`Storage::append`].
-    pub fn perform(self, storage: &mut Storage) -> disk::Result<TaskResult> {
+    pub fn perform(&self, storage: &mut Storage) -> disk::Result<TaskResult> {
         let state = match self {
-            Task::Append(batch) => return storage.append(batch).map(|()| TaskResult::default()),
-            Task::Write(write) => return storage.write(&write).map(|()| TaskResult::default()),
+            Task::Append(batch) => {
+                return storage.append(batch.clone()).map(|()| TaskResult::default());
+            }
+            Task::Write(write) => return storage.write(write).map(|()| TaskResult::default()),
             Task::Replace(state) => state,
         };
 
-        let SnapshotTask { records, position, group, is_awaited } = *state;
-        match &group {
-            None => storage.put_snapshot(&records, position)?,
+        let SnapshotTask { records, position, group, is_awaited } = &**state;
+        match group {
+            None => storage.put_snapshot(records, *position)?,
             Some((meta, raft_state)) => {
-                storage.put_group_snapshot(meta, &records, position, raft_state)?
+                storage.put_group_snapshot(meta, records, *position, raft_state)?
             }
         }
-        Ok(TaskResult { encoded: is_awaited.then(|| encode_state(&records, position)) })
+        Ok(TaskResult { encoded: is_awaited.then(|| encode_state(records, *position)) })
     }
 }
 
@@ -351,7 +353,7 @@ impl Replicated {
         checkpoint.last_committed = committed;
         checkpoint.stalled_ticks = if is_stuck { checkpoint.stalled_ticks + 1 } else { 0 };
 
-        if checkpoint.stalled_ticks >= SCHEDULER_ELECTION_TICKS {
+        if checkpoint.stalled_ticks >= SCHEDULER_ELECTION_TICKS + self.node.fsync_allowance() {
             sometimes!("group: the leader steps down to unblock a snapshot");
             self.needs_reload = true;
         }

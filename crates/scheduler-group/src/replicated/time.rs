@@ -7,10 +7,15 @@
 //!
 //! The leader records when each of its ticks started. Its lease expires according to the monotonic
 //! clock, even if no tick has fired in the meantime.
+//!
+//! Late acknowledgements or late ticks can leave a leader with a quorum but no lease. Another leader
+//! might do no better, so this one then confirms each response through the log.
 
 use std::{collections::VecDeque, time::Duration};
 
 use raft::{Lease, ReadMode};
+use runtime::LogLimiter;
+use scheduler::{LogPosition, Record};
 use types::{
     limits::{SCHEDULER_ELECTION_TICKS, SCHEDULER_TICK},
     marks::mutant,
@@ -36,11 +41,19 @@ pub(super) struct Ticks {
     started: VecDeque<Duration>,
     /// When the next tick is due.
     due: Duration,
+    /// The log position of the first response without a lease that has not been reported yet.
+    unleased: Option<LogPosition>,
+    lease_warnings: LogLimiter,
 }
 
 impl Ticks {
     pub(super) fn new(now: Duration) -> Ticks {
-        Ticks { started: VecDeque::from([now]), due: now + SCHEDULER_TICK }
+        Ticks {
+            started: VecDeque::from([now]),
+            due: now + SCHEDULER_TICK,
+            unleased: None,
+            lease_warnings: LogLimiter::new(1, Duration::from_secs(60)),
+        }
     }
 
     /// Starts a tick at `now` if one is due. Returns whether a tick was started.
@@ -68,6 +81,32 @@ impl Ticks {
 }
 
 impl Replicated {
+    /// Returns the position to await for a response that depends on `after`. Without a lease, that
+    /// position is not proposed yet, so its commit confirms the leadership.
+    pub fn confirm_through_log(&mut self, after: LogPosition, now: Duration) -> LogPosition {
+        if self.holds_lease(now) {
+            return after;
+        }
+
+        // Repeating the leader's own record changes nothing, and every release can apply it.
+        if self.batch.is_empty()
+            && let Some(member) = self.scheduler.members().get(&self.node.id()).cloned()
+        {
+            self.scheduler.commit_membership(Record::MemberPut(member));
+            self.drain_outbox();
+        }
+
+        let position = self.scheduler.position();
+        self.ticks.unleased.get_or_insert(position);
+        position
+    }
+
+    /// Returns true, at most once a minute, if this leader has served a request without a lease.
+    pub(crate) fn take_lease_warning(&mut self, now: Duration) -> bool {
+        self.ticks.unleased.take_if(|position| *position <= self.committed).is_some()
+            && self.ticks.lease_warnings.admit(now).is_some()
+    }
+
     /// Returns whether this member holds the leader lease at `now`, so that no other member can be
     /// the leader.
     pub(super) fn holds_lease(&self, now: Duration) -> bool {

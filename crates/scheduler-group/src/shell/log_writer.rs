@@ -6,12 +6,18 @@
 //!
 //! This thread also reloads the state from disk after the member loses leadership.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use scheduler::{Error, Result};
 
 use super::{Directory, LockedState, Shared, rebuild_state};
-use crate::{Task, storage::Storage};
+use crate::{Task, TaskResult, storage::Storage};
+
+/// How often a write is repeated while it fits neither on the disk nor in the reserve.
+const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the scheduler has shut down and all pending records are written, or until an error
 /// occurs.
@@ -36,7 +42,8 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &mut Directory) -> Result<(
             Next::Write(task) => {
                 let api_mode = task.api_mode();
                 shared.disk_timer.lock().start(shared.clock.monotonic());
-                let result = task.perform(&mut storage).map_err(poisoned)?;
+                let result = perform(shared, &task, &mut storage)?;
+                drop(task);
                 shared.disk_timer.lock().finish(shared.clock.monotonic());
                 if let Some(api_mode) = api_mode {
                     dir.update_api_mode(api_mode).map_err(poisoned)?;
@@ -62,6 +69,31 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &mut Directory) -> Result<(
             Next::Stop => return Ok(()),
         }
     }
+}
+
+/// Performs `task`, and waits for disk space if necessary. To the member, such a disk is hung.
+fn perform(shared: &Shared, task: &Task, storage: &mut Storage) -> Result<TaskResult> {
+    let mut result = task.perform(storage);
+    if let Err(error @ disk::Error::DiskFull { .. }) = &result {
+        tracing::warn!(%error, "scheduler reserve exhausted, waiting for free disk space");
+        shared.is_disk_full.store(true, Ordering::Relaxed);
+    }
+    while let Err(disk::Error::DiskFull { .. }) = result {
+        let is_running = |state: &mut LockedState| !state.closing;
+        let waited =
+            shared.work.wait_timeout_while(shared.lock()?, SPACE_RETRY_INTERVAL, is_running);
+        if waited.map_err(|_| Error::Panicked)?.0.closing {
+            return Err(Error::ShutDown);
+        }
+        result = task.perform(storage);
+    }
+
+    let result = result.map_err(poisoned)?;
+    if storage.can_fill_up() {
+        storage.maintain_reserve().map_err(poisoned)?;
+    }
+    shared.is_disk_full.store(storage.is_in_reserve(), Ordering::Relaxed);
+    Ok(result)
 }
 
 /// Blocks until the log writer has something to do.

@@ -426,6 +426,7 @@ fn interrupted_first_start_can_be_retried() {
 #[test]
 fn log_is_compacted_while_serving_requests() {
     let env = TestEnv::new();
+    env.fs.set_capacity(Some(1 << 30));
     let options = Options { log_bytes: 2000, ..options() };
     let handle = env.open_with(options.clone()).unwrap();
     handle.run_blocking(|s, _| s.bootstrap(store(1), vec![], ApiMode::V1)).unwrap();
@@ -444,7 +445,7 @@ fn log_is_compacted_while_serving_requests() {
         .map(|path| path.file_name().unwrap().to_string_lossy().into_owned())
         .collect();
     assert!(
-        matches!(&names[..], [f, l, log, s] if f == "FORMAT" && l == "LOCK" && log != "LOG-1" && s == "SNAPSHOT")
+        matches!(&names[..], [f, l, log, r, s] if f == "FORMAT" && l == "LOCK" && log != "LOG-1" && r == "RESERVE" && s == "SNAPSHOT")
     );
 
     let handle = env.open_with(options).unwrap();

@@ -295,7 +295,7 @@ fn log_rotation_is_atomic_at_every_crash_point() {
 }
 
 #[test]
-fn any_write_error_poisons_storage() {
+fn io_error_poisons_storage_and_full_disk_leaves_a_torn_write() {
     for failing in 0..4 {
         let (sim, fs, _) = three_batches();
         let mut storage = open(&fs).unwrap().storage;
@@ -313,7 +313,7 @@ fn any_write_error_poisons_storage() {
     let mut storage = open(&fs).unwrap().storage;
     sim.set_capacity(Some(sim_len(&fs) + 100));
     let failed = append(&mut storage, 6..100).unwrap_err();
-    assert!(failed.to_string().contains("write failed for /s/LOG-1"), "{failed}");
+    assert!(matches!(failed, Error::DiskFull { .. }), "{failed}");
 
     drop(storage);
     sim.set_capacity(None);
@@ -535,4 +535,53 @@ fn undecryptable_last_batch_is_not_a_torn_write() {
     sim.open(&log_path()).unwrap().write_all_at(&frame, start).unwrap();
 
     assert!(matches!(open_with(&sim, &keyring), Err(Error::Undecryptable { .. })));
+}
+
+/// Appends 20 records, and compacts the log as a driver does.
+fn advance(storage: &mut Storage) -> Result<()> {
+    let end = storage.position.0 + 20;
+    append(storage, end - 19..=end)?;
+    storage.maintain_reserve()?;
+    if storage.needs_snapshot() {
+        storage.put_snapshot(&[CREATED, Record::IdWindow { end }], LogPosition(end))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn reserve_outlasts_crashes_while_a_foreign_file_takes_all_space() {
+    let [[_, encrypted, _], _] = encryption::testing::rotations();
+    let rng = &mut Rng::new(1);
+    for keyring in [Keyring::default(), encrypted] {
+        let (mut fs, _, _) = three_batches();
+        let mut storage = open_with(&fs, &keyring).unwrap().storage;
+        storage.maintain_reserve().unwrap();
+
+        for round in 0..600 {
+            // After a long time without space, the disk alternates between full and not full.
+            let free = if round > 300 && rng.chance(0.5) { 1 << 20 } else { 0 };
+            fs.cut_power_after(rng.range(0..30));
+            while fs.has_power() {
+                fs.set_capacity(Some(fs.used_bytes() + free));
+                match advance(&mut storage) {
+                    Ok(()) => assert!(free == 0 || !storage.is_in_reserve()),
+                    Err(error) => assert!(!fs.has_power(), "{error}"),
+                }
+            }
+
+            fs = if rng.chance(0.5) { fs.kill() } else { fs.crash(rng) };
+            fs.set_capacity(Some(fs.used_bytes()));
+            let found = open_with(&fs, &keyring).unwrap();
+            assert!(found.position >= storage.position, "round {round} lost a write");
+            assert_eq!(found.records.last(), Some(&Record::IdWindow { end: found.position.0 }));
+            storage = found.storage;
+        }
+        assert!(storage.sequence > 50, "only {} snapshots", storage.sequence);
+
+        // A write that exceeds the reserve succeeds once there is space.
+        assert!(matches!(append(&mut storage, 0..9000), Err(Error::DiskFull { .. })));
+        fs.set_capacity(None);
+        append(&mut storage, 0..9000).unwrap();
+        assert_eq!(open_with(&fs, &keyring).unwrap().position, storage.position);
+    }
 }

@@ -47,6 +47,8 @@ enum Command {
     Partition(usize),
     /// Heals all network partitions.
     Heal,
+    /// Delays all further messages by the given milliseconds. Example: delay 400
+    Delay(u64),
     /// Stalls a member's disk. Example: stall_disk 2
     StallDisk(usize),
     /// Resumes a member's stalled disk.
@@ -87,6 +89,9 @@ struct World {
     ids: Vec<u64>,
     partitioned: BTreeSet<usize>,
     stalled_disks: BTreeSet<usize>,
+    delay: Duration,
+    /// The messages in flight, each with its arrival time.
+    network: Vec<(Duration, raft::Message)>,
     /// Responses that are waiting for a commit, each with its machine index and log position.
     waiting: Vec<(usize, LogPosition, String)>,
     printed_roles: BTreeMap<usize, String>,
@@ -102,6 +107,8 @@ impl World {
             ids: Vec::new(),
             partitioned: BTreeSet::new(),
             stalled_disks: BTreeSet::new(),
+            delay: Duration::ZERO,
+            network: Vec::new(),
             waiting: Vec::new(),
             printed_roles: BTreeMap::new(),
             out: String::new(),
@@ -189,11 +196,14 @@ impl World {
                     messages.extend(core.take_messages());
                 }
             }
-            if messages.is_empty() && !has_written {
+            let arrival = self.time + self.delay;
+            self.network.extend(messages.into_iter().map(|message| (arrival, message)));
+            let due: Vec<_> = self.network.extract_if(.., |(at, _)| *at <= self.time).collect();
+            if due.is_empty() && !has_written {
                 break;
             }
 
-            for message in messages {
+            for (_, message) in due {
                 let index_of = |id| self.ids.iter().position(|&member| member == id);
                 let from = index_of(message.from);
                 let to = index_of(message.to);
@@ -325,6 +335,7 @@ impl Runner for World {
             Command::Clock { member, ms } => self.machines[member - 1].wall_offset_ms += ms,
             Command::Partition(member) => drop(self.partitioned.insert(member - 1)),
             Command::Heal => self.partitioned.clear(),
+            Command::Delay(ms) => self.delay = Duration::from_millis(*ms),
             Command::StallDisk(member) => drop(self.stalled_disks.insert(member - 1)),
             Command::ResumeDisk(member) => {
                 self.stalled_disks.remove(&(member - 1));
@@ -419,4 +430,31 @@ fn golden_scripts() {
         scripts += 1;
     }
     assert!(scripts >= 10, "only {scripts} scripts were found");
+}
+
+#[test]
+fn leadership_leaves_only_a_member_that_is_far_from_the_others() {
+    // Each phase has the round trips of the first member, and those between the other two.
+    let outcome = |phases: [(u64, u64); 2]| {
+        let mut world = World::new(3);
+        for second in 0..60 {
+            let (first_ms, others_ms) = phases[second / 30];
+            for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+                let ms = if from == 0 || to == 0 { first_ms } else { others_ms };
+                let now = world.machines[to].now(world.time);
+                let latency = world.core(to).unwrap().network_latency(now);
+                let now = world.machines[from].now(world.time);
+                let id = world.ids[to];
+                let core = world.core(from).unwrap();
+                core.report_round_trip(now, id, Duration::from_millis(ms), latency);
+            }
+            world.advance_time(1000, None);
+        }
+        let second = world.core(1).unwrap();
+        (second.leader().unwrap() != 1, second.slow_members().contains_key(&1))
+    };
+
+    assert_eq!(outcome([(1, 1), (400, 1)]), (true, true));
+    assert_eq!(outcome([(400, 1), (400, 1)]), (true, false));
+    assert_eq!(outcome([(1, 1), (400, 300)]), (false, false));
 }

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Extension, Json, extract::State};
 use config::KeyWatch;
 use futures_util::future::join_all;
-use health::{Encryption, Faults, NodeKeys, StoreFaults};
+use health::{Encryption, Faults, NodeKeys, ReportedProblem, StoreFaults};
+use rpc::net::connections::CONNECTIONS;
 use scheduler::{LogPosition, Response, Scheduler, StoreFilter, StoreInfo};
 
 use super::{ApiError, call_core};
@@ -30,6 +31,14 @@ pub(super) async fn list(
         scheduler_disk_delay_ms.insert(*id, disk.delay_ms);
     }
 
+    let slow = pd.scheduler().inspect(|core| core.slow_members())?;
+    let scheduler_round_trip_ms =
+        slow.into_iter().map(|(id, time)| (id, time.as_millis() as u64)).collect();
+
+    let members_with = |has_fault: fn(&MemberDisk) -> bool| -> Vec<u64> {
+        disks.iter().filter(|(_, disk)| has_fault(disk)).map(|(id, _)| *id).collect()
+    };
+
     let faults = call_core(&pd, |scheduler, now| {
         let stores = scheduler.all_stores(StoreFilter::ExceptTombstone)?.value;
         let encryption = encryption(&stores, &disks);
@@ -41,8 +50,13 @@ pub(super) async fn list(
         let regions = scheduler.regions_without_intact_replica();
         let value = Faults {
             stores: faulty,
+            problems: Some(scheduler.problems(now).into_iter().map(ReportedProblem::new).collect()),
+            stalled_regions: scheduler.stalled_regions(now).iter().map(|id| id.0).collect(),
             clocks: crate::monitoring::clocks::report(scheduler, now),
             scheduler_disk_delay_ms,
+            scheduler_round_trip_ms,
+            schedulers_with_full_disk: members_with(|disk| disk.is_full),
+            schedulers_at_connection_limit: members_with(|disk| disk.is_at_connection_limit),
             regions_without_intact_replica: regions.iter().map(|id| id.0).collect(),
             encryption,
         };
@@ -56,6 +70,7 @@ fn store_faults(scheduler: &Scheduler, info: StoreInfo) -> StoreFaults {
     StoreFaults {
         faults: info.faults.iter().map(|fault| fault.name().to_owned()).collect(),
         disk_latency_ms: u64::try_from(report.disk_latency.as_millis()).unwrap_or(u64::MAX),
+        round_trip_ms: report.network.map_or(0, |it| it.current.as_millis() as u64),
         corrupt_replicas: usize::try_from(report.corrupt_count).unwrap_or(usize::MAX),
         corrupt_regions: report.corrupt_regions.iter().map(|id| id.0).collect(),
         unreachable_stores: scheduler.broken_links(info.store.id).iter().map(|id| id.0).collect(),
@@ -80,10 +95,12 @@ fn encryption(stores: &[StoreInfo], members: &BTreeMap<u64, MemberDisk>) -> Opti
     encryption.is_in_use().then_some(encryption)
 }
 
-/// What a member reports about its disk.
+/// What a member reports about its disk and its connections.
 struct MemberDisk {
     /// The duration of a write if the disk is slow or hung, and otherwise 0.
     delay_ms: u64,
+    is_full: bool,
+    is_at_connection_limit: bool,
     is_encrypted: bool,
     keys: Option<NodeKeys>,
 }
@@ -100,13 +117,18 @@ async fn member_disks(
             let is_encrypted = pd.scheduler().is_encrypted();
             watch.refresh().await;
             let keys = NodeKeys::new(&watch.master_key(), &watch.listed_keys());
-            return Some((member.id, MemberDisk { delay_ms, is_encrypted, keys }));
+            let is_full = pd.scheduler().is_disk_full();
+            let is_at_connection_limit = CONNECTIONS.statistics().is_near_limit();
+            let disk = MemberDisk { delay_ms, is_full, is_at_connection_limit, is_encrypted, keys };
+            return Some((member.id, disk));
         }
 
         let call = introduce(&member.client_address, pd.security());
         let response = tokio::time::timeout(MEMBER_TIMEOUT, call).await.ok()??;
         let disk = MemberDisk {
             delay_ms: response.disk_delay_ms,
+            is_full: response.is_disk_full,
+            is_at_connection_limit: response.is_at_connection_limit,
             is_encrypted: response.is_encrypted,
             keys: NodeKeys::new(&response.master_key, &response.listed_keys),
         };

@@ -68,7 +68,16 @@ pub(crate) async fn claim_address(
 
     let address = address.to_owned();
     let write_address = move || {
-        fs.replace(&path, address.as_bytes()).map_err(|error| io_error("write", &path, error))
+        let written = match fs.replace(&path, address.as_bytes()) {
+            // Overwriting the old address is not atomic, but needs no space.
+            Err(error) if disk::is_disk_full(&error) => fs.open(&path).and_then(|file| {
+                file.write_all_at(address.as_bytes(), 0)?;
+                file.set_len(address.len() as u64)?;
+                file.sync()
+            }),
+            replaced => replaced,
+        };
+        written.map_err(|error| io_error("write", &path, error))
     };
     blocking(write_address).await
 }

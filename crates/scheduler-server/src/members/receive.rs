@@ -4,8 +4,8 @@
 use config::KeyWatch;
 use futures_util::StreamExt;
 use proto::internal::{
-    IntroduceRequest, IntroduceResponse, MemberBatch, MemberDone, MemberHello, MemberRequest,
-    StatePart, TakeInRequest, TakeInResponse, members_server::Members,
+    EchoResponse, IntroduceRequest, IntroduceResponse, MemberBatch, MemberDone, MemberHello,
+    MemberRequest, StatePart, TakeInRequest, TakeInResponse, members_server::Members,
 };
 use raft::MessageBody;
 use rpc::{
@@ -189,6 +189,8 @@ impl Members for MembersService {
             learners,
             member_id,
             member_addresses: self.local_member.addresses(),
+            is_disk_full: self.local_member.scheduler.is_disk_full(),
+            is_at_connection_limit: rpc::net::connections::CONNECTIONS.statistics().is_near_limit(),
             disk_delay_ms: crate::monitoring::member_disk::delay_ms(&self.local_member.scheduler),
             is_encrypted: self.local_member.scheduler.is_encrypted(),
             master_key: self.keys.master_key(),
@@ -196,6 +198,23 @@ impl Members for MembersService {
             ..IntroduceResponse::default()
         };
         Ok(Response::new(response))
+    }
+
+    async fn echo(
+        &self,
+        request: Request<MemberRequest>,
+    ) -> Result<Response<EchoResponse>, Status> {
+        let MemberRequest { cluster_id, member_id } = request.into_inner();
+        self.check_cluster(cluster_id)?;
+        if member_id != self.local_member.scheduler.member_id() {
+            return Err(Status::failed_precondition(format!("this is not member {member_id}")));
+        }
+
+        let latency = self.local_member.scheduler.network_latency();
+        Ok(Response::new(EchoResponse {
+            round_trip_ms: latency.map(|it| it.current.as_millis() as u64),
+            baseline_round_trip_ms: latency.map_or(0, |it| it.baseline.as_millis() as u64),
+        }))
     }
 
     async fn take_in(

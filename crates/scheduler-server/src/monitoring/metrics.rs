@@ -13,7 +13,10 @@ use scheduler::{
     Fault, LogPosition, Now, RegionInfo, Response, Scheduler, StoreFilter, StoreInfo, StoreState,
 };
 use scheduler_group::SchedulerHandle;
-use types::{KeyRange, Peer, PeerRole, ReplicaOverrides, StoreId, limits::REGION_WEIGHT_MIN};
+use types::{
+    KeyRange, Peer, PeerRole, ReplicaOverrides, StoreId, health::ProblemKind,
+    limits::REGION_WEIGHT_MIN,
+};
 
 use super::store_states::{Liveness, store_liveness};
 
@@ -47,6 +50,10 @@ struct RegionCounts {
     /// Regions in which at least half of the voters are down or disconnected.
     without_quorum: u64,
     without_intact_replica: usize,
+    /// Regions whose leader reports that it makes no progress.
+    stalled: usize,
+    /// Regions that lack a leader, or a voter that is live and has caught up.
+    degraded: u64,
 }
 
 /// The cluster-wide information needed to classify a region's health: the configured replica count,
@@ -93,6 +100,12 @@ impl ClusterMetrics {
             "tinykv_scheduler_disk_delay_seconds",
             "Duration of a write to this scheduler's disk if the disk is slow or hung, else 0",
             [(Vec::new(), self.scheduler.disk_delay().unwrap_or_default().as_secs_f64())],
+        )?;
+        gauges(
+            encoder,
+            "tinykv_scheduler_disk_full",
+            "1 if this scheduler writes to its reserve or waits for disk space, else 0",
+            [(Vec::new(), f64::from(self.scheduler.is_disk_full()))],
         )?;
         if let Some(last_ms) = self.query(|scheduler, _| Ok(scheduler.last_backup_ms())) {
             gauges(
@@ -197,10 +210,47 @@ impl ClusterMetrics {
         )
     }
 
+    /// Encodes the verdict on the stores and regions, and the problems that contribute to it.
+    fn encode_health(
+        &self,
+        encoder: &mut DescriptorEncoder<'_>,
+        stores: &[StoreInfo],
+        regions: &RegionCounts,
+    ) -> fmt::Result {
+        let problems = self.query(|scheduler, now| Ok(scheduler.problems(now)));
+        let Some(problems) = problems else { return Ok(()) };
+        let counts = ProblemKind::ALL.iter().map(|&(kind, name)| {
+            let count = problems.iter().filter(|(_, problem)| problem.kind == kind).count();
+            (vec![("problem", name.to_owned())], count as f64)
+        });
+        gauges(
+            encoder,
+            "tinykv_scheduler_health_problem",
+            "Number of stores with each problem, or 1 for a problem of the whole cluster",
+            counts,
+        )?;
+
+        let clocks = self.query(|scheduler, now| Ok(super::clocks::report(scheduler, now)));
+        let mut faults = stores.iter().flat_map(|info| &info.faults);
+        let is_healthy = problems.iter().all(|(_, problem)| problem.kind.is_note())
+            && faults.all(|fault| health::HARMLESS_FAULTS.contains(&fault.name()))
+            && !clocks.flatten().is_some_and(|clocks| clocks.is_critical())
+            && regions.degraded == 0;
+        gauges(
+            encoder,
+            "tinykv_cluster_healthy",
+            "1 if recent reports show that all stores and regions work, else 0",
+            [(Vec::new(), f64::from(is_healthy))],
+        )
+    }
+
     fn count_regions(&self, stores: &StoreSummary) -> RegionCounts {
         let corrupt = self.query(|scheduler, _| Ok(scheduler.regions_without_intact_replica()));
         let without_intact_replica = corrupt.unwrap_or_default().len();
-        let mut regions = RegionCounts { without_intact_replica, ..RegionCounts::default() };
+        let stalled = self.query(|scheduler, now| Ok(scheduler.stalled_regions(now)));
+        let stalled = stalled.unwrap_or_default().len();
+        let mut regions =
+            RegionCounts { without_intact_replica, stalled, ..RegionCounts::default() };
         let mut rest = KeyRange::all();
         loop {
             let part = self
@@ -241,6 +291,7 @@ impl RegionCounts {
             [
                 (vec![("missing", "leader".to_owned())], self.leaderless as f64),
                 (vec![("missing", "majority".to_owned())], self.without_quorum as f64),
+                (vec![("missing", "progress".to_owned())], self.stalled as f64),
                 (
                     vec![("missing", "intact_replica".to_owned())],
                     self.without_intact_replica as f64,
@@ -262,9 +313,13 @@ impl RegionCounts {
             live_voters += usize::from(is_live(peer));
         }
         let has_leader = info.leader.is_some_and(|leader| connected.contains(&leader.store_id));
+        let is_degraded = !has_leader
+            || live_voters < replicas.min(connected.len().saturating_sub(offline.len()))
+            || info.pending_peers.iter().any(|peer| peer.role != PeerRole::Learner);
 
         for (counter, applies) in [
             (&mut self.all, true),
+            (&mut self.degraded, is_degraded),
             (&mut self.with_leader, info.leader.is_some()),
             (&mut self.missing, info.region.peers.len() < replicas),
             (&mut self.extra, info.region.peers.len() > replicas),
@@ -352,6 +407,7 @@ impl Collector for ClusterMetrics {
             ],
         )?;
         regions.encode(&mut encoder)?;
+        self.encode_health(&mut encoder, &stores, &regions)?;
         self.encode_stores(&mut encoder, &non_tombstone.collect::<Vec<_>>(), now)
     }
 }
@@ -399,6 +455,7 @@ mod tests {
             offline: 1,
             empty: 5,
             leaderless: 2,
+            degraded: 2,
             without_quorum: 1,
             ..RegionCounts::default()
         };

@@ -2,11 +2,12 @@
 //!
 //! A *symptom* is something wrong in one heartbeat. It becomes a [`Fault`] once heartbeats have
 //! shown it for `sick_store_time`, so a load spike is neither reported nor acted on. A disk is slow
-//! only relative to the other stores' disks. Nothing here is persisted.
+//! only relative to the other stores' disks, and the same holds for a network. Nothing here is
+//! persisted.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use types::{HealthReport, RegionId, StoreId};
+use types::{HealthReport, RegionId, StoreId, marks::mutant};
 
 use super::{Health, KnownStore, Liveness, StoreState};
 
@@ -35,6 +36,11 @@ pub enum Fault {
     SchedulerLink,
     /// The store cannot reach another running store.
     StoreLink,
+    /// Round trips to most other stores have become much slower than those between the others.
+    NetworkSlow,
+    /// Those round trips have been that slow since the store started, as at a distant site. The
+    /// store gets no leaders, but nothing needs repair.
+    Distant,
     /// The scheduler keeps leaders off the store because of another fault.
     Evicted,
     /// An administrator keeps leaders off the store.
@@ -43,7 +49,7 @@ pub enum Fault {
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Fault; 10] = [
+    pub const ALL: [Fault; 12] = [
         Fault::DiskHung,
         Fault::DiskSlow,
         Fault::DiskFull,
@@ -52,6 +58,8 @@ impl Fault {
         Fault::Corrupt,
         Fault::SchedulerLink,
         Fault::StoreLink,
+        Fault::NetworkSlow,
+        Fault::Distant,
         Fault::Evicted,
         Fault::EvictedManually,
     ];
@@ -67,6 +75,8 @@ impl Fault {
             Fault::Corrupt => "corrupt",
             Fault::SchedulerLink => "scheduler_link",
             Fault::StoreLink => "store_link",
+            Fault::NetworkSlow => "network_slow",
+            Fault::Distant => "distant",
             Fault::Evicted => "evicted",
             Fault::EvictedManually => "evicted_manually",
         }
@@ -83,6 +93,8 @@ impl Fault {
             Fault::Corrupt => "corrupt replicas",
             Fault::SchedulerLink => "a broken link to the scheduler leader",
             Fault::StoreLink => "a broken link to another store",
+            Fault::NetworkSlow => "a slow network",
+            Fault::Distant => "a long round trip to most stores",
             Fault::Evicted => "its leaders evicted automatically",
             Fault::EvictedManually => "its leaders evicted by an administrator",
         }
@@ -95,6 +107,10 @@ pub(crate) struct Symptoms {
     disk: Symptom,
     backlog: Symptom,
     scheduler_link: Symptom,
+    /// The store is far from the others, and its latency has risen.
+    network: Symptom,
+    /// The store is far from the others, for whatever reason.
+    distance: Symptom,
     /// The running stores that the store cannot reach.
     store_links: BTreeMap<StoreId, Symptom>,
 }
@@ -140,6 +156,8 @@ impl<'a> Health<'a> {
     pub(crate) fn diagnose(&self, known: &KnownStore, report: &HealthReport) -> Symptoms {
         let old = &known.symptoms;
         let is_slow = report.is_disk_hung() || report.disk_latency >= self.slow_latency();
+        let is_far = self.is_far(known.store.id);
+        let has_risen = report.network.is_some_and(|latency| latency.has_risen());
 
         let unreachable = report.unreachable_stores.iter().copied();
         let running = unreachable.filter(|&other| self.liveness(other) == Liveness::Serving);
@@ -149,6 +167,8 @@ impl<'a> Health<'a> {
             disk: old.disk.observe(is_slow, self),
             backlog: old.backlog.observe(has_backlog(report), self),
             scheduler_link: old.scheduler_link.observe(report.is_forwarded, self),
+            network: old.network.observe(is_far && has_risen, self),
+            distance: old.distance.observe(is_far, self),
             store_links: running.map(|other| (other, link(other).observe(true, self))).collect(),
         }
     }
@@ -164,6 +184,20 @@ impl<'a> Health<'a> {
         let middle = if latencies.len() == 2 { 0 } else { latencies.len() / 2 };
         let median = latencies.get(middle).unwrap_or(&Duration::MAX);
         median.saturating_mul(SLOW_FACTOR).max(SLOW_LATENCY)
+    }
+
+    /// Returns whether the store's last heartbeat shows it much farther from its peers than the
+    /// median store.
+    pub(crate) fn is_far(&self, id: StoreId) -> bool {
+        let latency = |id| self.report(id)?.network;
+        latency(id).is_some_and(|own| own.is_far(self.serving_stores().filter_map(latency)))
+            && !mutant!("slow_network_is_ignored")
+    }
+
+    /// Returns whether the store has been far for a while. Such a store should not lead. Unlike a
+    /// sick store, it still receives replicas, because a distant site needs its copies.
+    pub(crate) fn stays_far(&self, id: StoreId) -> bool {
+        self.store(id).is_some_and(|known| known.symptoms.distance.is_lasting)
     }
 
     /// Returns the stores in state `Up`.
@@ -244,6 +278,7 @@ impl<'a> Health<'a> {
         let fsync_age = report.map_or(Duration::ZERO, |report| report.fsync_age);
         let is_hung = fsync_age >= self.config.sick_store_time
             || (symptoms.disk.is_lasting && report.is_some_and(HealthReport::is_disk_hung));
+        let is_distant = symptoms.distance.is_lasting && !symptoms.network.is_lasting;
 
         match fault {
             Fault::DiskHung => is_hung,
@@ -254,7 +289,10 @@ impl<'a> Health<'a> {
             Fault::Corrupt => report.is_some_and(|report| report.corrupt_count > 0),
             Fault::SchedulerLink => symptoms.scheduler_link.is_lasting,
             Fault::StoreLink => self.broken_links(id).next().is_some(),
-            Fault::Evicted => self.evictions.automatic.contains_key(&id),
+            Fault::NetworkSlow => symptoms.network.is_lasting,
+            Fault::Distant => is_distant,
+            // A distant store's eviction is permanent, and must not look like an incident.
+            Fault::Evicted => self.evictions.automatic.contains_key(&id) && !is_distant,
             Fault::EvictedManually => self.evictions.manual.contains(&id),
         }
     }

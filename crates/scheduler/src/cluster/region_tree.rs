@@ -128,6 +128,8 @@ pub(crate) struct RegionTree {
     by_store: BTreeMap<StoreId, StoreIndex>,
     /// The number of regions that have sent a heartbeat since the scheduler started.
     reported: usize,
+    /// Whether `reported` has covered all regions at some point.
+    was_fully_reported: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -238,6 +240,12 @@ impl RegionTree {
         self.reported
     }
 
+    /// Returns the number of regions without a heartbeat, or 0 once the scheduler has heard from
+    /// all regions. Later splits thus do not count. Stores report a child that elects no leader.
+    pub(crate) fn awaited(&self) -> usize {
+        if self.was_fully_reported { 0 } else { self.len() - self.reported }
+    }
+
     /// Returns whether the regions cover the entire key range without gaps.
     pub(crate) fn is_complete(&self) -> bool {
         // The expected start key of the next region. An empty key denotes the start or end of the
@@ -282,6 +290,7 @@ impl RegionTree {
     pub(crate) fn put(&mut self, info: RegionInfo, reported_at: Option<Duration>) {
         let range = &info.region.range;
         assert!(!range.is_empty(), "region key range must not be empty");
+        self.was_fully_reported |= self.reported > 0 && self.reported == self.len();
         if self.is_stats_only_update(&info) {
             return self.update_stats(info, reported_at);
         }
@@ -485,6 +494,19 @@ mod tests {
 
     fn ids<'a>(infos: impl IntoIterator<Item = &'a Arc<RegionInfo>>) -> Vec<u64> {
         infos.into_iter().map(|info| info.region.id.0).collect()
+    }
+
+    #[test]
+    fn only_the_regions_known_at_startup_are_awaited() {
+        let mut tree = RegionTree::default();
+        let reported = Some(Duration::ZERO);
+        for (id, at, awaited) in [(1, None, 1), (2, reported, 1), (1, reported, 0), (3, None, 0)] {
+            let mut info = RegionInfo::default();
+            info.region.id = RegionId(id);
+            info.region.range = KeyRange::new(id.to_string(), (id + 1).to_string());
+            tree.put(info, at);
+            assert_eq!(tree.awaited(), awaited);
+        }
     }
 
     #[test]

@@ -177,8 +177,13 @@ fn all_routes() -> [Vec<(&'static str, String)>; 2] {
     store.extend(scheduler.iter().cloned());
 
     let module = crates.join("scheduler-server/src/http_api");
-    let submodules = std::fs::read_dir(&module).unwrap().map(|file| file.unwrap().path());
-    for file in submodules.chain([module.with_extension("rs")]) {
+    let mut pending = vec![module.with_extension("rs"), module];
+    while let Some(file) = pending.pop() {
+        if file.is_dir() {
+            pending.extend(std::fs::read_dir(&file).unwrap().map(|entry| entry.unwrap().path()));
+            continue;
+        }
+
         scheduler.extend(read(&file).into_iter().map(|(method, path)| {
             let prefix = match path.split('/').nth(1) {
                 Some("" | "api" | "pd") => "",

@@ -323,6 +323,21 @@ async fn http_shares_the_port_with_grpc() {
     assert_eq!(config["storage"]["api-version"], 2);
 }
 
+#[test]
+fn queries_never_combine_clusters() {
+    let rules = include_str!("../../../../docs/alerts.yml");
+    let dashboard = include_str!("../../../../docs/grafana.json");
+    for query in rules.lines().chain(dashboard.lines()).filter(|line| line.contains("expr")) {
+        // Each part ends with a label list, if it has an aggregation or a join.
+        for part in query.split(')') {
+            let words: Vec<&str> = part.split([' ', '(', ',', '"']).collect();
+            let has_any = |names: &[&str]| names.iter().any(|name| words.contains(name));
+            let drops_labels = has_any(&["sum", "min", "max", "avg", "count", "on"]);
+            assert!(!drops_labels || has_any(&["job", "instance"]), "{query}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn exports_all_metrics_used_by_alerts() {
     use crate::encrypted::{TIMEOUT, TestCa, config};

@@ -1,5 +1,7 @@
 //! Reports and persists the highest IDs and timestamps that a running store has seen.
 
+use std::{sync::atomic::Ordering, time::Duration};
+
 use types::{Seen, TimeStamp};
 
 use super::Storage;
@@ -51,8 +53,20 @@ impl Storage {
             return Ok(());
         }
 
+        let limit = &self.inner().executor().ts_limit;
+        let bound = if limit.is_disk_slow.load(Ordering::Relaxed) {
+            seen::extend_bound(engine, ts)?
+        } else {
+            seen::bound_after_crash(ts)
+        };
         seen::persist_ts(engine, ts)?;
-        self.inner().executor().ts_limit.raise_persisted_bound(seen::bound_after_crash(ts));
+        limit.raise_persisted_bound(bound);
         Ok(())
+    }
+
+    /// Reports the current fsync latency, which decides how far ahead timestamps are reserved.
+    pub fn set_fsync_latency(&self, latency: Duration) {
+        let limit = &self.inner().executor().ts_limit;
+        limit.is_disk_slow.store(latency >= seen::SLOW_FSYNC, Ordering::Relaxed);
     }
 }

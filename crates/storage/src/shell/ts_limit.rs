@@ -7,7 +7,7 @@
 //! timestamp and checks again.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -30,6 +30,7 @@ pub(super) struct TsLimit {
     /// The upper bound on seen timestamps that the store would report after a crash. It is derived
     /// from the last persisted timestamp, and is zero if no timestamp was ever persisted.
     persisted_bound: AtomicU64,
+    pub(super) is_disk_slow: AtomicBool,
 }
 
 impl TsLimit {

@@ -17,7 +17,7 @@ use engine::{
 use raft_log::{RaftLog, RaftLogWriter};
 use raftstore::snapshot::Snapshots;
 use rpc::process::{Process, blocking};
-use runtime::{Fs, sim::SimFs};
+use runtime::{Fs, real::RealFs, sim::SimFs};
 use storage::{StoreIdent, identity};
 use types::{Code, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
@@ -81,7 +81,7 @@ impl StoreData {
 
         let is_persistent = dir.is_some();
         let fs = if is_persistent {
-            fs_with_sync_policy(config, process)
+            disk.wrap(fs_with_sync_policy(config, process))
         } else {
             Arc::new(memory.fs.clone())
         };
@@ -233,8 +233,15 @@ async fn open_engine(
         return Ok((engine, ident, None));
     }
 
+    // RocksDB and the SST writer of older formats bypass `Fs`.
+    if kind == Kind::Lsm && (!has_level || cluster.level >= FeatureLevel::COMPRESSION) {
+        disk.hold_released_space();
+    }
+    // The process's file system waits for a descriptor, but the engine can close an SST instead.
+    let engine_fs = disk.wrap(Arc::new(RealFs));
+
     // Opening the engine can take seconds, because it may have to replay a WAL.
-    let fs = process.fs.clone();
+    let fs = disk.wrap(process.fs.clone());
     let engine_path = path.join("engine");
     let disk = Arc::clone(disk);
     let masters = config.master_keys()?;
@@ -246,7 +253,11 @@ async fn open_engine(
 
         let keys = locked.open_keys()?;
         let options = engine::Options { keyring: keys.keyring().clone(), ..options };
-        Ok::<_, StartError>((locked, keys, engine::open(kind, &engine_path, &options)?))
+        Ok::<_, StartError>((
+            locked,
+            keys,
+            engine::open_on(&engine_fs, kind, &engine_path, &options)?,
+        ))
     })
     .await?;
 

@@ -2,6 +2,10 @@
 //!
 //! The engine needs some free space for itself ([`Engine::headroom`]), because a compaction writes
 //! its output before it deletes its input. [`SpaceLimits`] and [`Reserve`] make the decisions.
+//!
+//! The program that has filled the disk would also take the space that the store releases. Released
+//! space therefore stays in the reserve file and counts as free. The file shrinks only when one of
+//! the store's writes fails, and grows again when the store deletes a file.
 
 use std::{
     io,
@@ -12,7 +16,11 @@ use std::{
 
 use engine::Engine;
 use raftstore::store::DiskSpace;
-use runtime::{Clock, Fs, fs::File};
+use runtime::{
+    Clock, Fs,
+    fs::{File, write_zeros},
+    retry_fs::{Retrying, Supplier},
+};
 use store_control::{Reserve, SpaceLimits};
 use types::sync::Mutex;
 
@@ -25,8 +33,11 @@ const HEADROOM_MAX: u64 = 4 << 30;
 /// The file that holds disk space for emergencies. It contains only zeros.
 const RESERVE_FILE: &str = "RESERVE";
 
-/// The size of one write to the reserve file.
-const CHUNK_BYTES: u64 = 1 << 20;
+/// A failed write gets this much space beyond its size, for the file system's metadata.
+const SUPPLY_EXTRA_BYTES: u64 = 16 << 10;
+
+/// The most space that is taken back at once, because the thread that deleted a file has to wait.
+const REFILL_BYTES_MAX: u64 = 16 << 20;
 
 /// The size of a latency probe's write, which is one page.
 const PROBE_BYTES: usize = 4096;
@@ -38,12 +49,16 @@ pub(crate) struct Disk {
     pub(super) dir: PathBuf,
     /// Never held during I/O, because the Raft thread and the health monitor read it.
     state: Mutex<State>,
+    /// Held while the reserve file changes its size.
+    resizing: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     level: DiskSpace,
     reserve: Reserve,
+    /// The released space that is still in the file, or `None` if the file shrinks at once.
+    held_bytes: Option<u64>,
     is_log_waiting: bool,
     /// The start of the probe in flight.
     probing_since: Option<Duration>,
@@ -53,7 +68,17 @@ struct State {
 
 impl Disk {
     pub(crate) fn new(fs: Arc<dyn Fs>, dir: PathBuf) -> Disk {
-        Disk { fs, dir, state: Mutex::default() }
+        Disk { fs, dir, state: Mutex::default(), resizing: Mutex::default() }
+    }
+
+    /// Keeps released space in the reserve file. All writers must then use [`Disk::wrap`].
+    pub(crate) fn hold_released_space(&self) {
+        self.state.lock().held_bytes = Some(0);
+    }
+
+    /// Returns a file system whose writes can use the released space.
+    pub(crate) fn wrap(self: &Arc<Self>, fs: Arc<dyn Fs>) -> Arc<dyn Fs> {
+        Retrying::<dyn Fs>::new(fs, self.clone())
     }
 
     /// Releases reserved space if the disk has none for the files that every start writes. The
@@ -82,7 +107,8 @@ impl Disk {
 
     /// Releases, restores or grows the reserve, depending on the free space.
     pub(crate) fn adjust_reserve(&self, engine: &dyn Engine) -> io::Result<()> {
-        let (capacity, available) = self.fs.space(&self.dir);
+        self.on_space_freed();
+        let (capacity, available) = self.usable_space();
         if capacity == 0 {
             return Ok(());
         }
@@ -99,7 +125,7 @@ impl Disk {
     /// Checks the free space, and asks the engine to reclaim space while it is low. A disk of
     /// unknown capacity is assumed to have enough space.
     pub(crate) fn check_space(&self, engine: &dyn Engine) -> DiskSpace {
-        let (capacity, available) = self.fs.space(&self.dir);
+        let (capacity, available) = self.usable_space();
         if capacity == 0 {
             return DiskSpace::Sufficient;
         }
@@ -157,22 +183,43 @@ impl Disk {
         now.saturating_sub(self.state.lock().probing_since.unwrap_or(now))
     }
 
-    fn resize_reserve(&self, next: Reserve) -> io::Result<()> {
+    fn usable_space(&self) -> (u64, u64) {
+        let (capacity, available) = self.fs.space(&self.dir);
+        (capacity, available + self.spare_bytes())
+    }
+
+    /// Runs `resize` with the reserve file and its size, and then updates the held space.
+    fn with_file(&self, resize: impl FnOnce(&dyn File, u64) -> io::Result<()>) -> io::Result<()> {
+        let _resizing = self.resizing.lock();
         let file = self.reserve_file()?;
+        let result = resize(&*file, file.len()?);
+
         let bytes = file.len()?;
+        let mut state = self.state.lock();
+        state.held_bytes = state.held_bytes.and(Some(bytes.saturating_sub(state.reserve.bytes)));
+        result
+    }
+
+    fn resize_reserve(&self, next: Reserve) -> io::Result<()> {
+        self.with_file(|file, bytes| self.resize_file(file, bytes, next))
+    }
+
+    fn resize_file(&self, file: &dyn File, bytes: u64, next: Reserve) -> io::Result<()> {
         let path = self.dir.display();
 
         if next.bytes < bytes {
             // Account for the space first, so that it is never mistaken for space for new data.
             self.state.lock().reserve = next;
-            file.set_len(next.bytes)?;
+            if next.released_bytes == 0 || self.state.lock().held_bytes.is_none() {
+                file.set_len(next.bytes)?;
+            }
             if next.released_bytes > 0 {
                 tracing::warn!(%path, bytes = bytes - next.bytes, "released reserved disk space");
             }
             return Ok(());
         }
 
-        if let Err(error) = write_zeros(&*file, bytes, next.bytes) {
+        if let Err(error) = write_zeros(file, bytes, next.bytes) {
             file.set_len(bytes)?;
             return Err(error);
         }
@@ -205,6 +252,41 @@ impl Disk {
     }
 }
 
+impl Supplier for Disk {
+    fn supply(&self, error: &io::Error, bytes: u64) -> bool {
+        if !engine::is_disk_full(error) || self.spare_bytes() == 0 {
+            return false;
+        }
+        let shrunk = self.with_file(|file, len| {
+            file.set_len(len.saturating_sub(self.spare_bytes().min(bytes + SUPPLY_EXTRA_BYTES)))
+        });
+        shrunk.inspect_err(|error| tracing::warn!(%error, "failed to shrink the reserve")).is_ok()
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        self.state.lock().held_bytes.unwrap_or(0)
+    }
+
+    fn on_space_freed(&self) {
+        let missing_bytes = || {
+            let state = self.state.lock();
+            state.held_bytes.map_or(0, |held| state.reserve.released_bytes.saturating_sub(held))
+        };
+        if missing_bytes() == 0 {
+            return;
+        }
+
+        let refilled = self.with_file(|file, len| {
+            write_zeros(file, len, len + missing_bytes().min(REFILL_BYTES_MAX))
+        });
+        if let Err(error) = refilled
+            && !engine::is_disk_full(&error)
+        {
+            tracing::warn!(%error, "failed to refill the reserve");
+        }
+    }
+}
+
 /// Returns the capacity of the disk that holds `path`, and the number of bytes available for data.
 pub(crate) fn space_for_data(path: &Path, engine: &dyn Engine) -> (u64, u64) {
     let (capacity, available) = space(path);
@@ -213,16 +295,6 @@ pub(crate) fn space_for_data(path: &Path, engine: &dyn Engine) -> (u64, u64) {
 
 fn headroom(engine: &dyn Engine, available: u64) -> u64 {
     if available < HEADROOM_MAX { engine.headroom() } else { 0 }
-}
-
-/// Fills a range of `file`. Merely extending the file would leave a hole that takes no space.
-fn write_zeros(file: &dyn File, start: u64, end: u64) -> io::Result<()> {
-    let zeros = vec![0; CHUNK_BYTES as usize];
-    for offset in (start..end).step_by(zeros.len()) {
-        file.write_all_at(&zeros[..CHUNK_BYTES.min(end - offset) as usize], offset)?;
-        file.start_writeback()?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -265,6 +337,26 @@ mod tests {
         assert_eq!(with_capacity(8), (8, DiskSpace::None));
         open(&fs);
         assert_eq!(fs.space(Path::new("/")).1, MIB / 2);
+    }
+
+    #[test]
+    fn growing_foreign_file_does_not_get_the_released_space() {
+        let fs = SimFs::new();
+        let engine = MemoryEngine::new();
+        let disk = Arc::new(open(&fs));
+        disk.hold_released_space();
+        fs.set_capacity(Some(400 * MIB));
+        disk.adjust_reserve(&engine).unwrap();
+
+        let store_fs = disk.wrap(Arc::new(fs.clone()));
+        for _ in 0..3 {
+            fs.set_capacity(Some(fs.used_bytes()));
+            disk.adjust_reserve(&engine).unwrap();
+            fs.set_capacity(Some(fs.used_bytes()));
+            assert_eq!(disk.check_space(&engine), DiskSpace::Low);
+            store_fs.replace(Path::new("/MANIFEST"), &[1; 1000]).unwrap();
+        }
+        assert_eq!(fs.used_bytes(), 48 * MIB);
     }
 
     #[test]

@@ -166,7 +166,7 @@ impl StoreEvents {
             Arc::new(move |region, epoch, kind| raft.admin(region, epoch, kind))
         });
 
-        let is_stopping = Arc::<AtomicBool>::default();
+        let is_stopping = Arc::clone(&context.is_stopping);
         let reporting = reporting(context, storage, &operators, &is_stopping);
         let interval = reporting.store_interval;
         let reregister = Arc::clone(&reporting.reregister);

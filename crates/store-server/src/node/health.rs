@@ -5,18 +5,27 @@
 
 mod log;
 mod metrics;
+mod probes;
 
 use std::{sync::Arc, time::Duration};
 
 use engine::Engine;
-use rpc::{net::listen, process::Process, timer};
+use rpc::{
+    net::{connections::CONNECTIONS, listen},
+    process::Process,
+    timer,
+};
 use runtime::LogLimiter;
 use storage::Storage;
 use store_control::{HealthMonitor, Sample};
 use transport::{Counter, Counters};
-use types::{HealthReport, Histogram, sync::Mutex};
+use types::{
+    HealthReport, Histogram,
+    health::{Problem, ProblemKind},
+    sync::Mutex,
+};
 
-use self::log::HealthLog;
+use self::{log::HealthLog, probes::Attempt};
 use super::disk::Disk;
 use crate::{
     scheduler_client::{SchedulerClient, heartbeats::Heartbeats},
@@ -33,19 +42,28 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug)]
 pub(super) struct Health {
     monitor: Arc<Mutex<HealthMonitor>>,
+    timestamp: Arc<Attempt>,
+    read: Arc<Attempt>,
     /// `None` if the store is not encrypted.
     keys: Option<KeyState>,
 }
 
 impl Health {
     pub(super) fn new(now: Duration, raft_tick: Duration, keys: Option<KeyState>) -> Health {
-        Health { monitor: Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick))), keys }
+        let monitor = Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick)));
+        Health { monitor, timestamp: Arc::default(), read: Arc::default(), keys }
     }
 
     pub(super) fn report(&self) -> HealthReport {
         let mut report = self.monitor.lock().report().clone();
         if let Some(keys) = &self.keys {
             keys.add_to(&mut report);
+        }
+        if CONNECTIONS.statistics().is_near_limit() {
+            report
+                .problems
+                .get_or_insert_default()
+                .push(Problem::new(ProblemKind::ConnectionLimit));
         }
         report
     }
@@ -77,32 +95,36 @@ impl HealthWatcher {
         let watch = async {
             tokio::select! {
                 () = self.keep_sampling() => {}
+                () = self.keep_fetching_timestamps() => {}
                 () = self.keep_probing_scheduler() => {}
                 () = listen::until_draining(self.process.phase()) => {}
             }
             // Shutdown waits for the workers, which may be waiting for disk space.
             self.engine.stop_waiting();
         };
-        tokio::join!(watch, self.maintain_disk());
+        tokio::join!(watch, self.maintain_disk(), self.keep_reading());
     }
 
     async fn keep_sampling(&self) {
         let mut ticks = timer::ticks(INTERVAL);
         let mut log = HealthLog::new(self.storage.ident().store_id);
         let mut fsyncs = Histogram::default();
+        let mut problems = self.health.report().problems;
 
         loop {
             ticks.tick().await;
             let now = self.process.clock.monotonic();
             let sample = self.sample(now, &mut fsyncs);
             let changes = self.health.monitor.lock().observe(now, sample);
-            if changes.is_empty() {
+            let report = self.health.report();
+            self.storage.set_fsync_latency(report.disk_latency);
+            if changes.is_empty() && report.problems == problems {
                 continue;
             }
+            problems.clone_from(&report.problems);
 
             self.storage.raft().avoid_leaders(self.health.monitor.lock().avoids_leaders());
             self.heartbeats.report_store();
-            let report = self.health.report();
             for change in changes {
                 log.record(now, change, &report);
             }
@@ -114,6 +136,8 @@ impl HealthWatcher {
         let mut sample = Sample {
             is_engine_stalled: self.engine.would_block(1),
             is_forwarded: self.scheduler.is_forwarded(),
+            timestamp_wait: self.health.timestamp.age(),
+            read_wait: self.health.read.age(),
             raftstore: self.storage.raft().health(),
             ..Sample::default()
         };

@@ -8,7 +8,8 @@
 //! each hibernated region once. Later probes send no messages.
 //!
 //! Afterwards, the store is ready unless all its regions have lost quorum. One unavailable region
-//! must not take the stores that serve many others out of service.
+//! must not take the stores that serve many others out of service. For the same reason, the
+//! problems in the store's health report count only if they stop this store from serving any region.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,9 +24,12 @@ use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
 };
-use types::{Bytes, KeyRange, PeerRole, Region, StoreId};
+use types::{
+    Bytes, KeyRange, PeerRole, Region, StoreId,
+    health::{Problem, ProblemKind},
+};
 
-use super::replicas;
+use super::{health::Health, replicas};
 use crate::scheduler_client::SchedulerClient;
 
 /// The number of regions that are fetched and checked together.
@@ -45,6 +49,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct Readiness {
     storage: Storage,
     scheduler: SchedulerClient,
+    health: Health,
     probed: Notify,
     /// The reason why the store has not caught up, or `None` once it has.
     lag: watch::Sender<Option<String>>,
@@ -63,19 +68,23 @@ impl ReplicationCheck for Readiness {
             if self.has_lost_all_quorums() {
                 return Err("no region of this store has a leader and a quorum".to_owned());
             }
-            Ok("store has caught up")
+            check_problems(&self.health.report().problems.unwrap_or_default())
         })
     }
 }
 
 impl Readiness {
     /// Creates the check for a store that has just started. The caller must spawn [`Self::run`].
-    pub(super) fn new(storage: Storage, scheduler: SchedulerClient) -> Arc<Readiness> {
+    pub(super) fn new(
+        storage: Storage,
+        scheduler: SchedulerClient,
+        health: Health,
+    ) -> Arc<Readiness> {
         // A store that shares no region with another store cannot have missed any entries.
         let shares_regions =
             storage.raft().views().all().iter().any(|view| view.region.peers.len() > 1);
         let lag = watch::Sender::new(shares_regions.then(|| "checking its replicas".to_owned()));
-        Arc::new(Readiness { storage, scheduler, probed: Notify::new(), lag })
+        Arc::new(Readiness { storage, scheduler, health, probed: Notify::new(), lag })
     }
 
     /// Runs until the store has caught up or the process shuts down.
@@ -166,6 +175,16 @@ impl Readiness {
     }
 }
 
+/// Fails if a problem lies in this store alone, and affects all its regions.
+fn check_problems(problems: &[Problem]) -> CheckResult {
+    for problem in problems {
+        if matches!(problem.kind, ProblemKind::StalledRaftThread | ProblemKind::ReadProbe) {
+            return Err(format!("store has the problem {}", problem.kind.name()));
+        }
+    }
+    Ok("store has caught up")
+}
+
 /// Returns whether the region's voters on reachable stores form a quorum.
 fn has_quorum(region: &Region, unreachable: &[StoreId]) -> bool {
     region.has_quorum(|peer| !unreachable.contains(&peer.store_id))
@@ -176,6 +195,14 @@ mod tests {
     use types::{Peer, PeerId, RegionEpoch, RegionId};
 
     use super::*;
+
+    #[test]
+    fn only_problems_of_the_whole_store_make_it_unready() {
+        for &(kind, name) in ProblemKind::ALL {
+            let is_unready = check_problems(&[Problem::new(kind)]).is_err();
+            assert_eq!(is_unready, ["stalled_raft_thread", "read_probe"].contains(&name), "{name}");
+        }
+    }
 
     #[test]
     fn joint_configuration_needs_both_majorities() {

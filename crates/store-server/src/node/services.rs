@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use transport::{Receiver, StoreTransport};
 use types::{ClusterLevel, limits};
 
-use super::Context;
+use super::{Context, stop_check::StopCheck};
 use crate::{
     kv::{KvService, feedback::Feedback, latency::RpcLatency, reads::Reads, txn::OnMissing},
     node::metrics::{ReadMetrics, StoreHealth, StoreMetrics, TransportMetrics},
@@ -121,6 +121,7 @@ pub(super) fn grpc(
             Arc::clone(&context.wake_gc),
         )),
         verify: VerifyServer::new(VerifyService {
+            stop_check: StopCheck::new(context, storage.clone()),
             storage: storage.clone(),
             level: level.clone(),
             process: Process::clone(process),
@@ -155,7 +156,8 @@ pub(super) fn status(
         Box::new(TransportMetrics(transport.counters())),
     ]);
 
-    let readiness = Readiness::new(storage.clone(), context.scheduler.clone());
+    let readiness =
+        Readiness::new(storage.clone(), context.scheduler.clone(), context.health.clone());
     tasks.spawn(boxed(Arc::clone(&readiness).run(Process::clone(process))));
     let probes = Probes::new(process, metrics, readiness);
     let routes = status::router(probes, settings, storage.clone(), Arc::clone(engine));

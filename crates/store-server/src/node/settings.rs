@@ -58,6 +58,8 @@ pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u6
         (settings.scan_bytes_per_tick as f64 * tick.div_duration_f64(default_tick)) as u64;
 
     settings.resolve_ticks = ticks(config.resolved_ts.advance_ts_interval).into();
+    settings.probe_ticks = ticks(types::health::PROBE_INTERVAL).into();
+    settings.stall_ticks = ticks(types::health::PROGRESS_TIMEOUT).max(1).into();
     settings.stale_ticks = 4 * settings.core.election_ticks;
     settings.apply_bytes_max = bytes(config.memory.apply_backlog());
     settings.inbox_request_bytes_max = bytes(config.memory.writes());

@@ -1,6 +1,7 @@
-//! The `tinykv.internal.Verify` service, which hashes replicas for `tinykv verify`.
+//! The `tinykv.internal.Verify` service, which hashes replicas for `tinykv verify`. It also serves
+//! the [`StopCheck`].
 //!
-//! Each check runs in its own task and never waits for the caller. A stuck caller therefore cannot
+//! Each hash runs in its own task and never waits for the caller. A stuck caller therefore cannot
 //! keep an engine snapshot open.
 
 use std::time::Duration;
@@ -8,8 +9,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use proto::{
     internal::{
-        HashReplicaRequest, HashReplicaResponse, ProposeCheckRequest, ProposeCheckResponse,
-        verify_server::Verify,
+        CheckStopRequest, CheckStopResponse, HashReplicaRequest, HashReplicaResponse,
+        ProposeCheckRequest, ProposeCheckResponse, verify_server::Verify,
     },
     kvrpcpb,
 };
@@ -23,7 +24,9 @@ use tokio::{
 use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::{ClusterLevel, FeatureLevel, KeyRange, key::RangeSet};
 
-use crate::{kv::errors::ErrorResponse, workers::throttle::allow_blocking};
+use crate::{
+    kv::errors::ErrorResponse, node::stop_check::StopCheck, workers::throttle::allow_blocking,
+};
 
 /// The amount of data that is hashed without yielding.
 const STEP_BYTES: u64 = 1 << 20;
@@ -43,11 +46,20 @@ pub(crate) struct VerifyService {
     pub(crate) storage: Storage,
     pub(crate) level: ClusterLevel,
     pub(crate) process: Process,
+    pub(crate) stop_check: StopCheck,
 }
 
 type Progress = watch::Sender<HashReplicaResponse>;
 
 impl Verify for VerifyService {
+    async fn check_stop(
+        &self,
+        request: Request<CheckStopRequest>,
+    ) -> Result<Response<CheckStopResponse>, Status> {
+        let response = self.stop_check.run(request.into_inner()).await;
+        response.map(Response::new).map_err(Status::failed_precondition)
+    }
+
     async fn hash_replica(
         &self,
         request: Request<HashReplicaRequest>,

@@ -305,7 +305,7 @@ fn median(mut latencies: Vec<Duration>) -> Duration {
 async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
     let client = connect(global).await?;
     let clock = RealClock::new();
-    let mut snapshot = status::snapshot(global, &client).await?;
+    let mut snapshot = status::settled_snapshot(global, &client).await?;
     // Move the TLS reports out of `snapshot`. Certificate problems get their own findings, and
     // should not also be listed as cluster problems.
     *tls = std::mem::take(&mut snapshot.tls);

@@ -147,7 +147,8 @@ impl Store {
 
 /// Runs `tinykv status`.
 pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
-    let status = block_on(async { gather(global, &connect(global).await?).await })?;
+    let snapshot = block_on(async { settled_snapshot(global, &connect(global).await?).await })?;
+    let status = Status::new(&snapshot);
     let text = match global.output {
         Format::Json => status.to_json(),
         Format::Table => status.to_text(Format::Table, global.color.stdout()),
@@ -173,6 +174,14 @@ pub(super) async fn snapshot(
     client: &Client,
 ) -> Result<ClusterSnapshot, CliError> {
     Ok(ClusterSnapshot::gather(client, &global.endpoints()).await?)
+}
+
+/// Like [`snapshot`], for commands whose exit code depends on the health.
+pub(super) async fn settled_snapshot(
+    global: &Global,
+    client: &Client,
+) -> Result<ClusterSnapshot, CliError> {
+    Ok(ClusterSnapshot::gather_settled(client, &global.endpoints()).await?)
 }
 
 impl Status {
@@ -404,7 +413,7 @@ mod tests {
             gc: Ok(GcState::default()),
             has_much_txn_data: false,
             tls: Reports::default(),
-            faults: health::Faults::default(),
+            faults: health::Faults { problems: Some(Vec::new()), ..Default::default() },
             backups: health::Backups::default(),
             unread_routes: Vec::new(),
         }
@@ -433,7 +442,8 @@ mod tests {
 
     fn snapshot_with_faults(faults: serde_json::Value) -> ClusterSnapshot {
         let stores = vec![store(1, 0), store(2, 0), store(3, 0)];
-        let faults = serde_json::from_value(faults).unwrap();
+        let mut faults: health::Faults = serde_json::from_value(faults).unwrap();
+        faults.problems.get_or_insert_default();
         ClusterSnapshot { faults, ..make_snapshot(stores, &[region(7, Some(1), &[])]) }
     }
 
@@ -449,7 +459,7 @@ mod tests {
             ("store_link", "partitioned", "! store 2: cannot reach store 3"),
             ("evicted", "evicted", "· store 2: leaders are evicted"),
             ("evicted_manually", "evicted", "tinykv stores allow-leaders 2"),
-            ("of_a_newer_version", "up", "healthy"),
+            ("of_a_newer_version", "up", "! store 2: has the fault"),
         ] {
             let faults = serde_json::json!({ "stores": { "2": {
                 "faults": [fault], "unreachable_stores": [3],
@@ -824,7 +834,29 @@ mod tests {
     }
 
     #[test]
-    fn unread_route_is_a_problem_unless_the_role_denies_it() {
+    fn stalled_lagging_and_unknown_states_are_problems() {
+        let mut snapshot = snapshot_with_faults(serde_json::json!({
+            "stalled_regions": [7],
+            "problems": [
+                { "kind": "leaderless", "store": 1, "region_count": 1, "regions": [7] },
+                { "kind": "from_a_later_release", "store": 2 },
+                { "kind": "no_prober", "store": 3 },
+            ],
+        }));
+        snapshot.regions[0].pending = vec![snapshot.regions[0].region.peers[2]];
+
+        let status = Status::new(&snapshot);
+        let expected = [
+            "store 3: 1 replica still catching up",
+            "store 1: no leader in 1 region (7)",
+            "store 2: from_a_later_release",
+        ];
+        assert_eq!(status.problems, expected);
+        assert_eq!((status.regions.unavailable, status.notes.len()), (1, 1));
+    }
+
+    #[test]
+    fn unread_route_is_a_problem() {
         for is_denied in [false, true] {
             let mut snapshot = snapshot_with_faults(serde_json::json!({}));
             let route =
@@ -834,7 +866,7 @@ mod tests {
             let status = Status::new(&snapshot);
             let text = status.to_text(Format::Table, Style::Plain);
             assert!(text.contains("cannot read the faults: no"), "{text}");
-            assert_eq!(status.healthy, is_denied);
+            assert!(!status.healthy);
         }
     }
 }

@@ -31,6 +31,7 @@ mod local_cluster;
 mod logs;
 mod lost_scheduler;
 mod merges;
+mod ok_to_stop;
 mod operations;
 mod pessimistic_locks;
 mod probes;

@@ -30,6 +30,8 @@ type Procedure = fn(&Section, &mut Site);
 const PROCEDURES: [&[(&str, Procedure)]; 6] = [
     &[
         ("Start and stop nodes", machines::start_and_stop),
+        ("Check whether a node can stop", machines::ok_to_stop),
+        ("Drain a worker", machines::drain_worker),
         ("Check cluster health", machines::check_health),
         ("Alerts", machines::alerts),
         ("Collect a debug bundle", machines::debug_bundle),

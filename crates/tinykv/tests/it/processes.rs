@@ -12,7 +12,7 @@ use proto::{
     pdpb::{self, pd_client::PdClient},
     tikvpb::{batch_commands_request::request::Cmd, tikv_client::TikvClient},
 };
-use rustix::process::Signal;
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use testkit::{
     block_on,
     command::{Running, command, output},
@@ -57,6 +57,41 @@ fn dev_reports_addresses_and_exits_0_on_signal() {
         1,
         "--memory should create no file other than the ready file"
     );
+}
+
+#[test]
+fn leaked_connections_and_a_lack_of_descriptors_do_not_stop_a_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let args: Vec<&str> = ["dev"].into_iter().chain(EPHEMERAL_PORTS).collect();
+    let (mut process, ready) = Running::start(TINYKV, dir.path(), &args);
+    let pid = Pid::from_child(&process.0);
+    let limit_files = |files| {
+        let limit = Rlimit { current: Some(files), maximum: Some(256) };
+        prlimit(Some(pid), Resource::Nofile, limit).unwrap();
+    };
+    let addrs = ["schedulers", "stores", "status"].map(|list| ready[list][0].as_str().unwrap());
+    let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &["-e", addrs[0]]].concat());
+
+    limit_files(256);
+    let connect = |addr| std::net::TcpStream::connect(addr).unwrap();
+    let _leaked: Vec<_> = addrs.into_iter().cycle().take(300).map(connect).collect();
+    process.wait_for("connection limit reached");
+    let reports_both = |status: &String| status.matches("at its connection limit").count() >= 2;
+    eventually_blocking("status reports the limit", || run(&["status"]).1, reports_both);
+
+    // A new client gets in. Its second write can only be flushed after the descriptors have run out.
+    block_on(async {
+        let options = client::Options { connections_per_store: 1, ..Default::default() };
+        let connected = client::Client::connect([addrs[0]], options);
+        let raw = connected.await.unwrap().raw();
+        raw.put("a", "1").await.unwrap();
+        limit_files(3);
+        raw.put("a", "2").await.unwrap();
+    });
+    process.signal(Signal::TERM);
+    process.wait_for("waiting for a file descriptor");
+    limit_files(256);
+    assert_eq!(process.exit_code(), 0);
 }
 
 async fn channel(addr: &serde_json::Value) -> tonic::transport::Channel {

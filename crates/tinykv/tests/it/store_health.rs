@@ -31,6 +31,11 @@ pub(crate) async fn wait_for_metric(cluster: &Cluster, text: &str) {
 
 /// Writes the key `cold`, and flips a bit of its value in an SST of the first store.
 pub(crate) async fn corrupt_first_store(cluster: &Cluster, dir: &Path) {
+    crash_and_corrupt_first_store(cluster, dir).await;
+    cluster.faults().restart(Node::Store(1)).await.unwrap();
+}
+
+pub(crate) async fn crash_and_corrupt_first_store(cluster: &Cluster, dir: &Path) {
     let mut rng = runtime::Rng::new(1);
     let value: Vec<u8> = (0..256).flat_map(|_| rng.u64().to_be_bytes()).collect();
     cluster.faults().transfer_leader("cold", Node::Store(1)).await.unwrap();
@@ -39,7 +44,6 @@ pub(crate) async fn corrupt_first_store(cluster: &Cluster, dir: &Path) {
 
     cluster.faults().crash(Node::Store(1)).await.unwrap();
     assert!(flip_bit(&dir.join("store-1/engine"), &value[1000..1016]));
-    cluster.faults().restart(Node::Store(1)).await.unwrap();
 }
 
 /// Flips a bit of `pattern` in every file under `path`. Returns whether any file had the pattern.
@@ -157,8 +161,14 @@ async fn errors_name_the_corruption_of_a_sole_replica() {
     let call = CallOptions { timeout: Duration::from_millis(500), ..CallOptions::default() };
     let client =
         Client::connect(cluster.endpoints(), Options { call, ..Options::default() }).await.unwrap();
-    let code = async || client.raw().get("cold").await.unwrap_err().code();
-    eventually("the error names the corruption", code, |code| *code == Code::Corrupt).await;
+    let is_permanent =
+        |error: &client::Error| error.code() == Code::Corrupt && !error.is_retryable();
+    let get = async || client.raw().get("cold").await.unwrap_err();
+    eventually("a read names the corruption", get, is_permanent).await;
+    let export = async || client.export_raw(types::KeyRange::all()).await?.next().await;
+    eventually("an export names it", export, |part| part.as_ref().is_err_and(is_permanent))
+        .await
+        .unwrap_err();
     wait_for_metric(&cluster, "\"corrupt\"} 1").await;
     cluster.shutdown().await.unwrap();
 

@@ -5,8 +5,14 @@
 //! stores' responses. Sometimes a client deliberately uses an outdated route, so that its request
 //! has a stale epoch or reaches a follower. A response that arrives after the timeout is still
 //! recorded in the history. An operation that never gets a response stays indeterminate.
+//!
+//! These clients move on after a failure, so their failures do not show an outage. One more client,
+//! the *canary*, repeats a failed operation until it succeeds.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use check::history::{Action as HistoryAction, History, Observation, Operation};
 use raftstore::store::{Request, RequestKind, Token};
@@ -24,11 +30,30 @@ use crate::{
     checker::Verdict,
     counts::{count, count_by},
     rng::{index, pick},
-    world::network::exponential,
+    world::{Time, network::exponential},
 };
 
 /// The number of outdated routes that a client keeps for deliberate reuse.
 const STALE_ROUTES_MAX: usize = 16;
+
+/// The index of the canary, and its think time in microseconds.
+const CANARY: usize = 0;
+const CANARY_THINK_TIME: Time = 500_000;
+
+/// What a request asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Target {
+    pub(super) key: usize,
+    pub(super) access: Access,
+}
+
+/// The kinds of request that can fail independently. A nearly full store still accepts deletes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    Read,
+    Put,
+    Delete,
+}
 
 /// A cached region and its presumed leader.
 #[derive(Clone, Debug)]
@@ -41,6 +66,8 @@ struct Route {
 #[derive(Clone, Debug)]
 struct Pending {
     client_index: usize,
+    target: Target,
+    sent_at: Time,
     region: Region,
     op: PendingOp,
 }
@@ -84,8 +111,15 @@ pub(super) struct Clients {
     last_value: u64,
     logical_clock: u64,
     acknowledged_writes: u64,
-    /// Keys that the liveness check has yet to complete, each with its `(written, read)` flags.
-    required_keys: BTreeMap<usize, (bool, bool)>,
+    /// Keys that the liveness check has yet to complete, each with its next access.
+    required_keys: BTreeMap<usize, Access>,
+    /// Requests from before this time do not complete a required key.
+    required_since: Time,
+    /// The operation that the canary repeats.
+    pub(super) suspect: Option<Target>,
+    /// Whether the clients send only required operations, and those only to the presumed leader. A
+    /// request to a follower would wake a hibernated region, and so hide the loss of its leader.
+    pub(super) is_quiet: bool,
     is_stopped: bool,
 }
 
@@ -103,12 +137,15 @@ impl Clients {
             names: (0..options.keys).map(name).collect(),
             histories: vec![History::default(); options.keys],
             likely_values: vec![0; options.keys],
-            clients: (0..options.clients).map(|_| Client::default()).collect(),
+            clients: (0..=options.clients).map(|_| Client::default()).collect(),
             pending: BTreeMap::new(),
             last_value: 0,
             logical_clock: 0,
             acknowledged_writes: 0,
             required_keys: BTreeMap::new(),
+            required_since: 0,
+            suspect: None,
+            is_quiet: false,
             is_stopped: false,
         }
     }
@@ -139,9 +176,15 @@ impl Clients {
         self.is_stopped = true;
     }
 
-    /// Requires each of `keys` to be written and read at least once from now on.
-    pub(super) fn require_keys(&mut self, keys: impl Iterator<Item = usize>) {
-        self.required_keys = keys.map(|key| (key, (false, false))).collect();
+    /// Requires the access `first` to each of `keys`. A write must be followed by a read.
+    pub(super) fn require_keys(
+        &mut self,
+        keys: impl Iterator<Item = usize>,
+        first: Access,
+        now: Time,
+    ) {
+        self.required_since = now;
+        self.required_keys = keys.map(|key| (key, first)).collect();
     }
 
     /// Returns the number of required keys that have not been both written and read yet.
@@ -149,12 +192,15 @@ impl Clients {
         self.required_keys.len()
     }
 
-    /// Returns the first outstanding required key with its `(written, read)` flags.
-    pub(super) fn first_outstanding_key(&self) -> Option<(Bytes, (bool, bool))> {
-        self.required_keys.iter().next().map(|(key, done)| (self.names[*key].clone(), *done))
+    /// Returns the first outstanding required operation.
+    pub(super) fn first_outstanding_key(&self) -> Option<Target> {
+        self.required_keys.iter().next().map(|(&key, &access)| Target { key, access })
     }
 
     fn schedule_next(&mut self, world: &mut World, client_index: usize) {
+        if client_index == CANARY {
+            return world.schedule(CANARY_THINK_TIME, Action::Client(CANARY));
+        }
         let mean = if self.required_keys.is_empty() {
             self.options.think_time
         } else {
@@ -173,45 +219,60 @@ impl Clients {
             return;
         }
 
-        let (key, wants_read) = self.pick_key(client_index);
-        let Some(name) = self.names.get(key).cloned() else {
+        let Some(target) = self.pick_target(client_index).filter(|it| it.key < self.names.len())
+        else {
             self.clients[client_index].scan = None;
             return self.schedule_next(world, client_index);
         };
-        let Some(route) = self.route(world, client_index, &name) else {
+        let Some(route) = self.route(world, client_index, &self.names[target.key].clone()) else {
+            let now = world.now();
+            self.on_failure(world, target, now);
             return self.schedule_next(world, client_index);
         };
 
-        if wants_read {
-            self.read(world, client_index, key, route);
+        if target.access == Access::Read {
+            self.read(world, client_index, target, route);
         } else {
-            self.write(world, client_index, key, route);
+            self.write(world, client_index, target, route);
         }
     }
 
-    /// Returns the index of a client's next key, and whether to read the key rather than write it.
-    fn pick_key(&mut self, client_index: usize) -> (usize, bool) {
-        // Required keys take precedence over a scan. Each is written first, and then read.
+    /// Returns a client's next operation, if it has one.
+    fn pick_target(&mut self, client_index: usize) -> Option<Target> {
+        if client_index == CANARY {
+            return self.suspect;
+        }
+
+        // Required keys take precedence over a scan.
         if !self.required_keys.is_empty() {
             self.clients[client_index].scan = None;
             let at = index(&mut self.rng, self.required_keys.len());
-            let (key, (written, _)) = self
-                .required_keys
-                .iter()
-                .nth(at)
-                .expect("index should be within the required keys");
-            return (*key, *written);
+            return self.required_keys.iter().nth(at).map(|(&key, &access)| Target { key, access });
+        }
+        if self.is_quiet {
+            return None;
+        }
+        if let Some(range) = &self.clients[client_index].scan {
+            let key = self.names.partition_point(|name| *name < range.start);
+            return Some(Target { key, access: Access::Read });
         }
 
-        match &self.clients[client_index].scan {
-            Some(range) => (self.names.partition_point(|name| *name < range.start), true),
-            None => (index(&mut self.rng, self.names.len()), self.rng.chance(0.45)),
-        }
+        let access = match self.rng.range(0..9) {
+            0..4 => Access::Read,
+            4..8 => Access::Put,
+            _ => Access::Delete,
+        };
+        Some(Target { key: index(&mut self.rng, self.names.len()), access })
+    }
+
+    /// Returns true with the given probability, unless the client must send plain requests.
+    fn varies(&mut self, client_index: usize, probability: f64) -> bool {
+        client_index != CANARY && !self.is_quiet && self.rng.chance(probability)
     }
 
     /// Returns a route for `key` from the client's cache, or from the scheduler on a cache miss.
     fn route(&mut self, world: &World, client_index: usize, key: &Bytes) -> Option<Route> {
-        let stale = self.rng.chance(self.options.stale_routes);
+        let stale = self.varies(client_index, self.options.stale_routes);
         let client = &mut self.clients[client_index];
         if stale {
             let old: Vec<&Route> = client
@@ -253,14 +314,14 @@ impl Clients {
         client.keep_stale_route(replaced);
     }
 
-    fn write(&mut self, world: &mut World, client_index: usize, key: usize, route: Route) {
+    fn write(&mut self, world: &mut World, client_index: usize, target: Target, route: Route) {
+        let key = target.key;
         self.last_value += 1;
         let value = self.last_value;
         let last = Some(self.likely_values[key]).filter(|value| *value > 0);
-        let (action, command) = match self.rng.range(0..10) {
-            // A required key needs new data, because a nearly full store still accepts deletes.
-            0 | 1 if self.required_keys.is_empty() => (HistoryAction::Delete, Command::Delete),
-            2..5 => {
+        let (action, command) = match target.access {
+            Access::Delete => (HistoryAction::Delete, Command::Delete),
+            _ if self.rng.chance(0.35) => {
                 let expected = if self.rng.chance(0.8) { last } else { None };
                 let new = value;
                 (HistoryAction::Swap { expected, new }, Command::Swap { expected, new })
@@ -287,15 +348,17 @@ impl Clients {
             is_urgent,
         };
         let region = route.region.clone();
-        let pending = Pending { client_index, region, op: PendingOp::Write { key, operation } };
+        let op = PendingOp::Write { key, operation };
+        let pending = Pending { client_index, target, sent_at: world.now(), region, op };
         self.send(world, route, kind, None, pending);
     }
 
-    fn read(&mut self, world: &mut World, client_index: usize, key: usize, route: Route) {
+    fn read(&mut self, world: &mut World, client_index: usize, target: Target, route: Route) {
+        let key = target.key;
         let first = self.names[key].clone();
         if self.clients[client_index].scan.is_none()
             && self.required_keys.is_empty()
-            && self.rng.chance(0.15)
+            && self.varies(client_index, 0.15)
         {
             let width = 1 + index(&mut self.rng, 20);
             let end = self.names.get(key + width).cloned().unwrap_or_default();
@@ -313,11 +376,11 @@ impl Clients {
             .map(|key| (key, self.histories[key].begin(HistoryAction::Read, begin)))
             .collect();
 
-        let replica_read = self.rng.chance(self.options.follower_reads);
+        let replica_read = self.varies(client_index, self.options.follower_reads);
         let region = route.region.clone();
         let end = range.end.clone();
         let op = PendingOp::Read { keys, end, is_follower_read: replica_read };
-        let pending = Pending { client_index, region, op };
+        let pending = Pending { client_index, target, sent_at: world.now(), region, op };
         let kind = RequestKind::Read { replica_read };
         self.send(world, route, kind, Some(range), pending);
     }
@@ -333,7 +396,7 @@ impl Clients {
         let client_index = pending.client_index;
         let token = world.harness.token();
         let is_replica_read = matches!(kind, RequestKind::Read { replica_read: true });
-        let any_peer = self.rng.chance(0.04) || is_replica_read;
+        let any_peer = self.varies(client_index, 0.04) || is_replica_read;
         let members: Vec<StoreId> = route.region.peers.iter().map(|peer| peer.store_id).collect();
         let store = match route.leader {
             Some(leader) if !any_peer => leader.store_id,
@@ -363,8 +426,33 @@ impl Clients {
             if let Some(pending) = self.pending.get(&token) {
                 let old = client.routes.remove(&pending.region.range.start);
                 client.keep_stale_route(old);
+                self.on_failure(world, pending.target, pending.sent_at);
             }
             self.schedule_next(world, client_index);
+        }
+    }
+
+    /// Gives a failed operation to the canary if it is free, and records the failures of its operation.
+    fn on_failure(&mut self, world: &mut World, target: Target, sent_at: Time) {
+        if *self.suspect.get_or_insert(target) == target {
+            let [sent_at, now] = [sent_at, world.now()].map(Duration::from_micros);
+            if let Err(violation) = world.harness.health.on_failure(target, sent_at, now) {
+                world.harness.checker.fail(violation.property, violation.details);
+            }
+        }
+    }
+
+    /// Records a success. A late response counts too, because the timeouts are unrealistically short.
+    fn on_success(&mut self, world: &mut World, target: Target, sent_at: Time) {
+        world.harness.health.on_success(&target);
+        self.suspect.take_if(|suspect| *suspect == target);
+        if sent_at >= self.required_since
+            && self.required_keys.get(&target.key) == Some(&target.access)
+        {
+            match target.access {
+                Access::Read => self.required_keys.remove(&target.key),
+                Access::Put | Access::Delete => self.required_keys.insert(target.key, Access::Read),
+            };
         }
     }
 
@@ -374,6 +462,11 @@ impl Clients {
         let end = self.next_time();
         let client_index = pending.client_index;
         self.record(world, &pending, outcome, end);
+        if matches!(outcome, Outcome::Error(_) | Outcome::Undelivered) {
+            self.on_failure(world, pending.target, pending.sent_at);
+        } else {
+            self.on_success(world, pending.target, pending.sent_at);
+        }
 
         if let Outcome::Error(error) = outcome {
             self.on_region_error(client_index, &pending.region, error);
@@ -408,7 +501,6 @@ impl Clients {
                 self.histories[*key].completed(*operation, end, Observation::Equals(before));
                 count("writes_acknowledged");
                 self.acknowledged_writes += 1;
-                self.record_progress(*key, |done| done.0 = true);
                 if let Some(value) = before {
                     self.likely_values[*key] = value;
                 }
@@ -433,7 +525,6 @@ impl Clients {
                         found.next_if(|(at, _)| at == name).map(|(_, value)| decode_value(value));
                     self.histories[*key].completed(*operation, end, Observation::Equals(value));
                     self.likely_values[*key] = value.unwrap_or(0);
-                    self.record_progress(*key, |done| done.1 = true);
                 }
 
                 if let Some((key, _)) = found.next() {
@@ -459,15 +550,6 @@ impl Clients {
                     .harness
                     .checker
                     .fail("response matches request", format!("{pending:?}: {outcome:?}"));
-            }
-        }
-    }
-
-    fn record_progress(&mut self, key: usize, update: impl FnOnce(&mut (bool, bool))) {
-        if let Some(done) = self.required_keys.get_mut(&key) {
-            update(done);
-            if *done == (true, true) {
-                self.required_keys.remove(&key);
             }
         }
     }

@@ -31,7 +31,7 @@ impl Simulation for Feeds {
     }
 
     fn required(settings: Settings) -> &'static [Required] {
-        let is_liveness = settings.sickness.is_some() || settings.mode == Some(Mode::Liveness);
+        let is_liveness = settings.selects_fault() || settings.mode == Some(Mode::Liveness);
         if is_liveness { &[] } else { Self::REQUIRED }
     }
 
@@ -62,7 +62,7 @@ impl Options {
 
         // A run with a full disk has values of 1 KiB. The disk bound of the healthy stores allows for
         // 64 KiB of live data, along with its old versions and the SSTs that await deletion.
-        if self.sickness == Some(Sickness::Full) {
+        if self.sickness.is_some_and(|fault| fault.kind == Sickness::Full) {
             self.keys = 60;
         }
         if self.sickness.is_none() {

@@ -6,12 +6,14 @@ use std::{
     ops::Range,
 };
 
+use check::health::HealthChecker;
 use raftstore::store::Token;
 use runtime::Rng;
 use scheduler::{Error, JoinRequest};
 use types::{Bytes, KeyRange, Region, RegionError, StoreId, TimeStamp};
 
 use super::{
+    clients::Target,
     invariants::Checker,
     lsm::Violations,
     machine::Disks,
@@ -71,6 +73,10 @@ pub(super) struct Harness {
     /// A saved copy of the scheduler's disk, as (time of the copy, disk).
     pub(super) saved_scheduler_disk: Option<(Time, Disks)>,
     pub(super) checker: Checker,
+    pub(super) health: HealthChecker<Target>,
+    /// The start of the latest `World::probe_timestamp` that has succeeded.
+    pub(super) timestamp_served_at: Time,
+    pub(super) tso_may_lag_until: Time,
     pub(super) engine_violations: Violations,
     /// Decides when a store handles several messages in one batch. `None` disables batching.
     pub(super) batching: Option<Rng>,
@@ -111,6 +117,9 @@ impl Harness {
             persisted_timestamps: BTreeMap::new(),
             saved_scheduler_disk: None,
             checker: Checker::default(),
+            health: HealthChecker::default(),
+            timestamp_served_at: 0,
+            tso_may_lag_until: 0,
             engine_violations: Violations::default(),
             batching: Some(root.stream("mail")).filter(|rng| rng.clone().chance(0.3)),
             responses: Vec::new(),

@@ -74,6 +74,8 @@ pub(super) struct Checker {
     /// The current scheduler leader's first timestamp, as (leader process, leader's clock reading,
     /// timestamp).
     first_timestamp: Option<(ProcessId, Duration, TimeStamp)>,
+    /// How far timestamps may lag, because a scheduler's disk has recently been slow.
+    pub(super) tso_lag_max: Duration,
     /// All IDs that the scheduler has issued.
     ids: BTreeSet<u64>,
 }
@@ -132,7 +134,7 @@ impl Checker {
         let advanced = timestamp.physical_ms().saturating_sub(first.physical_ms());
         let advanced = Duration::from_millis(advanced);
         let time = now.saturating_sub(since);
-        let has_stalled = advanced + TSO_STALL_MAX < time * 9 / 10;
+        let has_stalled = advanced + TSO_STALL_MAX + self.tso_lag_max < time * 9 / 10;
         let has_jumped = advanced > time * 11 / 10 + TSO_JUMP_MAX;
         if has_stalled || has_jumped {
             let details =

@@ -1,22 +1,28 @@
-//! Checks that the cluster stays available while a minority of its stores stays sick.
+//! Checks that the cluster provides the promised [`Service`] while machines stay sick.
 //!
 //! Random faults heal, and so hide any outage that lasts only as long as its fault. Here nothing
 //! heals until the checks have passed. The idea is that of TigerBeetle's liveness mode.
 //!
-//! The clients work in rounds, each of which writes and reads a key in every region. The checks
-//! use responses, files, Raft state and the driver's queues, and ignore the stores' health reports.
+//! The clients work in rounds, each of which writes and reads a key in every region and fetches a
+//! timestamp. The checks use responses, files, Raft state and the driver's queues, and ignore the
+//! stores' health reports.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use runtime::Rng;
 use types::{Bytes, RegionId};
 
-use super::{clients::Clients, sickness::SPACE_LIMITS, txn::Txns, world::World};
+use super::{
+    clients::{Access, Clients, Target},
+    sickness::{LastingFault, SPACE_LIMITS, Service},
+    txn::Txns,
+    world::World,
+};
 use crate::{
     checker::{Verdict, Violation},
-    counts::count,
+    counts::{count, count_by},
     rng::{index, pick},
-    runner::Sickness,
+    runner::{Scope, Sickness},
     swarm::SECOND,
     world::{MachineId, Time},
 };
@@ -44,11 +50,17 @@ const QUEUE_BOUND: u64 = 3 * APPLY_BYTES_MAX;
 /// The number of writes that the cluster must serve. Their entries exceed [`LOG_BOUND`] by half.
 const WRITES_MIN: u64 = 280;
 
+/// The interval between rounds once those writes are done.
+const QUIET_ROUND_INTERVAL: Time = SECOND;
+
 /// The time within which a round must finish. It allows for evicting a slow leader.
 const ROUND_TIMEOUT: Time = 30 * SECOND;
 
 /// The same limit once the cluster has settled. It allows for several failed elections.
 const SETTLED_ROUND_TIMEOUT: Time = 15 * SECOND;
+
+/// The same limit if a majority is slow. Two elections and a transaction take about 30 fsyncs.
+const SLOW_ROUND_TIMEOUT: Time = 90 * SECOND;
 
 /// The time within which sick stores must lose their leaders, and corrupt replicas be rebuilt.
 const REACTION_TIMEOUT: Time = 60 * SECOND;
@@ -62,7 +74,7 @@ const CORRUPTION_PROBABILITY: f64 = 0.3;
 
 /// The state of the phase with sick stores.
 pub(super) struct Liveness {
-    sickness: Sickness,
+    fault: LastingFault,
     sick: Vec<MachineId>,
     rng: Rng,
     started_at: Time,
@@ -70,6 +82,9 @@ pub(super) struct Liveness {
     /// The number of acknowledged writes at which the phase may end.
     writes_goal: u64,
     round_started_at: Time,
+    longest_round: Time,
+    /// The number of elections before the fault.
+    elections: u64,
     /// The last time at which a sick store led a region, or a replica was corrupt.
     unsettled_at: Time,
     /// The start of the round of transactions, which runs once the cluster has settled.
@@ -90,27 +105,47 @@ impl Liveness {
     /// Makes the machines in `sick` sick.
     pub(super) fn start(
         world: &mut World,
-        clients: &Clients,
-        sickness: Sickness,
+        clients: &mut Clients,
+        fault: LastingFault,
         sick: Vec<MachineId>,
         mut rng: Rng,
     ) -> Liveness {
-        for &machine in &sick {
-            world.make_sick(machine, sickness, &mut rng);
-        }
+        let writes = match (fault.scope, fault.kind) {
+            _ if fault.is_drill => 0,
+            (Scope::Minority | Scope::Zone, _) => WRITES_MIN,
+            (_, Sickness::ThrottledDisk) => WRITES_MIN / 4,
+            _ => 0,
+        };
         let now = world.now();
-        Liveness {
-            sickness,
+        // Only a restart makes a slow cluster hold elections.
+        let wants_restart = fault.service() == Service::Slow || rng.chance(0.4);
+        let restarts = wants_restart && fault.allows_restart() && !fault.is_drill;
+        let mut liveness = Liveness {
+            fault,
             sick,
-            restart_at: rng.chance(0.4).then(|| now + rng.range(0..15 * SECOND)),
+            restart_at: restarts.then(|| now + rng.range(0..15 * SECOND)),
             rng,
             started_at: now,
-            writes_goal: clients.acknowledged_writes() + WRITES_MIN,
+            writes_goal: clients.acknowledged_writes() + writes,
             round_started_at: now,
+            longest_round: 0,
+            elections: world.harness.checker.elections(),
             unsettled_at: now,
             txns_started_at: None,
             stalled_since: BTreeMap::new(),
+        };
+
+        clients.is_quiet = true;
+        if fault.service() != Service::Suspended {
+            liveness.start_round(world, clients);
         }
+        if fault.is_harmless() {
+            world.harness.health.on_repaired(Duration::from_micros(now));
+        }
+        for &machine in &liveness.sick {
+            world.make_sick(machine, fault, &mut liveness.rng);
+        }
+        liveness
     }
 
     /// Runs all checks, and starts the next round if it is due. Returns true if the phase is over.
@@ -127,7 +162,24 @@ impl Liveness {
         for machine in 0..world.harness.stores.len() {
             self.check_resources(world, machine)?;
         }
-        if self.sickness == Sickness::HungDisk {
+
+        // The canary tries what the fault prevents, which puts the health verdict to the test.
+        let service = self.fault.service();
+        if matches!(service, Service::Suspended | Service::NoNewData) {
+            let access = if self.fault.loses_data() { Access::Read } else { Access::Put };
+            clients.suspect.get_or_insert(Target { key: 0, access });
+        }
+        let ends_at = self.started_at + self.fault.duration();
+        if service == Service::Suspended && self.round_started_at < ends_at {
+            if now >= ends_at {
+                world.cure();
+                self.start_round(world, clients);
+                self.unsettled_at = now;
+            }
+            return Ok(now >= ends_at && self.fault.loses_data());
+        }
+
+        if self.fault.kind == Sickness::HungDisk && service == Service::Full {
             for machine in self.sick.clone() {
                 self.check_stalled_leaders(world, machine)?;
             }
@@ -139,45 +191,72 @@ impl Liveness {
                 return Err(self.violation(world, property, &details));
             }
         }
-        if clients.outstanding_keys() > 0 {
+        let awaits_timestamp = world.harness.timestamp_served_at < self.round_started_at;
+        if awaits_timestamp {
+            world.probe_timestamp();
+        }
+        if awaits_timestamp || clients.outstanding_keys() > 0 {
+            self.longest_round = self.longest_round.max(now - self.round_started_at);
             return Ok(false);
         }
 
-        count("liveness_rounds");
+        let has_written = clients.acknowledged_writes() >= self.writes_goal;
         if now >= self.unsettled_at + SETTLED_MIN {
-            if self.txns_started_at.is_none() {
+            if self.txns_started_at.is_none() && service != Service::NoNewData {
+                if service == Service::Slow {
+                    txns.extend_timeouts(10 * SECOND);
+                }
                 self.txns_started_at = Some(now);
                 txns.require_progress(world);
             }
-            if clients.acknowledged_writes() >= self.writes_goal
+            if has_written
+                && self.round_started_at >= ends_at
                 && txns.outstanding_keys().is_empty()
                 && txns.lagging_feed().is_none()
             {
+                count_by("sick_pause_ms", self.longest_round / 1_000);
+                count_by("sick_reaction_ms", (self.unsettled_at - self.started_at) / 1_000);
+                count_by("sick_elections", world.harness.checker.elections() - self.elections);
                 return Ok(true);
             }
         }
-        self.start_round(world, clients);
+
+        clients.is_quiet = has_written;
+        if !has_written || now >= self.round_started_at + QUIET_ROUND_INTERVAL {
+            self.start_round(world, clients);
+        }
         Ok(false)
     }
 
-    /// Requires a write and a read of a random key in each region.
-    fn start_round(&mut self, world: &World, clients: &mut Clients) {
+    /// Requires a timestamp, and a write and a read of a random key in each region.
+    fn start_round(&mut self, world: &mut World, clients: &mut Clients) {
+        count("liveness_rounds");
         let names = clients.names();
         let mut keys = Vec::new();
-        for known in world.scheduler_regions() {
-            let is_inside = |key: &usize| known.region.range.contains(&names[*key]);
+        // The scheduler may have no leader.
+        let replicas = world.stores().flat_map(|(_, _, process)| process.store.regions());
+        let regions: BTreeMap<_, _> = replicas.map(|region| (region.id, region)).collect();
+        for region in regions.values() {
+            let is_inside = |key: &usize| region.range.contains(&names[*key]);
             let inside: Vec<usize> = (0..names.len()).filter(is_inside).collect();
             if !inside.is_empty() {
                 keys.push(*pick(&mut self.rng, &inside));
             }
         }
-        clients.require_keys(keys.into_iter());
+
+        let first = match self.fault.service() {
+            _ if self.fault.starts_idle && world.now() == self.started_at => Access::Read,
+            Service::NoNewData => Access::Delete,
+            _ => Access::Put,
+        };
+        clients.require_keys(keys.into_iter(), first, world.now());
+        world.probe_timestamp();
         self.round_started_at = world.now();
     }
 
     fn corrupt(&mut self, world: &mut World) {
-        let machine = match self.sickness {
-            Sickness::Corrupt => *pick(&mut self.rng, &self.sick),
+        let machine = match self.fault.kind {
+            Sickness::Corrupt if !self.fault.loses_data() => *pick(&mut self.rng, &self.sick),
             Sickness::CorruptSeveral => index(&mut self.rng, world.harness.stores.len()),
             _ => return,
         };
@@ -192,17 +271,18 @@ impl Liveness {
     fn refill_disks(&self, world: &mut World) {
         for &machine in &self.sick {
             let disk = world.disk_mut(machine);
+            if disk.files.is_space_limited() {
+                disk.files.set_free_space(Some(0));
+            }
             if disk.free_space().is_some_and(|free| free > SPACE_LIMITS.low_bytes) {
                 disk.set_free_space(SPACE_LIMITS.low_bytes * 3 / 4);
             }
         }
     }
 
-    /// Sometimes restarts a sick store, which must then replay its log within the same bounds.
+    /// Sometimes restarts a sick machine, which must then replay its log within the same bounds.
     fn restart(&mut self, world: &mut World) {
-        if self.sickness.allows_restart()
-            && self.restart_at.take_if(|time| world.now() >= *time).is_some()
-        {
+        if self.restart_at.take_if(|time| world.now() >= *time).is_some() {
             count("sick_stores_restarted");
             let machine = *pick(&mut self.rng, &self.sick);
             world.crash(machine);
@@ -257,7 +337,15 @@ impl Liveness {
             }
 
             let leader = StalledLeader { region, term: status.term, persisted: status.persisted };
-            let since = *self.stalled_since.entry(leader).or_insert(world.now());
+
+            // A leader steps down only for faster followers, and one may still be catching up.
+            let mut healthy = world
+                .stores()
+                .filter(|it| !self.sick.contains(&it.0))
+                .filter_map(|it| it.2.store.raft_status(region));
+            let is_lagging = healthy.any(|follower| follower.persisted < status.persisted);
+            let grace = if is_lagging { ROUND_TIMEOUT } else { 0 };
+            let since = *self.stalled_since.entry(leader).or_insert(world.now() + grace);
             if world.now() > since + timeout {
                 let details = format!(
                     "m{machine} leads region {region}, and has not persisted entry {} for {} ms",
@@ -271,12 +359,17 @@ impl Liveness {
     }
 
     fn check_requests(&self, world: &World, clients: &Clients, txns: &Txns) -> Verdict {
-        let is_overdue = |started_at| world.now() > started_at + ROUND_TIMEOUT;
+        let is_slow = self.fault.service() == Service::Slow;
+        let timeout = if is_slow { SLOW_ROUND_TIMEOUT } else { ROUND_TIMEOUT };
+        let is_overdue = |started_at| world.now() > started_at + timeout;
         let settled_deadline = self.round_started_at.max(self.unsettled_at) + SETTLED_ROUND_TIMEOUT;
-        let details = if (is_overdue(self.round_started_at) || world.now() > settled_deadline)
-            && let Some((key, (is_written, _))) = clients.first_outstanding_key()
-        {
-            format!("{key:?} cannot be {}", if is_written { "read" } else { "written" })
+        let is_round_overdue =
+            is_overdue(self.round_started_at) || (!is_slow && world.now() > settled_deadline);
+
+        let details = if is_round_overdue && let Some(target) = clients.first_outstanding_key() {
+            format!("{target:?} fails")
+        } else if is_round_overdue && world.harness.timestamp_served_at < self.round_started_at {
+            "the scheduler issues no timestamp".to_owned()
         } else if self.txns_started_at.is_some_and(is_overdue)
             && let Some(key) = txns.outstanding_keys().first()
         {
@@ -297,8 +390,23 @@ impl Liveness {
         if let Some(machine) = world.corrupt_machines().find(|&machine| !self.is_down(machine)) {
             return Some(("corrupt replicas are rebuilt", format!("m{machine} has corrupt data")));
         }
-        if !self.sickness.loses_leaders() {
+        if !self.fault.loses_leaders() {
             return None;
+        }
+        let scheduler = world.harness.scheduler();
+        if self.fault.kind == Sickness::SlowNetwork && self.sick.contains(&scheduler) {
+            return Some(("a distant scheduler stops leading", format!("m{scheduler} leads")));
+        }
+
+        // Outside drills, the phase before this one checks the replacement.
+        let stores = &world.harness.stores;
+        if self.fault.is_drill
+            && (self.fault.kind, self.fault.scope) == (Sickness::Down, Scope::Minority)
+            && stores.len() > world.harness.options.replicas
+            && let Some((_, region)) =
+                world.regions().values().find(|it| it.1.peer_on(stores[self.sick[0]]).is_some())
+        {
+            return Some(("lost replicas are replaced", format!("{region:?} keeps its replica")));
         }
 
         // An idle region does not notice that its leader is cut off, until a request arrives.
@@ -309,16 +417,17 @@ impl Liveness {
     }
 
     fn is_down(&self, machine: MachineId) -> bool {
-        self.sickness == Sickness::Down && self.sick.contains(&machine)
+        matches!(self.fault.kind, Sickness::Down | Sickness::Stopped)
+            && self.sick.contains(&machine)
     }
 
     fn violation(&self, world: &World, property: &'static str, details: &str) -> Violation {
-        let Liveness { sickness, sick, .. } = self;
+        let Liveness { fault, sick, .. } = self;
         let seconds = (world.now() - self.started_at) / SECOND;
         let stores = world.describe();
         Violation::new(
             property,
-            format!("{details}, after {seconds} s of {sickness:?} on machines {sick:?}{stores}"),
+            format!("{details}, after {seconds} s of {fault:?} on machines {sick:?}{stores}"),
         )
     }
 }

@@ -30,7 +30,8 @@ type Deferred = Option<(LogPosition, Respond<Process>)>;
 /// Samples the latency of an RPC to machine `to`. Returns `None` if the RPC is lost.
 pub(super) fn rpc_latency(to: MachineId, context: &mut ProcessContext<'_>) -> Option<Time> {
     let is_lost = context.network.is_blocked(context.machine(), to) || context.rng.chance(0.1);
-    (!is_lost).then(|| 1 + context.rng.range(0..RPC_LATENCY_MAX))
+    let lag = context.network.lag(context.machine(), to) + context.disk.condition.relay_delay;
+    (!is_lost).then(|| 1 + lag + context.rng.range(0..RPC_LATENCY_MAX))
 }
 
 /// Sends a request from a store to the scheduler leader.

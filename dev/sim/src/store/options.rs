@@ -13,11 +13,12 @@ use types::StoreId;
 use super::{
     liveness::{APPLY_BYTES_MAX, LOG_BYTES_MAX},
     lsm::LsmOptions,
+    sickness::{LastingFault, Service},
     txn::{FeedWorkload, GcOptions, JobMix},
 };
 use crate::{
     rng::{Seed, index, log_uniform, pick},
-    runner::{EngineKind, Sickness},
+    runner::{EngineKind, Scope, Sickness},
     swarm::{SECOND, Swarm},
 };
 
@@ -46,6 +47,8 @@ pub(super) struct Options {
     /// The timeout for a transactional operation. A commit may take up to twice this timeout to
     /// determine its outcome.
     pub(super) txn_timeout: u64,
+    /// The time that is added to the short lock TTLs of transactional clients.
+    pub(super) extra_lock_ttl: Duration,
     /// The MVCC garbage collection settings. `None` disables GC.
     pub(super) gc: Option<GcOptions>,
     /// The long-running jobs beside the transactional workloads.
@@ -127,7 +130,7 @@ pub(super) struct Options {
     /// The memory for the pessimistic locks of a region. A store has twice as much.
     lock_bytes_max: usize,
     /// The lasting fault of a run in liveness mode.
-    pub(super) sickness: Option<Sickness>,
+    pub(super) sickness: Option<LastingFault>,
     /// The settings of the change feeds, if the run has any.
     pub(super) feed: Option<FeedWorkload>,
     /// Whether the clients run the serializable workloads.
@@ -164,6 +167,7 @@ impl Options {
             accounts: *pick(rng, &[4, 6, 12]),
             txn_rpc_timeout,
             txn_timeout,
+            extra_lock_ttl: Duration::ZERO,
             gc: rng.chance(0.7).then(|| GcOptions {
                 interval: log_uniform(rng, 0.2e6, 5e6) as u64,
                 // Keep MVCC versions long enough that a client with an unknown commit outcome can
@@ -269,6 +273,7 @@ impl Options {
         self.store.log_idle_bytes = log_uniform(rng, 100.0, 100_000.0) as u64;
 
         let rng = &mut seed.stream("health");
+        self.store.probe_ticks = 100;
         self.schedule.sick_store_time = Duration::from_secs(rng.range(2..=5));
         self.schedule.eviction_probation = Duration::from_secs(rng.range(4..=10));
         self.stage_bytes_min = *pick(rng, &[0, 0, 1 << 10, 1 << 20]);
@@ -326,9 +331,9 @@ impl Options {
     }
 
     /// Adapts the options to the liveness mode.
-    pub(super) fn set_sickness(&mut self, seed: Seed, sickness: Sickness) {
+    pub(super) fn set_sickness(&mut self, seed: Seed, fault: LastingFault) {
         let rng = &mut seed.stream("liveness options");
-        self.sickness = Some(sickness);
+        self.sickness = Some(fault);
         self.replicas = self.replicas.max(3);
         self.ends_with_quorum_loss = false;
         self.ends_with_corruption = false;
@@ -344,14 +349,19 @@ impl Options {
         self.regions_max = self.regions_max.min(3 + index(rng, 4));
         self.split_interval = self.split_interval.min(SECOND);
         self.jobs = JobMix::None;
-        self.txn_clients = usize::from(self.txn_clients > 4);
+        self.txn_clients =
+            usize::from(self.txn_clients > 4 && !fault.starts_idle && !fault.is_drill);
+        // The workload's short timeouts would fill the latch queues of slow stores with retries.
+        if fault.service() == Service::Slow {
+            self.txn_clients = 0;
+        }
         if self.txn_clients == 0 {
             self.gc = None;
             self.store.resolve_ticks = 0;
         }
 
         // Only growing data fills a disk.
-        if sickness == Sickness::Full {
+        if fault.kind == Sickness::Full && fault.service() == Service::Full {
             self.keys = 300;
             self.padding = self.command_padding;
         }
@@ -378,6 +388,56 @@ impl Options {
             self.store.log_gc_entries = 10_000;
             self.store.log_gc_retain_entries = 10_000;
         }
+
+        if matches!(fault.scope, Scope::Zone | Scope::SchedulerLeader) {
+            self.schedulers = 3;
+            self.replicas = 3;
+            self.schedule.location_labels = vec!["zone".to_owned()];
+        }
+        // With so few regions, the prober would soon wake them all.
+        if fault.kind == Sickness::Deaf {
+            self.store.probe_ticks = 0;
+        }
+        // With one entry per round trip, slow followers could not keep up with any workload.
+        if fault.service() == Service::Slow || fault.kind == Sickness::SlowNetwork {
+            self.store.core.max_inflight_messages = 256;
+            self.store.core.max_message_bytes = 8 << 10;
+            self.client_timeout = SECOND;
+        }
+        if fault.is_harmless() {
+            self.store.resolve_ticks = 10;
+        }
+        if fault.loses_data() {
+            self.lsm = None;
+        }
+        // A short interval would wake the followers of a lost leader within the time limits.
+        if fault.starts_idle {
+            self.store.hibernate_recheck_ticks =
+                StoreConfig::new(StoreId(0)).hibernate_recheck_ticks;
+        }
+    }
+
+    /// Adapts the options of the liveness mode to a drill, which measures the documented durations.
+    pub(super) fn set_drill(&mut self, swarm: &Swarm) {
+        self.store =
+            StoreConfig { probe_ticks: self.store.probe_ticks, ..StoreConfig::new(StoreId(0)) };
+        let ticks = self.store.core.election_ticks - 1;
+        self.store.core.read_mode = ReadMode::Lease { ticks, drift_percent: swarm.drift_percent };
+        self.store.log_bytes_max = LOG_BYTES_MAX;
+        self.store.apply_bytes_max = APPLY_BYTES_MAX as usize;
+        // The simulated network loses region heartbeats, which a real stream does not.
+        self.store.report_ticks = 20;
+        self.schedule = ScheduleConfig {
+            max_store_down_time: Duration::from_secs(30),
+            location_labels: self.schedule.location_labels.clone(),
+            ..ScheduleConfig::default()
+        };
+
+        self.regions_max = 3;
+        self.merge_interval = 0;
+        self.move_probability = 0.0;
+        self.client_timeout = SECOND / 4;
+        self.command_padding = 0;
     }
 
     /// Returns a store's policy for pessimistic locks.

@@ -95,8 +95,6 @@ pub(super) struct StoreProcess {
     has_missed_maintenance: bool,
     /// Whether another log fsync is needed after the in-flight fsync completes.
     needs_log_sync: bool,
-    /// The payload bytes that had been appended to the log at the last fsync.
-    synced_bytes: u64,
     /// The region state that is published to reader threads.
     views: Arc<Views>,
     clock: Arc<SimClock>,
@@ -198,7 +196,6 @@ impl StoreProcess {
             is_syncing_log: false,
             has_missed_maintenance: false,
             needs_log_sync: false,
-            synced_bytes: 0,
             views,
             clock,
             clock_reading: now,
@@ -290,6 +287,7 @@ impl StoreProcess {
 
     fn dispatch(&mut self, event: Event, context: &mut ProcessContext<'_>) -> StepResult {
         match event {
+            Event::Request(_) | Event::Txn(_) if context.disk.condition.drops_requests => Ok(()),
             Event::Started => self.on_started(context),
             Event::Tick => {
                 context.timer(context.harness.options.tick, Event::Tick.into());
@@ -412,8 +410,8 @@ impl StoreProcess {
                 | Output::PeerStopped { .. }
                 | Output::Resolved { .. }
                 | Output::MaintainLog
-                | Output::ReportSplit { .. }
-                | Output::LeadersDrained { .. } => {}
+                | Output::ReportSplit { .. } => {}
+                Output::LeadersDrained { .. } => context.stop(),
                 Output::ScanLocks { since } => {
                     let body = Box::pin(txn::resolve(self.storage.clone(), since));
                     self.futures.spawn(0, body);
@@ -528,9 +526,7 @@ fn flush_engine_at_random(context: &mut ProcessContext<'_>) -> StepResult {
 /// Samples the latency of the next disk operation, including any stall.
 fn disk_delay(context: &mut ProcessContext<'_>) -> Time {
     let now = context.now();
-    context.disk.files.free_at(now) - now
-        + context.disk.files.latency()
-        + context.disk.condition.fsync_delay
+    context.disk.files.free_at(now) - now + context.disk.files.latency()
 }
 
 /// Samples the delay between two steps of a reader thread.

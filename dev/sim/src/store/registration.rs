@@ -14,7 +14,7 @@ use super::{
     machine::{Disks, Process, ProcessContext, fatal},
     operators::{RPC_LATENCY_MAX, rpc_latency},
     process::{Event, StoreProcess},
-    sickness::DISK_SCALE,
+    sickness::{DISK_SCALE, ZONES},
     world::World,
 };
 use crate::{
@@ -75,7 +75,12 @@ pub(super) fn join_request(
     registration_state: Option<RegistrationState>,
 ) -> JoinRequest {
     JoinRequest {
-        store: Store { id: store, address: format!("machine-{machine}"), ..Store::default() },
+        store: Store {
+            id: store,
+            address: format!("machine-{machine}:20160"),
+            labels: vec![("zone".to_owned(), (machine % ZONES).to_string())],
+            ..Store::default()
+        },
         first_regions: Vec::new(),
         supported_level: FeatureLevel::NEWEST,
         registration: registration_state,
@@ -229,7 +234,8 @@ impl StoreProcess {
             let after = renewal.as_ref().map_or(core.position(), |response| response.after);
             let respond = move |context: &mut ProcessContext<'_>| {
                 if !context.network.is_blocked(context.machine(), machine) {
-                    context.notify(1, pid, Event::HeartbeatResponse { is_evicted }.into());
+                    let delay = 1 + 2 * context.network.lag(context.machine(), machine);
+                    context.notify(delay, pid, Event::HeartbeatResponse { is_evicted }.into());
                 }
                 if reports_seen {
                     let scheduler = context.machine();

@@ -13,7 +13,14 @@ pub(super) const REQUIRED_WITHOUT_LSM: &[Required] = &[COMMON, RARE];
 pub(super) const REQUIRED_OF_LIVENESS: &[Required] = &[Required {
     min_seeds: 150,
     probes: &[],
-    counts: &["corruptions", "evictions", "liveness_rounds", "replicas_rebuilt", "sick_stores"],
+    counts: &[
+        "corruptions",
+        "evictions",
+        "liveness_rounds",
+        "outages_reported",
+        "replicas_rebuilt",
+        "sick_stores",
+    ],
 }];
 
 /// The coverage required of the simulation with change feeds.
@@ -167,6 +174,7 @@ const COUNTS: &[&str] = &[
     "power_losses",
     "quorums_lost",
     "reads_completed",
+    "recoveries_reported",
     "replicas_rebuilt",
     "scans",
     "scheduler_crashes",

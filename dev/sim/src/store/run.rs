@@ -5,7 +5,7 @@
 //! 2. **Survivors**: faults stop, but one store may stay down if every region tolerates that.
 //!    Within the liveness bound, a sample of keys from every region must be written and read, and
 //!    the scheduler must restore the replica count of every region.
-//! 3. **Sick** (only in liveness mode): a minority of the stores has a lasting fault, and the
+//! 3. **Sick** (only in liveness mode): some or all machines have a lasting fault, and the
 //!    cluster must keep serving with bounded resources.
 //! 4. **All**: all machines recover and the clients stop. Replicas must converge, stale peers must
 //!    be destroyed, and the regions must cover the key space exactly once.
@@ -16,7 +16,8 @@
 //! 6. **Last copy** (in some runs without a loss): all but one replica of some regions are corrupt,
 //!    while machines restart and replicas are removed. An intact replica must survive.
 //!
-//! The safety checkers run throughout all phases.
+//! The safety checkers and the check of the health verdict run throughout all phases. Phases 4 and
+//! 5 end only when the verdict is healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ use types::{PeerRole, Region, RegionId};
 
 use super::{
     Action,
-    clients::{Clients, is_voter},
+    clients::{Access, Clients, is_voter},
     harness::{Harness, Outcome},
     liveness::Liveness,
     machine::Process,
@@ -38,7 +39,8 @@ use super::{
     recovery::Recovery,
     registration::{Clones, Registrant},
     required::{REQUIRED, REQUIRED_OF_LIVENESS, REQUIRED_WITHOUT_LSM},
-    sickness::{Condition, SPACE_LIMITS, STORES_MIN},
+    sickness::{Condition, LastingFault, SPACE_LIMITS, STORES_MIN, Service, ZONES},
+    status::Status,
     txn::Txns,
     world::World,
 };
@@ -48,7 +50,7 @@ use crate::{
     nemesis::{FaultKind, FollowUp, Nemesis, NemesisAction, Timeouts, View},
     required::Required,
     rng::{Seed, index, log_uniform, pick, shuffle},
-    runner::{self, EngineKind, Mode, Run, Scenario, Settings, Sickness, Simulation},
+    runner::{self, EngineKind, Mode, Run, Scenario, Scope, Settings, Sickness, Simulation},
     swarm::{Fault, SECOND, Swarm},
     world::{MachineClock, MachineId, Side, Time, network::exponential},
 };
@@ -70,6 +72,9 @@ const LIVENESS_CHAOS_DIVISOR: u64 = 12;
 /// cluster needs about 15 s.
 const SICK_TIMEOUT: Time = 120 * SECOND;
 
+/// The time without requests after which all regions have hibernated.
+const HIBERNATION_TIME: Time = 4 * SECOND;
+
 /// The duration of the faults in the last copy phase.
 const LAST_COPY_FAULTS: Time = 8 * SECOND;
 
@@ -77,13 +82,20 @@ const LAST_COPY_FAULTS: Time = 8 * SECOND;
 const CLOCK_JUMP_MAX: Time = 3_600 * SECOND;
 
 /// The mutants that the liveness mode catches, each with the fault that exposes it.
-pub const LIVENESS_MUTANTS: &[(&str, Sickness)] = &[
-    ("log_limit_is_ignored", Sickness::Down),
-    ("full_follower_accepts_data", Sickness::Full),
-    ("apply_backlog_is_unbounded", Sickness::SlowEngine),
-    ("corrupt_replica_is_not_rebuilt", Sickness::Corrupt),
-    ("sick_store_keeps_leaders", Sickness::CutScheduler),
-    ("leader_ignores_disk_stall", Sickness::HungDisk),
+pub const LIVENESS_MUTANTS: &[(&str, Sickness, Scope)] = &[
+    ("log_limit_is_ignored", Sickness::Down, Scope::Minority),
+    ("full_follower_accepts_data", Sickness::Full, Scope::Minority),
+    ("apply_backlog_is_unbounded", Sickness::SlowEngine, Scope::Minority),
+    ("corrupt_replica_is_not_rebuilt", Sickness::Corrupt, Scope::Minority),
+    ("sick_store_keeps_leaders", Sickness::CutScheduler, Scope::Minority),
+    ("leader_ignores_disk_stall", Sickness::HungDisk, Scope::Minority),
+    ("slow_network_is_ignored", Sickness::SlowNetwork, Scope::Minority),
+    ("distant_scheduler_keeps_leading", Sickness::SlowNetwork, Scope::SchedulerLeader),
+    ("health_ignores_evidence", Sickness::BlackHole, Scope::All),
+    ("deaf_leader_stays_hibernated", Sickness::Deaf, Scope::Minority),
+    ("heartbeat_waits_for_fsync", Sickness::SlowDisk, Scope::All),
+    ("election_timeout_is_fixed", Sickness::SlowDisk, Scope::All),
+    ("full_scheduler_has_no_reserve", Sickness::Full, Scope::All),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,6 +134,9 @@ struct Cluster {
     clones: Clones,
     recovery: Recovery,
     liveness: Option<Liveness>,
+    /// The time at which the clients paused, so that the regions hibernate before a lasting fault.
+    idle_since: Option<Time>,
+    status: Status,
     /// Whether the final history checks have already run.
     is_checked: bool,
 }
@@ -144,7 +159,7 @@ impl Simulation for Stores {
     }
 
     fn required(settings: Settings) -> &'static [Required] {
-        if settings.sickness.is_some() {
+        if settings.selects_fault() {
             &[]
         } else if settings.mode == Some(Mode::Liveness) {
             REQUIRED_OF_LIVENESS
@@ -160,7 +175,8 @@ impl Simulation for Stores {
     fn mutant_settings(name: &'static str) -> Settings {
         let needs_lsm = engine::MUTANTS.iter().any(|mutant| mutant.0 == name);
         let engine = if needs_lsm { EngineKind::Lsm } else { EngineKind::Memory };
-        let sickness = LIVENESS_MUTANTS.iter().find(|mutant| mutant.0 == name).map(|it| it.1);
+        let fault = LIVENESS_MUTANTS.iter().find(|mutant| mutant.0 == name);
+        let (sickness, scope) = fault.map(|&(_, sickness, scope)| (sickness, scope)).unzip();
         let mode = if sickness.is_some() { Mode::Liveness } else { Mode::Safety };
         Settings {
             mutant: Some(name),
@@ -168,6 +184,9 @@ impl Simulation for Stores {
             mode: Some(mode),
             machines: (name == "recovery_ignores_corruption").then_some(5),
             sickness,
+            scope,
+            // At the highest latencies, Raft deposes a leader by itself.
+            drill: (sickness == Some(Sickness::SlowNetwork)).then_some(0),
             ..Self::DEFAULT_SETTINGS
         }
     }
@@ -249,6 +268,8 @@ impl Scenario for Cluster {
             clones: Clones::default(),
             recovery: Recovery::default(),
             liveness: None,
+            idle_since: None,
+            status: Status::new(root.stream("status")),
             is_checked: false,
             swarm,
             options,
@@ -275,6 +296,7 @@ impl Scenario for Cluster {
             Action::Split,
             Action::TransferLeader,
             Action::CheckPhase,
+            Action::CheckStatus,
         ] {
             self.reschedule(action);
         }
@@ -359,6 +381,13 @@ impl Scenario for Cluster {
             Action::FreeSpace(_) if self.phase != Phase::Chaos => {}
             Action::FreeSpace(machine) => self.world.disk_mut(machine).condition.capacity = None,
             Action::CheckPhase => self.check_phase()?,
+            Action::CheckStatus => {
+                if matches!(self.phase, Phase::Sick | Phase::All) {
+                    self.world.decommission_wiped_stores();
+                }
+                self.world.measure_scheduler_round_trips();
+                self.status.check(&mut self.world)?;
+            }
         }
 
         self.reschedule(action);
@@ -396,8 +425,7 @@ impl Scenario for Cluster {
                 Err(Violation::new("surviving stores serve all keys and restore replicas", details))
             }
             Phase::Sick => {
-                let seconds = SICK_TIMEOUT / SECOND;
-                let details = format!("too few writes in {seconds} s{}", self.world.describe());
+                let details = format!("too few writes{}", self.world.describe());
                 Err(Violation::new("requests finish in time", details))
             }
             Phase::All | Phase::Loss | Phase::LastCopy { .. } => {
@@ -446,6 +474,11 @@ impl Cluster {
     /// Schedules the next occurrence of a recurring action.
     fn reschedule(&mut self, action: Action) {
         let mean = match action {
+            Action::CheckStatus => return self.world.schedule(SECOND, action),
+            // The liveness checks measure durations.
+            Action::CheckPhase if self.phase == Phase::Sick => {
+                return self.world.schedule(CHECK_INTERVAL, action);
+            }
             Action::SendHeartbeats | Action::CheckPhase | Action::ReplaceScheduler => {
                 CHECK_INTERVAL
             }
@@ -666,7 +699,8 @@ impl Cluster {
         self.boot_all();
 
         // A scheduler group tolerates the loss of one member.
-        if self.world.harness.has_scheduler_group() && self.rng.chance(0.5) {
+        let needs_all = self.options.sickness.is_some_and(|fault| fault.scope != Scope::Minority);
+        if self.world.harness.has_scheduler_group() && !needs_all && self.rng.chance(0.5) {
             let random_member =
                 self.world.harness.stores.len() + index(&mut self.rng, self.options.schedulers);
             // If a member is being replaced, take down that member. The group may already be
@@ -706,7 +740,11 @@ impl Cluster {
             .iter()
             .filter_map(|known| names.iter().position(|name| known.region.range.contains(name)))
             .collect();
-        self.clients.require_keys(keys.into_iter().chain(one_per_region));
+        self.clients.require_keys(
+            keys.into_iter().chain(one_per_region),
+            Access::Put,
+            self.world.now(),
+        );
         self.txns.require_progress(&mut self.world);
     }
 
@@ -734,37 +772,66 @@ impl Cluster {
         }
     }
 
-    /// Makes as many stores sick as a region tolerates. Does nothing while replicas are moving.
-    fn try_enter_sick_phase(&mut self, sickness: Sickness) {
-        let mut sick: Vec<MachineId> = (0..self.world.harness.stores.len()).collect();
-        shuffle(&mut self.rng, &mut sick);
-        if self.rng.chance(0.7) {
-            sick.sort_by_key(|&machine| !self.hosts_leader(machine));
-        }
-        sick.truncate(self.options.replicas / 2);
-        if !sick.iter().all(|&machine| self.tolerates_loss_of(machine)) {
+    /// Injects the lasting fault. Does nothing while replicas are moving.
+    fn try_enter_sick_phase(&mut self, fault: LastingFault) {
+        let now = self.world.now();
+        self.clients.is_quiet = fault.starts_idle;
+        if fault.starts_idle && now < *self.idle_since.get_or_insert(now) + HIBERNATION_TIME {
             return;
         }
+        let Some(sick) = self.pick_sick_machines(fault) else { return };
 
-        if sickness == Sickness::Down {
+        if matches!(fault.kind, Sickness::Down | Sickness::Stopped)
+            && fault.service() == Service::Full
+        {
             self.dead.extend(&sick);
         }
         let rng = self.rng.fork();
-        self.liveness = Some(Liveness::start(&mut self.world, &self.clients, sickness, sick, rng));
+        self.liveness = Some(Liveness::start(&mut self.world, &mut self.clients, fault, sick, rng));
         self.phase = Phase::Sick;
-        self.deadline = self.world.now() + SICK_TIMEOUT;
+        let timeout =
+            if fault.service() == Service::Slow { 2 * SICK_TIMEOUT } else { SICK_TIMEOUT };
+        self.deadline = now + fault.duration() + timeout;
     }
 
-    /// Ends the lasting faults. Only a hung disk needs a restart.
-    fn leave_sick_phase(&mut self) {
-        let now = self.world.now();
-        for machine in 0..self.world.harness.stores.len() {
-            self.world.disk_mut(machine).condition = Condition::default();
-            if self.world.disk(machine).files.free_at(now) > now {
-                self.world.crash(machine);
-            }
+    /// Returns the machines in the fault's scope, or `None` if the cluster is not ready for it.
+    fn pick_sick_machines(&mut self, fault: LastingFault) -> Option<Vec<MachineId>> {
+        let mut stores: Vec<MachineId> = (0..self.world.harness.stores.len()).collect();
+        shuffle(&mut self.rng, &mut stores);
+        if fault.is_drill || self.rng.chance(0.7) {
+            stores.sort_by_key(|&machine| !self.hosts_leader(machine));
+        }
+
+        let minority = self.options.replicas / 2;
+        let sick: Vec<MachineId> = match fault.scope {
+            Scope::Minority => stores[..minority].to_vec(),
+            Scope::Zone => (stores[0] % ZONES..self.world.len()).step_by(ZONES).collect(),
+            Scope::SchedulerLeader => vec![self.world.harness.scheduler()],
+            Scope::Majority => stores[..stores.len() - minority].to_vec(),
+            Scope::All => (0..self.world.len()).collect(),
+        };
+
+        stores.retain(|machine| sick.contains(machine));
+        let is_spread = |(_, region): &(MachineId, Region)| {
+            let peers =
+                stores.iter().filter_map(|&it| region.peer_on(self.world.harness.stores[it]));
+            peers.count() <= minority
+        };
+        let is_ready = stores.iter().all(|&machine| self.tolerates_loss_of(machine))
+            && (fault.scope == Scope::Minority || self.all_running())
+            && (fault.scope != Scope::Zone || self.world.regions().values().all(is_spread));
+        is_ready.then_some(sick)
+    }
+
+    fn leave_sick_phase(&mut self) -> Verdict {
+        if self.options.sickness.is_some_and(LastingFault::loses_data) {
+            self.phase = Phase::Done;
+            self.is_checked = true;
+            return self.clients.check_histories();
         }
         self.enter_all_phase();
+        self.world.cure();
+        Ok(())
     }
 
     fn enter_all_phase(&mut self) {
@@ -885,6 +952,21 @@ impl Cluster {
             && self.placement.is_fully_replicated(&self.world)
     }
 
+    /// Returns true once the replicas have converged, and the verdict has then become healthy.
+    fn has_recovered(&mut self) -> bool {
+        if !self.status.is_repaired() && self.world.find_divergence().is_none() {
+            self.status.on_repaired(&mut self.world);
+            self.deadline = self.world.now() + self.options.liveness_bound();
+        }
+
+        // The scheduler may have started to move a replica in the meantime.
+        let has_recovered = self.status.is_confirmed() && self.world.find_divergence().is_none();
+        if has_recovered {
+            self.status.reset(&mut self.world);
+        }
+        has_recovered
+    }
+
     /// Advances to the next phase if the current phase has reached its goal.
     fn check_phase(&mut self) -> Verdict {
         match self.phase {
@@ -899,7 +981,7 @@ impl Cluster {
                     self.deadline = self.world.now() + self.options.liveness_bound();
                 } else if self.is_serving() && self.txns.lagging_feed().is_none() {
                     match self.options.sickness {
-                        Some(sickness) => self.try_enter_sick_phase(sickness),
+                        Some(fault) => self.try_enter_sick_phase(fault),
                         None => self.enter_all_phase(),
                     }
                 }
@@ -908,10 +990,13 @@ impl Cluster {
                 if let Some(liveness) = &mut self.liveness
                     && liveness.step(&mut self.world, &mut self.clients, &mut self.txns)?
                 {
-                    self.leave_sick_phase();
+                    self.leave_sick_phase()?;
                 }
             }
-            Phase::All if self.all_running() && self.world.find_divergence().is_none() => {
+            Phase::All => {
+                if !self.all_running() || !self.has_recovered() {
+                    return Ok(());
+                }
                 if self.options.ends_with_quorum_loss {
                     self.enter_loss_phase()?
                 } else if self.options.ends_with_corruption {
@@ -932,17 +1017,17 @@ impl Cluster {
                 let is_recovered = self.recovery.step(&mut self.world);
                 if is_recovered
                     && self.placement.is_fully_replicated(&self.world)
-                    && self.world.find_divergence().is_none()
+                    && self.has_recovered()
                 {
                     self.phase = Phase::Done;
-                } else if self.rng.chance(0.02) {
+                } else if !self.status.is_repaired() && self.rng.chance(0.02) {
                     // Crash a machine to check that an interrupted recovery resumes.
                     let machine = index(&mut self.rng, self.world.len());
                     self.world.crash(machine);
                     self.world.schedule(SECOND / 10, NemesisAction::Boot(machine).into());
                 }
             }
-            Phase::All | Phase::Chaos | Phase::Done => {}
+            Phase::Chaos | Phase::Done => {}
         }
         Ok(())
     }
@@ -950,17 +1035,23 @@ impl Cluster {
 
 /// Samples the options of a run. The liveness mode also picks its own number of stores.
 fn sample(root: Seed, swarm: Swarm, settings: Settings) -> (Swarm, Options) {
-    let Some(sickness) = Sickness::sample(root, settings) else {
+    let Some(fault) = LastingFault::sample(root, settings) else {
         let options = Options::sample(root, &swarm, settings.engine);
         return (swarm, options);
     };
 
     // Three stores are the hardest case, because the replicas of the sick store cannot move.
-    let sampled = *pick(&mut root.stream("liveness stores"), &[3, 3, 3, 4, 5]);
+    // Of four stores, one zone would have half.
+    let sizes: &[usize] = if fault.scope == Scope::Zone { &[3, 3, 5] } else { &[3, 3, 3, 4, 5] };
+    let sampled = *pick(&mut root.stream("liveness stores"), sizes);
     let stores = settings.machines.unwrap_or(sampled).max(STORES_MIN);
-    let swarm = Swarm::sample(root, Some(stores), Cluster::FAULTS);
+    let faults = if fault.is_drill { &[] } else { Cluster::FAULTS };
+    let swarm = Swarm::sample(root, Some(stores), faults);
     let mut options = Options::sample(root, &swarm, settings.engine);
-    options.set_sickness(root, sickness);
+    options.set_sickness(root, fault);
+    if fault.is_drill {
+        options.set_drill(&swarm);
+    }
     (swarm, options)
 }
 

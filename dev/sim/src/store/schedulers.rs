@@ -5,6 +5,8 @@
 //! member, which may be a follower or a stale leader. A follower forwards the request to the
 //! leader.
 
+use std::time::Duration;
+
 use scheduler::{DispatchedStep, Scheduler};
 use types::Region;
 
@@ -16,10 +18,19 @@ use super::{
 };
 use crate::{
     scheduler::{self as machine, CoreRequest, Input, SchedulerEnv, SchedulerProcess},
-    world::{Disk, MachineId},
+    swarm::SECOND,
+    world::{Disk, MachineId, Time},
 };
 
+/// How far timestamps may fall behind while their next window waits for a slow disk.
+const TSO_LAG_MAX: Duration = Duration::from_secs(10);
+
+/// How long the lag may outlast the fault, because a slow write is still in flight.
+const TSO_CATCH_UP_TIME: Time = 15 * SECOND;
+
 impl SchedulerEnv for Process {
+    const HAS_RESERVE: bool = true;
+
     fn deliver(step: DispatchedStep, context: &mut ProcessContext<'_>) {
         operators::deliver(step, context);
     }
@@ -51,9 +62,13 @@ impl World {
             .expect("machine should host a scheduler member");
         // Enable ID and TSO recovery, because the disk may have been rolled back.
         let settings = machine::settings(member, schedule, true, rng);
-        let now = machine::now(self.monotonic(machine), self.wall(machine));
+        let now = self.scheduler_time(machine);
         let opened = SchedulerProcess::open(self.disk(machine).files(), settings, now);
         opened.map(|scheduler| Process::Scheduler(Box::new(scheduler)))
+    }
+
+    pub(super) fn scheduler_time(&self, machine: MachineId) -> scheduler::Now {
+        machine::now(self.monotonic(machine), self.wall(machine))
     }
 
     fn schedulers(&self) -> impl Iterator<Item = Option<&SchedulerProcess<Process>>> {
@@ -85,6 +100,45 @@ impl World {
     pub(super) fn call_any_scheduler(&mut self, request: CoreRequest<Process>) {
         let scheduler = self.harness.pick_scheduler();
         self.schedule_input(0, scheduler, Input::CoreRequest(request).into());
+    }
+
+    /// Requests a timestamp, and records its success in the harness.
+    pub(super) fn probe_timestamp(&mut self) {
+        let sent_at = self.now();
+        let mut disks = self.harness.schedulers().map(|machine| self.disk(machine).files());
+        if disks.any(|files| files.delay > 0 || files.free_at(sent_at) > sent_at) {
+            self.harness.tso_may_lag_until = sent_at + TSO_CATCH_UP_TIME;
+        }
+        let may_lag = sent_at < self.harness.tso_may_lag_until;
+        self.harness.checker.tso_lag_max = if may_lag { TSO_LAG_MAX } else { Duration::ZERO };
+
+        self.call_scheduler(Box::new(move |core, now| {
+            let respond = move |context: &mut ProcessContext<'_>| {
+                context.harness.timestamp_served_at =
+                    sent_at.max(context.harness.timestamp_served_at);
+            };
+            Some((core.tso(now, 1).ok()?.after, Box::new(respond)))
+        }));
+    }
+
+    /// Tells each member its round trips to the others, as the server does once a second.
+    pub(super) fn measure_scheduler_round_trips(&mut self) {
+        for to in self.harness.schedulers() {
+            let Some(Process::Scheduler(other)) = self.process(to) else { continue };
+            let id = other.id;
+            let latency = other.member.network_latency(self.scheduler_time(to));
+            for from in self.harness.schedulers().filter(|&from| from != to) {
+                let now = self.scheduler_time(from);
+                let round_trip = Duration::from_micros(2 * self.network.lag(from, to) + 1);
+                self.with(from, |process, context| {
+                    if let Process::Scheduler(scheduler) = process
+                        && !context.network.is_blocked(from, to)
+                    {
+                        scheduler.member.report_round_trip(now, id, round_trip, latency);
+                    }
+                });
+            }
+        }
     }
 
     /// Makes the scheduler leader transfer its leadership to another member.

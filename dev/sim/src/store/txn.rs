@@ -244,6 +244,13 @@ impl Txns {
         }
     }
 
+    /// Makes new clients wait `extra` longer for each request, including lock heartbeats.
+    pub(super) fn extend_timeouts(&mut self, extra: Time) {
+        self.options.txn_rpc_timeout += extra;
+        self.options.txn_timeout += 4 * extra;
+        self.options.extra_lock_ttl = std::time::Duration::from_micros(2 * extra);
+    }
+
     /// Returns the keys for which the liveness check has not completed yet.
     pub(super) fn outstanding_keys(&self) -> Vec<Bytes> {
         if self.recorder.borrow().jobs.has_running_flashback() {

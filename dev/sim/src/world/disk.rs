@@ -11,6 +11,7 @@ use encryption::DirKeys;
 use runtime::{Fs, Rng, sim::SimFs};
 
 use super::{keys::KeyFile, network::exponential, queue::Time};
+use crate::swarm::SECOND;
 
 /// The latency model of a disk.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,6 +55,10 @@ pub struct Files {
     /// The maximum total size of all files, in bytes.
     capacity: Option<u64>,
     is_faulty: bool,
+    /// The additional latency of each operation.
+    pub delay: Time,
+    /// The bytes per second of a throttled disk.
+    pub bandwidth: Option<u64>,
     /// The machine's key file. It is stored elsewhere, so it survives the loss of the disk.
     pub key_file: KeyFile,
 }
@@ -71,6 +76,8 @@ impl Files {
             stalled_until,
             capacity,
             is_faulty,
+            delay: 0,
+            bandwidth: None,
             key_file: KeyFile::default(),
         }
     }
@@ -113,7 +120,14 @@ impl Files {
     pub fn latency(&mut self) -> Time {
         let DiskOptions { latency_min, latency_mean, slow } = self.options;
         let latency = latency_min + exponential(&mut self.rng, latency_mean);
-        if self.rng.chance(slow) { latency * 50 } else { latency }
+        self.delay + if self.rng.chance(slow) { latency * 50 } else { latency }
+    }
+
+    /// Makes later operations on a throttled disk wait for a write of `bytes`.
+    pub fn throttle(&mut self, now: Time, bytes: u64) {
+        if let Some(bandwidth) = self.bandwidth {
+            self.stalled_until = self.free_at(now) + bytes * SECOND / bandwidth;
+        }
     }
 
     /// Returns the time at which the disk can start an operation. This is `now` unless the disk is

@@ -70,6 +70,8 @@ pub struct Network {
 #[derive(Clone, Debug, Default)]
 struct Link {
     blocked: bool,
+    /// The additional delay of every message.
+    lag: Time,
     /// Messages sent on this link arrive no earlier than this time.
     clogged_until: Time,
     /// The arrival time of the last in-order message.
@@ -145,10 +147,25 @@ impl Network {
         self.links[self.link(from, to)].blocked
     }
 
-    /// Unblocks and unclogs all links.
+    /// Delays every message to and from `machine` by `lag`.
+    pub fn set_lag(&mut self, machine: usize, lag: Time) {
+        for other in (0..self.machines).filter(|&other| other != machine) {
+            for link in [self.link(machine, other), self.link(other, machine)] {
+                self.links[link].lag = lag;
+            }
+        }
+    }
+
+    /// Returns the additional delay of the link from `from` to `to`.
+    pub fn lag(&self, from: usize, to: usize) -> Time {
+        self.links[self.link(from, to)].lag
+    }
+
+    /// Unblocks and unclogs all links, and removes their lag.
     pub fn heal(&mut self) {
         for link in &mut self.links {
             link.blocked = false;
+            link.lag = 0;
             link.clogged_until = 0;
         }
     }
@@ -168,7 +185,7 @@ impl Network {
         let in_order = !self.rng.chance(options.reorder);
         let index = self.link(from, to);
         let link = &mut self.links[index];
-        let mut arrival = (now + self.options.delay_min + delay).max(link.clogged_until);
+        let mut arrival = (now + self.options.delay_min + link.lag + delay).max(link.clogged_until);
         if in_order {
             arrival = arrival.max(link.last_arrival);
             link.last_arrival = arrival;

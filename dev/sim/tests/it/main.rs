@@ -1,4 +1,5 @@
 //! The simulator's integration tests, built as one binary.
 
 mod cli;
+mod guarantees;
 mod seeds;

@@ -89,7 +89,8 @@ fn store_simulation_catches_mutant() {
 #[test]
 fn cluster_serves_with_each_kind_of_sick_store() {
     for (seed, &sickness) in (1..).zip(Sickness::value_variants()) {
-        let settings = Settings { sickness: Some(sickness), ..Stores::DEFAULT_SETTINGS };
+        let scope = Some(sickness.scopes()[0]);
+        let settings = Settings { sickness: Some(sickness), scope, ..Stores::DEFAULT_SETTINGS };
         let run = Stores::run(seed, settings);
         assert!(run.violation.is_none(), "seed {seed}, {sickness:?}: {:?}", run.violation);
         assert!(run.counts["liveness_rounds"] > 1, "seed {seed} ran too few rounds");
@@ -98,7 +99,7 @@ fn cluster_serves_with_each_kind_of_sick_store() {
 
 #[test]
 fn liveness_mode_catches_all_its_mutants() {
-    let mutants: Vec<_> = LIVENESS_MUTANTS.iter().map(|(name, _)| (*name, "")).collect();
+    let mutants: Vec<_> = LIVENESS_MUTANTS.iter().map(|(name, ..)| (*name, "")).collect();
     let results = runner::mutants::<Stores>(&mutants, 1, 20, 1);
     let properties: Vec<_> = results.iter().map(|mutant| mutant.property.as_deref()).collect();
     let expected = [
@@ -108,6 +109,13 @@ fn liveness_mode_catches_all_its_mutants() {
         "corrupt replicas are rebuilt",
         "sick stores lose their leaders",
         "stalled leaders step down",
+        "sick stores lose their leaders",
+        "a distant scheduler stops leading",
+        "an outage is not healthy",
+        "requests finish in time",
+        "requests finish in time",
+        "requests finish in time",
+        "scheduler keeps running",
     ];
     assert_eq!(properties, expected.map(Some), "{results:#?}");
 }

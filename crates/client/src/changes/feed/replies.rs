@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use types::{
-    Code, KeyMode, TimeStamp,
+    KeyMode, TimeStamp,
     changes::{BlockingLock, Outcome, Page, Poll},
     marks::sometimes,
 };
@@ -188,9 +188,7 @@ impl Feed {
                 retry = cx.cache.on_region_error(target, &error).unwrap_or(retry);
                 self.last_error = Some(error.into());
             }
-            StoreError::NotNow(reason) => {
-                self.last_error = Some(Error::refused(Code::ServerIsBusy, reason));
-            }
+            StoreError::NotNow(reason) => self.last_error = Some(Error::not_now(reason)),
             StoreError::Refused { code, message } => {
                 self.tolerate(Error::Refused { code, message })?
             }

@@ -27,6 +27,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The leader counts as unreachable once probes have failed for longer than an election takes.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(4);
 
+/// A request to a responsive leader may take this many times the client's timeout. The default of
+/// 15 s covers several slow fsyncs.
+const SLOW_REQUEST_FACTOR: u32 = 5;
+
 /// A member that forwards requests to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Relay {
@@ -112,6 +116,36 @@ impl Scheduler {
                 Err(Error::Scheduler { code: Code::SchedulerUnreachable, message })
             }
             result = request => result,
+        }
+    }
+
+    /// Awaits a request to the member at `address`, and returns `None` if it times out.
+    ///
+    /// A request that waits for a slow disk would fare no better on a retry. `time_limit` therefore
+    /// restarts whenever a probe shows that the member still reaches or is the leader.
+    pub(in crate::shell) async fn attempt<T>(
+        &self,
+        address: &str,
+        time_limit: Duration,
+        request: impl Future<Output = T>,
+    ) -> Option<T> {
+        let expired = async {
+            let started = Instant::now();
+            while started.elapsed() < self.timeout.saturating_mul(SLOW_REQUEST_FACTOR) {
+                let deadline = tokio::time::sleep(time_limit);
+                tokio::time::sleep(time_limit / 2).await;
+
+                let relay = self.members.lock().relay.clone().filter(|it| it.member == address);
+                tokio::select! {
+                    Some(()) = Box::pin(self.ping(address, relay.as_ref())) => {}
+                    () = deadline => return,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            response = request => Some(response),
+            () = expired => None,
         }
     }
 

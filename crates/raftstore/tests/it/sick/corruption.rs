@@ -77,6 +77,8 @@ fn only_intact_replica_is_kept_after_the_corrupt_ones_restart() {
     let mut cluster = cluster(1);
     cluster.crash(THIRD);
     for store in [LEADER, SECOND] {
+        // A replayed write would read the corrupt key, and halt the replica.
+        cluster.nodes[&store].engine.sync().unwrap();
         corrupt(&cluster, store, "a");
         cluster.crash(store);
         cluster.start(store);

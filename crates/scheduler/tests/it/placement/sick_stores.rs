@@ -8,6 +8,7 @@ use scheduler::{
 };
 use types::{
     DiskLevel, FeatureLevel, HealthReport, KeyRange, Region, RegionEpoch, RegionId, StoreId,
+    health::network::Latency,
 };
 
 use super::{
@@ -25,6 +26,7 @@ fn cluster(stores: u64, regions: &[&str]) -> Harness {
         cluster.put_store(id).unwrap();
         cluster.set_disk(id, 100_000, 90_000);
         cluster.set_latency(id, 2);
+        cluster.stats(id).health.network = Some(Latency::from_millis(0, 0));
     }
 
     for (id, peers) in (1..).zip(regions) {
@@ -130,6 +132,7 @@ fn sick_store_loses_its_leaders_and_gets_them_back() {
     check(Fault::Backlogged, |health| health.is_backlogged = true);
     check(Fault::Backlogged, |health| health.engine_stall = Duration::from_secs(9));
     check(Fault::SchedulerLink, |health| health.is_forwarded = true);
+    check(Fault::NetworkSlow, |health| health.network = Some(Latency::from_millis(400, 0)));
     // These leaders have no quorum, so elections replace them instead of transfers.
     check(Fault::StoreLink, |health| health.unreachable_stores = vec![StoreId(1), StoreId(3)]);
 }
@@ -146,6 +149,60 @@ fn spikes_and_shared_slowness_are_no_faults() {
     }
     assert!(!cluster.pass(300));
     assert_eq!(cluster.faults(2), []);
+}
+
+#[test]
+fn sites_that_are_all_far_apart_are_not_sick() {
+    let mut cluster = three_stores();
+    for latencies in [[300, 300, 300], [100, 400, 100], [0, 100, 0]] {
+        for (store, ms) in (1..).zip(latencies) {
+            cluster.stats(store).health.network = Some(Latency::from_millis(ms, 0));
+        }
+        assert!(!cluster.pass(60));
+        assert_eq!(cluster.faults(2), []);
+    }
+}
+
+#[test]
+fn distant_store_gets_replicas_but_no_leaders_and_blocks_no_eviction() {
+    let mut cluster = three_stores();
+    cluster.stats(3).health.network = Some(Latency::from_millis(300, 300));
+    cluster.pass(60);
+    assert_eq!(cluster.faults(3), [Fault::Distant]);
+
+    let mut info = cluster.regions[&1].clone();
+    info.region.peers.pop();
+    info.region.epoch.conf_ver += 1;
+    cluster.report(info);
+    cluster.set_latency(1, 250);
+    cluster.pass(60);
+    assert_eq!((cluster.leaders(2), cluster.replicas(3)), (12, 12));
+}
+
+#[test]
+fn leaders_return_after_a_restart_or_a_short_eviction() {
+    let leaders_after = |event: fn(&mut Harness)| {
+        let mut cluster = cluster(3, &["1* 2 3", "1 2* 3"].repeat(3));
+        assert!(!cluster.pass(60));
+        event(&mut cluster);
+        cluster.pass(120);
+        cluster.leaders(3)
+    };
+    fn restart(cluster: &mut Harness) {
+        cluster.stats(3).start_time = (cluster.clock().wall_ms / 1000) as u32;
+        cluster.store_heartbeat(3);
+    }
+    fn restart_with_scheduler(cluster: &mut Harness) {
+        restart(cluster);
+        cluster.restart();
+    }
+    fn evict(cluster: &mut Harness) {
+        let _ = cluster.scheduler.evict_leaders(StoreId(3)).unwrap();
+        assert!(cluster.scheduler.allow_leaders(StoreId(3)).value);
+    }
+
+    assert_eq!([restart, restart_with_scheduler, evict].map(leaders_after), [2; 3]);
+    assert_eq!(leaders_after(Harness::restart), 0);
 }
 
 #[test]
@@ -369,4 +426,32 @@ fn new_stores_rescue_a_full_cluster_with_lagging_followers() {
         let moved = info.region.peers.iter().filter(|peer| peer.store_id.0 > 3).count();
         assert!(moved >= 2 && info.leader.unwrap().store_id.0 > 3, "{info:?}");
     }
+}
+
+#[test]
+fn health_needs_recent_reports_of_progress() {
+    use types::health::{Problem, ProblemKind::*};
+
+    let mut cluster = cluster(3, &["1* 2 3", "2* 3"]);
+    let kinds = |cluster: &Harness| -> Vec<_> {
+        cluster.scheduler.problems(cluster.clock()).iter().map(|(_, it)| it.kind).collect()
+    };
+    assert_eq!(kinds(&cluster), [NoProber; 3]);
+
+    // Store 1 has only a leftover replica of region 2.
+    for store in 1..=3 {
+        let problem = Problem::of(Leaderless, [RegionId(2)].into_iter());
+        cluster.stats(store).health.problems = Some(Vec::from_iter(problem));
+    }
+    cluster.advance_time(1);
+    assert_eq!(kinds(&cluster), [Leaderless; 2]);
+    assert_eq!(cluster.scheduler.stalled_regions(cluster.clock()), [RegionId(2)].into());
+
+    for store in 1..=3 {
+        cluster.stats(store).health.problems = Some(Vec::new());
+        cluster.set_latency(store, 700);
+    }
+    cluster.stores.get_mut(&3).unwrap().is_disconnected = true;
+    cluster.advance_time(18);
+    assert_eq!(kinds(&cluster), [SlowDisk, SlowDisk, NoReport]);
 }

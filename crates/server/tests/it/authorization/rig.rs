@@ -31,7 +31,7 @@ const EXTRA_ROLES: &str =
 pub(super) const MINUTE: u64 = 60_000 << 18;
 
 pub(super) struct Rig {
-    test_ca: TestCa,
+    pub(super) test_ca: TestCa,
     pub(super) server: Server,
     admin: Client,
     /// The keyspace prefix of all keys, or empty for API v1.

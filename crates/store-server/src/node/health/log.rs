@@ -86,6 +86,11 @@ impl HealthLog {
                 remedy = "check the schedulers with `tinykv probe`, and the network to them",
                 "store is cut off from the scheduler, avoiding leaders"
             ),
+            Condition::NoProgress => {
+                let problems = report.problems.iter().flatten();
+                let problems: Vec<_> = problems.map(|problem| problem.kind.name()).collect();
+                warn!(store, ?problems, remedy = "run `tinykv status`", "health check failed");
+            }
             Condition::Evicted => warn!(
                 store,
                 remedy = "run `tinykv status` to see the reason",

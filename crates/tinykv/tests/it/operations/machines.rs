@@ -22,7 +22,9 @@ pub(super) fn start_and_stop(section: &Section, site: &mut Site) {
     site.wait_until_replicated(3);
 
     let wait_for_catch_up = section.command("tinykv probe 127.0.0.1");
+    let wait_to_stop = section.command("tinykv ok-to-stop --store");
     for nth in 1..=3 {
+        site.ok(&wait_to_stop.replace("ID", &site.store_id(nth)));
         site.stop(&node(nth));
         site.ok(&format!("tinykv put restarted {nth}"));
         site.start_store(nth);
@@ -33,6 +35,28 @@ pub(super) fn start_and_stop(section: &Section, site: &mut Site) {
 
     let probe = section.command("tinykv probe 10.0.0.1");
     site.wait_until("store 1 is ready", |site| site.run_at("shell", probe).code == 0);
+}
+
+pub(super) fn ok_to_stop(section: &Section, site: &mut Site) {
+    let wait = section.command("tinykv ok-to-stop");
+    let check = section.command("tinykv ok-to-stop");
+    site.ok(wait);
+    site.kill("store-3");
+    assert_ne!(site.run_at("shell", check).code, 0);
+    let curl = section.command("curl");
+    site.wait_until("the route says no", |site| site.run_at("shell", curl).code == 409);
+    site.start_store(3);
+    site.ok(wait);
+
+    // The first machine has the only scheduler, and the ninth does not exist.
+    for (host, code) in [("10.0.0.1", 8), ("10.0.0.9", 7)] {
+        let check = check.replace("10.0.0.2", host);
+        site.wait_until(&check, |site| site.run_at("shell", &check).code == code);
+    }
+}
+
+pub(super) fn drain_worker(section: &Section, site: &mut Site) {
+    site.ok(&section.command("tinykv ok-to-stop").replace("PODS", "10.0.0.3"));
 }
 
 pub(super) fn debug_bundle(section: &Section, site: &mut Site) {

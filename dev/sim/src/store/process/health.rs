@@ -18,8 +18,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub(in crate::store) struct Health {
     pub(in crate::store) monitor: HealthMonitor,
     sampled_at: Duration,
-    /// The start of a disk probe that waits for a stalled disk.
-    probe_started_at: Option<Duration>,
+    /// The start and the latency of the disk probe in flight.
+    disk_probe: Option<(Duration, Duration)>,
     disk_space: DiskSpace,
     avoids_leaders: bool,
 }
@@ -29,7 +29,7 @@ impl Health {
         Health {
             monitor: HealthMonitor::new(now, tick),
             sampled_at: now,
-            probe_started_at: None,
+            disk_probe: None,
             disk_space: DiskSpace::Sufficient,
             avoids_leaders: false,
         }
@@ -80,18 +80,21 @@ impl StoreProcess {
     }
 
     fn sample(&mut self, now: Duration, context: &mut ProcessContext<'_>) -> Sample {
-        let is_stalled = context.disk.files.free_at(context.now()) > context.now();
-        let probe_started_at = self.health.probe_started_at.unwrap_or(now);
-        self.health.probe_started_at = is_stalled.then_some(probe_started_at);
+        let mut new_probe = || (now, Duration::from_micros(disk_delay(context)));
+        let (started_at, latency) = self.health.disk_probe.unwrap_or_else(&mut new_probe);
+        let is_finished = now >= started_at + latency;
+        self.health.disk_probe =
+            Some(if is_finished { new_probe() } else { (started_at, latency) });
         let is_engine_slow = context.disk.condition.engine_delay > 0 && self.is_applying;
 
         Sample {
             disk_space: self.health.disk_space,
-            fsync_latency: (!is_stalled).then(|| Duration::from_micros(disk_delay(context))),
-            fsync_age: now.saturating_sub(self.health.probe_started_at.unwrap_or(now)),
+            fsync_latency: is_finished.then_some(latency),
+            fsync_age: if is_finished { Duration::ZERO } else { now.saturating_sub(started_at) },
             is_engine_stalled: is_engine_slow || context.disk.is_engine_waiting_for_space(),
-            is_forwarded: false,
+            is_forwarded: context.disk.condition.relay_delay > 0,
             raftstore: self.store.health(),
+            ..Sample::default()
         }
     }
 }

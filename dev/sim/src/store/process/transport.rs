@@ -2,6 +2,7 @@
 
 use raftstore::{
     StoreMessage,
+    message::MessageBody,
     snapshot::{Descriptor, ReceiveError},
     store::Input,
 };
@@ -20,6 +21,14 @@ impl StoreProcess {
         if let Some(descriptor) = Descriptor::of(&message) {
             return self.send_snapshot(message, &descriptor, context);
         }
+        if context.disk.condition.drops_data
+            && let MessageBody::Raft { message, .. } = &message.body
+            && let raft::MessageBody::Append { entries, .. } = &message.body
+            && entries.iter().any(|entry| !entry.data.is_empty())
+        {
+            return;
+        }
+
         // Drop the message if the target store no longer exists.
         if let Some(to) = to.filter(|to| *to != context.machine()) {
             context.send(to, NetMessage::Store(Envelope { message, file: None }));

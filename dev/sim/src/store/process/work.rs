@@ -37,10 +37,19 @@ impl StoreProcess {
             return Ok(());
         }
         self.is_syncing_log = true;
+        let is_throttled = context.disk.files.bandwidth.is_some();
+        if is_throttled {
+            let now = context.now();
+            context.disk.files.throttle(now, self.unsynced_bytes());
+        }
+
         // Sometimes fsync right away, because data may become durable long before the completion is
-        // reported.
-        let early_ticket =
-            if context.rng.chance(0.5) { Some(self.write_log(context)?) } else { None };
+        // reported. A throttled disk must not write the entries that arrive in between.
+        let early_ticket = if is_throttled || context.rng.chance(0.5) {
+            Some(self.write_log(context)?)
+        } else {
+            None
+        };
         let delay = disk_delay(context);
         context.after(delay, Event::LogSync(early_ticket).into());
         Ok(())
@@ -72,18 +81,15 @@ impl StoreProcess {
 
     fn write_log(&mut self, context: &mut ProcessContext<'_>) -> StepResult<Ticket> {
         let synced = context.disk.with_space_limit(|_| self.log_writer.sync());
-        let statistics = self.log.statistics();
-        if statistics.is_waiting_for_space {
+        if self.log.statistics().is_waiting_for_space {
             count("log_writes_out_of_space");
-        } else {
-            self.synced_bytes = statistics.appended_bytes;
         }
         synced.or_violates("log fsync succeeds")
     }
 
     /// Returns the bytes of entries that wait in memory for the log writer.
     pub(in crate::store) fn unsynced_bytes(&self) -> u64 {
-        self.log.statistics().appended_bytes - self.synced_bytes
+        self.log.statistics().unsynced_bytes
     }
 
     /// Runs a bounded amount of log maintenance. Does nothing while an fsync is in flight, because

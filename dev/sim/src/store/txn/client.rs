@@ -91,7 +91,7 @@ impl Client {
             crash_probability: 0.001,
             rpc_timeout: Duration::from_micros(options.txn_rpc_timeout),
             timeout: Duration::from_micros(options.txn_timeout),
-            ttl: Duration::from_secs_f64(log_uniform(&mut rng, 0.5, 5.0)),
+            ttl: Duration::from_secs_f64(log_uniform(&mut rng, 0.5, 5.0)) + options.extra_lock_ttl,
             supports_stale_reads: options.store.resolve_ticks != 0,
         };
         let routes = RefCell::default();

@@ -1,0 +1,91 @@
+//! Describes what the stores' watchdogs and probers have found, and which evidence is missing.
+
+use serde::{Deserialize, Serialize};
+use types::{
+    StoreId,
+    health::{Problem, ProblemKind},
+};
+
+use crate::{
+    Finding,
+    faults::{CLOSE_CONNECTIONS, list},
+    format::count,
+};
+
+const CHECK_REPLICAS: &str = "check the disks of the regions' stores, and the network between them";
+const CHECK_STORE: &str = "check the store's log, disk and CPU load";
+const CHECK_SCHEDULER: &str = "check the scheduler leader's log, and the store's network";
+const WAIT: &str = "wait a few seconds, and start the stores that are down";
+
+/// A [`Problem`] in the scheduler's HTTP API. Fields may be added, but not renamed or removed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReportedProblem {
+    kind: String,
+    pub(crate) store: Option<u64>,
+    region_count: usize,
+    regions: Vec<u64>,
+}
+
+impl ReportedProblem {
+    /// Converts a problem of a store, or of the whole cluster.
+    pub fn new((store, problem): (Option<StoreId>, Problem)) -> ReportedProblem {
+        ReportedProblem {
+            kind: problem.kind.name().to_owned(),
+            store: store.map(|id| id.0),
+            region_count: usize::try_from(problem.count).unwrap_or(usize::MAX),
+            regions: problem.regions.iter().map(|id| id.0).collect(),
+        }
+    }
+
+    pub(crate) fn kind(&self) -> ProblemKind {
+        ProblemKind::from_name(&self.kind)
+    }
+
+    /// Returns true if the problem is normal just after a node has started.
+    pub(crate) fn follows_start(&self) -> bool {
+        use ProblemKind::{
+            NoReport, StalledResolvedTs, Starting, TimestampProbe, UnreportedRegions,
+        };
+        [Starting, NoReport, UnreportedRegions, TimestampProbe, StalledResolvedTs]
+            .contains(&self.kind())
+    }
+
+    pub(crate) fn finding(&self) -> Finding {
+        let (text, remedy) = match self.kind() {
+            ProblemKind::Starting => ("still catching up after its start", WAIT),
+            ProblemKind::Leaderless => ("no leader", CHECK_REPLICAS),
+            ProblemKind::StalledProposals => ("proposals are stalled", CHECK_REPLICAS),
+            ProblemKind::StalledResolvedTs => (
+                "the resolved timestamp is stalled, which delays stale reads, watches and backups",
+                CHECK_SCHEDULER,
+            ),
+            ProblemKind::StalledRaftThread => ("the Raft thread is stalled", CHECK_STORE),
+            ProblemKind::RaftProbe => ("a Raft probe does not complete", CHECK_REPLICAS),
+            ProblemKind::ReadProbe => ("reads from the engine fail or hang", CHECK_STORE),
+            ProblemKind::TimestampProbe => ("cannot get a timestamp", CHECK_SCHEDULER),
+            ProblemKind::SlowDisk => (
+                "slow disk: an fsync takes 500 ms or more",
+                "check the storage that the stores share, and its IOPS and throughput limits",
+            ),
+            ProblemKind::ConnectionLimit => ("at its connection limit", CLOSE_CONNECTIONS),
+            ProblemKind::NoReport => ("no recent health report", CHECK_SCHEDULER),
+            ProblemKind::UnreportedRegions => ("no leader has reported to the scheduler", WAIT),
+            ProblemKind::OldLocks => (
+                "locks have held back the resolved timestamp for over a minute",
+                "find their transactions on the dashboard",
+            ),
+            ProblemKind::NoProber => ("its release has no health probes", "upgrade the store"),
+            _ => (self.kind.as_str(), CHECK_STORE),
+        };
+
+        let mut message = self.store.map(|id| format!("store {id}: ")).unwrap_or_default() + text;
+        if self.region_count > 0 {
+            message += &format!(" in {}", count(self.region_count, "region"));
+        }
+        if !self.regions.is_empty() {
+            message += &format!(" ({})", list(&self.regions));
+        }
+        Finding::new(message, remedy)
+    }
+}

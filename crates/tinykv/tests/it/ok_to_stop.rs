@@ -1,0 +1,83 @@
+//! Tests `tinykv ok-to-stop`. No test allows a yes after a fault, however recent the fault is.
+#![cfg(all(feature = "cli", target_os = "linux"))]
+
+use std::{path::Path, time::Duration};
+
+use eventually::eventually;
+use testkit::command::output;
+use tinykv::{
+    Cluster,
+    Node::{self, Scheduler, Store},
+};
+
+use crate::{
+    processes::TINYKV,
+    store_health::{crash_and_corrupt_first_store, three_stores},
+};
+
+fn ask(cluster: &Cluster, node: Node, wait: &str) -> (i32, String, String) {
+    let flag = if matches!(node, Store(_)) { "--store" } else { "--scheduler" };
+    let id = cluster.node_info(node).unwrap().id.to_string();
+    let endpoints = cluster.endpoints().join(",");
+    let args = ["ok-to-stop", "-e", &endpoints, flag, &id, "--wait", wait, "--timeout", "60s"];
+    output(TINYKV, Path::new("."), &args)
+}
+
+fn expect_yes(cluster: &Cluster, node: Node) {
+    let (code, stdout, stderr) = ask(cluster, node, "5m");
+    assert_eq!(code, 0, "{stdout}{stderr}");
+}
+
+async fn expect_no(cluster: &Cluster, node: Node, reason: &str) {
+    let check = async || {
+        let (code, stdout, stderr) = ask(cluster, node, "1ms");
+        assert_ne!(code, 0, "{stdout}");
+        (code, stdout + &stderr)
+    };
+    eventually(reason, check, |(code, stdout)| *code == 8 && stdout.contains(reason)).await;
+}
+
+#[tokio::test]
+async fn only_running_connected_and_current_nodes_count() {
+    let cluster = three_stores().schedulers(3).in_memory().start().await.unwrap();
+    let faults = cluster.faults();
+    cluster.wait_for_replication().await.unwrap();
+    faults.transfer_leader("k", Store(1)).await.unwrap();
+    faults.transfer_scheduler_leader(Scheduler(3)).await.unwrap();
+    expect_yes(&cluster, Scheduler(1));
+    expect_yes(&cluster, Store(1));
+
+    faults.partition([Scheduler(1)], [Scheduler(2)]).await.unwrap();
+    expect_no(&cluster, Scheduler(3), "would have no quorum").await;
+    faults.heal().await.unwrap();
+
+    faults.partition([Store(2)], [Store(3)]).await.unwrap();
+    expect_no(&cluster, Store(1), "would have no quorum").await;
+
+    // The new scheduler leader has never missed a heartbeat of the store.
+    faults.crash(Store(3)).await.unwrap();
+    faults.crash(Scheduler(3)).await.unwrap();
+    expect_no(&cluster, Store(2), "would have no quorum").await;
+    expect_no(&cluster, Scheduler(1), "would have no quorum").await;
+    expect_yes(&cluster, Scheduler(3));
+
+    faults.heal().await.unwrap();
+    faults.restart(Store(3)).await.unwrap();
+    expect_yes(&cluster, Store(1));
+}
+
+#[tokio::test]
+async fn corrupt_replica_does_not_count() {
+    let dir = tempfile::tempdir().unwrap();
+    let builder = three_stores()
+        .data_dir(dir.path())
+        .configure(|config| config.storage.scrub_interval = Duration::from_millis(500));
+    let cluster = builder.start().await.unwrap();
+    cluster.wait_for_replication().await.unwrap();
+    crash_and_corrupt_first_store(&cluster, dir.path()).await;
+
+    // The partition prevents a rebuild.
+    cluster.faults().partition([Store(1)], [Store(2), Store(3)]).await.unwrap();
+    cluster.faults().restart(Store(1)).await.unwrap();
+    expect_no(&cluster, Store(2), "its replica is corrupt").await;
+}

@@ -1,0 +1,131 @@
+//! Compares a cluster's health verdicts with what its clients experience.
+//!
+//! The caller reports events in the order of their times, which may have any origin.
+
+use std::{collections::BTreeMap, fmt::Debug, time::Duration};
+
+use crate::{Verdict, Violation};
+
+/// A cluster must not be called healthy once requests have failed for this long.
+pub const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+/// A cluster must be called healthy once all faults and repairs have been over for this long.
+pub const RECOVERY_MAX: Duration = Duration::from_secs(60);
+
+/// After this time without a request, the target may have recovered unnoticed.
+const GAP_MAX: Duration = Duration::from_secs(10);
+
+/// Checks health verdicts in both directions. `T` is the target of a request, such as a key range.
+#[derive(Debug)]
+pub struct HealthChecker<T> {
+    outages: BTreeMap<T, Outage>,
+    repaired_at: Option<Duration>,
+}
+
+/// An unbroken run of failed requests.
+#[derive(Clone, Copy, Debug)]
+struct Outage {
+    first: Duration,
+    last: Duration,
+    /// The first healthy verdict after [`OUTAGE_MAX`]. It was wrong if a later request fails.
+    healthy_at: Option<Duration>,
+}
+
+impl<T> Default for HealthChecker<T> {
+    fn default() -> HealthChecker<T> {
+        HealthChecker { outages: BTreeMap::new(), repaired_at: None }
+    }
+}
+
+impl<T: Ord + Debug> HealthChecker<T> {
+    /// Records a successful request.
+    pub fn on_success(&mut self, target: &T) {
+        self.outages.remove(target);
+    }
+
+    /// Records a failed request.
+    ///
+    /// # Errors
+    /// Returns a violation if the failure shows that an earlier healthy verdict was wrong.
+    pub fn on_failure(&mut self, target: T, sent_at: Duration, now: Duration) -> Verdict {
+        let ongoing = self.outages.remove(&target).filter(|it| sent_at <= it.last + GAP_MAX);
+        let outage = ongoing.unwrap_or(Outage { first: now, last: now, healthy_at: None });
+        if let Some(healthy_at) = outage.healthy_at
+            && sent_at >= healthy_at
+        {
+            let details = format!(
+                "{target:?} failed from {:?} to {now:?}, but the verdict at {healthy_at:?} was healthy",
+                outage.first
+            );
+            return Err(Violation::new("an outage is not healthy", details));
+        }
+        self.outages.insert(target, Outage { last: now, ..outage });
+        Ok(())
+    }
+
+    /// Records the start of a fault.
+    pub fn on_fault(&mut self) {
+        self.repaired_at = None;
+    }
+
+    /// Records that all faults and repairs have ended. A repeated call keeps the first time.
+    pub fn on_repaired(&mut self, now: Duration) {
+        self.repaired_at.get_or_insert(now);
+    }
+
+    /// Records a verdict, which is healthy if it has no problems.
+    ///
+    /// # Errors
+    /// Returns a violation if the verdict is a false alarm.
+    pub fn on_verdict(&mut self, now: Duration, problems: &[String]) -> Verdict {
+        if problems.is_empty() {
+            for outage in self.outages.values_mut().filter(|it| now >= it.first + OUTAGE_MAX) {
+                outage.healthy_at.get_or_insert(now);
+            }
+        } else if let Some(repaired_at) = self.repaired_at
+            && now >= repaired_at + RECOVERY_MAX
+        {
+            let details = format!("repaired at {repaired_at:?}, but at {now:?}: {problems:?}");
+            return Err(Violation::new("a repaired cluster is healthy", details));
+        }
+        Ok(())
+    }
+
+    /// Returns true if the requests for some target have been failing for [`OUTAGE_MAX`].
+    pub fn is_outage(&self, now: Duration) -> bool {
+        self.outages.values().any(|it| it.last >= it.first + OUTAGE_MAX && now <= it.last + GAP_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks one event per 5 s: a `f`ailure, a `s`uccess, a `h`ealthy or `u`nhealthy verdict, a
+    /// `r`epair or a fault (`x`).
+    fn passes(events: &str) -> bool {
+        let mut checker = HealthChecker::default();
+        events.chars().zip(0..).all(|(event, step)| {
+            let now = Duration::from_secs(5 * step);
+            match event {
+                'f' => return checker.on_failure("key", now, now).is_ok(),
+                'h' => return checker.on_verdict(now, &[]).is_ok(),
+                'u' => return checker.on_verdict(now, &["down".to_owned()]).is_ok(),
+                's' => checker.on_success(&"key"),
+                'r' => checker.on_repaired(now),
+                _ => checker.on_fault(),
+            }
+            true
+        })
+    }
+
+    #[test]
+    fn only_wrong_verdicts_are_violations() {
+        for events in ["ffffffhf", "ruuuuuuuuuuuu", "rhhhhhrhhhhhhu"] {
+            assert!(!passes(events), "{events}");
+        }
+        for events in ["fffffhfuf", "ffffffhsf", "ffuuffhf", "ruuuuuuuuuuuh", "rxuuuuuuuuuuuu"] {
+            assert!(passes(events), "{events}");
+        }
+    }
+}
