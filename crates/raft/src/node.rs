@@ -541,7 +541,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
             }
             // Do not echo the round number. The sender may since have become leader of the current
             // term. Round numbers restart in each term, so an old number could confirm a new round.
-            MessageBody::Heartbeat { .. } => MessageBody::HeartbeatResponse { round: 0 },
+            MessageBody::Heartbeat { .. } => {
+                self.report_slow_campaign(message);
+                MessageBody::HeartbeatResponse { round: 0 }
+            }
             MessageBody::Snapshot(_) => {
                 let commit = self.log.committed();
                 MessageBody::AppendResponse { index: commit, commit, reject: None }

@@ -216,7 +216,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.log.commit_to(index);
     }
 
-    /// Queues the response to an append or snapshot. It is sent once the received data is durable.
+    /// Queues the response to an append or snapshot. An acknowledgement is sent once the received
+    /// data is durable.
     pub(crate) fn send_append_response(
         &mut self,
         to: u64,
@@ -224,7 +225,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
         reject: Option<RejectHint>,
     ) -> Result<(), Error> {
         let commit = self.log.committed();
-        self.send(to, MessageBody::AppendResponse { index, commit, reject });
+        let response = MessageBody::AppendResponse { index, commit, reject };
+
+        // Behind a slow write, rejections would keep arriving long after the leader has filled the
+        // gap. Each one would shrink the leader's window to a single message again.
+        let reports_gap = reject.is_some_and(|hint| hint != RejectHint::NEEDS_SNAPSHOT);
+        if reports_gap && self.write_age() > 1 {
+            self.send_without_fsync(to, response);
+        } else {
+            self.send(to, response);
+        }
         Ok(())
     }
 

@@ -95,7 +95,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Queues a follower's message that says nothing about its log or its vote.
+    /// Queues a follower's message that acknowledges neither an entry nor a vote.
     ///
     /// The term must be durable, because a restarted node infers from its term that it may have
     /// promised not to vote. A node with a hung disk stays silent, so that it does not sustain a
@@ -106,6 +106,23 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return self.send(to, body);
         }
         self.messages.push(Message { from: self.config.id, to, term: self.term, body });
+    }
+
+    /// Tells the previous leader that this candidate is alive, and still persists its vote.
+    ///
+    /// That leader would otherwise abort its transfer and append entries, and this candidate could
+    /// no longer win. The response acknowledges no round, so it confirms neither a lease nor a read.
+    pub(crate) fn report_slow_campaign(&mut self, heartbeat: &Message) {
+        let is_persisting_vote =
+            matches!(self.role, Role::Candidate(_)) && !self.log.is_term_durable;
+        if is_persisting_vote && self.write_age() > 1 && !self.is_disk_hung() {
+            self.messages.push(Message {
+                from: self.config.id,
+                to: heartbeat.from,
+                term: heartbeat.term,
+                body: MessageBody::HeartbeatResponse { round: 0 },
+            });
+        }
     }
 
     /// Completes the leader's latency sample once the followers have persisted its entry.

@@ -16,7 +16,8 @@
 //!
 //! Step 1 must finish within one election timeout, and steps 2 and 3 together within another. An
 //! unresponsive node never becomes the transferee, so a transfer to such a node neither blocks
-//! writes nor ends the lease. Both limits grow on a slow disk or network.
+//! writes nor ends the lease. Both limits grow on a slow disk or network, but only while the target
+//! keeps responding.
 
 use types::marks::sometimes;
 
@@ -201,6 +202,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         // The transferee must persist the last entries, and then its vote.
         let timeout = self.config.election_ticks + 2 * self.fsync_allowance();
         let Role::Leader(leader) = &mut self.role else { return };
+        let transferee = leader.transfer.as_ref().and_then(|transfer| transfer.transferee);
+        let is_unresponsive = transferee.and_then(|id| leader.get(id)).is_some_and(|progress| {
+            self.now - progress.last_contact >= u64::from(self.config.election_ticks)
+        });
+
         let Some(transfer) = &mut leader.transfer else { return };
         transfer.elapsed += 1;
 
@@ -209,7 +215,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if transfer.transferee.is_none() && leader.reads.confirmed_round() < transfer.round {
             transfer.round_trip = transfer.elapsed.min(2 * self.config.election_ticks);
         }
-        if transfer.elapsed >= timeout + 2 * transfer.round_trip {
+        if is_unresponsive || transfer.elapsed >= timeout + 2 * transfer.round_trip {
             sometimes!("raft: leader transfer timed out");
             leader.transfer = None;
         }

@@ -94,6 +94,25 @@ fn leader_moves_on_request_or_for_faster_followers() {
 }
 
 #[test]
+fn crashed_transferee_blocks_writes_for_one_election_timeout() {
+    let mut slow = SlowGroup::new(&[30; 3]);
+    let leader = slow.stable_leader();
+    let target = leader % 3 + 1;
+    slow.group.node(leader).transfer_leader(target).unwrap();
+    let is_blocked = (0..100).any(|_| {
+        slow.tick();
+        slow.group.node(leader).propose("write".into()).is_err()
+    });
+    assert!(is_blocked);
+
+    slow.group.crash(target);
+    for _ in 0..Config::new(leader).election_ticks {
+        slow.tick();
+    }
+    slow.group.node(leader).propose("write".into()).unwrap();
+}
+
+#[test]
 fn slow_followers_do_not_excuse_a_stalled_leader_for_long() {
     let mut slow = SlowGroup::new(&[30; 3]);
     let leader = slow.stable_leader();
