@@ -100,8 +100,9 @@ fn concurrent_appends_during_rewrites_are_preserved() {
             while appends < 4000 || (appends < 400_000 && log.statistics().rewritten_bytes == 0) {
                 appends += 1;
                 // Wait for the writer thread, so that the appender cannot outrun it under any
-                // thread scheduling.
-                while writer_iterations.load(Ordering::Relaxed) < appends / 20 {
+                // thread scheduling. A writer that falls behind finds only dead entries in the oldest
+                // segment, and never rewrites any.
+                while writer_iterations.load(Ordering::Relaxed) < appends {
                     thread::yield_now();
                 }
                 let ops = model.random_ops(&mut rng, |rng| rng.range(0..60) as usize);
