@@ -88,6 +88,8 @@ pub struct Scheduler {
     members: Mutex<Members>,
     /// Whether probes have found no way to the leader since its last response.
     is_unreachable: watch::Sender<bool>,
+    /// The member that last responded to the probe of a slow request, and the time of its response.
+    last_confirmation: tokio::sync::Mutex<Option<(String, Instant)>>,
 }
 
 /// The known scheduler members and their channels. All addresses are `host:port`.
@@ -360,7 +362,15 @@ impl Scheduler {
         let cluster_id = OnceCell::new();
         let api_mode = OnceLock::new();
         let is_unreachable = watch::Sender::new(false);
-        Ok(Scheduler { cluster_id, api_mode, timeout, security, members, is_unreachable })
+        Ok(Scheduler {
+            cluster_id,
+            api_mode,
+            timeout,
+            security,
+            members,
+            is_unreachable,
+            last_confirmation: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Pins this client to the cluster with the given ID. By default, the client adopts the ID of
@@ -381,6 +391,7 @@ impl Scheduler {
             security: self.security.clone(),
             members: Mutex::new(members),
             is_unreachable: watch::Sender::new(false),
+            last_confirmation: tokio::sync::Mutex::default(),
         }
     }
 

@@ -132,12 +132,12 @@ impl Scheduler {
         let expired = async {
             let started = Instant::now();
             while started.elapsed() < self.timeout.saturating_mul(SLOW_REQUEST_FACTOR) {
+                let since = Instant::now();
                 let deadline = tokio::time::sleep(time_limit);
                 tokio::time::sleep(time_limit / 2).await;
 
-                let relay = self.members.lock().relay.clone().filter(|it| it.member == address);
                 tokio::select! {
-                    Some(()) = Box::pin(self.ping(address, relay.as_ref())) => {}
+                    Some(()) = Box::pin(self.confirm_leader(address, since)) => {}
                     () = deadline => return,
                 }
             }
@@ -147,6 +147,20 @@ impl Scheduler {
             response = request => Some(response),
             () = expired => None,
         }
+    }
+
+    /// Checks that the member at `address` has reached the leader after `since`. Slow requests share
+    /// one probe, so that they do not add to the load of an overloaded leader.
+    async fn confirm_leader(&self, address: &str, since: Instant) -> Option<()> {
+        let mut last = self.last_confirmation.lock().await;
+        if last.as_ref().is_some_and(|(member, at)| member == address && *at > since) {
+            return Some(());
+        }
+
+        let relay = self.members.lock().relay.clone().filter(|it| it.member == address);
+        self.ping(address, relay.as_ref()).await?;
+        *last = Some((address.to_owned(), Instant::now()));
+        Some(())
     }
 
     pub(super) fn record_reachable(&self) {
