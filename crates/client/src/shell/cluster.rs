@@ -194,7 +194,15 @@ impl Client {
     /// Returns an error if no member responds, if the member does not exist, or if the remaining
     /// members would lack a quorum.
     pub async fn remove_member(&self, id: u64) -> Result<()> {
-        retry_member_change(|| self.inner.scheduler.remove_member(id)).await
+        let is_listed = |members: Vec<MemberInfo>| members.iter().any(|member| member.id == id);
+        let was_member = is_listed(self.members().await?);
+        let result = retry_member_change(|| self.inner.scheduler.remove_member(id)).await;
+
+        // If the response to the removal was lost, the retry no longer finds the member.
+        if was_member && result.is_err() && self.members().await.is_ok_and(|it| !is_listed(it)) {
+            return Ok(());
+        }
+        result
     }
 
     /// Transfers scheduler leadership to member `to`, or to any other member if `to` is `None`.
