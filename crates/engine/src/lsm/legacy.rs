@@ -20,7 +20,10 @@ use lsm_tree::{
     Cache, Checksum, DescriptorTable, SeqNo, UserKey,
     table::{Writer, filter::standard_bloom::Builder as Bloom},
 };
-use runtime::platform::start_writeback;
+use runtime::{
+    fs::{is_out_of_descriptors, pause_for_descriptor},
+    platform::start_writeback,
+};
 use rustc_hash::FxHashMap;
 use types::{Bytes, KeyRange, key::successor, sync::RwLock};
 
@@ -122,13 +125,8 @@ impl LegacySst {
             self.open(&self.caches.legacy.load().bypass, None, true)?
         };
 
-        let start = Bound::<UserKey>::Included(range.start.clone().into());
-        let end = Bound::<UserKey>::Excluded(range.end.clone().into());
-        let entries: Box<dyn Iterator<Item = _> + Send> = match options.direction {
-            Direction::Forward => Box::new(reader.range((start, Bound::Unbounded))),
-            Direction::Backward => Box::new(reader.range((Bound::Unbounded, end)).rev()),
-        };
-        Ok(Entries { entries, reader })
+        let direction = options.direction;
+        Ok(Entries { reader, range: range.clone(), direction, position: 0, entries: None })
     }
 
     /// Reads the summary file. The file is only a cache, so an unreadable file counts as missing.
@@ -207,7 +205,7 @@ impl LegacySst {
                 self.record.seqno_base,
                 self.cf as u64,
                 blocks.clone(),
-                descriptors,
+                descriptors.clone(),
                 pin_filter,
                 pin_index,
             )
@@ -223,14 +221,50 @@ impl LegacySst {
 
 /// A cursor over a legacy SST.
 pub(super) struct Entries {
-    entries: Box<dyn Iterator<Item = lsm_tree::Result<Entry>> + Send>,
     reader: lsm_tree::Table,
+    range: KeyRange,
+    direction: Direction,
+    /// The number of entries that were returned.
+    position: usize,
+    /// Unset after an error, because the iterator would skip the block that it could not read.
+    entries: Option<EntryIter>,
 }
+
+type EntryIter = Box<dyn Iterator<Item = lsm_tree::Result<Entry>> + Send>;
 
 impl Entries {
     pub(super) fn next(&mut self) -> Result<Option<Entry>> {
-        guard(&self.reader.path, || self.entries.next().transpose())
+        guard(&self.reader.path, || {
+            let mut entries = match self.entries.take() {
+                Some(entries) => entries,
+                None => seek(&self.reader, &self.range, self.direction, self.position)?,
+            };
+            let entry = entries.next().transpose()?;
+            self.entries = Some(entries);
+            self.position += 1;
+            Ok(entry)
+        })
     }
+}
+
+/// Returns an iterator that starts `position` entries away from one end of `range`.
+fn seek(
+    reader: &lsm_tree::Table,
+    range: &KeyRange,
+    direction: Direction,
+    position: usize,
+) -> lsm_tree::Result<EntryIter> {
+    let start = Bound::<UserKey>::Included(range.start.clone().into());
+    let end = Bound::<UserKey>::Excluded(range.end.clone().into());
+    let mut entries: EntryIter = match direction {
+        Direction::Forward => Box::new(reader.range((start, Bound::Unbounded))),
+        Direction::Backward => Box::new(reader.range((Bound::Unbounded, end)).rev()),
+    };
+
+    for entry in entries.by_ref().take(position) {
+        entry?;
+    }
+    Ok(entries)
 }
 
 /// A writer of one legacy SST.
@@ -274,14 +308,36 @@ impl Builder {
 }
 
 /// Runs a read of the SST at `path`, and converts its error. A panic is reported as corruption,
-/// because `lsm-tree` panics on some malformed files.
-fn guard<T>(path: &Path, read: impl FnOnce() -> lsm_tree::Result<T>) -> Result<T> {
+/// because `lsm-tree` panics on some malformed files. The read is repeated while the process has no
+/// file descriptor left.
+fn guard<T>(path: &Path, mut read: impl FnMut() -> lsm_tree::Result<T>) -> Result<T> {
     let corrupt = |detail: &str| Error::Corrupt { path: path.to_owned(), detail: detail.into() };
-    match catch_unwind(AssertUnwindSafe(read)) {
-        Ok(Ok(found)) => Ok(found),
-        Ok(Err(lsm_tree::Error::Io(error))) => Err(read_error(path, error)),
-        Ok(Err(error)) => Err(convert_error("SST read", path, error)),
-        Err(_) => Err(corrupt("the SST is malformed")),
+    let mut has_warned = false;
+    loop {
+        match catch_unwind(AssertUnwindSafe(&mut read)) {
+            Ok(Ok(found)) => return Ok(found),
+            Ok(Err(lsm_tree::Error::Io(error))) if is_out_of_descriptors(&error) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(%error, "engine is waiting for a file descriptor");
+                }
+                pause_for_descriptor();
+            }
+            Ok(Err(lsm_tree::Error::Io(error))) => return Err(read_error(path, error)),
+            Ok(Err(error)) => return Err(convert_error("SST read", path, error)),
+            Err(_) => return Err(corrupt("the SST is malformed")),
+        }
+    }
+}
+
+/// Converts the error of a [`Builder`]. A builder cannot continue after a failed open, so a lack of
+/// file descriptors counts as a full disk. The engine then writes the whole SST again later.
+pub(super) fn write_error(path: &Path, error: lsm_tree::Error) -> Error {
+    match error {
+        lsm_tree::Error::Io(error) if is_out_of_descriptors(&error) => {
+            tracing::warn!(%error, "engine is waiting for a file descriptor");
+            Error::DiskFull { path: path.to_owned() }
+        }
+        error => convert_error("SST write", path, error),
     }
 }
 

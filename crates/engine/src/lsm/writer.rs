@@ -9,7 +9,7 @@ use types::{Bytes, KeyRange, key::successor};
 
 use super::{
     files::Files,
-    legacy::{self, convert_error},
+    legacy,
     run::Slice,
     sst::{self, Codec, Identity},
     summary::{Sampler, Summary},
@@ -168,7 +168,7 @@ fn write_legacy(
     entries: impl Iterator<Item = Result<Entry>>,
 ) -> Result<(TableRecord, Summary)> {
     let path = files.path(output.cf, id);
-    let failed = |error| convert_error("SST write", &path, error);
+    let failed = |error| legacy::write_error(&path, error);
     let mut builder =
         legacy::Builder::create(&path, id, &files.caches.legacy.load()).map_err(failed)?;
 
