@@ -443,8 +443,20 @@ impl Clients {
     }
 
     /// Records a success. A late response counts too, because the timeouts are unrealistically short.
-    fn on_success(&mut self, world: &mut World, target: Target, sent_at: Time) {
+    fn on_success(&mut self, world: &mut World, pending: &Pending) {
+        let Pending { target, sent_at, .. } = *pending;
         world.harness.health.on_success(&target);
+
+        // Writes fail for a whole region, which may recover briefly between two canary requests.
+        // Reads can fail for a single corrupt block.
+        if let Some(suspect) = self.suspect
+            && suspect.access == target.access
+            && suspect.access != Access::Read
+            && pending.region.range.contains(&self.names[suspect.key])
+        {
+            world.harness.health.on_success(&suspect);
+        }
+
         self.suspect.take_if(|suspect| *suspect == target);
         if sent_at >= self.required_since
             && self.required_keys.get(&target.key) == Some(&target.access)
@@ -465,7 +477,7 @@ impl Clients {
         if matches!(outcome, Outcome::Error(_) | Outcome::Undelivered) {
             self.on_failure(world, pending.target, pending.sent_at);
         } else {
-            self.on_success(world, pending.target, pending.sent_at);
+            self.on_success(world, &pending);
         }
 
         if let Outcome::Error(error) = outcome {
