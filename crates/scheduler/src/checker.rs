@@ -14,14 +14,21 @@ use crate::{
 /// The maximum number of keys at which one operator splits a region.
 const SPLIT_KEYS_MAX: usize = 64;
 
-/// Returns a repair plan if the region needs repair. Returns `None` for a region that cannot be
-/// scheduled, for example because it has no quorum.
+/// Returns a repair that can start now. Returns `None` for a region that cannot be scheduled, for
+/// example because it has no quorum.
+#[cfg(feature = "testing")]
 pub(crate) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan> {
-    if view.is_schedulable(region) { check_schedulable(view, region) } else { None }
+    let plan = view.is_schedulable(region).then(|| plan_repair(view, region))??;
+    can_start(view, region, &plan).then_some(plan)
 }
 
-/// Like [`check`], for a region that is already known to be schedulable.
-pub(crate) fn check_schedulable(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan> {
+/// Returns whether the store that a repair adds a peer to, if any, can receive that peer now.
+pub(crate) fn can_start(view: &ClusterView<'_>, region: &RegionInfo, plan: &Plan) -> bool {
+    plan.new_stores(region, view.regions).into_iter().all(|store| view.accepts_repair(store))
+}
+
+/// Plans the next repair of a schedulable region. The repair may have to wait for its target store.
+pub(crate) fn plan_repair(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan> {
     // Move the leader off a full store first, because restoring write availability is more urgent
     // than repairing replicas.
     let repair = leader::check(view, region).or_else(|| replica::check(view, region));

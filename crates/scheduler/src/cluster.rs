@@ -33,7 +33,7 @@ pub use faults::Fault;
 pub(crate) use faults::Symptoms;
 pub(crate) use health::{Health, Liveness, is_pending};
 pub(crate) use history::History;
-pub(crate) use location::host;
+pub(crate) use location::{Domains, Overlap, host};
 pub use region_tree::{RegionInfo, StoreRegions};
 pub(crate) use region_tree::{RegionTree, StoreRole, is_joint};
 pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};
@@ -117,6 +117,8 @@ pub(crate) struct KnownStore {
     pub(crate) weight_at_heartbeat: i64,
     /// When the store last reported so little free space that replicas had to leave.
     pub(crate) short_of_space_at: Option<Duration>,
+    /// Since when the store has been at its limit of pending peers.
+    pub(crate) pending_since: Option<Duration>,
     /// The store's last poll for the fencing token of a standby.
     pub(crate) token_poll: Option<crate::standby::TokenPoll>,
 }

@@ -1,14 +1,30 @@
 //! Store filters and target store selection. A filter decides whether a store may gain or lose a
 //! peer or leader.
 
-use std::cmp::Reverse;
+use std::time::Duration;
 
 use types::{PeerRole, StoreId, limits};
 
 use crate::{
     Fault, ScheduleConfig, StoreStats,
-    cluster::{ClusterView, Liveness, RegionInfo, StoreState},
+    cluster::{ClusterView, Liveness, Overlap, RegionInfo, StoreState},
 };
+
+/// A store that has had too many pending peers for this long is stuck, and no repair waits for it.
+const PENDING_TIME_MAX: Duration = Duration::from_secs(10 * 60);
+
+/// When a store can receive a new peer, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Readiness {
+    Now,
+    /// The store is at a momentary limit.
+    Soon,
+    /// The store has corrupt replicas or is on probation. Both can last, so neither may block the
+    /// repair of a region.
+    LastResort,
+    /// The store is disconnected or busy, for example because it restarts.
+    Later,
+}
 
 /// The reason why a store is excluded from a scheduling decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,67 +151,95 @@ impl ClusterView<'_> {
         }
     }
 
-    /// Returns the best store for a new peer of the region: the least loaded of the stores that are
-    /// best isolated from the other peers. If the new peer will replace the peer on store
-    /// `replaces`, the replaced peer does not count for isolation. Stores with room come first.
+    /// Returns when `store` can receive a new peer, or `None` if that is not foreseeable.
+    pub(crate) fn readiness(&self, store: StoreId) -> Option<Readiness> {
+        use FilterReason::*;
+
+        let has_fault = |fault| self.health.has_fault(store, fault);
+        let pending_since = self.health.store(store)?.pending_since;
+        let is_stuck =
+            pending_since.is_some_and(|since| self.health.now >= since + PENDING_TIME_MAX);
+        match self.filter_peer_target(store) {
+            None => Some(Readiness::Now),
+            Some(NotUp | Down | Sick | LowSpace) => None,
+            Some(Disconnected | Busy) => Some(Readiness::Later),
+            Some(_) if is_stuck => None,
+            Some(_) if has_fault(Fault::Corrupt) || has_fault(Fault::Evicted) => {
+                Some(Readiness::LastResort)
+            }
+            Some(_) => Some(Readiness::Soon),
+        }
+    }
+
+    /// Returns whether only a momentary limit, if anything, keeps `store` from receiving a peer.
+    pub(crate) fn is_target_soon(&self, store: StoreId) -> bool {
+        self.readiness(store).is_some_and(|readiness| readiness <= Readiness::Soon)
+    }
+
+    /// Returns whether a repair may add a peer on `store` now.
+    pub(crate) fn accepts_repair(&self, store: StoreId) -> bool {
+        matches!(
+            self.filter_peer_target(store),
+            None | Some(FilterReason::Corrupt | FilterReason::Evicted)
+        )
+    }
+
+    /// Returns the best store for a new peer, which replaces the peer on store `replaces`. Isolation
+    /// comes before readiness, so the caller may have to wait for that store.
     pub(crate) fn best_target(
         &self,
         region: &RegionInfo,
         replaces: Option<StoreId>,
     ) -> Option<StoreId> {
         let except = replaces.unwrap_or_default();
-        let is_allowed = |store: &StoreId| self.can_hold(region, *store, except);
-        let rank = |&store: &StoreId| {
-            let isolation = Reverse(self.isolation(region, store, except));
-            (isolation, !self.has_room(store, region), self.load(store).weight)
-        };
-        let best = self.targets().iter().copied().filter(is_allowed).min_by_key(rank);
-        if best.is_some() || self.stores().filter(is_allowed).any(|id| self.is_target_soon(id)) {
-            return best;
-        }
-
-        // A replica that cannot be rebuilt stays corrupt, and a recovered store can stay on
-        // probation for half an hour. Neither may block the repair of a region.
-        let is_last_resort = |&store: &StoreId| {
-            let reason = self.filter_peer_target(store);
-            matches!(reason, Some(FilterReason::Corrupt | FilterReason::Evicted))
-                && !self.health.is_corrupt(region.region.id, store)
-        };
-        self.stores().filter(is_allowed).filter(is_last_resort).min_by_key(rank)
+        let is_urgent =
+            region.region.peer_on(except).is_none_or(|peer| self.health.is_lost(region, peer));
+        let allowed = self.candidates().iter().filter(|(to, _)| self.can_hold(region, *to, except));
+        let best = allowed.min_by_key(|&&(to, readiness)| {
+            let delay = readiness.max(Readiness::Soon);
+            let room = (!self.has_room(to, region), !self.has_spare_room(to, region));
+            (
+                is_urgent.then_some(delay),
+                self.overlap(region, except, Some(to)),
+                delay,
+                room,
+                readiness,
+            )
+        });
+        best.map(|(store, _)| *store)
     }
 
-    /// Returns whether only a momentary limit, if anything, keeps `store` from receiving a peer.
-    pub(crate) fn is_target_soon(&self, store: StoreId) -> bool {
-        use FilterReason::{Limit, Pending, Snapshots};
-        matches!(self.filter_peer_target(store), None | Some(Limit | Pending | Snapshots))
-            && !self.health.has_fault(store, Fault::Corrupt)
-            && !self.health.has_fault(store, Fault::Evicted)
-    }
-
-    /// Returns the stores that can take over the region's peer from store `source` without reducing
-    /// the region's isolation, least loaded first.
-    pub(crate) fn replacements(
-        &self,
-        region: &RegionInfo,
-        source: StoreId,
-    ) -> impl Iterator<Item = StoreId> {
-        self.targets().iter().copied().filter(move |&to| self.can_replace(region, source, to))
-    }
-
-    /// Returns whether store `to` has no peer of the region but room for one, and is at least as
-    /// well isolated from the other peers as store `from`.
+    /// Returns whether the region's peer can move between two stores without reducing isolation.
     pub(crate) fn can_replace(&self, region: &RegionInfo, from: StoreId, to: StoreId) -> bool {
         self.can_hold(region, to, from)
-            && self.has_room(to, region)
-            && self.isolation(region, from, from) <= self.isolation(region, to, from)
+            && self.overlap(region, from, Some(to)) <= self.overlap(region, from, Some(from))
     }
 
     /// Returns whether the region may have a new peer on `store`. The peer on store `except` does
     /// not count for isolation.
     fn can_hold(&self, region: &RegionInfo, store: StoreId, except: StoreId) -> bool {
+        let violations = |added| self.overlap(region, except, added).violations;
         region.region.peer_on(store).is_none()
             && self.health.time_cut_off(region, store).is_none()
-            && !self.violates_isolation_level(region, store, except)
+            && !self.health.is_corrupt(region.region.id, store)
+            && violations(Some(store)) == violations(None)
+    }
+
+    /// Returns the overlap of the region's peers without store `except`, and with store `added`.
+    pub(crate) fn overlap(
+        &self,
+        region: &RegionInfo,
+        except: StoreId,
+        added: Option<StoreId>,
+    ) -> Overlap {
+        let stores = region.region.peers.iter().map(|peer| peer.store_id);
+        self.domains
+            .overlap(stores.filter(|&store| store != except).chain(added), self.isolation_level())
+    }
+
+    /// Returns the level at which replicas must be isolated.
+    pub(crate) fn isolation_level(&self) -> Option<usize> {
+        self.domains.level(self.config.isolation_level.as_ref()?)
     }
 
     /// Returns the best store, other than `except`, to lead the region. Picks the store with the

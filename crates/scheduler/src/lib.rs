@@ -124,7 +124,7 @@ pub use mutants::{CLOCK_MUTANTS, MUTANTS, MUTANTS_WITH_STORES};
 pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };
-pub use placement::ReplicationState;
+pub use placement::{Exposure, PlacementReport, ReplicationState};
 pub use placement_rule::{DEFAULT_RULE_GROUP, PlacementRule, RuleBundle, RuleGroup};
 pub use record::Record;
 pub use region_label::{Label, LabelRule, LabelTtl};

@@ -1,6 +1,6 @@
 //! The scheduling loop, equivalent to PD's coordinator.
 //!
-//! Every [`PATROL_INTERVAL`](limits::PATROL_INTERVAL), a tick updates the running operators, checks
+//! Every [`PATROL_INTERVAL`](types::limits::PATROL_INTERVAL), a tick updates the running operators, checks
 //! the next batch of regions for repairs and merges, runs the balancers, and turns empty offline
 //! stores into tombstones. The work per tick is bounded, and each decision is a function of the
 //! current cluster view.
@@ -8,21 +8,25 @@
 //! After a restart, scheduling waits until most regions have sent a heartbeat, because the log
 //! contains their peers but not their health or size.
 
+mod patrol;
+mod queue;
+mod report;
 mod state;
 
 use std::time::Duration;
 
 use runtime::Rng;
-use types::{PeerId, PeerRole, RegionId, limits, marks::mutant};
+use types::{PeerId, PeerRole, RegionId, marks::mutant};
 
 use crate::{
     DispatchedStep, Error, LogPosition, OperatorInfo, Record, RegionInfo, Response, Result,
     ScheduleConfig, Scheduler, Status, Store, StoreState,
     balance::{balance_hot, balance_leader, balance_region},
     checker,
-    cluster::{ClusterView, Health, KnownStore},
+    cluster::{ClusterView, Domains, Health, KnownStore},
     operator::{Cause, Change, Class, Draft, Operator, Plan, Priority, build},
 };
+pub use report::{Exposure, PlacementReport};
 use state::Balancer;
 pub(crate) use state::Placement;
 
@@ -44,6 +48,7 @@ impl Scheduler {
     /// Replaces the scheduling configuration.
     pub fn set_schedule_config(&mut self, config: ScheduleConfig) {
         self.placement.set_config(config);
+        self.domains.take();
     }
 
     /// Returns the scheduling configuration.
@@ -66,7 +71,7 @@ impl Scheduler {
     }
 
     /// Returns the region's running operator, or else an operator that finished within the last
-    /// [`OPERATOR_RECORD_TTL`](limits::OPERATOR_RECORD_TTL).
+    /// [`OPERATOR_RECORD_TTL`](types::limits::OPERATOR_RECORD_TTL).
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `OperatorNotFound` if there is no such
@@ -94,7 +99,9 @@ impl Scheduler {
             return ReplicationState::Replicated;
         }
         let view = self.view();
-        if view.has_operator(info.region.id) || checker::check(&view, info).is_some() {
+        if view.has_operator(info.region.id)
+            || (view.is_schedulable(info) && checker::plan_repair(&view, info).is_some())
+        {
             ReplicationState::InProgress
         } else {
             ReplicationState::Pending
@@ -171,10 +178,19 @@ impl Scheduler {
         self.placement.health(&self.cluster)
     }
 
+    /// Returns the failure domains under the cluster's location labels.
+    pub(crate) fn domains(&self) -> &Domains {
+        self.domains.get_or_init(|| {
+            let stores: Vec<&Store> = self.cluster.stores.values().map(|it| &it.store).collect();
+            Domains::new(&self.schedule_config().location_labels, &stores)
+        })
+    }
+
     pub(crate) fn view(&self) -> ClusterView<'_> {
         ClusterView::new(
             &self.cluster,
             self.replica_overrides(),
+            self.domains(),
             self.placement.operators(),
             self.health(),
         )
@@ -213,48 +229,6 @@ impl Scheduler {
         self.balance();
         if self.placement.start_bury_check() {
             self.bury_empty_stores();
-        }
-    }
-
-    /// Returns the number of regions that a scan checks per tick.
-    pub(crate) fn patrol_batch_size(&self) -> usize {
-        (self.cluster.regions.len() / limits::PATROL_STEPS)
-            .clamp(limits::PATROL_REGIONS, limits::PATROL_REGIONS_MAX)
-    }
-
-    /// Runs the checkers on the next batch of regions in key order.
-    fn patrol(&mut self) {
-        let mut plans = Vec::new();
-        let mut next = None;
-        let batch_size = self.patrol_batch_size();
-        {
-            let view = self.view();
-            let from = self.cluster.regions.starting_at(self.placement.patrol_cursor());
-            for (scanned, (region, reported_at)) in from.enumerate() {
-                if scanned == batch_size {
-                    next = Some(region.region.range.start.clone());
-                    break;
-                }
-                if !view.has_operator(region.region.id)
-                    && view.is_schedulable_with_heartbeat(region, reported_at)
-                {
-                    plans.extend(checker::check_schedulable(&view, region));
-                }
-            }
-        }
-        self.placement.resume_patrol_at(next);
-
-        for planned in plans {
-            if !self.has_capacity_for(Class::Repair) {
-                break;
-            }
-            // Run the checkers on the region again, because operators started earlier in this loop
-            // have changed the store loads.
-            if let Some(region) = self.cluster.regions.get(planned.region)
-                && let Some(plan) = checker::check(&self.view(), region)
-            {
-                self.start_operator(&plan);
-            }
         }
     }
 
@@ -308,7 +282,7 @@ impl Scheduler {
         // Allocate the IDs of the new peers. This fails while ID recovery is in progress.
         let mut new_peer_id = PeerId(0);
         let mut depends_on = LogPosition::default();
-        let new_peers = plan.new_peers(&region, &self.cluster.regions);
+        let new_peers = plan.new_stores(&region, &self.cluster.regions).len();
         if let Ok(count @ 1..) = u32::try_from(new_peers) {
             let Ok(Response { value, after }) = self.alloc_id(count) else { return false };
             new_peer_id = PeerId(value.first);

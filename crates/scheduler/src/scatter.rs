@@ -140,8 +140,8 @@ fn choose_stores(
             .iter()
             .copied()
             .filter(|&to| count(&group.peers, to) < count(&group.peers, from))
-            .filter(|&to| view.can_replace(&placed, from, to))
-            .min_by_key(|&to| (count(&group.peers, to), view.load(to).weight));
+            .filter(|&to| view.has_spare_room(to, region) && view.can_replace(&placed, from, to))
+            .min_by_key(|&to| (count(&group.peers, to), view.fill(to, 0)));
         placed.region.peers[index].store_id = to.unwrap_or(from);
     }
 

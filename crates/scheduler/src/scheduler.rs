@@ -2,6 +2,7 @@
 //! [`Response`] may be sent.
 
 use std::{
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
@@ -38,6 +39,8 @@ pub struct Scheduler {
     pub(crate) cluster: Cluster,
     /// In-memory scheduling state, which is lost on restart.
     pub(crate) placement: Placement,
+    /// Computed on first use after a change, so that replaying a log takes linear time.
+    pub(crate) domains: OnceCell<crate::cluster::Domains>,
     pub(crate) ids: IdAllocator,
     pub(crate) oracle: Oracle,
     pub(crate) clocks: Clocks,
@@ -91,6 +94,7 @@ impl Scheduler {
             api_mode,
             cluster: Cluster::default(),
             placement: Placement::new(Rng::new(cluster_id.0)),
+            domains: OnceCell::new(),
             ids: IdAllocator::default(),
             oracle: Oracle::default(),
             clocks: Clocks::default(),
@@ -700,6 +704,10 @@ impl Scheduler {
     /// Applies a record. This is the only function that changes the persistent state. It rejects
     /// records that a correct scheduler would never write.
     fn apply(&mut self, record: &Record) -> Result<(), String> {
+        if matches!(record, Record::StorePut(_) | Record::StorePurged { .. }) {
+            self.domains.take();
+        }
+
         match record {
             Record::Created { .. } => return Err("duplicate cluster creation record".into()),
             Record::ApiModeChosen(_) if self.cluster.bootstrapped => {

@@ -36,8 +36,11 @@ impl Scheduler {
         let health = self.cluster.health(self.schedule_config(), now.monotonic);
         let symptoms = health.diagnose(&self.cluster.stores[&id], &stats.health);
         let is_short_of_space = health.is_short_of_space(id);
+        let is_pending =
+            self.cluster.regions.store_counts(id).pending >= health.config.max_pending_peer_count;
         let known = self.cluster.check_reporting_store(id)?;
         known.symptoms = symptoms;
+        known.pending_since = is_pending.then(|| known.pending_since.unwrap_or(now.monotonic));
         if is_short_of_space {
             known.short_of_space_at = Some(now.monotonic);
         }

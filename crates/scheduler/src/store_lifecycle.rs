@@ -43,9 +43,9 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotEnoughStores` if too few stores or failure domains remain.
     pub fn check_removal(&self, id: StoreId) -> Result<()> {
-        let capacity = self
-            .schedule_config()
-            .replica_capacity(self.replacement_stores(id).map(|known| &known.store));
+        let domains = self.domains();
+        let others = self.replacement_stores(id).filter_map(|it| domains.position(it.store.id));
+        let capacity = domains.capacity(others, self.view().isolation_level());
         let replicas = self.most_replicas_on(id);
         let regions = self.cluster.regions.store_counts(id).regions;
         if regions == 0 || replicas <= capacity {

@@ -141,7 +141,9 @@ fn move_peer(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Op
     if view.filter_peer_source(source).is_some() || is_leader_at_snapshot_limit(view, region) {
         return None;
     }
-    let targets = view.replacements(region, source);
+    let targets = view
+        .targets()
+        .filter(|&to| view.has_spare_room(to, region) && view.can_replace(region, source, to));
     let to = coldest_target(view, region, source, targets, Direction::Write)?;
     Some(Change::Replace { from: source, to })
 }

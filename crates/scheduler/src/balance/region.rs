@@ -11,6 +11,7 @@
 //! 6. The loads of the two stores must differ by more than twice the region's size. The source is
 //!    then still more loaded than the target after the move, so the peer is never moved back.
 //!
+//! Loads are relative to the capacity of the disks, so a disk of twice the size gets twice the data.
 //! In addition, a move must not work against the hot-region balancer or a backlog of merges. The
 //! target must also have room for the region.
 
@@ -28,7 +29,6 @@ use crate::{
 
 /// Returns a peer move that improves the balance, if one is found among the sampled regions.
 pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
-    let weight = |store: StoreId| view.load(store).weight;
     let is_eligible = |store: &StoreId| {
         view.health.state(*store) == Some(StoreState::Up)
             && view.health.liveness(*store) != Liveness::Down
@@ -38,15 +38,12 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         return None;
     }
 
-    sources.sort_unstable_by_key(|&store| (Reverse(weight(store)), store));
-    let min_weight = weight(*view.targets().first()?);
+    sources.sort_by_cached_key(|&store| Reverse(view.fill(store, 0)));
+    let smallest = margin(limits::REGION_WEIGHT_MIN.cast_signed());
+    let fill_min = view.targets().map(|store| view.fill(store, smallest)).min()?;
     for source in sources {
-        // This source's load is too close to the minimum to justify moving even the smallest
-        // region. The remaining sources are even less loaded, so stop here.
-        if weight(source) - min_weight <= min_difference(limits::REGION_WEIGHT_MIN.cast_signed()) {
-            return None;
-        }
-        if view.filter_peer_source(source).is_some() {
+        // Skip a source whose load is too close to the minimum for even the smallest region.
+        if view.fill(source, -smallest) <= fill_min || view.filter_peer_source(source).is_some() {
             continue;
         }
 
@@ -63,10 +60,9 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
     None
 }
 
-/// Returns the threshold for moving a region of the given weight. The source store's weight must
-/// exceed the target store's weight by more than this threshold.
-fn min_difference(weight: i64) -> i64 {
-    if mutant!("balance_without_tolerance") { 0 } else { 2 * weight }
+/// Returns the weight that a source must be able to give to a target, and still be fuller.
+fn margin(weight: i64) -> i64 {
+    if mutant!("balance_without_tolerance") { 0 } else { weight }
 }
 
 /// Returns the store that the region's peer on `source` should move to, if any.
@@ -82,9 +78,12 @@ fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Optio
 
     // If traffic rules out the least loaded store, try the next. Otherwise that move would wait
     // until the least loaded store happens to miss its heartbeats.
-    let difference = |to| view.load(source).weight - view.load(to).weight;
-    view.replacements(region, source)
-        .take_while(|&to| difference(to) > min_difference(region.weight()))
+    let margin = margin(region.weight());
+    let remaining = view.fill(source, -margin);
+    view.targets()
+        .take_while(|&to| view.fill(to, 0) < remaining)
+        .filter(|&to| view.fill(to, margin) < remaining && view.can_replace(region, source, to))
+        .filter(|&to| view.has_spare_room(to, region))
         .find(|&to| keeps_traffic_balanced(view, region, &Change::Replace { from: source, to }))
 }
 

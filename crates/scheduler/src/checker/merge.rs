@@ -97,7 +97,7 @@ fn can_merge_into(
     let can_move = |&(from, to): &(StoreId, StoreId)| {
         view.filter_peer_source(from).is_none()
             && view.filter_peer_target(to).is_none()
-            && view.has_room(to, source)
+            && view.has_spare_room(to, source)
     };
 
     !is_cheaper_reversed

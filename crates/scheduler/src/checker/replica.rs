@@ -91,10 +91,38 @@ fn improve_isolation(
     view: &ClusterView<'_>,
     region: &RegionInfo,
 ) -> Option<(&'static str, Change)> {
-    let may_move =
-        |store| view.is_stable(region, store) && view.filter_peer_source(store).is_none();
-    let (from, to) = view.better_location(region, may_move)?;
-    Some(("move-to-better-location", Change::Replace { from, to }))
+    let overlap = view.overlap(region, StoreId::default(), None);
+    let level = overlap.deepest_level()?;
+    let mut stores: Vec<StoreId> = region.region.peers.iter().map(|peer| peer.store_id).collect();
+
+    // Regions in the same failure domains share one search.
+    let path = |store| view.domains.position(store).map_or(0, |at| view.domains.path(at, level));
+    let mut shape: Vec<usize> = stores
+        .iter()
+        .map(|&store| 2 * path(store) + usize::from(view.is_target_soon(store)))
+        .collect();
+    shape.sort_unstable();
+    shape.push(level);
+    let improves = |from, to| {
+        view.overlap(region, from, Some(to)).down_to(level) < overlap
+            && region.region.peer_on(to).is_none()
+            && view.is_target_soon(to)
+    };
+    let search = || view.stores().any(|to| stores.iter().any(|&from| improves(from, to)));
+    if !*view.improvable.borrow_mut().entry(shape).or_insert_with(search) {
+        return None;
+    }
+
+    // Among equally isolated peers, prefer moving a follower over the leader.
+    stores
+        .retain(|&store| view.is_stable(region, store) && view.filter_peer_source(store).is_none());
+    stores.sort_by_cached_key(|&store| {
+        (view.overlap(region, store, None), region.is_led_by(store), Reverse(view.fill(store, 0)))
+    });
+    stores.into_iter().find_map(|from| {
+        let to = view.best_target(region, Some(from)).filter(|&to| improves(from, to))?;
+        Some(("move-to-better-location", Change::Replace { from, to }))
+    })
 }
 
 /// Selects the voter to remove and returns its store. Only removals that leave a healthy quorum are
@@ -107,8 +135,8 @@ fn select_voter_to_remove(
 ) -> Option<StoreId> {
     let health = &view.health;
     let rank = |peer: &Peer| {
-        let weight = view.load(peer.store_id).weight;
-        let isolation = Reverse(view.isolation(region, peer.store_id, peer.store_id));
+        let weight = view.fill(peer.store_id, 0);
+        let isolation = Reverse(view.overlap(region, peer.store_id, None));
         if mutant!("removals_ignore_health") {
             return ([false; 6], isolation, weight);
         }

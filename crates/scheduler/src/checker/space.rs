@@ -33,7 +33,9 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
     });
     sources.into_iter().find_map(|peer| {
         let from = peer.store_id;
-        let to = view.replacements(region, from).next()?;
+        let to = view
+            .targets()
+            .find(|&to| view.has_room(to, region) && view.can_replace(region, from, to))?;
         Some(("move-off-low-space-store", Change::Replace { from, to }))
     })
 }

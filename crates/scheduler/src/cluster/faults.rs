@@ -201,7 +201,7 @@ impl<'a> Health<'a> {
     }
 
     /// Returns the stores in state `Up`.
-    fn up_stores(&self) -> impl Iterator<Item = StoreId> {
+    pub(crate) fn up_stores(&self) -> impl Iterator<Item = StoreId> {
         self.stores.keys().copied().filter(|&id| self.state(id) == Some(StoreState::Up))
     }
 

@@ -1,87 +1,217 @@
-//! Failure domains (zone, rack, host) and the isolation of a region's replicas across them.
+//! Failure domains, such as zones, racks and machines.
 //!
-//! Stores describe their location with labels. The `location_labels` setting lists the label keys
-//! to use, from the largest failure domain to the smallest. A store with none of these labels is
-//! located by the host part of its address.
+//! Stores describe their location with labels. A list of *location labels* names the levels, from
+//! the largest failure domain to the smallest. The machine, which is the host in a store's address,
+//! is always one more level. Label values become integers here, because the patrol compares
+//! locations all the time.
 
-use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use types::{Peer, PeerRole, StoreId, region::has_quorum};
 
-use super::{ClusterView, Health, RegionInfo, Store};
-use crate::{ScheduleConfig, Scheduler};
+use super::{RegionInfo, Store, StoreState};
+use crate::Scheduler;
 
-/// A store's isolation score for one region. For each failure domain level, the score holds the
-/// number of the region's other replicas that are in a different domain. Levels are ordered from
-/// largest to smallest. A higher score is better.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Isolation(Vec<usize>);
+/// The number of location labels that count. Real topologies have up to five.
+pub(crate) const LABELS_MAX: usize = 15;
 
-/// The relative location of two stores.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Relation {
-    /// The stores are in different failure domains at this level and at all smaller levels.
-    IsolatedFrom(usize),
-    /// The stores may share a failure domain at every level.
-    Colocated,
+/// The level of the machine, which follows all labels.
+pub(crate) const MACHINE: usize = LABELS_MAX;
+
+/// How badly replicas are isolated from each other. Less is better.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Overlap {
+    /// The pairs of replicas that violate an isolation level.
+    pub(crate) violations: u32,
+    /// For each level, the pairs of replicas that share a failure domain.
+    pairs: [u16; MACHINE + 1],
 }
 
-impl ScheduleConfig {
-    /// Returns the number of failure domain levels, which is the number of location labels. Without
-    /// labels, the host is the only level.
-    fn levels(&self) -> usize {
-        self.location_labels.len().max(1)
+impl Overlap {
+    /// Returns the smallest level at which two replicas share a failure domain.
+    pub(crate) fn deepest_level(&self) -> Option<usize> {
+        self.pairs.iter().rposition(|&pairs| pairs > 0)
     }
 
-    fn relation(&self, one: &Store, other: &Store) -> Relation {
-        let labels = &self.location_labels;
-        let is_labelled =
-            |store: &Store| labels.iter().any(|label| label_value(store, label).is_some());
-        if !is_labelled(one) || !is_labelled(other) {
-            return if host(&one.address) == host(&other.address) {
-                Relation::Colocated
-            } else {
-                Relation::IsolatedFrom(self.levels() - 1)
-            };
+    /// Ignores the levels that are smaller than `level`.
+    pub(crate) fn down_to(mut self, level: usize) -> Overlap {
+        self.pairs[level + 1..].fill(0);
+        self
+    }
+}
+
+/// The locations of all stores under one list of location labels. A store's *position* is its index
+/// in the order of the store IDs.
+#[derive(Debug)]
+pub(crate) struct Domains {
+    pub(crate) labels: Vec<String>,
+    stores: Vec<StoreId>,
+    locations: Vec<Location>,
+    /// The text of each integer in the locations.
+    names: Vec<String>,
+    has_several_machines: bool,
+}
+
+#[derive(Debug)]
+struct Location {
+    values: Vec<Option<usize>>,
+    /// The values down to each level, because racks in different zones may have the same name. The
+    /// last path includes the machine.
+    paths: Vec<usize>,
+    machine: usize,
+    is_labelled: bool,
+}
+
+impl Domains {
+    /// Locates `stores`, which must be ordered by ID.
+    pub(crate) fn new(labels: &[String], stores: &[&Store]) -> Domains {
+        let labels = labels[..labels.len().min(LABELS_MAX)].to_vec();
+        let mut ids = BTreeMap::new();
+        let mut names = Vec::new();
+        let mut intern = |name: &str| {
+            *ids.entry(name.to_ascii_lowercase()).or_insert_with(|| {
+                names.push(name.to_owned());
+                names.len() - 1
+            })
+        };
+
+        let mut locations = Vec::new();
+        let mut machines = BTreeSet::new();
+        for store in stores {
+            let texts: Vec<_> = labels.iter().map(|label| store.label(label)).collect();
+            let mut parts: Vec<&str> = texts.iter().map(|text| text.unwrap_or_default()).collect();
+            parts.push(host(&store.address));
+
+            let machine = intern(host(&store.address));
+            machines.extend((store.state != StoreState::Tombstone).then_some(machine));
+            locations.push(Location {
+                values: texts.iter().map(|text| text.map(&mut intern)).collect(),
+                paths: (1..=parts.len()).map(|end| intern(&parts[..end].join("/"))).collect(),
+                machine,
+                is_labelled: texts.iter().any(Option::is_some),
+            });
         }
 
-        let labels_differ =
-            |label: &String| match (label_value(one, label), label_value(other, label)) {
-                (Some(one), Some(other)) => !one.eq_ignore_ascii_case(other),
-                // As in PD, a missing label is assumed to match any value.
-                _ => false,
-            };
-        labels.iter().position(labels_differ).map_or(Relation::Colocated, Relation::IsolatedFrom)
+        let stores = stores.iter().map(|store| store.id).collect();
+        Domains { labels, stores, locations, names, has_several_machines: machines.len() > 1 }
     }
 
-    /// Returns the level at which replicas must be in different failure domains, if
-    /// `isolation_level` is set.
-    fn required_level(&self) -> Option<usize> {
-        let level = self.isolation_level.as_ref()?;
-        self.location_labels.iter().position(|label| label == level)
+    /// Returns a store's position, or `None` if the store is not registered.
+    pub(crate) fn position(&self, store: StoreId) -> Option<usize> {
+        self.stores.binary_search(&store).ok()
     }
 
-    /// Returns how many replicas of one region these stores can hold without violating
-    /// `isolation_level`.
-    pub(crate) fn replica_capacity<'a>(&self, stores: impl Iterator<Item = &'a Store>) -> usize {
-        let Some(required) = self.required_level() else { return stores.count() };
-        let mut isolated: Vec<&Store> = Vec::new();
-        for store in stores {
-            let is_isolated = |other: &&Store| match self.relation(store, other) {
-                Relation::IsolatedFrom(level) => level <= required,
-                Relation::Colocated => false,
-            };
-            if isolated.iter().all(is_isolated) {
-                isolated.push(store);
+    /// Returns the level of a location label.
+    pub(crate) fn level(&self, label: &str) -> Option<usize> {
+        self.labels.iter().position(|known| known.eq_ignore_ascii_case(label))
+    }
+
+    /// Returns all levels, from the largest to the smallest.
+    pub(crate) fn levels(&self) -> impl Iterator<Item = usize> {
+        (0..self.labels.len()).chain([MACHINE])
+    }
+
+    /// Returns a store's failure domain at a level, or `None` if the store lacks that label.
+    pub(crate) fn domain(&self, position: usize, level: usize) -> Option<usize> {
+        let location = &self.locations[position];
+        if level == MACHINE {
+            return Some(location.machine);
+        }
+        location.values[level].map(|_| location.paths[level])
+    }
+
+    /// Returns the name of a failure domain, such as `east/rack1`.
+    pub(crate) fn name(&self, domain: usize) -> &str {
+        self.names[domain].trim_start_matches('/')
+    }
+
+    /// Returns a number that is equal for stores whose locations are equal down to `level`.
+    pub(crate) fn path(&self, position: usize, level: usize) -> usize {
+        let location = &self.locations[position];
+        let is_by_machine = !location.is_labelled && level + 1 == self.labels.len();
+        location.paths[(level + usize::from(is_by_machine)).min(self.labels.len())]
+    }
+
+    /// Adds the replicas at two positions to `overlap`. They must be isolated at level `required`.
+    pub(crate) fn add_pair(
+        &self,
+        overlap: &mut Overlap,
+        pair: [usize; 2],
+        required: Option<usize>,
+    ) {
+        let shared = self.shared_levels(pair);
+        for pairs in &mut overlap.pairs[..shared] {
+            *pairs = pairs.saturating_add(1);
+        }
+        overlap.violations += u32::from(required.is_some_and(|level| shared > level));
+
+        let [one, other] = pair.map(|position| self.locations[position].machine);
+        if one == other && self.has_several_machines {
+            overlap.pairs[MACHINE] = overlap.pairs[MACHINE].saturating_add(1);
+        }
+    }
+
+    /// Returns the overlap of replicas on `stores`.
+    pub(crate) fn overlap(
+        &self,
+        stores: impl Iterator<Item = StoreId>,
+        required: Option<usize>,
+    ) -> Overlap {
+        let positions: Vec<usize> = stores.filter_map(|store| self.position(store)).collect();
+        let mut overlap = Overlap::default();
+        for (index, &one) in positions.iter().enumerate() {
+            for &other in &positions[..index] {
+                self.add_pair(&mut overlap, [one, other], required);
+            }
+        }
+        overlap
+    }
+
+    /// Returns how many replicas of a region fit at `positions`, if isolated at level `required`.
+    pub(crate) fn capacity(
+        &self,
+        positions: impl Iterator<Item = usize>,
+        required: Option<usize>,
+    ) -> usize {
+        let Some(required) = required else { return positions.count() };
+
+        // A store without the label overlaps with all others, so it must not be the first choice.
+        let mut positions: Vec<usize> = positions.collect();
+        positions.sort_by_key(|&position| self.domain(position, required).is_none());
+
+        let mut isolated = Vec::new();
+        for one in positions {
+            if isolated.iter().all(|&other| self.shared_levels([one, other]) <= required) {
+                isolated.push(one);
             }
         }
         isolated.len()
     }
+
+    /// Returns the number of labels, from the first, in which two stores may share a domain.
+    fn shared_levels(&self, pair: [usize; 2]) -> usize {
+        let [one, other] = pair.map(|position| &self.locations[position]);
+        let levels = self.labels.len();
+
+        // For a store without any location label, the machine stands in for the last label.
+        if !one.is_labelled || !other.is_labelled {
+            return levels.saturating_sub(usize::from(one.machine != other.machine));
+        }
+
+        // As in PD, a missing label is assumed to match any value.
+        let mut values = one.values.iter().zip(&other.values);
+        values
+            .position(|(one, other)| one.is_some() && other.is_some() && one != other)
+            .unwrap_or(levels)
+    }
 }
 
-fn label_value<'a>(store: &'a Store, label: &str) -> Option<&'a str> {
-    let mut labels = store.labels.iter().filter(|(_, value)| !value.is_empty());
-    labels.find(|(key, _)| key.eq_ignore_ascii_case(label)).map(|(_, value)| &value[..])
+impl Store {
+    /// Returns the value of a label. Keys are case-insensitive.
+    pub(crate) fn label(&self, key: &str) -> Option<&str> {
+        let mut labels = self.labels.iter().filter(|(_, value)| !value.is_empty());
+        labels.find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, value)| &value[..])
+    }
 }
 
 /// Returns the host part of an address. In-process stores have distinct names without a port, so
@@ -91,105 +221,27 @@ pub(crate) fn host(address: &str) -> &str {
 }
 
 impl Scheduler {
-    /// Returns whether the region would lose its quorum if a single host failed. If location labels
-    /// are configured, the smallest labelled failure domain takes the place of the host.
+    /// Returns whether the region would lose its quorum if a single machine failed. The smallest
+    /// labelled failure domain counts as a machine too.
     pub fn has_single_point_of_failure(&self, region: &RegionInfo) -> bool {
-        let health = self.health();
-        let config = self.schedule_config();
-        let store_of = |peer: &Peer| health.store(peer.store_id).map(|known| &known.store);
+        let domains = self.domains();
+        let position = |peer: &Peer| domains.position(peer.store_id);
+        let levels = domains.labels.len();
+        let fail_together = |pair: [usize; 2]| {
+            let [one, other] = pair.map(|position| domains.locations[position].machine);
+            (one == other && (levels == 0 || domains.has_several_machines))
+                || (levels > 0 && domains.shared_levels(pair) == levels)
+        };
 
         // A voter on an unregistered store has no known location, so it is left out.
         let mut voters = region.region.peers.clone();
-        voters.retain(|peer| peer.role != PeerRole::Learner && store_of(peer).is_some());
+        voters.retain(|peer| peer.role != PeerRole::Learner && position(peer).is_some());
 
-        voters.iter().filter_map(store_of).any(|failed| {
+        voters.iter().filter_map(position).any(|failed| {
             !has_quorum(&voters, &|peer| {
-                store_of(peer)
-                    .is_some_and(|store| config.relation(failed, store) != Relation::Colocated)
+                position(peer).is_some_and(|at| !fail_together([failed, at]))
             })
         })
-    }
-}
-
-impl Health<'_> {
-    /// Returns the stores of the given peers, excluding `except`.
-    fn stores_except<'p>(
-        &self,
-        peers: impl IntoIterator<Item = &'p Peer>,
-        except: StoreId,
-    ) -> impl Iterator<Item = &Store> {
-        let others = peers.into_iter().filter(move |peer| peer.store_id != except);
-        others.filter_map(move |peer| Some(&self.store(peer.store_id)?.store))
-    }
-}
-
-impl ClusterView<'_> {
-    /// Returns how well `store` is isolated from the region's peers, ignoring the peer on store
-    /// `except`.
-    pub(crate) fn isolation(
-        &self,
-        region: &RegionInfo,
-        store: StoreId,
-        except: StoreId,
-    ) -> Isolation {
-        let mut isolated = vec![0; self.config.levels()];
-        let Some(known) = self.health.store(store) else { return Isolation(isolated) };
-
-        let others = region.region.peers.iter().filter(|peer| peer.store_id != store);
-        for other in self.health.stores_except(others, except) {
-            if let Relation::IsolatedFrom(level) = self.config.relation(&known.store, other) {
-                // Stores in different zones are also in different racks, and so on for all lower
-                // levels.
-                for count in &mut isolated[level..] {
-                    *count += 1;
-                }
-            }
-        }
-        Isolation(isolated)
-    }
-
-    /// Returns whether moving the region's peer from store `except` to `store` would violate
-    /// `isolation_level`.
-    pub(crate) fn violates_isolation_level(
-        &self,
-        region: &RegionInfo,
-        store: StoreId,
-        except: StoreId,
-    ) -> bool {
-        let Some(required) = self.config.required_level() else { return false };
-        let others = region.region.peers.iter().filter(|peer| peer.store_id != except);
-        self.isolation(region, store, except).0[required] < others.count()
-    }
-
-    /// Returns the source and target stores of a peer move that improves the region's isolation, or
-    /// `None` if there is no such move.
-    pub(crate) fn better_location(
-        &self,
-        region: &RegionInfo,
-        may_move: impl Fn(StoreId) -> bool,
-    ) -> Option<(StoreId, StoreId)> {
-        let others = region.region.peers.len() - 1;
-        let stores = region.region.peers.iter().map(|peer| peer.store_id);
-        let scored = stores.map(|store| (self.isolation(region, store, store), store));
-
-        // Consider only peers that share their largest failure domain, such as a zone, with another
-        // peer. Usually there are none.
-        let mut colocated: Vec<_> =
-            scored.filter(|(isolation, _)| isolation.0[0] < others).collect();
-        // Among equally isolated peers, prefer moving a follower over the leader.
-        colocated.sort_by_cached_key(|(isolation, store)| {
-            (isolation.clone(), region.is_led_by(*store), Reverse(self.load(*store).weight))
-        });
-
-        for (isolation, from) in colocated {
-            if may_move(from)
-                && let Some(to) = self.best_target(region, Some(from))
-                && self.isolation(region, to, from) > isolation
-            {
-                return Some((from, to));
-            }
-        }
-        None
     }
 }
 
@@ -204,48 +256,35 @@ mod tests {
         Store { address: address.into(), labels, ..Store::default() }
     }
 
-    fn config(labels: &[&str]) -> ScheduleConfig {
-        let location_labels = labels.iter().map(|label| (*label).to_owned()).collect();
-        ScheduleConfig { location_labels, ..ScheduleConfig::default() }
+    fn domains(labels: &[&str], stores: &[Store]) -> Domains {
+        let labels: Vec<String> = labels.iter().map(|label| (*label).to_owned()).collect();
+        Domains::new(&labels, &stores.iter().collect::<Vec<_>>())
     }
 
     #[test]
     fn unlabelled_stores_are_compared_by_host() {
-        let config = config(&[]);
-        let relation = |one, other| config.relation(&store(one, &[]), &store(other, &[]));
-        assert_eq!(relation("10.0.0.1:20160", "10.0.0.1:20161"), Relation::Colocated);
-        assert_eq!(relation("10.0.0.1:20160", "10.0.0.2:20160"), Relation::IsolatedFrom(0));
-        assert_eq!(relation("[::1]:20160", "[::1]:20161"), Relation::Colocated);
-        assert_eq!(relation("[::1]:20160", "[::2]:20160"), Relation::IsolatedFrom(0));
+        let share_machine = |one, other| {
+            let domains = domains(&[], &[store(one, &[]), store(other, &[])]);
+            domains.domain(0, MACHINE) == domains.domain(1, MACHINE)
+        };
+        assert!(share_machine("10.0.0.1:20160", "10.0.0.1:20161"));
+        assert!(!share_machine("10.0.0.1:20160", "10.0.0.2:20160"));
+        assert!(share_machine("[::1]:20160", "[::1]:20161"));
+        assert!(!share_machine("[::1]:20160", "[::2]:20160"));
     }
 
     #[test]
     fn labels_are_compared_in_order_and_override_addresses() {
-        let config = config(&["zone", "host"]);
-        let relation = |one: &[(&str, &str)], other: &[(&str, &str)]| {
-            config.relation(&store("a:1", one), &store("b:1", other))
+        let shared = |other: &[(&str, &str)]| {
+            let stores = [store("a:1", &[("zone", "z1"), ("host", "h1")]), store("b:1", other)];
+            domains(&["zone", "host"], &stores).shared_levels([0, 1])
         };
 
-        let reference = [("zone", "z1"), ("host", "h1")];
-        assert_eq!(relation(&reference, &[("host", "h1"), ("zone", "Z1")]), Relation::Colocated);
-        assert_eq!(
-            relation(&reference, &[("host", "h2"), ("zone", "z1")]),
-            Relation::IsolatedFrom(1)
-        );
-        assert_eq!(
-            relation(&reference, &[("host", "h1"), ("zone", "z2")]),
-            Relation::IsolatedFrom(0)
-        );
-        assert_eq!(
-            relation(&reference, &[("zone", "z1")]),
-            Relation::Colocated,
-            "a missing label should match any value"
-        );
-        assert_eq!(
-            relation(&reference, &[("disk", "ssd")]),
-            Relation::IsolatedFrom(1),
-            "an unlabelled store should be located by its address"
-        );
+        assert_eq!(shared(&[("host", "h1"), ("zone", "Z1")]), 2);
+        assert_eq!(shared(&[("host", "h2"), ("zone", "z1")]), 1);
+        assert_eq!(shared(&[("host", "h1"), ("zone", "z2")]), 0);
+        assert_eq!(shared(&[("zone", "z1")]), 2, "a missing label should match any value");
+        assert_eq!(shared(&[("disk", "ssd")]), 1, "the address should locate an unlabelled store");
     }
 
     #[test]
@@ -275,9 +314,8 @@ mod tests {
     #[test]
     fn isolation_level_allows_one_replica_per_zone() {
         let stores = ["a", "c", "a"].map(|zone| store("x:1", &[("zone", zone), ("host", "h")]));
-        let mut config = config(&["zone", "host"]);
-        assert_eq!(config.replica_capacity(stores.iter()), 3);
-        config.isolation_level = Some("zone".to_owned());
-        assert_eq!(config.replica_capacity(stores.iter()), 2);
+        let domains = domains(&["zone", "host"], &stores);
+        assert_eq!(domains.capacity(0..3, None), 3);
+        assert_eq!(domains.capacity(0..3, domains.level("zone")), 2);
     }
 }

@@ -7,15 +7,19 @@
 //! Running operators are counted as if they had finished, so a new peer adds to its store's load as
 //! soon as the operator starts. Without this rule, every decision would pick the same empty store.
 
-use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::BTreeMap,
+    time::Duration,
+};
 
 use types::{FeatureLevel, Peer, PeerRole, RegionId, ReplicaOverrides, StoreId, marks::mutant};
 
 use super::{
-    Cluster, Health, Heat, History, KnownStore, Liveness, Meters, RegionInfo, RegionTree,
-    StoreState, is_pending,
+    Cluster, Domains, Health, Heat, History, Liveness, Meters, RegionInfo, RegionTree, StoreState,
+    is_pending, space::Disks,
 };
-use crate::{ScheduleConfig, operator::Operators, region_label::RegionLabels};
+use crate::{ScheduleConfig, filter::Readiness, operator::Operators, region_label::RegionLabels};
 
 /// A read-only view of the cluster for making scheduling decisions.
 #[derive(Debug)]
@@ -33,9 +37,13 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) history: &'a History,
     pub(crate) labels: &'a RegionLabels,
     pub(crate) operators: &'a Operators,
-    loads: BTreeMap<StoreId, Load>,
-    /// The stores that can receive a new peer, least loaded first. Computed lazily.
-    targets: OnceCell<Vec<StoreId>>,
+    pub(crate) domains: &'a Domains,
+    // The other fields are computed on first use, so that creating a view costs nothing.
+    loads: OnceCell<BTreeMap<StoreId, Load>>,
+    pub(super) disks: OnceCell<Disks>,
+    candidates: OnceCell<Vec<(StoreId, Readiness)>>,
+    /// Whether a move can improve the isolation of the regions with a given shape.
+    pub(crate) improvable: RefCell<BTreeMap<Vec<usize>, bool>>,
 }
 
 /// A store's load after all running operators have finished.
@@ -59,31 +67,11 @@ impl<'a> ClusterView<'a> {
     pub(crate) fn new(
         cluster: &'a Cluster,
         overrides: &'a ReplicaOverrides,
+        domains: &'a Domains,
         operators: &'a Operators,
         health: Health<'a>,
     ) -> ClusterView<'a> {
         let max_replicas = usize::try_from(cluster.config.max_peer_count).unwrap_or(usize::MAX);
-        let current_load = |(&id, known): (&StoreId, &KnownStore)| {
-            let regions = &cluster.regions;
-            let leaders = i64::try_from(regions.store_counts(id).leaders).unwrap_or(i64::MAX);
-            let weight = regions.store_weight(id);
-            let heat = cluster.meters.store_heat(id);
-            let load = Load { weight, leaders, heat, ..Load::default() };
-            (known.store.state != StoreState::Tombstone).then_some((id, load))
-        };
-        let mut loads = BTreeMap::new();
-        loads.extend(cluster.stores.iter().filter_map(current_load));
-
-        // Count the running operators as if they had finished.
-        for operator in operators.running() {
-            if mutant!("balancers_ignore_running_operators") {
-                break;
-            }
-            if let Some(region) = cluster.regions.get(operator.region) {
-                operator.add_influence(region, cluster.meters.heat(operator.region), &mut loads);
-            }
-        }
-
         ClusterView {
             health,
             regions: &cluster.regions,
@@ -96,41 +84,78 @@ impl<'a> ClusterView<'a> {
             history: &cluster.history,
             labels: &cluster.labels,
             operators,
-            loads,
-            targets: OnceCell::new(),
+            domains,
+            loads: OnceCell::new(),
+            disks: OnceCell::new(),
+            candidates: OnceCell::new(),
+            improvable: RefCell::default(),
         }
+    }
+
+    fn loads(&self) -> &BTreeMap<StoreId, Load> {
+        self.loads.get_or_init(|| {
+            let mut loads = BTreeMap::new();
+            for (&id, known) in self.health.stores {
+                let leaders =
+                    i64::try_from(self.regions.store_counts(id).leaders).unwrap_or(i64::MAX);
+                let weight = self.regions.store_weight(id);
+                let heat = self.meters.store_heat(id);
+                if known.store.state != StoreState::Tombstone {
+                    loads.insert(id, Load { weight, leaders, heat, ..Load::default() });
+                }
+            }
+
+            // Count the running operators as if they had finished.
+            for operator in self.operators.running() {
+                if mutant!("balancers_ignore_running_operators") {
+                    break;
+                }
+                if let Some(region) = self.regions.get(operator.region) {
+                    operator.add_influence(region, self.meters.heat(operator.region), &mut loads);
+                }
+            }
+            loads
+        })
     }
 
     /// Overrides the store loads, so that tests can describe a cluster without creating all of its
     /// regions.
     #[cfg(feature = "testing")]
-    pub(crate) fn override_loads(&mut self, loads: &BTreeMap<StoreId, Load>) {
-        for (id, replacement) in loads {
-            if let Some(load) = self.loads.get_mut(id) {
+    pub(crate) fn override_loads(&mut self, overrides: &BTreeMap<StoreId, Load>) {
+        let mut loads = self.loads().clone();
+        for (id, replacement) in overrides {
+            if let Some(load) = loads.get_mut(id) {
                 load.weight = replacement.weight;
                 load.leaders = replacement.leaders;
             }
         }
+        self.loads = loads.into();
     }
 
     /// Returns the load of `store` after all running operators have finished.
     pub(crate) fn load(&self, store: StoreId) -> Load {
-        self.loads.get(&store).copied().unwrap_or_default()
+        self.loads().get(&store).copied().unwrap_or_default()
     }
 
-    /// Returns the stores that can receive a new peer, least loaded first.
-    pub(crate) fn targets(&self) -> &[StoreId] {
-        self.targets.get_or_init(|| {
-            let is_target = |store: &StoreId| self.filter_peer_target(*store).is_none();
-            let mut targets: Vec<StoreId> = self.stores().filter(is_target).collect();
-            targets.sort_unstable_by_key(|&store| (self.load(store).weight, store));
-            targets
+    /// Returns the stores that can receive a new peer now or later, emptiest first.
+    pub(crate) fn candidates(&self) -> &[(StoreId, Readiness)] {
+        self.candidates.get_or_init(|| {
+            let stores = self.stores().filter_map(|store| Some((store, self.readiness(store)?)));
+            let mut candidates: Vec<_> = stores.collect();
+            candidates.sort_by_cached_key(|&(store, _)| self.fill(store, 0));
+            candidates
         })
+    }
+
+    /// Returns the stores that can receive a new peer now, emptiest first.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = StoreId> {
+        let ready = self.candidates().iter().filter(|(_, readiness)| *readiness == Readiness::Now);
+        ready.map(|(store, _)| *store)
     }
 
     /// Returns the IDs of all non-tombstone stores in ascending order.
     pub(crate) fn stores(&self) -> impl Iterator<Item = StoreId> {
-        self.loads.keys().copied()
+        self.loads().keys().copied()
     }
 
     /// Returns the number of voters that the region should have.

@@ -26,17 +26,18 @@ pub(crate) struct Draft {
 }
 
 impl Plan {
-    /// Returns the number of peers that the plan creates, each of which needs a new ID.
-    pub(crate) fn new_peers(&self, region: &RegionInfo, regions: &RegionTree) -> usize {
-        let is_new = |store: &StoreId| region.region.peer_on(*store).is_none();
-        match &self.change {
-            Change::Add { store } | Change::Replace { to: store, .. } => usize::from(is_new(store)),
-            Change::Relocate { stores, .. } => stores.iter().copied().filter(is_new).count(),
+    /// Returns the stores on which the plan creates a peer.
+    pub(crate) fn new_stores(&self, region: &RegionInfo, regions: &RegionTree) -> Vec<StoreId> {
+        let mut stores = match &self.change {
+            Change::Add { store } | Change::Replace { to: store, .. } => vec![*store],
+            Change::Relocate { stores, .. } => stores.clone(),
             Change::Merge { target } => {
-                regions.get(*target).map_or(0, |target| stores_of(target).filter(is_new).count())
+                regions.get(*target).into_iter().flat_map(|it| stores_of(it)).collect()
             }
-            _ => 0,
-        }
+            _ => Vec::new(),
+        };
+        stores.retain(|&store| region.region.peer_on(store).is_none());
+        stores
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use runtime::Rng;
 use types::{Bytes, RegionId, StoreId, limits};
 
+use super::patrol::Patrol;
 use crate::{
     DispatchedStep, LogPosition, Response, ScheduleConfig, StoreState,
     cluster::{Cluster, Health, KnownStore},
@@ -32,8 +33,7 @@ pub(crate) struct Placement {
     is_prepared: bool,
     next_patrol: Duration,
     next_bury: Duration,
-    /// The key at which the next patrol (the checkers' scan over all regions) resumes.
-    patrol_cursor: Bytes,
+    pub(super) patrol: Patrol,
     /// The key at which the scan for regions to merge resumes.
     merge_cursor: Bytes,
     /// The position at which the scan of the evicted stores' leaders resumes.
@@ -96,7 +96,7 @@ impl Placement {
             is_prepared: false,
             next_patrol: Duration::ZERO,
             next_bury: Duration::ZERO,
-            patrol_cursor: Bytes::new(),
+            patrol: Patrol::default(),
             merge_cursor: Bytes::new(),
             eviction_cursor: 0,
             scatter_groups: scatter::Groups::default(),
@@ -218,15 +218,6 @@ impl Placement {
             self.next_patrol = self.now + limits::PATROL_INTERVAL;
         }
         is_due
-    }
-
-    pub(super) fn patrol_cursor(&self) -> &Bytes {
-        &self.patrol_cursor
-    }
-
-    /// Makes the next patrol start at `key`, or else at the first region.
-    pub(super) fn resume_patrol_at(&mut self, key: Option<Bytes>) {
-        self.patrol_cursor = key.unwrap_or_default();
     }
 
     /// Returns whether a check for empty offline stores is due, and if so schedules the next one.

@@ -389,6 +389,9 @@ fn unreachable_peer_of_a_hibernated_region_is_replaced() {
 #[test]
 fn low_space_store_gives_up_just_enough_replicas() {
     let mut cluster = cluster(4, &["1* 2 3", "2* 3 4", "3* 4 1", "4* 1 2"].repeat(6));
+    for store in 1..=3 {
+        cluster.set_disk(store, 2000, 1000);
+    }
     // The floor is about 200 MiB, so two of the 18 replicas must leave.
     cluster.set_disk(4, 2000, 50);
     cluster.pass(120);

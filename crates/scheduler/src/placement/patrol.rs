@@ -1,0 +1,119 @@
+//! The patrol, which runs the checkers on all regions in key order, one batch per tick.
+
+use types::{Bytes, RegionId, limits};
+
+use super::{
+    queue::{Queue, Urgency},
+    report::{Census, PlacementReport},
+};
+use crate::{Scheduler, checker, operator::Class};
+
+/// The number of regions in a list that may fail to start before a tick gives up on that list.
+const FAILED_STARTS_MAX: usize = 16;
+
+/// The progress of the patrol. It is not persisted.
+#[derive(Debug, Default)]
+pub(super) struct Patrol {
+    /// The key at which the next batch starts.
+    cursor: Bytes,
+    repairs: Queue,
+    /// The findings of the running round, and those of the last complete round.
+    census: Census,
+    pub(super) report: Option<PlacementReport>,
+}
+
+/// The outcome of an attempt to start a repair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Attempt {
+    Started,
+    TargetBusy,
+    Obsolete,
+}
+
+impl Scheduler {
+    /// Returns the number of regions that a scan checks per tick.
+    pub(crate) fn patrol_batch_size(&self) -> usize {
+        (self.cluster.regions.len() / limits::PATROL_STEPS)
+            .clamp(limits::PATROL_REGIONS, limits::PATROL_REGIONS_MAX)
+    }
+
+    /// Checks the next batch of regions, and starts the most urgent repairs.
+    pub(super) fn patrol(&mut self) {
+        let mut patrol = std::mem::take(&mut self.placement.patrol);
+        let ready = self.check_batch(&mut patrol);
+        self.start_repairs(&mut patrol.repairs, ready);
+        self.placement.patrol = patrol;
+    }
+
+    /// Queues the repairs of the next batch. Returns those whose target store is ready.
+    fn check_batch(&self, patrol: &mut Patrol) -> Vec<(Urgency, RegionId)> {
+        let view = self.view();
+        let start = std::mem::take(&mut patrol.cursor);
+        let mut ready = Vec::new();
+
+        for (scanned, (region, reported_at)) in view.regions.starting_at(&start).enumerate() {
+            if scanned == self.patrol_batch_size() {
+                patrol.cursor = region.region.range.start.clone();
+                return ready;
+            }
+
+            let id = region.region.id;
+            patrol.census.add_exposure(&view, region);
+            if !view.has_operator(id)
+                && view.is_schedulable_with_heartbeat(region, reported_at)
+                && let Some(plan) = checker::plan_repair(&view, region)
+            {
+                let urgency = Urgency::of(&view, region, &plan);
+                patrol.repairs.push(urgency, id);
+                ready.extend(checker::can_start(&view, region, &plan).then_some((urgency, id)));
+            }
+        }
+
+        patrol.report = Some(std::mem::take(&mut patrol.census).finish());
+        ready
+    }
+
+    /// Fills the free repair slots from the front of the queue. If the front waits for busy stores,
+    /// the `ready` repairs use the other stores.
+    fn start_repairs(&mut self, queue: &mut Queue, mut ready: Vec<(Urgency, RegionId)>) {
+        let mut waiting = Vec::new();
+        for _ in 0..self.patrol_batch_size() {
+            if waiting.len() == FAILED_STARTS_MAX || !self.has_capacity_for(Class::Repair) {
+                break;
+            }
+            let Some((urgency, id)) = queue.pop() else { return queue.extend(waiting) };
+            if self.start_repair(id) == Attempt::TargetBusy {
+                waiting.push((urgency, id));
+            }
+        }
+
+        ready.retain(|repair| !waiting.contains(repair));
+        ready.sort_unstable();
+        queue.extend(waiting);
+
+        let mut failed = 0;
+        for (_, id) in ready {
+            if failed == FAILED_STARTS_MAX || !self.has_capacity_for(Class::Repair) {
+                break;
+            }
+            failed += usize::from(self.start_repair(id) == Attempt::TargetBusy);
+        }
+    }
+
+    /// Plans a repair again, because other operators have changed the store loads, and starts it.
+    fn start_repair(&mut self, id: RegionId) -> Attempt {
+        let view = self.view();
+        let region =
+            view.regions.get(id).filter(|it| !view.has_operator(id) && view.is_schedulable(it));
+        let Some(region) = region else { return Attempt::Obsolete };
+        let Some(plan) = checker::plan_repair(&view, region) else { return Attempt::Obsolete };
+
+        if !checker::can_start(&view, region, &plan) {
+            Attempt::TargetBusy
+        } else if self.start_operator(&plan) {
+            Attempt::Started
+        } else {
+            Attempt::Obsolete
+        }
+    }
+}
