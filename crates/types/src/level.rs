@@ -13,6 +13,7 @@
 //! | 4 | the default engine's own manifest (data directory format 3) |
 //! | 5 | region merge, the etcd API, GC per keyspace, pipelined transactions, shared locks, ingest |
 //! | 6 | compressed SSTs on both engines (data directory format 4), replica consistency checks, standby clusters |
+//! | 7 | placement rules with label constraints, roles and their own isolation |
 //!
 //! Add a format change to the newest level if that level has not been released yet. If it has been
 //! released, create a new level.
@@ -61,8 +62,12 @@ impl FeatureLevel {
 
     /// The level that adds the state of a standby, and the write fence in stores.
     pub const STANDBY: FeatureLevel = FeatureLevel(6);
+
+    /// The level that adds label constraints, roles and isolation to placement rules.
+    pub const PLACEMENT_RULES: FeatureLevel = FeatureLevel(7);
+
     /// The highest level that this binary supports.
-    pub const NEWEST: FeatureLevel = FeatureLevel(6);
+    pub const NEWEST: FeatureLevel = FeatureLevel(7);
 
     /// Converts a level from the wire, where 0 means that the sender did not report one.
     pub fn from_wire(number: u32) -> FeatureLevel {

@@ -75,7 +75,7 @@ pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBu
 }
 
 /// The git commit of the previous release.
-pub(crate) const PREVIOUS_RELEASE: &str = "a31448f0a4657a0fcce62809d25db6dc597077bf";
+pub(crate) const PREVIOUS_RELEASE: &str = "5e74bdc0749925e510b5819bd60089fe694f7142";
 
 /// The git commit of the first release, which predates feature levels.
 pub(crate) const FIRST_RELEASE: &str = "72e65b4a194e2708e65a65edc8dc3137bcd73124";
