@@ -101,6 +101,11 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations: { summary: "{{ $value }} regions are under-replicated" }
+      - alert: TinykvRegionsExposed
+        expr: max by (job, namespace, cluster) (tinykv_scheduler_regions_exposed{avoidable="true"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $value }} regions would lose quorum if one zone or machine failed" }
       - alert: TinykvStoreDoesNotLeave
         expr: max by (job, namespace, cluster) (pd_cluster_status{type="store_offline_count"}) > 0
         for: 1d

@@ -155,14 +155,12 @@ impl Health {
             notes.push(Finding::new(message, "upgrade the schedulers"));
         }
 
-        // With too few machines, no placement avoids the risk, so it is only a note.
-        if machines.count() < replicas {
-            notes.extend(machines.findings("add a store on another machine"));
-        } else {
-            problems.extend(machines.findings(
-                "wait for the scheduler to move the replicas, and check that the other machines \
-                 have free disk space; `tinykv regions --check one-machine` lists the regions",
-            ));
+        let placement = &snapshot.faults.placement;
+        problems.extend_from_slice(&placement.problems);
+        notes.extend_from_slice(&placement.notes);
+        for (finding, is_avoidable) in machines.findings(replicas, placement) {
+            let findings = if is_avoidable { &mut problems } else { &mut notes };
+            findings.push(finding);
         }
 
         // An unread route may hide a fault, so the cluster cannot be called healthy.
@@ -215,6 +213,7 @@ pub fn is_settling(snapshot: &ClusterSnapshot) -> bool {
     };
     stores.iter().all(is_working)
         && (regions.leaderless + regions.unknown_ranges + regions.under_replicated > 0
+            || snapshot.faults.placement.is_unchecked
             || !lagging_voters(snapshot).is_empty()
             || snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start))
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use types::StoreId;
 
 use crate::{
-    Encryption, Finding, ReportedProblem, StoreCondition,
+    Encryption, Finding, Placement, ReportedProblem, StoreCondition,
     format::{self, count},
     snapshot::describe_member,
 };
@@ -57,6 +57,8 @@ pub struct Faults {
     pub stalled_regions: BTreeSet<u64>,
     /// The regions in which every replica is corrupt.
     pub regions_without_intact_replica: Vec<u64>,
+    /// The exposed failure domains, missing labels and unmet rules.
+    pub placement: Placement,
     /// The state of encryption at rest, if any node is encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,

@@ -1,7 +1,9 @@
 //! A problem or a note, with its remedy.
 
+use serde::{Deserialize, Serialize};
+
 /// Something that an operator should know. Commands in the text are in backticks.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     /// What was found.
     pub message: String,

@@ -22,6 +22,7 @@ pub mod format;
 pub mod gc;
 mod keys;
 mod machines;
+mod placement;
 mod problems;
 mod quorum;
 pub mod redact;
@@ -37,5 +38,6 @@ pub use evaluate::{
 pub use faults::{Faults, HARMLESS_FAULTS, StoreFaults};
 pub use finding::Finding;
 pub use keys::KeyFormat;
+pub use placement::Placement;
 pub use problems::ReportedProblem;
 pub use snapshot::{ClusterSnapshot, NEARLY_EMPTY_BYTES, UnreadRoute, replaced_stores};

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use client::{RegionInfo, StoreInfo};
 use types::{Peer, StoreId, region::has_quorum};
 
-use crate::{Finding, format::count};
+use crate::{Finding, Placement, format::count};
 
 /// The machines of a cluster, and the number of regions whose quorum depends on each machine.
 #[derive(Debug)]
@@ -27,10 +27,6 @@ impl Machines {
         hosts.extend(stores.map(|store| (store.id, host(&store.address))));
         let count = hosts.values().collect::<BTreeSet<_>>().len();
         Machines { hosts, count, at_risk: BTreeMap::new() }
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        self.count
     }
 
     /// Returns whether the region would lose quorum if a single machine failed. If so, also
@@ -60,11 +56,25 @@ impl Machines {
         true
     }
 
-    /// Returns one finding for each machine whose failure would make regions unavailable.
-    pub(crate) fn findings(&self, remedy: &str) -> impl Iterator<Item = Finding> {
+    /// Returns one finding for each machine whose failure would make regions unavailable, and
+    /// whether a better placement exists. Under constraints, only the scheduler can tell.
+    pub(crate) fn findings(
+        &self,
+        replicas: usize,
+        placement: &Placement,
+    ) -> impl Iterator<Item = (Finding, bool)> {
         self.at_risk.iter().map(move |(host, regions)| {
+            let is_avoidable = placement.exposed_machines.contains(host)
+                || (!placement.has_constraints && self.count >= replicas);
+            let remedy = if is_avoidable {
+                "wait for the scheduler to move the replicas, and check that the other machines \
+                 have free disk space; `tinykv regions --check one-machine` lists the regions"
+            } else {
+                "add a store on another machine"
+            };
             let regions = count(*regions, "region");
-            Finding::new(format!("{regions} would lose quorum if machine {host} failed"), remedy)
+            let message = format!("{regions} would lose quorum if machine {host} failed");
+            (Finding::new(message, remedy), is_avoidable)
         })
     }
 }
@@ -73,6 +83,15 @@ impl Machines {
 mod tests {
     use super::*;
     use crate::quorum::tests::joint_region;
+
+    #[test]
+    fn exposure_that_a_rule_forces_is_unavoidable() {
+        let at_risk = [("a".to_owned(), 1), ("b".to_owned(), 1)].into();
+        let machines = Machines { hosts: BTreeMap::new(), count: 5, at_risk };
+        let mut placement = Placement { has_constraints: true, ..Placement::default() };
+        placement.exposed_machines.insert("b".to_owned());
+        assert!(machines.findings(3, &placement).map(|(_, avoidable)| avoidable).eq([false, true]));
+    }
 
     #[test]
     fn joint_configuration_is_at_risk_if_either_majority_is() {

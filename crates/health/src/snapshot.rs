@@ -251,6 +251,14 @@ impl ClusterSnapshot {
         self.gc.as_ref().ok()?.advice(self.has_much_txn_data)
     }
 
+    /// Returns a store's label `zone`, or else its first location label, as `key=value`.
+    pub fn zone_of(&self, store: &StoreInfo) -> Option<String> {
+        let find = |name: &str| store.labels.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+        let first = self.faults.placement.location_labels.first();
+        let (key, value) = find("zone").or_else(|| find(first?))?;
+        Some(format!("{key}={value}"))
+    }
+
     /// Returns the time since the store's last heartbeat. Returns `None` if the scheduler has no
     /// heartbeat from the store, e.g. because the store just joined.
     pub(crate) fn heartbeat_age_ms(&self, store: &StoreInfo) -> Option<u64> {

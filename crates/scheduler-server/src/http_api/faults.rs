@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Extension, Json, extract::State};
 use config::KeyWatch;
 use futures_util::future::join_all;
-use health::{Encryption, Faults, NodeKeys, ReportedProblem, StoreFaults};
+use health::{Encryption, Faults, NodeKeys, Placement, ReportedProblem, StoreFaults};
 use rpc::net::connections::CONNECTIONS;
 use scheduler::{LogPosition, Response, Scheduler, StoreFilter, StoreInfo};
 
@@ -58,6 +58,7 @@ pub(super) async fn list(
             schedulers_with_full_disk: members_with(|disk| disk.is_full),
             schedulers_at_connection_limit: members_with(|disk| disk.is_at_connection_limit),
             regions_without_intact_replica: regions.iter().map(|id| id.0).collect(),
+            placement: Placement::of(scheduler)?,
             encryption,
         };
         Ok(Response { value, after: LogPosition::default() })

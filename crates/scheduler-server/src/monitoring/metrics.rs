@@ -231,16 +231,35 @@ impl ClusterMetrics {
         )?;
 
         let clocks = self.query(|scheduler, now| Ok(super::clocks::report(scheduler, now)));
+        let placement = self.query(|scheduler, _| health::Placement::of(scheduler));
         let mut faults = stores.iter().flat_map(|info| &info.faults);
         let is_healthy = problems.iter().all(|(_, problem)| problem.kind.is_note())
             && faults.all(|fault| health::HARMLESS_FAULTS.contains(&fault.name()))
             && !clocks.flatten().is_some_and(|clocks| clocks.is_critical())
+            && placement.is_some_and(|placement| placement.is_healthy())
             && regions.degraded == 0;
         gauges(
             encoder,
             "tinykv_cluster_healthy",
             "1 if recent reports show that all stores and regions work, else 0",
             [(Vec::new(), f64::from(is_healthy))],
+        )
+    }
+
+    /// Encodes the exposure that the last patrol found.
+    fn encode_exposure(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let report = self.query(|scheduler, _| Ok(scheduler.placement_report().cloned()));
+        let exposures = report.flatten().map(|report| report.exposures).unwrap_or_default();
+        let worst = |is_avoidable: bool| {
+            let matching = exposures.iter().filter(|it| it.is_avoidable == is_avoidable);
+            let regions = matching.map(|exposure| exposure.regions).max().unwrap_or(0);
+            (vec![("avoidable", is_avoidable.to_string())], regions as f64)
+        };
+        gauges(
+            encoder,
+            "tinykv_scheduler_regions_exposed",
+            "Largest number of regions that would lose quorum if one failure domain failed",
+            [true, false].map(worst),
         )
     }
 
@@ -253,11 +272,15 @@ impl ClusterMetrics {
             RegionCounts { without_intact_replica, stalled, ..RegionCounts::default() };
         let mut rest = KeyRange::all();
         loop {
-            let part = self
-                .query(|scheduler, _| Ok(scheduler.scan_regions(&rest, SCAN_BATCH_SIZE)?.value));
-            let Some(part) = part else { return regions };
-            for info in &part {
-                regions.count(info, stores);
+            let part = self.query(|scheduler, _| {
+                let part = scheduler.scan_regions(&rest, SCAN_BATCH_SIZE)?.value;
+                let learners: Vec<_> =
+                    part.iter().map(|it| scheduler.desired_learners(it)).collect();
+                Ok((part, learners))
+            });
+            let Some((part, learners)) = part else { return regions };
+            for (info, learners) in part.iter().zip(learners) {
+                regions.count(info, learners, stores);
             }
             match part.last().map(|last| last.region.range.end.clone()) {
                 Some(end) if !end.is_empty() => rest.start = end,
@@ -300,7 +323,8 @@ impl RegionCounts {
         )
     }
 
-    fn count(&mut self, info: &RegionInfo, stores: &StoreSummary) {
+    /// Counts a region whose rules ask for `learners` learners.
+    fn count(&mut self, info: &RegionInfo, learners: usize, stores: &StoreSummary) {
         let StoreSummary { replicas, overrides, connected, offline } = stores;
         let replicas = overrides.replicas(&info.region.range, *replicas);
 
@@ -321,12 +345,12 @@ impl RegionCounts {
             (&mut self.all, true),
             (&mut self.degraded, is_degraded),
             (&mut self.with_leader, info.leader.is_some()),
-            (&mut self.missing, info.region.peers.len() < replicas),
-            (&mut self.extra, info.region.peers.len() > replicas),
+            (&mut self.missing, info.region.peers.len() < replicas + learners),
+            (&mut self.extra, info.region.peers.len() > replicas + learners),
             // A hibernated region may not report the peer on a disconnected store as down.
             (&mut self.down, !info.down_peers.is_empty() || live_voters < voters),
             (&mut self.pending, !info.pending_peers.is_empty()),
-            (&mut self.with_learner, voters < info.region.peers.len()),
+            (&mut self.with_learner, info.region.peers.len() > voters + learners),
             (
                 &mut self.offline,
                 info.region.peers.iter().any(|peer| offline.contains(&peer.store_id)),
@@ -407,6 +431,7 @@ impl Collector for ClusterMetrics {
             ],
         )?;
         regions.encode(&mut encoder)?;
+        self.encode_exposure(&mut encoder)?;
         self.encode_health(&mut encoder, &stores, &regions)?;
         self.encode_stores(&mut encoder, &non_tombstone.collect::<Vec<_>>(), now)
     }
@@ -444,16 +469,19 @@ mod tests {
             region(&[1, 4, 5], Some(4), &[]),
             region(&[1, 2, 3], None, &[]),
         ] {
-            regions.count(&info, &stores);
+            regions.count(&info, 0, &stores);
         }
+        let mut with_lasting_learner = region(&[1, 2, 3, 4], Some(1), &[]);
+        with_lasting_learner.region.peers[3].role = PeerRole::Learner;
+        regions.count(&with_lasting_learner, 1, &stores);
 
         let expected = RegionCounts {
-            all: 5,
-            with_leader: 4,
+            all: 6,
+            with_leader: 5,
             missing: 1,
             down: 2,
             offline: 1,
-            empty: 5,
+            empty: 6,
             leaderless: 2,
             degraded: 2,
             without_quorum: 1,
@@ -480,7 +508,7 @@ mod tests {
                 offline: BTreeSet::new(),
             };
             let mut regions = RegionCounts::default();
-            regions.count(&info, &stores);
+            regions.count(&info, 0, &stores);
             assert_eq!(regions.without_quorum, without_quorum, "{connected:?}");
         }
     }

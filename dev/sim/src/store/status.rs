@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use check::health::RECOVERY_MAX;
 use client::{ClusterState, MemberInfo, RegionInfo, StoreInfo, StoreState, StoreStats};
-use health::{ClusterSnapshot, Faults, Health, ReportedProblem, StoreFaults};
+use health::{ClusterSnapshot, Faults, Health, Placement, ReportedProblem, StoreFaults};
 use runtime::Rng;
 use scheduler::StoreFilter;
 
@@ -123,7 +123,7 @@ impl World {
             tso_available: self.now() <= self.harness.timestamp_served_at + TIMESTAMP_TIMEOUT,
             now_ms: now.monotonic.as_millis() as u64,
             replicas: core.cluster_config().ok()?.value.max_peer_count as usize,
-            replica_overrides: Default::default(),
+            replica_overrides: core.replica_overrides().clone(),
             levels: None,
             stores: Vec::new(),
             binaries: BTreeMap::new(),
@@ -137,6 +137,7 @@ impl World {
             tls: Default::default(),
             faults: Faults {
                 problems: Some(core.problems(now).into_iter().map(ReportedProblem::new).collect()),
+                placement: Placement::of(core).ok()?,
                 ..Faults::default()
             },
             backups: Default::default(),
