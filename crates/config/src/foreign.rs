@@ -3,7 +3,7 @@
 //!
 //! Users should be able to reuse their existing files, so a valid TiKV or PD setting normally does
 //! not prevent startup. The exception is a setting that would be unsafe to ignore, such as an
-//! access restriction or a member list.
+//! access restriction, a member list or a placement requirement.
 
 mod encryption;
 
@@ -23,6 +23,11 @@ pub(crate) const LABELS: &str = "server.labels";
 /// The TiKV and PD setting that lists the accepted certificate common names. PD's configuration
 /// template includes this setting even though the template does not enable TLS.
 pub(crate) const ALLOWED_NAMES: &str = "security.cert-allowed-cn";
+
+// PD's placement settings that tinykv does not support.
+pub(crate) const REJECT_LEADER: &str = "label-property.reject-leader";
+pub(crate) const STRICT_LABELS: &str = "replication.strictly-match-label";
+pub(crate) const REPLICATION_MODE: &str = "replication-mode.replication-mode";
 
 /// The result of translating a setting.
 pub(crate) enum Translation {
@@ -192,6 +197,18 @@ fn reject_unsafe(name: &str, input: &Input) -> Option<Translation> {
             let message = "initial-cluster lists peer URLs, which tinykv schedulers do not have";
             (message.to_owned(), "list the members' client-urls in scheduler.initial-cluster")
         }
+        REJECT_LEADER if !means_unset(input) => (
+            format!("{name} is not supported and would not keep leaders off any store"),
+            "remove it, and use `tinykv placement` or `tinykv stores evict-leaders`",
+        ),
+        STRICT_LABELS if is_set(input) => (
+            format!("{name} is not supported and would not reject any store"),
+            "remove it; `tinykv status` names the stores that lack a location label",
+        ),
+        REPLICATION_MODE if is_set(input) && !is_majority(input) => (
+            format!("{name} supports only \"majority\""),
+            "remove it, and use three zones or a standby cluster (`tinykv restore --follow`)",
+        ),
         _ => return None,
     };
     Some(Translation::Rejected { message, remedy: remedy.to_owned() })
@@ -200,6 +217,10 @@ fn reject_unsafe(name: &str, input: &Input) -> Option<Translation> {
 fn is_set(input: &Input) -> bool {
     !matches!(input, Input::Boolean(false))
         && !matches!(input, Input::Text(text) if text.is_empty() || text == "false")
+}
+
+fn is_majority(input: &Input) -> bool {
+    matches!(input, Input::Text(mode) if mode.eq_ignore_ascii_case("majority"))
 }
 
 fn has_multiple_items(input: &Input) -> bool {

@@ -418,6 +418,19 @@ cert = \"a.pem\"
 }
 
 #[test]
+fn unsupported_placement_settings_accept_only_their_defaults() {
+    for (name, default, enabled) in [
+        ("label-property.reject-leader", "[]", "[{ key = 'zone', value = 'a' }]"),
+        ("replication.strictly-match-label", "false", "true"),
+        ("replication-mode.replication-mode", "'majority'", "'dr-auto-sync'"),
+    ] {
+        load(with_file(&format!("{name} = {default}"))).unwrap();
+        let errors = errors_of(&format!("{name} = {enabled}"));
+        assert!(errors.contains("TK1023") && errors.contains(name), "{errors}");
+    }
+}
+
+#[test]
 fn leftover_kms_settings_only_warn_while_encryption_is_off() {
     let loaded = load(with_file("[security.encryption.master-key]\ntype = \"kms\"\n")).unwrap();
     assert!(report(&loaded.warnings).contains("no KMS client"));
