@@ -39,7 +39,13 @@ impl Fixture {
         let store = Store { id: StoreId(1), address: address.clone(), ..Store::default() };
         handle.run(|scheduler, _| scheduler.bootstrap(store, Vec::new(), api_mode)).await.unwrap();
 
-        let member = Member { name: "s".into(), id: 1, client_address: address, is_learner: false };
+        let member = Member {
+            name: "s".into(),
+            id: 1,
+            client_address: address,
+            is_learner: false,
+            leader_priority: 0,
+        };
         let pd = PdService::new(handle.clone(), handle.cluster_id(), member, 3, &process);
         let mut tasks = JoinSet::new();
         let source = collect(&Arc::new(config), &pd, &process, &mut tasks);

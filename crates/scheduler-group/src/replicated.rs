@@ -44,6 +44,7 @@ mod leadership;
 mod log;
 mod members;
 mod network;
+mod priority;
 mod ready;
 mod task;
 mod time;
@@ -141,6 +142,7 @@ pub struct Replicated {
     messages: Vec<Message>,
     ticks: Ticks,
     network: network::Network,
+    candidates: priority::Candidates,
     process_state: ProcessState,
 }
 
@@ -239,6 +241,7 @@ impl Replicated {
             checkpoint_reasons: CheckpointReasons::default(),
             messages: Vec::new(),
             network: network::Network::default(),
+            candidates: priority::Candidates::default(),
             ticks: Ticks::new(now.monotonic),
             process_state: process_state
                 .unwrap_or(ProcessState { last_index_at_start, ..ProcessState::default() }),
@@ -264,6 +267,7 @@ impl Replicated {
         if needs_ticks && self.ticks.start_if_due(now.monotonic) {
             self.node.tick();
             self.maintain_members();
+            self.review_priorities(now.monotonic);
         }
 
         self.review_network(now.monotonic);

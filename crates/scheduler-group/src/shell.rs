@@ -401,6 +401,14 @@ impl SchedulerHandle {
         });
     }
 
+    /// Records the state of another member's disk (see [`Replicated::report_disk_health`]).
+    pub fn report_disk_health(&self, id: u64, is_healthy: bool) {
+        self.inner.shared.input(|member, now| {
+            member.report_disk_health(now, id, is_healthy);
+            Ok(())
+        });
+    }
+
     /// Returns this member's round-trip time to its nearest peers, if it is known.
     pub fn network_latency(&self) -> Option<Latency> {
         self.inspect(|member| member.network_latency(self.inner.shared.now())).ok()?

@@ -148,6 +148,7 @@ impl SchedulerNode {
             id: scheduler.member_id(),
             client_address: address.clone(),
             is_learner: false,
+            leader_priority: 0,
         };
         let cluster_id = scheduler.cluster_id();
         let max_replicas = u32::try_from(config.replication.max_replicas).unwrap_or(u32::MAX);

@@ -335,7 +335,7 @@ impl Replicated {
         self.node.peers().filter(|peer| self.node.conf().is_learner(peer.id))
     }
 
-    fn has_caught_up(&self, peer: &PeerStatus) -> bool {
+    pub(super) fn has_caught_up(&self, peer: &PeerStatus) -> bool {
         peer.kind == ProgressKind::Replicate
             && self.node.committed() <= peer.matched + LAG_MAX
             && peer.ticks_since_contact < u64::from(SCHEDULER_ELECTION_TICKS)

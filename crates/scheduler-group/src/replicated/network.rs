@@ -53,6 +53,12 @@ impl Replicated {
         slow.map(|(id, latency)| (*id, latency.current)).collect()
     }
 
+    /// Returns whether member `id` would give up the leadership because of its network.
+    pub(super) fn is_too_far_to_lead(&self, id: u64) -> bool {
+        self.network.far_since.contains_key(&id)
+            && self.scheduler.schedule_config().enable_evict_slow_store
+    }
+
     /// Finds the far members, and starts a leader transfer if this leader is one of them.
     pub(super) fn review_network(&mut self, now: Duration) {
         let Network { latencies, far_since, far, .. } = &mut self.network;

@@ -77,6 +77,17 @@ enum Command {
     Remove { member: usize, other: usize },
     /// Asks `member` to transfer leadership to `to`. Example: transfer 1 2
     Transfer { member: usize, to: usize },
+    /// Asks `member` to set the leader priority of `other`. Example: priority 1 2 5
+    Priority { member: usize, other: usize, priority: i32 },
+    /// Advances time by the given seconds, while the members probe each other. One member may report
+    /// a `sick` disk, or be `far` from the others. Example: probe 30 sick=2
+    Probe {
+        seconds: u64,
+        #[arg(key)]
+        sick: Option<usize>,
+        #[arg(key)]
+        far: Option<usize>,
+    },
     /// Prints the members and voters as seen by one member. Example: members 1
     Members(usize),
 }
@@ -182,6 +193,23 @@ impl World {
                 }
             }
             self.run_until_idle();
+        }
+    }
+
+    /// Makes three members probe each other once a second. `link_ms` gives each round trip.
+    fn probe(&mut self, seconds: u64, sick: Option<usize>, link_ms: impl Fn([usize; 2]) -> u64) {
+        for _ in 0..seconds {
+            for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+                let round_trip = Duration::from_millis(link_ms([from + 1, to + 1]));
+                let now = self.machines[to].now(self.time);
+                let latency = self.core(to).unwrap().network_latency(now);
+                let now = self.machines[from].now(self.time);
+                let id = self.ids[to];
+                let core = self.core(from).unwrap();
+                core.report_round_trip(now, id, round_trip, latency);
+                core.report_disk_health(now, id, sick != Some(to + 1));
+            }
+            self.advance_time(1000, None);
         }
     }
 
@@ -393,6 +421,18 @@ impl Runner for World {
                 }
                 self.run_until_idle();
             }
+            Command::Priority { member, other, priority } => {
+                let id = self.ids[other - 1];
+                self.request(
+                    *member,
+                    |s, _| Ok(s.set_leader_priority(id, *priority)),
+                    |()| "set".into(),
+                );
+            }
+            Command::Probe { seconds, sick, far } => {
+                let is_far = |link: [usize; 2]| far.is_some_and(|far| link.contains(&far));
+                self.probe(*seconds, *sick, |link| if is_far(link) { 400 } else { 1 });
+            }
             Command::Members(member) => {
                 let index_of =
                     |id: &u64| self.ids.iter().position(|member| member == id).unwrap() + 1;
@@ -437,18 +477,8 @@ fn leadership_leaves_only_a_member_that_is_far_from_the_others() {
     // Each phase has the round trips of the first member, and those between the other two.
     let outcome = |phases: [(u64, u64); 2]| {
         let mut world = World::new(3);
-        for second in 0..60 {
-            let (first_ms, others_ms) = phases[second / 30];
-            for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
-                let ms = if from == 0 || to == 0 { first_ms } else { others_ms };
-                let now = world.machines[to].now(world.time);
-                let latency = world.core(to).unwrap().network_latency(now);
-                let now = world.machines[from].now(world.time);
-                let id = world.ids[to];
-                let core = world.core(from).unwrap();
-                core.report_round_trip(now, id, Duration::from_millis(ms), latency);
-            }
-            world.advance_time(1000, None);
+        for (first_ms, others_ms) in phases {
+            world.probe(30, None, |link| if link.contains(&1) { first_ms } else { others_ms });
         }
         let second = world.core(1).unwrap();
         (second.leader().unwrap() != 1, second.slow_members().contains_key(&1))

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use rpc::{TIKV_VERSION, net::acceptor::Caller};
 use serde_json::{Value, json};
 
-use super::{ApiError, ApiResult, boxed, success};
+use super::{ApiError, ApiResult, boxed, call_core, parse_object, success};
 use crate::{
     members::join::introduce,
     service::{
@@ -23,7 +23,7 @@ pub(super) fn router() -> Router<PdService> {
     Router::new()
         .route("/health", get(boxed(health)))
         .route("/members", get(boxed(list)))
-        .route("/members/name/{name}", delete(boxed(remove_by_name)))
+        .route("/members/name/{name}", delete(boxed(remove_by_name)).post(boxed(set_priority)))
         .route("/members/id/{id}", delete(boxed(remove_by_id)))
         .route("/leader", get(boxed(leader)))
         .route("/leader/resign", post(boxed(resign)))
@@ -53,6 +53,7 @@ fn to_json(member: &Member) -> Value {
     json!({
         "name": member.name,
         "member_id": member.id,
+        "leader_priority": member.leader_priority,
         "peer_urls": [member.client_url()],
         "client_urls": [member.client_url()],
         "binary_version": format!("v{TIKV_VERSION}"),
@@ -99,6 +100,25 @@ async fn remove(pd: &PdService, member: Member) -> ApiResult {
     pd.scheduler().change_membership(|core, now| core.remove_member(now, member.id)).await?;
     // The message is copied from PD.
     success(&format!("removed, pd: {}", member.name))
+}
+
+async fn set_priority(
+    State(pd): State<PdService>,
+    Path(name): Path<String>,
+    body: String,
+) -> ApiResult {
+    let id = find(&pd, &name, |member| member.name == name)?.id;
+    let fields = parse_object(&body)?;
+    let number =
+        fields.get("leader-priority").filter(|_| fields.len() == 1).and_then(Value::as_i64);
+    let Some(priority) = number.and_then(|number| i32::try_from(number).ok()) else {
+        let message = "bad format leader priority: expected only leader-priority, a 32-bit integer";
+        return Err(ApiError::bad_request(message));
+    };
+
+    call_core(&pd, |scheduler, _| Ok(scheduler.set_leader_priority(id, priority))).await?;
+    tracing::info!(member = id, priority, "scheduler leader priority changed");
+    success("success")
 }
 
 async fn resign(State(pd): State<PdService>) -> ApiResult {

@@ -81,7 +81,6 @@ fn alternative(route: &[&str]) -> Option<&'static str> {
             "use `tinykv regions --hot` or the dashboard's heatmap"
         }
 
-        ["members", "name", _] => "choose the leader with `tinykv scheduler transfer`",
         ["ms", ..] => "there are no microservices; use `tinykv scheduler members`",
         ["config", "cluster-version"] => {
             "use `tinykv level` for the cluster's version, and `tinykv backup` instead of BR"

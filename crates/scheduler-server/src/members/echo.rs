@@ -61,6 +61,7 @@ async fn probe(local: &LocalMember, id: u64, channel: Option<Channel>) -> Option
         let baseline_ms = response.baseline_round_trip_ms;
         let latency = response.round_trip_ms.map(|ms| Latency::from_millis(ms, baseline_ms));
         local.scheduler.report_round_trip(id, started.elapsed(), latency);
+        local.scheduler.report_disk_health(id, response.is_disk_healthy);
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>((id, channel))
     };
 

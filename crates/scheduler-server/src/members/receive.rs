@@ -210,8 +210,10 @@ impl Members for MembersService {
             return Err(Status::failed_precondition(format!("this is not member {member_id}")));
         }
 
-        let latency = self.local_member.scheduler.network_latency();
+        let scheduler = &self.local_member.scheduler;
+        let latency = scheduler.network_latency();
         Ok(Response::new(EchoResponse {
+            is_disk_healthy: scheduler.disk_delay().is_none() && !scheduler.is_disk_full(),
             round_trip_ms: latency.map(|it| it.current.as_millis() as u64),
             baseline_round_trip_ms: latency.map_or(0, |it| it.baseline.as_millis() as u64),
         }))

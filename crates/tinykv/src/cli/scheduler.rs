@@ -8,13 +8,15 @@ use std::{
 
 use clap::{Args, Subcommand};
 use client::MemberInfo;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
-use types::parse::address::host_port_with_tls;
+use types::{Code, parse::address::host_port_with_tls};
 
 use super::{
     CliError, Format, Global,
     data::{block_on, connect},
     output::{Align, table},
+    pd::{self, Method},
     term::Term,
 };
 
@@ -45,6 +47,15 @@ enum Action {
         /// ID of the member that should become the leader [default: any eligible member].
         id: Option<u64>,
     },
+    /// List the leader priorities, or set one. The healthy voter with the highest priority leads.
+    Priority {
+        /// ID of the member to change.
+        #[arg(requires = "priority")]
+        id: Option<u64>,
+        /// New priority. Members start with 0.
+        #[arg(allow_negative_numbers = true)]
+        priority: Option<i32>,
+    },
     /// Permanently remove a scheduler member. The member's process then exits.
     Remove {
         /// ID of the member to remove.
@@ -55,11 +66,16 @@ enum Action {
 /// Runs `tinykv scheduler`. Performs the requested action, if any, and then prints the members or
 /// the leader.
 pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> {
+    if let Some(Action::Priority { id, priority }) = args.action {
+        let text = block_on(priorities(global, id.zip(priority)))?;
+        return Ok(io::stdout().lock().write_all(text.as_bytes())?);
+    }
+
     let wants_leader = matches!(args.action, Some(Action::Leader));
     let members = block_on(async {
         let client = connect(global).await?;
         let result = match args.action {
-            None | Some(Action::Members | Action::Leader) => Ok(()),
+            None | Some(Action::Members | Action::Leader | Action::Priority { .. }) => Ok(()),
             Some(Action::Transfer { id }) => client.transfer_leader(id).await,
             Some(Action::Remove { id }) => client.remove_member(id).await,
         };
@@ -88,6 +104,38 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         members.show(global.output)
     };
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
+}
+
+/// Sets the priority of a member if `change` is given, and formats all priorities.
+async fn priorities(global: &Global, change: Option<(u64, i32)>) -> Result<String, CliError> {
+    #[derive(Deserialize, Serialize)]
+    struct Entry {
+        #[serde(alias = "member_id")]
+        id: u64,
+        name: String,
+        #[serde(default)]
+        leader_priority: i32,
+    }
+
+    let response = pd::request(global, Method::Get, "members").await?;
+    let mut members: Vec<Entry> = client::admin::decode("members", response["members"].clone())?;
+    if let Some((id, priority)) = change {
+        let member = members.iter_mut().find(|member| member.id == id).ok_or_else(|| {
+            CliError::new(Code::InvalidRequest, format!("scheduler member {id} not found"))
+                .with_remedy("run `tinykv scheduler members` to list the members with their IDs")
+        })?;
+        let path = format!("members/name/{}", pd::path_segment(&member.name));
+        pd::request(global, Method::Post(json!({ "leader-priority": priority })), &path).await?;
+        member.leader_priority = priority;
+    }
+
+    let row = |it: &Entry| vec![it.id.to_string(), it.name.clone(), it.leader_priority.to_string()];
+    let columns = [("MEMBER", Align::Left), ("NAME", Align::Left), ("PRIORITY", Align::Right)];
+    Ok(match global.output {
+        Format::Json => format!("{}\n", json!({ "members": members })),
+        Format::Plain => members.iter().map(|member| row(member).join("\t") + "\n").collect(),
+        Format::Table => table(&columns, members.iter().map(row)),
+    })
 }
 
 fn address(member: &MemberInfo) -> &str {

@@ -33,6 +33,8 @@ pub struct Member {
     pub client_address: String,
     /// True if the member is not a voter yet, or its promotion is not confirmed yet.
     pub is_learner: bool,
+    /// The healthy voter with the highest priority becomes the leader.
+    pub leader_priority: i32,
 }
 
 /// All scheduler members, and the leader if one is known.
@@ -48,6 +50,7 @@ impl Member {
         pdpb::Member {
             name: self.name.clone(),
             member_id: self.id,
+            leader_priority: self.leader_priority,
             peer_urls: vec![self.client_url()],
             client_urls: vec![self.client_url()],
             binary_version: format!("v{TIKV_VERSION}"),
@@ -127,13 +130,15 @@ impl PdService {
                 id: member.id,
                 client_address: member.address.clone(),
                 is_learner: !voters.contains(&member.id),
+                leader_priority: core.state().leader_priority(member.id),
             });
-            (members.collect::<Vec<_>>(), core.leader())
+            let own_priority = core.state().leader_priority(self.member.id);
+            (members.collect::<Vec<_>>(), core.leader(), own_priority)
         });
-        let (mut members, leader) = known.map_err(status)?;
+        let (mut members, leader, own_priority) = known.map_err(status)?;
 
         if members.is_empty() {
-            members.push(self.member.clone());
+            members.push(Member { leader_priority: own_priority, ..self.member.clone() });
         }
         let leader = members.iter().find(|member| Some(member.id) == leader).cloned();
         Ok((members, leader))

@@ -43,7 +43,6 @@ async fn scheduler_routes_name_the_alternative() {
         ("GET /pd/api/v1/stores/limit", 404, "region-schedule-limit"),
         ("GET /pd/api/v1/regions/cpu", 404, "tinykv regions --hot"),
         ("GET /pd/api/v1/operators/records", 404, "tinykv operators show"),
-        ("POST /pd/api/v1/members/name/a", 405, "tinykv scheduler transfer"),
         ("GET /pd/api/v1/config/cluster-version", 404, "tinykv level"),
         // Any other request gets a general alternative.
         ("GET /pd/api/v1/unknown", 404, "http-api.md"),

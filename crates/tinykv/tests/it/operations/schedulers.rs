@@ -79,6 +79,13 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
         leader(site).is_some_and(|id| Some(id) != before)
     });
 
+    let id = members(site)[0]["id"].to_string();
+    site.ok(&section.command("tinykv scheduler priority").replace("ID", &id));
+    site.wait_until("the priority is listed", |site| {
+        site.ok("tinykv scheduler priority -o plain").contains("\t5\n")
+    });
+    site.ok(&format!("tinykv scheduler priority {id} 0"));
+
     // Replace a member's disk: the member restarts on the same address with an empty data
     // directory.
     site.lose(&node(3));
