@@ -23,7 +23,7 @@ use std::{
 use raft::{Config, Node, RoleKind};
 use raft_log::RaftLog;
 use types::{
-    Peer as Member, PeerId, Region, RegionError, RegionId, StoreId,
+    Peer as Member, PeerId, PeerRole, Region, RegionError, RegionId, StoreId,
     marks::{mutant, sometimes},
 };
 
@@ -162,6 +162,12 @@ impl Peer {
 
     pub(crate) fn is_leader(&self) -> bool {
         self.node.role().role == RoleKind::Leader
+    }
+
+    /// Returns whether the peer knows that its region has a leader. A learner cannot tell, because
+    /// it never campaigns, and so keeps reporting a leader that has failed.
+    pub(crate) fn knows_live_leader(&self) -> bool {
+        self.node.role().leader != 0 && self.member().role != PeerRole::Learner
     }
 
     /// Returns whether this peer is the leader, and has heard from the member `id` within an

@@ -82,9 +82,7 @@ impl<A> Store<A> {
             return Ok(Err(peer.corrupt().into()));
         }
 
-        // A learner never campaigns, so it can still report a leader that has failed.
-        let has_leader = peer.node.role().leader != 0 && peer.member().role != PeerRole::Learner;
-        if has_leader || !peer.lifecycle.is_active() {
+        if peer.knows_live_leader() || !peer.lifecycle.is_active() {
             let reason = "cannot force leader: the peer has a leader, is installing a snapshot or is being \
                  removed";
             return Ok(Err(peer.busy(reason).into()));

@@ -8,11 +8,15 @@
 //!                                       acknowledges
 //! ```
 //!
-//! Both regions must have the same stores. Every store acknowledges that it has durably applied
-//! `Begin` and the source's whole log. `Commit` therefore changes only metadata, and no entries
-//! move between the two Raft groups. The source's log decides the outcome: `Seal` and `Decline`
-//! apply only at the source epoch that `Begin` names, so the first of the two wins. The target
-//! follows that decision and never cancels on a timeout. `store/merger.rs` proposes the entries.
+//! Both regions must have their voters on the same stores, and likewise their learners. Stores
+//! below feature level 7 reject a `Begin` with learners when they apply it, so the scheduler requests
+//! such a merge only from that level on.
+//!
+//! Every store, also that of a learner, acknowledges that it has durably applied `Begin` and the
+//! source's whole log. `Commit` therefore changes only metadata, and no entries move between the
+//! two Raft groups. The source's log decides the outcome: `Seal` and `Decline` apply only at the
+//! source epoch that `Begin` names, so the first of the two wins. The target follows that decision
+//! and never cancels on a timeout. `store/merger.rs` proposes the entries.
 //!
 //! docs/internals/walkthroughs/region-merge.md lists the invariants.
 
@@ -310,13 +314,21 @@ fn merge_error(target: &Region, source: &Region) -> Option<&'static str> {
     if target.range.end.is_empty() || target.range.end != source.range.start {
         return Some("cannot merge: the source is not the region's right neighbour");
     }
-    if target.peers.iter().chain(&source.peers).any(|peer| peer.role != PeerRole::Voter) {
-        return Some("cannot merge: a region has a learner or is in a joint configuration");
+    let mut roles = target.peers.iter().chain(&source.peers).map(|peer| peer.role);
+    if roles.any(|role| matches!(role, PeerRole::IncomingVoter | PeerRole::DemotingVoter)) {
+        return Some("cannot merge: a region is in a joint configuration");
     }
+
     let is_colocated = target.peers.len() == source.peers.len()
         && target.peers.iter().all(|peer| source.peer_on(peer.store_id).is_some());
     if !is_colocated {
         return Some("cannot merge: the regions have peers on different stores");
+    }
+
+    // Unsafe recovery relies on both regions losing their quorum together.
+    let source_role = |store| source.peer_on(store).map(|peer| peer.role);
+    if target.peers.iter().any(|peer| source_role(peer.store_id) != Some(peer.role)) {
+        return Some("cannot merge: a store has a voter of one region and a learner of the other");
     }
     None
 }

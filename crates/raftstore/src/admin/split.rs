@@ -204,7 +204,7 @@ impl<A> Store<A> {
 
         let peer = self.create_peer(local_peer.id, region.clone(), ApplyState::FIRST)?;
         peer.resolved = Progress::inherit(resolved_ts);
-        if should_campaign || region.peers.len() == 1 {
+        if should_campaign || region.has_quorum(|member| member.id == local_peer.id) {
             peer.node.campaign();
         }
         self.record_event(region, local_peer.id, RegionEventKind::CreatedBySplit { parent });

@@ -49,7 +49,7 @@ impl<A> Store<A> {
         let task = Task::Register { region: region.clone(), peer_id: local_peer.id, applied };
         self.cx.out.push(Output::Apply(task));
         let peer = self.create_peer(local_peer.id, region, applied)?;
-        if peer.region.peers.len() == 1 {
+        if peer.region.has_quorum(|member| member.id == local_peer.id) {
             peer.node.campaign();
         }
         Ok(())

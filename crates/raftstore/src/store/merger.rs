@@ -460,7 +460,7 @@ impl<A> Store<A> {
     /// without a leader may hold a `Commit`, which stops the store if the source has changed.
     pub(crate) fn target_to_recover_first(&self, source: &Region) -> Option<RegionId> {
         let is_leaderless = |target: &RegionId| {
-            self.cx.peers.get(target).is_none_or(|peer| peer.node.role().leader == 0)
+            self.cx.peers.get(target).is_none_or(|peer| !peer.knows_live_leader())
         };
         self.merger.target_of(source).filter(is_leaderless)
     }

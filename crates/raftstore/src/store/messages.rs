@@ -359,9 +359,13 @@ impl<A> Store<A> {
         let is_from_learner =
             region.peers.iter().any(|member| member.id == from && is_learner(member));
         if is_from_learner && !is_learner(&peer.member()) {
-            let voters = region.peers.iter().filter(|member| !is_learner(member));
-            peer.addresses.extend(voters.map(|member| (member.id, *member)));
-            self.check_stale(region.id);
+            // Ask each voter once, and leave retries to the periodic check. Asking the learners
+            // again would multiply their notices while no voter responds.
+            for voter in region.peers.iter().filter(|member| !is_learner(member)) {
+                if peer.addresses.insert(voter.id, *voter).is_none() {
+                    self.cx.out.push(peer.message_to(*voter, MessageBody::CheckStalePeer));
+                }
+            }
             return;
         }
 

@@ -62,6 +62,19 @@ pub(crate) fn must_change_region(
     changed
 }
 
+/// Gives the peer on `store` a new role in the region that contains `key`. `None` removes the peer.
+pub(crate) fn set_role(
+    cluster: &mut Cluster,
+    key: &str,
+    store: StoreId,
+    role: Option<PeerRole>,
+) -> Region {
+    let mut changed = must_change_region(cluster, key, |_, region| RequestKind::ConfChange {
+        changes: vec![(role, *region.peer_on(store).unwrap())],
+    });
+    changed.remove(0)
+}
+
 /// Reads a key from the leader of its region, and retries until the read succeeds.
 pub(crate) fn must_get(cluster: &mut Cluster, key: &str) -> Option<String> {
     let mut token = None;

@@ -3,7 +3,9 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use crate::common::{config, converge, member, must_change_region, must_get, must_put, ticks};
+use crate::common::{
+    config, converge, member, must_change_region, must_get, must_put, set_role, ticks,
+};
 use raft::ReadMode;
 use raftstore::{
     StoreConfig,
@@ -260,4 +262,37 @@ fn write_to_hibernated_region_costs_four_raft_messages() {
 
     let [raft, notices, _] = *counts.borrow();
     assert_eq!((raft, notices), (4 * writes, 2 * writes));
+}
+
+#[test]
+fn region_hibernates_while_its_learner_is_down() {
+    let (mut cluster, learner, _) = hibernated_cluster(1, config());
+    let region = set_role(&mut cluster, "a", learner, Some(PeerRole::Learner));
+    converge(&mut cluster);
+
+    cluster.crash(learner);
+    must_put(&mut cluster, "a", "2");
+    wait_all_hibernated(&mut cluster);
+
+    cluster.start(learner);
+    wait_all_hibernated(&mut cluster);
+    let token = cluster.get(learner, &region, "a", true);
+    ticks(&mut cluster, 5);
+    assert_eq!(cluster.outcomes[&token], Outcome::Read(Some(Bytes::from_static(b"2"))));
+}
+
+#[test]
+fn removed_voter_that_reaches_only_a_learner_stays_quiet() {
+    let (mut cluster, leader, _) = hibernated_cluster(1, config());
+    let [learner, removed] = [0, 1].map(|offset| StoreId((leader.0 + offset) % 3 + 1));
+    cluster.add_filter(move |it, _| (it.from.store_id, it.to.store_id) == (leader, removed));
+    set_role(&mut cluster, "a", removed, None);
+    set_role(&mut cluster, "a", learner, Some(PeerRole::Learner));
+
+    let before = cluster.sent;
+    ticks(&mut cluster, 100);
+    assert!(cluster.sent - before < 1_000, "{} messages", cluster.sent - before);
+
+    cluster.clear_filters();
+    converge(&mut cluster);
 }

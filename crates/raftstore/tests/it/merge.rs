@@ -21,7 +21,8 @@ use raftstore::{
 use types::{Cf, PeerRole, Region, RegionError, RegionId, StoreId};
 
 use crate::common::{
-    config, converge, for_each_seed, member, must_change_region, must_get, must_put, ticks,
+    config, converge, for_each_seed, member, must_change_region, must_get, must_put, set_role,
+    ticks,
 };
 
 /// The store that leads the target.
@@ -202,10 +203,7 @@ impl Pair {
 
     /// Removes the peer on `store` from the region that contains `key`. Returns the new region.
     fn remove_peer(&mut self, key: &str, store: StoreId) -> Region {
-        let mut changed = must_change_region(self, key, |_, region| RequestKind::ConfChange {
-            changes: vec![(None, *region.peer_on(store).unwrap())],
-        });
-        changed.remove(0)
+        set_role(self, key, store, None)
     }
 
     /// Writes to `key` until its region's leader has truncated the entries that `store` lacks.

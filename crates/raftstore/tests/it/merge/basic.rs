@@ -1,10 +1,10 @@
 //! Merges that succeed, and requests that are rejected.
 
 use raftstore::{StoreConfig, store::RequestKind, testing::Outcome};
-use types::{KeyRange, Region, RegionEpoch, RegionError};
+use types::{KeyRange, PeerRole, Region, RegionEpoch, RegionError};
 
 use super::{FIRST, Pair, SECOND, THIRD, for_each_seed};
-use crate::common::{config, converge, must_get, must_put, ticks};
+use crate::common::{config, converge, must_get, must_put, set_role, ticks};
 
 /// Invariant 6: ending the source's peer leaves its keys to the target.
 #[test]
@@ -132,13 +132,12 @@ fn invalid_merges_are_rejected() {
     let error = reject(&mut pair, FIRST, &left, &stale_source);
     assert!(matches!(error, RegionError::ServerIsBusy { .. }), "{error:?}");
 
+    let with_learner = set_role(&mut pair, "m", THIRD, Some(PeerRole::Learner));
+    let error = reject(&mut pair, FIRST, &left, &with_learner);
+    assert!(is_invalid(&error, "learner"), "{error:?}");
     let smaller = pair.remove_peer("m", THIRD);
     let error = reject(&mut pair, FIRST, &left, &smaller);
     assert!(is_invalid(&error, "different stores"), "{error:?}");
-    pair.add_learner("m");
-    let with_learner = pair.region("m");
-    let error = reject(&mut pair, FIRST, &left, &with_learner);
-    assert!(is_invalid(&error, "learner"), "{error:?}");
     assert!(!pair.has_pending_merge());
 }
 

@@ -1,10 +1,10 @@
 //! Unsafe recovery of the third store, after the other stores were lost during a merge.
 
 use raftstore::{StoreConfig, store::RequestKind, testing::Outcome};
-use types::{KeyRange, Region, RegionEpoch, RegionError, RegionId};
+use types::{KeyRange, Peer, PeerRole, Region, RegionEpoch, RegionError, RegionId};
 
 use super::{FIRST, Pair, SECOND, THIRD, for_each_seed, long_pause};
-use crate::common::ticks;
+use crate::common::{converge, set_role, ticks};
 
 /// Loses the first two stores, and waits until the third store has no leaders.
 fn lose_quorum(pair: &mut Pair) {
@@ -18,7 +18,7 @@ fn lose_quorum(pair: &mut Pair) {
 /// Makes the third store the only member of `region`. `range` is the range that recovery plans.
 fn force_leader(pair: &mut Pair, region: &Region, range: KeyRange) -> Outcome {
     let epoch = RegionEpoch { conf_ver: region.epoch.conf_ver + 1000, version: 10 };
-    let peers = vec![*region.peer_on(THIRD).unwrap()];
+    let peers = vec![Peer { role: PeerRole::Voter, ..*region.peer_on(THIRD).unwrap() }];
     let planned = Region { id: region.id, range, epoch, peers };
     let token = pair.request(THIRD, region, RequestKind::ForceLeader { region: planned });
     ticks(pair, 2);
@@ -66,8 +66,17 @@ fn merging_leader_steps_down_without_a_quorum() {
 /// the merge.
 #[test]
 fn target_is_recovered_before_its_source() {
+    recover_both_regions_from(PeerRole::Voter);
+    recover_both_regions_from(PeerRole::Learner);
+}
+
+fn recover_both_regions_from(role: PeerRole) {
     for_each_seed(|seed| {
         let mut pair = Pair::new(seed);
+        pair.target = set_role(&mut pair, "a", THIRD, Some(role));
+        pair.source = set_role(&mut pair, "x", THIRD, Some(role));
+        converge(&mut pair);
+
         let target = pair.target.clone();
         let source = pair.source.clone();
         pair.propose_seal();
