@@ -258,8 +258,7 @@ impl Verifier {
                     destroyed.extend(ranges);
                     replicas.push((*peer, Ok(hash)));
                 }
-                // A learner may still be waiting for its first snapshot.
-                Err(error) if peer.role == PeerRole::Learner && error.code() != Code::Corrupt => {}
+                Err(error) if is_empty_learner(peer, &error) => {}
                 Err(error) => replicas.push((*peer, Err(error))),
             }
         }
@@ -275,7 +274,7 @@ impl Verifier {
             if error.code() == Code::Corrupt {
                 return Ok(());
             }
-            if peer.role != PeerRole::Learner && self.check_skipped(peer.store_id).is_ok() {
+            if !is_empty_learner(peer, error) && self.check_skipped(peer.store_id).is_ok() {
                 outcome = outcome.and(Err(error.clone()));
             }
         }
@@ -435,6 +434,11 @@ impl Verifier {
     fn timeout(&self) -> Duration {
         self.client.inner.call.timeout
     }
+}
+
+/// Returns whether `peer` failed because it is a learner that waits for its first snapshot.
+fn is_empty_learner(peer: &Peer, error: &Error) -> bool {
+    peer.role == PeerRole::Learner && error.code() == Code::RegionNotFound
 }
 
 /// Returns the ranges that occur in `reports` for a majority of `replicas`.

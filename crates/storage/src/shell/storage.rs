@@ -88,6 +88,8 @@ pub(super) struct Inner {
     /// The earliest expiry time that a write or the current TTL sweep has seen since that sweep
     /// started, or `u64::MAX`.
     pub(super) next_expiry_ms: AtomicU64,
+    pub(super) stale_reads: AtomicU64,
+    pub(super) follower_reads: AtomicU64,
     /// Limits the log messages about records that cannot be decoded.
     undecodable_log: Mutex<LogLimiter>,
 }
@@ -195,6 +197,8 @@ impl Storage {
             marks_writer: Mutex::default(),
             unswept: Mutex::default(),
             next_expiry_ms: AtomicU64::new(u64::MAX),
+            stale_reads: AtomicU64::new(0),
+            follower_reads: AtomicU64::new(0),
             undecodable_log: Mutex::new(LogLimiter::new(1, Duration::from_secs(60))),
         };
         Storage { inner: Arc::new(inner) }

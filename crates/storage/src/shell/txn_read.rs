@@ -2,7 +2,7 @@
 //! request. A stale read is served by any peer whose resolved timestamp has reached the read
 //! timestamp.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use engine::{Meter, Snapshot};
 use raftstore::{store::check_read, traffic::Served};
@@ -195,6 +195,7 @@ impl Storage {
 
         // A current read needs the leader, unless the client asked for a follower read.
         let is_stale_read = stale_snapshot.is_some();
+        let is_follower = leader.is_err();
         let region_snapshot = match (stale_snapshot, leader) {
             (Some(region_snapshot), _) => Ok((region_snapshot, false)),
             (None, Ok(())) => self.current_snapshot(&ctx.for_leader(), target, at).await?,
@@ -209,7 +210,23 @@ impl Storage {
         let (snapshot, region) = &region_snapshot;
         let fences = self.find_fences(&fence_search, &**snapshot, region)?;
         flashback::check_read(region.id, &fences, target, at)?;
+
+        if is_stale_read {
+            inner.stale_reads.fetch_add(1, Ordering::Relaxed);
+        } else if is_follower {
+            inner.follower_reads.fetch_add(1, Ordering::Relaxed);
+        }
         Ok(self.checked_view(region_snapshot, is_stale_read, is_leased, target.span(), at.version))
+    }
+
+    /// Returns the number of transactional reads that this store has served as stale reads.
+    pub fn stale_reads(&self) -> u64 {
+        self.inner().stale_reads.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of current transactional reads that followers and learners have served.
+    pub fn follower_reads(&self) -> u64 {
+        self.inner().follower_reads.load(Ordering::Relaxed)
     }
 
     /// Takes a newer snapshot under the leader lease, for a read that has already called

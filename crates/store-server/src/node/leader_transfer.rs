@@ -15,7 +15,7 @@ use std::{
 
 use storage::RaftHandle;
 use tokio::sync::watch;
-use types::StoreId;
+use types::{Peer, PeerRole, StoreId};
 
 use crate::scheduler_client::heartbeats::Heartbeats;
 
@@ -43,12 +43,13 @@ pub(crate) struct LeaderTransfer {
 impl LeaderTransfer {
     /// Transfers this store's leaders while the store continues to serve requests. `stopping` lists
     /// the stores that are shutting down, including this store. Does nothing if none of the led
-    /// regions has a peer on a store that keeps running.
+    /// regions has a voter on a store that keeps running.
     pub(crate) async fn run(&self, raft: &RaftHandle, stopping: Vec<StoreId>) {
         let views = raft.views().all();
         let led = views.iter().filter(|view| view.is_leader());
-        let is_elsewhere = |peer: &types::Peer| !stopping.contains(&peer.store_id);
-        let regions = led.filter(|view| view.region.peers.iter().any(is_elsewhere)).count();
+        let can_lead =
+            |peer: &Peer| peer.role != PeerRole::Learner && !stopping.contains(&peer.store_id);
+        let regions = led.filter(|view| view.region.peers.iter().any(can_lead)).count();
         if regions == 0 || self.timeout.is_zero() {
             return;
         }

@@ -182,6 +182,11 @@ impl Collector for StoreMetrics {
         let e = &mut encoder;
         encode_feeds(e, self.storage.feed_statistics())?;
 
+        let help = "Transactional reads served at or below a replica's resolved timestamp";
+        counter(e, "tinykv_stale_reads", help, self.storage.stale_reads())?;
+        let help = "Transactional reads served by a follower or learner after a read index";
+        counter(e, "tinykv_follower_reads", help, self.storage.follower_reads())?;
+
         let storage = self.storage.statistics();
         counter(
             e,

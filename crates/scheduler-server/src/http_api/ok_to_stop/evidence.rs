@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::internal::CheckStopResponse;
 use rpc::convert;
-use types::{Peer, Region, RegionEpoch, RegionId};
+use types::{Peer, PeerRole, Region, RegionEpoch, RegionId};
 
 pub(super) const GAP: &str = "the scheduler does not know all regions yet";
 
@@ -80,7 +80,8 @@ impl Evidence {
 
         let mut live = Vec::new();
         let mut details = String::new();
-        for peer in region.peers.iter().filter(|peer| !is_stopping(peer)) {
+        let voters = region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+        for peer in voters.filter(|peer| !is_stopping(peer)) {
             let store = peer.store_id.0;
             let problem = match self.replicas.get(&(store, region.id, region.epoch)) {
                 Some(None) => {
@@ -115,7 +116,7 @@ impl Evidence {
 #[cfg(test)]
 mod tests {
     use proto::internal::CheckedReplica;
-    use types::{PeerId, PeerRole, PeerRole::*, StoreId};
+    use types::{PeerId, PeerRole::*, StoreId};
 
     use super::*;
 
@@ -133,6 +134,15 @@ mod tests {
             (*store, Ok(CheckStopResponse { replicas, ..Default::default() }))
         });
         Evidence::new(vec![store]).judge(b"", vec![listed.clone()], responses.collect()).is_empty()
+    }
+
+    #[test]
+    fn broken_link_to_a_learner_costs_no_vote() {
+        let region = region(1, &[Voter, Voter, Voter, Learner]);
+        let mut evidence = Evidence::new(vec![1]);
+        evidence.replicas = (2..=4).map(|store| ((store, region.id, region.epoch), None)).collect();
+        evidence.broken_links.insert((2, 4));
+        assert_eq!(evidence.check(&region), None);
     }
 
     #[test]
