@@ -33,7 +33,7 @@ pub use faults::Fault;
 pub(crate) use faults::Symptoms;
 pub(crate) use health::{Health, Liveness, is_pending};
 pub(crate) use history::History;
-pub(crate) use location::{Domains, Overlap, host};
+pub(crate) use location::{Domains, LABELS_MAX, MACHINE, Overlap, host};
 pub use region_tree::{RegionInfo, StoreRegions};
 pub(crate) use region_tree::{RegionTree, StoreRole, is_joint};
 pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};

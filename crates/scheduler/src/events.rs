@@ -174,8 +174,10 @@ impl Scheduler {
             Record::SettingPut { name, value } => match SettingKey::parse(name) {
                 // Evictions are reported with the other faults of their stores.
                 SettingKey::ManualEvictions | SettingKey::AutomaticEvictions => return,
-                SettingKey::TimeSteps => return,
-                SettingKey::StoreLabels(_) | SettingKey::Config(_) => {
+                SettingKey::TimeSteps | SettingKey::ExclusiveStores => return,
+                SettingKey::StoreLabels(_)
+                | SettingKey::LeaderPriorities
+                | SettingKey::Config(_) => {
                     vec![setting(name, value.clone())]
                 }
             },

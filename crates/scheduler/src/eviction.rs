@@ -67,7 +67,7 @@ impl Evictions {
                 self.automatic.clear();
                 self.automatic.extend(items.filter_map(parse_entry));
             }
-            SettingKey::StoreLabels(_) | SettingKey::TimeSteps | SettingKey::Config(_) => {}
+            _ => {}
         }
     }
 
@@ -90,6 +90,8 @@ pub(crate) struct EvictionProgress {
     had_leaders: bool,
     /// The period in which the store gets its leaders back.
     returning: Range<Duration>,
+    /// Until when placement rules send no leaders to the store, because it was just absent or sick.
+    probation_end: Duration,
 }
 
 impl Health<'_> {
@@ -108,6 +110,11 @@ impl Health<'_> {
     /// Returns whether the store has recovered and is getting its leaders back.
     pub(crate) fn is_returning(&self, id: StoreId) -> bool {
         self.store(id).is_some_and(|known| known.eviction.returning.contains(&self.now))
+    }
+
+    /// Returns whether the store has not been back and healthy for `eviction_probation` yet.
+    pub(crate) fn is_on_probation(&self, id: StoreId) -> bool {
+        self.store(id).is_some_and(|known| self.now < known.eviction.probation_end)
     }
 
     /// Returns whether a majority of the serving stores is well and could take over leaders.
@@ -207,6 +214,7 @@ impl Scheduler {
         let probation_end = now.monotonic + self.schedule_config().eviction_probation;
         let was_absent = self.health().is_heartbeat_overdue(id);
         let was_full = self.health().is_full(id);
+        let was_impaired = self.health().is_impaired(id);
         let has_leaders = self.cluster.regions.store_counts(id).leaders > 0;
         let keeps_leaders = self.view().load(id).leaders > 0;
         let Some(known) = self.cluster.stores.get_mut(&id) else { return };
@@ -216,7 +224,11 @@ impl Scheduler {
         if was_absent || has_restarted {
             progress.well_since = None;
         }
+        if was_absent || was_full || was_impaired {
+            progress.probation_end = probation_end;
+        }
         if has_restarted && (known.stats.is_some() || has_rejoined) {
+            progress.probation_end = probation_end;
             progress.returning = probation_end..probation_end + RETURN_TIME;
         }
         if has_restarted || !(was_absent || was_full) {

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
-use types::{PeerRole, StoreId, limits};
+use types::{PeerRole, StoreId, limits, marks::mutant};
 
 use crate::{
-    Fault, ScheduleConfig, StoreStats,
-    cluster::{ClusterView, Liveness, Overlap, RegionInfo, StoreState},
+    Fault, RuleRole, ScheduleConfig, StoreStats,
+    cluster::{ClusterView, Liveness, RegionInfo, StoreState},
+    fit::Fit,
 };
 
 /// A store that has had too many pending peers for this long is stuck, and no repair waits for it.
@@ -163,7 +164,7 @@ impl ClusterView<'_> {
             None => Some(Readiness::Now),
             Some(NotUp | Down | Sick | LowSpace) => None,
             Some(Disconnected | Busy) => Some(Readiness::Later),
-            Some(_) if is_stuck => None,
+            Some(_) if is_stuck || mutant!("busy_zone_is_skipped") => None,
             Some(_) if has_fault(Fault::Corrupt) || has_fault(Fault::Evicted) => {
                 Some(Readiness::LastResort)
             }
@@ -184,68 +185,85 @@ impl ClusterView<'_> {
         )
     }
 
-    /// Returns the best store for a new peer, which replaces the peer on store `replaces`. Isolation
-    /// comes before readiness, so the caller may have to wait for that store.
-    pub(crate) fn best_target(
+    /// Ranks equally isolated stores for a new peer. Less is better.
+    pub(crate) fn target_rank(
         &self,
         region: &RegionInfo,
-        replaces: Option<StoreId>,
-    ) -> Option<StoreId> {
-        let except = replaces.unwrap_or_default();
-        let is_urgent =
-            region.region.peer_on(except).is_none_or(|peer| self.health.is_lost(region, peer));
-        let allowed = self.candidates().iter().filter(|(to, _)| self.can_hold(region, *to, except));
-        let best = allowed.min_by_key(|&&(to, readiness)| {
-            let delay = readiness.max(Readiness::Soon);
-            let room = (!self.has_room(to, region), !self.has_spare_room(to, region));
-            (
-                is_urgent.then_some(delay),
-                self.overlap(region, except, Some(to)),
-                delay,
-                room,
-                readiness,
-            )
-        });
-        best.map(|(store, _)| *store)
+        store: StoreId,
+        readiness: Readiness,
+    ) -> impl Ord + use<> {
+        let has_spare_room = self.has_spare_room(store, region);
+        let has_room = has_spare_room || self.has_room(store, region);
+        (readiness.max(Readiness::Soon), !has_room, !has_spare_room, readiness)
     }
 
-    /// Returns whether the region's peer can move between two stores without reducing isolation.
-    pub(crate) fn can_replace(&self, region: &RegionInfo, from: StoreId, to: StoreId) -> bool {
-        self.can_hold(region, to, from)
-            && self.overlap(region, from, Some(to)) <= self.overlap(region, from, Some(from))
+    /// Returns whether `store` may get a new peer, which changes the region's fit from `before` to
+    /// `after`. Every move of a peer must pass this check.
+    pub(crate) fn can_hold(
+        &self,
+        region: &RegionInfo,
+        store: StoreId,
+        before: &Fit<'_>,
+        after: &Fit<'_>,
+    ) -> bool {
+        after.role(store).is_some()
+            && after.keeps_rules_of(before)
+            && self.can_receive(region, store)
     }
 
-    /// Returns whether the region may have a new peer on `store`. The peer on store `except` does
-    /// not count for isolation.
-    fn can_hold(&self, region: &RegionInfo, store: StoreId, except: StoreId) -> bool {
-        let violations = |added| self.overlap(region, except, added).violations;
+    /// Returns whether `store` could get a new peer of the region, if there were no rules.
+    pub(crate) fn can_receive(&self, region: &RegionInfo, store: StoreId) -> bool {
         region.region.peer_on(store).is_none()
             && self.health.time_cut_off(region, store).is_none()
             && !self.health.is_corrupt(region.region.id, store)
-            && violations(Some(store)) == violations(None)
     }
 
-    /// Returns the overlap of the region's peers without store `except`, and with store `added`.
-    pub(crate) fn overlap(
+    /// Returns whether the region's peer can move between two stores without reducing isolation.
+    pub(crate) fn can_replace(
         &self,
         region: &RegionInfo,
-        except: StoreId,
-        added: Option<StoreId>,
-    ) -> Overlap {
-        let stores = region.region.peers.iter().map(|peer| peer.store_id);
-        self.domains
-            .overlap(stores.filter(|&store| store != except).chain(added), self.isolation_level())
+        fit: &Fit<'_>,
+        from: StoreId,
+        to: StoreId,
+    ) -> bool {
+        let after = fit.moved(from, to);
+        (after.overlap <= fit.overlap || mutant!("moves_ignore_isolation"))
+            && self.can_hold(region, to, fit, &after)
     }
 
-    /// Returns the level at which replicas must be isolated.
-    pub(crate) fn isolation_level(&self) -> Option<usize> {
-        self.domains.level(self.config.isolation_level.as_ref()?)
+    /// Returns whether the rules let the voter on `store` lead. They do unless a voter with a better
+    /// role is ready. A store that has just returned cannot win by its role yet. Every transfer that
+    /// is not forced must pass this check.
+    pub(crate) fn may_lead(&self, region: &RegionInfo, store: StoreId) -> bool {
+        if !self.policy(region).prefers_leaders() || mutant!("leaders_ignore_roles") {
+            return true;
+        }
+
+        let fit = self.fit(region);
+        let role = fit.best_role(store);
+        let is_proven = region.is_led_by(store) || !self.health.is_on_probation(store);
+        self.best_ready_role(region, &fit)
+            .is_none_or(|best| role == best || (role < best && is_proven))
     }
 
-    /// Returns the best store, other than `except`, to lead the region. Picks the store with the
-    /// fewest leaders among those with a healthy voter. Offline or busy stores come next, and
+    /// Returns the best role among the voters that lead or are ready to.
+    pub(crate) fn best_ready_role(&self, region: &RegionInfo, fit: &Fit<'_>) -> Option<RuleRole> {
+        let is_ready = |&store: &StoreId| {
+            if region.is_led_by(store) {
+                return !self.health.is_unfit_to_lead(store);
+            }
+            fit.member(store).is_some_and(|member| member.is_healthy)
+                && self.filter_leader_target(store).is_none()
+                && !self.health.is_on_probation(store)
+        };
+        region.voter_stores().filter(is_ready).map(|store| fit.best_role(store)).min()
+    }
+
+    /// Returns the best store, other than `except`, to lead the region. Among the healthy voters with
+    /// the best role, picks the store with the fewest leaders. Offline or busy stores come next, and
     /// stores that are unfit to lead are the last resort.
     pub(crate) fn best_leader(&self, region: &RegionInfo, except: StoreId) -> Option<StoreId> {
+        let fit = self.policy(region).prefers_leaders().then(|| self.fit(region));
         let peers = region.region.peers.iter().filter(|peer| peer.store_id != except);
         peers
             .filter(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter))
@@ -253,7 +271,10 @@ impl ClusterView<'_> {
             .map(|peer| peer.store_id)
             .min_by_key(|&store| {
                 let is_unfit = self.health.is_unfit_to_lead(store);
-                (is_unfit, self.filter_leader_target(store).is_some(), self.load(store).leaders)
+                let is_filtered = self.filter_leader_target(store).is_some();
+                let role =
+                    fit.as_ref().map(|fit| (!self.may_lead(region, store), fit.best_role(store)));
+                (is_unfit, is_filtered, role, self.load(store).leaders)
             })
     }
 }

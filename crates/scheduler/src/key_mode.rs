@@ -124,6 +124,17 @@ impl Scheduler {
                  level {level}; upgrade all nodes, then run `tinykv level raise`"
             )));
         }
+
+        // The bounds of a rule are encoded for the current mode.
+        let mut rules = self.rule_bundles().value.values().flat_map(|bundle| bundle.rules.iter());
+        if !is_released
+            && rules.any(|rule| !rule.selector.is_plain() && rule.range != KeyRange::default())
+        {
+            return Err(Error::invalid(
+                "cannot release the key mode while a key range has placement constraints; remove \
+                 them with `tinykv placement remove`",
+            ));
+        }
         Ok(self.cluster_response(is_released))
     }
 

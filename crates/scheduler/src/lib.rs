@@ -62,6 +62,7 @@ pub mod etcd;
 mod events;
 mod eviction;
 mod filter;
+mod fit;
 mod gc_state;
 mod history;
 mod id_alloc;
@@ -79,6 +80,7 @@ mod mutants;
 mod operator;
 mod placement;
 mod placement_rule;
+mod policy;
 mod problems;
 mod record;
 pub mod recovery;
@@ -124,8 +126,11 @@ pub use mutants::{CLOCK_MUTANTS, MUTANTS, MUTANTS_WITH_STORES};
 pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };
-pub use placement::{Exposure, PlacementReport, ReplicationState};
-pub use placement_rule::{DEFAULT_RULE_GROUP, PlacementRule, RuleBundle, RuleGroup};
+pub use placement::{Exposure, Misplacement, PlacementReport, ReplicationState, UnmetRule};
+pub use placement_rule::{
+    DEFAULT_RULE, DEFAULT_RULE_GROUP, LabelConstraint, LabelOp, PlacementRule, RuleBundle,
+    RuleGroup, RuleRole, Selector, StoreCheck,
+};
 pub use record::Record;
 pub use region_label::{Label, LabelRule, LabelTtl};
 pub use safe_point::ServiceSafePoint;

@@ -3,6 +3,8 @@
 
 use types::FeatureLevel;
 
+use crate::{Response, Scheduler, setting_key::SettingKey};
+
 /// The identity and address of a scheduler member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
@@ -17,4 +19,27 @@ pub struct Member {
 impl Member {
     /// The feature level required to run more than one scheduler member.
     pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(3);
+}
+
+impl Scheduler {
+    /// Returns a member's leader priority, which is 0 unless it was set.
+    pub fn leader_priority(&self, member: u64) -> i32 {
+        self.leader_priorities().find(|(id, _)| *id == member).map_or(0, |(_, priority)| priority)
+    }
+
+    /// Sets a member's leader priority, and forgets the priorities of removed members.
+    pub fn set_leader_priority(&mut self, member: u64, priority: i32) -> Response<()> {
+        let is_kept = |(id, _): &(u64, i32)| *id != member && !self.is_member_removed(*id);
+        let entries = self.leader_priorities().filter(is_kept).chain([(member, priority)]);
+        let items: Vec<String> = entries.map(|(id, priority)| format!("{id}:{priority}")).collect();
+        self.put_setting(SettingKey::LeaderPriorities, items.join(","))
+    }
+
+    fn leader_priorities(&self) -> impl Iterator<Item = (u64, i32)> {
+        let text = self.settings().get(&SettingKey::LeaderPriorities.to_string());
+        text.map_or("", String::as_str).split(',').filter_map(|item| {
+            let (id, priority) = item.split_once(':')?;
+            Some((id.parse().ok()?, priority.parse().ok()?))
+        })
+    }
 }

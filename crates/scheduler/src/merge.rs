@@ -4,7 +4,7 @@
 //! durable merge state. It learns of a merge from the left region's heartbeat, which evicts the
 //! right region from the region tree.
 
-use types::{FeatureLevel, PeerRole, RegionId, StoreId};
+use types::{FeatureLevel, RegionId, StoreId};
 
 use crate::{
     Error, RegionInfo, Result, Scheduler, SplitThresholds,
@@ -95,7 +95,8 @@ impl Scheduler {
             if health.has_corrupt_replica(info) {
                 return reject(format!("region {id} has a corrupt replica"));
             }
-            if peers.iter().any(|peer| peer.role != PeerRole::Voter) {
+            // Stores merge regions with learners only from the feature level that has learner rules.
+            if info.is_joint() || info.learner_stores().count() > self.desired_learners(info) {
                 return reject(format!("region {id} is busy with a conf change; try again later"));
             }
             if let Some(peer) = peers.iter().find(|peer| !health.is_serving(peer.store_id)) {

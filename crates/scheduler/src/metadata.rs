@@ -13,7 +13,7 @@ use types::{
 
 use crate::{
     Error, Now, PlacementRule, Record, Response, Result, RuleGroup, Scheduler,
-    placement_rule::{PlacementRules, decode_override},
+    placement_rule::{PlacementRules, Selector, decode_override, needs_selectors},
 };
 
 /// The limits of the global configuration. TiDB stores a few short items. All items together fit
@@ -219,9 +219,13 @@ impl MetadataChange {
             }
             MetadataChange::RulesPut { id, rules } => {
                 let count = u32::try_from(rules.len()).expect("the rule count should be limited");
-                out.u8(5).bytes(id.as_bytes()).u32(count);
+                let has_selectors = needs_selectors(id, rules);
+                out.u8(if has_selectors { 7 } else { 5 }).bytes(id.as_bytes()).u32(count);
                 for rule in rules.iter() {
                     rule.encode_into(out);
+                    if has_selectors {
+                        rule.selector.encode_into(out);
+                    }
                 }
                 out
             }
@@ -239,10 +243,17 @@ impl MetadataChange {
                 let overrides = decode_override(bytes)?;
                 MetadataChange::RuleGroupPut { id, group: RuleGroup { index, overrides } }
             }
-            5 => {
+            kind @ (5 | 7) => {
                 let id = bytes.text()?;
-                let rules = (0..bytes.u32()?).map(|_| PlacementRule::decode(bytes));
-                MetadataChange::RulesPut { id, rules: rules.collect::<Result<_, _>>()? }
+                let mut rules = Vec::new();
+                for _ in 0..bytes.u32()? {
+                    let mut rule = PlacementRule::decode(bytes)?;
+                    if kind == 7 {
+                        rule.selector = Selector::decode(bytes)?;
+                    }
+                    rules.push(rule);
+                }
+                MetadataChange::RulesPut { id, rules: rules.into() }
             }
             6 => MetadataChange::Standby(Standby::decode(bytes.bytes()?)?),
             _ => return Err(DecodeError::NewerKind("a record")),

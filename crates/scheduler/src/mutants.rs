@@ -10,6 +10,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "running operators are ignored, so an empty store receives every new peer",
     ),
     ("balancers_ignore_traffic", "the balancers keep undoing the moves of hot regions"),
+    ("busy_zone_is_skipped", "a repair doubles up a zone because the right zone is busy"),
     ("disconnected_store_is_drained", "a store is drained after missing two heartbeats"),
     ("evicted_store_keeps_its_leaders", "a slow store keeps leading its regions"),
     ("fresh_splits_are_merged", "a region is merged right after it was split"),
@@ -20,10 +21,12 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "leadership is transferred to a store that has just failed",
     ),
     ("leaders_are_removed", "a leader is removed without transferring leadership first"),
+    ("leaders_ignore_roles", "leaders stay outside the preferred stores"),
     ("low_space_store_keeps_its_replicas", "a store fills up while others have space"),
     ("merge_operator_outlives_its_pair", "a region stays held after its merge has ended"),
     ("merges_ignore_the_split_size", "a merge produces a region that the stores split again"),
     ("move_removes_peer_before_adding", "a region is under-replicated while a peer is moved"),
+    ("moves_ignore_isolation", "balancing puts two replicas into one zone"),
     ("operators_ignore_the_epoch", "an operator continues after an unrelated region epoch change"),
     ("overlapped_regions_stay", "an overlapped region stays in the region tree"),
     ("pending_learner_is_promoted", "a learner is promoted before it has caught up"),
@@ -38,6 +41,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("stale_heartbeat_is_accepted", "a stale heartbeat overwrites newer region metadata"),
     ("stale_heartbeat_replaces_overlaps", "a stale heartbeat replaces newer overlapping regions"),
     ("store_with_peers_becomes_tombstone", "a store becomes a tombstone while it still has peers"),
+    ("targets_ignore_constraints", "a replica moves to a store that its rule excludes"),
 ];
 
 /// The mutants that make timestamps or GC lose track of the time.

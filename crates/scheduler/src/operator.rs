@@ -22,7 +22,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-pub(crate) use build::{Draft, build, peer_moves};
+pub(crate) use build::{Draft, build, can_relocate_safely, next_leader, peer_moves};
 pub use controller::Status;
 pub(crate) use controller::{Class, Operators};
 use step::Precondition;
@@ -52,6 +52,18 @@ pub enum Change {
         /// The store to add the voter on.
         store: StoreId,
     },
+    /// Adds a learner that stays a learner.
+    AddLearner {
+        /// The store to add the learner on.
+        store: StoreId,
+    },
+    /// Turns a voter into a learner.
+    Demote {
+        /// The store that has the voter.
+        store: StoreId,
+        /// The store that gets a voter in exchange. If it has a learner, that learner is promoted.
+        successor: Option<StoreId>,
+    },
     /// Promotes a learner to a voter.
     Promote {
         /// The store that has the learner.
@@ -62,9 +74,9 @@ pub enum Change {
         /// The store that has the peer.
         store: StoreId,
     },
-    /// Moves a voter to another store.
+    /// Moves a peer to another store.
     Replace {
-        /// The store that currently has the voter.
+        /// The store that currently has the peer.
         from: StoreId,
         /// The target store. If it already has a learner, that learner is promoted.
         to: StoreId,
@@ -81,14 +93,16 @@ pub enum Change {
         /// The split keys in their stored encoding. If empty, the region is split in half.
         keys: Vec<Bytes>,
     },
-    /// Moves any number of voters, one after another.
+    /// Moves any number of peers, one after another.
     Relocate {
         /// The stores that have the region's voters afterwards, one for each current voter.
         stores: Vec<StoreId>,
+        /// The stores that have learners afterwards.
+        learners: Vec<StoreId>,
         /// The store that has the leader afterwards, if it matters.
         leader: Option<StoreId>,
     },
-    /// Moves the region's voters to the stores of an adjacent region, then merges the two regions.
+    /// Moves the region's peers to the stores of an adjacent region, then merges the two regions.
     /// The merged region keeps the ID of the left region.
     Merge {
         /// The adjacent region.
@@ -107,7 +121,7 @@ pub(crate) enum Cause {
     Merge,
     /// The hot-region balancer created the operator.
     Hot,
-    /// The leader's store is evicted.
+    /// The leader's store is evicted, or a placement rule prefers another store.
     Evict,
     /// A client asked to scatter the region.
     Scatter,
@@ -294,12 +308,12 @@ impl Operator {
     }
 
     /// Returns the other region if the operator is part of a merge.
-    fn partner(&self) -> Option<RegionId> {
+    pub(crate) fn partner(&self) -> Option<RegionId> {
         self.merged_regions().map(|(left, right)| if self.region == left { right } else { left })
     }
 
     /// Returns the stores to which the operator still has to add a peer.
-    fn stores_to_fill(&self) -> impl Iterator<Item = StoreId> {
+    pub(crate) fn stores_to_fill(&self) -> impl Iterator<Item = StoreId> {
         self.steps[self.finished_steps..].iter().filter_map(|step| match step {
             Step::AddLearner { peer } | Step::AddPeer { peer } => Some(peer.store_id),
             _ => None,
@@ -372,6 +386,14 @@ impl Operator {
             ));
         }
 
+        // Waiting for a lasting learner would keep the region's voters from being repaired.
+        if let Step::AddLearner { peer } = step
+            && !self.promotes(peer)
+            && !health.is_serving(peer.store_id)
+        {
+            return Progress::Finished(Status::Canceled("the new learner's store is not serving"));
+        }
+
         match step.check_precondition(region, health) {
             Precondition::Met if self.is_queued => Progress::Wait,
             Precondition::Met => {
@@ -380,6 +402,15 @@ impl Operator {
             Precondition::Wait => Progress::Wait,
             Precondition::Failed(reason) => Progress::Finished(Status::Canceled(reason)),
         }
+    }
+
+    fn promotes(&self, learner: &Peer) -> bool {
+        self.steps.iter().any(|step| match step {
+            Step::PromoteLearner { peer } | Step::EnterJoint { promote: peer, .. } => {
+                peer.id == learner.id
+            }
+            _ => false,
+        })
     }
 
     /// Returns whether store `to` is unfit to lead while another voter is fit. The leader on store
@@ -477,6 +508,7 @@ impl Operator {
                     }
                 }
                 Step::PromoteLearner { .. }
+                | Step::DemoteVoter { .. }
                 | Step::EnterJoint { .. }
                 | Step::LeaveJoint { .. }
                 | Step::Split { .. }

@@ -8,6 +8,8 @@
 //! After a restart, scheduling waits until most regions have sent a heartbeat, because the log
 //! contains their peers but not their health or size.
 
+mod explain;
+mod guard;
 mod patrol;
 mod queue;
 mod report;
@@ -16,39 +18,28 @@ mod state;
 use std::time::Duration;
 
 use runtime::Rng;
-use types::{PeerId, PeerRole, RegionId, marks::mutant};
+use types::{PeerId, RegionId, marks::mutant};
 
 use crate::{
-    DispatchedStep, Error, LogPosition, OperatorInfo, Record, RegionInfo, Response, Result,
-    ScheduleConfig, Scheduler, Status, Store, StoreState,
+    DispatchedStep, Error, LogPosition, OperatorInfo, Record, Response, Result, ScheduleConfig,
+    Scheduler, Status, Store, StoreState,
     balance::{balance_hot, balance_leader, balance_region},
-    checker,
-    cluster::{ClusterView, Domains, Health, KnownStore},
+    cluster::{ClusterView, Health, KnownStore},
     operator::{Cause, Change, Class, Draft, Operator, Plan, Priority, build},
 };
-pub use report::{Exposure, PlacementReport};
+pub use explain::{Misplacement, ReplicationState};
+pub use report::{Exposure, PlacementReport, UnmetRule};
 use state::Balancer;
 pub(crate) use state::Placement;
 
 /// The maximum number of operators that each balancer creates per tick.
 const MOVES_PER_TICK: usize = 4;
 
-/// Whether a region has the configured number of replicas, ordered from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ReplicationState {
-    /// The region has the desired number of peers, and all are voters.
-    Replicated,
-    /// A repair is running, or can start.
-    InProgress,
-    /// No repair can start, for example because there are too few stores.
-    Pending,
-}
-
 impl Scheduler {
     /// Replaces the scheduling configuration.
     pub fn set_schedule_config(&mut self, config: ScheduleConfig) {
         self.placement.set_config(config);
-        self.domains.take();
+        self.policies.take();
     }
 
     /// Returns the scheduling configuration.
@@ -90,31 +81,13 @@ impl Scheduler {
         Response { value: value.collect(), after: LogPosition::default() }
     }
 
-    /// Returns whether the region has the configured number of replicas, or is on its way there.
-    pub fn replication_state(&self, info: &RegionInfo) -> ReplicationState {
-        let peers = &info.region.peers;
-        if peers.len() == self.desired_replicas(info)
-            && peers.iter().all(|peer| peer.role == PeerRole::Voter)
-        {
-            return ReplicationState::Replicated;
-        }
-        let view = self.view();
-        if view.has_operator(info.region.id)
-            || (view.is_schedulable(info) && checker::plan_repair(&view, info).is_some())
-        {
-            ReplicationState::InProgress
-        } else {
-            ReplicationState::Pending
-        }
-    }
-
     /// Adds an admin operator for a region, replacing any lower-priority operator that is running
     /// on the region. A merge does the same on its other region.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `KeyTooLarge` if a split key is too large.
-    /// Returns `Invalid` if the region does not exist, the change cannot be applied, or the region
-    /// already has an operator of equal or higher priority.
+    /// Returns `Invalid` if the region does not exist, the change cannot be applied or breaks a
+    /// placement rule, or the region already has an operator of equal or higher priority.
     pub fn add_operator(&mut self, region: RegionId, change: Change) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         let Some(info) = self.cluster.regions.get(region) else {
@@ -132,6 +105,12 @@ impl Scheduler {
         }
 
         let desc = admin_operator_name(&change);
+        guard::check_change(&self.view(), info, &change).map_err(|reason| {
+            Error::invalid(format!(
+                "cannot add operator {desc} to region {region}: {reason}; change the placement rules first"
+            ))
+        })?;
+
         let cause = Cause::Admin;
         let priority = Priority::High;
         let plan = Plan { region, desc, cause, priority, change };
@@ -167,7 +146,7 @@ impl Scheduler {
     /// running operator.
     pub fn cancel_operator(&mut self, region: RegionId) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
-        if self.placement.cancel_operator(region) {
+        if self.placement.cancel_operator(region, "requested by an administrator") {
             Ok(Response { value: (), after: LogPosition::default() })
         } else {
             Err(Error::OperatorNotFound { region })
@@ -178,22 +157,8 @@ impl Scheduler {
         self.placement.health(&self.cluster)
     }
 
-    /// Returns the failure domains under the cluster's location labels.
-    pub(crate) fn domains(&self) -> &Domains {
-        self.domains.get_or_init(|| {
-            let stores: Vec<&Store> = self.cluster.stores.values().map(|it| &it.store).collect();
-            Domains::new(&self.schedule_config().location_labels, &stores)
-        })
-    }
-
     pub(crate) fn view(&self) -> ClusterView<'_> {
-        ClusterView::new(
-            &self.cluster,
-            self.replica_overrides(),
-            self.domains(),
-            self.placement.operators(),
-            self.health(),
-        )
+        ClusterView::new(&self.cluster, self.policies(), self.placement.operators(), self.health())
     }
 
     /// Sets the current time for scheduling. The first call also starts the liveness timeouts of
@@ -340,6 +305,8 @@ impl Scheduler {
 fn admin_operator_name(change: &Change) -> &'static str {
     match change {
         Change::Add { .. } => "admin-add-peer",
+        Change::AddLearner { .. } => "admin-add-learner",
+        Change::Demote { .. } => "admin-demote-voter",
         Change::Promote { .. } => "admin-promote-learner",
         Change::Remove { .. } => "admin-remove-peer",
         Change::Replace { .. } => "admin-move-peer",
@@ -364,10 +331,10 @@ fn is_empty(view: &ClusterView<'_>, known: &KnownStore) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use types::{ApiMode, ClusterId, KeyRange, Peer, Region, RegionEpoch, StoreId};
+    use types::{ApiMode, ClusterId, KeyRange, Peer, PeerRole, Region, RegionEpoch, StoreId};
 
     use super::*;
-    use crate::{Now, StoreStats};
+    use crate::{Now, RegionInfo, StoreStats};
 
     #[test]
     fn patrol_finds_missing_replica_among_many_regions() {

@@ -1,27 +1,34 @@
-//! PD's placement rules, as far as they set the number of voters in a key range.
+//! Stores and validates PD's placement rules, which say where the replicas of a key range live.
 //!
-//! Rules belong to groups. Groups apply in the order of their index and ID, and so do the rules of
-//! a group. The counts of all rules that cover a key add up. An overriding group disables the
-//! earlier groups for the keys that it covers, and an overriding rule disables the earlier rules of
-//! its group. The cluster's `max-replicas` is the only rule of [`DEFAULT_RULE_GROUP`].
+//! Rules belong to groups. The cluster's `max-replicas` is the count of the rule `pd/default`. That
+//! rule is implied as long as its group has no stored rules, so that clusters without rules store
+//! nothing. `order.rs` decides which rules apply to a key, and `policy.rs` compiles them.
+
+mod order;
+mod selector;
 
 use std::{
-    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
 use types::{
-    Bytes, KeyRange, ReplicaOverrides, ReplicaSegment,
+    FeatureLevel, KeyRange,
     codec::{DecodeError, Reader, Writer},
     key,
     limits::REPLICAS_MAX,
 };
 
-use crate::{Error, MetadataChange, Record, RegionInfo, Response, Result, Scheduler};
+pub(crate) use order::{Demand, Order};
+pub use selector::{LabelConstraint, LabelOp, RuleRole, Selector};
 
-/// The group that holds the cluster's `max-replicas`.
+use crate::{ClusterConfig, Error, MetadataChange, Record, Response, Result, Scheduler};
+
+/// The group of the rule that holds the cluster's `max-replicas`.
 pub const DEFAULT_RULE_GROUP: &str = "pd";
+
+/// The ID of that rule.
+pub const DEFAULT_RULE: &str = "default";
 
 /// The limits of all bundles together. TiDB has a group for each table with a placement policy, and
 /// a rule of about 100 bytes for each partition.
@@ -38,7 +45,7 @@ pub struct RuleGroup {
     pub overrides: bool,
 }
 
-/// A number of voters for a key range.
+/// A number of replicas for a key range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementRule {
     /// The rule's ID, which is unique in its group.
@@ -49,9 +56,25 @@ pub struct PlacementRule {
     pub overrides: bool,
     /// The keys, encoded like region boundaries.
     pub range: KeyRange,
-    /// The number of voters.
+    /// The number of replicas.
     pub count: u32,
+    /// The role and the stores of the replicas.
+    pub selector: Selector,
 }
+
+/// What new rules require of the cluster's current stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StoreCheck {
+    /// Nothing, because the stores may not have registered yet.
+    Skip,
+    /// Each rule matches at least one store, as PD requires.
+    AnyMatch,
+    /// There are enough stores and failure domains for all replicas.
+    Satisfiable,
+}
+
+type Bundles = BTreeMap<String, RuleBundle>;
 
 /// A group with its rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,8 +89,6 @@ pub struct RuleBundle {
 #[derive(Debug, Default)]
 pub(crate) struct PlacementRules {
     bundles: BTreeMap<String, RuleBundle>,
-    /// Computed on first use after a change, so that replaying a log takes linear time.
-    overrides: OnceCell<ReplicaOverrides>,
 }
 
 impl Scheduler {
@@ -76,16 +97,19 @@ impl Scheduler {
         self.metadata_response(&self.metadata.rules.bundles)
     }
 
-    /// Returns the key ranges in which placement rules change the number of replicas.
-    pub fn replica_overrides(&self) -> &ReplicaOverrides {
-        let rules = &self.metadata.rules;
-        rules.overrides.get_or_init(|| flatten(&rules.bundles))
+    /// Returns a group's bundle, including the implied default rule.
+    pub fn rule_bundle(&self, id: &str) -> RuleBundle {
+        let bundles = &self.metadata.rules.bundles;
+        if id == DEFAULT_RULE_GROUP {
+            return default_bundle(bundles, self.cluster.config.max_peer_count);
+        }
+        bundles.get(id).cloned().unwrap_or_default()
     }
 
-    /// Returns the number of voters that a region should have.
-    pub fn desired_replicas(&self, info: &RegionInfo) -> usize {
-        let default = self.cluster.config.max_peer_count as usize;
-        self.replica_overrides().replicas(&info.region.range, default)
+    /// Returns the rules that apply to `key`, with their groups.
+    pub fn rules_at(&self, key: &[u8]) -> Vec<(String, PlacementRule)> {
+        Order::new(&self.metadata.rules.bundles, &self.rule_bundle(DEFAULT_RULE_GROUP))
+            .rules_at(key)
     }
 
     /// Atomically replaces bundles. A default bundle deletes its group. A request that changes
@@ -93,30 +117,33 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap. Returns `Invalid` if a bundle is invalid, the
-    /// bundles would exceed their limits, or the feature level is too low.
-    pub fn put_rule_bundles(
+    /// rules conflict or exceed their limits, no store matches a rule, or the feature level is too
+    /// low.
+    pub fn put_rule_bundles(&mut self, bundles: Bundles) -> Result<Response<()>> {
+        self.put_checked_rule_bundles(bundles, StoreCheck::AnyMatch)
+    }
+
+    /// Like [`Self::put_rule_bundles`], with another requirement for the stores.
+    ///
+    /// # Errors
+    /// Returns the same errors.
+    pub fn put_checked_rule_bundles(
         &mut self,
-        bundles: BTreeMap<String, RuleBundle>,
+        bundles: Bundles,
+        check: StoreCheck,
     ) -> Result<Response<()>> {
-        // Validate all bundles before committing any of them.
-        let stored = &self.metadata.rules.bundles;
-        let mut changed = BTreeMap::new();
-        for (id, mut bundle) in bundles {
-            self.prepare_bundle(&id, &mut bundle)?;
-            let old = stored.get(&id).cloned().unwrap_or_default();
-            if old != bundle {
-                self.check_metadata_level("change placement rules")?;
-                changed.insert(id, (old, bundle));
+        let (changed, max_peer_count) = self.prepare_bundles(bundles, check)?;
+        if max_peer_count != self.cluster.config.max_peer_count {
+            self.commit(Record::ConfigPut(ClusterConfig { max_peer_count }));
+        }
+
+        for (id, mut bundle) in changed {
+            if id == DEFAULT_RULE_GROUP && is_implied(&bundle.rules) {
+                bundle.rules = Arc::default();
             }
-        }
 
-        if !changed.is_empty() {
-            let kept = stored.iter().filter(|(id, _)| !changed.contains_key(*id));
-            let added = changed.iter().map(|(id, (_, new))| (id, new));
-            check_limits(kept.chain(added.filter(|(_, new)| **new != RuleBundle::default())))?;
-        }
-
-        for (id, (old, RuleBundle { group, rules })) in changed {
+            let RuleBundle { group, rules } = bundle;
+            let old = self.metadata.rules.bundles.get(&id).cloned().unwrap_or_default();
             if old.group != group {
                 self.commit(Record::Metadata(MetadataChange::RuleGroupPut {
                     id: id.clone(),
@@ -127,7 +154,100 @@ impl Scheduler {
                 self.commit(Record::Metadata(MetadataChange::RulesPut { id, rules }));
             }
         }
-        Ok(self.metadata_response(()))
+
+        self.cancel_forbidden_operators();
+        Ok(Response { value: (), after: self.depends_on.metadata.max(self.depends_on.cluster) })
+    }
+
+    /// Checks bundles without storing them.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::put_rule_bundles`].
+    pub fn check_rule_bundles(&self, bundles: Bundles, check: StoreCheck) -> Result<()> {
+        self.prepare_bundles(bundles, check).map(drop)
+    }
+
+    /// Validates a request. Returns the bundles that it changes, and the new `max-replicas`.
+    fn prepare_bundles(&self, requested: Bundles, check: StoreCheck) -> Result<(Bundles, u32)> {
+        let mut max_replicas = self.cluster.config.max_peer_count;
+        let mut changed = Bundles::new();
+        for (id, mut bundle) in requested {
+            self.prepare_bundle(&id, &mut bundle)?;
+            if bundle == self.rule_bundle(&id) {
+                continue;
+            }
+
+            self.check_metadata_level("change placement rules")?;
+            if needs_selectors(&id, &bundle.rules) {
+                let action =
+                    "set placement rules with constraints, roles or isolation, or in group pd";
+                self.check_level(action, FeatureLevel::PLACEMENT_RULES)?;
+            }
+            if id == DEFAULT_RULE_GROUP
+                && let Some(rule) = bundle.rules.iter().find(|rule| rule.id == DEFAULT_RULE)
+            {
+                max_replicas = rule.count;
+            }
+            changed.insert(id, bundle);
+        }
+        if changed.is_empty() {
+            return Ok((changed, max_replicas));
+        }
+
+        let mut all = self.metadata.rules.bundles.clone();
+        all.extend(changed.clone());
+        check_limits(all.iter().filter(|(_, bundle)| **bundle != RuleBundle::default()))?;
+        for (start, demand) in Order::new(&all, &default_bundle(&all, max_replicas)).segments() {
+            demand.check().map_err(|reason| {
+                let start = if start.is_empty() {
+                    "the first key".to_owned()
+                } else {
+                    key::display(&start).to_string()
+                };
+                Error::invalid(format!(
+                    "cannot change placement rules: the range from {start} would have {reason}; \
+                     change or override the other rules of that range"
+                ))
+            })?;
+        }
+
+        if check != StoreCheck::Skip {
+            self.check_stores_match(&changed)?;
+        }
+        if check == StoreCheck::Satisfiable {
+            let ranges =
+                changed.values().flat_map(|bundle| bundle.rules.iter()).map(|rule| &rule.range);
+            self.compile(&all, max_replicas).check_satisfiable(ranges).map_err(|reason| {
+                Error::invalid(format!("cannot change placement rules: {reason}; add or label stores, or relax the rules"))
+            })?;
+        }
+        Ok((changed, max_replicas))
+    }
+
+    /// Checks that a store matches each new constraint. TiDB posts a table's old rules again with
+    /// each change, and the loss of their stores must not block that.
+    fn check_stores_match(&self, changed: &Bundles) -> Result<()> {
+        let exclusive = self.exclusive_stores();
+        for (group, bundle) in changed {
+            let old = self.rule_bundle(group);
+            let mut known: BTreeSet<&Selector> =
+                old.rules.iter().map(|rule| &rule.selector).collect();
+
+            for PlacementRule { id, selector, .. } in bundle.rules.iter() {
+                let accepts = |id| exclusive.admits(selector, &self.cluster.stores[&id].store);
+                if !selector.constraints.is_empty()
+                    && known.insert(selector)
+                    && !self.health().up_stores().any(accepts)
+                {
+                    // Users search for PD's wording of this error.
+                    return Err(Error::invalid(format!(
+                        "placement rule {group}/{id} can not match any store: it needs {selector}, \
+                         and no exclusive label that it does not name; `tinykv stores` lists the labels"
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Validates a requested bundle and sorts its rules.
@@ -139,11 +259,22 @@ impl Scheduler {
             )));
         }
 
+        if group == DEFAULT_RULE_GROUP && bundle.rules.is_empty() {
+            return Err(Error::invalid(format!(
+                "cannot remove the last placement rule of group {group}; replace it, or override it from another group"
+            )));
+        }
+
         let mut ids = BTreeSet::new();
-        for PlacementRule { id, range, count, .. } in bundle.rules.iter() {
+        for PlacementRule { id, range, count, selector, .. } in bundle.rules.iter() {
             let bounds = [&range.start, &range.end].into_iter().filter(|key| !key.is_empty());
-            let reason = if group == DEFAULT_RULE_GROUP {
-                "that group is reserved; set replication.max-replicas or use another group".into()
+            let is_default = group == DEFAULT_RULE_GROUP && id == DEFAULT_RULE;
+            let reason = if is_default && selector.role != RuleRole::Voter {
+                "its count is max-replicas, so its role must be voter".into()
+            } else if selector.role == RuleRole::Leader && *count != 1 {
+                "the count of a leader rule must be 1".into()
+            } else if let Err(reason) = selector.check() {
+                reason
             } else if !ids.insert(id) {
                 "the group has two rules with that id".into()
             } else if !(1..=REPLICAS_MAX).contains(&(*count as usize)) {
@@ -162,6 +293,13 @@ impl Scheduler {
 
         let rules = Arc::make_mut(&mut bundle.rules);
         rules.sort_by(|left, right| (left.index, &left.id).cmp(&(right.index, &right.id)));
+
+        // The older record has no constraints, and the cluster has no TiFlash stores to exclude.
+        if self.level() < FeatureLevel::PLACEMENT_RULES {
+            for rule in rules {
+                rule.selector.constraints.retain(|constraint| !constraint.only_excludes_tiflash());
+            }
+        }
         Ok(())
     }
 }
@@ -174,7 +312,6 @@ impl PlacementRules {
         if bundle != RuleBundle::default() {
             self.bundles.insert(id.to_owned(), bundle);
         }
-        self.overrides.take();
     }
 
     /// Returns the changes that reproduce this state.
@@ -204,86 +341,41 @@ fn check_limits<'a>(bundles: impl Iterator<Item = (&'a String, &'a RuleBundle)>)
     Ok(())
 }
 
-/// A rule's place in the order of all rules.
-struct Ranked<'a> {
-    /// The rule, or `None` for the cluster's `max-replicas`.
-    rule: Option<&'a PlacementRule>,
-    /// The rank of the first rule of its group.
-    group_start: usize,
-    group_overrides: bool,
+/// Returns the bundle of the default group, in which the default rule has `max_replicas` voters.
+pub(crate) fn default_bundle(bundles: &Bundles, max_replicas: u32) -> RuleBundle {
+    let mut bundle = bundles.get(DEFAULT_RULE_GROUP).cloned().unwrap_or_default();
+    if bundle.rules.is_empty() {
+        bundle.rules = [implied_rule(max_replicas)].into();
+    }
+    if let Some(rule) =
+        Arc::make_mut(&mut bundle.rules).iter_mut().find(|rule| rule.id == DEFAULT_RULE)
+    {
+        rule.count = max_replicas;
+    }
+    bundle
 }
 
-/// Computes the number of replicas of every key, in one sweep over the bounds of all rules.
-fn flatten(bundles: &BTreeMap<String, RuleBundle>) -> ReplicaOverrides {
-    let default = RuleBundle::default();
-    let mut groups: BTreeMap<&str, &RuleBundle> = [(DEFAULT_RULE_GROUP, &default)].into();
-    groups.extend(bundles.iter().map(|(id, bundle)| (id.as_str(), bundle)));
-    let mut groups: Vec<_> = groups.into_iter().collect();
-    groups.sort_unstable_by_key(|(id, bundle)| (bundle.group.index, *id));
-
-    // Rank the rules in the order in which they apply, and collect their bounds.
-    let mut ranked = Vec::new();
-    let mut active = BTreeSet::new();
-    let mut edges: Vec<(&Bytes, usize)> = Vec::new();
-    for (id, bundle) in groups {
-        let group_start = ranked.len();
-        let group_overrides = bundle.group.overrides;
-        if id == DEFAULT_RULE_GROUP {
-            active.insert(ranked.len());
-            ranked.push(Ranked { rule: None, group_start, group_overrides });
-        }
-        for rule in bundle.rules.iter() {
-            let KeyRange { start, end } = &rule.range;
-            edges.push((start, ranked.len()));
-            edges.extend((!end.is_empty()).then_some((end, ranked.len())));
-            ranked.push(Ranked { rule: Some(rule), group_start, group_overrides });
-        }
-    }
-    edges.sort_unstable();
-
-    // A rule becomes active at its start key, and inactive at its end key.
-    let mut segments = Vec::new();
-    let mut current = (0, true);
-    for same_key in edges.chunk_by(|left, right| left.0 == right.0) {
-        for (_, rank) in same_key {
-            if !active.remove(rank) {
-                active.insert(*rank);
-            }
-        }
-        let (ruled, adds_default) = evaluate(&ranked, &active);
-        if (ruled, adds_default) != current {
-            current = (ruled, adds_default);
-            segments.push(ReplicaSegment { start: same_key[0].0.clone(), ruled, adds_default });
-        }
-    }
-    ReplicaOverrides(segments.into())
+fn implied_rule(count: u32) -> PlacementRule {
+    PlacementRule { id: DEFAULT_RULE.to_owned(), count, ..PlacementRule::default() }
 }
 
-/// Adds up the `active` rules that no other rule disables, from the last to the first. Returns
-/// their count, and whether `max-replicas` is among them.
-fn evaluate(ranked: &[Ranked<'_>], active: &BTreeSet<usize>) -> (usize, bool) {
-    let mut ruled = 0;
-    let mut adds_default = false;
-    let mut first = 0;
-    let mut end = ranked.len();
-    while let Some(&rank) = active.range(first..end).next_back() {
-        let Ranked { rule, group_start, group_overrides } = ranked[rank];
-        ruled += rule.map_or(0, |rule| rule.count as usize);
-        adds_default |= rule.is_none();
-        if ruled >= REPLICAS_MAX {
-            return (REPLICAS_MAX, false);
-        }
-        end = if rule.is_some_and(|rule| rule.overrides) { group_start } else { rank };
-        if group_overrides {
-            first = group_start;
-        }
-    }
-    (ruled, adds_default)
+/// Returns whether the default group has these rules even if they are not stored.
+fn is_implied(rules: &[PlacementRule]) -> bool {
+    rules.iter().all(|rule| *rule == implied_rule(rule.count))
+}
+
+/// Returns whether a group's rules need the record of [`FeatureLevel::PLACEMENT_RULES`].
+pub(crate) fn needs_selectors(group: &str, rules: &[PlacementRule]) -> bool {
+    rules.iter().any(|rule| !rule.selector.is_plain())
+        || (group == DEFAULT_RULE_GROUP && !is_implied(rules))
 }
 
 impl PlacementRule {
     fn encoded_len(&self) -> usize {
-        25 + self.id.len() + self.range.start.len() + self.range.end.len()
+        25 + self.id.len()
+            + self.range.start.len()
+            + self.range.end.len()
+            + self.selector.encoded_len()
     }
 
     pub(crate) fn encode_into(&self, out: &mut Writer) {
@@ -296,7 +388,14 @@ impl PlacementRule {
         let index = bytes.u64()?.cast_signed();
         let overrides = decode_override(bytes)?;
         let range = KeyRange::new(bytes.owned()?, bytes.owned()?);
-        Ok(PlacementRule { id, index, overrides, range, count: bytes.u32()? })
+        Ok(PlacementRule {
+            id,
+            index,
+            overrides,
+            range,
+            count: bytes.u32()?,
+            selector: Selector::default(),
+        })
     }
 }
 
@@ -305,60 +404,5 @@ pub(crate) fn decode_override(bytes: &mut Reader<'_>) -> Result<bool, DecodeErro
         0 => Ok(false),
         1 => Ok(true),
         _ => Err(DecodeError::Invalid("override flag")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use runtime::Rng;
-
-    use super::*;
-
-    const DEFAULT: usize = 3;
-
-    /// Applies the rules that cover `key` one by one.
-    fn replicas_of_key(bundles: &BTreeMap<String, RuleBundle>, key: &[u8]) -> usize {
-        let rule = PlacementRule { count: DEFAULT as u32, ..PlacementRule::default() };
-        let default = RuleBundle { rules: [rule].into(), ..RuleBundle::default() };
-        let mut groups: Vec<_> = bundles.iter().map(|(id, bundle)| (&id[..], bundle)).collect();
-        groups.push((DEFAULT_RULE_GROUP, &default));
-        groups.sort_unstable_by_key(|(id, bundle)| (bundle.group.index, *id));
-        groups.iter().fold(0, |total, (_, bundle)| {
-            let covering = bundle.rules.iter().filter(|rule| rule.range.contains(key));
-            let add = |sum, rule: &PlacementRule| rule.count + if rule.overrides { 0 } else { sum };
-            let count = covering.fold(0, add) as usize;
-            count + if bundle.group.overrides && count > 0 { 0 } else { total }
-        })
-    }
-
-    #[test]
-    fn segments_match_the_rules_applied_one_by_one() {
-        let mut rng = Rng::new(1);
-        let mut below = |limit: u64| rng.range(0..limit) as u8;
-        let bound = |byte: u8| if byte == 0 { Vec::new() } else { vec![byte] };
-
-        for _ in 0..500 {
-            let mut bundles = BTreeMap::new();
-            for id in ["a", "b", "x", "y"] {
-                let group = RuleGroup { index: i64::from(below(3)) - 1, overrides: below(3) == 0 };
-                let rules = (0..below(4)).map(|_| PlacementRule {
-                    overrides: below(3) == 0,
-                    range: KeyRange::new(bound(below(8)), bound(below(8))),
-                    count: u32::from(below(3)) + 1,
-                    ..PlacementRule::default()
-                });
-                let rules = rules.filter(|rule| !rule.range.is_empty()).collect();
-                bundles.insert(id.to_owned(), RuleBundle { group, rules });
-            }
-
-            let overrides = flatten(&bundles);
-            for (start, end) in (0..8).flat_map(|start| (0..8).map(move |end| (start, end))) {
-                let range = KeyRange::new(bound(start), bound(end));
-                let keys = (0..8).map(bound).filter(|key| range.contains(key));
-                if let Some(expected) = keys.map(|key| replicas_of_key(&bundles, &key)).max() {
-                    assert_eq!(overrides.replicas(&range, DEFAULT), expected, "{bundles:?}");
-                }
-            }
-        }
     }
 }

@@ -360,7 +360,10 @@ fn key_mode_from_byte(byte: u8) -> Result<KeyMode, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Label, LabelTtl, PlacementRule, RuleGroup, cluster::StoreState};
+    use crate::{
+        Label, LabelConstraint, LabelOp, LabelTtl, PlacementRule, RuleGroup, RuleRole, Selector,
+        cluster::StoreState,
+    };
 
     const PEER: Peer = Peer { id: PeerId(3), store_id: StoreId(1), role: PeerRole::Learner };
 
@@ -493,11 +496,34 @@ mod tests {
                         overrides: true,
                         range: KeyRange::new("a", ""),
                         count: 5,
+                        selector: Selector::default(),
                     }]
                     .into(),
                 }),
                 "16 05 00000001 'g' 00000001 00000001 'r' 0000000000000002 01 00000001 'a' \
                  00000000 00000005",
+            ),
+            (
+                Record::Metadata(MetadataChange::RulesPut {
+                    id: "g".into(),
+                    rules: [PlacementRule {
+                        selector: Selector {
+                            role: RuleRole::Learner,
+                            constraints: vec![LabelConstraint::new(
+                                "k".into(),
+                                LabelOp::NotIn,
+                                vec!["v".into()],
+                            )],
+                            location_labels: vec!["z".into()],
+                            isolation_level: Some("z".into()),
+                        },
+                        ..PlacementRule::default()
+                    }]
+                    .into(),
+                }),
+                "16 07 00000001 'g' 00000001 00000000 0000000000000000 00 00000000 00000000 \
+                 00000000 03 00000001 00000001 'k' 01 00000001 00000001 'v' 00000001 00000001 'z' \
+                 00000001 'z'",
             ),
             (
                 Record::LabelRulePut(LabelRule {

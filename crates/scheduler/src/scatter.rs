@@ -14,9 +14,9 @@ use std::{
 use types::{PeerRole, RegionId, StoreId, marks::mutant};
 
 use crate::{
-    Change, Error, LogPosition, RegionInfo, Response, Result, Scheduler,
+    Change, Error, LogPosition, RegionInfo, Response, Result, RuleRole, Scheduler,
     cluster::ClusterView,
-    operator::{Cause, Class, Plan, Priority},
+    operator::{Cause, Class, Plan, Priority, can_relocate_safely},
 };
 
 /// The maximum number of groups. Beyond this, the least recently used group is dropped.
@@ -77,8 +77,10 @@ impl Scheduler {
             return done;
         }
 
-        let is_ready = |peer: &types::Peer| {
-            peer.role == PeerRole::Voter && view.health.is_healthy(&region, peer)
+        let fit = view.fit(&region);
+        let is_ready = |peer: &types::Peer| match peer.role {
+            PeerRole::Voter => view.health.is_healthy(&region, peer),
+            _ => !region.is_joint() && fit.role(peer.store_id) == Some(RuleRole::Learner),
         };
         if running.is_some() {
             return Err(Error::Busy { reason: "the region already has an operator" });
@@ -90,15 +92,23 @@ impl Scheduler {
             return Err(Error::Busy { reason: "too many regions are being scattered" });
         }
 
-        let (stores, leader) = choose_stores(&view, &region, &counts);
-        let moves_peers = stores.iter().any(|&store| region.region.peer_on(store).is_none());
-        if moves_peers && stores.len() != view.desired_replicas(&region) {
+        let (placed, leader) = choose_stores(&view, &region, &counts);
+        let stores = placed.region.peers.iter().map(|peer| peer.store_id);
+        let moves_peers = stores.clone().any(|store| region.region.peer_on(store).is_none());
+        if moves_peers && region.voter_stores().count() != fit.policy.voters {
             // Moving peers would hold up the repair.
             return Err(Error::Busy { reason: "the region has the wrong number of replicas" });
         }
+        if moves_peers && !view.is_stable(&region, &fit, StoreId::default()) {
+            return Err(Error::Busy { reason: "the region must first move to other stores" });
+        }
 
         let stays = !moves_peers && leader.is_none_or(|leader| region.is_led_by(leader));
-        let change = Change::Relocate { stores: stores.clone(), leader };
+        let change = Change::Relocate {
+            stores: placed.voter_stores().collect(),
+            learners: placed.learner_stores().collect(),
+            leader,
+        };
         let cause = Cause::Scatter;
         let priority = Priority::Normal;
         let plan = Plan { region: id, desc: "scatter-region", cause, priority, change };
@@ -120,13 +130,13 @@ impl Scheduler {
     }
 }
 
-/// Returns the stores for the region's peers, and the store for its leader. A peer moves only to a
+/// Returns the region on its new stores, and the store for its leader. A peer moves only to a
 /// less used store, and only if the move does not reduce the region's isolation.
 fn choose_stores(
     view: &ClusterView<'_>,
     region: &RegionInfo,
     group: &Group,
-) -> (Vec<StoreId>, Option<StoreId>) {
+) -> (RegionInfo, Option<StoreId>) {
     let count = |counts: &BTreeMap<StoreId, u64>, store| counts.get(&store).copied().unwrap_or(0);
     // Momentary limits would skew the choice. The operator waits for its turn instead.
     let targets: Vec<StoreId> = view.stores().filter(|&store| view.is_target_soon(store)).collect();
@@ -136,21 +146,30 @@ fn choose_stores(
     placed.region.peers.sort_by_key(|peer| Reverse(count(&group.peers, peer.store_id)));
     for index in 0..placed.region.peers.len() {
         let from = placed.region.peers[index].store_id;
+        let fit = view.fit(&placed);
         let to = targets
             .iter()
             .copied()
             .filter(|&to| count(&group.peers, to) < count(&group.peers, from))
-            .filter(|&to| view.has_spare_room(to, region) && view.can_replace(&placed, from, to))
+            .filter(|&to| {
+                view.has_spare_room(to, region) && view.can_replace(&placed, &fit, from, to)
+            })
             .min_by_key(|&to| (count(&group.peers, to), view.fill(to, 0)));
         placed.region.peers[index].store_id = to.unwrap_or(from);
     }
+    if view.fit(region).is_settled(region)
+        && !can_relocate_safely(view, region, &placed.voter_stores().collect::<Vec<_>>())
+    {
+        placed = region.clone();
+    }
 
-    let stores: Vec<StoreId> = placed.region.peers.iter().map(|peer| peer.store_id).collect();
-    let can_lead = |store: &StoreId| view.filter_leader_target(*store).is_none();
-    let leader = stores.iter().copied().filter(can_lead).min_by_key(|&store| {
+    let can_lead = |&store: &StoreId| {
+        view.filter_leader_target(store).is_none() && view.may_lead(&placed, store)
+    };
+    let leader = placed.voter_stores().filter(can_lead).min_by_key(|&store| {
         (count(&group.leaders, store), !region.is_led_by(store), view.load(store).leaders)
     });
-    (stores, leader)
+    (placed, leader)
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use crate::{
     keyspace::Keyspaces,
     metadata::Metadata,
     placement::Placement,
+    policy::{Policies, affects_policies},
     safe_point::{SafePoints, ServiceEntry},
     setting_key::SettingKey,
     tso::{self, Correction, Oracle},
@@ -40,7 +41,7 @@ pub struct Scheduler {
     /// In-memory scheduling state, which is lost on restart.
     pub(crate) placement: Placement,
     /// Computed on first use after a change, so that replaying a log takes linear time.
-    pub(crate) domains: OnceCell<crate::cluster::Domains>,
+    pub(crate) policies: OnceCell<Policies>,
     pub(crate) ids: IdAllocator,
     pub(crate) oracle: Oracle,
     pub(crate) clocks: Clocks,
@@ -94,7 +95,7 @@ impl Scheduler {
             api_mode,
             cluster: Cluster::default(),
             placement: Placement::new(Rng::new(cluster_id.0)),
-            domains: OnceCell::new(),
+            policies: OnceCell::new(),
             ids: IdAllocator::default(),
             oracle: Oracle::default(),
             clocks: Clocks::default(),
@@ -660,6 +661,10 @@ impl Scheduler {
 
     /// Applies a record and queues it in the outbox to be written to the log.
     pub(crate) fn commit(&mut self, record: Record) {
+        if let Record::StorePut(store) = &record {
+            self.review_exclusive_labels(store);
+        }
+
         self.observe_record(&record);
         self.position.0 += 1;
         self.apply(&record).expect("a validated request should produce a valid record");
@@ -698,14 +703,17 @@ impl Scheduler {
             Record::RegionPut { .. } => depends_on.regions = position,
         }
 
+        if matches!(record, Record::StorePut(_)) {
+            self.cancel_forbidden_operators();
+        }
         self.outbox.push(record);
     }
 
     /// Applies a record. This is the only function that changes the persistent state. It rejects
     /// records that a correct scheduler would never write.
     fn apply(&mut self, record: &Record) -> Result<(), String> {
-        if matches!(record, Record::StorePut(_) | Record::StorePurged { .. }) {
-            self.domains.take();
+        if affects_policies(record) {
+            self.policies.take();
         }
 
         match record {

@@ -12,7 +12,9 @@ use types::StoreId;
 
 const MANUAL_EVICTIONS: &str = "evict-leader-stores";
 const AUTOMATIC_EVICTIONS: &str = "evict-slow-stores";
+const EXCLUSIVE_STORES: &str = "exclusive-stores";
 const TIME_STEPS: &str = "tso-steps";
+const LEADER_PRIORITIES: &str = "leader-priorities";
 const STORE_LABELS_PREFIX: &str = "store-labels-";
 
 /// The parsed name of a persisted setting.
@@ -24,8 +26,12 @@ pub(crate) enum SettingKey<'a> {
     AutomaticEvictions,
     /// The labels that were assigned to a store, as in `zone=a,rack=2`.
     StoreLabels(StoreId),
+    /// The stores whose exclusive labels are enforced, as in `1,4`.
+    ExclusiveStores,
     /// The forward steps of TSO time, each as its end and its size in milliseconds.
     TimeSteps,
+    /// The scheduler members that have a leader priority, as in `1:5,4001:-1`.
+    LeaderPriorities,
     /// A configuration setting that was changed at run time.
     Config(&'a str),
 }
@@ -35,6 +41,8 @@ impl<'a> SettingKey<'a> {
         match name {
             MANUAL_EVICTIONS => SettingKey::ManualEvictions,
             AUTOMATIC_EVICTIONS => SettingKey::AutomaticEvictions,
+            EXCLUSIVE_STORES => SettingKey::ExclusiveStores,
+            LEADER_PRIORITIES => SettingKey::LeaderPriorities,
             TIME_STEPS => SettingKey::TimeSteps,
             _ => match name.strip_prefix(STORE_LABELS_PREFIX).map(str::parse) {
                 Some(Ok(id)) => SettingKey::StoreLabels(StoreId(id)),
@@ -51,6 +59,8 @@ impl fmt::Display for SettingKey<'_> {
             SettingKey::ManualEvictions => f.write_str(MANUAL_EVICTIONS),
             SettingKey::AutomaticEvictions => f.write_str(AUTOMATIC_EVICTIONS),
             SettingKey::StoreLabels(id) => write!(f, "{STORE_LABELS_PREFIX}{id}"),
+            SettingKey::ExclusiveStores => f.write_str(EXCLUSIVE_STORES),
+            SettingKey::LeaderPriorities => f.write_str(LEADER_PRIORITIES),
             SettingKey::TimeSteps => f.write_str(TIME_STEPS),
             SettingKey::Config(name) => f.write_str(name),
         }
@@ -66,6 +76,8 @@ mod tests {
         for (stored, key) in [
             ("evict-leader-stores", SettingKey::ManualEvictions),
             ("evict-slow-stores", SettingKey::AutomaticEvictions),
+            ("exclusive-stores", SettingKey::ExclusiveStores),
+            ("leader-priorities", SettingKey::LeaderPriorities),
             ("tso-steps", SettingKey::TimeSteps),
             ("store-labels-7", SettingKey::StoreLabels(StoreId(7))),
             ("store-labels-x", SettingKey::Config("store-labels-x")),

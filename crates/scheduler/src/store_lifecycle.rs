@@ -17,8 +17,9 @@ use std::collections::BTreeSet;
 use types::StoreId;
 
 use crate::{
-    Error, Record, Response, Result, Scheduler, Store, StoreState,
-    cluster::{KnownStore, Liveness},
+    Error, Record, RegionInfo, Response, Result, Scheduler, Store, StoreState,
+    cluster::{KnownStore, Liveness, StoreRole},
+    policy::Policy,
     recovery::needs_recovery,
 };
 
@@ -41,28 +42,50 @@ impl Scheduler {
     /// its replicas.
     ///
     /// # Errors
-    /// Returns `NotEnoughStores` if too few stores or failure domains remain.
+    /// Returns `NotEnoughStores` if too few stores or failure domains remain, and `Invalid` if
+    /// those stores cannot meet a placement rule.
     pub fn check_removal(&self, id: StoreId) -> Result<()> {
-        let domains = self.domains();
-        let others = self.replacement_stores(id).filter_map(|it| domains.position(it.store.id));
-        let capacity = domains.capacity(others, self.view().isolation_level());
-        let replicas = self.most_replicas_on(id);
+        let positions =
+            self.replacement_stores(id).filter_map(|it| self.domains().position(it.store.id));
+        let others: Vec<usize> = positions.collect();
         let regions = self.cluster.regions.store_counts(id).regions;
-        if regions == 0 || replicas <= capacity {
-            Ok(())
-        } else {
-            let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
-            Err(Error::NotEnoughStores { id, regions, replicas, replica_capacity: capacity })
+
+        for policy in self.policies_on(id) {
+            let Err(reason) = policy.check_capacity(&others) else { continue };
+            if !policy.is_plain {
+                return Err(Error::invalid(format!(
+                    "cannot decommission store {id}: {reason} without it; add a store or change the placement rule"
+                )));
+            }
+
+            let replica_capacity =
+                policy.domains.capacity(others.into_iter(), policy.rules[0].required);
+            let replicas = u32::try_from(policy.voters).unwrap_or(u32::MAX);
+            return Err(Error::NotEnoughStores { id, regions, replicas, replica_capacity });
         }
+        Ok(())
     }
 
-    /// Returns the highest number of replicas that a region on store `id` should have.
-    fn most_replicas_on(&self, id: StoreId) -> usize {
-        if self.replica_overrides().0.is_empty() {
-            return self.cluster.config.max_peer_count as usize;
+    /// Returns the policies of the regions on store `id`, with the most voters first.
+    fn policies_on(&self, id: StoreId) -> Vec<&Policy> {
+        let policies = self.policies();
+        let mut ids = BTreeSet::new();
+        for info in self.regions_on(id) {
+            let policy = policies.of(&info.region.range);
+            ids.insert((policy.voters, policy.id));
+            if ids.len() == policies.all.len() {
+                break;
+            }
         }
-        let held = self.cluster.regions.iter().filter(|info| info.region.peer_on(id).is_some());
-        held.map(|info| self.desired_replicas(info)).max().unwrap_or(0)
+        ids.into_iter().rev().map(|(_, id)| &policies.all[id]).collect()
+    }
+
+    fn regions_on(&self, id: StoreId) -> impl Iterator<Item = &RegionInfo> {
+        let regions = &self.cluster.regions;
+        let roles = [StoreRole::Leader, StoreRole::Follower, StoreRole::Learner].into_iter();
+        roles
+            .flat_map(move |role| regions.on_store(id, role))
+            .filter_map(|id| Some(&**regions.get(*id)?))
     }
 
     /// Returns a message that explains why decommissioning an offline store is blocked and how to
@@ -74,7 +97,10 @@ impl Scheduler {
         }
 
         if let Err(error) = self.check_removal(id) {
-            let is_ruled = self.cluster.config.max_peer_count as usize != self.most_replicas_on(id);
+            let Error::NotEnoughStores { replicas, .. } = error else {
+                return Some(error.to_string());
+            };
+            let is_ruled = replicas != self.cluster.config.max_peer_count;
             let place = if is_ruled { " in the placement rule" } else { "" };
             return Some(format!("{error}; add a store or lower max-replicas{place}"));
         }
@@ -122,17 +148,22 @@ impl Scheduler {
         let with_space =
             self.replacement_stores(id).filter(|known| !known.stats.as_ref().is_some_and(is_low));
         let with_space: Vec<StoreId> = with_space.map(|known| known.store.id).collect();
-        if self.most_replicas_on(id) <= with_space.len() {
+        let positions: Vec<usize> =
+            with_space.iter().filter_map(|&id| self.domains().position(id)).collect();
+        if self.policies_on(id).iter().all(|policy| policy.check_capacity(&positions).is_ok()) {
             return 0;
         }
 
-        let regions = self.cluster.regions.iter();
-        regions
-            .filter(|info| info.region.peers.len() <= self.desired_replicas(info))
-            .map(|info| &info.region)
-            .filter(|region| region.peer_on(id).is_some())
-            .filter(|region| with_space.iter().all(|store| region.peer_on(*store).is_some()))
-            .count()
+        let view = self.view();
+        let is_stranded = |info: &&RegionInfo| {
+            let fit = view.fit(info);
+            let fills_slot = |&store: &StoreId| {
+                let after = fit.with(store);
+                after.filled() > fit.filled() && after.keeps_rules_of(&fit)
+            };
+            fit.has_empty_slot() && !with_space.iter().any(fills_slot)
+        };
+        self.regions_on(id).filter(is_stranded).count()
     }
 
     /// Cancels the decommissioning of a store. Peers that were already moved away come back only

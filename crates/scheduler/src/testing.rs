@@ -54,7 +54,13 @@ pub fn decide(
     );
 
     let plan = match decision {
-        Decision::Replicas(id) => checker::check(&view, view.regions.get(id)?),
+        Decision::Replicas(id) => {
+            let region = view.regions.get(id).filter(|region| view.is_schedulable(region))?;
+            let fit = view.fit(region);
+            let repair = checker::plan_repair(&view, region, &fit);
+            let repair = repair.filter(|plan| checker::can_start(&view, region, &fit, plan));
+            repair.or_else(|| checker::leader::plan_return(&view, region, &fit))
+        }
         Decision::BalanceRegion => balance_region(&view, rng),
         Decision::BalanceLeader => balance_leader(&view, rng),
     }?;
@@ -142,8 +148,10 @@ pub fn merge(left: &mut RegionInfo, right: &RegionInfo) -> Result<(), &'static s
     if end.is_empty() || *end != right.region.range.start {
         return Err("the regions are not adjacent");
     }
-    if peers.iter().chain(&right.region.peers).any(|peer| peer.role != PeerRole::Voter) {
-        return Err("not all peers are voters");
+    let role_differs =
+        |peer: &Peer| right.region.peer_on(peer.store_id).is_some_and(|it| it.role != peer.role);
+    if left.is_joint() || right.is_joint() || peers.iter().any(role_differs) {
+        return Err("the peers have different or changing roles");
     }
     if peer_moves(left, right).is_none_or(|moves| !moves.is_empty()) {
         return Err("the regions are on different stores");
@@ -193,7 +201,14 @@ fn change_peer(
             }
             known.role = PeerRole::Voter;
         }
-        (PeerChangeKind::Learner, Some(_)) => return Err("the peer already exists"),
+        (PeerChangeKind::Learner, Some(_)) if is_leader => return Err("cannot demote the leader"),
+        (PeerChangeKind::Learner, Some(index)) => {
+            let known = &mut info.region.peers[index];
+            if known.role == PeerRole::Learner {
+                return Err("the peer already exists");
+            }
+            known.role = PeerRole::Learner;
+        }
     }
 
     info.region.epoch.conf_ver += 1;

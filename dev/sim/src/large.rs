@@ -5,6 +5,8 @@
 //! learn about every region, replace the missing replicas and then go idle. The benchmark measures
 //! the leader's memory usage, and the CPU time and virtual time of the recovery.
 
+mod patrol;
+
 use std::{fs, time::Duration};
 
 use scheduler::{
@@ -62,6 +64,8 @@ pub struct FailoverResults {
     /// Virtual seconds until convergence: all regions are fully replicated, no operator is pending,
     /// and all members have the same state.
     pub rests_after: f64,
+    /// CPU time of the patrol with a policy for every hundred regions, relative to that without.
+    pub policy_cost: f64,
 }
 
 /// A scheduler member.
@@ -203,6 +207,7 @@ pub fn measure(stores: u64, regions: u64) -> FailoverResults {
         leads_after,
         knows_after,
         rests_after,
+        policy_cost: patrol::policy_cost(stores, regions),
     }
 }
 

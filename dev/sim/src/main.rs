@@ -143,6 +143,7 @@ fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
             println!("new leader elected after:          {:.1} s", found.leads_after);
             println!("all regions reported after:        {:.1} s", found.knows_after);
             println!("cluster converged after:           {:.1} s", found.rests_after);
+            println!("patrol CPU with placement rules:   {:.2} of that without", found.policy_cost);
         }
     }
     true

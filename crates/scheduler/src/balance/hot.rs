@@ -14,7 +14,7 @@ use super::region::is_leader_at_snapshot_limit;
 use crate::{
     Direction,
     cluster::{ClusterView, HOT, RegionInfo},
-    operator::{Cause, Change, Plan, Priority},
+    operator::{Cause, Change, Plan, Priority, next_leader},
 };
 
 /// The number of consecutive hot measurements before a region is moved. A short burst is not worth
@@ -48,7 +48,9 @@ fn plan_move(
     direction: Direction,
 ) -> Option<Plan> {
     let region = view.regions.get(id)?;
-    if !view.is_balanceable(region) || !view.is_stable(region, StoreId::default()) {
+    if !view.is_balanceable(region)
+        || !view.is_stable(region, &view.fit(region), StoreId::default())
+    {
         return None;
     }
 
@@ -87,7 +89,7 @@ pub(super) fn keeps_traffic_balanced(
             region.leader.is_none_or(|from| is_harmless(Direction::Read, from.store_id, to))
         }
         Change::Replace { from, to } => {
-            let next_leader = || view.best_leader(region, from).unwrap_or(to);
+            let next_leader = || next_leader(view, region, from, to).unwrap_or(to);
             is_harmless(Direction::Write, from, to)
                 && (!region.is_led_by(from) || is_harmless(Direction::Read, from, next_leader()))
         }
@@ -130,9 +132,11 @@ fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<(StoreId, Reg
 }
 
 fn transfer(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<Change> {
-    let stores = region.region.peers.iter().map(|peer| peer.store_id);
-    let targets =
-        stores.filter(|&store| store != source && view.filter_leader_target(store).is_none());
+    let targets = region.voter_stores().filter(|&store| {
+        store != source
+            && view.filter_leader_target(store).is_none()
+            && view.may_lead(region, store)
+    });
     let to = coldest_target(view, region, source, targets, Direction::Read)?;
     region.is_led_by(source).then_some(Change::TransferLeader { to })
 }
@@ -141,9 +145,12 @@ fn move_peer(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Op
     if view.filter_peer_source(source).is_some() || is_leader_at_snapshot_limit(view, region) {
         return None;
     }
-    let targets = view
-        .targets()
-        .filter(|&to| view.has_spare_room(to, region) && view.can_replace(region, source, to));
+
+    let fit = view.fit(region);
+    fit.role(source)?;
+    let targets = view.targets().filter(|&to| {
+        view.has_spare_room(to, region) && view.can_replace(region, &fit, source, to)
+    });
     let to = coldest_target(view, region, source, targets, Direction::Write)?;
     Some(Change::Replace { from: source, to })
 }

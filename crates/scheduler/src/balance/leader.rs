@@ -6,17 +6,18 @@
 //! 2. The balancer first tries to move a leader off the store with the most leaders, and then onto
 //!    the store with the fewest. It then tries the store with the second most, the store with the
 //!    second fewest, and so on.
-//! 3. A region is eligible only if all of its peers are healthy.
+//! 3. A region is eligible only if all of its voters are healthy.
 //! 4. The leader counts must differ by at least twice the tolerance, so the source never ends up
 //!    with fewer leaders than the target.
 //!
-//! In addition, a transfer must not work against the hot-region balancer. The tolerance is 1 for a
-//! target that has just recovered, so that it gets its leaders back even in a small cluster.
+//! In addition, a transfer must not work against a placement rule or the hot-region balancer. The
+//! tolerance is 1 for a target that has just recovered, so that it gets its leaders back even in a
+//! small cluster.
 
 use std::{cmp::Reverse, time::Duration};
 
 use runtime::Rng;
-use types::{StoreId, marks::mutant};
+use types::{PeerRole, StoreId, marks::mutant};
 
 use super::{hot::keeps_traffic_balanced, plan, sample_regions};
 use crate::{
@@ -102,13 +103,14 @@ fn transfer(
         return None;
     }
 
-    let peers = &region.region.peers;
+    let mut voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
     let may_move = view.is_balanceable(region)
         && !region.is_joint()
-        && peers.iter().all(|peer| view.health.is_healthy(region, peer))
+        && voters.all(|peer| view.health.is_healthy(region, peer))
         && view.health.report(target).is_none_or(|it| it.disk_latency < DISK_LATENCY_MAX)
         && !view.has_operator(region.region.id)
-        && view.filter_leader_target(target).is_none();
+        && view.filter_leader_target(target).is_none()
+        && view.may_lead(region, target);
 
     let change = Change::TransferLeader { to: target };
     (may_move && keeps_traffic_balanced(view, region, &change))

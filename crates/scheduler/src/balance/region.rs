@@ -3,7 +3,7 @@
 //!
 //! 1. Only stores that are in state `Up` and not down are considered. At least two are required.
 //! 2. Source stores are tried in descending order of total region size.
-//! 3. On the source, pending peers are tried first, then followers, then leaders.
+//! 3. On the source, pending peers are tried first, then learners, then followers, then leaders.
 //! 4. The region must be fully replicated, and all peers other than the one being moved must be
 //!    healthy.
 //! 5. The target is the least loaded store that has no peer of the region and does not reduce the
@@ -47,7 +47,8 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
             continue;
         }
 
-        for role in [StoreRole::Pending, StoreRole::Follower, StoreRole::Leader] {
+        for role in [StoreRole::Pending, StoreRole::Learner, StoreRole::Follower, StoreRole::Leader]
+        {
             for id in sample_regions(view, source, role, rng) {
                 let Some(region) = view.regions.get(id) else { continue };
                 if let Some(to) = target(view, region, source) {
@@ -67,7 +68,9 @@ fn margin(weight: i64) -> i64 {
 
 /// Returns the store that the region's peer on `source` should move to, if any.
 fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<StoreId> {
-    let may_move = view.is_stable(region, source)
+    let fit = view.fit(region);
+    let may_move = view.is_stable(region, &fit, source)
+        && fit.role(source).is_some()
         && view.is_balanceable(region)
         && !view.has_operator(region.region.id)
         && !is_leader_at_snapshot_limit(view, region)
@@ -82,7 +85,9 @@ fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Optio
     let remaining = view.fill(source, -margin);
     view.targets()
         .take_while(|&to| view.fill(to, 0) < remaining)
-        .filter(|&to| view.fill(to, margin) < remaining && view.can_replace(region, source, to))
+        .filter(|&to| {
+            view.fill(to, margin) < remaining && view.can_replace(region, &fit, source, to)
+        })
         .filter(|&to| view.has_spare_room(to, region))
         .find(|&to| keeps_traffic_balanced(view, region, &Change::Replace { from: source, to }))
 }

@@ -12,7 +12,7 @@ use types::{ApiMode, FeatureLevel, StoreId, key, marks::mutant};
 use crate::{
     Direction, SplitThresholds,
     cluster::{ClusterView, RegionInfo},
-    operator::{Cause, Change, Plan, Priority, peer_moves},
+    operator::{Cause, Change, Plan, Priority, can_relocate_safely, peer_moves},
 };
 
 /// The boundaries of the initial regions in API mode v2, before encoding. Clients rely on them,
@@ -81,7 +81,7 @@ pub(crate) fn check(
 
 /// Returns whether neither the API mode nor a placement rule needs a region boundary.
 fn can_remove_boundary(view: &ClusterView<'_>, api_mode: ApiMode, boundary: &[u8]) -> bool {
-    !is_merge_barrier(api_mode, boundary) && !view.overrides.is_boundary(boundary)
+    !is_merge_barrier(api_mode, boundary) && !view.policies.overrides.is_boundary(boundary)
 }
 
 /// Returns whether `source` may be merged into `target` after the given peer moves.
@@ -92,8 +92,10 @@ fn can_merge_into(
     moves: &[(StoreId, StoreId)],
 ) -> bool {
     // If the neighbour is smaller and has to move, its own check plans the merge with less copying.
-    let is_cheaper_reversed =
-        !moves.is_empty() && target.weight() < source.weight() && is_small(view, target);
+    let is_cheaper_reversed = !moves.is_empty()
+        && target.weight() < source.weight()
+        && is_small(view, target)
+        && is_placed_as_well(view, source, target);
     let can_move = |&(from, to): &(StoreId, StoreId)| {
         view.filter_peer_source(from).is_none()
             && view.filter_peer_target(to).is_none()
@@ -104,6 +106,19 @@ fn can_merge_into(
         && is_mergeable(view, target)
         && (stays_merged(view, source, target) || mutant!("merges_ignore_the_split_size"))
         && moves.iter().all(can_move)
+        && is_placed_as_well(view, target, source)
+}
+
+/// Returns whether `other` can move to the stores of `region` without breaking a rule or losing
+/// isolation.
+fn is_placed_as_well(view: &ClusterView<'_>, region: &RegionInfo, other: &RegionInfo) -> bool {
+    let before = view.fit(other);
+    let after = view.fit(region);
+    let stores = region.region.peers.iter().map(|peer| peer.store_id);
+    let mut new = stores.filter(|&store| other.region.peer_on(store).is_none());
+    after.overlap <= before.overlap
+        && new.all(|store| view.can_hold(other, store, &before, &after))
+        && can_relocate_safely(view, other, &region.voter_stores().collect::<Vec<_>>())
 }
 
 fn is_measured(region: &RegionInfo) -> bool {
@@ -124,7 +139,8 @@ fn is_mergeable(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
         && !view.has_operator(id)
         && !view.operators.merge_failed_at(id).is_some_and(|at| is_within(at, FAILED_MERGE_REST))
         && view.is_schedulable(region)
-        && view.is_stable(region, StoreId::default())
+        && view.is_stable(region, &view.fit(region), StoreId::default())
+        && region.region.peers.iter().all(|peer| view.health.is_healthy(region, peer))
         && region.region.peers.iter().all(|peer| view.health.is_serving(peer.store_id))
         && !region.region.peers.iter().any(|peer| view.health.is_impaired(peer.store_id))
         && !is_hot_spot(view, region)

@@ -2,13 +2,15 @@
 
 use types::{Peer, marks::mutant};
 
+use super::Repair;
 use crate::{
     cluster::{ClusterView, RegionInfo},
+    fit::Fit,
     operator::Change,
 };
 
-/// Plans a move for a region whose peers are all voters.
-pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
+/// Plans a move for a region that has all its voters.
+pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo, fit: &Fit<'_>) -> Option<Repair> {
     let health = &view.health;
     let peers = &region.region.peers;
     let is_short = |peer: &&Peer| health.is_short_of_space(peer.store_id);
@@ -23,6 +25,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         let store = peer.store_id;
         (view.needs_space(store) || (rejects_writes && health.is_full(store)))
             && view.filter_peer_source(store).is_none()
+            && fit.role(store).is_some()
             && has_quorum_after_move(view, region, peer)
     });
 
@@ -35,7 +38,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         let from = peer.store_id;
         let to = view
             .targets()
-            .find(|&to| view.has_room(to, region) && view.can_replace(region, from, to))?;
+            .find(|&to| view.has_room(to, region) && view.can_replace(region, fit, from, to))?;
         Some(("move-off-low-space-store", Change::Replace { from, to }))
     })
 }

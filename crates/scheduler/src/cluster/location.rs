@@ -19,7 +19,7 @@ pub(crate) const LABELS_MAX: usize = 15;
 pub(crate) const MACHINE: usize = LABELS_MAX;
 
 /// How badly replicas are isolated from each other. Less is better.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Overlap {
     /// The pairs of replicas that violate an isolation level.
     pub(crate) violations: u32,
@@ -33,10 +33,9 @@ impl Overlap {
         self.pairs.iter().rposition(|&pairs| pairs > 0)
     }
 
-    /// Ignores the levels that are smaller than `level`.
-    pub(crate) fn down_to(mut self, level: usize) -> Overlap {
-        self.pairs[level + 1..].fill(0);
-        self
+    /// Returns whether this overlap could be less than `other`, judging by the levels down to `level`.
+    pub(crate) fn may_beat(&self, other: &Overlap, level: usize) -> bool {
+        self.violations < other.violations || self.pairs[..=level] < other.pairs[..=level]
     }
 }
 

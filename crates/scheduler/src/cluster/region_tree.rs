@@ -82,6 +82,24 @@ impl RegionInfo {
         self.leader.is_some_and(|leader| leader.store_id == store_id)
     }
 
+    /// Returns the stores of the voters, including both halves of a joint configuration.
+    pub(crate) fn voter_stores(&self) -> impl Iterator<Item = StoreId> + Clone {
+        self.region
+            .peers
+            .iter()
+            .filter(|peer| peer.role != PeerRole::Learner)
+            .map(|peer| peer.store_id)
+    }
+
+    /// Returns the stores of the learners.
+    pub(crate) fn learner_stores(&self) -> impl Iterator<Item = StoreId> {
+        self.region
+            .peers
+            .iter()
+            .filter(|peer| peer.role == PeerRole::Learner)
+            .map(|peer| peer.store_id)
+    }
+
     /// Returns whether the region is in a joint configuration, in which both the old and the new
     /// voters must reach a quorum.
     pub(crate) fn is_joint(&self) -> bool {
@@ -116,6 +134,8 @@ pub(crate) enum StoreRole {
     Leader,
     /// The store has a voter that is not the leader.
     Follower,
+    /// The store has a learner.
+    Learner,
     /// The store has a pending peer.
     Pending,
 }
@@ -150,6 +170,7 @@ struct StoreIndex {
     reported: u64,
     leaders: RegionMultiset,
     followers: RegionMultiset,
+    learners: RegionMultiset,
     pending: RegionMultiset,
 }
 
@@ -405,15 +426,15 @@ impl RegionTree {
         let id = info.region.id;
         for peer in &info.region.peers {
             let role = if info.is_led_by(peer.store_id) {
-                Some(StoreRole::Leader)
+                StoreRole::Leader
+            } else if peer.role == PeerRole::Learner {
+                StoreRole::Learner
             } else {
-                (peer.role != PeerRole::Learner).then_some(StoreRole::Follower)
+                StoreRole::Follower
             };
             self.adjust(peer.store_id, |index| {
                 index.counts.regions = change.apply(index.counts.regions, 1);
-                if let Some(role) = role {
-                    index.regions_mut(role).change(id, change);
-                }
+                index.regions_mut(role).change(id, change);
             });
         }
 
@@ -464,6 +485,7 @@ impl StoreIndex {
         match role {
             StoreRole::Leader => &self.leaders,
             StoreRole::Follower => &self.followers,
+            StoreRole::Learner => &self.learners,
             StoreRole::Pending => &self.pending,
         }
     }
@@ -472,6 +494,7 @@ impl StoreIndex {
         match role {
             StoreRole::Leader => &mut self.leaders,
             StoreRole::Follower => &mut self.followers,
+            StoreRole::Learner => &mut self.learners,
             StoreRole::Pending => &mut self.pending,
         }
     }

@@ -13,13 +13,20 @@ use std::{
     time::Duration,
 };
 
-use types::{FeatureLevel, Peer, PeerRole, RegionId, ReplicaOverrides, StoreId, marks::mutant};
+use types::{FeatureLevel, Peer, PeerRole, RegionId, StoreId, marks::mutant};
 
 use super::{
-    Cluster, Domains, Health, Heat, History, Liveness, Meters, RegionInfo, RegionTree, StoreState,
+    Cluster, Health, Heat, History, Liveness, Meters, RegionInfo, RegionTree, StoreState,
     is_pending, space::Disks,
 };
-use crate::{ScheduleConfig, filter::Readiness, operator::Operators, region_label::RegionLabels};
+use crate::{
+    ScheduleConfig,
+    filter::Readiness,
+    fit::Fit,
+    operator::Operators,
+    policy::{Policies, Policy},
+    region_label::RegionLabels,
+};
 
 /// A read-only view of the cluster for making scheduling decisions.
 #[derive(Debug)]
@@ -27,9 +34,7 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) health: Health<'a>,
     pub(crate) regions: &'a RegionTree,
     pub(crate) config: &'a ScheduleConfig,
-    /// The desired number of voters of a region that no placement rule covers.
-    max_replicas: usize,
-    pub(crate) overrides: &'a ReplicaOverrides,
+    pub(crate) policies: &'a Policies,
     pub(crate) level: FeatureLevel,
     /// When this scheduler started or became the leader.
     pub(crate) started_at: Duration,
@@ -37,13 +42,12 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) history: &'a History,
     pub(crate) labels: &'a RegionLabels,
     pub(crate) operators: &'a Operators,
-    pub(crate) domains: &'a Domains,
     // The other fields are computed on first use, so that creating a view costs nothing.
     loads: OnceCell<BTreeMap<StoreId, Load>>,
     pub(super) disks: OnceCell<Disks>,
     candidates: OnceCell<Vec<(StoreId, Readiness)>>,
     /// Whether a move can improve the isolation of the regions with a given shape.
-    pub(crate) improvable: RefCell<BTreeMap<Vec<usize>, bool>>,
+    pub(crate) improvable: RefCell<BTreeMap<u64, bool>>,
 }
 
 /// A store's load after all running operators have finished.
@@ -66,25 +70,21 @@ pub(crate) struct Load {
 impl<'a> ClusterView<'a> {
     pub(crate) fn new(
         cluster: &'a Cluster,
-        overrides: &'a ReplicaOverrides,
-        domains: &'a Domains,
+        policies: &'a Policies,
         operators: &'a Operators,
         health: Health<'a>,
     ) -> ClusterView<'a> {
-        let max_replicas = usize::try_from(cluster.config.max_peer_count).unwrap_or(usize::MAX);
         ClusterView {
             health,
             regions: &cluster.regions,
             config: health.config,
-            max_replicas,
-            overrides,
+            policies,
             level: cluster.level,
             started_at: health.started_at,
             meters: &cluster.meters,
             history: &cluster.history,
             labels: &cluster.labels,
             operators,
-            domains,
             loads: OnceCell::new(),
             disks: OnceCell::new(),
             candidates: OnceCell::new(),
@@ -158,12 +158,9 @@ impl<'a> ClusterView<'a> {
         self.loads().keys().copied()
     }
 
-    /// Returns the number of voters that the region should have.
-    pub(crate) fn desired_replicas(&self, region: &RegionInfo) -> usize {
-        if mutant!("placement_rules_are_ignored") {
-            return self.max_replicas;
-        }
-        self.overrides.replicas(&region.region.range, self.max_replicas)
+    /// Returns the rules that apply to the region.
+    pub(crate) fn policy(&self, region: &RegionInfo) -> &'a Policy {
+        self.policies.of(&region.region.range)
     }
 
     /// Returns whether the region has a running operator.
@@ -203,18 +200,19 @@ impl<'a> ClusterView<'a> {
             && self.health.can_commit(region)
     }
 
-    /// Returns whether the region is stable enough to move its peer off store `source`. The region
-    /// must have the desired number of peers, and all of them must be healthy voters. As an
-    /// exception, the peer on `source` may be pending.
-    pub(crate) fn is_stable(&self, region: &RegionInfo, source: StoreId) -> bool {
-        let peers = &region.region.peers;
-        peers.len() == self.desired_replicas(region)
-            && peers.iter().all(|peer| peer.role == PeerRole::Voter)
-            && peers.iter().all(|peer| {
-                self.health.is_healthy(region, peer)
-                    || (peer.store_id == source
-                        && is_pending(region, peer)
-                        && self.health.is_serving(source))
+    /// Returns whether the region is stable enough to move its peer off store `source`. Its peers
+    /// must meet the rules, and all voters must be healthy. As an exception, the peer on `source` may
+    /// be pending.
+    pub(crate) fn is_stable(&self, region: &RegionInfo, fit: &Fit<'_>, source: StoreId) -> bool {
+        fit.is_settled(region)
+            && !self.policies.is_mixed(&region.region.range)
+            && region.region.peers.iter().all(|peer| {
+                let is_excused = if peer.store_id == source {
+                    is_pending(region, peer) && self.health.is_serving(source)
+                } else {
+                    peer.role == PeerRole::Learner
+                };
+                is_excused || self.health.is_healthy(region, peer)
             })
     }
 }

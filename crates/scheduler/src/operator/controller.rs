@@ -177,10 +177,10 @@ impl Operators {
     }
 
     /// Cancels the region's running operator. Returns whether an operator was running.
-    pub(crate) fn cancel(&mut self, region: RegionId, now: Duration) -> bool {
+    pub(crate) fn cancel(&mut self, region: RegionId, reason: &'static str, now: Duration) -> bool {
         let is_running = self.running.contains_key(&region);
         if is_running {
-            self.finish(region, Status::Canceled("requested by an administrator"), now);
+            self.finish(region, Status::Canceled(reason), now);
         }
         is_running
     }

@@ -33,6 +33,11 @@ pub enum Step {
         /// The learner to promote.
         peer: Peer,
     },
+    /// Turns a voter into a learner.
+    DemoteVoter {
+        /// The voter to demote.
+        peer: Peer,
+    },
     /// Removes a peer.
     RemovePeer {
         /// The peer to remove.
@@ -102,6 +107,7 @@ impl Step {
             },
             Step::AddPeer { peer } => role(peer).is_some() && !is_pending(region, peer),
             Step::PromoteLearner { peer } => role(peer) == Some(PeerRole::Voter),
+            Step::DemoteVoter { peer } => role(peer) == Some(PeerRole::Learner),
             Step::RemovePeer { peer } => role(peer).is_none(),
             Step::TransferLeader { to, .. } => region.is_led_by(*to),
             Step::EnterJoint { promote, demote } => {
@@ -124,6 +130,7 @@ impl Step {
             Step::PromoteLearner { peer } => {
                 u64::from(!matches!(role(peer), None | Some(PeerRole::Learner)))
             }
+            Step::DemoteVoter { peer } => u64::from(role(peer) == Some(PeerRole::Learner)),
             Step::RemovePeer { peer } => u64::from(role(peer).is_none()),
             Step::EnterJoint { promote, demote } => {
                 u64::from(!matches!(role(promote), None | Some(PeerRole::Learner)))
@@ -151,7 +158,9 @@ impl Step {
                 check_enter_joint(region, health, promote, demote)
             }
             Step::LeaveJoint { .. } => check_leave_joint(region, health),
-            Step::RemovePeer { peer } => check_remove_peer(region, health, peer),
+            Step::RemovePeer { peer } | Step::DemoteVoter { peer } => {
+                check_remove_peer(region, health, peer)
+            }
             Step::TransferLeader { to, .. } => check_transfer_leader(region, health, *to),
             Step::Split { .. } => Precondition::Met,
             Step::Merge { .. } => check_merge(region, health),
@@ -163,7 +172,7 @@ impl Step {
     pub(super) fn instruction(&self, region: &RegionInfo) -> Option<Instruction> {
         let change = Instruction::change;
         Some(match self {
-            Step::AddLearner { peer } => {
+            Step::AddLearner { peer } | Step::DemoteVoter { peer } => {
                 Instruction::ChangePeer(change(PeerChangeKind::Learner, *peer))
             }
             Step::AddPeer { peer } | Step::PromoteLearner { peer } => {
@@ -377,6 +386,7 @@ impl fmt::Display for Step {
             Step::PromoteLearner { peer } => {
                 write!(f, "promote learner {}@{}", peer.id, peer.store_id)
             }
+            Step::DemoteVoter { peer } => write!(f, "demote voter {}@{}", peer.id, peer.store_id),
             Step::RemovePeer { peer } => write!(f, "remove peer {}@{}", peer.id, peer.store_id),
             Step::TransferLeader { from, to } => {
                 write!(f, "transfer leader from store {from} to store {to}")

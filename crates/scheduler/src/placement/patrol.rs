@@ -17,6 +17,8 @@ pub(super) struct Patrol {
     /// The key at which the next batch starts.
     cursor: Bytes,
     repairs: Queue,
+    /// The regions whose leader should return to a preferred store.
+    leaders: Queue,
     /// The findings of the running round, and those of the last complete round.
     census: Census,
     pub(super) report: Option<PlacementReport>,
@@ -42,6 +44,7 @@ impl Scheduler {
         let mut patrol = std::mem::take(&mut self.placement.patrol);
         let ready = self.check_batch(&mut patrol);
         self.start_repairs(&mut patrol.repairs, ready);
+        self.return_leaders(&mut patrol.leaders);
         self.placement.patrol = patrol;
     }
 
@@ -58,14 +61,27 @@ impl Scheduler {
             }
 
             let id = region.region.id;
-            patrol.census.add_exposure(&view, region);
-            if !view.has_operator(id)
-                && view.is_schedulable_with_heartbeat(region, reported_at)
-                && let Some(plan) = checker::plan_repair(&view, region)
-            {
+            let fit = view.fit(region);
+            patrol.census.add_exposure(&view, region, fit.policy);
+            if !view.is_schedulable_with_heartbeat(region, reported_at) {
+                continue;
+            }
+            if view.has_operator(id) {
+                patrol.census.add_defect(&view, region, &fit, None);
+                continue;
+            }
+
+            let repair = checker::plan_repair(&view, region, &fit);
+            patrol.census.add_defect(&view, region, &fit, repair.as_ref());
+            if let Some(plan) = repair {
                 let urgency = Urgency::of(&view, region, &plan);
                 patrol.repairs.push(urgency, id);
-                ready.extend(checker::can_start(&view, region, &plan).then_some((urgency, id)));
+                ready.extend(
+                    checker::can_start(&view, region, &fit, &plan).then_some((urgency, id)),
+                );
+            }
+            if let Some(plan) = checker::leader::plan_return(&view, region, &fit) {
+                patrol.leaders.push(Urgency::of(&view, region, &plan), id);
             }
         }
 
@@ -100,15 +116,36 @@ impl Scheduler {
         }
     }
 
+    /// Fills the free slots for evictions with transfers to preferred stores.
+    fn return_leaders(&mut self, queue: &mut Queue) {
+        for _ in 0..self.patrol_batch_size() {
+            if !self.has_capacity_for(Class::Evict) {
+                return;
+            }
+            let Some((_, id)) = queue.pop() else { return };
+
+            let view = self.view();
+            let region = view.regions.get(id).filter(|region| view.is_schedulable(region));
+            if let Some(plan) =
+                region.and_then(|it| checker::leader::plan_return(&view, it, &view.fit(it)))
+            {
+                self.start_operator(&plan);
+            }
+        }
+    }
+
     /// Plans a repair again, because other operators have changed the store loads, and starts it.
     fn start_repair(&mut self, id: RegionId) -> Attempt {
         let view = self.view();
         let region =
             view.regions.get(id).filter(|it| !view.has_operator(id) && view.is_schedulable(it));
         let Some(region) = region else { return Attempt::Obsolete };
-        let Some(plan) = checker::plan_repair(&view, region) else { return Attempt::Obsolete };
+        let fit = view.fit(region);
+        let Some(plan) = checker::plan_repair(&view, region, &fit) else {
+            return Attempt::Obsolete;
+        };
 
-        if !checker::can_start(&view, region, &plan) {
+        if !checker::can_start(&view, region, &fit, &plan) {
             Attempt::TargetBusy
         } else if self.start_operator(&plan) {
             Attempt::Started

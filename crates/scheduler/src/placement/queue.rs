@@ -41,7 +41,8 @@ impl Urgency {
         let must_drain =
             |peer: &Peer| health.is_offline(peer) || health.is_short_of_space(peer.store_id);
 
-        let need = if plan.new_stores(region, view.regions).is_empty() {
+        let awaits_store = matches!(plan.change, Change::Remove { store } if view.filter_peer_source(store).is_some());
+        let need = if plan.new_stores(region, view.regions).is_empty() && !awaits_store {
             Need::Quick
         } else if matches!(plan.change, Change::Add { .. })
             || voters.clone().any(|peer| health.is_lost(region, peer))

@@ -2,9 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use types::{Peer, PeerRole, StoreId};
+use types::{Peer, PeerRole, RegionId, StoreId};
 
-use crate::{RegionInfo, Scheduler, cluster::ClusterView};
+use super::explain::Defect;
+use crate::{
+    RegionInfo, RuleRole, Scheduler,
+    cluster::{ClusterView, Domains},
+    fit::Fit,
+    operator::Plan,
+    policy::Policy,
+};
+
+/// The number of unmet rules that a report lists, for replicas and for leaders each.
+const UNMET_MAX: usize = 8;
 
 /// The findings of one round of the patrol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -12,6 +22,24 @@ use crate::{RegionInfo, Scheduler, cluster::ClusterView};
 pub struct PlacementReport {
     /// The failure domains whose loss would stop regions.
     pub exposures: Vec<Exposure>,
+    /// The first rules that the scheduler cannot meet. A plain lack of stores is not listed.
+    pub unmet: Vec<UnmetRule>,
+    /// The number of regions that are on their way to meeting a rule.
+    pub moving: u64,
+}
+
+/// A rule that some regions cannot meet until the stores change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnmetRule {
+    /// What the example region lacks, and why.
+    pub reason: String,
+    /// The number of regions.
+    pub regions: u64,
+    /// One of the regions.
+    pub example: RegionId,
+    /// Whether only the leader is misplaced.
+    pub is_leader_only: bool,
 }
 
 /// A failure domain that holds so many voters of some regions that its loss would stop them.
@@ -32,6 +60,9 @@ pub struct Exposure {
 #[derive(Debug, Default)]
 pub(super) struct Census {
     exposures: BTreeMap<Exposure, u64>,
+    /// The unmet rules, by policy and defect.
+    unmet: BTreeMap<(usize, Defect), UnmetRule>,
+    moving: u64,
 }
 
 impl Scheduler {
@@ -44,7 +75,7 @@ impl Scheduler {
     pub fn missing_labels(&self) -> Vec<(String, Vec<StoreId>)> {
         let health = self.health();
         let mut missing = Vec::new();
-        for label in &self.domains().labels {
+        for label in &self.policies().labels {
             let lacks = |id: &StoreId| self.cluster.stores[id].store.label(label).is_none();
             missing.push((label.clone(), health.up_stores().filter(lacks).collect::<Vec<_>>()));
         }
@@ -55,8 +86,20 @@ impl Scheduler {
 
 impl Census {
     /// Counts the region for each failure domain that its quorum depends on.
-    pub(super) fn add_exposure(&mut self, view: &ClusterView<'_>, region: &RegionInfo) {
-        let domains = view.domains;
+    pub(super) fn add_exposure(
+        &mut self,
+        view: &ClusterView<'_>,
+        region: &RegionInfo,
+        policy: &Policy,
+    ) {
+        let domains = if policy.domains.labels.is_empty() {
+            &policy.rules[0].domains
+        } else {
+            &policy.domains
+        };
+        let levels =
+            policy.survivable.get_or_init(|| survivable_levels(policy, domains, &view.policies.up));
+
         let peers = &region.region.peers;
         let is_voter =
             |peer: &&Peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter);
@@ -72,12 +115,11 @@ impl Census {
             return;
         }
 
-        for level in domains.levels() {
+        for (&level, &is_avoidable) in levels {
             let located = voters.iter().filter_map(|&position| domains.domain(position, level));
             for (index, domain) in located.clone().enumerate() {
                 // Count each domain once, at the first voter that it has too many.
                 if located.clone().take(index).filter(|&other| other == domain).count() == tolerated
-                    && let Some(is_avoidable) = is_avoidable(view, level, voters.len())
                 {
                     let label = domains.labels.get(level).cloned();
                     let domain = domains.name(domain).to_owned();
@@ -88,24 +130,82 @@ impl Census {
         }
     }
 
+    /// Counts the region if it differs from its rules. `repair` is its next repair.
+    pub(super) fn add_defect(
+        &mut self,
+        view: &ClusterView<'_>,
+        region: &RegionInfo,
+        fit: &Fit<'_>,
+        repair: Option<&Plan>,
+    ) {
+        if fit.policy.is_plain && fit.overlap.violations == 0 {
+            return;
+        }
+        let Some(defect) = Defect::find(view, region, fit) else { return };
+        let example = region.region.id;
+        if view.has_operator(example) || !defect.is_stuck(view, region, fit, repair) {
+            self.moving += 1;
+            return;
+        }
+
+        let key = (fit.policy.id, defect);
+        let is_leader_only = defect == Defect::Leader;
+        if let Some(unmet) = self.unmet.get_mut(&key) {
+            unmet.regions += 1;
+        } else if self.unmet.values().filter(|it| it.is_leader_only == is_leader_only).count()
+            < UNMET_MAX
+        {
+            let reason = defect.explain(view, region, fit);
+            self.unmet.insert(key, UnmetRule { reason, regions: 1, example, is_leader_only });
+        }
+    }
+
     pub(super) fn finish(self) -> PlacementReport {
         let exposures = self.exposures.into_iter().map(|(it, regions)| Exposure { regions, ..it });
-        PlacementReport { exposures: exposures.collect() }
+        PlacementReport {
+            exposures: exposures.collect(),
+            unmet: self.unmet.into_values().collect(),
+            moving: self.moving,
+        }
     }
 }
 
-/// Returns whether `voters` can or must survive the loss of any domain at `level`. Returns `None` if
-/// the cluster has only one such domain.
-fn is_avoidable(view: &ClusterView<'_>, level: usize, voters: usize) -> Option<bool> {
-    if view.isolation_level() == Some(level) {
-        return Some(true);
-    }
+/// Returns for each level whether regions can or must survive the loss of any of its domains. A level
+/// with only one domain is left out, unless it is the isolation level.
+fn survivable_levels(
+    policy: &Policy,
+    domains: &Domains,
+    stores: &[usize],
+) -> BTreeMap<usize, bool> {
+    let tolerated = policy.voters.saturating_sub(1) / 2;
+    let voting = || policy.rules.iter().filter(|rule| rule.selector.role.votes());
+    let mut levels = BTreeMap::new();
 
-    let mut sizes = BTreeMap::<usize, usize>::new();
-    let positions = view.health.up_stores().filter_map(|store| view.domains.position(store));
-    for domain in positions.filter_map(|position| view.domains.domain(position, level)) {
-        *sizes.entry(domain).or_default() += 1;
+    for level in domains.levels() {
+        let sizes = |stores: &[usize]| {
+            let mut sizes = BTreeMap::<usize, usize>::new();
+            for domain in stores.iter().filter_map(|&position| domains.domain(position, level)) {
+                *sizes.entry(domain).or_default() += 1;
+            }
+            sizes.into_values()
+        };
+        let is_possible =
+            policy.subsets(policy.rules_with(RuleRole::votes), stores).all(|(rules, stores)| {
+                let needed: usize = rules.into_iter().map(|rule| policy.rules[rule].count).sum();
+                sizes(&stores).map(|size| size.min(tolerated)).sum::<usize>() >= needed
+            });
+
+        // A rule with its own location labels may not ask for this level at all.
+        let label = domains.labels.get(level);
+        let is_wanted =
+            label.is_none_or(|label| voting().all(|rule| rule.domains.level(label).is_some()));
+        let is_required = is_wanted
+            && label.is_some_and(|label| {
+                voting().all(|rule| rule.required == rule.domains.level(label))
+            });
+        if is_required || sizes(stores).len() > 1 {
+            levels.insert(level, is_required || (is_wanted && is_possible));
+        }
     }
-    let capacity: usize = sizes.values().map(|&size| size.min((voters - 1) / 2)).sum();
-    (sizes.len() > 1).then_some(capacity >= voters)
+    levels
 }

@@ -187,8 +187,8 @@ impl Placement {
     }
 
     /// Cancels the region's running operator. Returns whether there was one.
-    pub(super) fn cancel_operator(&mut self, region: RegionId) -> bool {
-        self.operators.cancel(region, self.now)
+    pub(super) fn cancel_operator(&mut self, region: RegionId, reason: &'static str) -> bool {
+        self.operators.cancel(region, reason, self.now)
     }
 
     /// Returns the operator step to send in a region's heartbeat response, together with a log

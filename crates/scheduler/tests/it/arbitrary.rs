@@ -201,7 +201,7 @@ impl World {
             4 => Change::TransferLeader { to: a },
             5 => Change::LeaveJoint,
             6 => Change::Merge { target: RegionId(a.0) },
-            7 => Change::Relocate { stores: vec![a, b], leader: Some(b) },
+            7 => Change::Relocate { stores: vec![a, b], learners: Vec::new(), leader: Some(b) },
             _ => Change::Split { keys: vec![b"b".to_vec().into()] },
         }
     }

@@ -16,6 +16,7 @@
 
 mod harness;
 mod notation;
+mod rules;
 mod sick_stores;
 
 use std::{error::Error, fmt::Write as _, fs, path::Path, time::Duration};
@@ -23,8 +24,8 @@ use std::{error::Error, fmt::Write as _, fs, path::Path, time::Duration};
 use goldenscript::{Context, Runner};
 use scheduler::{
     Change, ChangeStyle, ClusterConfig, Direction, Instruction, Label, LabelRule, LabelTtl,
-    PlacementRule, RegionInfo, RuleBundle, RuleGroup, SplitThresholds, Store, StoreFilter,
-    StoreRegions,
+    PlacementRule, RegionInfo, RuleBundle, RuleGroup, SplitThresholds, Store, StoreCheck,
+    StoreFilter, StoreRegions,
     testing::{self, Decision},
 };
 use types::{FeatureLevel, KeyRange, Region, RegionEpoch, RegionId, StoreId};
@@ -125,6 +126,21 @@ enum Command {
         #[arg(key, optional)]
         keys: String,
     },
+    /// Replaces a group with rules, each written as `ROLE COUNT [KEY=VALUES|KEY!=VALUES|/LEVEL]...`.
+    /// Example: policy "leader 1 zone=a" "voter 2 /zone" keys=a-b strict=true
+    Policy {
+        rules: Vec<String>,
+        #[arg(key)]
+        group: Option<String>,
+        #[arg(key, optional)]
+        keys: String,
+        #[arg(key, optional)]
+        strict: bool,
+    },
+    /// Runs the scheduling loop and executes its steps, until no region changes.
+    Settle,
+    /// Prints the misplaced regions, and the findings of the last patrol.
+    Explain,
     /// Changes the merge settings, in MiB and seconds. Example: set_merge interval=0 split_size=2
     SetMerge {
         #[arg(key)]
@@ -267,6 +283,12 @@ impl Harness {
         match command {
             Store { .. } => self.define_store(command),
             Region { .. } => self.define_region(command),
+            Policy { rules, group, keys, strict } => {
+                let check = if *strict { StoreCheck::Satisfiable } else { StoreCheck::AnyMatch };
+                self.put_policy(group.as_deref().unwrap_or("table"), rules, keys, check)
+            }
+            Settle => Ok(self.settle()),
+            Explain => Ok(self.explain()),
             Set { .. } => self.change_settings(command),
             Level(_) | Label { .. } | Rule { .. } | SetMerge { .. } => self.execute_policy(command),
             Stores(_) | CloseStream(_) | RemoveStore(_) | RestoreStore(_) | Purge => {

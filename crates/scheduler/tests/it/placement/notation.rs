@@ -67,6 +67,7 @@ pub(crate) fn format_change(change: &Change) -> String {
         Change::Remove { store } => format!("remove the peer on store {store}"),
         Change::Replace { from, to } => format!("move the peer on store {from} to store {to}"),
         Change::TransferLeader { to } => format!("transfer leader to store {to}"),
+        Change::AddLearner { .. } | Change::Demote { .. } => format!("{change:?}"),
         Change::LeaveJoint => "leave the joint state".to_owned(),
         Change::Split { keys } => format!("split at {} keys", keys.len()),
         Change::Relocate { stores, .. } => format!("move to stores {stores:?}"),

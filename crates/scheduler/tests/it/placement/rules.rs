@@ -1,0 +1,98 @@
+//! The script commands for placement rules, and the tests of rules that need no script.
+
+use std::{fmt::Write as _, time::Duration};
+
+use scheduler::{
+    LabelConstraint, LabelOp, PlacementRule, Record, RuleBundle, RuleGroup, RuleRole, Scheduler,
+    Selector, StoreCheck,
+};
+use types::StoreId;
+
+use super::{Fallible, Harness, parse_range};
+
+impl Harness {
+    pub(super) fn put_policy(
+        &mut self,
+        id: &str,
+        texts: &[String],
+        keys: &str,
+        check: StoreCheck,
+    ) -> Fallible<String> {
+        let range = if keys.is_empty() { Default::default() } else { parse_range(keys) };
+        let mut rules = Vec::new();
+        for (number, text) in texts.iter().enumerate() {
+            let id = if number == 0 { "default".into() } else { number.to_string() };
+            rules.push(PlacementRule { id, range: range.clone(), ..parse_rule(text)? });
+        }
+
+        let group = RuleGroup { index: i64::from(id != "pd"), overrides: true };
+        let bundles = [(id.to_owned(), RuleBundle { group, rules: rules.into() })];
+        let result = self.scheduler.put_checked_rule_bundles(bundles.into(), check);
+        Ok(result.map_or_else(|error| format!("rejected: {error}"), |_| String::new()))
+    }
+
+    pub(super) fn settle(&mut self) -> String {
+        let mut out = String::new();
+        for _ in 0..20 {
+            self.run_for(Duration::from_millis(100));
+            let Some(operator) = self.scheduler.operators().value.pop() else { return out };
+            write!(out, "{}: {}", operator.desc, self.execute_all_steps()).unwrap();
+        }
+        panic!("the regions do not settle: {out}");
+    }
+
+    pub(super) fn explain(&self) -> String {
+        let mut out = String::new();
+        for (id, info) in &self.regions {
+            if let Some(found) = self.scheduler.misplacement(info) {
+                writeln!(out, "region {id}: {:?}: {}", found.state, found.reason).unwrap();
+            }
+        }
+
+        let report = self.scheduler.placement_report().cloned().unwrap_or_default();
+        for exposure in report.exposures {
+            writeln!(out, "exposed to {}, avoidable: {}", exposure.domain, exposure.is_avoidable)
+                .unwrap();
+        }
+        out + &format!("unmet rules: {}", report.unmet.len())
+    }
+}
+
+fn parse_rule(text: &str) -> Fallible<PlacementRule> {
+    let mut words = text.split(' ');
+    let name = words.next();
+    let role = RuleRole::ALL.into_iter().find(|role| Some(role.name()) == name).ok_or("no role")?;
+    let count = words.next().ok_or("no count")?.parse()?;
+
+    let mut selector = Selector::new(role, Vec::new());
+    for word in words {
+        let Some((key, values)) = word.split_once('=') else {
+            selector.isolation_level = word.strip_prefix('/').map(str::to_owned);
+            continue;
+        };
+        let op = if key.ends_with('!') { LabelOp::NotIn } else { LabelOp::In };
+        let values = values.split(',').map(str::to_owned).collect();
+        selector.constraints.push(LabelConstraint::new(key.replace('!', ""), op, values));
+    }
+    Ok(PlacementRule { count, selector, ..PlacementRule::default() })
+}
+
+#[test]
+fn exclusive_label_from_an_earlier_release_has_no_effect_until_it_is_assigned_again() {
+    let mut harness = Harness::new();
+    harness.put_store(1).unwrap();
+    let label = ("exclusive".to_owned(), "yes".to_owned());
+    let mut store = harness.store(1);
+    store.labels.push(label.clone());
+
+    let records = harness.scheduler.snapshot().into_iter().chain([Record::StorePut(store.clone())]);
+    let mut scheduler = Scheduler::recover(records, harness.scheduler.position()).unwrap();
+    store.version = "upgraded".into();
+    let _ = scheduler.put_store(store).unwrap();
+    assert_eq!(scheduler.unenforced_exclusive_stores(), [StoreId(1)]);
+    assert!(!scheduler.has_placement_constraints());
+
+    let _ = scheduler.label_store(StoreId(1), &[label].into()).unwrap();
+    assert_eq!(scheduler.unenforced_exclusive_stores(), []);
+    assert!(scheduler.has_placement_constraints());
+}
