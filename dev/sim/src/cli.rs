@@ -99,6 +99,9 @@ pub(crate) struct Overrides {
     /// Inject only the lasting fault, at this strength, and use the production timeouts.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     drill: Option<u8>,
+    /// Placement rules of the `store` simulation. By default, some safety seeds use `learners`.
+    #[arg(long, conflicts_with_all = ["machines", "mode", "sickness", "scope", "drill"])]
+    rules: Option<runner::RuleKind>,
     /// Name of a mutant (a deliberate bug) to enable.
     #[arg(long)]
     mutant: Option<String>,
@@ -137,7 +140,8 @@ impl Command {
 }
 
 fn settings<S: Simulation>(overrides: Overrides) -> Settings {
-    let Overrides { chaos, machines, engine, mode, sickness, scope, drill, mutant } = overrides;
+    let Overrides { chaos, machines, engine, mode, sickness, scope, drill, rules, mutant } =
+        overrides;
     let mutant = mutant.map(|name| {
         let known = S::MUTANTS.iter().copied().flatten().find(|mutant| mutant.0 == name);
         known.unwrap_or_else(|| panic!("unknown mutant {name}; run `mutants` to list them")).0
@@ -163,6 +167,7 @@ fn settings<S: Simulation>(overrides: Overrides) -> Settings {
         sickness,
         scope,
         drill: drill.or(defaults.drill),
+        rules,
         ..defaults
     }
 }

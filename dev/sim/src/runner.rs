@@ -55,6 +55,8 @@ pub struct Settings {
     /// Makes the run a drill: only the lasting fault, at this strength in percent, and with the
     /// production timeouts. Implies [`Mode::Liveness`].
     pub drill: Option<u8>,
+    /// Overrides the placement rules that the seed picks. Decides the mode and the lasting fault.
+    pub rules: Option<RuleKind>,
     /// Whether a cluster has consumers of change feeds.
     pub has_feeds: bool,
     /// Whether a cluster has serializable transactions.
@@ -77,6 +79,15 @@ pub enum Mode {
     Safety,
     /// A short chaos phase, after which some or all machines stay sick.
     Liveness,
+}
+
+/// The placement rules of a cluster run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum RuleKind {
+    /// A safety run in which each region has an extra replica, which is usually a learner.
+    Learners,
+    /// A drill in which one zone is preferred for leaders, and is then cut off.
+    LeaderZone,
 }
 
 /// A lasting fault of a machine.
@@ -147,6 +158,7 @@ impl Settings {
             sickness: None,
             scope: None,
             drill: None,
+            rules: None,
             has_feeds: false,
             has_serializable_txns: false,
         }
@@ -323,6 +335,7 @@ fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     command += &flag("mode", settings.mode);
     command += &flag("sickness", settings.sickness);
     command += &flag("scope", settings.scope);
+    command += &flag("rules", settings.rules);
     if let Some(strength) = settings.drill {
         command += &format!(" --drill {strength}");
     }

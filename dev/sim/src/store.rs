@@ -11,6 +11,7 @@
 //!   workloads.
 //! - `feeds` defines a variant of the simulation with change feeds.
 //! - `placement` simulates an admin that splits and merges regions and moves peers at random.
+//! - `rules` sets placement rules, and checks that the cluster meets them.
 //! - `sickness` and `corruption` inject lasting faults, and `liveness` checks that the cluster copes.
 //! - `status` computes the production health verdict, and checks it against the clients.
 //! - `last_copy` checks that no region loses its only intact replica.
@@ -36,6 +37,7 @@ mod process;
 mod recovery;
 mod registration;
 mod required;
+mod rules;
 mod run;
 mod schedulers;
 mod serializable;

@@ -62,6 +62,9 @@ const SETTLED_ROUND_TIMEOUT: Time = 15 * SECOND;
 /// The same limit if a majority is slow. Two elections and a transaction take about 30 fsyncs.
 const SLOW_ROUND_TIMEOUT: Time = 90 * SECOND;
 
+/// The same limit in a drill that cuts off a zone.
+const ZONE_ROUND_TIMEOUT: Time = 5 * SECOND;
+
 /// The time within which sick stores must lose their leaders, and corrupt replicas be rebuilt.
 const REACTION_TIMEOUT: Time = 60 * SECOND;
 
@@ -360,7 +363,13 @@ impl Liveness {
 
     fn check_requests(&self, world: &World, clients: &Clients, txns: &Txns) -> Verdict {
         let is_slow = self.fault.service() == Service::Slow;
-        let timeout = if is_slow { SLOW_ROUND_TIMEOUT } else { ROUND_TIMEOUT };
+        let timeout = if is_slow {
+            SLOW_ROUND_TIMEOUT
+        } else if self.fault.is_zone_drill() {
+            ZONE_ROUND_TIMEOUT
+        } else {
+            ROUND_TIMEOUT
+        };
         let is_overdue = |started_at| world.now() > started_at + timeout;
         let settled_deadline = self.round_started_at.max(self.unsettled_at) + SETTLED_ROUND_TIMEOUT;
         let is_round_overdue =

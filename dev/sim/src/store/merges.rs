@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftstore::{MergeState, apply::Effect};
 use types::{RegionId, StoreId};
 
+use super::clients::is_voter;
 use crate::{
     checker::{Verdict, Violation},
     counts::count,
@@ -59,6 +60,9 @@ impl Merges {
             }
             Effect::Merged { region, source } => {
                 count("merges_applied");
+                if !region.peers.iter().all(is_voter) {
+                    count("merges_with_learners");
+                }
                 if region.epoch.version <= source.epoch.version {
                     let details = format!("{region:?} has absorbed {source:?}");
                     return Err(Violation::new("a key's version grows with each owner", details));

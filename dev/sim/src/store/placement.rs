@@ -351,6 +351,14 @@ impl Placement {
         others.count() < 2 * up_count
     }
 
+    /// Returns true if every region has at least the target number of voters on live stores.
+    pub(super) fn has_enough_voters(&self, world: &World) -> bool {
+        let is_live = |peer: &&Peer| is_voter(peer) && self.is_up(peer.store_id, world.now());
+        let regions = world.scheduler_regions();
+        let voters = regions.iter().map(|known| known.region.peers.iter().filter(is_live).count());
+        voters.min() >= Some(self.options.replicas)
+    }
+
     /// Returns true if every region has the target number of replicas, or as many as the live
     /// stores allow.
     pub(super) fn is_fully_replicated(&self, world: &World) -> bool {

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_log::RaftLog;
 use raftstore::store::Input;
 use runtime::Rng;
-use scheduler::Error;
+use scheduler::{Error, RuleBundle};
 use types::{PeerRole, Region, RegionId};
 
 use super::{
@@ -39,6 +39,7 @@ use super::{
     recovery::Recovery,
     registration::{Clones, Registrant},
     required::{REQUIRED, REQUIRED_OF_LIVENESS, REQUIRED_WITHOUT_LSM},
+    rules::Rules,
     sickness::{Condition, LastingFault, SPACE_LIMITS, STORES_MIN, Service, ZONES},
     status::Status,
     txn::Txns,
@@ -121,6 +122,7 @@ struct Cluster {
     clients: Clients,
     txns: Txns,
     placement: Placement,
+    rules: Option<Rules>,
     nemesis: Nemesis,
     rng: Rng,
     phase: Phase,
@@ -155,11 +157,11 @@ impl Simulation for Stores {
     ];
 
     fn run(seed: u64, settings: Settings) -> Run {
-        runner::run_scenario::<Cluster>(seed, settings)
+        runner::run_scenario::<Cluster>(seed, Rules::complete(Seed(seed), settings))
     }
 
     fn required(settings: Settings) -> &'static [Required] {
-        if settings.selects_fault() {
+        if settings.selects_fault() || settings.rules.is_some() {
             &[]
         } else if settings.mode == Some(Mode::Liveness) {
             REQUIRED_OF_LIVENESS
@@ -228,6 +230,7 @@ impl Scenario for Cluster {
             options.add_serializable_txns(root);
         }
         let stores = swarm.machines;
+        let rules = Rules::sample(root, settings, stores, &mut options);
         let mut world_options = swarm.world_options(settings.text);
         // Scheduler machines start with the correct wall clock time.
         let rng = &mut root.stream("clocks of schedulers");
@@ -258,6 +261,7 @@ impl Scenario for Cluster {
             clients: Clients::new(&options, root.stream("clients")),
             txns: Txns::new(root, &options),
             placement: Placement::new(&options, stores as u64, root.stream("placement")),
+            rules,
             nemesis: Nemesis::new(&swarm, timeouts, root.stream("faults")),
             rng: root.stream("run"),
             phase: Phase::Chaos,
@@ -385,6 +389,7 @@ impl Scenario for Cluster {
                 if matches!(self.phase, Phase::Sick | Phase::All) {
                     self.world.decommission_wiped_stores();
                 }
+                self.drive_rules()?;
                 self.world.measure_scheduler_round_trips();
                 self.status.check(&mut self.world)?;
             }
@@ -490,6 +495,18 @@ impl Cluster {
         };
         let delay = exponential(&mut self.rng, mean) + 1;
         self.world.schedule(delay, action);
+    }
+
+    fn drive_rules(&mut self) -> Verdict {
+        let Some(rules) = &mut self.rules else { return Ok(()) };
+        if self.phase == Phase::Chaos {
+            rules.vary();
+        }
+
+        // The survivors of a quorum loss may be unable to meet the rules.
+        let has_lost_quorum = self.phase == Phase::Loss && self.to_lose.is_empty();
+        self.world.put_rules(if has_lost_quorum { RuleBundle::default() } else { rules.bundle() });
+        rules.check(&self.world)
     }
 
     fn run_nemesis(&mut self, nemesis_action: NemesisAction) {
@@ -818,6 +835,7 @@ impl Cluster {
             peers.count() <= minority
         };
         let is_ready = stores.iter().all(|&machine| self.tolerates_loss_of(machine))
+            && self.rules.as_ref().is_none_or(|rules| rules.are_met(&self.world))
             && (fault.scope == Scope::Minority || self.all_running())
             && (fault.scope != Scope::Zone || self.world.regions().values().all(is_spread));
         is_ready.then_some(sick)
@@ -844,6 +862,9 @@ impl Cluster {
             self.world.crash(machine);
         }
         self.boot_all();
+        if let Some(rules) = &mut self.rules {
+            rules.on_healed(&self.world);
+        }
         self.phase = Phase::All;
         self.deadline = self.world.now() + self.options.liveness_bound();
     }
@@ -947,9 +968,14 @@ impl Cluster {
 
     /// Returns true if the required keys were served, and all regions have their replicas.
     fn is_serving(&self) -> bool {
+        // A rule may need a store that is down, so a later phase checks the rules.
+        let is_replicated = match self.rules {
+            Some(_) => self.placement.has_enough_voters(&self.world),
+            None => self.placement.is_fully_replicated(&self.world),
+        };
         self.clients.outstanding_keys() == 0
             && self.txns.outstanding_keys().is_empty()
-            && self.placement.is_fully_replicated(&self.world)
+            && is_replicated
     }
 
     /// Returns true once the replicas have converged, and the verdict has then become healthy.
@@ -993,6 +1019,7 @@ impl Cluster {
                     self.leave_sick_phase()?;
                 }
             }
+            Phase::All if self.rules.as_ref().is_some_and(Rules::is_pending) => {}
             Phase::All => {
                 if !self.all_running() || !self.has_recovered() {
                     return Ok(());

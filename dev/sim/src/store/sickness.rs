@@ -125,6 +125,7 @@ impl LastingFault {
             * match (self.service(), self.kind, self.scope) {
                 (_, Sickness::HungDisk, Scope::Zone | Scope::All) => self.scale(35, 150),
                 _ if self.is_harmless() => 62,
+                _ if self.is_zone_drill() => self.scale(5, 120),
                 (Service::Suspended | Service::NoNewData, ..) => self.scale(35, 50),
                 (Service::Slow, ..) => 25,
                 (Service::Full, ..) => 5,
@@ -134,6 +135,11 @@ impl LastingFault {
     /// Returns true if the cluster must count as healthy, because its sites are just far apart.
     pub(super) fn is_harmless(self) -> bool {
         (self.kind, self.scope) == (Sickness::SlowNetwork, Scope::All)
+    }
+
+    /// Returns true if a zone is cut off under the production timeouts.
+    pub(super) fn is_zone_drill(self) -> bool {
+        self.is_drill && (self.kind, self.scope) == (Sickness::Isolated, Scope::Zone)
     }
 
     /// Returns true if some keys lose all their replicas, so that the cluster cannot recover.

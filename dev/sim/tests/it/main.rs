@@ -2,4 +2,5 @@
 
 mod cli;
 mod guarantees;
+mod rules;
 mod seeds;

@@ -22,13 +22,14 @@ use client::{
 };
 use runtime::Rng;
 use scheduler::{RegionInfo, Response as SchedulerResponse, Scheduler};
-use types::{Bytes, RegionError, RequestContext, TimeStamp};
+use types::{Bytes, PeerRole, RegionError, RequestContext, TimeStamp};
 
 use super::{
     CallError, Effect, Extension, TxnCall, TxnPort, port,
     tasks::{Body, Owner},
 };
 use crate::{
+    counts::count,
     rng::{log_uniform, pick},
     store::options::Options,
     world::{Time, network::exponential},
@@ -278,6 +279,9 @@ impl Client {
         };
         match result {
             Ok(TxnResponse { reply: txn::command::Reply::Pairs(mut pairs), .. }) => {
+                if is_stale && peer.role == PeerRole::Learner {
+                    count("stale_reads_on_learners");
+                }
                 ReplicaRead::Value(pairs.pop().map(|pair| pair.value))
             }
             Err(CallError::Store(storage::Error::Region(RegionError::DataIsNotReady {
