@@ -104,6 +104,7 @@ test("stores appear, and their labels stay text", async () => {
     await cluster.start("store", [`node.labels=zone=${zone}`, ...FAST_REPORTS]);
   }
   await shows(tabs.nodes, "#stores .tag", `zone=${LABEL}`);
+  await shows(tabs.nodes, "#stores .zone", `zone=${LABEL} · 1 store`);
   await shows(tabs.regions, "#regions .replica:nth-child(3).follower", /\d/);
   await shows(tabs[""], "#health", "Cluster healthy");
   await screenshots("empty");

@@ -110,6 +110,13 @@ def test_errors_name_the_faults_in_effect(tinykv_cluster: tinykv.Cluster) -> Non
         faults.heal()
 
 
+@pytest.mark.tinykv(zones=["a", "b", "c"], stores=4)
+def test_region_survives_the_loss_of_a_zone(tinykv_cluster: tinykv.Cluster) -> None:
+    assert tinykv_cluster.zone_stores("a") == ["store-1", "store-4"]
+    tinykv_cluster.faults.crash_zone("a")
+    assert tinykv_cluster.leader_of("k") in ("store-2", "store-3")
+
+
 def test_cluster_exits_when_its_parent_is_killed() -> None:
     # The forked process keeps the cluster's stdin open, as a multiprocessing worker would.
     program = """if True:

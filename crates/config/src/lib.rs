@@ -40,6 +40,7 @@ mod schedule;
 mod security;
 mod validate;
 mod value;
+mod zones;
 
 #[cfg(test)]
 mod tests;
@@ -165,6 +166,9 @@ settings! {
         name "node.name": String = "tinykv".to_owned();
         /// The store's labels, such as its zone and host. See `replication.location-labels`.
         labels "node.labels": BTreeMap<String, String> = BTreeMap::new();
+        /// Simulated zones for testing. The stores of this process get them in turn as their label
+        /// `zone`. By default, each zone then has one store, and `zone` is the location label.
+        zones "node.zones": Vec<String> = Vec::new();
     }
     /// The store's gRPC and HTTP servers.
     server: ServerSettings {
@@ -560,6 +564,9 @@ impl Config {
             &mut config.server.status_addr,
         ] {
             *addr = address::nth(addr, nth);
+        }
+        if let Some(zone) = self.node.zone_of(nth) {
+            config.node.labels.insert(NodeSettings::ZONE_LABEL.to_owned(), zone.clone());
         }
         config.derived_from(self, &format!("store {}", nth + 1))
     }

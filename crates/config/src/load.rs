@@ -1,9 +1,9 @@
 //! Merges the configuration sources (default < file < environment < flag) and tracks the origin of
 //! every value.
 //!
-//! This module does no I/O: the caller reads the file and the environment. Loading continues after
-//! a problem, and the remaining valid values are still applied. Checks that compare several
-//! settings therefore see the values that the user intended.
+//! The caller reads the file and the environment. Loading continues after a problem, and the
+//! remaining valid values are still applied. Checks that compare several settings therefore see the
+//! values that the user intended.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
@@ -315,6 +315,7 @@ pub(super) struct Layers {
     /// Problems with the [`foreign::ALLOWED_NAMES`] setting. They become errors only if TLS is
     /// enabled.
     allowed_names: Vec<Problem>,
+    unsupported_placement: Vec<Problem>,
     encryption: foreign::EncryptionSettings,
 }
 
@@ -353,6 +354,7 @@ impl Layers {
             ignored: foreign::IgnoredSettings::default(),
             time_to_live: None,
             allowed_names: Vec::new(),
+            unsupported_placement: Vec::new(),
             encryption: foreign::EncryptionSettings::default(),
         }
     }
@@ -388,6 +390,9 @@ impl Layers {
                 };
                 return match name {
                     foreign::ALLOWED_NAMES => self.allowed_names.push(problem),
+                    foreign::REJECT_LEADER | foreign::STRICT_LABELS | foreign::REPLICATION_MODE => {
+                        self.unsupported_placement.push(problem);
+                    }
                     _ => self.errors.push(problem),
                 };
             }
@@ -434,6 +439,15 @@ impl Layers {
             }
         }
 
+        // Earlier releases ignored these settings, and an upgraded node must keep starting.
+        for problem in std::mem::take(&mut self.unsupported_placement) {
+            if roles.scheduler && crate::PersistedNodes::of(&self.config).schedulers == 0 {
+                self.errors.push(problem);
+            } else {
+                self.warnings.push(Problem { code: Code::IgnoredSetting, ..problem });
+            }
+        }
+
         let security = &self.config.security;
         let (scope, warnings) = self.encryption.scope(security);
         self.errors.extend(self.encryption.errors(security));
@@ -466,8 +480,9 @@ impl Layers {
 
     /// Derives the values of unset settings from related settings that are set.
     fn derive(&mut self) {
-        let Config { node, scheduler, storage, coprocessor: regions, raftstore, .. } =
-            &mut self.config;
+        let Config {
+            node, scheduler, storage, coprocessor: regions, raftstore, replication, ..
+        } = &mut self.config;
         let has_other_members = scheduler.initial_cluster.len() > 1 || !scheduler.join.is_empty();
         if has_other_members && !self.origins.contains_key("node.name") {
             // Discard the default name that was derived from the host name, because members on the
@@ -488,6 +503,16 @@ impl Layers {
             let why = "capped so that the store is not considered disconnected";
             let origin = Origin::Detected(why.to_owned());
             self.origins.insert("raftstore.pd-store-heartbeat-tick-interval", origin);
+        }
+
+        if !node.zones.is_empty() {
+            if mark_derived(&mut self.origins, "node.stores", "node.zones", "one for each of") {
+                node.stores = node.zones.len();
+            }
+            if mark_derived(&mut self.origins, "replication.location-labels", "node.zones", "from")
+            {
+                replication.location_labels = vec![crate::NodeSettings::ZONE_LABEL.to_owned()];
+            }
         }
 
         derive_region_limits(regions, &mut self.origins);

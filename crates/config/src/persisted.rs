@@ -135,7 +135,7 @@ impl Loaded {
             });
         }
         if stores > 1 {
-            set("node.stores", &|config| config.node.stores = stores);
+            set("node.stores", &|config| config.node.stores = stores.max(config.node.zones.len()));
         }
         if schedulers > 1 {
             set("node.schedulers", &|config| config.node.schedulers = schedulers);

@@ -102,6 +102,9 @@ pub(crate) fn errors(config: &Config, machine: &Machine, roles: Roles) -> Vec<Fi
         let message = format!("must be at least {MEMORY_LIMIT_MIN}, got {}", config.memory.limit);
         findings.push(Finding::invalid("memory.limit", message));
     }
+    if let Err(why) = config.node.check_zones() {
+        findings.push(Finding::invalid("node.zones", why));
+    }
     if let Err((setting, why)) = config.schedule.check() {
         findings.push(Finding::invalid(setting, why));
     }

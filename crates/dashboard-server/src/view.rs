@@ -336,6 +336,7 @@ fn nodes(facts: &Facts, snapshot: &ClusterSnapshot, health: &Health) -> model::N
             state: state.to_owned(),
             severity,
             labels: info.labels.clone().into_iter().collect(),
+            zone: snapshot.zone_of(info),
             version: binary.unwrap_or(&info.version).clone(),
             replicas: health.replicas,
             leaders: health.leaders,

@@ -171,6 +171,8 @@ pub struct Store {
     pub severity: Severity,
     /// The labels, as names and values.
     pub labels: Vec<(String, String)>,
+    /// The label by which stores are grouped, as `key=value`.
+    pub zone: Option<String>,
     /// The version of the binary.
     pub version: String,
     /// The number of replicas.

@@ -69,7 +69,12 @@ impl Source for Fixed {
     }
 
     async fn nodes(&self) -> Result<Nodes> {
-        let store = Store { address: text(), labels: vec![(text(), text())], ..Store::default() };
+        let store = Store {
+            address: text(),
+            labels: vec![(text(), text())],
+            zone: Some(text()),
+            ..Store::default()
+        };
         let scheduler = Scheduler { name: text(), ..Scheduler::default() };
         self.respond(Nodes { stores: vec![store], schedulers: vec![scheduler] })
     }

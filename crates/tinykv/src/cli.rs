@@ -28,6 +28,7 @@ mod ok_to_stop;
 mod operators;
 mod output;
 mod pd;
+mod placement;
 mod port_owner;
 mod probe;
 mod process;
@@ -176,6 +177,8 @@ enum Command {
     Stores(stores::StoresArgs),
     /// List regions with their key ranges, leaders and replicas.
     Regions(regions::RegionsArgs),
+    /// List, set or remove the placement of a prefix, a keyspace or the cluster.
+    Placement(placement::PlacementArgs),
     /// List, create or cancel region operators, such as leader transfers and splits.
     Operators(operators::OperatorsArgs),
     /// List, create, disable or archive keyspaces.
@@ -250,6 +253,7 @@ pub fn main() -> ExitCode {
         Command::OkToStop(args) => ok_to_stop::run(global, &args),
         Command::Stores(args) => stores::run(global, args),
         Command::Regions(args) => regions::run(global, args),
+        Command::Placement(args) => placement::run(global, args),
         Command::Operators(args) => operators::run(global, args),
         Command::Keyspaces(args) => keyspaces::run(global, args),
         Command::Gc(args) => gc::run(global, args),

@@ -70,7 +70,7 @@ impl Cluster {
         let nodes = spawn_start(&handle, config.clone(), api_source)
             .await
             .map_err(|error| StartError::new(Code::Bug, error.to_string()))??;
-        let topology = Arc::new(Topology::new(nodes, handle));
+        let topology = Arc::new(Topology::new(nodes, config.node.clone(), handle));
         Ok(Cluster { config: Box::new(config), topology, _runtime: runtime })
     }
 
@@ -119,6 +119,14 @@ impl Cluster {
     /// Returns the stores, in the order of [`Cluster::stores`].
     pub fn store_nodes(&self) -> Vec<Node> {
         self.topology.stores().collect()
+    }
+
+    /// Returns the stores in `zone`.
+    ///
+    /// # Errors
+    /// Returns an error if `zone` is not one of the [zones](ClusterBuilder::zones).
+    pub fn zone_stores(&self, zone: &str) -> Result<Vec<Node>> {
+        self.topology.zone_stores(zone)
     }
 
     /// Returns the scheduler members, in the order of [`Cluster::endpoints`].

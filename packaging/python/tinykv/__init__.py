@@ -15,7 +15,7 @@ import shutil
 import subprocess
 import sysconfig
 import tempfile
-from typing import Mapping
+from typing import Iterable, Mapping, Optional
 
 from ._commands import Commands, FaultError
 from ._faults import ClusterControl, Faults, Key, NodeInfo, Placement
@@ -68,11 +68,20 @@ class Cluster(ClusterControl):
     `settings`: by their full names, such as `{"storage.api": "v2"}`; `tinykv config sample` lists them.
     `timeout`: so many seconds may pass until it is ready.
     `schedulers`: the number of scheduler members. A new cluster has one by default.
+    `zones`: names that the stores get in turn. Each zone has one store by default.
 
     Only these arguments configure the cluster. It ignores `TINYKV_*` environment variables.
     """
 
-    def __init__(self, stores=None, data=None, settings=None, timeout=30.0, schedulers=None):
+    def __init__(
+        self,
+        stores=None,
+        data=None,
+        settings=None,
+        timeout=30.0,
+        schedulers=None,
+        zones: Optional[Iterable[str]] = None,
+    ):
         self._timeout = timeout
         self._command = [program(), "dev", "--faults", "-o", "json"]
         self._command += ["--memory"] if data is None else ["--data", os.fspath(data)]
@@ -80,6 +89,8 @@ class Cluster(ClusterControl):
             self._command += [option, "127.0.0.1:0"]
         self._command += [] if stores is None else ["--stores", str(stores)]
         self._command += [] if schedulers is None else ["--schedulers", str(schedulers)]
+        if zones:
+            self._command += ["--zones", zones if isinstance(zones, str) else ",".join(zones)]
         for name, value in (settings or {}).items():
             self._command += ["--config", f"{name}={_setting_text(name, value)}"]
         self._process = None

@@ -79,6 +79,10 @@ class Faults:
         """Crashes a running or paused node, like `kill -9`."""
         self._call("crash", node=node)
 
+    def crash_zone(self, zone: str) -> None:
+        """Crashes all stores in `zone`. `recover` restarts them."""
+        self._call("crash_zone", zone=zone)
+
     def restart(self, node: str) -> None:
         """Restarts a crashed node with its ID, addresses and data. Restart schedulers first."""
         self._call("restart", node=node)
@@ -174,6 +178,10 @@ class ClusterControl:
     def scheduler_nodes(self) -> list[str]:
         """The names of the scheduler members, in the order of `endpoints`."""
         return [node for node in self.nodes if node.startswith("scheduler-")]
+
+    def zone_stores(self, zone: str) -> list[str]:
+        """Returns the names of the stores in `zone`."""
+        return list(self._commands().call("zone_stores", _TIMEOUT_SECONDS, zone=zone))
 
     def node_info(self, node: str) -> NodeInfo:
         """Returns the ID, the address and the current state of `node`."""

@@ -29,6 +29,15 @@ pub(crate) async fn history(source: Cluster, params: Params) -> Json<NodeHistory
     Json(source.node_history(TimeRange::selected(&params).span_ms).await)
 }
 
+impl Page {
+    /// Groups the stores by zone. Stores without a zone come last.
+    fn zones(&self) -> Vec<Vec<&Store>> {
+        let mut stores: Vec<_> = self.nodes.stores.iter().collect();
+        stores.sort_by_key(|store| (store.zone.is_none(), store.zone.clone()));
+        stores.chunk_by(|left, right| left.zone == right.zone).map(<[_]>::to_vec).collect()
+    }
+}
+
 impl Store {
     /// Returns the percentage of the disk that is not free, whatever occupies it.
     fn disk_percent(&self) -> u64 {

@@ -22,11 +22,9 @@ pub struct MemberView {
 /// What a scheduler member knows about the regions.
 #[derive(Clone, Debug)]
 pub struct RegionsView {
-    /// All regions, in key order.
-    pub regions: Vec<Region>,
-    /// The number of voters that the scheduler gives each region. It is 1 if replica scheduling is
-    /// disabled, and at most the number of stores.
-    pub replicas: usize,
+    /// All regions in key order, each with the number of voters that the scheduler gives it. That
+    /// number is 1 if replica scheduling is disabled, and at most the number of stores.
+    pub regions: Vec<(Region, usize)>,
 }
 
 impl SchedulerNode {
@@ -51,13 +49,13 @@ impl SchedulerNode {
             let state = member.state();
             let stores = state.all_stores(StoreFilter::All)?.value;
             let stores = stores.iter().filter(|info| info.store.state == StoreState::Up).count();
-            let replicas = match state.schedule_config().replica_schedule_limit {
-                0 => 1,
-                _ => stores.min(state.cluster_config()?.value.max_peer_count as usize),
-            };
+            let limit =
+                if state.schedule_config().replica_schedule_limit == 0 { 1 } else { stores };
             let regions = state.scan_regions(&KeyRange::all(), 0)?.value;
-            let regions = regions.iter().map(|info| info.region.clone()).collect();
-            Ok(RegionsView { regions, replicas })
+            let regions = regions
+                .iter()
+                .map(|info| (info.region.clone(), state.desired_replicas(info).min(limit)));
+            Ok(RegionsView { regions: regions.collect() })
         })?
     }
 

@@ -66,6 +66,11 @@ impl PinNotice {
         Ok(PinNotice { is_deliberate: scope.has_mode(), ..PinNotice::new(client).await? })
     }
 
+    /// Like [`PinNotice::new`], for a command that pins only a mode that the user has chosen.
+    pub(super) async fn deliberate(client: &Client) -> Result<PinNotice, CliError> {
+        Ok(PinNotice { is_deliberate: true, ..PinNotice::new(client).await? })
+    }
+
     /// If the mode is newly pinned, prints the notice and returns the mode. A failed write can also
     /// pin the mode.
     pub(super) async fn check(&mut self, global: &Global, client: &Client) -> Option<KeyMode> {

@@ -48,8 +48,8 @@ pub(super) struct RegionsArgs {
     #[arg(long, value_name = "ID")]
     store: Option<u64>,
     /// Show only regions in this condition: miss-peer, extra-peer, down-peer, pending-peer,
-    /// learner-peer, empty-region or one-machine. A one-machine region would lose quorum if a
-    /// single machine failed.
+    /// learner-peer, empty-region, one-machine or misplaced. A one-machine region would lose quorum
+    /// if a single machine failed. A misplaced region is listed with the reason.
     #[arg(long, value_name = "CONDITION")]
     check: Option<String>,
     /// Show only hot regions, busiest first, with their read and write traffic per second.
@@ -109,7 +109,8 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
         if let Some(hot) = &hot {
             snapshot.regions.sort_by_key(|info| Reverse(total_load(&hot[&info.region.id.0])));
         }
-        Ok(show(&snapshot, hot.as_ref(), layout, global.output))
+        let misplaced = matching_ids.filter(|_| args.check.as_deref() == Some("misplaced"));
+        Ok(show(&snapshot, hot.as_ref(), misplaced.as_ref(), layout, global.output))
     })?;
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
@@ -128,10 +129,11 @@ async fn check(global: &Global, condition: &str) -> Result<RegionsById, CliError
     Ok(regions.filter_map(|region| Some((region["id"].as_u64()?, region.clone()))).collect())
 }
 
-/// Formats the regions. If `traffic` is given, it must contain all of them.
+/// Formats the regions. If `traffic` or `misplaced` is given, it must contain all of them.
 fn show(
     snapshot: &ClusterSnapshot,
     traffic: Option<&RegionsById>,
+    misplaced: Option<&RegionsById>,
     layout: KeyLayout,
     format: Format,
 ) -> String {
@@ -140,6 +142,9 @@ fn show(
         let ids: Vec<String> =
             info.region.peers.iter().map(|peer| peer.store_id.to_string()).collect();
         ids.join(",")
+    };
+    let reason = |info: &RegionInfo| {
+        misplaced.map(|all| all[&info.region.id.0]["reason"].as_str().unwrap_or_default())
     };
     let row = |info: &RegionInfo| {
         let state =
@@ -159,6 +164,7 @@ fn show(
             row.push(queries.to_string());
             row.push(if is_table { output::bytes(bytes) } else { bytes.to_string() });
         }
+        row.extend(reason(info).map(|reason| escape(reason.as_bytes())));
         row
     };
 
@@ -168,6 +174,7 @@ fn show(
             object
                 .extend(RATES.map(|rate| (rate.to_owned(), all[&info.region.id.0][rate].clone())));
         }
+        object.extend(reason(info).map(|reason| ("reason".to_owned(), reason.into())));
         format!("{}\n", Value::Object(object))
     };
 
@@ -188,6 +195,7 @@ fn show(
                 let rates = ["READS/S", "READ BYTES/S", "WRITES/S", "WRITTEN BYTES/S"];
                 columns.extend(rates.map(|name| (name, Align::Right)));
             }
+            columns.extend(misplaced.map(|_| ("REASON", Align::Left)));
             table(&columns, snapshot.regions.iter().map(row))
         }
     }

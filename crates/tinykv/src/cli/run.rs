@@ -32,6 +32,10 @@ pub(super) struct DevArgs {
     /// Number of stores [default: as many as the data directory holds, or 1 for a new cluster].
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     stores: Option<u16>,
+    /// Zones to assign to the stores in turn, such as a,b,c. Starts one store per zone by default.
+    /// With --faults, the line {"op":"crash_zone","zone":"a"} crashes a zone.
+    #[arg(long, value_name = "NAME,...")]
+    zones: Option<String>,
     /// Number of scheduler members. The members listen on consecutive ports [default: as many as
     /// the data directory holds, or 1 for a new cluster].
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
@@ -165,6 +169,7 @@ fn dev_flags(args: &DevArgs) -> Vec<Flag> {
     if let Some(stores) = args.stores {
         flags.push(Flag::new("--stores", "node.stores", stores.to_string()));
     }
+    push(&mut flags, "--zones", "node.zones", args.zones.as_ref());
     if let Some(schedulers) = args.schedulers {
         flags.push(Flag::new("--schedulers", "node.schedulers", schedulers.to_string()));
     }

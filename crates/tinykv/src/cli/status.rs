@@ -7,7 +7,10 @@
 //!
 //! The `health` crate collects and evaluates the data. This file only formats the result.
 
-use std::io::{self, Write as _};
+use std::{
+    collections::BTreeMap,
+    io::{self, Write as _},
+};
 
 use clap::Args;
 use client::{Client, MemberInfo, StoreInfo, StoreStats};
@@ -118,6 +121,11 @@ struct Store {
     /// The names of the store's faults, such as `disk_slow`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     faults: Vec<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    labels: BTreeMap<String, String>,
+    /// The label by which the table groups stores, as `key=value`.
+    #[serde(skip)]
+    zone: Option<String>,
 }
 
 impl Store {
@@ -141,6 +149,8 @@ impl Store {
             memory_total: stats.memory_total,
             last_heartbeat_ms: info.last_heartbeat_ms,
             faults: snapshot.faults.of(info.id).to_vec(),
+            labels: info.labels.clone(),
+            zone: snapshot.zone_of(info),
         }
     }
 }
@@ -278,6 +288,10 @@ impl Status {
         if has_memory {
             columns.insert(6, ("MEM", Align::Left));
         }
+        let has_labels = self.stores.iter().any(|store| !store.labels.is_empty());
+        if has_labels {
+            columns.push(("LABELS", Align::Left));
+        }
 
         let row = |store: &Store| {
             let mut row = vec![
@@ -303,9 +317,18 @@ impl Status {
                 };
                 row.insert(6, percent);
             }
+            if has_labels {
+                let labels = store.labels.iter().map(|(key, value)| format!("{key}={value}"));
+                let mut labels: Vec<_> = labels.collect();
+                labels.sort_by_key(|label| Some(label) != store.zone.as_ref());
+                row.push(output::escape(labels.join(",").as_bytes()));
+            }
             row
         };
-        table(&columns, self.stores.iter().map(row))
+
+        let mut stores: Vec<_> = self.stores.iter().collect();
+        stores.sort_by_key(|store| (store.zone.is_none(), store.zone.clone()));
+        table(&columns, stores.into_iter().map(row))
     }
 
     /// Formats one tab-separated line per store, with sizes in bytes.

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use server::{
     Config,
-    config::{ApiModeSource, EngineKind, PersistedNodes},
+    config::{ApiModeSource, EngineKind, NodeSettings, PersistedNodes},
 };
-use types::ApiMode;
+use types::{ApiMode, Code};
 
 use super::Cluster;
-use crate::Result;
+use crate::{Error, Result};
 
 /// Configures and starts a [`Cluster`]. Created by [`Cluster::builder`]. By default, all servers
 /// listen on ephemeral ports.
@@ -31,6 +31,13 @@ impl ClusterBuilder {
     /// that port, and the other stores use the following ports.
     pub fn stores(mut self, stores: usize) -> ClusterBuilder {
         self.config.node.stores = stores;
+        self
+    }
+
+    /// Assigns `zones` to the stores in turn, and spreads replicas over them. If the number of
+    /// stores is left at 1, each zone gets one store. Scheduler members belong to no zone.
+    pub fn zones(mut self, zones: impl IntoIterator<Item = impl Into<String>>) -> ClusterBuilder {
+        self.config.node.zones = zones.into_iter().map(Into::into).collect();
         self
     }
 
@@ -89,10 +96,17 @@ impl ClusterBuilder {
         let persisted = PersistedNodes::of(&self.config);
         let node = &mut self.config.node;
         if node.stores == 1 {
-            node.stores = persisted.stores.max(1);
+            node.stores = persisted.stores.max(node.zones.len()).max(1);
         }
         if node.schedulers == 1 {
             node.schedulers = persisted.schedulers.max(1);
+        }
+
+        node.check_zones()
+            .map_err(|why| Error::new(Code::InvalidSetting, format!("node.zones {why}")))?;
+        let location_labels = &mut self.config.replication.location_labels;
+        if !node.zones.is_empty() && location_labels.is_empty() {
+            location_labels.push(NodeSettings::ZONE_LABEL.to_owned());
         }
 
         Ok(Cluster::start(self.config, ApiModeSource::Setting).await?)

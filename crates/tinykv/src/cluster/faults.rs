@@ -69,6 +69,21 @@ impl Faults {
         .await
     }
 
+    /// Crashes the stores of a [zone](crate::ClusterBuilder::zones) that have not crashed yet.
+    /// [`Faults::recover`] restarts them.
+    pub async fn crash_zone(&self, zone: &str) -> Result<()> {
+        let stores = self.topology.zone_stores(zone)?;
+        self.run(move |faults| async move {
+            for store in stores {
+                if !faults.topology.is_in(store, State::Crashed) {
+                    faults.crash(store).await?;
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// Restarts a crashed node with its ID, its addresses and its data, even if the cluster is in
     /// memory. Returns when the node accepts requests. The node may still be catching up.
     ///
@@ -302,7 +317,7 @@ impl Faults {
     }
 
     /// Waits until the scheduler group has formed and every region is fully replicated. A region is
-    /// fully replicated if it has `replication.max-replicas` voters, or one on each store, and each
+    /// fully replicated if it has the voters of its placement, or one on each store, and each
     /// voter has applied all writes that were acknowledged before the call.
     pub async fn wait_for_replication(&self) -> Result<()> {
         self.run(|faults| async move {

@@ -253,9 +253,9 @@ impl Topology {
             return Err("the scheduler knows no region yet".to_owned());
         }
 
-        for region in &view.regions {
+        for (region, replicas) in &view.regions {
             if !replicated.contains(&region.id) {
-                self.check_region(region, view.replicas).await?;
+                self.check_region(region, *replicas).await?;
                 replicated.insert(region.id);
             }
         }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use server::isolated::{IsolatedCluster, IsolatedNode, State};
+use server::{
+    config::NodeSettings,
+    isolated::{IsolatedCluster, IsolatedNode, State},
+};
 use tokio::runtime::Handle;
 use types::{Code, StoreId, sync::Mutex};
 
@@ -13,6 +16,7 @@ use crate::{Error, Result};
 #[derive(Debug)]
 pub(super) struct Topology {
     pub(super) cluster: IsolatedCluster,
+    settings: NodeSettings,
     /// The control runtime, which stops when the cluster is dropped.
     pub(super) runtime: Handle,
     /// Whether a call has already waited for the new cluster to replicate its regions.
@@ -22,8 +26,12 @@ pub(super) struct Topology {
 }
 
 impl Topology {
-    pub(super) fn new(cluster: IsolatedCluster, runtime: Handle) -> Topology {
-        Topology { cluster, runtime, has_formed: false.into(), cuts: Mutex::default() }
+    pub(super) fn new(
+        cluster: IsolatedCluster,
+        settings: NodeSettings,
+        runtime: Handle,
+    ) -> Topology {
+        Topology { cluster, settings, runtime, has_formed: false.into(), cuts: Mutex::default() }
     }
 
     pub(super) fn schedulers(&self) -> impl Iterator<Item = Node> + use<> {
@@ -36,6 +44,16 @@ impl Topology {
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = Node> + use<> {
         self.schedulers().chain(self.stores())
+    }
+
+    pub(super) fn zone_stores(&self, zone: &str) -> Result<Vec<Node>> {
+        let zones = &self.settings.zones;
+        if !zones.iter().any(|name| name == zone) {
+            let message = format!("unknown zone {zone:?}: the cluster has the zones {zones:?}");
+            return Err(Error::new(Code::InvalidRequest, message));
+        }
+        let is_in_zone = |nth: &usize| self.settings.zone_of(*nth).is_some_and(|name| name == zone);
+        Ok((0..self.settings.stores).filter(is_in_zone).map(|nth| Node::Store(nth + 1)).collect())
     }
 
     /// Returns the handle of `node`, or an error if the cluster has no such node.

@@ -6,6 +6,7 @@ mod encryption;
 mod machines;
 mod migration;
 mod page;
+mod placement;
 mod point_in_time;
 mod regions;
 mod schedulers;
@@ -59,7 +60,7 @@ const PROCEDURES: [&[(&str, Procedure)]; 6] = [
         ("Add and remove schedulers", schedulers::several_schedulers),
     ],
     &[
-        ("Store addresses and failure domains", machines::store_address_and_labels),
+        ("Failure domains", machines::store_address_and_labels),
         ("Perform a rolling upgrade", machines::upgrade),
         ("Back up and restore a cluster", machines::backups),
         ("Export and import a file", machines::export_and_import),
@@ -76,6 +77,8 @@ const PROCEDURES: [&[(&str, Procedure)]; 6] = [
         ("Copy a cluster", migration::copy_cluster),
         ("Copy a keyspace or a prefix", migration::copy_part),
         ("Copy from a cluster with TLS", migration::copy_with_tls),
+        ("Recipes", placement::recipes),
+        ("Try the loss of a zone", placement::lose_a_zone),
     ],
 ];
 

@@ -29,6 +29,7 @@ const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 enum Command {
     Crash { node: String },
+    CrashZone { zone: String },
     Restart { node: String },
     Pause { node: String },
     Resume { node: String },
@@ -44,6 +45,7 @@ enum Command {
     WaitForReplication {},
     Nodes {},
     NodeInfo { node: String },
+    ZoneStores { zone: String },
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -144,6 +146,7 @@ async fn execute(cluster: &Cluster, command: Command, timeout: Option<Duration>)
 
     match command {
         Command::Crash { node } => faults.crash(node.parse()?).await?,
+        Command::CrashZone { zone } => faults.crash_zone(&zone).await?,
         Command::Restart { node } => faults.restart(node.parse()?).await?,
         Command::Pause { node } => faults.pause(node.parse()?).await?,
         Command::Resume { node } => faults.resume(node.parse()?).await?,
@@ -173,6 +176,7 @@ async fn execute(cluster: &Cluster, command: Command, timeout: Option<Duration>)
             return Ok(faults.scheduler_leader().await?.to_string().into());
         }
         Command::Nodes {} => return Ok(names(&cluster.nodes())),
+        Command::ZoneStores { zone } => return Ok(names(&cluster.zone_stores(&zone)?)),
         Command::NodeInfo { node } => {
             let info = cluster.node_info(node.parse()?)?;
             let state = info.state.to_string();

@@ -264,7 +264,7 @@ pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
 pub(super) fn store_address_and_labels(section: &Section, site: &mut Site) {
     site.start_scheduler();
     site.start("store-2", section.command("tinykv start"));
-    site.ok(section.command("curl"));
+    site.ok(section.command("tinykv config set"));
     let labels = site.api("stores")["stores"][0]["store"]["labels"].to_string();
     assert!(labels.contains("\"zone\"") && labels.contains("\"host\""), "{labels}");
     assert_eq!(site.api("config/replicate")["location-labels"], "zone,host");
