@@ -16,6 +16,7 @@ mod members;
 mod ok_to_stop;
 mod operators;
 mod placement_rules;
+mod placement_state;
 mod region_queries;
 mod regions;
 mod resolved;
@@ -66,7 +67,9 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/regions", get(boxed(regions::all)))
         .route("/regions/count", get(boxed(regions::count)))
         .route("/regions/key", get(boxed(regions::from_key)))
-        .route("/regions/replicated", get(boxed(regions::replicated)))
+        .route("/regions/replicated", get(boxed(placement_state::replicated)))
+        .route("/regions/placement", get(boxed(placement_state::progress)))
+        .route("/regions/check/misplaced", get(boxed(placement_state::misplaced)))
         .route("/regions/store/{id}", get(boxed(regions::by_store)))
         .route("/regions/check/{what}", get(boxed(regions::by_check)))
         .route("/region/id/{id}", get(boxed(regions::by_id)))

@@ -1,4 +1,4 @@
-//! The cluster's live settings. Every route that changes a setting ends in [`Settings::change`].
+//! The cluster's live settings. Every route that changes a setting uses [`Settings`].
 //!
 //! The overrides are part of the replicated state, from which each member applies them. Stores poll
 //! the leader for the overrides, and report the values with which they run.
@@ -96,6 +96,21 @@ impl Settings {
             log_changes(&old, &new);
             self.refresh();
         }))
+    }
+
+    /// Validates `changes` under the scheduler's lock, and returns the resulting overrides.
+    pub(crate) fn check(&self, scheduler: &Scheduler, changes: &Changes) -> Result<Overrides> {
+        let changed = self.read(scheduler).changed(self.config.base(), changes);
+        changed.map_err(|error| Error::invalid(error.message))
+    }
+
+    /// Like [`Settings::change`], but as part of a larger change. The caller waits for the commit.
+    pub(crate) fn apply(&self, scheduler: &mut Scheduler, changes: &Changes) -> Result<()> {
+        let old = self.read(scheduler);
+        let new = self.check(scheduler, changes)?;
+        self.write(scheduler, &old, &new)?;
+        log_changes(&old, &new);
+        Ok(())
     }
 
     /// Records a store's poll and its report, and returns the overrides.

@@ -114,6 +114,7 @@ pub(super) async fn schedulers(
 
 /// Explains why `change` does not fit `region`, for the mistakes that users commonly make.
 fn mismatch(region: &Region, change: &Change) -> Option<String> {
+    let is_joint = |role| !matches!(role, PeerRole::Voter | PeerRole::Learner);
     match change {
         Change::Split { keys } if keys.contains(&region.range.start) => {
             Some("the region already starts at one of the split keys".to_owned())
@@ -122,7 +123,9 @@ fn mismatch(region: &Region, change: &Change) -> Option<String> {
             let outside = keys.iter().find(|key| !region.range.contains(key))?;
             Some(format!("the split key {} is in another region", types::key::display(outside)))
         }
-        Change::Add { store } | Change::Replace { to: store, .. }
+        Change::Add { store }
+        | Change::AddLearner { store }
+        | Change::Replace { to: store, .. }
             if region.peer_on(*store).is_some() =>
         {
             Some(format!("store {store} already has a replica"))
@@ -134,10 +137,12 @@ fn mismatch(region: &Region, change: &Change) -> Option<String> {
         {
             Some(format!("store {store} has no replica"))
         }
-        Change::Relocate { .. } if region.peers.iter().any(|peer| peer.role != PeerRole::Voter) => {
+        Change::Relocate { .. } if region.peers.iter().any(|peer| is_joint(peer.role)) => {
             Some("a conf change is in progress".to_owned())
         }
-        Change::Relocate { stores, .. } if stores.len() != region.peers.len() => {
+        Change::Relocate { stores, learners, .. }
+            if stores.len() + learners.len() != region.peers.len() =>
+        {
             Some(format!("expected one store per replica, {} in total", region.peers.len()))
         }
         _ => None,
@@ -163,11 +168,12 @@ fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), Api
     let change = match name.ok_or_else(|| ApiError::bad_request("missing operator name"))? {
         "transfer-leader" => Change::TransferLeader { to: store("to_store_id")? },
         "add-peer" => Change::Add { store: store("store_id")? },
+        "add-learner" => Change::AddLearner { store: store("store_id")? },
         "remove-peer" => Change::Remove { store: store("store_id")? },
         "transfer-peer" => {
             Change::Replace { from: store("from_store_id")?, to: store("to_store_id")? }
         }
-        "transfer-region" => Change::Relocate { stores: target_stores(request)?, leader: None },
+        "transfer-region" => relocation(request)?,
         "split-region" => Change::Split { keys: split_keys(request)? },
         "merge-region" => {
             let source = RegionId(number("source_region_id")?);
@@ -176,7 +182,8 @@ fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), Api
         other => {
             let message = format!(
                 "unsupported operator {other}: expected transfer-leader, transfer-peer, add-peer, \
-                 remove-peer, transfer-region, split-region, merge-region or scatter-region"
+                 add-learner, remove-peer, transfer-region, split-region, merge-region or \
+                 scatter-region"
             );
             return Err(ApiError::bad_request(message));
         }
@@ -189,21 +196,27 @@ fn number(request: &Map<String, Value>, name: &str) -> Result<u64, ApiError> {
     value.ok_or_else(|| ApiError::bad_request(format!("missing {name}")))
 }
 
-/// Parses the distinct stores of a `transfer-region` request.
-fn target_stores(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiError> {
+/// Parses a `transfer-region` request. Without `peer_roles`, every store gets a voter.
+fn relocation(request: &Map<String, Value>) -> Result<Change, ApiError> {
     let list = |name: &str| request.get(name).and_then(Value::as_array);
-    if list("peer_roles").is_some_and(|roles| roles.iter().any(|role| role != "voter")) {
+    let ids: Option<Vec<u64>> =
+        list("to_store_ids").and_then(|ids| ids.iter().map(Value::as_u64).collect());
+    let ids = ids.ok_or_else(|| ApiError::bad_request("missing to_store_ids"))?;
+
+    let roles = list("peer_roles").map(Vec::as_slice).unwrap_or_default();
+    if roles.iter().any(|role| role != "voter" && role != "learner") {
         return Err(ApiError::bad_request(
-            "peer_roles supports only voter: choose the leader afterwards with transfer-leader",
+            "peer_roles supports only voter and learner: choose the leader afterwards with \
+             transfer-leader",
         ));
     }
 
-    let ids: Option<Vec<u64>> =
-        list("to_store_ids").and_then(|ids| ids.iter().map(Value::as_u64).collect());
-    let mut ids = ids.ok_or_else(|| ApiError::bad_request("missing to_store_ids"))?;
-    ids.sort_unstable();
-    ids.dedup();
-    Ok(ids.into_iter().map(StoreId).collect())
+    let is_learner = |id: &StoreId| {
+        ids.iter().zip(roles).any(|(listed, role)| *listed == id.0 && role == "learner")
+    };
+    let distinct: BTreeSet<StoreId> = ids.iter().copied().map(StoreId).collect();
+    let (learners, stores) = distinct.into_iter().partition(is_learner);
+    Ok(Change::Relocate { stores, learners, leader: None })
 }
 
 /// Parses the split keys of a `split-region` request. Each key is a hex string, and is already in
@@ -273,8 +286,15 @@ mod tests {
                 Change::Split { keys: Vec::new() },
             ),
             (
-                json!({ "name": "transfer-region", "region_id": 2, "to_store_ids": [4, 1, 4] }),
-                Change::Relocate { stores: vec![store(1), store(4)], leader: None },
+                json!({
+                    "name": "transfer-region", "region_id": 2, "to_store_ids": [4, 3, 1, 4],
+                    "peer_roles": ["voter", "learner", "voter", "voter"],
+                }),
+                Change::Relocate {
+                    stores: vec![store(1), store(4)],
+                    learners: vec![store(3)],
+                    leader: None,
+                },
             ),
             (
                 json!({ "name": "merge-region", "source_region_id": 2, "target_region_id": 5 }),
@@ -294,7 +314,7 @@ mod tests {
             (json!({ "name": "add-peer", "store_id": 4 }), "missing region_id"),
             (json!({ "name": "add-peer", "region_id": 2 }), "missing store_id"),
             (json!({ "name": "merge-region", "source_region_id": 2 }), "missing target_region_id"),
-            (json!({ "name": "add-learner", "region_id": 2 }), "unsupported operator add-learner"),
+            (json!({ "name": "add-witness", "region_id": 2 }), "unsupported operator add-witness"),
             (json!({ "name": "split-region", "region_id": 2, "policy": "usekey" }), "missing keys"),
             (
                 json!({ "name": "split-region", "region_id": 2, "policy": "usekey", "keys": ["x"] }),

@@ -1,35 +1,41 @@
 //! HTTP handlers for PD's placement rules, rule groups and bundles (a group with its rules).
 //!
-//! A rule can only set the number of voters in a key range. A rule that asks for more, such as a
-//! label constraint, is rejected. The replication settings appear as the rule `pd/default`, which
-//! these routes cannot change.
+//! The count, location labels and isolation level of the rule `pd/default` are the replication
+//! settings. Rules for witnesses and for TiFlash are rejected.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
-    Json, Router,
-    extract::{Path, Query, State},
+    Extension, Json, Router,
+    extract::{DefaultBodyLimit, Path, Query, State},
     http::StatusCode,
     routing::{get, post},
 };
+use config::Changes;
 use health::api::ReplicaCount;
-use scheduler::{DEFAULT_RULE_GROUP, PlacementRule, Response, RuleBundle, RuleGroup, Scheduler};
+use scheduler::{
+    DEFAULT_RULE, DEFAULT_RULE_GROUP, LabelConstraint, LabelOp, PlacementRule, Response,
+    RuleBundle, RuleGroup, RuleRole, Scheduler, Selector, StoreCheck,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use types::{KeyRange, hex};
+use types::{KeyMode, KeyRange, RegionId, hex};
 
 use super::{
     ApiError, ApiResult, boxed, call_core, parse_body, regions::from_hex, respond, success,
 };
-use crate::service::pd::PdService;
+use crate::{service::pd::PdService, settings::Settings};
 
-const DEFAULT_RULE: &str = "default";
+/// A restore sends all rules in one request. That is up to 32,768 rules of about 500 bytes.
+const BODY_BYTES_MAX: usize = 16 << 20;
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
         .route("/config/rules", get(boxed(all_rules)).post(boxed(set_rules)))
         .route("/config/rules/batch", post(boxed(change_rules)))
         .route("/config/rules/group/{group}", get(boxed(rules_of_group)))
+        .route("/config/rules/region/{id}", get(boxed(rules_of_region)))
+        .route("/config/rules/key/{key}", get(boxed(rules_of_key)))
         .route("/config/rules/replicas", get(boxed(replica_counts)))
         .route("/config/rule", post(boxed(set_rule)))
         .route("/config/rule/{group}/{id}", get(boxed(rule)).delete(boxed(remove_rule)))
@@ -41,6 +47,23 @@ pub(super) fn router() -> Router<PdService> {
             "/config/placement-rule/{group}",
             get(boxed(bundle)).post(boxed(set_bundle)).delete(boxed(clear_bundle)),
         )
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+}
+
+type Bundles = BTreeMap<String, RuleBundle>;
+
+/// The arguments of every handler that changes rules.
+type Context = (State<PdService>, Extension<Settings>, Query<Parameters>);
+
+/// The query parameters of a change. PD has only `partial` and `regexp`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Parameters {
+    check: Option<String>,
+    dry_run: bool,
+    key_mode: Option<String>,
+    partial: Option<String>,
+    regexp: Option<String>,
 }
 
 /// A rule, or an operation in a batch.
@@ -68,6 +91,7 @@ struct Rule {
 struct Constraint {
     key: String,
     op: String,
+    values: Option<Vec<String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -108,6 +132,27 @@ async fn rule(State(pd): State<PdService>, Path((group, id)): Path<(String, Stri
     rules.into_iter().find(|rule| rule["id"] == id).map(Json).ok_or_else(missing)
 }
 
+async fn rules_of_region(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
+    let found = call_core(&pd, |scheduler, _| scheduler.get_region_by_id(RegionId(id))).await?;
+    let missing = || ApiError(StatusCode::NOT_FOUND, format!("region {id} not found"));
+    effective_rules(&pd, &found.ok_or_else(missing)?.region.range.start).await
+}
+
+async fn rules_of_key(State(pd): State<PdService>, Path(key): Path<String>) -> ApiResult {
+    effective_rules(&pd, &from_hex(&key)?).await
+}
+
+/// Lists the rules that cover `key` and are not overridden.
+async fn effective_rules(pd: &PdService, key: &[u8]) -> ApiResult {
+    let rules = call_core(pd, |scheduler, _| {
+        let Response { value: listing, after } = Listing::new(scheduler, Bundles::new())?;
+        let rules = scheduler.rules_at(key);
+        let value = rules.iter().map(|(group, rule)| listing.rule_json(group, rule)).collect();
+        Ok(Response { value, after })
+    });
+    rules.await.map(Json)
+}
+
 /// Lists the keys at which the rules change the number of replicas. PD has no such route.
 async fn replica_counts(State(pd): State<PdService>) -> ApiResult {
     let read = call_core(&pd, |scheduler, _| {
@@ -123,32 +168,31 @@ async fn replica_counts(State(pd): State<PdService>) -> ApiResult {
     respond(&segments.collect::<Vec<_>>())
 }
 
-async fn set_rule(State(pd): State<PdService>, body: String) -> ApiResult {
-    edit_rules(&pd, vec![parse_body::<Rule>(&body)?.into_put()?]).await?;
+async fn set_rule(context: Context, body: String) -> ApiResult {
+    edit_rules(context, vec![parse_body::<Rule>(&body)?.into_put()?]).await?;
     success("Update rule successfully.")
 }
 
-async fn set_rules(State(pd): State<PdService>, body: String) -> ApiResult {
+async fn set_rules(context: Context, body: String) -> ApiResult {
     let edits = parse_list(&body)?.into_iter().map(Rule::into_put);
-    edit_rules(&pd, edits.collect::<Result<_, _>>()?).await?;
+    edit_rules(context, edits.collect::<Result<_, _>>()?).await?;
     success("Update rules successfully.")
 }
 
-async fn change_rules(State(pd): State<PdService>, body: String) -> ApiResult {
+async fn change_rules(context: Context, body: String) -> ApiResult {
     let edits = parse_list(&body)?.into_iter().map(|rule: Rule| match rule.action.as_str() {
         "add" => rule.into_put(),
-        "del" => removal(rule.group_id, rule.id, rule.delete_by_id_prefix),
+        "del" => {
+            Ok((rule.group_id, Edit::Remove { id: rule.id, is_prefix: rule.delete_by_id_prefix }))
+        }
         action => Err(ApiError::bad_request(format!("unknown rule action {action:?}"))),
     });
-    edit_rules(&pd, edits.collect::<Result<_, _>>()?).await?;
+    edit_rules(context, edits.collect::<Result<_, _>>()?).await?;
     success("Batch operations successfully.")
 }
 
-async fn remove_rule(
-    State(pd): State<PdService>,
-    Path((group, id)): Path<(String, String)>,
-) -> ApiResult {
-    edit_rules(&pd, vec![removal(group, id, false)?]).await?;
+async fn remove_rule(context: Context, Path((group, id)): Path<(String, String)>) -> ApiResult {
+    edit_rules(context, vec![(group, Edit::Remove { id, is_prefix: false })]).await?;
     success("Delete rule successfully.")
 }
 
@@ -163,14 +207,14 @@ async fn group(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResult
     Ok(Json(Listing::read(&pd, Some(&id)).await?.group_json(&id)))
 }
 
-async fn set_group(State(pd): State<PdService>, body: String) -> ApiResult {
+async fn set_group(context: Context, body: String) -> ApiResult {
     let Group { id, index, r#override: overrides } = parse_body(&body)?;
-    put_group(&pd, id, RuleGroup { index, overrides }).await?;
+    put_group(context, id, RuleGroup { index, overrides }).await?;
     success("Update rule group successfully.")
 }
 
-async fn reset_group(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResult {
-    put_group(&pd, id, RuleGroup::default()).await?;
+async fn reset_group(context: Context, Path(id): Path<String>) -> ApiResult {
+    put_group(context, id, RuleGroup::default()).await?;
     success("Delete rule group successfully.")
 }
 
@@ -183,54 +227,58 @@ async fn bundle(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResul
     Ok(Json(Listing::read(&pd, Some(&id)).await?.bundle_json(&id)))
 }
 
-/// Replaces the given bundles. Without the parameter `partial`, PD also removes all other bundles.
-async fn set_bundles(
-    State(pd): State<PdService>,
-    Query(parameters): Query<BTreeMap<String, String>>,
-    body: String,
-) -> ApiResult {
-    if parameters.get("partial").is_none_or(|partial| partial == "false") {
-        return Err(default_rule_is_fixed());
-    }
-    put_bundles(&pd, parse_list(&body)?).await?;
+/// Replaces the given bundles. As in PD, all other bundles are removed unless the parameter
+/// `partial` is present, with any value.
+async fn set_bundles(context: Context, body: String) -> ApiResult {
+    let (_, _, parameters) = &context;
+    let is_partial = parameters.partial.is_some();
+    let requested = parse_list(&body)?.into_iter().map(Bundle::convert);
+    let mut bundles: Bundles = requested.collect::<Result<_, _>>()?;
+
+    let put = update(context, |scheduler| {
+        if !is_partial {
+            let stored = scheduler.rule_bundles().value.keys().cloned();
+            for id in stored.chain([DEFAULT_RULE_GROUP.to_owned()]) {
+                bundles.entry(id).or_default();
+            }
+        }
+        bundles
+    });
+    put.await?;
     success("Update rules and groups successfully.")
 }
 
-async fn set_bundle(
-    State(pd): State<PdService>,
-    Path(group_id): Path<String>,
-    body: String,
-) -> ApiResult {
-    put_bundles(&pd, vec![Bundle { group_id, ..parse_body(&body)? }]).await?;
+async fn set_bundle(context: Context, Path(group_id): Path<String>, body: String) -> ApiResult {
+    let bundle = Bundle { group_id, ..parse_body(&body)? }.convert()?;
+    update(context, |_| [bundle].into()).await?;
     success("Update group and rules successfully.")
 }
 
-async fn clear_bundle(State(pd): State<PdService>, Path(group_id): Path<String>) -> ApiResult {
-    put_bundles(&pd, vec![Bundle { group_id, ..Bundle::default() }]).await?;
+async fn clear_bundle(context: Context, Path(id): Path<String>) -> ApiResult {
+    let (_, _, parameters) = &context;
+    if parameters.regexp.is_some() {
+        return Err(ApiError::bad_request("regexp is not supported: delete each group by its ID"));
+    }
+    update(context, |_| [(id, RuleBundle::default())].into()).await?;
     success("Delete group and rules successfully.")
 }
 
-async fn put_bundles(pd: &PdService, requested: Vec<Bundle>) -> Result<(), ApiError> {
-    let bundles = requested.into_iter().map(Bundle::convert).collect::<Result<_, _>>()?;
-    call_core(pd, move |scheduler, _| scheduler.put_rule_bundles(bundles)).await
-}
-
-async fn put_group(pd: &PdService, id: String, group: RuleGroup) -> Result<(), ApiError> {
-    let put = call_core(pd, move |scheduler, _| {
-        let bundle = RuleBundle { group, ..stored_bundle(scheduler, &id) };
-        scheduler.put_rule_bundles([(id, bundle)].into())
+async fn put_group(context: Context, id: String, group: RuleGroup) -> Result<(), ApiError> {
+    let put = update(context, |scheduler| {
+        let bundle = RuleBundle { group, ..scheduler.rule_bundle(&id) };
+        [(id, bundle)].into()
     });
     put.await
 }
 
 /// Atomically applies edits, each with its group ID, in order.
-async fn edit_rules(pd: &PdService, edits: Vec<(String, Edit)>) -> Result<(), ApiError> {
-    let put = call_core(pd, move |scheduler, _| {
+async fn edit_rules(context: Context, edits: Vec<(String, Edit)>) -> Result<(), ApiError> {
+    let put = update(context, |scheduler| {
         let mut edited: BTreeMap<String, BTreeMap<String, PlacementRule>> = BTreeMap::new();
         for (group, edit) in edits {
             let rules = edited.entry(group).or_insert_with_key(|group| {
                 let mut by_id = BTreeMap::new();
-                let stored = stored_bundle(scheduler, group).rules;
+                let stored = scheduler.rule_bundle(group).rules;
                 by_id.extend(stored.iter().map(|rule| (rule.id.clone(), rule.clone())));
                 by_id
             });
@@ -239,10 +287,10 @@ async fn edit_rules(pd: &PdService, edits: Vec<(String, Edit)>) -> Result<(), Ap
 
         let mut bundles = BTreeMap::new();
         for (id, rules) in edited {
-            let group = stored_bundle(scheduler, &id).group;
+            let group = scheduler.rule_bundle(&id).group;
             bundles.insert(id, RuleBundle { group, rules: rules.into_values().collect() });
         }
-        scheduler.put_rule_bundles(bundles)
+        bundles
     });
     put.await
 }
@@ -266,23 +314,78 @@ fn apply_edit(rules: &mut BTreeMap<String, PlacementRule>, edit: Edit) {
     }
 }
 
-fn stored_bundle(scheduler: &Scheduler, id: &str) -> RuleBundle {
-    scheduler.rule_bundles().value.get(id).cloned().unwrap_or_default()
+/// Stores the bundles that `build` returns, and the replication settings in `pd/default`. Changes
+/// nothing if either is rejected.
+async fn update(
+    (State(pd), Extension(settings), Query(parameters)): Context,
+    build: impl FnOnce(&Scheduler) -> Bundles + Send,
+) -> Result<(), ApiError> {
+    let check = match parameters.check.as_deref() {
+        None | Some("any-match") => StoreCheck::AnyMatch,
+        Some("satisfiable") => StoreCheck::Satisfiable,
+        Some("skip") => StoreCheck::Skip,
+        Some(other) => {
+            return Err(ApiError::bad_request(format!(
+                "unknown check {other:?}: expected any-match, satisfiable or skip"
+            )));
+        }
+    };
+
+    let put = call_core(&pd, |scheduler, _| {
+        let mut bundles = build(scheduler);
+        let changes = take_settings(scheduler, &mut bundles);
+        if let Some(changes) = &changes {
+            settings.check(scheduler, changes)?;
+        }
+        if parameters.dry_run {
+            scheduler.check_rule_bundles(bundles, check)?;
+            return Ok(Response { value: (), after: scheduler.rule_bundles().after });
+        }
+
+        if let Some(mode) = &parameters.key_mode {
+            scheduler.check_rule_bundles(bundles.clone(), check)?;
+            pin_key_mode(scheduler, mode)?;
+        }
+        let Response { after, .. } = scheduler.put_checked_rule_bundles(bundles, check)?;
+        if let Some(changes) = &changes {
+            settings.apply(scheduler, changes)?;
+        }
+        Ok(Response { value: (), after: after.max(scheduler.cluster_response(()).after) })
+    });
+    put.await
 }
 
-fn removal(group: String, id: String, is_prefix: bool) -> Result<(String, Edit), ApiError> {
-    let is_default = id == DEFAULT_RULE || is_prefix && DEFAULT_RULE.starts_with(&id);
-    if group == DEFAULT_RULE_GROUP && is_default {
-        return Err(default_rule_is_fixed());
+/// Pins the key mode for which the rules' keys are encoded, so that no write can choose the other.
+fn pin_key_mode(scheduler: &mut Scheduler, name: &str) -> scheduler::Result<()> {
+    let mode = [KeyMode::Raw, KeyMode::Txn].into_iter().find(|mode| mode.name() == name);
+    let reason = match mode {
+        Some(mode) if scheduler.pin_key_mode(mode)?.value == mode => return Ok(()),
+        Some(_) => "the cluster has the other key mode",
+        None => "key_mode must be raw or transactional",
+    };
+    Err(scheduler::Error::invalid(format!("cannot set rules for {name} keys: {reason}")))
+}
+
+/// Removes the location labels and the isolation level from `pd/default`, and returns them if they
+/// change the settings. Like any rule, `pd/default` inherits the settings if it has neither.
+fn take_settings(scheduler: &Scheduler, bundles: &mut Bundles) -> Option<Changes> {
+    let rules = Arc::make_mut(&mut bundles.get_mut(DEFAULT_RULE_GROUP)?.rules);
+    let selector = &mut rules.iter_mut().find(|rule| rule.id == DEFAULT_RULE)?.selector;
+    let labels = std::mem::take(&mut selector.location_labels);
+    let level = selector.isolation_level.take();
+    if labels.is_empty() && level.is_none() {
+        return None;
     }
-    Ok((group, Edit::Remove { id, is_prefix }))
-}
 
-fn default_rule_is_fixed() -> ApiError {
-    ApiError::bad_request(format!(
-        "cannot replace or remove placement rule {DEFAULT_RULE_GROUP}/{DEFAULT_RULE}; set \
-         replication.max-replicas instead, and replace other bundles with partial=true"
-    ))
+    let current = scheduler.schedule_config();
+    let mut changes = BTreeMap::new();
+    if !labels.is_empty() && labels != current.location_labels {
+        changes.insert("replication.location-labels".to_owned(), Some(labels.join(",")));
+    }
+    if level != current.isolation_level {
+        changes.insert("replication.isolation-level".to_owned(), Some(level.unwrap_or_default()));
+    }
+    (!changes.is_empty()).then_some(Changes(changes))
 }
 
 /// Parses a bundle in the form that these routes return. Returns its group ID too.
@@ -293,9 +396,6 @@ pub(crate) fn parse_bundle(json: &str) -> Result<(String, RuleBundle), String> {
 impl Bundle {
     fn convert(self) -> Result<(String, RuleBundle), ApiError> {
         let Bundle { group_id, group_index, group_override, rules } = self;
-        if group_id == DEFAULT_RULE_GROUP {
-            return Err(default_rule_is_fixed());
-        }
         let rules = rules.into_iter().flatten().map(|rule| rule.convert(&group_id));
         let rules = rules.collect::<Result<_, _>>()?;
         let group = RuleGroup { index: group_index, overrides: group_override };
@@ -311,33 +411,44 @@ impl Rule {
     }
 
     fn convert(self, group: &str) -> Result<PlacementRule, ApiError> {
-        if let Some(feature) = self.unsupported_feature() {
-            return Err(ApiError::bad_request(format!(
-                "cannot set placement rule {group}/{}: tinykv does not support {feature}; set only \
-                 the number of voters, such as FOLLOWERS in a placement policy",
-                self.id
-            )));
-        }
+        let selector = self.selector().map_err(|reason| {
+            ApiError::bad_request(format!("invalid placement rule {group}/{}: {reason}", self.id))
+        })?;
         let range = KeyRange { start: from_hex(&self.start_key)?, end: from_hex(&self.end_key)? };
         let Rule { id, index, r#override: overrides, count, .. } = self;
-        Ok(PlacementRule { id, index, overrides, range, count })
+        Ok(PlacementRule { id, index, overrides, range, count, selector })
     }
 
-    fn unsupported_feature(&self) -> Option<&'static str> {
-        // Some versions of TiDB exclude TiFlash stores in every rule, which has no effect here.
-        let excludes_tiflash =
-            |Constraint { key, op }: &Constraint| key == "engine" && op == "notIn";
-        if !self.label_constraints.iter().flatten().all(excludes_tiflash) {
-            Some("label constraints")
-        } else if self.role != "voter" || self.is_witness {
-            Some("roles other than voter")
-        } else if self.location_labels.iter().flatten().next().is_some()
-            || !self.isolation_level.is_empty()
-        {
-            Some("location labels or an isolation level in a rule")
-        } else {
-            None
+    fn selector(&self) -> Result<Selector, String> {
+        if self.is_witness {
+            return Err("tinykv does not support witnesses; use a follower".to_owned());
         }
+        let role = RuleRole::ALL.into_iter().find(|role| role.name() == self.role);
+        let role = role.ok_or_else(|| {
+            format!("unknown role {:?}: expected voter, leader, follower or learner", self.role)
+        })?;
+        let constraints = self.label_constraints.iter().flatten().map(Constraint::convert);
+
+        let mut selector = Selector::new(role, constraints.collect::<Result<_, _>>()?);
+        selector.location_labels = self.location_labels.clone().unwrap_or_default();
+        selector.isolation_level = Some(self.isolation_level.clone()).filter(|it| !it.is_empty());
+        Ok(selector)
+    }
+}
+
+impl Constraint {
+    fn convert(&self) -> Result<LabelConstraint, String> {
+        let op = LabelOp::ALL.into_iter().find(|op| op.name() == self.op).ok_or_else(|| {
+            format!("unknown op {:?}: expected in, notIn, exists or notExists", self.op)
+        })?;
+        let values = self.values.clone().unwrap_or_default();
+        if op == LabelOp::In
+            && self.key.eq_ignore_ascii_case("engine")
+            && values.iter().any(|value| value.starts_with("tiflash"))
+        {
+            return Err("tinykv does not support TiFlash".to_owned());
+        }
+        Ok(LabelConstraint::new(self.key.clone(), op, values))
     }
 }
 
@@ -348,31 +459,28 @@ fn parse_list<T: serde::de::DeserializeOwned>(body: &str) -> Result<Vec<T>, ApiE
 
 /// A copy of some bundles, from which a response is built outside the scheduler's lock.
 struct Listing {
-    bundles: BTreeMap<String, RuleBundle>,
-    default_rule: Value,
+    bundles: Bundles,
+    location_labels: Vec<String>,
+    isolation_level: String,
 }
 
 impl Listing {
+    fn new(scheduler: &Scheduler, bundles: Bundles) -> scheduler::Result<Response<Listing>> {
+        let after = scheduler.cluster_config()?.after.max(scheduler.rule_bundles().after);
+        let schedule = scheduler.schedule_config();
+        let location_labels = schedule.location_labels.clone();
+        let isolation_level = schedule.isolation_level.clone().unwrap_or_default();
+        Ok(Response { value: Listing { bundles, location_labels, isolation_level }, after })
+    }
+
     /// Reads the bundle of one group, or of all groups.
     async fn read(pd: &PdService, group: Option<&str>) -> Result<Listing, ApiError> {
-        let group = group.map(str::to_owned);
-        let listing = call_core(pd, move |scheduler, _| {
-            let config = scheduler.cluster_config()?;
-            let stored = scheduler.rule_bundles();
-            let mut bundles = if group.is_none() { stored.value.clone() } else { BTreeMap::new() };
-            let id = group.unwrap_or_else(|| DEFAULT_RULE_GROUP.to_owned());
-            bundles.insert(id.clone(), stored_bundle(scheduler, &id));
-
-            let id = DEFAULT_RULE.to_owned();
-            let count = config.value.max_peer_count;
-            let rule = PlacementRule { id, count, ..PlacementRule::default() };
-            let mut default_rule = rule_json(DEFAULT_RULE_GROUP, &rule);
-            let schedule = scheduler.schedule_config();
-            default_rule["location_labels"] = json!(schedule.location_labels);
-            default_rule["isolation_level"] =
-                schedule.isolation_level.as_deref().unwrap_or_default().into();
-            let after = config.after.max(stored.after);
-            Ok(Response { value: Listing { bundles, default_rule }, after })
+        let listing = call_core(pd, |scheduler, _| {
+            let stored = scheduler.rule_bundles().value;
+            let mut bundles = if group.is_none() { stored.clone() } else { Bundles::new() };
+            let id = group.unwrap_or(DEFAULT_RULE_GROUP);
+            bundles.insert(id.to_owned(), scheduler.rule_bundle(id));
+            Listing::new(scheduler, bundles)
         });
         listing.await
     }
@@ -382,10 +490,7 @@ impl Listing {
     }
 
     fn rules_json(&self, group: &str) -> Vec<Value> {
-        if group == DEFAULT_RULE_GROUP {
-            return vec![self.default_rule.clone()];
-        }
-        self.bundles[group].rules.iter().map(|rule| rule_json(group, rule)).collect()
+        self.bundles[group].rules.iter().map(|rule| self.rule_json(group, rule)).collect()
     }
 
     fn group_json(&self, id: &str) -> Value {
@@ -402,19 +507,44 @@ impl Listing {
             "rules": self.rules_json(id),
         })
     }
+
+    /// Describes a rule. As in PD, its keys are in lowercase hex, unlike those of a region, and
+    /// empty optional fields are omitted.
+    fn rule_json(&self, group: &str, rule: &PlacementRule) -> Value {
+        let Selector { role, constraints, location_labels, isolation_level, .. } = &rule.selector;
+        let mut json = json!({
+            "group_id": group,
+            "id": rule.id,
+            "index": rule.index,
+            "override": rule.overrides,
+            "start_key": hex::lower(&rule.range.start),
+            "end_key": hex::lower(&rule.range.end),
+            "role": role.name(),
+            "is_witness": false,
+            "count": rule.count,
+        });
+
+        if !constraints.is_empty() {
+            json["label_constraints"] = constraints.iter().map(constraint_json).collect();
+        }
+        if !location_labels.is_empty() {
+            json["location_labels"] = json!(location_labels);
+        }
+        if let Some(level) = isolation_level {
+            json["isolation_level"] = json!(level);
+        }
+        if group == DEFAULT_RULE_GROUP && rule.id == DEFAULT_RULE {
+            json["location_labels"] = json!(self.location_labels);
+            json["isolation_level"] = json!(self.isolation_level);
+        }
+        json
+    }
 }
 
-/// Describes a rule. As in PD, its keys are in lowercase hex, unlike those of a region.
-fn rule_json(group: &str, rule: &PlacementRule) -> Value {
-    json!({
-        "group_id": group,
-        "id": rule.id,
-        "index": rule.index,
-        "override": rule.overrides,
-        "start_key": hex::lower(&rule.range.start),
-        "end_key": hex::lower(&rule.range.end),
-        "role": "voter",
-        "is_witness": false,
-        "count": rule.count,
-    })
+fn constraint_json(constraint: &LabelConstraint) -> Value {
+    let mut json = json!({ "key": constraint.key, "op": constraint.op.name() });
+    if !constraint.values.is_empty() {
+        json["values"] = json!(constraint.values);
+    }
+    json
 }

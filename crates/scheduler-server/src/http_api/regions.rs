@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderName, StatusCode, Uri, header},
 };
 use proto::metapb;
-use scheduler::{Direction, RegionInfo, ReplicationState, Scheduler, StoreState, Traffic};
+use scheduler::{Direction, RegionInfo, Scheduler, StoreState, Traffic};
 use serde_json::{Value, json};
 use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, hex, parse};
 
@@ -60,10 +60,8 @@ pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -
 /// regions that would lose quorum if a single machine failed.
 pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<String>) -> ListResult {
     let predicate: fn(&Scheduler, &RegionInfo) -> bool = match check.as_str() {
-        "miss-peer" => |scheduler, info| info.region.peers.len() < scheduler.desired_replicas(info),
-        "extra-peer" => {
-            |scheduler, info| info.region.peers.len() > scheduler.desired_replicas(info)
-        }
+        "miss-peer" => |scheduler, info| info.region.peers.len() < desired_peers(scheduler, info),
+        "extra-peer" => |scheduler, info| info.region.peers.len() > desired_peers(scheduler, info),
         "down-peer" => |_, info| !info.down_peers.is_empty(),
         "pending-peer" => |_, info| !info.pending_peers.is_empty(),
         "learner-peer" => {
@@ -84,7 +82,8 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
             return Err(ApiError::bad_request(rpc::net::unsupported::message(
                 &format!("region check {check}"),
                 "use miss-peer, extra-peer, down-peer, pending-peer, learner-peer, offline-peer, \
-                 empty-region, hot-region or one-machine, or `tinykv regions --store ID`",
+                 empty-region, hot-region, one-machine or misplaced, or `tinykv regions --store \
+                 ID`",
             )));
         }
     };
@@ -92,26 +91,8 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
     regions_where(&pd, &predicate).await
 }
 
-/// Returns the worst replication state of the regions between the hex keys `startKey` and `endKey`.
-pub(super) async fn replicated(
-    State(pd): State<PdService>,
-    RawQuery(query): RawQuery,
-) -> ApiResult {
-    let query = query.unwrap_or_default();
-    let key = |name| from_hex(&String::from_utf8_lossy(&query_value(&query, name)));
-    let range = KeyRange { start: key("startKey")?, end: key("endKey")? };
-
-    let states =
-        [(ReplicationState::Pending, "PENDING"), (ReplicationState::InProgress, "INPROGRESS")];
-    for (state, name) in states {
-        let has_state = move |scheduler: &Scheduler, info: &RegionInfo| {
-            scheduler.replication_state(info) == state
-        };
-        if !scan(&pd, range.clone(), usize::MAX, &has_state).await?.is_empty() {
-            return Ok(Json(name.into()));
-        }
-    }
-    Ok(Json("REPLICATED".into()))
+fn desired_peers(scheduler: &Scheduler, info: &RegionInfo) -> usize {
+    scheduler.desired_replicas(info) + scheduler.desired_learners(info)
 }
 
 /// Returns whether a region counts as empty. Size 0 normally means unknown, but stores that predate
@@ -164,26 +145,41 @@ async fn regions_where(pd: &PdService, predicate: &Predicate) -> ListResult {
 /// Scans the first `limit` regions that overlap `range`, and returns those that match `predicate`.
 pub(super) async fn scan(
     pd: &PdService,
-    mut range: KeyRange,
+    range: KeyRange,
     limit: usize,
     predicate: &Predicate,
 ) -> Result<Vec<Listed>, ApiError> {
     let mut found = Vec::new();
+    visit(pd, range, limit, &mut |scheduler, info| {
+        if predicate(scheduler, &info) {
+            found.push(with_traffic(scheduler, info));
+        }
+    })
+    .await?;
+    Ok(found)
+}
+
+/// Calls `visitor` under the scheduler's lock for the first `limit` regions that overlap `range`.
+pub(super) async fn visit(
+    pd: &PdService,
+    mut range: KeyRange,
+    limit: usize,
+    visitor: &mut (dyn FnMut(&Scheduler, Arc<RegionInfo>) + Send),
+) -> Result<(), ApiError> {
     let mut remaining = limit;
     while remaining > 0 {
-        let rest = range.clone();
         let count = remaining.min(SCAN_BATCH_SIZE);
-        let scanned = call_core(pd, move |scheduler, _| {
+        let scanned = call_core(pd, |scheduler, _| {
             let scheduler::Response { value: batch, after } =
-                scheduler.scan_regions(&rest, count)?;
+                scheduler.scan_regions(&range, count)?;
             let end = batch.last().map(|last| last.region.range.end.clone()).unwrap_or_default();
-            let matching = batch.into_iter().filter(|info| predicate(scheduler, info));
-            let matching = matching.map(|info| with_traffic(scheduler, info));
-            Ok(scheduler::Response { value: (matching.collect::<Vec<_>>(), end), after })
+            for info in batch {
+                visitor(scheduler, info);
+            }
+            Ok(scheduler::Response { value: end, after })
         });
-        let (matching, end) = scanned.await?;
+        let end = scanned.await?;
 
-        found.extend(matching);
         remaining -= count;
         if end.is_empty() || (!range.end.is_empty() && range.end <= end) {
             break;
@@ -191,7 +187,7 @@ pub(super) async fn scan(
         range.start = end;
         tokio::task::yield_now().await;
     }
-    Ok(found)
+    Ok(())
 }
 
 /// A JSON response that is already serialized.
@@ -200,13 +196,17 @@ type SerializedJson = ([(HeaderName, &'static str); 1], Vec<u8>);
 pub(super) type ListResult = Result<SerializedJson, ApiError>;
 
 pub(super) async fn serialize_regions(regions: &[Listed]) -> SerializedJson {
+    serialize(regions, region_json).await
+}
+
+pub(super) async fn serialize<T: Sync>(regions: &[T], to_json: fn(&T) -> Value) -> SerializedJson {
     let mut body = format!("{{\"count\":{},\"regions\":[", regions.len()).into_bytes();
     for (at, part) in regions.chunks(SERIALIZE_BATCH_SIZE).enumerate() {
         for (nth, info) in part.iter().enumerate() {
             if at + nth > 0 {
                 body.push(b',');
             }
-            write!(body, "{}", region_json(info)).expect("writing to a Vec should not fail");
+            write!(body, "{}", to_json(info)).expect("writing to a Vec should not fail");
         }
         tokio::task::yield_now().await;
     }
@@ -214,7 +214,7 @@ pub(super) async fn serialize_regions(regions: &[Listed]) -> SerializedJson {
     ([(header::CONTENT_TYPE, "application/json")], body)
 }
 
-fn region_json((info, traffic): &Listed) -> Value {
+pub(super) fn region_json((info, traffic): &Listed) -> Value {
     let RegionInfo { region, leader, pending_peers, down_peers, .. } = &**info;
     let rate = |rate: scheduler::Rate| {
         let [bytes, keys, queries] =

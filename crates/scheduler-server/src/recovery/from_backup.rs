@@ -3,11 +3,14 @@
 //! This happens before the scheduler's first start. Otherwise, it could remove replicas that a
 //! placement rule requires, or give an old keyspace's ID to a new keyspace.
 
-use std::{collections::BTreeSet, error::Error};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+};
 
 use client::shell::policy::{Policies, PolicyKind};
 use scheduler::{
-    Keyspace, Now, Scheduler,
+    Keyspace, Now, RuleBundle, Scheduler, StoreCheck,
     etcd::{Op, Put, Txn},
 };
 use types::{Bytes, FeatureLevel};
@@ -35,16 +38,24 @@ impl BackedUp {
                 .restore_keyspace(now, Keyspace { id, name, state, config, ..Keyspace::default() })
                 .map_err(|error| format!("cannot restore keyspace {id}: {error}"))?;
         }
+        let mut bundles = BTreeMap::new();
         for ((kind, id), definition) in self.policies {
-            add_policy(scheduler, now, kind, &id, definition)
+            add_policy(scheduler, &mut bundles, now, kind, &id, definition)
                 .map_err(|error| format!("cannot restore {kind} {id:?}: {error}"))?;
         }
+
+        // Groups may be valid only together. The stores get their labels when they register.
+        let _ = scheduler
+            .put_checked_rule_bundles(bundles, StoreCheck::Skip)
+            .map_err(|error| format!("cannot restore the placement rules: {error}"))?;
         Ok(())
     }
 }
 
+/// Adds a group of placement rules to `bundles`, and any other policy to `scheduler`.
 fn add_policy(
     scheduler: &mut Scheduler,
+    bundles: &mut BTreeMap<String, RuleBundle>,
     now: Now,
     kind: PolicyKind,
     id: &str,
@@ -56,8 +67,11 @@ fn add_policy(
     // No response has to wait for the log, because the caller writes a snapshot.
     match kind {
         PolicyKind::PlacementRules => {
-            let bundle = parse_bundle(str::from_utf8(&definition)?)?;
-            let _ = scheduler.put_rule_bundles([bundle].into())?;
+            let (id, bundle) = parse_bundle(str::from_utf8(&definition)?)?;
+            if bundle.rules.iter().any(|rule| !rule.selector.is_plain()) {
+                scheduler.restore_level(now, FeatureLevel::PLACEMENT_RULES);
+            }
+            bundles.insert(id, bundle);
         }
         PolicyKind::LabelRule => {
             let rule = parse_label_rule(str::from_utf8(&definition)?)?;

@@ -39,6 +39,10 @@ async fn rules_change_the_replica_count_of_their_range() {
     })
     .await;
     assert_eq!(get(&server, "regions/check/miss-peer").await["count"], 1);
+    let misplaced = &get(&server, "regions/check/misplaced").await["regions"][0];
+    assert!(misplaced["start_key"] == "61" && misplaced["reason"].is_string(), "{misplaced}");
+    let path = format!("config/rules/region/{}", misplaced["id"]);
+    assert_eq!(get(&server, &path).await, bundle["rules"]);
 
     post("config/rule", rule("t", "ab", 3)).await;
     assert_count(5).await;
@@ -56,15 +60,16 @@ async fn rules_change_the_replica_count_of_their_range() {
 #[tokio::test]
 async fn rules_that_cannot_be_followed_are_rejected_atomically() {
     let server = cluster_with(ApiMode::V1, |_| {}).await;
+    let constraint = |key, op, value| json!([{ "key": key, "op": op, "values": [value] }]);
     for (field, value, reason) in [
-        ("role", json!("learner"), "roles other than voter"),
-        ("is_witness", json!(true), "roles other than voter"),
-        ("label_constraints", json!([{ "key": "zone", "op": "in" }]), "label constraints"),
-        ("location_labels", json!(["zone"]), "location labels"),
+        ("role", json!("observer"), "unknown role"),
+        ("is_witness", json!(true), "witnesses"),
+        ("label_constraints", constraint("zone", "near", "a"), "unknown op"),
+        ("label_constraints", constraint("zone", "in", "nowhere"), "store"),
+        ("label_constraints", constraint("engine", "in", "tiflash"), "TiFlash"),
         ("count", json!(0), "between 1 and 64"),
         ("end_key", json!("60"), "is not above"),
         ("end_key", json!("6"), "invalid hex key"),
-        ("group_id", json!("pd"), "reserved"),
         ("id", json!(""), "1 to 256 bytes"),
     ] {
         let mut invalid = rule("u", "b", 3);
@@ -75,4 +80,37 @@ async fn rules_that_cannot_be_followed_are_rejected_atomically() {
     }
 
     assert_eq!(get(&server, "config/rules/replicas").await, json!([]));
+}
+
+#[tokio::test]
+async fn default_rule_changes_together_with_the_settings() {
+    let server = cluster_with(ApiMode::V1, |config| config.replication.max_replicas = 1).await;
+    let post = async |path: &str, body: Value| call(&server, "POST", path, body).await.0;
+    let mut learner = rule("t", "a", 1);
+    learner["role"] = json!("learner");
+    let mut default = get(&server, "config/rule/pd/default").await;
+    default["count"] = json!(2);
+    for rule in [&mut default, &mut learner] {
+        rule["label_constraints"] = json!([{ "key": "slow", "op": "notExists" }]);
+        rule["location_labels"] = json!(["zone", "host"]);
+        rule["isolation_level"] = json!("zone");
+    }
+    let rules = json!([default, learner]);
+
+    let before = get(&server, "config/rules").await;
+    let mut invalid = rules.clone();
+    invalid[0]["isolation_level"] = json!("rack");
+    assert_eq!(post("config/rules", invalid).await, 400);
+    assert_eq!(post("config/rules?check=satisfiable", rules.clone()).await, 400);
+    assert_eq!(post("config/rules?dry_run=true", rules.clone()).await, 200);
+    assert_eq!(get(&server, "config/rules").await, before);
+
+    assert_eq!(post("config/rules", rules.clone()).await, 200);
+    assert_eq!(get(&server, "config/rules").await, rules);
+    let settings = get(&server, "config/replicate").await;
+    assert!(settings["max-replicas"] == 2 && settings["isolation-level"] == "zone", "{settings}");
+
+    let only_default = json!([{ "group_id": "pd", "rules": [default] }]);
+    assert_eq!(post("config/placement-rule", only_default).await, 200);
+    assert_eq!(get(&server, "config/rules").await, json!([default]));
 }
