@@ -74,6 +74,9 @@ pub enum Error {
     /// The cluster and the backup define the policy with this ID differently.
     #[error("{0} {1:?} exists in the cluster, but the backup defines it differently")]
     PolicyConflict(PolicyKind, String),
+    /// The cluster cannot follow the backup's placement rules.
+    #[error("cannot restore the placement rules: {0}")]
+    Placement(String),
     /// The backup holds keys for which the cluster has no matching keyspace.
     #[error("{0}")]
     NoDestination(String),
@@ -103,6 +106,7 @@ impl Error {
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) | Error::NotRestorable(_) => Code::BackupNotFound,
             Error::Inexact(_) => Code::BackupNotFound,
+            Error::Placement(_) => Code::InvalidRequest,
             Error::InUse(_) => Code::BackupInUse,
             Error::Conflict(_) | Error::PolicyConflict(..) | Error::NoDestination(_) => {
                 Code::RestoreOccupied

@@ -39,6 +39,7 @@ mod manifest;
 mod pages;
 mod retention;
 mod routes;
+mod rules;
 mod shell;
 mod target;
 mod timeline;
@@ -49,9 +50,10 @@ pub use log::{Head, Position};
 pub use manifest::{Header, KeyForm, KeySet, Manifest, Section};
 pub use shell::{
     BackupOptions, BackupSummary, BackupType, Candidates, Corruption, FollowOptions, LocalStorage,
-    LogSummary, Notice, ObjectStorage, OnConflict, PairReader, Pin, Progress, PruneSummary,
-    Repository, RestoreOptions, RestoreSummary, S3_SCHEME, Storage, VerifySummary, back_up, copy,
-    follow, prune, rebuild_heads, restore, restore_at, standby, verify, verify_logs, write,
+    LogSummary, Notice, ObjectStorage, OnConflict, PairReader, Pin, Placement, Progress,
+    PruneSummary, Repository, RestoreOptions, RestoreSummary, S3_SCHEME, Storage, VerifySummary,
+    back_up, copy, follow, prune, rebuild_heads, restore, restore_at, standby, verify, verify_logs,
+    write,
 };
 pub use target::Target;
 pub use timeline::{BaseInfo, Interval, OnInexact, RestorePoint, Timeline, format_time};

@@ -45,6 +45,7 @@ pub use base::BackupType;
 pub use follow::{FollowOptions, Notice, follow};
 pub use objects::ObjectStorage;
 pub use pairs::PairReader;
+pub use policies::Placement;
 pub use prune::{PruneSummary, prune};
 pub use replay::restore_at;
 pub use repository::{Candidates, Repository};

@@ -9,7 +9,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use client::{Client, ClusterState, ExpiringPair, Pair};
+use client::{Client, ClusterState, ExpiringPair, Pair, shell::policy::PolicyKind};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key::display};
@@ -18,7 +18,8 @@ use super::{
     Progress, Repository,
     history::{self, History},
     overlay::Overlay,
-    policies, presplit,
+    policies::{self, Outcome, Placement},
+    presplit,
     replay::Replay,
     retry::with_retries,
     scan::{Scanner, Source},
@@ -48,6 +49,8 @@ pub struct RestoreOptions {
     pub keyspace: Option<String>,
     /// How to handle existing keys that differ from the backup.
     pub on_conflict: OnConflict,
+    /// How to handle the backup's placement rules.
+    pub placement: Placement,
 }
 
 /// How a restore treats an existing key that the backup lacks, or whose value differs from the
@@ -76,7 +79,7 @@ pub struct RestoreSummary {
     pub created_keyspaces: Vec<String>,
     /// The cluster's keyspaces that the restore skipped because they are not in the backup.
     pub skipped_keyspaces: Vec<String>,
-    /// The reason why the backup's policies were not restored, if they were not.
+    /// The reason why some of the backup's policies were not restored.
     pub skipped_policies: Option<String>,
     /// For a point-in-time restore, the timestamp after which raw writes may be missing, if any.
     pub raw_complete_ts: Option<TimeStamp>,
@@ -168,7 +171,9 @@ pub(super) async fn restore_pinned(
     }
 
     // The checks have passed, so start to change the cluster.
-    let skipped_policies = run.restore_policies(manifest, &tasks).await?;
+    let routes = plan.routes.iter().filter(|route| key_modes.contains(&route.key_mode)).collect();
+    let policies = run.restore_policies(manifest, &tasks, routes, state.api_mode).await?;
+    warnings.extend(policies.unmet);
     for keyspace in &plan.create {
         with_retries(async || client.create_keyspace(keyspace).await).await?;
     }
@@ -192,7 +197,7 @@ pub(super) async fn restore_pinned(
         removed: run.removed.into_inner(),
         created_keyspaces: plan.create.iter().map(|keyspace| keyspace.name.clone()).collect(),
         skipped_keyspaces: plan.skipped.clone(),
-        skipped_policies,
+        skipped_policies: policies.skipped,
         raw_complete_ts,
         warnings,
     })
@@ -268,27 +273,54 @@ impl Run<'_> {
         }
     }
 
-    /// Restores the backup's policies, or returns the reason for skipping them. Policies name key
-    /// ranges and keyspace IDs, so they fit only if all keys are restored unchanged.
+    /// Restores the backup's policies. Placement rules move with their keys. The other policies
+    /// name key ranges and keyspace IDs, so they fit only if all keys are restored unchanged.
     async fn restore_policies(
         &self,
         manifest: &Manifest,
         tasks: &[(Step, &Target)],
-    ) -> Result<Option<String>> {
+        mut routes: Vec<&Route>,
+        api_mode: ApiMode,
+    ) -> Result<Outcome> {
         if manifest.policies.is_empty() {
-            return Ok(None);
+            return Ok(Outcome::default());
         }
-        if self.options.keyspace.is_some() || self.options.target != Target::all() {
-            return Ok(Some("the restore selects a keyspace or a prefix".to_owned()));
+        let Run { client, options, .. } = *self;
+        let RestoreOptions { on_conflict, placement, .. } = *options;
+        let is_partial = options.keyspace.is_some() || options.target != Target::all();
+        if !is_partial && routes.iter().all(|route| route.target.from == route.target.to) {
+            return policies::restore(client, &manifest.policies, on_conflict, placement).await;
         }
+
+        // Without keyspaces, only the data shows which key mode the rules refer to.
+        if manifest.header.api != ApiMode::V2 {
+            let raw = tasks.iter().map(|(step, _)| step).filter(|step| step.key_set != KeySet::Txn);
+            let is_raw = self.first_key(raw).await?.is_some();
+            routes.retain(|route| (route.key_mode == KeyMode::Raw) == is_raw);
+        }
+        let mut wanted =
+            policies::moved_rules(client, manifest, options, &routes, api_mode).await?;
 
         let moved = tasks.iter().filter(|(_, target)| target.from != target.to);
-        let moved: Vec<&Step> = moved.map(|(step, _)| step).collect();
-        if self.first_key(moved).await?.is_some() {
-            return Ok(Some("the keys have other keyspace prefixes in this cluster".to_owned()));
-        }
+        let reason = if is_partial {
+            "the restore selects a keyspace or a prefix"
+        } else {
+            "the keys have other keyspace prefixes in this cluster"
+        };
+        let on_conflict =
+            if is_partial || self.first_key(moved.map(|(step, _)| step)).await?.is_some() {
+                OnConflict::Keep
+            } else {
+                let others = manifest.policies.clone().into_iter();
+                wanted.extend(others.filter(|((kind, _), _)| *kind != PolicyKind::PlacementRules));
+                on_conflict
+            };
 
-        policies::restore(self.client, &manifest.policies, self.options.on_conflict).await
+        let mut outcome = policies::restore(client, &wanted, on_conflict, placement).await?;
+        if wanted.len() < manifest.policies.len() {
+            outcome.skipped.get_or_insert_with(|| reason.to_owned());
+        }
+        Ok(outcome)
     }
 
     /// Returns the first backup key in `steps`. The chunks must be read to find it, because a

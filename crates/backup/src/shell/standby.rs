@@ -27,7 +27,7 @@ use types::{
 
 use self::{claim::Claim, follower::Follower};
 use super::{
-    Repository,
+    Placement, Repository,
     history::{self, History},
     retry::with_retries,
     whole_cluster,
@@ -66,6 +66,8 @@ pub enum Notice {
     GcFailed(Error),
     /// The scheduler has rejected the source's policies for this reason.
     SkippedPolicies(String),
+    /// The stores cannot satisfy the copied placement rules. The string is the full warning.
+    UnmetPlacement(String),
     /// These stores have not confirmed the write fence yet.
     WaitingForStores(Vec<StoreId>),
     /// The cluster's timestamps are this far behind the replayed data.
@@ -85,14 +87,16 @@ pub fn follow<'a>(
     client: &'a Client,
     repository: &'a Repository,
     source: Option<ClusterId>,
+    placement: Placement,
     report: Report<'a>,
 ) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let (_, client) = &whole_cluster(client).await?;
         let claim = start_following(client, repository, source, report).await?;
         let token = claim.state().token;
+        let follower = Follower::new(claim, repository, placement, report);
         let error = tokio::select! {
-            error = keep_replaying(Follower::new(claim, repository, report), report) => error,
+            error = keep_replaying(follower, report) => error,
             never = gc::run(client, token, report) => match never {},
         };
 
@@ -112,6 +116,7 @@ pub fn follow<'a>(
 pub fn promote<'a>(
     client: &'a Client,
     repository: &'a Repository,
+    placement: Placement,
     report: Report<'a>,
 ) -> LocalBoxFuture<'a, Result<Standby>> {
     Box::pin(async move {
@@ -130,7 +135,7 @@ pub fn promote<'a>(
 
         let mut claim = Claim::for_promotion(client, report).await?;
         if claim.state().is_fenced() {
-            claim = Follower::new(claim, repository, report).finish().await?;
+            claim = Follower::new(claim, repository, placement, report).finish().await?;
         }
         open(claim, report).await
     })
@@ -197,6 +202,7 @@ fn is_permanent(error: &Error) -> bool {
         Error::Storage { .. }
         | Error::Corrupt { .. }
         | Error::NotFound(_)
+        | Error::Placement(_)
         | Error::NotRestorable(_) => false,
         _ => true,
     }

@@ -20,7 +20,7 @@ const RULE_BUNDLES: &str = "/pd/api/v1/config/placement-rule";
 /// The etcd prefix of the resource groups of all keyspaces.
 const RESOURCE_GROUPS: &str = "resource_group/";
 
-/// The rule group that only shows the cluster's replication settings.
+/// The rule group whose rule `default` shows the cluster's replication settings.
 const DEFAULT_RULE_GROUP: &str = "pd";
 
 /// The number of resource groups per request. A group has at most 1,000 bytes.
@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Returns the cluster's policies. Labels with a TTL are omitted, because they belong to a
-    /// running job.
+    /// running job. The rule group `pd` is omitted while it only shows the replication settings.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or rejects a request.
@@ -92,8 +92,9 @@ impl Client {
             }
         }
 
-        for bundle in self.get_list(RULE_BUNDLES).await?.unwrap_or_default() {
-            if let Some(id) = bundle["group_id"].as_str().filter(|id| *id != DEFAULT_RULE_GROUP) {
+        let bundles = self.get_list(RULE_BUNDLES).await?.unwrap_or_default();
+        for bundle in bundles.into_iter().filter_map(without_settings) {
+            if let Some(id) = bundle["group_id"].as_str() {
                 policies
                     .insert((PolicyKind::PlacementRules, id.to_owned()), bundle.to_string().into());
             }
@@ -127,7 +128,7 @@ impl Client {
             PolicyKind::PlacementRules => {
                 let bundle = match definition {
                     Some(bundle) => parse(bundle)?,
-                    None => json!({ "group_id": id }),
+                    None => self.initial_rule_bundle(id).await?,
                 };
                 (Method::Post(json!([bundle])), format!("{RULE_BUNDLES}?partial=true"))
             }
@@ -142,6 +143,16 @@ impl Client {
 
         self.admin().request(method, &path).await.map_err(|error| error.during(&action))?;
         Ok(())
+    }
+
+    /// Returns the bundle that resets the rule group `id`.
+    #[doc(hidden)]
+    pub async fn initial_rule_bundle(&self, id: &str) -> Result<Value> {
+        if id != DEFAULT_RULE_GROUP {
+            return Ok(json!({ "group_id": id }));
+        }
+        let cluster: Value = self.admin().get("/pd/api/v1/cluster").await?;
+        Ok(default_bundle(&cluster["max_peer_count"]))
     }
 
     /// Fetches a JSON list. Returns `None` if the scheduler lacks the route, or responds with null.
@@ -198,4 +209,27 @@ impl Client {
             self.inner.scheduler.call_with_failover(write).await
         })
     }
+}
+
+/// Removes the cluster's location settings from a bundle. Returns `None` if the rest of the bundle
+/// only shows `max-replicas`.
+fn without_settings(mut bundle: Value) -> Option<Value> {
+    if bundle["group_id"] == DEFAULT_RULE_GROUP {
+        let rules = bundle["rules"].as_array_mut()?.iter_mut();
+        for rule in rules.filter(|rule| rule["id"] == "default").filter_map(Value::as_object_mut) {
+            rule.retain(|field, _| field != "location_labels" && field != "isolation_level");
+        }
+    }
+    (bundle != default_bundle(&bundle["rules"][0]["count"])).then_some(bundle)
+}
+
+/// Returns the group `pd` of a cluster that has never changed it.
+fn default_bundle(replicas: &Value) -> Value {
+    json!({
+        "group_id": DEFAULT_RULE_GROUP, "group_index": 0, "group_override": false,
+        "rules": [{
+            "group_id": DEFAULT_RULE_GROUP, "id": "default", "index": 0, "override": false,
+            "start_key": "", "end_key": "", "role": "voter", "is_witness": false, "count": replicas,
+        }],
+    })
 }

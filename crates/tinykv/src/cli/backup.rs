@@ -393,6 +393,12 @@ impl From<backup::Error> for CliError {
             backup::Error::Inexact(message) => CliError::new(Code::BackupNotFound, message)
                 .with_cause("A range deletion has no timestamp, and erases history. Nothing was written.")
                 .with_remedy("choose a time outside that period, or add --allow-inexact"),
+            backup::Error::Placement(_) => CliError::new(error.code(), error.to_string())
+                .with_cause("The data could end up on stores that the backup's rules exclude.")
+                .with_remedy(
+                    "add or label stores and rerun the command, or add --skip-placement to omit \
+                     the rules, or --force-placement to accept unmet rules",
+                ),
             backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
                 .with_cause(
                     "The backup contains keys for which this cluster has no matching keyspace.",

@@ -80,7 +80,7 @@ async fn lost_scheduler_is_reported_and_rebuilt_with_a_backup() {
 
 /// Adds one policy of each kind.
 async fn add_policies(client: &Client) {
-    let rule = json!({"id": "r", "start_key": "", "end_key": "", "role": "voter", "count": 5});
+    let rule = json!({"id": "r", "role": "learner", "count": 5, "location_labels": ["zone"]});
     let label = json!({
         "id": "p", "rule_type": "key-range", "labels": [{"key": "k", "value": "v"}],
         "data": [{"start_key": "", "end_key": ""}],

@@ -6,7 +6,7 @@ mod fence;
 use std::time::Duration;
 
 use backup::{
-    Error, FollowOptions, LocalStorage, Repository, Storage as _,
+    Error, FollowOptions, LocalStorage, Placement, Repository, Storage as _,
     standby::{self, Notice},
 };
 use client::{Client, Keyspace, Pair, TimeToLive, shell::http};
@@ -64,7 +64,13 @@ impl Sites {
     pub(crate) async fn replay(&self) -> Vec<Notice> {
         let notices = Mutex::new(Vec::new());
         let report = |notice| notices.lock().push(notice);
-        let follow = Box::pin(standby::follow(&self.target, &self.repository, None, &report));
+        let follow = Box::pin(standby::follow(
+            &self.target,
+            &self.repository,
+            None,
+            Placement::Force,
+            &report,
+        ));
         tokio::select! {
             result = follow => panic!("the follower stopped: {result:?}"),
             () = self.wait_for_replay() => notices.lock().clone(),
@@ -73,11 +79,12 @@ impl Sites {
 
     pub(crate) async fn follow(&self) -> backup::Result<()> {
         let report = |notice| eprintln!("{notice:?}");
-        Box::pin(standby::follow(&self.target, &self.repository, None, &report)).await
+        Box::pin(standby::follow(&self.target, &self.repository, None, Placement::Force, &report))
+            .await
     }
 
     pub(crate) async fn promote(&self) -> backup::Result<Standby> {
-        Box::pin(standby::promote(&self.target, &self.repository, &drop)).await
+        Box::pin(standby::promote(&self.target, &self.repository, Placement::Force, &drop)).await
     }
 
     pub(crate) async fn wait_for_replay(&self) {
@@ -195,7 +202,8 @@ async fn only_an_empty_cluster_with_the_same_api_mode_becomes_a_standby() {
         [(&sites.source, "the source"), (&sites.target, "not empty"), (&v2, "storage.api")]
     {
         assert_rejected(
-            Box::pin(standby::follow(client, &sites.repository, None, &drop)).await,
+            Box::pin(standby::follow(client, &sites.repository, None, Placement::Force, &drop))
+                .await,
             reason,
         );
         assert_eq!(state(client).await, Standby::default());
@@ -315,7 +323,11 @@ async fn corrupt_segment_fails_a_promotion_until_it_is_forced() {
     sites.write_corrupt_segment().await;
 
     let elsewhere = local_repository(&sites.dir.path().join("elsewhere"));
-    assert!(Box::pin(standby::promote(&sites.target, &elsewhere, &drop)).await.is_err());
+    assert!(
+        Box::pin(standby::promote(&sites.target, &elsewhere, Placement::Force, &drop))
+            .await
+            .is_err()
+    );
     assert_eq!(state(&sites.target).await.phase, Phase::Following);
 
     assert_eq!(sites.promote().await.unwrap_err().code(), Code::BackupDamaged);

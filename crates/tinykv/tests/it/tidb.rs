@@ -4,6 +4,7 @@
 mod backups;
 mod flashback;
 pub(crate) mod ingest;
+mod placement;
 mod standby;
 
 use client::{Client, wire};

@@ -14,8 +14,8 @@ use super::{
     newest_log,
 };
 use crate::{
-    Error, Head, KeySet, Manifest, OnConflict, Progress, Repository, RestoreOptions, RestorePoint,
-    Result, restore_at,
+    Error, Head, KeySet, Manifest, OnConflict, Placement, Progress, Repository, RestoreOptions,
+    RestorePoint, Result, restore_at,
     shell::{log::SegmentReader, policies, retry::with_retries},
 };
 
@@ -31,6 +31,7 @@ const IDLE_POLLS_MAX: u32 = 15;
 pub(super) struct Follower<'a> {
     claim: Claim,
     repository: &'a Repository,
+    placement: Placement,
     report: Report<'a>,
     /// `None` at the start and after a failure.
     cursor: Option<Cursor>,
@@ -56,9 +57,10 @@ impl<'a> Follower<'a> {
     pub(super) fn new(
         claim: Claim,
         repository: &'a Repository,
+        placement: Placement,
         report: Report<'a>,
     ) -> Follower<'a> {
-        Follower { claim, repository, report, cursor: None, idle_polls: 0 }
+        Follower { claim, repository, placement, report, cursor: None, idle_polls: 0 }
     }
 
     /// Replays the checkpoints that the backup has now.
@@ -191,7 +193,11 @@ impl<'a> Follower<'a> {
         self.claim.update(|state| state.target_ts = point.ts).await?;
         self.apply_metadata(&base).await?;
 
-        let options = RestoreOptions { on_conflict: OnConflict::Overwrite, ..Default::default() };
+        let options = RestoreOptions {
+            on_conflict: OnConflict::Overwrite,
+            placement: self.placement,
+            ..Default::default()
+        };
         let progress = Progress::default();
         let restored = restore_at(self.claim.client(), self.repository, point, &options, &progress);
         for warning in restored.await?.warnings {
@@ -268,8 +274,13 @@ impl<'a> Follower<'a> {
         let client = self.claim.client();
         with_retries(async || client.mirror_keyspaces(&metadata.keyspaces).await).await?;
 
-        let skipped = policies::restore(client, &metadata.policies, OnConflict::Overwrite).await?;
-        if let Some(reason) = skipped {
+        let outcome =
+            policies::restore(client, &metadata.policies, OnConflict::Overwrite, self.placement)
+                .await?;
+        if let Some(warning) = outcome.unmet {
+            (self.report)(Notice::UnmetPlacement(warning));
+        }
+        if let Some(reason) = outcome.skipped {
             (self.report)(Notice::SkippedPolicies(reason));
         }
         Ok(())

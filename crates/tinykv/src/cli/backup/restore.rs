@@ -6,7 +6,7 @@ use std::{
 };
 
 use backup::{
-    Candidates, Manifest, OnConflict, OnInexact, Progress, Repository, RestoreOptions,
+    Candidates, Manifest, OnConflict, OnInexact, Placement, Progress, Repository, RestoreOptions,
     RestorePoint, Target,
 };
 use clap::Args;
@@ -80,6 +80,13 @@ pub(in crate::cli) struct RestoreArgs {
     /// Skip the confirmation prompt for --overwrite.
     #[arg(long, requires = "overwrite")]
     yes: bool,
+    /// Ignore the backup's placement rules, and keep those of the cluster.
+    #[arg(long)]
+    skip_placement: bool,
+    /// Restore the placement rules and the data even if the stores cannot satisfy the rules. This
+    /// is the default for a standby.
+    #[arg(long, conflicts_with = "skip_placement")]
+    force_placement: bool,
     #[command(flatten)]
     key: super::KeyFile,
     #[command(flatten)]
@@ -96,8 +103,15 @@ enum Source {
 /// Runs `tinykv restore`.
 pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliError> {
     let master_keys = &args.key.read()?;
+    let placement = if args.skip_placement {
+        Placement::Skip
+    } else if args.force_placement || args.standby.is_selected() {
+        Placement::Force
+    } else {
+        Placement::Check
+    };
     if args.standby.is_selected() {
-        return args.standby.run(global, &args.dir, master_keys, args.cluster);
+        return args.standby.run(global, &args.dir, master_keys, args.cluster, placement);
     }
 
     let repository = repository(&args.dir, master_keys)?;
@@ -108,8 +122,12 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         (false, true) => OnConflict::Keep,
         (false, false) => OnConflict::Fail,
     };
-    let options =
-        RestoreOptions { target: Target { from, to }, keyspace: args.keyspace, on_conflict };
+    let options = RestoreOptions {
+        target: Target { from, to },
+        keyspace: args.keyspace,
+        on_conflict,
+        placement,
+    };
 
     let source = match args.at {
         Some(time) => {
@@ -173,7 +191,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         );
     }
     if let Some(reason) = &summary.skipped_policies {
-        let what = "the backup's resource groups, placement rules and label rules";
+        let what = "some of the backup's resource groups, placement rules and label rules";
         output::warn(global, &format!("did not restore {what}: {reason}"));
     }
 

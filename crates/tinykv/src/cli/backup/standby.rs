@@ -5,9 +5,8 @@ use std::{
     path::Path,
 };
 
-use backup::Repository;
 use backup::{
-    format_time,
+    Placement, Repository, format_time,
     standby::{self, Notice},
 };
 use clap::Args;
@@ -46,9 +45,15 @@ impl StandbyArgs {
         dir: &Path,
         keys: &MasterKeys,
         cluster: Option<u64>,
+        placement: Placement,
     ) -> Result<(), CliError> {
         if self.follow {
-            return follow(global, &existing_repository(dir, keys)?, cluster.map(ClusterId));
+            return follow(
+                global,
+                &existing_repository(dir, keys)?,
+                cluster.map(ClusterId),
+                placement,
+            );
         }
 
         let report = |notice| show_notice(global, notice);
@@ -59,7 +64,7 @@ impl StandbyArgs {
             let promoted = existing_repository(dir, keys).and_then(|repository| {
                 block_on(async {
                     let client = connect(global).await?;
-                    Ok(standby::promote(&client, &repository, &report).await)
+                    Ok(standby::promote(&client, &repository, placement, &report).await)
                 })
             });
             promoted.map_err(suggest_force)?.map_err(explain_promotion)
@@ -72,6 +77,7 @@ fn follow(
     global: &Global,
     repository: &Repository,
     source: Option<ClusterId>,
+    placement: Placement,
 ) -> Result<(), CliError> {
     let report = |notice| match notice {
         Notice::Checkpoint(ts) if global.output == Format::Json => {
@@ -83,10 +89,12 @@ fn follow(
 
     block_on(async {
         let client = connect(global).await?;
-        standby::follow(&client, repository, source, &report).await.map_err(|error| match error {
-            backup::Error::NotFound(_) => CliError::from(error)
-                .with_remedy("run `tinykv backup DIR --follow` on the primary cluster first"),
-            error => error.into(),
+        standby::follow(&client, repository, source, placement, &report).await.map_err(|error| {
+            match error {
+                backup::Error::NotFound(_) => CliError::from(error)
+                    .with_remedy("run `tinykv backup DIR --follow` on the primary cluster first"),
+                error => error.into(),
+            }
         })
     })?;
     show_progress(global, "stopped following: a promotion has taken over");
@@ -128,7 +136,9 @@ fn show_notice(global: &Global, notice: Notice) {
             format!("log {log} ends at a gap or a repair, so later changes may be missing")
         }
         Notice::Retrying(error) => format!("replay failed; retrying: {error} [{}]", error.code()),
-        Notice::HistoryNotRecorded(warning) | Notice::LoadWarning(warning) => warning,
+        Notice::HistoryNotRecorded(warning)
+        | Notice::LoadWarning(warning)
+        | Notice::UnmetPlacement(warning) => warning,
         Notice::Inexact => "replayed a range deletion that may be newer than the data".to_owned(),
         Notice::GcFailed(error) => format!("GC round failed: {error} [{}]", error.code()),
         Notice::SkippedPolicies(reason) => {

@@ -9,7 +9,7 @@ const IN_BACKUPS: &[(&str, &str)] = &[
     ),
     (
         "Placement rules, label rules and resource groups",
-        "Create them again. Until then, their ranges get the default replica count.",
+        "Create them again. Until then, ranges get the default voters on any store, and no learners.",
     ),
 ];
 

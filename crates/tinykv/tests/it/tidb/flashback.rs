@@ -1,6 +1,6 @@
 //! Tests the two RPCs of `FLASHBACK CLUSTER`.
 
-use backup::{Progress, copy, standby};
+use backup::{Placement, Progress, copy, standby};
 use eventually::eventually;
 use proto::{
     kvrpcpb::{self, FlashbackToVersionResponse, PrepareFlashbackToVersionResponse},
@@ -244,10 +244,12 @@ async fn flashback_cannot_erase_a_restored_copied_or_promoted_cluster() {
         } else {
             let state = async || client.update_standby(None).await.unwrap().0;
             tokio::select! {
-                result = standby::follow(&client, &repository, None, &drop) => panic!("{result:?}"),
+                result = standby::follow(&client, &repository, None, Placement::Force, &drop) => {
+                    panic!("{result:?}")
+                }
                 _ = eventually("the base is loaded", state, |it| it.is_consistent()) => {}
             }
-            standby::promote(&client, &repository, &drop).await.unwrap();
+            standby::promote(&client, &repository, Placement::Force, &drop).await.unwrap();
         }
 
         // TiDB resumes the source's job, which must end.

@@ -1,0 +1,98 @@
+//! Inspects a backup's placement rules, and moves them along with their keys.
+//!
+//! Rules stay in PD's JSON, so that fields of a newer version are restored unchanged.
+
+use client::KeyLayout;
+use serde_json::Value;
+use types::{ApiMode, Bytes, KeyMode, KeyRange, hex, parse::bytes::from_hex};
+
+use crate::{Error, Result, routes::Route};
+
+/// A group of placement rules.
+#[derive(Clone, Debug)]
+pub(crate) struct Bundle(pub(crate) Value);
+
+impl Bundle {
+    pub(crate) fn parse(definition: &[u8]) -> Result<Bundle> {
+        let object = serde_json::from_slice(definition)
+            .map_err(|error| Error::Placement(format!("invalid rule group: {error}")))?;
+        Ok(Bundle(Value::Object(object)))
+    }
+
+    pub(crate) fn rules(&self) -> &[Value] {
+        self.0["rules"].as_array().map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Returns whether a rule sets more than the number of voters.
+    pub(crate) fn selects_stores(&self) -> bool {
+        let fields = ["label_constraints", "location_labels", "isolation_level"];
+        self.rules().iter().any(|rule| {
+            rule["role"] != "voter" || fields.iter().any(|field| rule.get(field).is_some())
+        })
+    }
+
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = KeyRange> {
+        self.rules().iter().filter_map(range)
+    }
+
+    /// Returns the rules for the keys of `routes`, with their ranges in the destination, as the
+    /// group `id`. Returns `None` if such a rule also covers other keys.
+    pub(crate) fn moved(
+        &self,
+        id: &str,
+        routes: &[&Route],
+        source: ApiMode,
+        destination: ApiMode,
+    ) -> Option<Bundle> {
+        let mut rules = Vec::new();
+        for rule in self.rules() {
+            let old = range(rule)?;
+            let bounds = |route: &Route| source_bounds(route, source);
+            let Some(route) = routes.iter().find(|route| bounds(route).overlaps(&old)) else {
+                continue;
+            };
+            if !bounds(route).covers(&old) {
+                return None;
+            }
+
+            let keys = route.target.range(&decode(&old, source, route.key_mode)?);
+            let new = encode(&keys, destination, route.key_mode);
+            let mut rule = rule.clone();
+            rule["group_id"] = id.into();
+            rule["start_key"] = hex::lower(&new.start).into();
+            rule["end_key"] = hex::lower(&new.end).into();
+            rules.push(rule);
+        }
+
+        let mut moved = self.clone();
+        moved.0["group_id"] = id.into();
+        moved.0["rules"] = rules.into();
+        Some(moved)
+    }
+}
+
+/// Returns the keys of `route` as region boundaries of the backed-up cluster.
+pub(crate) fn source_bounds(route: &Route, api: ApiMode) -> KeyRange {
+    encode(&route.source, api, route.key_mode)
+}
+
+fn range(rule: &Value) -> Option<KeyRange> {
+    let bound = |name: &str| from_hex(rule[name].as_str()?);
+    Some(KeyRange::new(bound("start_key")?, bound("end_key")?))
+}
+
+/// Converts a range of request keys to region boundaries.
+fn encode(range: &KeyRange, api: ApiMode, mode: KeyMode) -> KeyRange {
+    let bound =
+        |key: &Bytes| if key.is_empty() { Bytes::new() } else { layout(api, mode).region_key(key) };
+    KeyRange::new(bound(&range.start), bound(&range.end))
+}
+
+fn decode(range: &KeyRange, api: ApiMode, mode: KeyMode) -> Option<KeyRange> {
+    let layout = layout(api, mode);
+    Some(KeyRange::new(layout.request_bound(&range.start)?, layout.request_bound(&range.end)?))
+}
+
+fn layout(api: ApiMode, mode: KeyMode) -> KeyLayout {
+    if mode == KeyMode::Txn { KeyLayout::txn(api) } else { KeyLayout::raw(api) }
+}
