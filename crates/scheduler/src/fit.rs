@@ -183,6 +183,24 @@ impl<'a> Fit<'a> {
         self.filled() < self.policy.voters + self.policy.learners
     }
 
+    /// Returns a test for whether a new peer on a store fills an empty slot, or frees a peer that
+    /// does. It needs no matching, because a region may lack a matching store for hours.
+    pub(crate) fn slot_filter(&self) -> impl Fn(StoreId) -> bool {
+        let rules = &self.policy.rules;
+        let mut open: RuleSet = 0;
+        // Each round finds the rules that are one more displaced peer away from an empty slot.
+        for _ in rules {
+            for (index, rule) in rules.iter().enumerate() {
+                let bound = self.assigned(1 << index).filter(|it| it.matches & open == 0).count();
+                open |= RuleSet::from(bound < rule.count) << index;
+            }
+        }
+        move |store| {
+            self.member(store).is_none()
+                && self.planned(store).is_some_and(|member| member.matches & open != 0)
+        }
+    }
+
     /// Returns whether every slot for a voter has one.
     pub(crate) fn has_all_voters(&self) -> bool {
         self.voters().filter(|member| self.is_placed(member)).count() == self.policy.voters

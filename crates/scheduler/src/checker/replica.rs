@@ -24,14 +24,18 @@ use crate::{
     RuleRole,
     cluster::{ClusterView, Liveness, Overlap, RegionInfo},
     filter::Readiness,
-    fit::Fit,
+    fit::{Fit, Member},
     operator::Change,
 };
 
 pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo, fit: &Fit<'_>) -> Option<Repair> {
     let checker = Checker { view, region, fit };
     if region.voter_stores().count() > fit.policy.voters {
-        let repair = checker.remove_voter().or_else(|| checker.demote_voter());
+        // A failing voter must leave the quorum before a healthy one does.
+        let repair = checker
+            .demote_voter(|member| !member.is_healthy)
+            .or_else(|| checker.remove_voter())
+            .or_else(|| checker.demote_voter(|_| true));
         if repair.is_some() || fit.has_all_voters() {
             return repair;
         }
@@ -110,11 +114,9 @@ impl<'a> Checker<'a> {
     }
 
     /// Demotes a surplus voter that fills a learner's slot.
-    fn demote_voter(&self) -> Option<Repair> {
-        let store = self
-            .region
-            .voter_stores()
-            .find(|&store| self.fit.role(store) == Some(RuleRole::Learner))?;
+    fn demote_voter(&self, filter: impl Fn(&Member) -> bool) -> Option<Repair> {
+        let mut learners = self.fit.assigned(self.fit.policy.rules_with(|role| !role.votes()));
+        let store = learners.find(|member| member.is_voter == Some(true) && filter(member))?.store;
         has_healthy_voters(self.fit)
             .then_some(("fix-demote-voter", Change::Demote { store, successor: None }))
     }
@@ -194,9 +196,10 @@ impl<'a> Checker<'a> {
             < fit.policy.voters;
         let mut best = Vec::new();
         let mut best_rank = None;
-        for &(store, readiness) in view.candidates() {
+        let fills_slot = fit.slot_filter();
+        for &(store, readiness) in view.candidates().iter().filter(|it| fills_slot(it.0)) {
             let after = fit.with(store);
-            if after.filled() == fit.filled() || !view.can_hold(region, store, fit, &after) {
+            if !view.can_hold(region, store, fit, &after) {
                 continue;
             }
 

@@ -158,8 +158,8 @@ impl Defect {
                 "the region has no known leader or no healthy quorum".into()
             }
             Defect::EmptySlot { .. } => {
-                let matching: Vec<StoreId> =
-                    free.filter(|&store| fit.with(store).filled() > fit.filled()).collect();
+                let fills_slot = fit.slot_filter();
+                let matching: Vec<StoreId> = free.filter(|&store| fills_slot(store)).collect();
                 match matching.iter().find(|&&store| fit.with(store).keeps_rules_of(fit)) {
                     Some(&store) => blocked(store),
                     None if matching.is_empty() => "no other store matches".into(),
