@@ -11,6 +11,9 @@
 //! rule changes the number of replicas of a key range. The runs without merges and traffic end
 //! with lasting disk faults (`sickness.rs`).
 //!
+//! Even seeds run a *labelled* cluster of 6 to 30 stores, with random locations, capacities and
+//! rules (`topology.rs`). Every rule that the stores can satisfy must be met (`placement.rs`).
+//!
 //! Each seed also runs a second scenario, which checks timestamps against the time (`clocks.rs`).
 //!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
@@ -24,8 +27,11 @@ mod clocks;
 mod cluster;
 mod group;
 mod merges;
+mod placement;
+mod policy;
 mod rules;
 mod sickness;
+mod topology;
 mod traffic;
 
 use std::time::Duration;
@@ -49,6 +55,14 @@ const REQUIRED_PROBES: &[&str] = &[
     "an operator times out",
     "a merge is declined",
     "a peer removal waits for a healthy quorum",
+];
+
+/// The mutants that run on labelled clusters. The others use the plain ones, which are faster.
+pub const LABEL_MUTANTS: &[&str] = &[
+    "busy_zone_is_skipped",
+    "leaders_ignore_roles",
+    "moves_ignore_isolation",
+    "targets_ignore_constraints",
 ];
 
 /// A standalone scheduler process.
@@ -107,6 +121,9 @@ impl Simulation for Clusters {
             "regions_scattered",
             "rule_boundary_splits",
             "sicknesses",
+            "policies_met",
+            "policies_unsatisfiable",
+            "preferred_leaders_unfit",
         ],
     }];
     #[cfg(feature = "marks")]
@@ -114,10 +131,15 @@ impl Simulation for Clusters {
         &[scheduler::MUTANTS, scheduler::CLOCK_MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
-        // The clock scenario cannot catch a placement mutant.
+        // A mutant runs only in the scenario that is meant to catch it.
         #[cfg(feature = "marks")]
-        if scheduler::MUTANTS.iter().any(|mutant| Some(mutant.0) == settings.mutant) {
-            return runner::run_scenario::<Clusters>(seed, settings);
+        if let Some(name) = settings.mutant {
+            if scheduler::CLOCK_MUTANTS.iter().any(|mutant| mutant.0 == name) {
+                return runner::run_scenario::<clocks::Clocks>(seed, settings);
+            }
+            let is_relevant = LABEL_MUTANTS.contains(&name) == topology::is_labelled(seed);
+            let until = if is_relevant { settings.until } else { Some(0) };
+            return runner::run_scenario::<Clusters>(seed, Settings { until, ..settings });
         }
 
         // A replay traces only the scenario that fails.
@@ -136,10 +158,11 @@ impl Scenario for Clusters {
     type Node = Member;
 
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Clusters {
+        let cluster = Cluster::new(root, &swarm, settings);
         Clusters {
-            cluster: Cluster::new(root, &swarm, settings),
             has_maintenance: root.stream("maintenance").chance(0.5),
-            has_rules: root.stream("rules").chance(0.5),
+            has_rules: root.stream("rules").chance(0.5) || cluster.topology.is_some(),
+            cluster,
             phase: Phase::Chaos,
             deadline: Duration::from_micros(settings.chaos),
             convergence_deadline: Duration::ZERO,
@@ -151,6 +174,12 @@ impl Scenario for Clusters {
     }
 
     fn start(&mut self) -> Verdict {
+        if let Some(topology) = self.cluster.topology {
+            self.cluster.raise_level();
+            for _ in 1..topology.stores {
+                self.cluster.add_store();
+            }
+        }
         for _ in 0..self.cluster.rng.range(0..14) {
             self.cluster.run_for(3 * SECOND);
             self.cluster.ask_split();
@@ -187,8 +216,8 @@ impl Scenario for Clusters {
             }
             Phase::Idle if is_tick => {
                 let running = self.cluster.scheduler().operators().value;
-                if !running.is_empty() {
-                    let details = format!("{running:?}");
+                if let Some(operator) = running.first() {
+                    let details = self.cluster.describe_operator(operator);
                     return Err(Violation::new("converged cluster stays idle", details));
                 }
             }
@@ -207,6 +236,9 @@ impl Scenario for Clusters {
     }
 
     fn on_deadline(&mut self) -> Verdict {
+        if self.phase == Phase::Idle {
+            self.cluster.check_placement();
+        }
         match self.phase {
             Phase::Chaos => {
                 self.cluster.end_chaos();
@@ -220,7 +252,11 @@ impl Scenario for Clusters {
                 self.deadline = self.convergence_deadline;
             }
             Phase::Converging | Phase::Converged => {
-                let details = self.cluster.convergence_blocker().unwrap_or_default();
+                let mut details = self.cluster.convergence_blocker().unwrap_or_default();
+                if let Some(operator) = &self.cluster.last_operator {
+                    details +=
+                        &format!("\nlast operator: {}", self.cluster.describe_operator(operator));
+                }
                 return Err(Violation::new("cluster converges", details));
             }
             Phase::Idle if !self.has_maintenance && self.cluster.advance_sickness() => {

@@ -14,6 +14,7 @@ use types::{Bytes, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionId, Store
 use super::{
     cluster::{Cluster, Event, MAX_STORE_DOWN_TIME, MINUTE, SECOND},
     group::Group,
+    topology::DISKS,
 };
 use crate::counts::{count, count_by};
 
@@ -53,6 +54,29 @@ impl Cluster {
         }
     }
 
+    /// In a labelled cluster, relabels a store or evicts one that the first rule prefers.
+    pub(super) fn change_store(&mut self) {
+        let range = self.rules.first().map(|rule| rule.range.clone()).unwrap_or_default();
+        let Some(policy) = self.policy(&range) else { return };
+        let mut stores = self.in_service();
+        stores.retain(|&store| policy.matches(0, store));
+        let Some(id) = self.pick(&stores) else { return };
+
+        if let Some(former) = self.evicted.take() {
+            let _ = self.call(|core, _| core.allow_leaders(former));
+        }
+        if self.rng.chance(0.6) {
+            let _ = self.call(|core, _| core.evict_leaders(id)).unwrap();
+            self.evicted = Some(id);
+        } else {
+            let disk = self.pick(&DISKS).unwrap();
+            let labels = [("disk".to_owned(), disk.to_owned())].into();
+            let _ = self.call(|core, _| core.label_store(id, &labels)).unwrap();
+            self.sites.get_mut(&id).unwrap().disk = disk;
+        }
+        self.make_durable();
+    }
+
     /// Ends the chaos phase. Heals partitions, and adds stores until every replica can be placed.
     /// Permanently failed machines stay down.
     pub(crate) fn end_chaos(&mut self) {
@@ -61,7 +85,8 @@ impl Cluster {
         for machine in self.machines.values_mut() {
             machine.partitioned_until = self.now;
         }
-        while self.in_service().len() < self.most_replicas().max(3) {
+        let stores_min = if self.topology.is_some() { 6 } else { 3 };
+        while self.in_service().len() < self.most_replicas().max(stores_min) {
             self.add_store();
         }
         count_by("regions", self.groups.len() as u64);
@@ -73,9 +98,11 @@ impl Cluster {
 
     /// Returns the stores that are in the `Up` state and whose machine is alive.
     pub(crate) fn in_service(&self) -> Vec<StoreId> {
-        let up = |id: &StoreId| self.store_state(*id) == Some(StoreState::Up);
-        let alive = self.machines.iter().filter(|(_, machine)| machine.is_alive());
-        alive.map(|(id, _)| *id).filter(up).collect()
+        self.machines.keys().copied().filter(|&id| self.is_in_service(id)).collect()
+    }
+
+    pub(super) fn is_in_service(&self, id: StoreId) -> bool {
+        self.machines[&id].is_alive() && self.store_state(id) == Some(StoreState::Up)
     }
 
     fn pick<T: Copy>(&mut self, all: &[T]) -> Option<T> {
@@ -91,7 +118,7 @@ impl Cluster {
     }
 
     fn join(&mut self) {
-        if self.in_service().len() < MACHINES_MAX {
+        if self.in_service().len() < self.topology.map_or(MACHINES_MAX, |shape| shape.stores) {
             self.add_store();
         }
     }
@@ -105,7 +132,7 @@ impl Cluster {
         }
         self.use_id(id.0, format!("store {id}"));
 
-        let store = Store { id, address: id.to_string(), ..Store::default() };
+        let store = self.new_store(id);
         let request = JoinRequest {
             store,
             first_regions: Vec::new(),

@@ -90,7 +90,8 @@ impl Cluster {
         if voters(&changed) < voters(group) && !group.is_joint() {
             assert!(
                 self.fewest_replicas(&group.info.region.range) < voters(group),
-                "step leaves too few voters: {step:?}, {group:?}"
+                "step leaves too few voters: {step:?}{}",
+                self.describe(&group.info)
             );
         }
 
@@ -184,10 +185,20 @@ impl Cluster {
     fn check_operators(&mut self) {
         let running = self.scheduler().operators().value;
         let mut adding: BTreeMap<StoreId, usize> = BTreeMap::new();
+        // Scatter operators are checked when they are requested.
+        for operator in running.iter().filter(|operator| !operator.kinds.contains(&"admin")) {
+            let is_same = |old: &OperatorInfo| {
+                old.region == operator.region && old.started == operator.started
+            };
+            if !self.last_running.iter().any(is_same) {
+                self.check_plan(operator);
+            }
+        }
         self.check_merges(&running);
         self.check_balancers(&running);
 
-        if !running.is_empty() {
+        if let Some(operator) = running.first() {
+            self.last_operator = Some(operator.clone());
             self.last_activity = self.now;
         }
         if running.iter().any(|operator| operator.kinds.contains(&"hot-region")) {
@@ -267,16 +278,14 @@ impl Cluster {
             && self.store_state(removed.store_id) == Some(StoreState::Up);
         assert!(
             dead.is_empty() || !was_healthy,
-            "healthy peer removed while {dead:?} are dead: {operator:?}"
+            "healthy peer removed while {dead:?} are dead: {}",
+            self.describe_operator(operator)
         );
     }
 
     /// Asserts that tombstone stores have no peers.
     fn check_stores(&mut self) {
-        for &id in self.machines.keys() {
-            if self.store_state(id) != Some(StoreState::Tombstone) {
-                continue;
-            }
+        for id in self.scheduler().removed_stores() {
             for group in self.groups.values() {
                 let Some(peer) = group.info.region.peer_on(id) else { continue };
                 let age = self.now - group.added_at[&peer.id];
@@ -287,6 +296,13 @@ impl Cluster {
 
     /// Returns the reason why the cluster has not converged, or `None` if it has.
     pub(crate) fn convergence_blocker(&self) -> Option<String> {
+        if let Some(operator) = self.scheduler().operators().value.first() {
+            return Some(format!("{operator:?} is still running"));
+        }
+        if self.now < self.last_activity + self.merge_delay().max(self.sampling_delay()) {
+            return Some("the scheduler was active recently".to_owned());
+        }
+
         let in_service = self.in_service();
         for group in self.groups.values() {
             if let Some(blocker) = self.region_blocker(group, &in_service) {
@@ -294,16 +310,12 @@ impl Cluster {
             }
         }
 
-        let offline =
-            self.machines.keys().find(|id| self.store_state(**id) == Some(StoreState::Offline));
-        if let Some(id) = offline {
+        // A replica stays on an offline store if its rules allow no other store.
+        let is_empty =
+            |id| self.groups.values().all(|group| group.info.region.peer_on(id).is_none());
+        let is_offline = |id| self.store_state(id) == Some(StoreState::Offline);
+        if let Some(id) = self.machines.keys().find(|&&id| is_offline(id) && is_empty(id)) {
             return Some(format!("store {id} is still being decommissioned"));
-        }
-        if let Some(operator) = self.scheduler().operators().value.first() {
-            return Some(format!("{operator:?} is still running"));
-        }
-        if self.now < self.last_activity + self.merge_delay().max(self.sampling_delay()) {
-            return Some("the scheduler was active recently".to_owned());
         }
 
         let blocker = self.missing_merge().or_else(|| self.traffic_blocker(&in_service));
@@ -314,13 +326,27 @@ impl Cluster {
     /// Returns the reason why a region has not converged, if there is one.
     fn region_blocker(&self, group: &Group, in_service: &[StoreId]) -> Option<String> {
         let region = &group.info.region;
+        if self.spans_rule_bound(&region.range) {
+            return Some(format!("region {} spans a bound of {:?}", region.id, self.rules));
+        }
+
+        let known = self.scheduler().get_region_by_id(region.id).unwrap().value;
+        let is_current = |known: &RegionInfo| {
+            let size = group.info.approximate_size;
+            let leader = group.info.leader;
+            (&known.region, known.leader, known.approximate_size) == (region, leader, size)
+        };
+        if !known.is_some_and(|known| is_current(&known)) {
+            return Some(format!("scheduler's view of region {} is stale: {group:?}", region.id));
+        }
+
+        // The rules of a labelled cluster may be unsatisfiable. `check_placement` decides that.
+        if self.topology.is_some() {
+            return None;
+        }
         if region.peers.iter().any(|peer| peer.role != PeerRole::Voter) {
             return Some(format!("region {} has non-voter peers: {group:?}", region.id));
         }
-        if self.rule_bounds().any(|key| region.range.contains(key) && region.range.start != key) {
-            return Some(format!("region {} spans a bound of {:?}", region.id, self.rule));
-        }
-
         let desired = self.desired_replicas(&region.range);
         if region.peers.len() != desired {
             return Some(format!(
@@ -336,16 +362,6 @@ impl Cluster {
         }
         if !region.peers.iter().all(|peer| group.has_data(peer.id)) {
             return Some(format!("region {} has lagging peers", region.id));
-        }
-
-        let known = self.scheduler().get_region_by_id(region.id).unwrap().value;
-        let is_current = |known: &RegionInfo| {
-            let size = group.info.approximate_size;
-            let leader = group.info.leader;
-            (&known.region, known.leader, known.approximate_size) == (region, leader, size)
-        };
-        if !known.is_some_and(|known| is_current(&known)) {
-            return Some(format!("scheduler's view of region {} is stale: {group:?}", region.id));
         }
         None
     }
@@ -374,11 +390,13 @@ impl Cluster {
                     let on_to = region.peer_on(to);
                     if on_from.is_some()
                         && on_to.is_none()
-                        && total_weight(to) + 2 * weight(group) < total_weight(from)
+                        && (total_weight(to) + weight(group)) * self.capacity_tib(from)
+                            < (total_weight(from) - weight(group)) * self.capacity_tib(to)
+                        && self.may_move(group, from, to)
                     {
                         return Some(format!(
-                            "region {} should move from store {from} to store {to}",
-                            region.id
+                            "a peer should move from store {from} to store {to}{}",
+                            self.describe(&group.info)
                         ));
                     }
 
@@ -387,10 +405,11 @@ impl Cluster {
                     if is_leader
                         && on_to.is_some()
                         && leader_count(to) + 2 * tolerance <= leader_count(from)
+                        && self.may_lead(group, to)
                     {
                         return Some(format!(
-                            "region {} should have its leader on store {to}",
-                            region.id
+                            "the leader should move to store {to}{}",
+                            self.describe(&group.info)
                         ));
                     }
                 }

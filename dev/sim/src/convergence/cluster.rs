@@ -18,7 +18,13 @@ use types::{
     StoreId,
 };
 
-use super::{Member, group::Group, merges, sickness::Sickness};
+use super::{
+    Member,
+    group::Group,
+    merges,
+    sickness::Sickness,
+    topology::{self, Site, Topology},
+};
 use crate::{
     counts::count,
     rng::Seed,
@@ -105,9 +111,15 @@ pub(crate) struct Cluster {
     /// Earlier values of `max_replicas`, each with the time until which running operators may still
     /// use that value.
     pub(crate) former_replicas: Vec<(usize, Duration)>,
-    pub(super) rule: Option<PlacementRule>,
-    /// Earlier values of `rule`, with times as in `former_replicas`.
-    pub(super) former_rules: Vec<(Option<PlacementRule>, Duration)>,
+    /// The placement rules, which all have the same range.
+    pub(super) rules: Vec<PlacementRule>,
+    /// Earlier values of `rules`, with times as in `former_replicas`.
+    pub(super) former_rules: Vec<(Vec<PlacementRule>, Duration)>,
+    /// The shape of the cluster, if it is labelled.
+    pub(super) topology: Option<Topology>,
+    pub(super) sites: BTreeMap<StoreId, Site>,
+    /// The store whose leaders an administrator has evicted.
+    pub(super) evicted: Option<StoreId>,
     pub(crate) machines: BTreeMap<StoreId, Machine>,
     pub(crate) groups: BTreeMap<RegionId, Group>,
     /// All IDs in use, each with a description of what it identifies.
@@ -127,6 +139,7 @@ pub(crate) struct Cluster {
     pub(super) running_merges: BTreeSet<(RegionId, RegionId)>,
     /// The operators that were running at the last tick.
     pub(super) last_running: Vec<scheduler::OperatorInfo>,
+    pub(super) last_operator: Option<scheduler::OperatorInfo>,
     /// When an operator was last running, or else when the faults ended.
     pub(super) last_activity: Duration,
     /// When the hot-region balancer last had an operator running.
@@ -141,7 +154,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new(seed: Seed, swarm: &Swarm, settings: Settings) -> Cluster {
         let mut rng = seed.stream("cluster");
-        let config = ScheduleConfig {
+        let mut config = ScheduleConfig {
             max_store_down_time: MAX_STORE_DOWN_TIME,
             prepare_timeout: MINUTE,
             region_heartbeat_timeout: MINUTE,
@@ -151,6 +164,11 @@ impl Cluster {
             change_style: if rng.chance(0.6) { ChangeStyle::Joint } else { ChangeStyle::OneByOne },
             ..ScheduleConfig::default()
         };
+        let topology = topology::is_labelled(seed.0).then(|| Topology::random(&mut rng));
+        if topology.is_some() {
+            (config.location_labels, config.isolation_level) =
+                topology::random_isolation(&mut rng, 0.75);
+        }
 
         let options = WorldOptions {
             disk: DiskOptions { latency_min: 1_000, latency_mean: 500_000, slow: 0.0 },
@@ -163,7 +181,10 @@ impl Cluster {
             now: Duration::ZERO,
             max_replicas: 3,
             former_replicas: Vec::new(),
-            rule: None,
+            topology,
+            sites: BTreeMap::new(),
+            evicted: None,
+            rules: Vec::new(),
             former_rules: Vec::new(),
             machines: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -175,6 +196,7 @@ impl Cluster {
             config: merges::configure(config),
             running_merges: BTreeSet::new(),
             last_running: Vec::new(),
+            last_operator: None,
             last_activity: Duration::ZERO,
             last_hot_move: None,
             has_faults: true,
@@ -237,7 +259,7 @@ impl Cluster {
         for (id, usage) in [(1, "store 1"), (2, "region 2"), (3, "a peer of region 2 on store 1")] {
             self.used_ids.insert(id, usage.to_owned());
         }
-        let store = Store { id: StoreId(1), address: "1".into(), ..Store::default() };
+        let store = self.new_store(StoreId(1));
         let _ = core.bootstrap(store, vec![region.clone()], ApiMode::V1).unwrap();
         machine::bootstrap(self.world.disk(SCHEDULER), &core, &[]);
         self.boot();
@@ -251,6 +273,21 @@ impl Cluster {
         self.start_machine(StoreId(1));
         self.after(Duration::ZERO, Event::SendRegionHeartbeat(RegionId(2)));
         self.after(Duration::ZERO, Event::Tick);
+    }
+
+    pub(super) fn new_store(&mut self, id: StoreId) -> Store {
+        let Some(topology) = self.topology else {
+            return Store { id, address: id.to_string(), ..Store::default() };
+        };
+        let mut site = topology.random_site(&mut self.rng);
+        // The first store predates the feature level, so its label would not be enforced.
+        site.is_exclusive &= !self.sites.is_empty();
+        self.sites.insert(id, site);
+        site.store(id)
+    }
+
+    pub(super) fn capacity_tib(&self, store: StoreId) -> u64 {
+        self.sites.get(&store).map_or(1, |site| site.capacity_tib)
     }
 
     pub(crate) fn random_size(&mut self) -> u64 {
@@ -315,6 +352,7 @@ impl Cluster {
             }
             Event::ChangeRule => {
                 self.change_rule();
+                self.change_store();
                 let pause = self.random_seconds(60..600);
                 self.after(pause, Event::ChangeRule);
             }
@@ -436,8 +474,8 @@ impl Cluster {
             let is_on_store = |group: &&Group| group.info.region.peer_on(id).is_some();
             let mut stats = StoreStats {
                 store_id: id,
-                capacity: 1 << 40,
-                available: 1 << 39,
+                capacity: self.capacity_tib(id) << 40,
+                available: self.capacity_tib(id) << 39,
                 region_count: self.groups.values().filter(is_on_store).count() as u32,
                 start_time: self.machines[&id].restarted_at.as_secs() as u32,
                 ..StoreStats::default()

@@ -26,7 +26,9 @@ pub(super) fn configure(config: ScheduleConfig) -> ScheduleConfig {
 
 impl Cluster {
     pub(super) fn raise_level(&mut self) {
-        self.call(|core, _| testing::set_level(core, FeatureLevel::REGION_MERGE));
+        let level =
+            self.topology.map_or(FeatureLevel::REGION_MERGE, |_| FeatureLevel::PLACEMENT_RULES);
+        self.call(|core, _| testing::set_level(core, level));
         self.make_durable();
     }
 
@@ -150,8 +152,12 @@ impl Cluster {
                 return None;
             }
             let right = idle().find(|right| right.info.region.range.start == end)?;
-            let ids = (left.info.region.id, right.info.region.id);
-            self.fits(&left.info, &right.info).then(|| format!("regions {ids:?} should be merged"))
+            let mut pair = [left, right];
+            pair.sort_by_key(|group| group.info.approximate_size);
+            let is_due = self.fits(&left.info, &right.info) && self.may_align(pair[0], pair[1]);
+            is_due.then(|| {
+                format!("{:?} should be merged with{}", right.peers(), self.describe(&left.info))
+            })
         })
     }
 

@@ -4,14 +4,17 @@
 use std::time::Duration;
 
 use scheduler::StoreStats;
-use types::{StoreId, limits};
+use types::{PeerRole, StoreId, limits};
 
-use super::cluster::{Cluster, Event, MIB};
+use super::{
+    cluster::{Cluster, Event, MIB},
+    group::Group,
+};
 use crate::counts::count;
 
-/// The capacity of the small disk, and the free space that the scheduler must restore on it.
-const SMALL_DISK_BYTES: u64 = 400 * MIB;
-const FLOOR_BYTES: u64 = 96 * MIB;
+/// The free space that the scheduler must restore. The disk keeps its capacity, or else the region
+/// balancer would drain it anyway.
+const FLOOR_BYTES: u64 = limits::LOW_SPACE_BYTES / 2;
 
 /// The stage of the lasting faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +67,6 @@ impl Cluster {
             stats.health.disk_latency = Duration::from_millis(250);
         }
         if stats.store_id == small {
-            stats.capacity = SMALL_DISK_BYTES;
             stats.available = space_bytes.saturating_sub(self.used_bytes(small));
         }
     }
@@ -76,23 +78,32 @@ impl Cluster {
     /// Describes what the scheduler still has to do about the faults, if anything.
     pub(super) fn sickness_blocker(&self, in_service: &[StoreId]) -> Option<String> {
         let is_slow = |id| matches!(self.sickness, Sickness::Active { slow, .. } if slow == id);
-        if let Some(id) =
-            in_service.iter().find(|&&id| self.scheduler().is_evicted(id) != is_slow(id))
-        {
+        let mut automatic = in_service.iter().filter(|&&id| self.evicted != Some(id));
+        if let Some(id) = automatic.find(|&&id| self.scheduler().is_evicted(id) != is_slow(id)) {
             return Some(format!("store {id} should be evicted if and only if it is slow"));
         }
 
-        let Sickness::Active { slow, small, space_bytes } = self.sickness else { return None };
+        for Group { info, .. } in self.groups.values() {
+            let leader = info.leader.unwrap().store_id;
+            let is_fit =
+                |id| in_service.contains(&id) && !self.is_sick(id) && self.evicted != Some(id);
+            let mut voters = info.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
+            if self.scheduler().is_evicted(leader) && voters.any(|peer| is_fit(peer.store_id)) {
+                return Some(format!("evicted store {leader} still leads{}", self.describe(info)));
+            }
+        }
+
+        let Sickness::Active { small, space_bytes, .. } = self.sickness else { return None };
         let is_short = space_bytes < FLOOR_BYTES + self.used_bytes(small);
         let healthy = || in_service.iter().filter(|&&store| !self.is_sick(store));
-        for (id, group) in &self.groups {
+        for group in self.groups.values() {
             let has_peer = |store: &StoreId| group.info.region.peer_on(*store).is_some();
-            let is_led_by_slow = group.info.leader.is_some_and(|leader| leader.store_id == slow);
-            if is_led_by_slow && healthy().any(has_peer) {
-                return Some(format!("slow store {slow} still leads region {id}"));
-            }
-            if is_short && has_peer(&small) && !healthy().all(has_peer) {
-                return Some(format!("region {id} should leave store {small}, which lacks space"));
+            let is_target = |to: &StoreId| !has_peer(to) && self.may_move(group, small, *to);
+            if is_short && has_peer(&small) && healthy().any(is_target) {
+                return Some(format!(
+                    "store {small} lacks space for{}",
+                    self.describe(&group.info)
+                ));
             }
         }
         None

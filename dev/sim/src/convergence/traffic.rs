@@ -104,15 +104,21 @@ impl Cluster {
             };
 
             for group in self.groups.values().filter(|group| group.rates[direction] > HOT_RATE) {
-                let is_target = |store: &&StoreId| {
-                    group.info.region.peer_on(**store).is_some() == (direction == READ)
+                let sources = in_service.iter().filter(|&&store| carries(group, store));
+                let Some(&from) = sources.max_by_key(|&&store| load(store)) else { continue };
+                let is_target = |to: &&StoreId| match group.info.region.peer_on(**to) {
+                    Some(_) => direction == READ && self.may_lead(group, **to),
+                    None => direction == WRITE && self.may_move(group, from, **to),
                 };
                 let coldest = in_service.iter().filter(is_target).map(|&store| load(store)).min();
-                let sources = in_service.iter().filter(|&&store| carries(group, store));
-                let hottest = sources.map(|&store| load(store)).max().unwrap_or(0);
+                let hottest = load(from);
                 let gap = hottest.saturating_sub(coldest.unwrap_or(hottest));
                 if 21 * group.rates[direction] < 10 * gap && hottest < 4 * gap {
-                    return Some(format!("hot region should move to a colder store: {group:?}"));
+                    let region = self.describe(&group.info);
+                    return Some(format!(
+                        "traffic {:?} should leave store {from}{region}",
+                        group.rates
+                    ));
                 }
             }
         }
@@ -121,10 +127,10 @@ impl Cluster {
 
     /// Returns how long a balancer may take to find a move. Balancers sample regions at random, and
     /// [`Cluster::convergence_blocker`] does not predict their moves of regions with traffic, or
-    /// to stores that are or were sick.
+    /// to stores that are or were sick, or all moves that rules allow.
     pub(super) fn sampling_delay(&self) -> Duration {
         let has_traffic = self.groups.values().any(|group| group.rates != [0; 2]);
-        if has_traffic || self.sickness != Sickness::NotStarted {
+        if has_traffic || self.topology.is_some() || self.sickness != Sickness::NotStarted {
             5 * MINUTE
         } else {
             Duration::ZERO
@@ -140,12 +146,14 @@ impl Cluster {
         // Scattering ignores the limits on concurrent moves, but not the other filters.
         for &store in self.machines.keys() {
             let [as_peer, _, as_leader] = testing::filter_reasons(self.scheduler(), store);
-            if as_leader.is_none() && as_peer != Some(scheduler::FilterReason::LowSpace) {
+            let is_usable = as_leader.is_none() || self.evicted == Some(store);
+            if is_usable && as_peer != Some(scheduler::FilterReason::LowSpace) {
                 peers.insert(store, 0);
             }
         }
 
-        let mut is_comparable = true;
+        // Failure domains and rules come before an even spread.
+        let mut is_comparable = self.topology.is_none();
         for id in self.groups.keys().copied().collect::<Vec<_>>() {
             if running.iter().any(|operator| operator.region == id)
                 || self.call(|core, _| core.scatter_region(id, &group)).is_err()
@@ -159,9 +167,11 @@ impl Cluster {
             let mut stores: Vec<StoreId> =
                 known.region.peers.iter().map(|peer| peer.store_id).collect();
             let operators = self.scheduler().operators().value;
-            for step in
-                operators.iter().filter(|info| info.region == id).flat_map(|info| &info.steps)
-            {
+            let operator = operators.iter().find(|info| info.region == id);
+            if let Some(operator) = operator {
+                self.check_plan(operator);
+            }
+            for step in operator.iter().flat_map(|info| &info.steps) {
                 match step {
                     Step::AddLearner { peer } => {
                         assert!(peers.contains_key(&peer.store_id), "scatter to an unusable store");

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use clap::ValueEnum;
 use sim::{
-    convergence::Clusters,
+    convergence::{Clusters, LABEL_MUTANTS},
     etcd::Etcd,
     raft::RaftGroup,
     runner::{self, EngineKind, Mode, Seeds, Settings, Sickness, Simulation},
@@ -181,10 +181,10 @@ fn scheduler_converges_under_faults() {
 
 /// In seed 4939, a store is decommissioned while a peer is being added to it. In seed 8147, the
 /// target of a queued leader transfer disconnects. In seed 3665, an operator takes the last leader
-/// from a store whose heartbeats are lost.
+/// from a store whose heartbeats are lost. In seed 110, a dead surplus voter must become a learner.
 #[test]
 fn scheduler_passes_the_seeds_of_rare_races() {
-    for seed in [3665, 4939, 8147] {
+    for seed in [110, 3665, 4939, 8147] {
         let violation = Clusters::run(seed, Clusters::DEFAULT_SETTINGS).violation;
         assert!(violation.is_none(), "seed {seed}: {violation:?}");
     }
@@ -192,7 +192,13 @@ fn scheduler_passes_the_seeds_of_rare_races() {
 
 #[test]
 fn scheduler_simulation_catches_all_mutants() {
-    let results = runner::mutants::<Clusters>(&Clusters::MUTANTS.concat(), 1, 16, runner::cores());
+    // The first seed catches most mutants, so a second thread would only waste time. Seed 8 has a
+    // small labelled cluster.
+    let test = |mutant: runner::Mutant| {
+        let from = if LABEL_MUTANTS.contains(&mutant.0) { 8 } else { 1 };
+        runner::test_mutant::<Clusters>(mutant, from, 32, 1)
+    };
+    let results: Vec<_> = Clusters::MUTANTS.concat().into_iter().map(test).collect();
     let missed: Vec<_> = results.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
     assert!(missed.is_empty() && results.len() >= 15, "{missed:#?}");
 }
