@@ -76,7 +76,8 @@ def assert_placed(cluster: Cluster, table: str, policy: str) -> None:
     zones = {s["id"]: it["value"] for s in stores for it in s["labels"] if it["key"] == "zone"}
     ids = {int(row[0]) for row in sql(f"SHOW TABLE {table} REGIONS")}
     regions = [it for it in cluster.ask("/pd/api/v1/regions")["regions"] if it["id"] in ids]
-    assert ids and len(regions) == len(ids), f"{table}: unknown regions"
+    assert ids, f"{table}: no regions"
+    assert len(regions) == len(ids), f"{table}: unknown regions"
     for region in regions:
         found = zones.get(region["leader"].get("store_id"), "")
         for is_learner in (False, True):
@@ -116,7 +117,8 @@ def main() -> None:
             sql(f"CREATE PLACEMENT POLICY {name} {options}")
             sql(f"CREATE TABLE {name} (id INT PRIMARY KEY) PLACEMENT POLICY = {name}")
             sql(f"INSERT INTO {name} VALUES (1)")
-        sql("CREATE TABLE parts (id INT) PLACEMENT POLICY = near PARTITION BY HASH (id) PARTITIONS 2")
+        partitions = "PARTITION BY HASH (id) PARTITIONS 2"
+        sql(f"CREATE TABLE parts (id INT) PLACEMENT POLICY = near {partitions}")
         sql("ALTER TABLE parts PARTITION p1 PLACEMENT POLICY = pinned")
         eventually("policies are met", lambda: assert_scheduled(cluster))
         eventually("the learner serves stale reads", lambda: assert_learner_reads(cluster))
