@@ -253,11 +253,8 @@ async fn open_engine(
 
         let keys = locked.open_keys()?;
         let options = engine::Options { keyring: keys.keyring().clone(), ..options };
-        Ok::<_, StartError>((
-            locked,
-            keys,
-            engine::open_on(&engine_fs, kind, &engine_path, &options)?,
-        ))
+        let engine = once_unlocked(|| engine::open_on(&engine_fs, kind, &engine_path, &options))?;
+        Ok::<_, StartError>((locked, keys, engine))
     })
     .await?;
 
@@ -293,6 +290,20 @@ async fn open_engine(
         return Err(StartError::new(Code::Corrupt, message));
     };
     Ok((engine, found.ident, Some((dir, keys))))
+}
+
+/// Opens an engine, and waits up to ten seconds for its lock. The caller has locked the data
+/// directory, so no other store runs there. But a store that has just stopped in this process may
+/// have left a blocking job behind, such as a snapshot scan, which keeps the engine open.
+fn once_unlocked<T>(open: impl Fn() -> engine::Result<T>) -> engine::Result<T> {
+    for _ in 0..200 {
+        match open() {
+            #[expect(clippy::disallowed_methods, reason = "no event announces a free file lock")]
+            Err(engine::Error::Locked { .. }) => std::thread::sleep(Duration::from_millis(50)),
+            result => return result,
+        }
+    }
+    open()
 }
 
 /// Allocates an identity for a new store and persists the identity in the empty engine. The
