@@ -227,8 +227,12 @@ impl ClusterView<'_> {
         to: StoreId,
     ) -> bool {
         let after = fit.moved(from, to);
+        // An evicted store may hold any peer but the one that a rule wants to lead.
+        let strands_leader =
+            || after.role(to) == Some(RuleRole::Leader) && self.health.is_evicted(to);
         (after.overlap <= fit.overlap || mutant!("moves_ignore_isolation"))
             && self.can_hold(region, to, fit, &after)
+            && !strands_leader()
     }
 
     /// Returns whether the rules let the voter on `store` lead. They do unless a voter with a better

@@ -116,7 +116,9 @@ impl Cluster {
     pub(super) fn may_move(&self, group: &Group, from: StoreId, to: StoreId) -> bool {
         let Some(policy) = self.policy(&group.info.region.range) else { return true };
         let peers = group.peers();
-        self.is_met(&policy, peers) && policy.is_no_worse(&moved(peers, from, to), peers)
+        let after = moved(peers, from, to);
+        let strands_leader = self.evicted == Some(to) && policy.leader_rank(&after, to) == Some(0);
+        self.is_met(&policy, peers) && policy.is_no_worse(&after, peers) && !strands_leader
     }
 
     /// Returns whether the rules allow a balancer to make `store` the leader.
