@@ -243,6 +243,11 @@ async fn watch_resumes_at_the_safe_point_and_fails_just_below_it() {
         .set_service_safe_point("test", safe_point, Duration::from_secs(3600))
         .await
         .unwrap();
+
+    // An earlier round could remove the only garbage at a lower safe point.
+    let now_ms = async || client.timestamp().await.unwrap().physical_ms();
+    eventually("the barrier is a second old", now_ms, |ms| *ms > safe_point.physical_ms() + 1000)
+        .await;
     let collect = async || client.collect_garbage(Duration::from_secs(1)).await.unwrap().unwrap();
     eventually("GC reaches the barrier", collect, |round| round.safe_point == safe_point).await;
 
