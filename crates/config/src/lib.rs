@@ -312,7 +312,7 @@ settings! {
         max_pending_peer_count "schedule.max-pending-peer-count": usize = 16;
         /// The fraction of a store's disk that may be used before the store counts as low on space.
         /// The scheduler adds no replicas to a store that is low on space. A store with at least
-        /// 8GiB free is never considered low on space.
+        /// 8GiB free still receives repairs, and balancing moves too if all disks exceed this ratio.
         low_space_ratio "schedule.low-space-ratio": f64 = 0.8;
         /// Whether to replace a replica atomically with Raft joint consensus. If false, the new
         /// voter is added before the old one is removed, so the region briefly has an extra voter.
