@@ -62,6 +62,8 @@ struct Entry {
     peer: usize,
     /// The number of peers that have failed in a row.
     failed_peers: usize,
+    /// The position in the order of insertion.
+    sequence: u64,
     is_invalidated: bool,
 }
 
@@ -108,6 +110,7 @@ pub struct RegionCache {
     regions: BTreeMap<Bytes, Entry>,
     starts: HashMap<RegionId, Bytes>,
     addresses: HashMap<StoreId, Address>,
+    last_sequence: u64,
 }
 
 impl RegionCache {
@@ -333,15 +336,34 @@ impl RegionCache {
             }
         }
         if self.regions.len() >= limits::CLIENT_REGIONS_MAX {
-            self.regions.clear();
-            self.starts.clear();
+            self.evict_oldest();
         }
+        self.last_sequence += 1;
         self.starts.insert(region.id, region.range.start.clone());
         self.regions.insert(
             region.range.start.clone(),
-            Entry { region, peer, failed_peers: 0, is_invalidated: false },
+            Entry {
+                region,
+                peer,
+                failed_peers: 0,
+                sequence: self.last_sequence,
+                is_invalidated: false,
+            },
         );
         true
+    }
+
+    /// Evicts the quarter of the regions that were inserted first, so that a walk over many regions
+    /// keeps the page that it has just loaded.
+    fn evict_oldest(&mut self) {
+        let mut sequences: Vec<u64> = self.regions.values().map(|entry| entry.sequence).collect();
+        let first_kept = *sequences.select_nth_unstable(self.regions.len() / 4).1;
+        self.regions.retain(|_, entry| {
+            if entry.sequence < first_kept {
+                self.starts.remove(&entry.region.id);
+            }
+            entry.sequence >= first_kept
+        });
     }
 
     /// Returns the start keys of the cached regions that overlap `range`.

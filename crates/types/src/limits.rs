@@ -196,9 +196,9 @@ pub const IDS_SKIPPED: u64 = 1_000_000;
 /// records are dropped, so that logging never blocks the process.
 pub const LOG_RECORDS_WAITING_MAX: usize = 16 * KIB;
 
-/// The capacity of a client's region cache, in regions of about 200 bytes each. The cache is
-/// cleared when it is full. Refilling the cache takes one lookup per active region, which is
-/// cheaper than maintaining LRU order on every request.
+/// The capacity of a client's region cache, in regions of about 200 bytes each. A full cache
+/// evicts its oldest quarter. Looking the active ones up again is cheaper than maintaining LRU
+/// order on every request.
 pub const CLIENT_REGIONS_MAX: usize = 100 * KIB;
 
 /// The maximum number of keys or pairs that a client sends in one batch request.

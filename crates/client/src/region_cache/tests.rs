@@ -300,3 +300,15 @@ fn random_inserts_never_leave_overlapping_regions() {
         }
     }
 }
+
+#[test]
+fn full_cache_keeps_its_newest_regions() {
+    let max = limits::CLIENT_REGIONS_MAX;
+    let key = |n: usize| format!("{n:06}");
+    let range = |n| KeyRange::new(key(n), key(n + 1));
+    let cache = cache((0..=max).map(|n| Region { range: range(n), ..region(n as u64, "", "", 1) }));
+
+    let is_cached = |n| matches!(cache.locate(key(n).as_bytes()), Located::At(_));
+    assert_eq!([max / 4 - 1, max / 4, max].map(is_cached), [false, true, true]);
+    assert_eq!(cache.starts.len(), cache.len());
+}
