@@ -158,7 +158,7 @@ impl Client {
     fn first_part(&self, layout: KeyLayout, range: KeyRange) -> BoxFuture<'_, Result<RegionPart>> {
         Box::pin(async move {
             let request_range = layout.request_range(range.clone());
-            let location = self.locate(layout, &request_range.start).await?;
+            let location = self.locate_first(layout, &request_range).await?;
             let clamped = raw::clamp(&request_range, &location.range, layout)?;
             let end = if clamped.end == request_range.end {
                 range.end

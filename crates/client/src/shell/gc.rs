@@ -9,21 +9,24 @@
 //!
 //! A round covers either one keyspace that has its own safe points, or all other keys.
 
+mod walk;
+
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use proto::{
     kvrpcpb::ScanLockRequest,
     pdpb::{self, keyspace_scope::Keyspace::KeyspaceId, pd_client::PdClient},
 };
 use tokio::time::{Instant, sleep, timeout};
 use types::{
-    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, barrier::BarrierName, key,
+    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, barrier::BarrierName,
     safe_points::SafePoints,
 };
 
 use super::{
-    Client, ClusterState, export::unreachable, keyspace::Scope, scheduler::check, send_txn, wire,
+    Client, ClusterState, export::unreachable, keyspace::Scope, routing::region_range,
+    scheduler::check, send_txn, wire,
 };
 use crate::{
     Error, KeyLayout, Result,
@@ -192,13 +195,15 @@ impl Client {
     ) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
             let client = self.with_full_keys();
+            let load = |range: KeyRange| client.first_routes(range).boxed();
+            let visit = |range: KeyRange| client.resolve_old_locks(range, safe_point).boxed();
             let all = self.keyspace_safe_points().await?;
             let mut resolved = 0;
             for mut rest in ranges {
                 loop {
                     let (part, owner) = all.first_part(&rest);
                     if owner == keyspace {
-                        resolved += client.resolve_old_locks(&part, safe_point).await?;
+                        resolved += walk::walk(part.clone(), &load, &visit).await?;
                     }
                     if part.end == rest.end {
                         break;
@@ -274,15 +279,30 @@ impl Client {
         })
     }
 
+    /// Returns the first page of routes for `range`, which is in request keys.
+    async fn first_routes(&self, range: KeyRange) -> Result<walk::Routes> {
+        let layout = KeyLayout::TxnV1;
+        let range = region_range(layout, &range);
+        let routes: Vec<_> = match self.load_routes(range.clone()).await {
+            Ok(page) => page.into_iter().map(|info| (info.region.range.end, info.leader)).collect(),
+            // A single lookup retries, and so outlasts a scheduler failover.
+            Err(error) => {
+                tracing::debug!(%error, "cannot load a page of routes");
+                let location = self.locate(KeyLayout::RawV1, &range.start).await?;
+                vec![(location.range.end, Some(location.target.store))]
+            }
+        };
+        let decode = |(end, leader)| Some((layout.request_bound(&end)?, leader));
+        Ok(routes.into_iter().filter_map(decode).collect())
+    }
+
     /// Resolves the locks in `range` whose transactions started before `safe_point`, one
     /// region at a time. Returns the number of locks.
     ///
     /// The store rejects a scan with a stale region epoch. A successful scan therefore covers the
     /// cached range of its region, even while regions split and merge.
-    async fn resolve_old_locks(&self, range: &KeyRange, safe_point: TimeStamp) -> Result<u64> {
-        let encode =
-            |bound: &Bytes| if bound.is_empty() { Bytes::new() } else { key::encode(bound) };
-        let mut remaining = KeyRange { start: encode(&range.start), end: encode(&range.end) };
+    async fn resolve_old_locks(&self, range: KeyRange, safe_point: TimeStamp) -> Result<u64> {
+        let mut remaining = region_range(KeyLayout::TxnV1, &range);
         let mut page = range.clone();
         let mut resolved = 0;
 

@@ -3,15 +3,18 @@
 
 use proto::errorpb;
 use tokio::time::{Instant, sleep};
-use types::Bytes;
+use types::{Bytes, KeyRange};
 
 use super::{Client, wire};
 use crate::{
-    Error, KeyLayout, Result,
+    Error, KeyLayout, RegionInfo, Result,
     backoff::{Backoff, BackoffReason},
     region_cache::{Located, Location},
-    request::{StoreError, Target},
+    request::{RouteQuery, StoreError, Target},
 };
+
+/// The number of routes per request. A page has about 200 KiB if the boundaries are short.
+const ROUTES_PER_PAGE: usize = 1024;
 
 impl Client {
     /// Returns the location of `key`, which is a request key in `layout`. Queries the scheduler on
@@ -58,6 +61,32 @@ impl Client {
         }
     }
 
+    /// Caches and returns the first page of regions that overlap `range`, which is in region keys.
+    /// The page has gaps where the scheduler knows no region.
+    pub(super) async fn load_routes(&self, range: KeyRange) -> Result<Vec<RegionInfo>> {
+        let page = self.regions(range, ROUTES_PER_PAGE).await?;
+        for info in &page {
+            self.inner.routes.lock().insert(info.region.clone(), info.leader);
+        }
+        Ok(page)
+    }
+
+    /// Like [`Client::locate`] for the start of `range`, but a cache miss loads a page of routes.
+    pub(super) async fn locate_first(
+        &self,
+        layout: KeyLayout,
+        range: &KeyRange,
+    ) -> Result<Location> {
+        let regions = region_range(layout, range);
+        let cached = self.inner.routes.lock().locate(&regions.start);
+        if matches!(cached, Located::Ask(RouteQuery::RegionOf(_)))
+            && let Err(error) = self.load_routes(regions).await
+        {
+            tracing::debug!(%error, "cannot load a page of routes");
+        }
+        self.locate(layout, &range.start).await
+    }
+
     /// Updates the region cache after a request to `target` failed with a region error. Returns the
     /// backoff reason. The caller should back off, call [`Client::locate`] again, and retry.
     ///
@@ -93,4 +122,10 @@ impl Client {
     pub fn unanswered(&self, target: &Target) {
         self.on_store_failure(target)
     }
+}
+
+/// Converts a range of request keys to region keys.
+pub(super) fn region_range(layout: KeyLayout, range: &KeyRange) -> KeyRange {
+    let encode = |key: &Bytes| if key.is_empty() { Bytes::new() } else { layout.region_key(key) };
+    KeyRange { start: encode(&range.start), end: encode(&range.end) }
 }

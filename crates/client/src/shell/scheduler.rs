@@ -241,7 +241,9 @@ macro_rules! calls {
                     let rpc = self.call_with_failover(|channel| {
                         let mut request = request.clone();
                         request.header = self.header();
-                        async move { PdClient::new(channel).$call(request).await }
+                        // A page of regions with the longest boundaries has about 40 MiB.
+                        let mut pd = PdClient::new(channel).max_decoding_message_size(64 << 20);
+                        async move { pd.$call(request).await }
                     });
                     let response = rpc.await?;
                     check(response.header.as_ref())?;
