@@ -1,6 +1,6 @@
 //! Helpers for named threads. All threads must be spawned through this module.
 
-use std::{io, thread, time::Duration};
+use std::{fs, io, path::Path, thread, time::Duration};
 
 /// How long a low-priority thread may keep the CPU from a waiting thread. This is the shortest time
 /// slice that Linux grants.
@@ -42,7 +42,22 @@ pub struct CpuTimes {
 
 /// Returns the calling thread's CPU times, or `None` if the system does not report them.
 pub fn cpu_times() -> Option<CpuTimes> {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    read_cpu_times(Path::new("/proc/thread-self"))
+}
+
+/// Returns the name, ID and CPU times of this process's threads that have one of `names`. The list
+/// is empty if the system does not report them.
+pub fn cpu_times_of(names: &[&str]) -> Vec<(String, String, CpuTimes)> {
+    let read = |task: fs::DirEntry| {
+        let name = fs::read_to_string(task.path().join("comm")).ok()?;
+        let name = Some(name.trim_end()).filter(|name| names.contains(name))?;
+        Some((name.to_owned(), task.file_name().into_string().ok()?, read_cpu_times(&task.path())?))
+    };
+    fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(read).collect()
+}
+
+fn read_cpu_times(task: &Path) -> Option<CpuTimes> {
+    let text = fs::read_to_string(task.join("schedstat")).ok()?;
     let mut fields =
         text.split(' ').map_while(|field| field.parse().ok()).map(Duration::from_nanos);
     Some(CpuTimes { running: fields.next()?, waiting: fields.next()? })

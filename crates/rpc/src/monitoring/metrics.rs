@@ -18,6 +18,10 @@ use types::Histogram;
 
 use crate::net::connections::CONNECTIONS;
 
+/// The threads of which a node has only one, so that each can limit its throughput.
+const SERIAL_THREADS: [&str; 5] =
+    ["raft-poll", "raft-apply", "raft-log", "write-buffer", "scheduler-log"];
+
 /// The registry of metrics served on one port.
 pub struct Metrics(Registry);
 
@@ -160,6 +164,15 @@ impl Collector for ProcessMetrics {
             cpu_metric.metric_type(),
         )?;
         cpu_metric.encode(descriptor)?;
+
+        let help = "CPU time of each Raft, apply, log and flush thread, in seconds";
+        let mut family =
+            e.encode_descriptor("tikv_thread_cpu_seconds", help, None, MetricType::Counter)?;
+        for (name, id, times) in runtime::task::cpu_times_of(&SERIAL_THREADS) {
+            let labels = vec![("name", name), ("tid", id)];
+            ConstCounter::new(times.running.as_secs_f64())
+                .encode(family.encode_family(&labels)?)?;
+        }
 
         let resident = platform::resident_bytes().unwrap_or(0) as f64;
         gauge(
