@@ -39,7 +39,7 @@ use scheduler::{
 };
 use tokio::sync::watch;
 use types::health::network::Latency;
-use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES, sync::Mutex};
+use types::{ApiMode, ClusterId, Histogram, TimeStamp, limits::SCHEDULER_LOG_BYTES, sync::Mutex};
 
 use crate::{
     ApplySettings, PersistedState, Replicated, Settings,
@@ -208,6 +208,8 @@ struct LockedState {
     member: Replicated,
     /// Whether shutdown has started. New requests are then rejected.
     closing: bool,
+    /// How long each call held the mutex, in microseconds.
+    hold_times: Histogram<24>,
 }
 
 /// The result of a request, without its value. An error waits for the log too, because it may
@@ -348,7 +350,13 @@ impl SchedulerHandle {
     /// # Errors
     /// Returns `Panicked` if an earlier request panicked.
     pub fn inspect<T>(&self, inspect: impl FnOnce(&Replicated) -> T) -> Result<T> {
-        Ok(inspect(&self.inner.shared.lock()?.member))
+        let shared = &self.inner.shared;
+        Ok(shared.timed(&mut *shared.lock()?, |member, _| inspect(member)))
+    }
+
+    /// Returns how long calls have held the scheduler's lock, in microseconds.
+    pub fn lock_hold_times(&self) -> Option<Histogram<24>> {
+        Some(self.inner.shared.lock().ok()?.hold_times)
     }
 
     /// Handles a Raft message from another member.
@@ -636,7 +644,11 @@ impl Shared {
         let shared = Shared {
             clock,
             transport: Arc::clone(&options.transport),
-            locked_state: std::sync::Mutex::new(LockedState { member, closing: false }),
+            locked_state: std::sync::Mutex::new(LockedState {
+                member,
+                closing: false,
+                hold_times: Histogram::default(),
+            }),
             work: Condvar::new(),
             progress: Progress::new(position),
             disk_timer: Mutex::default(),
@@ -652,6 +664,15 @@ impl Shared {
 
     fn now(&self) -> Now {
         Now { monotonic: self.clock.monotonic(), wall_ms: self.clock.wall_ms() }
+    }
+
+    /// Calls the core, and records how long the call took.
+    fn timed<T>(&self, state: &mut LockedState, call: impl FnOnce(&mut Replicated, Now) -> T) -> T {
+        let now = self.now();
+        let result = call(&mut state.member, now);
+        let elapsed = self.clock.monotonic().saturating_sub(now.monotonic);
+        state.hold_times.add(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
+        result
     }
 
     /// Runs a request on the scheduler. The value is set if `call` succeeds, and must not be sent
@@ -699,7 +720,7 @@ impl Shared {
             return Err(Error::ShutDown);
         }
 
-        let result = call(&mut locked_state.member, self.now()).and_then(|after| {
+        let result = self.timed(&mut locked_state, call).and_then(|after| {
             // Read the clock again for the lease check, since the process may have been paused
             // during the call.
             if locked_state.member.may_respond(after, self.clock.monotonic()) {
@@ -723,7 +744,7 @@ impl Shared {
         if self.progress.check().is_err() || locked_state.closing {
             return;
         }
-        match input(&mut locked_state.member, self.now()) {
+        match self.timed(&mut locked_state, input) {
             Ok(()) => self.flush_and_unlock(locked_state),
             Err(error) => self.progress.stop(&error),
         }

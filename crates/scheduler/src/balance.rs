@@ -41,5 +41,7 @@ fn sample_regions(
     if regions.is_empty() {
         return Vec::new();
     }
+    // Looking up a random region misses the CPU caches.
+    view.budget.charge(4 * SAMPLE_SIZE);
     (0..SAMPLE_SIZE).map(|_| regions[rng.range(0..regions.len() as u64) as usize]).collect()
 }

@@ -8,6 +8,7 @@
 //! This file only validates. Accepted updates become records, which `scheduler.rs` applies to the
 //! state. Scheduling decisions are made in `checker/` and `balance/`, based on a [`ClusterView`].
 
+mod budget;
 mod faults;
 mod health;
 mod history;
@@ -29,6 +30,8 @@ use types::{
     StoreId, TimeStamp, key, marks::mutant,
 };
 
+pub(crate) use budget::Budget;
+pub use budget::STEP_BUDGET;
 pub use faults::Fault;
 pub(crate) use faults::Symptoms;
 pub(crate) use health::{Health, Liveness, is_pending};
@@ -39,7 +42,7 @@ pub(crate) use region_tree::{RegionTree, StoreRole, is_joint};
 pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};
 pub use traffic::{Direction, HotRegion, Rate, Traffic};
 pub(crate) use traffic::{HOT, Heat, Meters};
-pub(crate) use view::{ClusterView, Load};
+pub(crate) use view::{Batch, ClusterView, Load};
 
 use crate::{
     Error, Now, Result, ScheduleConfig, SplitThresholds,

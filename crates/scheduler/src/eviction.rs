@@ -216,7 +216,10 @@ impl Scheduler {
         let was_full = self.health().is_full(id);
         let was_impaired = self.health().is_impaired(id);
         let has_leaders = self.cluster.regions.store_counts(id).leaders > 0;
-        let keeps_leaders = self.view().load(id).leaders > 0;
+        // Computing the loads visits every operator, and each takes at most one leader.
+        let operators = self.placement.operators().running().len() as u64;
+        let keeps_leaders = self.cluster.regions.store_counts(id).leaders > operators
+            || (has_leaders && self.view().load(id).leaders > 0);
         let Some(known) = self.cluster.stores.get_mut(&id) else { return };
         let has_restarted = known.stats.as_ref().is_none_or(|old| old.start_time != start_time);
 
@@ -268,19 +271,21 @@ impl Scheduler {
         }
 
         // Rotate through the leaders, so that those that cannot move do not hold up the others.
-        let cursor = self.placement.next_eviction_batch(LEADERS_PER_TICK);
+        // More than four stores, such as a whole zone, share the work of four.
+        let count = (4 * LEADERS_PER_TICK).div_ceil(stores.len().max(4));
+        let cursor = self.placement.next_eviction_batch(count);
         let view = self.view();
         let mut movable = Vec::new();
         for store in stores {
             let led = view.regions.on_store(store, StoreRole::Leader);
             let (before, after) = led.split_at(cursor % led.len().max(1));
-            let batch = after.iter().chain(before).take(LEADERS_PER_TICK).copied();
+            let batch = after.iter().chain(before).take(count).copied();
             movable.extend(batch.filter(|&region| plan_transfer(&view, region).is_some()));
         }
 
         // Plan again, because each transfer changes which store has the fewest leaders.
         for region in movable {
-            if !self.has_capacity_for(Class::Evict) {
+            if !self.may_schedule(Class::Evict) {
                 break;
             }
             if let Some(plan) = plan_transfer(&self.view(), region) {

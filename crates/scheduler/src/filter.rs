@@ -226,6 +226,7 @@ impl ClusterView<'_> {
         from: StoreId,
         to: StoreId,
     ) -> bool {
+        self.budget.charge(fit.policy.rules.len());
         let after = fit.moved(from, to);
         (after.overlap <= fit.overlap || mutant!("moves_ignore_isolation"))
             && self.can_hold(region, to, fit, &after)

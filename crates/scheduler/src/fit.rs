@@ -52,6 +52,7 @@ impl<'a> ClusterView<'a> {
     pub(crate) fn fit(&self, region: &RegionInfo) -> Fit<'a> {
         let health = &self.health;
         let policy = self.policy(region);
+        self.budget.charge(1);
         let member = |peer: &Peer| {
             let store = peer.store_id;
             let position = policy.domains.position(store)?;

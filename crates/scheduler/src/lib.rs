@@ -104,8 +104,8 @@ use std::time::Duration;
 pub use checker::merge::is_merge_barrier;
 pub use clocks::ClockSource;
 pub use cluster::{
-    ClusterConfig, Direction, Fault, HotRegion, Rate, RegionInfo, Store, StoreFilter, StoreInfo,
-    StoreRegions, StoreState, StoreStats, Traffic,
+    ClusterConfig, Direction, Fault, HotRegion, Rate, RegionInfo, STEP_BUDGET, Store, StoreFilter,
+    StoreInfo, StoreRegions, StoreState, StoreStats, Traffic,
 };
 pub use config::{ChangeStyle, ScheduleConfig, SplitThresholds};
 pub use error::{Error, Result};
@@ -134,7 +134,7 @@ pub use placement_rule::{
 pub use record::Record;
 pub use region_label::{Label, LabelRule, LabelTtl};
 pub use safe_point::ServiceSafePoint;
-pub use scheduler::Scheduler;
+pub use scheduler::{Scheduler, StateCopy};
 pub use split::SplitIds;
 pub use standby::STANDBY_LEASE;
 pub use tso::Correction;

@@ -27,7 +27,7 @@ impl Scheduler {
     /// is therefore replaced on the next tick, without waiting for the patrol to come around.
     pub(crate) fn schedule_merges(&mut self) {
         let mut remaining = self.patrol_batch_size();
-        while remaining > 0 && self.has_capacity_for(Class::Merge) {
+        while remaining > 0 && self.may_schedule(Class::Merge) {
             let mut plan = None;
             let mut next = None;
             {
@@ -38,7 +38,7 @@ impl Scheduler {
 
                 // Scan until one merge is found. Starting it changes the view for the next one.
                 for (region, _) in self.cluster.regions.starting_at(self.placement.merge_cursor()) {
-                    if plan.is_some() || remaining == 0 {
+                    if plan.is_some() || remaining == 0 || view.budget.is_spent() {
                         next = Some(region.region.range.start.clone());
                         break;
                     }

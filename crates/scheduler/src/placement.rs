@@ -15,7 +15,7 @@ mod queue;
 mod report;
 mod state;
 
-use std::time::Duration;
+use std::{cell::OnceCell, time::Duration};
 
 use runtime::Rng;
 use types::{PeerId, RegionId, marks::mutant};
@@ -31,9 +31,6 @@ pub use explain::{Misplacement, ReplicationState};
 pub use report::{Exposure, PlacementReport, UnmetRule};
 use state::Balancer;
 pub(crate) use state::Placement;
-
-/// The maximum number of operators that each balancer creates per tick.
-const MOVES_PER_TICK: usize = 4;
 
 impl Scheduler {
     /// Replaces the scheduling configuration.
@@ -158,7 +155,13 @@ impl Scheduler {
     }
 
     pub(crate) fn view(&self) -> ClusterView<'_> {
-        ClusterView::new(&self.cluster, self.policies(), self.placement.operators(), self.health())
+        ClusterView::new(
+            &self.cluster,
+            self.policies(),
+            self.placement.operators(),
+            self.health(),
+            &self.placement.batch,
+        )
     }
 
     /// Sets the current time for scheduling. The first call also starts the liveness timeouts of
@@ -184,17 +187,31 @@ impl Scheduler {
         self.cluster.meters.on_tick(now);
         self.cluster.history.on_tick(self.placement.config(), now);
         self.placement.tick_operators(&self.cluster);
-        self.transfer_evicted_leaders();
 
-        if !self.placement.is_prepared(&self.cluster) {
-            return;
+        self.placement.batch.loads = Some(OnceCell::new());
+        self.step(Scheduler::transfer_evicted_leaders);
+        if self.placement.is_prepared(&self.cluster) {
+            self.patrol();
+            self.step(Scheduler::schedule_merges);
+            self.balance();
+            if self.placement.start_bury_check() {
+                self.bury_empty_stores();
+            }
         }
-        self.patrol();
-        self.schedule_merges();
-        self.balance();
-        if self.placement.start_bury_check() {
-            self.bury_empty_stores();
-        }
+        self.placement.batch.loads = None;
+    }
+
+    /// Runs a scheduling step with its own budget, so that no step starves another.
+    fn step<T>(&mut self, run: impl FnOnce(&mut Scheduler) -> T) -> T {
+        self.placement.batch.budget.start_step();
+        let result = run(self);
+        self.placement.batch.budget.end_step();
+        result
+    }
+
+    /// Returns whether the running step may try to start another operator of `class`.
+    pub(crate) fn may_schedule(&self, class: Class) -> bool {
+        !self.placement.batch.budget.is_spent() && self.has_capacity_for(class)
     }
 
     fn balance(&mut self) {
@@ -207,7 +224,7 @@ impl Scheduler {
 
         for balancer in Balancer::ALL {
             if self.placement.is_balancer_due(balancer) {
-                self.run_balancer(balancer);
+                self.step(|scheduler| scheduler.run_balancer(balancer));
             }
         }
     }
@@ -215,7 +232,9 @@ impl Scheduler {
     /// Runs a balancer and starts operators for the moves it finds.
     fn run_balancer(&mut self, balancer: Balancer) {
         let mut started = 0;
-        while started < MOVES_PER_TICK && self.has_capacity_for(balancer.class()) {
+        let moves_max = balancer.moves_per_tick(self.placement.config());
+        self.placement.batch.budget.cursor.set(self.placement.balancer_cursors[balancer as usize]);
+        while started < moves_max && self.may_schedule(balancer.class()) {
             // The view borrows the whole scheduler, so the balancer draws from a copy.
             let mut rng = self.placement.rng().clone();
             let plan = match balancer {
@@ -230,7 +249,13 @@ impl Scheduler {
                 _ => break,
             }
         }
-        self.placement.on_balancer_run(balancer, started);
+
+        // An unfinished search is no reason to back off.
+        let cursor = self.placement.batch.budget.cursor.take();
+        self.placement.balancer_cursors[balancer as usize] = cursor;
+        if started > 0 || cursor == 0 {
+            self.placement.on_balancer_run(balancer, started);
+        }
     }
 
     pub(crate) fn has_capacity_for(&self, class: Class) -> bool {

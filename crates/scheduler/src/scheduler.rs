@@ -86,6 +86,41 @@ pub(crate) struct Dependencies {
     timestamps: Windows,
 }
 
+/// A copy of the persistent state, which shares the regions with the scheduler.
+#[derive(Debug)]
+pub struct StateCopy {
+    records: Vec<Record>,
+    regions: Vec<Arc<RegionInfo>>,
+    /// The place of the regions among the other records.
+    regions_index: usize,
+}
+
+impl StateCopy {
+    /// Returns the records that reproduce the state.
+    pub fn to_records(&self) -> Vec<Record> {
+        let (before, after) = self.records.split_at(self.regions_index);
+        let put = |info: &Arc<RegionInfo>| Record::RegionPut {
+            region: info.region.clone(),
+            leader: info.leader,
+        };
+        before.iter().cloned().chain(self.regions.iter().map(put)).chain(after.to_vec()).collect()
+    }
+
+    /// Returns the API mode of the state.
+    pub fn api_mode(&self) -> Option<ApiMode> {
+        match self.records.first() {
+            Some(Record::Created { api_mode, .. }) => Some(*api_mode),
+            _ => None,
+        }
+    }
+}
+
+impl From<Vec<Record>> for StateCopy {
+    fn from(records: Vec<Record>) -> StateCopy {
+        StateCopy { regions_index: records.len(), records, regions: Vec::new() }
+    }
+}
+
 impl Scheduler {
     /// Creates the scheduler of a new cluster. The `Created` record is not put in the outbox,
     /// because every snapshot starts with that record.
@@ -142,6 +177,12 @@ impl Scheduler {
     /// Returns a compacted sequence of records that reproduces this state. These records can
     /// replace the log up to [`position`](Scheduler::position).
     pub fn snapshot(&self) -> Vec<Record> {
+        self.copy_state().to_records()
+    }
+
+    /// Like [`snapshot`](Scheduler::snapshot), but leaves most of the work until the caller has
+    /// released its lock.
+    pub fn copy_state(&self) -> StateCopy {
         let Cluster { bootstrapped, level, config, key_mode, stores, purged, regions, .. } =
             &self.cluster;
         let mut records =
@@ -164,11 +205,7 @@ impl Scheduler {
             Some(Record::StoreIncarnation { store, counter, number })
         }));
         records.extend(purged.iter().map(|&store| Record::StorePurged { store }));
-        records.extend(
-            regions
-                .iter()
-                .map(|info| Record::RegionPut { region: info.region.clone(), leader: info.leader }),
-        );
+        let regions_index = records.len();
 
         let id_end = self.ids.window_end();
         let tso_end = self.oracle.window_end_ms();
@@ -192,7 +229,7 @@ impl Scheduler {
 
         records.extend(self.members.values().cloned().map(Record::MemberPut));
         records.extend(self.removed_members.iter().map(|&id| Record::MemberRemoved { id }));
-        records
+        StateCopy { records, regions: regions.iter().cloned().collect(), regions_index }
     }
 
     /// Returns the end of the log, including the records in the outbox.

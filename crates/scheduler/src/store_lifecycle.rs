@@ -23,6 +23,9 @@ use crate::{
     recovery::needs_recovery,
 };
 
+/// Counting the regions that cannot leave a store stops here, because each tries every other store.
+const STRANDED_MAX: usize = 100;
+
 impl Scheduler {
     /// Starts decommissioning a store by marking it offline. The store's peers are moved to other
     /// stores as capacity allows, and the store becomes a tombstone once it is empty. Does nothing
@@ -50,7 +53,7 @@ impl Scheduler {
         let others: Vec<usize> = positions.collect();
         let regions = self.cluster.regions.store_counts(id).regions;
 
-        for policy in self.policies_on(id) {
+        for policy in self.unmet_policies_on(id, &others) {
             let Err(reason) = policy.check_capacity(&others) else { continue };
             if !policy.is_plain {
                 return Err(Error::invalid(format!(
@@ -66,15 +69,20 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Returns the policies of the regions on store `id`, with the most voters first.
-    fn policies_on(&self, id: StoreId) -> Vec<&Policy> {
+    /// Returns the policies of the regions on store `id` that the stores at `positions` cannot meet,
+    /// with the most voters first. Usually they can meet all, and no region is visited.
+    fn unmet_policies_on(&self, id: StoreId, positions: &[usize]) -> Vec<&Policy> {
         let policies = self.policies();
+        let unmet = policies.all.iter().filter(|policy| policy.check_capacity(positions).is_err());
+        let mut unseen: BTreeSet<usize> = unmet.map(|policy| policy.id).collect();
         let mut ids = BTreeSet::new();
-        for info in self.regions_on(id) {
+        let mut regions = self.regions_on(id);
+        while !unseen.is_empty()
+            && let Some(info) = regions.next()
+        {
             let policy = policies.of(&info.region.range);
-            ids.insert((policy.voters, policy.id));
-            if ids.len() == policies.all.len() {
-                break;
+            if unseen.remove(&policy.id) {
+                ids.insert((policy.voters, policy.id));
             }
         }
         ids.into_iter().rev().map(|(_, id)| &policies.all[id]).collect()
@@ -122,10 +130,12 @@ impl Scheduler {
         }
 
         let stranded = self.regions_without_space(id);
+        let more = if stranded == STRANDED_MAX { " or more" } else { "" };
         (stranded > 0).then(|| {
             format!(
-                "cannot decommission store {id}: {stranded} region(s) cannot be moved, because \
-                 every possible target store is low on space; free up disk space or add a store"
+                "cannot decommission store {id}: {stranded}{more} region(s) cannot be moved, \
+                 because every possible target store is low on space; free up disk space or add a \
+                 store"
             )
         })
     }
@@ -150,7 +160,7 @@ impl Scheduler {
         let with_space: Vec<StoreId> = with_space.map(|known| known.store.id).collect();
         let positions: Vec<usize> =
             with_space.iter().filter_map(|&id| self.domains().position(id)).collect();
-        if self.policies_on(id).iter().all(|policy| policy.check_capacity(&positions).is_ok()) {
+        if self.unmet_policies_on(id, &positions).is_empty() {
             return 0;
         }
 
@@ -163,7 +173,7 @@ impl Scheduler {
             };
             fit.has_empty_slot() && !with_space.iter().any(fills_slot)
         };
-        self.regions_on(id).filter(is_stranded).count()
+        self.regions_on(id).filter(is_stranded).take(STRANDED_MAX).count()
     }
 
     /// Cancels the decommissioning of a store. Peers that were already moved away come back only
@@ -236,7 +246,12 @@ impl Scheduler {
     /// been recovered yet.
     pub fn has_lost_regions(&self) -> bool {
         let removed = self.removed_stores();
-        let known = self.cluster.regions.iter().map(|info| &info.region);
+        let regions = &self.cluster.regions;
+        if regions.is_complete() && removed.iter().all(|&id| regions.store_counts(id).regions == 0)
+        {
+            return false;
+        }
+        let known = regions.iter().map(|info| &info.region);
         self.cluster.bootstrapped && !removed.is_empty() && needs_recovery(&removed, known)
     }
 

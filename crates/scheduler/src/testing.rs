@@ -77,6 +77,11 @@ pub fn set_level(scheduler: &mut Scheduler, level: FeatureLevel) {
     scheduler.advance_level(level);
 }
 
+/// Returns the most store comparisons that any scheduling step has made.
+pub fn largest_step(scheduler: &Scheduler) -> usize {
+    scheduler.placement.batch.budget.peak
+}
+
 /// Sets the scheduling time without running a tick.
 pub fn set_time(scheduler: &mut Scheduler, now: Duration) {
     scheduler.set_placement_time(now);

@@ -6,6 +6,7 @@
 //! the leader's memory usage, and the CPU time and virtual time of the recovery.
 
 mod patrol;
+pub mod steps;
 
 use std::{fs, time::Duration};
 
@@ -414,6 +415,8 @@ fn resident_bytes() -> u64 {
 
 /// Returns the CPU time used by this thread, or zero if it is unavailable.
 fn cpu_time() -> Duration {
+    // This also makes the kernel update the counter, which otherwise lags by a timer tick.
+    runtime::task::allow_preemption();
     let nanoseconds = fs::read_to_string("/proc/thread-self/schedstat")
         .ok()
         .and_then(|text| text.split(' ').next()?.parse::<u64>().ok());

@@ -67,6 +67,10 @@ enum Command {
         /// Number of regions. There must be at least one per store.
         #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1_000..=10_000_000))]
         regions: u64,
+        /// Instead, measure the scheduling steps with five replicas, unequal zones, a lost zone and
+        /// a failover. Uses at least ten stores, and prints JSON.
+        #[arg(long)]
+        steps: bool,
         /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
@@ -81,7 +85,12 @@ fn main() -> ExitCode {
         Command::Serializable { command } => command.execute::<Serializable>(),
         Command::Scheduler { command } => command.execute::<Clusters>(),
         Command::Etcd { command } => command.execute::<Etcd>(),
-        Command::BenchSchedulers { stores, regions, output } => {
+        Command::BenchSchedulers { stores, regions, steps: true, .. } => {
+            let stages = sim::large::steps::measure(stores.max(10), regions);
+            println!("{:#}", serde_json::json!(stages));
+            true
+        }
+        Command::BenchSchedulers { stores, regions, output, .. } => {
             bench_schedulers(stores, regions, output)
         }
     };

@@ -10,12 +10,19 @@ use types::RegionId;
 
 use super::{Context, Output, split_checker::SplitChecker};
 
+/// A full report is spread over this many ticks, five seconds by default, because all stores send
+/// theirs to a new scheduler leader at once. A small store needs only one batch.
+const FULL_REPORT_TICKS: usize = 50;
+const BATCH_MIN: usize = 256;
+
 /// The heartbeat schedule of a store.
 #[derive(Debug, Default)]
 pub(super) struct Reporter {
     /// The regions led by this store, keyed by their tick offset within the heartbeat interval. The
     /// offsets spread the load.
     schedule: BTreeSet<(u64, RegionId)>,
+    /// The regions that a full report has not reached yet.
+    unreported: Vec<RegionId>,
 }
 
 impl Reporter {
@@ -54,6 +61,8 @@ impl Reporter {
 
     /// Reports the regions whose periodic heartbeat is due in this tick.
     pub(super) fn report_due<A>(&mut self, cx: &mut Context<A>, splits: &mut SplitChecker) {
+        self.continue_full_report(cx, splits);
+
         let phase = cx.ticks % u64::from(cx.config.report_ticks.max(1));
         let due = (phase, RegionId(0))..=(phase, RegionId(u64::MAX));
         let due: Vec<RegionId> = self.schedule.range(due).map(|(_, id)| *id).collect();
@@ -66,9 +75,16 @@ impl Reporter {
         }
     }
 
-    /// Sends a heartbeat for every region led by this store.
+    /// Starts to send a heartbeat for every region led by this store.
     pub(super) fn report_all<A>(&mut self, cx: &mut Context<A>, splits: &mut SplitChecker) {
-        self.report(cx, splits, self.led_regions().collect());
+        self.unreported = self.led_regions().collect();
+        self.continue_full_report(cx, splits);
+    }
+
+    fn continue_full_report<A>(&mut self, cx: &mut Context<A>, splits: &mut SplitChecker) {
+        let count = self.schedule.len().div_ceil(FULL_REPORT_TICKS).max(BATCH_MIN);
+        let batch = self.unreported.drain(..count.min(self.unreported.len())).collect();
+        self.report(cx, splits, batch);
     }
 
     /// Sends a heartbeat for each of `regions` that this store leads.

@@ -43,6 +43,25 @@ fn leader_reports_on_election_and_periodically() {
 }
 
 #[test]
+fn full_report_is_spread_over_several_ticks() {
+    let mut cluster = Cluster::new(1, 1, 1, StoreConfig { report_ticks: 100_000, ..config() });
+    let keys: Vec<String> = (1..800).map(|number| format!("k{number:03}")).collect();
+    for keys in keys.chunks(50) {
+        must_change_region(&mut cluster, &keys[0], |cluster, region| RequestKind::Split {
+            children: keys.iter().map(|key| cluster.split_child(region, key)).collect(),
+        });
+    }
+    ticks(&mut cluster, 100);
+
+    cluster.reports.clear();
+    cluster.input(StoreId(1), Input::ReportAll);
+    ticks(&mut cluster, 1);
+    assert!((256..800).contains(&cluster.reports.len()), "{}", cluster.reports.len());
+    ticks(&mut cluster, 3);
+    assert_eq!(cluster.reports.len(), 800);
+}
+
+#[test]
 fn pending_and_down_peers_are_reported_immediately() {
     let config = StoreConfig { down_ticks: 30, report_ticks: 100_000, ..config() };
     let mut cluster = Cluster::new(2, 4, 3, config);

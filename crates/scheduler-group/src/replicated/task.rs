@@ -19,7 +19,7 @@
 //! only committed records and can be snapshotted immediately.
 
 use raft::{Entry, Message, Ready, Snapshot, SnapshotMeta};
-use scheduler::{LogPosition, Now, Record, Result};
+use scheduler::{LogPosition, Now, Record, Result, StateCopy};
 use types::{
     ApiMode, Bytes,
     limits::{SCHEDULER_ELECTION_TICKS, SCHEDULER_LOG_BYTES_KEPT},
@@ -43,7 +43,7 @@ pub enum Task {
 /// A snapshot to be written in place of the log.
 #[derive(Debug)]
 pub struct SnapshotTask {
-    records: Vec<Record>,
+    records: StateCopy,
     position: LogPosition,
     /// For a group member, the snapshot's Raft metadata and the Raft state that follows the
     /// snapshot.
@@ -64,10 +64,7 @@ impl Task {
     /// Returns the API mode of the snapshot that this task writes, if it writes one.
     pub(crate) fn api_mode(&self) -> Option<ApiMode> {
         let Task::Replace(state) = self else { return None };
-        match state.records.first() {
-            Some(Record::Created { api_mode, .. }) => Some(*api_mode),
-            _ => None,
-        }
+        state.records.api_mode()
     }
 
     /// Performs the write and returns once it is durable. The shell must then call
@@ -85,6 +82,7 @@ impl Task {
         };
 
         let SnapshotTask { records, position, group, is_awaited } = &**state;
+        let records = &records.to_records();
         match group {
             None => storage.put_snapshot(records, *position)?,
             Some((meta, raft_state)) => {
@@ -143,7 +141,7 @@ pub(super) struct CheckpointReasons {
 pub(super) struct Checkpoint {
     /// The index of the last entry included in the copy.
     pub(super) index: u64,
-    records: Vec<Record>,
+    records: StateCopy,
     position: LogPosition,
     /// The snapshot's Raft metadata. Set once the entry at `index` is applied.
     meta: Option<SnapshotMeta>,
@@ -188,7 +186,7 @@ impl Replicated {
             }
             (None, Some(Installed { meta, records, position })) => {
                 Task::Replace(Box::new(SnapshotTask {
-                    records: records.clone(),
+                    records: records.clone().into(),
                     position: *position,
                     group: Some((meta.clone(), log.after(meta.index))),
                     is_awaited: false,
@@ -329,7 +327,7 @@ impl Replicated {
         let current_meta = SnapshotMeta { index, term, conf: self.node.conf().clone() };
         self.checkpoint = Some(Checkpoint {
             index,
-            records: self.scheduler.snapshot(),
+            records: self.scheduler.copy_state(),
             position: self.scheduler.position(),
             meta: (index == applied).then_some(current_meta),
             reasons: std::mem::take(&mut self.checkpoint_reasons),

@@ -53,7 +53,7 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &mut Directory) -> Result<(
                 if storage.needs_snapshot() {
                     locked_state.member.request_compaction();
                 }
-                locked_state.member.task_done(result, shared.now())?;
+                shared.timed(&mut locked_state, |member, now| member.task_done(result, now))?;
                 shared.flush_and_unlock(locked_state);
             }
             Next::Reload => {
@@ -63,7 +63,7 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &mut Directory) -> Result<(
                 storage = reopened;
 
                 let mut locked_state = shared.lock()?;
-                locked_state.member.reload(persisted, shared.now())?;
+                shared.timed(&mut locked_state, |member, now| member.reload(persisted, now))?;
                 shared.flush_and_unlock(locked_state);
             }
             Next::Stop => return Ok(()),
@@ -100,13 +100,12 @@ fn perform(shared: &Shared, task: &Task, storage: &mut Storage) -> Result<TaskRe
 fn next(shared: &Shared) -> Result<Next> {
     let mut locked_state = shared.lock()?;
     loop {
-        let LockedState { member, closing } = &mut *locked_state;
-        if member.needs_reload() {
-            return Ok(if *closing { Next::Stop } else { Next::Reload });
+        let closing = locked_state.closing;
+        if locked_state.member.needs_reload() {
+            return Ok(if closing { Next::Stop } else { Next::Reload });
         }
 
-        let task = member.next_task(shared.now())?;
-        let closing = *closing;
+        let task = shared.timed(&mut locked_state, |member, now| member.next_task(now))?;
         if let Some(task) = task {
             // Send the Raft messages first, so that the followers write to disk in parallel with
             // this member.

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 
 use futures_util::FutureExt;
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
-use rpc::monitoring::metrics::gauges;
+use rpc::monitoring::metrics::{Scale, gauges, histograms};
 use scheduler::{
     Fault, LogPosition, Now, RegionInfo, Response, Scheduler, StoreFilter, StoreInfo, StoreState,
 };
@@ -106,6 +106,13 @@ impl ClusterMetrics {
             "tinykv_scheduler_disk_full",
             "1 if this scheduler writes to its reserve or waits for disk space, else 0",
             [(Vec::new(), f64::from(self.scheduler.is_disk_full()))],
+        )?;
+        histograms(
+            encoder,
+            "tinykv_scheduler_lock_hold_seconds",
+            "Time for which a call held the scheduler's lock, which timestamps also need",
+            Scale::Micros,
+            self.scheduler.lock_hold_times().iter().map(|times| (Vec::new(), times)),
         )?;
         if let Some(last_ms) = self.query(|scheduler, _| Ok(scheduler.last_backup_ms())) {
             gauges(

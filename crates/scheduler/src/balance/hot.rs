@@ -30,14 +30,15 @@ const CANDIDATES_MAX: usize = 256;
 /// Returns a move that improves the balance of traffic, if one is found.
 pub(crate) fn balance(view: &ClusterView<'_>) -> Option<Plan> {
     // Writes come first, because a peer move may also move the leader and its reads.
+    let mut moves = Vec::new();
     for direction in [Direction::Write, Direction::Read] {
-        for (source, id) in candidates(view, direction) {
-            if let Some(plan) = plan_move(view, id, source, direction) {
-                return Some(plan);
-            }
-        }
+        moves.extend(candidates(view, direction).into_iter().map(|peer| (direction, peer)));
     }
-    None
+    view.budget.charge(2 * moves.len());
+    view.budget.search(moves.len(), |index| {
+        let (direction, (source, id)) = moves[index];
+        plan_move(view, id, source, direction)
+    })
 }
 
 /// Returns a plan that takes a region's traffic in one direction off store `source`, if possible.

@@ -34,8 +34,9 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         view.stores().filter(|&store| can_be_source(view, store)).collect();
     let mut targets: Vec<StoreId> =
         view.stores().filter(|&store| view.filter_leader_target(store).is_none()).collect();
-    sources.sort_unstable_by_key(|&store| (Reverse(view.load(store).leaders), store));
-    targets.sort_unstable_by_key(|&store| (view.load(store).leaders, store));
+    view.budget.charge(sources.len() / 2);
+    sources.sort_by_cached_key(|&store| (Reverse(view.load(store).leaders), store));
+    targets.sort_by_cached_key(|&store| (view.load(store).leaders, store));
 
     let &first_source = sources.first()?;
     let most = view.load(first_source).leaders;
@@ -43,19 +44,10 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
         return None;
     }
 
-    for i in 0..sources.len().max(targets.len()) {
-        if let Some(&source) = sources.get(i)
-            && let Some(plan) = transfer_out(view, source, rng)
-        {
-            return Some(plan);
-        }
-        if let Some(&target) = targets.get(i)
-            && let Some(plan) = transfer_in(view, target, rng)
-        {
-            return Some(plan);
-        }
-    }
-    None
+    view.budget.search(sources.len().max(targets.len()), |index| {
+        let plan = sources.get(index).and_then(|&source| transfer_out(view, source, rng));
+        plan.or_else(|| transfer_in(view, *targets.get(index)?, rng))
+    })
 }
 
 fn can_be_source(view: &ClusterView<'_>, store: StoreId) -> bool {

@@ -41,24 +41,20 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
     sources.sort_by_cached_key(|&store| Reverse(view.fill(store, 0)));
     let smallest = margin(limits::REGION_WEIGHT_MIN.cast_signed());
     let fill_min = view.targets().map(|store| view.fill(store, smallest)).min()?;
-    for source in sources {
-        // Skip a source whose load is too close to the minimum for even the smallest region.
-        if view.fill(source, -smallest) <= fill_min || view.filter_peer_source(source).is_some() {
-            continue;
-        }
+    // Skip a source whose load is too close to the minimum for even the smallest region.
+    sources.retain(|&source| {
+        view.fill(source, -smallest) > fill_min && view.filter_peer_source(source).is_none()
+    });
 
-        for role in [StoreRole::Pending, StoreRole::Learner, StoreRole::Follower, StoreRole::Leader]
-        {
-            for id in sample_regions(view, source, role, rng) {
-                let Some(region) = view.regions.get(id) else { continue };
-                if let Some(to) = target(view, region, source) {
-                    let change = Change::Replace { from: source, to };
-                    return Some(plan(region, "balance-region", change));
-                }
-            }
-        }
-    }
-    None
+    let roles = [StoreRole::Pending, StoreRole::Learner, StoreRole::Follower, StoreRole::Leader];
+    view.budget.search(sources.len() * roles.len(), |index| {
+        let from = sources[index / roles.len()];
+        sample_regions(view, from, roles[index % roles.len()], rng).into_iter().find_map(|id| {
+            let region = view.regions.get(id)?;
+            let to = target(view, region, from)?;
+            Some(plan(region, "balance-region", Change::Replace { from, to }))
+        })
+    })
 }
 
 /// Returns the weight that a source must be able to give to a target, and still be fuller.

@@ -38,6 +38,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo, fit: &Fit<'_>) 
 
     sources.into_iter().find_map(|from| {
         let better = targets(view).filter_map(|(to, readiness)| {
+            view.budget.charge(fit.policy.rules.len());
             let after = fit.moved(from, to);
             (after.overlap < fit.overlap && view.can_hold(region, to, fit, &after)).then_some((
                 to,
@@ -76,6 +77,7 @@ fn is_improvable(view: &ClusterView<'_>, fit: &Fit<'_>, level: usize) -> bool {
             fit.member(store).is_none() && tried.insert(class(policy, position, level).finish())
         };
         targets(view).map(|(store, _)| store).filter(is_untried).any(|to| {
+            view.budget.charge(fit.members.len());
             let mut moves = fit.members.iter().map(|from| fit.moved(from.store, to));
             moves.any(|after| {
                 after.quality() >= fit.quality() && after.overlap.may_beat(&fit.overlap, level)

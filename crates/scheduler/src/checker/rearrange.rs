@@ -50,7 +50,11 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo, fit: &Fit<'_>) 
         is_possible = true;
         !is_met || can_relocate_safely(view, region, voters)
     };
-    if policy.check_capacity(&positions).is_err() || !search.run(Overlap::default(), &mut accept) {
+    let is_found =
+        policy.check_capacity(&positions).is_ok() && search.run(Overlap::default(), &mut accept);
+    // An attempt needs no matching, so it costs a fraction of a comparison.
+    view.budget.charge(positions.len() + search.attempts / 16);
+    if !is_found {
         view.improvable.borrow_mut().insert(key, is_possible);
         return None;
     }

@@ -198,6 +198,7 @@ impl<'a> Checker<'a> {
         let mut best_rank = None;
         let fills_slot = fit.slot_filter();
         for &(store, readiness) in view.candidates().iter().filter(|it| fills_slot(it.0)) {
+            view.budget.charge(fit.policy.rules.len());
             let after = fit.with(store);
             if !view.can_hold(region, store, fit, &after) {
                 continue;
@@ -215,6 +216,7 @@ impl<'a> Checker<'a> {
             }
         }
 
+        view.budget.charge(2 * best.len());
         let (store, _, after) = best.into_iter().min_by_key(|(store, readiness, after)| {
             let Exchange { violations, is_alive, overlap, .. } = self.exchange(after, *store);
             (violations, is_alive, overlap, view.target_rank(region, *store, *readiness))

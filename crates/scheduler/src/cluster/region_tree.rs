@@ -18,6 +18,10 @@ use types::{Bytes, KeyRange, Peer, PeerRole, Region, RegionId, StoreId, limits, 
 
 use super::region_multiset::RegionMultiset;
 
+/// The ID index has this many parts, because growing one map of a million regions would stall
+/// timestamps. A prime spreads IDs that were allocated at a fixed stride.
+const ID_SHARDS: usize = 31;
+
 /// A region's metadata and the statistics from its last heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionInfo {
@@ -144,7 +148,11 @@ pub(crate) enum StoreRole {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegionTree {
     by_start: BTreeMap<Bytes, CachedRegion>,
-    start_by_id: HashMap<RegionId, Bytes>,
+    start_by_id: [HashMap<RegionId, Bytes>; ID_SHARDS],
+    /// The number of keys at which a region meets another region or an end of the key space.
+    joints: usize,
+    /// The time of the first tick, which also applies to earlier heartbeats.
+    started_at: Duration,
     by_store: BTreeMap<StoreId, StoreIndex>,
     /// The number of regions that have sent a heartbeat since the scheduler started.
     reported: usize,
@@ -185,17 +193,21 @@ impl RegionTree {
         &self,
         id: RegionId,
     ) -> Option<(&Arc<RegionInfo>, Option<Duration>)> {
-        self.cached(id).map(|cached| (&cached.info, cached.reported_at))
+        self.cached(id).map(|cached| (&cached.info, self.heartbeat_time(cached)))
     }
 
     /// Returns the time of the region's last heartbeat, or `None` if it has not sent one since the
     /// scheduler started.
     pub(crate) fn reported_at(&self, id: RegionId) -> Option<Duration> {
-        self.cached(id)?.reported_at
+        self.heartbeat_time(self.cached(id)?)
+    }
+
+    fn heartbeat_time(&self, cached: &CachedRegion) -> Option<Duration> {
+        cached.reported_at.map(|time| time.max(self.started_at))
     }
 
     fn cached(&self, id: RegionId) -> Option<&CachedRegion> {
-        let start = self.start_by_id.get(&id)?;
+        let start = self.start_by_id[shard(id)].get(&id)?;
         Some(self.by_start.get(start).expect("the id and key indexes should be consistent"))
     }
 
@@ -243,7 +255,7 @@ impl RegionTree {
     ) -> impl Iterator<Item = (&Arc<RegionInfo>, Option<Duration>)> {
         let from_key = (Bound::Included(key), Bound::Unbounded);
         let cached = self.by_start.range::<[u8], _>(from_key).map(|(_, cached)| cached);
-        cached.map(|cached| (&cached.info, cached.reported_at))
+        cached.map(|cached| (&cached.info, self.heartbeat_time(cached)))
     }
 
     /// Returns all regions in key order.
@@ -269,17 +281,13 @@ impl RegionTree {
 
     /// Returns whether the regions cover the entire key range without gaps.
     pub(crate) fn is_complete(&self) -> bool {
-        // The expected start key of the next region. An empty key denotes the start or end of the
-        // key range.
-        let mut next: Option<&[u8]> = Some(&[]);
-        for info in self.iter() {
-            let KeyRange { start, end } = &info.region.range;
-            if next != Some(&start[..]) {
-                return false;
-            }
-            next = (!end.is_empty()).then_some(&end[..]);
-        }
-        next.is_none()
+        self.joints == self.len() + 1
+    }
+
+    /// Returns the number of joints that a range adds, while it is not in the tree.
+    fn joints_of(&self, range: &KeyRange) -> usize {
+        let keys = [&range.start, &range.end].into_iter();
+        keys.filter(|key| key.is_empty() || self.is_boundary(key)).count()
     }
 
     /// Returns the region counts and sizes of `store`.
@@ -332,7 +340,8 @@ impl RegionTree {
         let cached = CachedRegion { info: Arc::new(info), reported_at };
         self.update_aggregates(&cached, Change::Add);
         let region = &cached.info.region;
-        self.start_by_id.insert(region.id, region.range.start.clone());
+        self.joints += self.joints_of(&region.range);
+        self.start_by_id[shard(region.id)].insert(region.id, region.range.start.clone());
         self.by_start.insert(region.range.start.clone(), cached);
     }
 
@@ -359,7 +368,7 @@ impl RegionTree {
 
     /// Updates the heartbeat time of a region whose heartbeat contained no changes.
     pub(crate) fn touch(&mut self, id: RegionId, now: Duration) {
-        let Some(start) = self.start_by_id.get(&id) else { return };
+        let Some(start) = self.start_by_id[shard(id)].get(&id) else { return };
         let cached =
             self.by_start.get_mut(start).expect("the id and key indexes should be consistent");
         assert!(cached.reported_at.is_some(), "a region's first heartbeat must go through `put`");
@@ -369,15 +378,14 @@ impl RegionTree {
     /// Sets the heartbeat time to `now` for all regions that sent a heartbeat before the first
     /// tick. Until that tick, the scheduler does not know the current time.
     pub(crate) fn init_heartbeat_times(&mut self, now: Duration) {
-        for cached in self.by_start.values_mut() {
-            cached.reported_at = cached.reported_at.map(|_| now);
-        }
+        self.started_at = now;
     }
 
     fn remove(&mut self, id: RegionId) {
-        let Some(start) = self.start_by_id.remove(&id) else { return };
+        let Some(start) = self.start_by_id[shard(id)].remove(&id) else { return };
         let cached =
             self.by_start.remove(&start).expect("the id and key indexes should be consistent");
+        self.joints -= self.joints_of(&cached.info.region.range);
         self.update_aggregates(&cached, Change::Remove);
     }
 
@@ -459,6 +467,10 @@ impl RegionTree {
             self.by_store.remove(&store);
         }
     }
+}
+
+fn shard(id: RegionId) -> usize {
+    (id.0 % ID_SHARDS as u64) as usize
 }
 
 /// Whether a region is being added to or removed from an aggregate.
@@ -589,6 +601,12 @@ mod tests {
                 list.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));
                 tree.put(new, rng.chance(0.5).then_some(Duration::ZERO));
                 check(&tree, &list);
+
+                let starts = list.iter().map(|info| &info.region.range.start[..]);
+                let ends = list.iter().map(|info| &info.region.range.end[..]);
+                let unbounded: [&[u8]; 1] = [&[]];
+                let is_complete = starts.chain(unbounded).eq(unbounded.into_iter().chain(ends));
+                assert_eq!(tree.is_complete(), is_complete);
             }
         }
     }

@@ -7,7 +7,10 @@
 //! Balancing compares *heat*, a single number for the bytes, keys and requests of one direction. A
 //! region's read heat loads the leader's store, and its write heat loads the stores of all peers.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use types::{RegionId, StoreId};
 
@@ -24,6 +27,9 @@ const SAMPLE_MIN: Duration = Duration::from_secs(2);
 
 /// How often the rates of a meter with overdue heartbeats are halved.
 const DECAY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The number of regions that one tick checks for decay. That covers 200,000 in each interval.
+const DECAY_BATCH: usize = 4096;
 
 /// A meter is dropped when its heartbeats are overdue by this long.
 const DECAY_TIME: Duration = Duration::from_secs(20);
@@ -267,7 +273,11 @@ pub(crate) struct Meters {
     regions: BTreeMap<RegionId, RegionMeter>,
     stores: BTreeMap<StoreId, Meter>,
     totals: Totals,
+    /// The regions that are hot in either direction.
+    hot: BTreeSet<RegionId>,
     next_decay: Duration,
+    /// The region at which an unfinished round of decay resumes.
+    decay_cursor: Option<RegionId>,
 }
 
 impl Meters {
@@ -322,6 +332,7 @@ impl Meters {
 
     /// Moves the traffic of region `right` to region `left`, which has absorbed it.
     pub(crate) fn on_merge(&mut self, left: RegionId, right: RegionId) {
+        self.hot.remove(&right);
         let Some(right) = self.regions.remove(&right) else { return };
         self.totals.add(&right, -1);
         self.update(left, |left| {
@@ -335,25 +346,25 @@ impl Meters {
 
     /// Lets the rates of regions and stores with overdue heartbeats decay.
     pub(crate) fn on_tick(&mut self, now: Duration) {
-        if now < self.next_decay {
-            return;
+        if now >= self.next_decay {
+            self.next_decay = now + DECAY_INTERVAL;
+            self.stores.retain(|_, meter| meter.decay(now));
+            self.decay_cursor.get_or_insert(RegionId(0));
         }
-        self.next_decay = now + DECAY_INTERVAL;
-        self.stores.retain(|_, meter| meter.decay(now));
+        let Some(first) = self.decay_cursor else { return };
 
-        let Meters { regions, totals, .. } = self;
-        regions.retain(|_, region| {
-            if now < region.meter.overdue_at {
-                return true;
-            }
-            totals.add(region, -1);
-            let is_kept = region.meter.decay(now);
-            region.heat = region.meter.traffic.heat();
-            totals.add(region, i64::from(is_kept));
-            is_kept
-        });
-
-        totals.stores.retain(|_, heat| *heat != Heat::default());
+        let mut rest = self.regions.range(first..);
+        let overdue = rest.by_ref().take(DECAY_BATCH).filter(|(_, it)| now >= it.meter.overdue_at);
+        let overdue: Vec<RegionId> = overdue.map(|(id, _)| *id).collect();
+        self.decay_cursor = rest.next().map(|(id, _)| *id);
+        for id in overdue {
+            self.update(id, |region| {
+                if !region.meter.decay(now) {
+                    region.meter = Meter::default();
+                }
+            });
+        }
+        self.totals.stores.retain(|_, heat| *heat != Heat::default());
     }
 
     pub(crate) fn traffic(&self, id: RegionId) -> Traffic {
@@ -379,7 +390,7 @@ impl Meters {
         &self,
         direction: Direction,
     ) -> impl Iterator<Item = (RegionId, &RegionMeter)> {
-        let regions = self.regions.iter().map(|(id, region)| (*id, region));
+        let regions = self.hot.iter().map(|id| (*id, &self.regions[id]));
         regions.filter(move |(_, region)| region.heat.of(direction) >= HOT)
     }
 
@@ -388,12 +399,16 @@ impl Meters {
         let region = self.regions.entry(id).or_default();
         self.totals.add(region, -1);
         change(region);
+        self.hot.remove(&id);
         if region.meter.is_idle() {
             self.regions.remove(&id);
             return;
         }
         region.heat = region.meter.traffic.heat();
         self.totals.add(region, 1);
+        if region.heat.read.max(region.heat.write) >= HOT {
+            self.hot.insert(id);
+        }
     }
 }
 

@@ -16,14 +16,14 @@ use std::{
 use types::{FeatureLevel, Peer, PeerRole, RegionId, StoreId, marks::mutant};
 
 use super::{
-    Cluster, Health, Heat, History, Liveness, Meters, RegionInfo, RegionTree, StoreState,
+    Budget, Cluster, Health, Heat, History, Liveness, Meters, RegionInfo, RegionTree, StoreState,
     is_pending, space::Disks,
 };
 use crate::{
     ScheduleConfig,
     filter::Readiness,
     fit::Fit,
-    operator::Operators,
+    operator::{Operator, Operators},
     policy::{Policies, Policy},
     region_label::RegionLabels,
 };
@@ -42,12 +42,34 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) history: &'a History,
     pub(crate) labels: &'a RegionLabels,
     pub(crate) operators: &'a Operators,
+    pub(crate) budget: &'a Budget,
+    shared_loads: Option<&'a OnceCell<BTreeMap<StoreId, Load>>>,
     // The other fields are computed on first use, so that creating a view costs nothing.
     loads: OnceCell<BTreeMap<StoreId, Load>>,
     pub(super) disks: OnceCell<Disks>,
     candidates: OnceCell<Vec<(StoreId, Readiness)>>,
     /// Whether a move can improve the isolation of the regions with a given shape.
     pub(crate) improvable: RefCell<BTreeMap<u64, bool>>,
+}
+
+/// What the views of one tick share.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    pub(crate) budget: Budget,
+    /// The store loads, or `None` between ticks. Within a tick, only new operators change them.
+    pub(crate) loads: Option<OnceCell<BTreeMap<StoreId, Load>>>,
+}
+
+impl Batch {
+    /// Adds an operator that has just started to the loads.
+    pub(crate) fn add(&mut self, operator: &Operator, cluster: &Cluster) {
+        if let Some(loads) = self.loads.as_mut().and_then(OnceCell::get_mut)
+            && let Some(region) = cluster.regions.get(operator.region)
+            && !mutant!("balancers_ignore_running_operators")
+        {
+            operator.add_influence(region, cluster.meters.heat(operator.region), loads);
+        }
+    }
 }
 
 /// A store's load after all running operators have finished.
@@ -73,6 +95,7 @@ impl<'a> ClusterView<'a> {
         policies: &'a Policies,
         operators: &'a Operators,
         health: Health<'a>,
+        batch: &'a Batch,
     ) -> ClusterView<'a> {
         ClusterView {
             health,
@@ -85,6 +108,8 @@ impl<'a> ClusterView<'a> {
             history: &cluster.history,
             labels: &cluster.labels,
             operators,
+            budget: &batch.budget,
+            shared_loads: batch.loads.as_ref(),
             loads: OnceCell::new(),
             disks: OnceCell::new(),
             candidates: OnceCell::new(),
@@ -93,7 +118,7 @@ impl<'a> ClusterView<'a> {
     }
 
     fn loads(&self) -> &BTreeMap<StoreId, Load> {
-        self.loads.get_or_init(|| {
+        self.shared_loads.unwrap_or(&self.loads).get_or_init(|| {
             let mut loads = BTreeMap::new();
             for (&id, known) in self.health.stores {
                 let leaders =
@@ -140,6 +165,7 @@ impl<'a> ClusterView<'a> {
     /// Returns the stores that can receive a new peer now or later, emptiest first.
     pub(crate) fn candidates(&self) -> &[(StoreId, Readiness)] {
         self.candidates.get_or_init(|| {
+            self.budget.charge(self.loads().len());
             let stores = self.stores().filter_map(|store| Some((store, self.readiness(store)?)));
             let mut candidates: Vec<_> = stores.collect();
             candidates.sort_by_cached_key(|&(store, _)| self.fill(store, 0));

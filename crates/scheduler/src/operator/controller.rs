@@ -4,7 +4,10 @@
 //! Heartbeats and steps can be lost, so a step is resent until a heartbeat shows its effect. An
 //! operator that runs for too long times out, and the checkers repair any intermediate state.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use types::{
     RegionId, StoreId,
@@ -78,6 +81,8 @@ pub(crate) struct Operators {
     running: BTreeMap<RegionId, Operator>,
     /// The last finished operator of each region, with its end time.
     finished: BTreeMap<RegionId, (OperatorInfo, Duration)>,
+    /// The keys of `finished`, ordered by end time.
+    ends: BTreeSet<(Duration, RegionId)>,
     outbox: Outbox,
     /// Records all events, so that operator events and other events stay in order.
     pub(crate) recorder: Recorder,
@@ -90,7 +95,7 @@ impl Operators {
     }
 
     /// Returns all running operators.
-    pub(crate) fn running(&self) -> impl Iterator<Item = &Operator> {
+    pub(crate) fn running(&self) -> impl ExactSizeIterator<Item = &Operator> {
         self.running.values()
     }
 
@@ -132,7 +137,8 @@ impl Operators {
     /// Returns whether an operator that was adding a peer to `store` has just failed. The region
     /// may have added that peer without reporting it yet.
     pub(crate) fn may_have_added_peer(&self, store: StoreId, now: Duration) -> bool {
-        self.finished.values().any(|(info, end)| {
+        let recent = self.ends.range((now.saturating_sub(LATE_PEER_DELAY), RegionId(0))..);
+        recent.map(|(_, region)| &self.finished[region]).any(|(info, end)| {
             let step = info.steps.get(info.finished_steps);
             let was_adding =
                 matches!(step, Some(Step::AddLearner { peer }) if peer.store_id == store);
@@ -260,7 +266,12 @@ impl Operators {
 
     /// Times out overdue operators, resends unfinished steps, and drops old operator results.
     pub(crate) fn on_tick(&mut self, regions: &RegionTree, health: &Health<'_>, now: Duration) {
-        self.finished.retain(|_, (_, end)| now.saturating_sub(*end) < OPERATOR_RECORD_TTL);
+        while let Some(&(end, region)) = self.ends.first()
+            && now.saturating_sub(end) >= OPERATOR_RECORD_TTL
+        {
+            self.ends.pop_first();
+            self.finished.remove(&region);
+        }
         self.dequeue(health.config, now);
 
         let is_due = |operator: &&Operator| {
@@ -348,7 +359,10 @@ impl Operators {
         if !operator.only_awaits_merge() {
             self.recorder.record_operator(now, || operator.info(status));
         }
-        self.finished.insert(region, (operator.info(status), now));
+        if let Some((_, end)) = self.finished.insert(region, (operator.info(status), now)) {
+            self.ends.remove(&(end, region));
+        }
+        self.ends.insert((now, region));
 
         if let Some(partner) = operator.partner().and_then(|id| self.running.get_mut(&id))
             && partner.partner() == Some(region)

@@ -42,9 +42,9 @@ impl Scheduler {
     /// Checks the next batch of regions, and starts the most urgent repairs.
     pub(super) fn patrol(&mut self) {
         let mut patrol = std::mem::take(&mut self.placement.patrol);
-        let ready = self.check_batch(&mut patrol);
-        self.start_repairs(&mut patrol.repairs, ready);
-        self.return_leaders(&mut patrol.leaders);
+        let ready = self.step(|scheduler| scheduler.check_batch(&mut patrol));
+        self.step(|scheduler| scheduler.start_repairs(&mut patrol.repairs, ready));
+        self.step(|scheduler| scheduler.return_leaders(&mut patrol.leaders));
         self.placement.patrol = patrol;
     }
 
@@ -55,7 +55,7 @@ impl Scheduler {
         let mut ready = Vec::new();
 
         for (scanned, (region, reported_at)) in view.regions.starting_at(&start).enumerate() {
-            if scanned == self.patrol_batch_size() {
+            if scanned == self.patrol_batch_size() || view.budget.is_spent() {
                 patrol.cursor = region.region.range.start.clone();
                 return ready;
             }
@@ -71,17 +71,25 @@ impl Scheduler {
                 continue;
             }
 
+            // After the loss of a zone, choosing a target for every region would slow down the
+            // search for the most exposed ones. A queued repair is planned when it starts.
+            let has_enough_plans = !ready.is_empty() && view.budget.is_half_spent();
+            if has_enough_plans && fit.policy.is_plain && !fit.has_all_voters() {
+                patrol.repairs.push(Urgency::of(&view, region, None), id);
+                continue;
+            }
+
             let repair = checker::plan_repair(&view, region, &fit);
             patrol.census.add_defect(&view, region, &fit, repair.as_ref());
             if let Some(plan) = repair {
-                let urgency = Urgency::of(&view, region, &plan);
+                let urgency = Urgency::of(&view, region, Some(&plan));
                 patrol.repairs.push(urgency, id);
                 ready.extend(
                     checker::can_start(&view, region, &fit, &plan).then_some((urgency, id)),
                 );
             }
             if let Some(plan) = checker::leader::plan_return(&view, region, &fit) {
-                patrol.leaders.push(Urgency::of(&view, region, &plan), id);
+                patrol.leaders.push(Urgency::of(&view, region, Some(&plan)), id);
             }
         }
 
@@ -93,13 +101,18 @@ impl Scheduler {
     /// the `ready` repairs use the other stores.
     fn start_repairs(&mut self, queue: &mut Queue, mut ready: Vec<(Urgency, RegionId)>) {
         let mut waiting = Vec::new();
+        let mut has_started = false;
         for _ in 0..self.patrol_batch_size() {
-            if waiting.len() == FAILED_STARTS_MAX || !self.has_capacity_for(Class::Repair) {
+            // A front that starts nothing leaves half of the budget to the others.
+            let is_stuck = !has_started && self.placement.batch.budget.is_half_spent();
+            if is_stuck || waiting.len() == FAILED_STARTS_MAX || !self.may_schedule(Class::Repair) {
                 break;
             }
             let Some((urgency, id)) = queue.pop() else { return queue.extend(waiting) };
-            if self.start_repair(id) == Attempt::TargetBusy {
-                waiting.push((urgency, id));
+            match self.start_repair(id) {
+                Attempt::Started => has_started = true,
+                Attempt::TargetBusy => waiting.push((urgency, id)),
+                Attempt::Obsolete => {}
             }
         }
 
@@ -109,7 +122,7 @@ impl Scheduler {
 
         let mut failed = 0;
         for (_, id) in ready {
-            if failed == FAILED_STARTS_MAX || !self.has_capacity_for(Class::Repair) {
+            if failed == FAILED_STARTS_MAX || !self.may_schedule(Class::Repair) {
                 break;
             }
             failed += usize::from(self.start_repair(id) == Attempt::TargetBusy);
@@ -119,7 +132,7 @@ impl Scheduler {
     /// Fills the free slots for evictions with transfers to preferred stores.
     fn return_leaders(&mut self, queue: &mut Queue) {
         for _ in 0..self.patrol_batch_size() {
-            if !self.has_capacity_for(Class::Evict) {
+            if !self.may_schedule(Class::Evict) {
                 return;
             }
             let Some((_, id)) = queue.pop() else { return };

@@ -34,17 +34,21 @@ enum Need {
 }
 
 impl Urgency {
-    pub(super) fn of(view: &ClusterView<'_>, region: &RegionInfo, plan: &Plan) -> Urgency {
+    /// Without a plan, the region is assumed to need a new voter.
+    pub(super) fn of(view: &ClusterView<'_>, region: &RegionInfo, plan: Option<&Plan>) -> Urgency {
         let health = &view.health;
         let peers = &region.region.peers;
         let voters = peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let must_drain =
             |peer: &Peer| health.is_offline(peer) || health.is_short_of_space(peer.store_id);
 
-        let awaits_store = matches!(plan.change, Change::Remove { store } if view.filter_peer_source(store).is_some());
-        let need = if plan.new_stores(region, view.regions).is_empty() && !awaits_store {
+        let is_quick = plan.is_some_and(|plan| match plan.change {
+            Change::Remove { store } => view.filter_peer_source(store).is_none(),
+            _ => plan.new_stores(region, view.regions).is_empty(),
+        });
+        let need = if is_quick {
             Need::Quick
-        } else if matches!(plan.change, Change::Add { .. })
+        } else if voters.clone().count() < view.policy(region).voters
             || voters.clone().any(|peer| health.is_lost(region, peer))
         {
             Need::Lost

@@ -11,7 +11,7 @@ use types::{Bytes, RegionId, StoreId, limits};
 use super::patrol::Patrol;
 use crate::{
     DispatchedStep, LogPosition, Response, ScheduleConfig, StoreState,
-    cluster::{Cluster, Health, KnownStore},
+    cluster::{Batch, Cluster, Health, KnownStore},
     events::Recorder,
     operator::{Class, Operator, Operators},
     scatter,
@@ -27,6 +27,9 @@ pub(crate) struct Placement {
     config: ScheduleConfig,
     rng: Rng,
     operators: Operators,
+    pub(crate) batch: Batch,
+    /// The index at which the search of each [`Balancer`] resumes.
+    pub(super) balancer_cursors: [usize; Balancer::ALL.len()],
     /// The time of the last tick. It also serves as the arrival time of region heartbeats.
     now: Duration,
     /// Whether enough regions have sent a heartbeat for scheduling to start.
@@ -54,6 +57,16 @@ pub(super) enum Balancer {
 impl Balancer {
     /// The balancers, in the order in which a tick runs them.
     pub(super) const ALL: [Balancer; 3] = [Balancer::Hot, Balancer::Leader, Balancer::Region];
+
+    /// Returns the number of operators that the balancer may start in one tick. A transfer ends
+    /// within a tick or two, but a move that copies data holds its slot for hundreds of ticks.
+    pub(super) fn moves_per_tick(self, config: &ScheduleConfig) -> usize {
+        match self {
+            Balancer::Hot => config.hot_region_schedule_limit,
+            Balancer::Leader => config.leader_schedule_limit,
+            Balancer::Region => (config.region_schedule_limit / 512).max(4),
+        }
+    }
 
     /// Returns the class whose concurrency limit applies to the balancer's operators.
     pub(super) fn class(self) -> Class {
@@ -92,6 +105,8 @@ impl Placement {
             config: ScheduleConfig::default(),
             rng,
             operators: Operators::default(),
+            batch: Batch::default(),
+            balancer_cursors: Default::default(),
             now: Duration::ZERO,
             is_prepared: false,
             next_patrol: Duration::ZERO,
@@ -178,7 +193,18 @@ impl Placement {
 
     pub(super) fn start_operators(&mut self, operators: Vec<Operator>, cluster: &Cluster) {
         let health = cluster.health(&self.config, self.now);
+        let ids: Vec<RegionId> = operators.iter().map(|operator| operator.region).collect();
+
+        // The influence of a replaced operator cannot be subtracted.
+        if let Some(loads) = &mut self.batch.loads
+            && ids.iter().any(|&id| self.operators.get(id).is_some())
+        {
+            loads.take();
+        }
         self.operators.start(operators, &cluster.regions, &health, self.now);
+        for operator in ids.into_iter().filter_map(|id| self.operators.get(id)) {
+            self.batch.add(operator, cluster);
+        }
     }
 
     pub(super) fn tick_operators(&mut self, cluster: &Cluster) {

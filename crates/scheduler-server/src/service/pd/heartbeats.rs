@@ -33,6 +33,9 @@ use types::{
 
 use super::{PdService, error_type, messages::region_info_from_proto, status};
 
+/// A stream lets other tasks run after this many heartbeats, so that a flood delays no timestamps.
+const HEARTBEATS_PER_TURN: usize = 64;
+
 /// An item in the response stream to a store. An `Err` item ends the stream.
 type Item = Result<RegionHeartbeatResponse, Status>;
 
@@ -48,6 +51,8 @@ enum Outcome {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Streams {
     inner: Arc<Mutex<Inner>>,
+    /// Streams with a backlog queue here. Otherwise each of them would run before a timestamp request.
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug, Default)]
@@ -77,6 +82,22 @@ struct StreamGuard {
 }
 
 impl Streams {
+    /// Passes on `reports`, but waits for this stream's turn before each batch of a backlog.
+    fn take_turns<T: Send + 'static>(&self, reports: BoxStream<T>) -> BoxStream<T> {
+        let turn = Arc::clone(&self.turn);
+        let batches = reports.ready_chunks(HEARTBEATS_PER_TURN).then(move |batch| {
+            let turn = Arc::clone(&turn);
+            async move {
+                if batch.len() > 1 {
+                    let _turn = turn.lock().await;
+                    tokio::task::yield_now().await;
+                }
+                futures_util::stream::iter(batch)
+            }
+        });
+        Box::pin(batches.flatten())
+    }
+
     fn open(&self, scheduler: SchedulerHandle) -> (StreamGuard, mpsc::Receiver<Item>) {
         let (queue, responses) = mpsc::channel(STORE_OPERATOR_STEPS_WAITING_MAX);
         let mut inner = self.inner.lock();
@@ -174,11 +195,19 @@ impl PdService {
     ) {
         let guard = Arc::new(guard);
         let sender = Arc::clone(&guard.sender);
+        let reports = self.streams.take_turns(reports);
         let results = reports.map(|report| self.process_heartbeat(report, &guard));
         let mut results = std::pin::pin!(results.buffered(REGION_HEARTBEATS_WAITING_MAX));
         let mut deposed = std::pin::pin!(self.scheduler.deposed());
 
+        let mut processed = 0usize;
         let last = loop {
+            // A ready result cuts the yield in `take_turns` short, so a lone stream yields here.
+            processed += 1;
+            if processed.is_multiple_of(HEARTBEATS_PER_TURN) {
+                tokio::task::yield_now().await;
+            }
+
             let result = tokio::select! {
                 result = results.next() => result,
                 () = sender.queue.closed() => break None,

@@ -8,8 +8,12 @@ use std::sync::Arc;
 use proto::pdpb;
 use scheduler::{Error, RegionInfo, Response, Scheduler};
 use tonic::{Status, metadata::MetadataMap};
+use types::KeyRange;
 
-use super::{PdService, status};
+use super::{PdService, messages::batch_scan_regions, status};
+
+/// The number of regions that a scan reads before it releases the scheduler's lock.
+const PAGE_REGIONS: usize = 4096;
 
 /// The request header that a client sets to allow a scheduler follower to serve the request.
 pub(crate) const ALLOW_FOLLOWER: &str = "pd-allow-follower-handle";
@@ -56,6 +60,45 @@ impl PdService {
             self.find_locally(find).await
         } else {
             self.split_result(self.scheduler.run(move |scheduler, _| find(scheduler)).await)
+        }
+    }
+
+    /// Returns up to `limit` regions that overlap `ranges`, or all of them if `limit` is 0.
+    pub(super) async fn scan(
+        &self,
+        metadata: &MetadataMap,
+        mut ranges: Vec<KeyRange>,
+        limit: usize,
+    ) -> LookupResult<Vec<Arc<RegionInfo>>> {
+        let limit = if limit == 0 { usize::MAX } else { limit };
+        // Only ordered ranges, which clients send, can resume from a key.
+        let is_ordered =
+            ranges.is_sorted_by(|left, right| !left.end.is_empty() && left.end <= right.start);
+        let mut regions: Vec<Arc<RegionInfo>> = Vec::new();
+        loop {
+            let count = if is_ordered { PAGE_REGIONS.min(limit - regions.len()) } else { limit };
+            let rest = ranges.clone();
+            let find = move |scheduler: &Scheduler| batch_scan_regions(scheduler, &rest, count);
+            let (header, page) = self.find(metadata, find).await?;
+            if header.as_ref().is_some_and(|header| header.error.is_some()) {
+                return Ok((header, page));
+            }
+
+            // A merge since the last page may have replaced its last regions.
+            if let Some(first) = page.first() {
+                let start = &first.region.range.start;
+                regions.truncate(regions.partition_point(|info| info.region.range.end <= *start));
+            }
+            let next =
+                page.get(count - 1).map(|last| last.region.range.end.clone()).unwrap_or_default();
+            regions.extend(page);
+
+            ranges.retain(|range| range.end.is_empty() || range.end > next);
+            if next.is_empty() || ranges.is_empty() || regions.len() == limit {
+                return Ok((header, regions));
+            }
+            ranges[0].start = next.max(ranges[0].start.clone());
+            tokio::task::yield_now().await;
         }
     }
 

@@ -9,16 +9,15 @@ use proto::{
     pdpb::{self, pd_server::Pd},
 };
 use rpc::{TIKV_VERSION, convert};
-use scheduler::{ClusterConfig, Error, Scheduler, StoreFilter};
+use scheduler::{ClusterConfig, Error, StoreFilter};
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
 use super::{
     Member, PdService, RpcResult,
     messages::{
-        batch_scan_regions, check_address, covers_ranges, leader_to_proto, node_state,
-        operator_to_proto, region_to_proto, stats_from_proto, stats_to_proto, store_to_proto,
-        timestamp_to_proto,
+        check_address, covers_ranges, leader_to_proto, node_state, operator_to_proto,
+        region_to_proto, stats_from_proto, stats_to_proto, store_to_proto, timestamp_to_proto,
     },
     status,
 };
@@ -345,8 +344,7 @@ impl Pd for PdService {
         self.check_header(&request.header)?;
         let range = KeyRange { start: request.start_key, end: request.end_key };
         let limit = scan_limit(request.limit);
-        let (header, regions) =
-            self.find(&metadata, move |scheduler| scheduler.scan_regions(&range, limit)).await?;
+        let (header, regions) = self.scan(&metadata, vec![range], limit).await?;
         // Fill in `regions` as well as the older `region_metas` and `leaders` fields, because
         // different client versions read different fields.
         Ok(Response::new(pdpb::ScanRegionsResponse {
@@ -373,9 +371,7 @@ impl Pd for PdService {
             .map(|range| KeyRange { start: range.start_key, end: range.end_key })
             .collect();
         let limit = scan_limit(request.limit);
-        let scan_ranges = ranges.clone();
-        let find = move |scheduler: &Scheduler| batch_scan_regions(scheduler, &scan_ranges, limit);
-        let (header, regions) = self.find(&metadata, find).await?;
+        let (header, regions) = self.scan(&metadata, ranges.clone(), limit).await?;
 
         let is_ok = header.as_ref().is_some_and(|header| header.error.is_none());
         if is_ok && request.contain_all_key_range && !covers_ranges(&regions, &ranges, limit) {
