@@ -80,6 +80,9 @@ pub struct FeedOptions {
     pub interval: Duration,
     /// Whether all regions stop at each checkpoint, so that no earlier event is above it.
     pub aligned: bool,
+    /// Whether an aligned feed waits on the stores, and delivers each change at once. It then uses
+    /// `interval` only while a store cannot wait. When idle, it has a checkpoint every 1 to 5 s.
+    pub low_latency: bool,
     /// The number of regions up to which every poll is fresh. A fresh poll does not wait for the
     /// resolved timestamp, but it wakes a hibernated region and resolves locks like a reader.
     pub fresh_regions_max: usize,
@@ -99,6 +102,7 @@ impl FeedOptions {
             ranges,
             interval: Duration::from_secs(1),
             aligned: false,
+            low_latency: false,
             fresh_regions_max: 0,
             // The resolved timestamp of a hibernated region lags by up to 6 s.
             lag_max: Duration::from_secs(10),

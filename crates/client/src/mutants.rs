@@ -21,6 +21,11 @@ pub const FEED_MUTANTS: &[(&str, &str)] = &[
     ("feed_ignores_digest", "rewritten history causes no reset"),
     ("feed_ignores_safe_point", "a feed continues after GC has removed its versions"),
     ("feed_ignores_locks", "a checkpoint passes a transaction that is still committing"),
+    ("feed_check_ignores_new_entries", "a checkpoint passes the writes to a quiet region"),
+    ("feed_check_ignores_resolved_ts", "a quiet cursor passes a commit that is not applied yet"),
+    ("feed_check_ignores_ingests", "a quiet cursor passes an ingest that is not applied yet"),
+    ("feed_check_ignores_omitted_commits", "a cursor becomes quiet before it has all commits"),
+    ("feed_cache_ignores_gap", "a feed skips the entries before a cached chunk"),
 ];
 
 /// The mutants of serializable transactions. They need a run with such transactions.

@@ -41,7 +41,9 @@ mod wire;
 pub use batch::{Batch, Part};
 pub use call::Caller;
 pub use prost::Message;
-pub use request_quota::{Backlog, MemoryDemand, Permit, PermitFuture, RequestQuota, StreamPermits};
+pub use request_quota::{
+    Backlog, CallPermits, MemoryDemand, Permit, PermitFuture, RequestQuota, StreamPermits,
+};
 pub use response_quota::ResponseQuota;
 pub use wire::{Rest, Streamed, Wire, frame, prefixed};
 

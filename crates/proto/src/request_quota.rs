@@ -97,6 +97,30 @@ fn unreserved_bytes(length: usize) -> usize {
     if length <= SMALL_BYTES_MAX { length } else { 0 }
 }
 
+/// The permits of a unary call. A request has this extension only if it needed a permit.
+#[derive(Clone, Debug)]
+pub struct CallPermits(Arc<std::sync::Mutex<[Option<Permit>; 2]>>);
+
+impl CallPermits {
+    pub(crate) fn attach<T>(
+        request: &mut tonic::Request<T>,
+        permits: [Option<Permit>; 2],
+    ) -> Option<CallPermits> {
+        if permits.iter().all(Option::is_none) {
+            return None;
+        }
+        let permits = CallPermits(Arc::new(permits.into()));
+        request.extensions_mut().insert(permits.clone());
+        Some(permits)
+    }
+
+    /// Releases the permits, so that a long poll does not block other requests. The caller must
+    /// bound its memory in another way.
+    pub fn release(self) {
+        *self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = [None, None];
+    }
+}
+
 /// Bounds the memory of unary calls that are waiting for a permit. Clones share the same bound.
 #[derive(Clone, Debug)]
 pub struct Backlog {

@@ -91,7 +91,10 @@ fn serve_unary(
     Box::pin(async move {
         let reply = match receive_request(request, &options).await {
             // Hold the request's permits until the response is ready.
-            Ok((request, _permits)) => method(request).await,
+            Ok((mut request, permits)) => {
+                let _permits = crate::CallPermits::attach(&mut request, permits);
+                method(request).await
+            }
             Err(status) => Err(status),
         };
 

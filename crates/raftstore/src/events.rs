@@ -67,6 +67,9 @@ pub enum Input<A> {
     RangeDestroyed(KeyRange),
     /// A change feed has polled the store, so the store should keep its newest Raft entries.
     HoldLog,
+    /// Advance the resolved timestamps of these regions now, even if they are hibernated. The driver
+    /// must wait for [`Output::ResolveFinished`] before it repeats this input.
+    Resolve(std::collections::BTreeSet<RegionId>),
     /// The free disk space level has changed. The level restricts writes to this store's leaders and
     /// followers. Reads and admin commands continue at any level.
     DiskSpace(DiskSpace),
@@ -218,6 +221,8 @@ pub enum Output<A> {
         /// The regions and their resolved timestamps.
         regions: Vec<(RegionId, TimeStamp)>,
     },
+    /// The round for [`Input::Resolve`] has ended, with or without success.
+    ResolveFinished,
     /// Check the timestamp of a follower read. The driver must raise `max_ts`, so that commit
     /// timestamps chosen from now on are above `ts`. The driver then delivers
     /// [`Input::ReadCleared`], unless a commit at or below `ts` is in flight. The store repeats

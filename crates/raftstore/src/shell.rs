@@ -34,6 +34,7 @@ mod group_commit;
 mod handle;
 mod inbox;
 mod jobs;
+mod listeners;
 mod log;
 #[cfg(feature = "manual-driver")]
 mod manual_driver;
@@ -49,6 +50,7 @@ use std::task::Waker;
 
 pub use handle::StoreHandle;
 pub use jobs::KeyEncodingFn;
+pub use listeners::{Listener, Topic};
 pub use log::LogSyncs;
 #[cfg(feature = "manual-driver")]
 pub use manual_driver::ManualDriver;

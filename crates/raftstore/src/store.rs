@@ -215,6 +215,7 @@ impl<A> Store<A> {
                     self.reporter.report_progress(cx, &mut self.split_checker, region_id, true);
                 }
             }
+            Input::Resolve(regions) => self.resolver.request(cx, regions),
             Input::HoldLog => LogHold::renew(cx),
             Input::RangeDestroyed(range) => self.split_checker.on_range_destroyed(cx, &range),
             Input::Unreachable { region_id, peer } => {

@@ -4,6 +4,7 @@
 //! rejected at apply time therefore only costs a lookup. If the log cannot serve a poll, the store
 //! scans the range.
 
+pub(crate) mod cache;
 mod log;
 mod raw;
 mod versions;
@@ -31,7 +32,7 @@ pub struct FeedStatistics {
     pub log_pages: u64,
     /// The number of pages that needed a scan.
     pub scan_pages: u64,
-    /// The size of the Raft entries that were read.
+    /// The size of the Raft entries that were read and decoded.
     pub log_bytes: u64,
     /// The number of records that scans have read.
     pub scanned_records: u64,
@@ -52,6 +53,7 @@ pub struct ChangeBudget {
 pub(crate) struct PageReader<'a> {
     pub(crate) snapshot: &'a dyn Snapshot,
     pub(crate) log: &'a RaftLog,
+    pub(crate) cache: &'a cache::LogCache,
     pub(crate) layout: Layout,
     pub(crate) poll: &'a Poll,
     /// The polled range in stored keys.

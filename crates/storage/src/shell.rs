@@ -33,7 +33,7 @@ pub use data_version::{DataVersion, DataVersionReader};
 pub use driven::{Driven, Driver, EntryApplier};
 pub use executor::{TimestampFuture, TimestampOracle, user_range};
 pub use expiry::Sweep;
-pub use feed::ChangeView;
+pub use feed::{ChangeView, ChangeWait};
 pub use gc::GcPass;
 pub use pessimistic_lock::{LockWaitEnv, WaitFuture};
 pub use proposal::{Proposal, run_to_completion};

@@ -72,7 +72,9 @@ pub fn version_at(
     };
     let previous = visible_at(&mut reader, key, TimeStamp(ts.0 - 1))?;
     let delta = hash(key, Some(&version)) - hash(key, previous.as_ref());
-    Ok(Some((load_change(snapshot, key, &version)?, delta)))
+    let mut change = load_change(snapshot, key, &version)?;
+    change.delta = Some(delta);
+    Ok(Some((change, delta)))
 }
 
 /// Fills the empty `page` by scanning from the start of the polled range, and raises the floor of
@@ -144,7 +146,7 @@ impl Scan<'_> {
     /// Adds the key whose newest record `records` is at. Returns false if the key does not fit.
     fn add_key(&mut self, records: &mut dyn Iter, key: &Key) -> Result<bool> {
         let is_first = self.records == 0;
-        let History { newest_ts, base, mut later } = self.read_history(records, key)?;
+        let History { newest_ts, base, later } = self.read_history(records, key)?;
 
         let mut changes = Vec::new();
         if let Some(base) = &base
@@ -154,9 +156,15 @@ impl Scan<'_> {
             changes.push(self.load(key, base)?);
         }
 
+        let base_hash = hash(key, base.as_ref());
+        let mut last_hash = base_hash;
         let mut loaded = 0;
         while loaded < later.len() && (loaded == 0 || self.bytes < self.limits.page_bytes) {
-            changes.push(self.load(key, &later[loaded])?);
+            let mut change = self.load(key, &later[loaded])?;
+            let next_hash = hash(key, Some(&later[loaded]));
+            change.delta = Some(next_hash - last_hash);
+            changes.push(change);
+            last_hash = next_hash;
             loaded += 1;
         }
         if loaded < later.len() {
@@ -164,17 +172,13 @@ impl Scan<'_> {
                 return Ok(false);
             }
             sometimes!("feed: the versions of one key exceed a page");
-            later.truncate(loaded);
             self.page.until = later[loaded - 1].0;
             self.page.has_more = true;
         }
 
         let page = &mut *self.page;
-        let base_hash = hash(key, base.as_ref());
         page.scanned = page.scanned.map(|digest| digest + base_hash);
-        if !later.is_empty() {
-            page.delta = page.delta + hash(key, later.last()) - base_hash;
-        }
+        page.delta = page.delta + last_hash - base_hash;
         page.position.floor = page.position.floor.max(newest_ts);
         page.changes.append(&mut changes);
         Ok(true)

@@ -1,12 +1,15 @@
 //! The messages of the change feed (docs/internals/change-feed.md).
 //!
-//! A store keeps no state for a consumer. Each poll says how far the consumer has read a key range,
-//! and the store responds with one page of the changes that follow.
+//! A store keeps no state between requests. Each poll says how far the consumer has read a key
+//! range, and the store responds with one page of the changes that follow.
 
-use std::ops::{Add, Sub};
+use std::{
+    ops::{Add, Sub},
+    time::Duration,
+};
 
 use crate::{
-    Bytes, Cf, KeyMode, KeyRange, RegionId, RequestContext, TimeStamp,
+    Bytes, Cf, ClusterId, KeyMode, KeyRange, RegionId, RequestContext, TimeStamp,
     codec::{DecodeError, Reader, Writer},
 };
 
@@ -28,6 +31,10 @@ pub struct Change {
     pub commit_ts: TimeStamp,
     /// The expiry time of a raw key in Unix milliseconds, if it has one.
     pub expire_at_ms: Option<u64>,
+    /// The version's effect on the digest. It is `None` for a raw key, for the contents of a reset,
+    /// and if the store is too old to report it.
+    #[doc(hidden)]
+    pub delta: Option<Digest>,
 }
 
 /// The sum of the hashes of the versions that are visible in a key range. The digests of disjoint
@@ -94,6 +101,56 @@ pub struct Poll {
     pub position: Option<Position>,
     /// Whether a scan also returns the unchanged keys.
     pub with_contents: bool,
+    /// Whether the consumer understands [`Page::resets`].
+    pub accepts_resets: bool,
+}
+
+/// Asks a store which regions have changed. It replaces the polls of all other regions.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Check {
+    pub kind: CheckKind,
+    pub cluster_id: ClusterId,
+    pub key_mode: KeyMode,
+    /// All ranges of the feed, as request keys in ascending order.
+    pub ranges: Vec<KeyRange>,
+    pub regions: Vec<LogEnd>,
+    /// A region with a lower resolved timestamp counts as changed, so that it delays no other.
+    pub until_min: TimeStamp,
+    pub until_max: TimeStamp,
+}
+
+/// What a store does before it responds to a [`Check`].
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckKind {
+    /// The store responds at once.
+    Ordinary,
+    /// The store advances the resolved timestamps of the regions.
+    Fresh,
+    /// The store waits for a change. The response is only a hint, and advances no cursor.
+    Wait,
+}
+
+/// The last applied entry of a region.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogEnd {
+    pub region_id: RegionId,
+    /// The region's epoch version.
+    pub version: u64,
+    pub term: u64,
+    pub index: u64,
+}
+
+/// A store's response to a [`Check`].
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Checked {
+    /// The offsets in [`Check::regions`] of the regions that need a poll.
+    pub changed: Vec<u32>,
+    /// No later entry of the other regions has a commit at or below this timestamp.
+    pub until: TimeStamp,
 }
 
 /// A store's response to a [`Poll`].
@@ -129,6 +186,8 @@ pub struct Page {
     pub scanned: Option<Digest>,
     /// The end of the page, if a scan stopped before the end of the range.
     pub next_key: Option<Bytes>,
+    /// The raw key ranges that the consumer must discard before it applies `changes`.
+    pub resets: Vec<KeyRange>,
 }
 
 /// A prewritten lock that may commit at or below a poll's `until_max`.
@@ -153,6 +212,32 @@ impl Change {
     /// Returns the approximate size of the change in memory.
     pub fn size(&self) -> usize {
         Change::OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+impl Check {
+    /// The number of regions per check, which then has about 600 KiB.
+    pub const REGIONS_MAX: usize = 1 << 16;
+    /// The number of key ranges per check. A feed with more ranges only polls.
+    pub const RANGES_MAX: usize = 256;
+}
+
+impl CheckKind {
+    /// Returns the longest time for which a store delays its response.
+    pub fn delay_max(self) -> Duration {
+        match self {
+            CheckKind::Ordinary => Duration::ZERO,
+            // Two resolved-timestamp rounds take four round trips of up to 300 ms.
+            CheckKind::Fresh => Duration::from_secs(2),
+            CheckKind::Wait => Duration::from_secs(10),
+        }
+    }
+}
+
+impl Checked {
+    /// Returns the response that makes the consumer poll every region of `check`.
+    pub fn all_changed(check: &Check) -> Checked {
+        Checked { changed: (0..).take(check.regions.len()).collect(), until: TimeStamp::ZERO }
     }
 }
 
@@ -231,6 +316,7 @@ impl Page {
             delta: Digest::default(),
             scanned: None,
             next_key: None,
+            resets: Vec::new(),
         }
     }
 }

@@ -1,21 +1,24 @@
 //! The state machine that polls the cursors of a feed.
 //!
-//! Each round fetches a timestamp and polls the idle cursors. A store has at most two requests in
-//! flight: one that reads the log, and one that may scan. Transient errors are retried forever.
+//! Each round fetches a timestamp, polls the idle cursors and checks the quiet ones. A store has at
+//! most two requests with polls in flight: one that reads the log, and one that may scan. Transient
+//! errors are retried forever.
 
+mod checks;
 mod replies;
 mod requests;
+mod slots;
+#[cfg(test)]
+mod tests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use types::{
-    Bytes, KeyMode, KeyRange, StoreId, TimeStamp,
-    changes::{Digest, Outcome, Poll, Request},
+    Bytes, KeyMode, KeyRange, Region, StoreId, TimeStamp,
+    changes::{Check, Checked, Digest, Outcome, Poll, Request},
 };
 
+use self::slots::{Lane, Slot, Slots, State};
 use super::{Cursor, Event, FeedOptions, Start, ranges};
 use crate::{
     Error, KeyLayout, RegionCache, Result,
@@ -33,6 +36,10 @@ pub enum Input {
     Reply(u64, Result<Vec<Result<Outcome, StoreError>>, Failure>),
     /// The result of [`Output::Ask`].
     Route(RouteReply),
+    /// The result of [`Output::ScanRoutes`]: regions in key order, with their leaders.
+    Routes(Result<Vec<(Region, Option<StoreId>)>>),
+    /// The result of [`Output::Check`]. It is `None` if the store is too old, or declines to wait.
+    Checked(StoreId, u64, Result<Option<Checked>, Failure>),
     /// The result of [`Output::Timestamp`].
     Timestamp(Result<TimeStamp>),
     /// The result of [`Output::Resolve`].
@@ -53,6 +60,18 @@ pub enum Output {
     },
     /// Query the scheduler for a route.
     Ask(RouteQuery),
+    /// Query the scheduler for the first page of routes in a range of region keys.
+    ScanRoutes(KeyRange),
+    /// Send a check to a store. The driver sets the cluster ID, and adds the store's delay to the
+    /// timeout.
+    Check {
+        /// The ID for [`Input::Checked`].
+        id: u64,
+        /// The store.
+        target: Target,
+        /// The check to send.
+        check: Check,
+    },
     /// Fetch a timestamp from the TSO.
     Timestamp,
     /// Resolve locks.
@@ -75,14 +94,17 @@ pub struct Feed {
     layout: KeyLayout,
     /// A start that waits for the first timestamp.
     start: Option<Start>,
-    /// The cursors, in key order.
-    slots: Vec<Slot>,
+    slots: Slots,
+    stores: BTreeMap<StoreId, checks::Store>,
     requests: BTreeMap<u64, Sent>,
     /// The route query in flight, and the start key of the cursor that needs it.
     query: Option<(RouteQuery, Bytes)>,
-    /// The number of lock resolutions in flight.
-    resolutions: usize,
-    next_round_at: Duration,
+    /// The lock resolutions in flight, each with its cursor's start key.
+    resolutions: BTreeMap<u64, Bytes>,
+    /// `None` if the next round must start at once.
+    round_started_at: Option<Duration>,
+    /// Whether a store has a change that the current round may not include.
+    has_news: bool,
     is_fetching_ts: bool,
     /// The newest timestamp from the TSO.
     newest_ts: TimeStamp,
@@ -95,38 +117,6 @@ pub struct Feed {
     last_id: u64,
     random: u64,
 }
-
-/// A cursor and the state of its next poll.
-#[derive(Clone, Debug)]
-struct Slot {
-    cursor: Cursor,
-    state: State,
-    needs_scan: bool,
-    /// Whether the resolved timestamp is too old, so that the next poll must be fresh.
-    is_lagging: bool,
-    /// The request ID at which the cursor last advanced. Lower values are served first.
-    turn: u64,
-    /// The number of consecutive polls that locks have blocked.
-    blocked_polls: u32,
-    /// A timestamp, and live transactions that cannot commit at or below it.
-    pushed: Option<(TimeStamp, Vec<TimeStamp>)>,
-    backoff: Option<Backoff>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum State {
-    /// The cursor waits for the next round.
-    Idle,
-    /// The cursor needs a route from this time on.
-    Due(Duration),
-    /// The cursor waits for its store, with its request keys in the first region.
-    Queued(Box<(Target, KeyRange)>),
-    /// The request or lock resolution with this ID is in flight.
-    Busy(u64),
-}
-
-/// A store, and whether requests may scan. A lane has at most one request in flight.
-type Lane = (StoreId, bool);
 
 /// A request in flight.
 #[derive(Debug)]
@@ -157,17 +147,20 @@ impl Feed {
     ) -> Result<Feed> {
         ranges::validate(&mut options, &mut start)?;
         options.limits = options.limits.clamped();
+        options.low_latency &= options.aligned;
 
         let needs_ts = matches!(start, Start::Now | Start::Snapshot);
         let mut feed = Feed {
             options,
             layout,
             start: Some(start),
-            slots: Vec::new(),
+            slots: Slots::default(),
+            stores: BTreeMap::new(),
             requests: BTreeMap::new(),
             query: None,
-            resolutions: 0,
-            next_round_at: Duration::ZERO,
+            resolutions: BTreeMap::new(),
+            round_started_at: None,
+            has_news: false,
             is_fetching_ts: false,
             newest_ts: TimeStamp::ZERO,
             round_ts: TimeStamp::ZERO,
@@ -201,6 +194,8 @@ impl Feed {
             Input::Tick => Ok(()),
             Input::Reply(id, reply) => self.on_reply(id, reply, &mut cx),
             Input::Route(reply) => self.on_route(reply, &mut cx),
+            Input::Routes(reply) => self.on_routes(reply, &mut cx),
+            Input::Checked(store, id, reply) => self.on_checked(store, id, reply, &mut cx),
             Input::Timestamp(ts) => self.on_timestamp(ts, &mut cx),
             Input::Resolved(id, pushed) => {
                 self.on_resolved(id, pushed, now);
@@ -219,25 +214,22 @@ impl Feed {
     /// Returns the time at which the feed needs [`Input::Tick`].
     pub fn wake_at(&self) -> Option<Duration> {
         // The reply to a route query also serves the cursors that are due by then.
-        let retries = self.slots.iter().filter_map(|slot| match slot.state {
-            State::Due(at) if self.query.is_none() => Some(at),
-            _ => None,
-        });
-        let round = (!self.is_fetching_ts).then_some(self.next_round_at);
-        retries.chain(round).min().filter(|_| !self.has_failed)
+        let retry = self.slots.starts().due.first().filter(|_| self.query.is_none());
+        let round = (!self.is_fetching_ts).then(|| self.next_round_at());
+        retry.map(|(at, _)| *at).into_iter().chain(round).min().filter(|_| !self.has_failed)
     }
 
     /// Returns the cursors after all events so far. There are none before the feed has its start
     /// timestamp.
     pub fn cursors(&self) -> Vec<Cursor> {
-        self.slots.iter().map(|slot| slot.cursor.clone()).collect()
+        self.slots.cursors().cloned().collect()
     }
 
     /// Keeps later requests from reading above `ts`.
     pub fn set_until_max(&mut self, ts: TimeStamp) {
         // A feed that was held back continues without waiting for its interval.
         if ts > self.until_max && self.checkpoint >= self.until_max {
-            self.next_round_at = Duration::ZERO;
+            self.round_started_at = None;
         }
         self.until_max = ts;
     }
@@ -251,12 +243,17 @@ impl Feed {
         self.round_ts.min(self.until_max)
     }
 
+    fn is_small(&self) -> bool {
+        self.slots.len() <= self.options.fresh_regions_max
+    }
+
     fn create_cursors(&mut self, events: &mut Vec<Event>) {
         let Some(start) = self.start.take() else { return };
-        let cursors = ranges::first_cursors(&self.options, start, self.newest_ts, events);
-        self.checkpoint = cursors.iter().map(Cursor::since).min().unwrap_or_default();
-        self.slots = cursors.into_iter().map(Slot::new).collect();
-        self.next_round_at = Duration::ZERO;
+        for cursor in ranges::first_cursors(&self.options, start, self.newest_ts, events) {
+            self.slots.insert(Slot::new(cursor));
+        }
+        self.checkpoint = self.slots.lowest_since();
+        self.round_started_at = None;
     }
 
     /// Starts a round.
@@ -270,36 +267,24 @@ impl Feed {
         self.create_cursors(&mut cx.events);
         if !self.options.aligned || self.checkpoint >= self.goal() {
             self.round_ts = self.newest_ts;
+            self.has_news = false;
         }
-        for slot in self.slots.iter_mut().filter(|slot| slot.state == State::Idle) {
-            slot.state = State::Due(cx.now);
+        for start in self.slots.starts().idle.clone() {
+            self.slots.set_state(&start, State::Due(cx.now));
         }
+        self.send_checks(cx);
         Ok(())
     }
 
-    /// Joins idle neighbours, so that a region ends up with one cursor.
-    fn join_cursors(&mut self) {
-        // A reset must be able to replace whole cursors.
-        let mut scan_starts: BTreeSet<Bytes> = BTreeSet::new();
-        scan_starts.extend(self.slots.iter().filter_map(|slot| slot.cursor.scan_start.clone()));
-        self.slots.dedup_by(|next, slot| {
-            slot.state == State::Idle
-                && next.state == State::Idle
-                && !scan_starts.contains(&next.cursor.range.start)
-                && slot.cursor.absorb(&next.cursor)
-        });
-    }
-
     fn advance_checkpoint(&mut self, cx: &mut Context<'_>) {
-        let mut cursors = self.slots.iter().map(|slot| &slot.cursor);
-        let ts = cursors.clone().map(Cursor::since).min().unwrap_or_default();
+        let ts = self.slots.lowest_since();
         if ts <= self.checkpoint || (self.options.aligned && ts < self.goal()) {
             return;
         }
 
         let mut digest = None;
         if self.options.aligned && self.options.key_mode == KeyMode::Txn {
-            digest = cursors.try_fold(Digest::default(), |sum, cursor| {
+            digest = self.slots.cursors().try_fold(Digest::default(), |sum, cursor| {
                 Some(sum + cursor.digest().filter(|_| cursor.since == ts)?)
             });
         }
@@ -308,8 +293,8 @@ impl Feed {
         self.last_error = None;
 
         // An aligned round has outlasted its interval, so the next one is overdue.
-        if self.round_ts < self.newest_ts {
-            self.next_round_at = cx.now;
+        if self.round_ts < self.newest_ts && !self.options.low_latency {
+            self.round_started_at = None;
         }
     }
 
@@ -323,34 +308,16 @@ impl Feed {
     }
 
     /// Polls a cursor again after a backoff that starts at the time `from`.
-    fn back_off(&mut self, index: usize, reason: BackoffReason, from: Duration) {
-        let slot = &mut self.slots[index];
-        let backoff =
-            slot.backoff.get_or_insert_with(|| Backoff::new(splitmix64(&mut self.random)));
-        slot.state = State::Due(from.saturating_add(backoff.next(reason)));
-    }
-
-    fn index_of(&self, start: &Bytes) -> Option<usize> {
-        self.slots.binary_search_by(|slot| slot.cursor.range.start.cmp(start)).ok()
+    fn back_off(&mut self, start: &Bytes, reason: BackoffReason, from: Duration) {
+        self.slots.update(start, |slot| {
+            let backoff =
+                slot.backoff.get_or_insert_with(|| Backoff::new(splitmix64(&mut self.random)));
+            slot.state = State::Due(from.saturating_add(backoff.next(reason)));
+        });
     }
 
     fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
-    }
-}
-
-impl Slot {
-    fn new(cursor: Cursor) -> Slot {
-        Slot {
-            cursor,
-            state: State::Idle,
-            needs_scan: false,
-            is_lagging: false,
-            turn: 0,
-            blocked_polls: 0,
-            pushed: None,
-            backoff: None,
-        }
     }
 }

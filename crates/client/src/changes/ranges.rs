@@ -122,6 +122,7 @@ pub(super) fn advance(
     } else if page.scanned.is_some() {
         events.push(Event::Reset { range: range.clone(), ts: TimeStamp::ZERO });
     }
+    events.extend(page.resets.into_iter().map(|range| Event::Reset { range, ts: TimeStamp::ZERO }));
     events.extend(page.changes.into_iter().map(Event::Change));
 
     let before: Digest = page.scanned.or(cursor.digest()).unwrap_or_default();

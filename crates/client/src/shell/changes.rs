@@ -141,6 +141,19 @@ async fn perform(client: Client, layout: KeyLayout, after: Duration, output: Out
             let failure = |_| Err(Failure::NoAnswer(format!("timed out after {after:?}")));
             Input::Reply(id, reply.unwrap_or_else(failure))
         }
+        Output::Check { id, target, check } => {
+            let after = after.saturating_add(check.kind.delay_max());
+            let reply = timeout(after, client.send_check(&target, &check)).await;
+            let failure = |_| Err(Failure::NoAnswer(format!("timed out after {after:?}")));
+            Input::Checked(target.store, id, reply.unwrap_or_else(failure))
+        }
+        Output::ScanRoutes(range) => {
+            let page = timeout(after, client.load_routes(range)).await;
+            let page = page.unwrap_or_else(|_| Err(timed_out("route query to the scheduler")));
+            Input::Routes(
+                page.map(|page| page.into_iter().map(|it| (it.region, it.leader)).collect()),
+            )
+        }
         Output::Ask(query) => {
             let route = timeout(after, client.inner.scheduler.route(query)).await;
             Input::Route(route.unwrap_or_else(|_| Err(timed_out("route query to the scheduler"))))

@@ -2,14 +2,17 @@
 
 use proto::{
     internal::{
-        ChangesRequest, FeedChange, FeedOutcome, FeedPage, FeedPoll,
+        ChangesRequest, FeedChange, FeedCheck, FeedOutcome, FeedPage, FeedPoll,
         change_feed_client::ChangeFeedClient,
     },
-    kvrpcpb::LockInfo,
+    kvrpcpb::{self, LockInfo},
 };
 use types::{
-    Cf, Code, FeatureLevel, KeyMode, StoreId, TimeStamp,
-    changes::{BlockingLock, Change, Digest, Outcome, Page, Poll, Position, Request},
+    Cf, Code, FeatureLevel, KeyMode, KeyRange, StoreId, TimeStamp,
+    changes::{
+        BlockingLock, Change, Check, CheckKind, Checked, Digest, Outcome, Page, Poll, Position,
+        Request,
+    },
 };
 
 use super::{Client, FeatureLevels, send, wire};
@@ -40,6 +43,7 @@ impl Client {
             page_bytes: limit(request.limits.page_bytes),
             scan_records: limit(request.limits.scan_records),
             log_bytes: limit(request.limits.log_bytes),
+            check: None,
         };
         let outcomes = match store.changes(message).await {
             Ok(response) => response.into_inner().outcomes,
@@ -54,6 +58,46 @@ impl Client {
                 .inspect_err(|error| connections.on_store_error(&target.address, error))
         };
         Ok(outcomes.into_iter().zip(&request.polls).map(parse).collect())
+    }
+
+    /// Returns `None` if the store declines to wait. An old store sees a request without polls, and
+    /// gives the same response.
+    pub(super) async fn send_check(
+        &self,
+        target: &Target,
+        check: &Check,
+    ) -> Result<Option<Checked>, Failure> {
+        let connections = &self.inner.connections;
+        let channel = connections.get(&target.address).map_err(Failure::NotSent)?.channel();
+
+        let range = |it: KeyRange| kvrpcpb::KeyRange { start_key: it.start, end_key: it.end };
+        let regions = check.regions.iter();
+        let message = ChangesRequest {
+            is_raw: check.key_mode == KeyMode::Raw,
+            check: Some(FeedCheck {
+                cluster_id: self.cluster_id().0,
+                ranges: check.ranges.iter().cloned().map(range).collect(),
+                regions: regions
+                    .flat_map(|it| [it.region_id.0, it.version, it.term, it.index])
+                    .collect(),
+                until_min: check.until_min.0,
+                until_max: check.until_max.0,
+                is_fresh: check.kind == CheckKind::Fresh,
+                is_wait: check.kind == CheckKind::Wait,
+            }),
+            ..ChangesRequest::default()
+        };
+        match ChangeFeedClient::new(channel).changes(message).await {
+            Ok(response) => {
+                let checked = response.into_inner().checked;
+                Ok(checked.map(|it| Checked { changed: it.changed, until: TimeStamp(it.until) }))
+            }
+            // The polls that follow get the same rejection, and handle it.
+            Err(status) => {
+                send::classify_status(&status)?;
+                Ok((check.kind != CheckKind::Wait).then(|| Checked::all_changed(check)))
+            }
+        }
     }
 
     /// Replaces the error of a store that lacks the RPC.
@@ -93,6 +137,7 @@ impl Client {
             pushed: poll.pushed.iter().map(|ts| ts.0).collect(),
             position: poll.position.map(|position| position.encode()).unwrap_or_default(),
             with_contents: poll.with_contents,
+            accepts_resets: poll.accepts_resets,
         }
     }
 }
@@ -122,7 +167,6 @@ fn outcome(outcome: FeedOutcome, poll: &Poll) -> Result<Outcome, StoreError> {
 }
 
 fn page(page: FeedPage) -> Option<Page> {
-    let digest = |bytes: &[u8]| Some(Digest(u128::from_be_bytes(bytes.try_into().ok()?)));
     Some(Page {
         changes: page.changes.into_iter().map(change).collect::<Option<_>>()?,
         until: TimeStamp(page.until),
@@ -132,7 +176,12 @@ fn page(page: FeedPage) -> Option<Page> {
         scanned: if page.scanned.is_empty() { None } else { Some(digest(&page.scanned)?) },
         // The key outlives the response in a cursor, so it must not share the response's buffer.
         next_key: (!page.next_key.is_empty()).then(|| page.next_key.to_vec().into()),
+        resets: page.resets.into_iter().map(|it| KeyRange::new(it.start_key, it.end_key)).collect(),
     })
+}
+
+fn digest(bytes: &[u8]) -> Option<Digest> {
+    Some(Digest(u128::from_be_bytes(bytes.try_into().ok()?)))
 }
 
 fn change(found: FeedChange) -> Option<Change> {
@@ -140,6 +189,7 @@ fn change(found: FeedChange) -> Option<Change> {
     change.cf = Cf::from_byte(found.cf.try_into().ok()?)?;
     change.commit_ts = TimeStamp(found.commit_ts);
     change.expire_at_ms = (found.expire_at_ms != 0).then_some(found.expire_at_ms);
+    change.delta = digest(&found.delta);
     Some(change)
 }
 

@@ -44,6 +44,7 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
             InboxItem::Input(Input::LocksScanned { since, ts, locked: locked_ranges }) => {
                 Some(Input::LocksScanned { since, ts, locked: locked_ranges })
             }
+            InboxItem::Input(Input::Resolve(regions)) => Some(Input::Resolve(regions)),
             InboxItem::Input(Input::HoldLog) => Some(Input::HoldLog),
             _ => None,
         };

@@ -261,6 +261,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     fn step_applied(&mut self, input: Input<M::Response>) -> Result<()> {
         if let Input::Applied(results) = &input {
             for applied in results {
+                self.views.on_applied(applied.region_id, applied.state.index);
                 self.views.count_applied(applied.region_id, &applied.written);
             }
         }
@@ -381,6 +382,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             }
             Output::ScanLocks { since } => self.events.scan_locks(since),
             Output::Resolved { regions } => self.views.resolve(&regions),
+            Output::ResolveFinished => self.views.on_resolve_finished(),
             Output::CheckReadTs { number, range, ts } => {
                 if self.commits.check_read_ts(&range, ts) {
                     self.state.cleared_reads.push(number);

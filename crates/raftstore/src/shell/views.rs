@@ -19,9 +19,15 @@ use std::{
 use arc_swap::ArcSwap;
 use runtime::Clock;
 use rustc_hash::FxHashMap;
-use types::{Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, marks::mutant, sync::RwLock};
+use types::{
+    Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, changes::LogEnd, marks::mutant,
+    sync::RwLock,
+};
 
-use super::traffic::{LazyCounters, StoreCounters};
+use super::{
+    listeners::{Listeners, Topic},
+    traffic::{LazyCounters, StoreCounters},
+};
 use crate::{Lease, PeerView, admin::split::split_successors};
 
 /// The number of recent ticks whose start times are kept. It must exceed the lease duration in
@@ -46,6 +52,7 @@ pub struct Views {
     stamp: AtomicU64,
     slots: RwLock<Slots>,
     pub(super) traffic: StoreCounters,
+    pub(super) listeners: Listeners,
     /// The store's health as of its last tick.
     pub(super) health: RwLock<crate::StoreHealth>,
 }
@@ -74,6 +81,8 @@ struct ViewEntry {
     /// The peer's resolved timestamp. It is stored only after the entries that it covers are
     /// applied.
     resolved_ts: AtomicU64,
+    /// The applied index, or zero if the peer has applied nothing since it was created.
+    applied_index: AtomicU64,
 }
 
 /// Identifies one incarnation of a region's data on this store. A stale read fetches this value
@@ -103,6 +112,7 @@ impl Views {
             stamp: AtomicU64::new(0),
             slots: RwLock::default(),
             traffic: StoreCounters::default(),
+            listeners: Listeners::default(),
             health: RwLock::default(),
         }
     }
@@ -223,6 +233,31 @@ impl Views {
         TimeStamp(timestamps.filter(|ts| *ts != 0).min().unwrap_or(0))
     }
 
+    /// Returns the last applied entry and the resolved timestamp of a region that this store leads,
+    /// if `is_wanted` accepts its range. No later entry has a commit at or below the timestamp.
+    pub fn log_end(
+        &self,
+        region_id: RegionId,
+        is_wanted: impl FnOnce(&KeyRange) -> bool,
+    ) -> Option<(LogEnd, TimeStamp)> {
+        let extract = |entry: &ViewEntry| {
+            let region = &entry.view.region;
+            let term = entry.view.leader_term.filter(|_| is_wanted(&region.range))?;
+            // The poll thread stores these two values in the opposite order.
+            let resolved_ts = TimeStamp(entry.resolved_ts.load(Ordering::Acquire));
+            let index = entry.applied_index.load(Ordering::SeqCst);
+            Some((LogEnd { region_id, version: region.epoch.version, term, index }, resolved_ts))
+        };
+        self.with(region_id, extract).flatten()
+    }
+
+    /// Publishes a region's applied index. The driver must call this before it passes the result to
+    /// the store, which then responds to the writes and advances the resolved timestamp.
+    pub fn on_applied(&self, region: RegionId, index: u64) {
+        self.with(region, |entry| entry.applied_index.store(index, Ordering::SeqCst));
+        self.listeners.notify(Topic::Region(region));
+    }
+
     /// Updates the resolved timestamps of the given regions.
     pub fn resolve(&self, regions: &[(RegionId, TimeStamp)]) {
         let slots = self.slots.read();
@@ -251,10 +286,19 @@ impl Views {
         let expires_at = AtomicU64::new(self.expires_at(view.lease, ticks));
         let region = Arc::clone(&view.region);
         let stamp = self.next_stamp();
-        let first_stamp = self.with(region.id, |entry| entry.first_stamp).unwrap_or(stamp);
+        let kept = |old: &ViewEntry| (old.first_stamp, old.applied_index.load(Ordering::Relaxed));
+        let (first_stamp, applied_index) = self.with(region.id, kept).unwrap_or((stamp, 0));
+        let applied_index = AtomicU64::new(applied_index);
         let stamp = AtomicU64::new(stamp);
         let resolved_ts = AtomicU64::new(view.resolved_ts.0);
-        let entry = Arc::new(ViewEntry { view, first_stamp, stamp, expires_at, resolved_ts });
+        let entry = Arc::new(ViewEntry {
+            view,
+            first_stamp,
+            stamp,
+            expires_at,
+            resolved_ts,
+            applied_index,
+        });
 
         // Replacing the view of a known region needs only the read lock.
         let mut old_start = None;
@@ -282,6 +326,7 @@ impl Views {
             slots.by_id.entry(region.id).or_insert_with(new_slot);
         }
 
+        self.listeners.notify(Topic::Region(region.id));
         was_leader && !entry.view.is_leader()
     }
 
@@ -319,6 +364,8 @@ impl Views {
             }
             slots.removed.push_back(Arc::clone(&entry.view.region));
         }
+        drop(slots);
+        self.listeners.notify(Topic::Region(region));
     }
 
     fn expires_at(&self, lease: Lease, ticks: &TickTimes) -> u64 {

@@ -14,6 +14,8 @@
 //! The protocol wakes no peer and reads no clock. Hibernated regions take part in fewer rounds than
 //! awake regions.
 
+mod requests;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use types::{
@@ -21,6 +23,7 @@ use types::{
     health::{Problem, ProblemKind},
 };
 
+use self::requests::Requests;
 use super::{Context, Output, RegionMap, merger::Merger};
 use crate::{
     message::{MessageBody, ResolvedRegion},
@@ -42,6 +45,7 @@ const HIBERNATED_ROUND_INTERVAL: u64 = 5;
 #[derive(Debug, Default)]
 pub(super) struct Resolver {
     rounds: u64,
+    requests: Requests,
     /// The last tick at which a round succeeded, or at which there was nothing to resolve.
     succeeded_at: u64,
     /// The regions with old locks, as of the last scan.
@@ -58,6 +62,8 @@ pub(super) struct Resolver {
 #[derive(Debug)]
 struct Round {
     ts: TimeStamp,
+    /// Whether the round has only requested regions.
+    is_extra: bool,
     /// The tick at which the round started.
     since: u64,
     /// The proposed resolved timestamps, each with the region's `conf_ver` at the start of the
@@ -115,8 +121,24 @@ impl Resolver {
         if period == 0 || !leads_any {
             self.succeeded_at = cx.ticks;
             self.old_locks = None;
+            self.requests.cancel(cx);
         } else if cx.ticks.is_multiple_of(period) {
-            cx.out.push(Output::ScanLocks { since: cx.ticks });
+            self.requests.start_periodic_scan(cx);
+        }
+        self.requests.tick();
+        self.start_extra_scan(cx);
+    }
+
+    /// Includes `regions` in a round that starts as soon as possible.
+    pub(super) fn request<A>(&mut self, cx: &mut Context<A>, regions: BTreeSet<RegionId>) {
+        self.requests.push(regions);
+        self.finish_round_if_complete(cx);
+        self.start_extra_scan(cx);
+    }
+
+    fn start_extra_scan<A>(&mut self, cx: &mut Context<A>) {
+        if self.current_round.is_none() && cx.config.resolve_ticks != 0 {
+            self.requests.start_extra_scan(cx);
         }
     }
 
@@ -132,8 +154,18 @@ impl Resolver {
         ts: TimeStamp,
         locked: &BTreeMap<RegionId, TimeStamp>,
     ) {
+        if self.current_round.as_ref().is_some_and(|round| round.is_extra) {
+            self.requests.move_to_next_round();
+        }
         self.finish_round(cx);
-        self.rounds += 1;
+        let is_extra = self.requests.on_round_started(since);
+        let requested = self.requests.regions();
+        let candidates: Vec<RegionId> = if is_extra {
+            requested.iter().copied().collect()
+        } else {
+            self.rounds += 1;
+            led_regions.collect()
+        };
 
         let old = locked.iter().filter(|(_, at)| ts.physical_ms() > at.physical_ms() + OLD_LOCK_MS);
         self.old_locks = Problem::of(ProblemKind::OldLocks, old.map(|(id, _)| *id));
@@ -144,9 +176,11 @@ impl Resolver {
         let local_store = cx.config.store_id;
         let mut regions = Vec::new();
         let mut claims = BTreeMap::<StoreId, Vec<_>>::new();
-        for region_id in led_regions {
+        for region_id in candidates {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
-            let is_included = with_hibernated || !peer.hibernation.is_hibernated();
+            let is_included = with_hibernated
+                || !peer.hibernation.is_hibernated()
+                || requested.contains(&region_id);
             // The keys of a merge's source change their owner at a time that neither leader knows.
             let is_merging = peer.may_be_sealed()
                 || merger.state(region_id).is_some_and(|merge| !merge.is_sealed());
@@ -166,12 +200,12 @@ impl Resolver {
             }
         }
 
-        if with_hibernated && regions.is_empty() {
+        if with_hibernated && !is_extra && regions.is_empty() {
             self.succeeded_at = cx.ticks;
         }
 
         let responses = claims.keys().map(|store| (*store, None)).collect();
-        self.current_round = Some(Round { ts, since: cx.ticks, regions, responses });
+        self.current_round = Some(Round { ts, is_extra, since: cx.ticks, regions, responses });
         for (store, regions) in claims {
             cx.send_to_store(store, MessageBody::CheckLeader { ts, regions });
         }
@@ -221,9 +255,12 @@ impl Resolver {
     }
 
     fn finish_round_if_complete<A>(&mut self, cx: &mut Context<A>) {
-        let round = self.current_round.as_ref();
-        if round.is_some_and(|round| round.responses.values().all(Option::is_some)) {
+        let Some(round) = &self.current_round else { return };
+        if round.responses.values().all(Option::is_some)
+            || (self.requests.is_open() && round.has_all_quorums(cx))
+        {
             self.finish_round(cx);
+            self.start_extra_scan(cx);
         }
     }
 
@@ -254,6 +291,7 @@ impl Resolver {
             }
             record_resolved(cx, resolved);
         }
+        self.requests.on_round_finished(cx);
     }
 
     /// Handles the result of another store's round. Records its resolved timestamps for all regions

@@ -211,7 +211,9 @@ requests! {
     internal::RawExportRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
     internal::WrittenRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
     internal::ChangesRequest: |r, scope| {
+        let mut checked = r.check.iter().flat_map(|check| &check.ranges);
         r.polls.iter().all(|poll| scope.contains_range(&poll.start_key, &poll.end_key))
+            && checked.all(|range| scope.contains_range(&range.start_key, &range.end_key))
     };
     // A flashback ends transactions whose primary keys can be anywhere.
     kvrpcpb::PrepareFlashbackToVersionRequest: |_r, _scope| false;

@@ -1,13 +1,12 @@
 //! Reads the applied entries after a feed's position. The log can be truncated at any time.
 
-use types::{changes::Position, marks::mutant};
+use types::{
+    changes::{LogEnd, Position},
+    marks::mutant,
+};
 
 use super::{DESTROY_MARKER, PageReader};
-use crate::{command::Command, entry, shell::to_engine_error, value};
-
-/// The size of the entries that a poll holds in memory. It also bounds the time for which a read
-/// holds the log's lock.
-const CHUNK_BYTES: usize = 128 << 10;
+use crate::command::Command;
 
 /// The reason why a poll stopped reading the log.
 pub(super) enum Stop {
@@ -51,30 +50,33 @@ impl PageReader<'_> {
         self.log.term(self.applied.region_id.0, index).ok()
     }
 
-    /// Calls `visit` with the index and command of each write after `position`.
+    /// Calls `visit` with the index and command of each write to the range after `position`.
     pub(super) fn visit_log(
         &mut self,
         mut position: Position,
         mut visit: impl FnMut(&Self, u64, Command) -> txn::Result<Visit>,
     ) -> txn::Result<Stop> {
-        while position.index < self.applied.index {
-            let Some(entries) = self.entries_after(position.index)? else {
+        let Position { region_id, version, index, applied_term: term, .. } = self.applied;
+        let end = LogEnd { region_id, version, term, index };
+        while position.index < end.index {
+            let Some(chunk) = self.cache.read(self.log, position.index, end)? else {
                 return Ok(Stop::NeedsScan);
             };
 
-            for entry in entries {
+            for entry in chunk.between(position.index, end.index) {
                 position = Position { index: entry.index, ..self.applied };
-                self.budget.used.log_bytes += entry.data.len() as u64;
+                self.budget.used.log_bytes += entry.bytes as u64;
 
-                let Some(command) = raftstore::logged_command(&entry) else { continue };
-                let command = entry::decode(&command).map_err(|error| {
-                    value::undecodable(format!("Raft entry {}: {error}", entry.index))
-                })?;
-                if command == DESTROY_MARKER {
+                let Some(command) = &entry.command else { continue };
+                if *command == DESTROY_MARKER {
                     return Ok(Stop::NeedsScan);
                 }
 
-                let is_full = match visit(self, entry.index, command)? {
+                let mut next = Visit::Continue;
+                if entry.touches(self.stored, None) {
+                    next = visit(self, entry.index, command.clone())?;
+                }
+                let is_full = match next {
                     Visit::Continue => self.budget.is_exhausted(),
                     Visit::Full => true,
                     Visit::NeedsScan => return Ok(Stop::NeedsScan),
@@ -85,17 +87,5 @@ impl PageReader<'_> {
             }
         }
         Ok(Stop::AtEnd)
-    }
-
-    /// Returns the next entries, or `None` if they have been truncated.
-    fn entries_after(&self, index: u64) -> engine::Result<Option<Vec<raft_log::LogEntry>>> {
-        let Position { region_id, index: last, .. } = self.applied;
-        match self.log.entries(region_id.0, index + 1, last + 1, CHUNK_BYTES) {
-            Ok(entries) => Ok(Some(entries)),
-            Err(raft_log::Error::Compacted { .. } | raft_log::Error::Unavailable { .. }) => {
-                Ok(None)
-            }
-            Err(error) => Err(to_engine_error(&error.into())),
-        }
     }
 }

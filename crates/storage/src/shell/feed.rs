@@ -3,6 +3,8 @@
 //! An ordinary poll is a stale read at the region's resolved timestamp, so it does not wake a
 //! hibernated region. A fresh poll is a current read.
 
+mod check;
+
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use engine::{Meter, Snapshot};
@@ -18,10 +20,12 @@ use types::{
 use super::{RaftHandle, ReadTarget, Storage, txn_read::RegionSnapshot};
 use crate::{
     ChangeBudget, Error, FeedStatistics, Result, entry,
-    feed::{DESTROY_MARKER, PageReader},
+    feed::{DESTROY_MARKER, PageReader, cache::LogCache},
     raw::Routed,
     regions,
 };
+
+pub use check::ChangeWait;
 
 /// The minimum time between two renewals of the log hold. It bounds the raftstore's inbox.
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,6 +34,9 @@ const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Feeds {
     statistics: Mutex<FeedStatistics>,
+    cache: LogCache,
+    /// The estimated memory of all [`ChangeWait`]s.
+    wait_bytes: Mutex<usize>,
     next_hold_at: Mutex<Duration>,
     /// The local regions that have lost keys to `UnsafeDestroyRange` since their last poll.
     destroyed: Mutex<BTreeSet<RegionId>>,
@@ -100,7 +107,9 @@ impl Storage {
 
     /// Returns the work done for change feeds since the store was opened.
     pub fn feed_statistics(&self) -> FeedStatistics {
-        *self.feeds().statistics.lock()
+        // The polls also count the entries that they have found in the cache.
+        let log_bytes = self.feeds().cache.decoded_bytes();
+        FeedStatistics { log_bytes, ..*self.feeds().statistics.lock() }
     }
 
     fn feeds(&self) -> &Feeds {
@@ -277,6 +286,7 @@ impl ChangeView {
         let reader = PageReader {
             snapshot,
             log: inner.replicated().log(),
+            cache: &self.storage.feeds().cache,
             layout: inner.checks().layout,
             poll,
             stored: &self.stored,

@@ -5,7 +5,9 @@ use storage::{ChangeBudget, Error, GcPass, TxnWrite};
 use txn::commands::{Commit, Ingest, Mutation, MutationOp as Op, Prewrite};
 use types::{
     ApiMode, Bytes, KeyMode, KeyRange, TimeStamp,
-    changes::{Change, Digest, Limits, Outcome, Page, Poll, Position, Request},
+    changes::{
+        Change, Check, CheckKind, Digest, Limits, LogEnd, Outcome, Page, Poll, Position, Request,
+    },
 };
 
 use crate::support::{Store, bytes};
@@ -182,6 +184,66 @@ fn position_with_entries_lost_by_unsafe_recovery_is_scanned() {
         Position { index: u64::MAX, ..valid },
     ] {
         assert!(page(&store, &request(&store, 5, 6, Some(lost))).scanned.is_some(), "{lost:?}");
+    }
+}
+
+fn check(position: Option<Position>, range: KeyRange) -> Check {
+    let Position { region_id, version, index, applied_term: term, .. } = position.unwrap();
+    Check {
+        kind: CheckKind::Ordinary,
+        cluster_id: Default::default(),
+        key_mode: KeyMode::Txn,
+        ranges: vec![range],
+        regions: vec![LogEnd { region_id, version, term, index }],
+        until_min: TimeStamp::ZERO,
+        until_max: TimeStamp(100),
+    }
+}
+
+#[test]
+fn check_reports_every_region_that_it_cannot_prove_unchanged() {
+    let (store, position) = start();
+    let valid = check(position, KeyRange::all());
+    assert!(store.storage.check_regions(&valid).changed.is_empty());
+
+    let edits: [fn(&mut Check); 7] = [
+        |check| check.regions[0].index -= 1,
+        |check| check.regions[0].term += 1,
+        |check| check.regions[0].version += 1,
+        |check| check.ranges.clear(),
+        |check| check.cluster_id.0 = u64::MAX,
+        |check| check.key_mode = KeyMode::Raw,
+        |check| check.until_min = TimeStamp::MAX,
+    ];
+    for edit in edits {
+        let mut check = valid.clone();
+        edit(&mut check);
+        assert_eq!(store.storage.check_regions(&check).changed, [0], "{check:?}");
+    }
+}
+
+#[test]
+fn waits_end_only_for_their_own_keys_and_share_the_decoding() {
+    let (store, position) = start();
+    let open = || store.storage.change_wait(check(position, KeyRange::new("a", "b")));
+    let mut waits: Vec<_> = std::iter::from_fn(open).take(10_000).collect();
+    assert!(waits.len() < 10_000, "the store should limit its waits");
+    waits.truncate(49);
+    waits.push(open().unwrap());
+
+    commit(&store, Op::Put, &["other"], 10);
+    page(&store, &request(&store, 5, 10, position));
+    let log_bytes = store.storage.feed_statistics().log_bytes;
+    for wait in &mut waits {
+        assert_eq!(wait.find_change().unwrap(), None);
+        assert_eq!(timestamps(&page(&store, &request(&store, 5, 10, position))), [10]);
+    }
+    assert_eq!(store.storage.feed_statistics().log_bytes, log_bytes);
+
+    commit(&store, Op::Put, &["a"], 20);
+    for wait in &mut waits {
+        store.release_and_wait(wait.wake(|_| async {}));
+        assert_eq!(wait.find_change().unwrap().unwrap().changed, [0]);
     }
 }
 

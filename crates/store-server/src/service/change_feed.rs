@@ -3,18 +3,33 @@
 
 use futures_util::future::join_all;
 use proto::{
+    CallPermits,
     internal::{
-        ChangesRequest, ChangesResponse, FeedChange, FeedOutcome, FeedPage, FeedPoll,
-        change_feed_server::ChangeFeed,
+        ChangesRequest, ChangesResponse, FeedChange, FeedCheck, FeedChecked, FeedOutcome, FeedPage,
+        FeedPoll, change_feed_server::ChangeFeed,
     },
-    kvrpcpb::LockInfo,
+    kvrpcpb::{self, LockInfo},
 };
-use rpc::{convert, net::acceptor::check_scope};
-use storage::{ChangeBudget, ChangeView, Error};
+use rpc::{
+    convert,
+    net::{
+        acceptor::check_scope,
+        listen::{Phase, until_draining},
+    },
+};
+use storage::{ChangeBudget, ChangeView, ChangeWait, Error};
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 use tonic::{Request, Response, Status};
 use types::{
-    Bytes, ErrorClass, KeyMode, KeyRange, RegionError, TimeStamp,
-    changes::{self, BlockingLock, Change, Digest, Limits, Outcome, Page, Poll, Position},
+    Bytes, ClusterId, ErrorClass, KeyMode, KeyRange, RegionError, RegionId, TimeStamp,
+    changes::{
+        self, BlockingLock, Change, Check, CheckKind, Checked, Digest, Limits, LogEnd, Outcome,
+        Page, Poll, Position,
+    },
     limits,
 };
 
@@ -25,15 +40,59 @@ const PUSHED_MAX: usize = 4096;
 
 /// A store's change feed service.
 #[derive(Clone, Debug)]
-pub(crate) struct ChangeFeedService(pub(crate) KvService);
+pub(crate) struct ChangeFeedService {
+    kv: KvService,
+    phase: watch::Receiver<Phase>,
+}
+
+impl ChangeFeedService {
+    pub(crate) fn new(kv: KvService, phase: watch::Receiver<Phase>) -> ChangeFeedService {
+        ChangeFeedService { kv, phase }
+    }
+
+    /// Returns `None` if the store declines to wait.
+    async fn check(&self, mut check: Check, permits: Option<CallPermits>) -> Option<Checked> {
+        let storage = self.kv.storage();
+        let delay_max = check.kind.delay_max();
+        match check.kind {
+            CheckKind::Ordinary => {}
+            CheckKind::Fresh => {
+                if timeout(delay_max, storage.resolve_for(&mut check)).await.is_err() {
+                    tracing::debug!("resolved-ts round for a change feed timed out");
+                }
+            }
+            CheckKind::Wait => {
+                let wait = storage.change_wait(check)?;
+                if let Some(permits) = permits {
+                    permits.release();
+                }
+                return tokio::select! {
+                    checked = wait_for_change(wait) => checked,
+                    () = sleep(delay_max) => Some(Checked::default()),
+                    () = until_draining(self.phase.clone()) => None,
+                };
+            }
+        }
+        Some(storage.check_regions(&check))
+    }
+}
 
 impl ChangeFeed for ChangeFeedService {
     async fn changes(
         &self,
-        request: Request<ChangesRequest>,
+        mut request: Request<ChangesRequest>,
     ) -> Result<Response<ChangesResponse>, Status> {
         check_scope(&request)?;
-        let kv = self.0.for_caller(&request);
+        if let Some(check) = request.get_mut().check.take() {
+            let permits = request.extensions_mut().remove();
+            let key_mode = if request.into_inner().is_raw { KeyMode::Raw } else { KeyMode::Txn };
+            let check = parse_check(check, key_mode).map_err(Status::invalid_argument)?;
+            let checked = self.check(check, permits).await;
+            let checked = checked.map(|it| FeedChecked { changed: it.changed, until: it.until.0 });
+            return Ok(Response::new(ChangesResponse { outcomes: Vec::new(), checked }));
+        }
+
+        let kv = self.kv.for_caller(&request);
         let request = parse_request(request.into_inner()).map_err(Status::invalid_argument)?;
         let count = request.polls.len();
 
@@ -49,7 +108,32 @@ impl ChangeFeed for ChangeFeedService {
             }
             Err(error) => vec![retry_later(&error); count],
         };
-        Ok(Response::new(kv.redacted(ChangesResponse { outcomes })))
+        Ok(Response::new(kv.redacted(ChangesResponse { outcomes, checked: None })))
+    }
+}
+
+/// Returns `None` if the Raft log fails, or if the runtime shuts down.
+async fn wait_for_change(mut wait: ChangeWait) -> Option<Checked> {
+    /// One write can wake thousands of waits, which must not take a thread each.
+    static THREADS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(4);
+
+    loop {
+        let permit = THREADS.acquire().await.ok()?;
+        let read = move || {
+            let _permit = permit;
+            (wait.find_change(), wait)
+        };
+        let found;
+        (found, wait) = spawn_blocking(read).await.ok()?;
+        match found {
+            Ok(None) => wait.wake(sleep).await,
+            Ok(checked) => return checked,
+            // The consumer's next poll reports the error.
+            Err(error) => {
+                tracing::debug!(%error, "failed to read the Raft log for a waiting change feed");
+                return None;
+            }
+        }
     }
 }
 
@@ -109,6 +193,44 @@ fn parse_request(request: ChangesRequest) -> Result<changes::Request, String> {
     })
 }
 
+fn parse_check(check: FeedCheck, key_mode: KeyMode) -> Result<Check, String> {
+    let (regions, rest) = check.regions.as_chunks();
+    if !rest.is_empty() {
+        return Err("check has an incomplete region".to_owned());
+    }
+    if regions.len() > Check::REGIONS_MAX || check.ranges.len() > Check::RANGES_MAX {
+        return Err(format!(
+            "check has more than {} regions or {} ranges",
+            Check::REGIONS_MAX,
+            Check::RANGES_MAX
+        ));
+    }
+
+    let log_end = |&[id, version, term, index]: &[u64; 4]| LogEnd {
+        region_id: RegionId(id),
+        version,
+        term,
+        index,
+    };
+    Ok(Check {
+        kind: match (check.is_wait, check.is_fresh) {
+            (true, _) => CheckKind::Wait,
+            (false, true) => CheckKind::Fresh,
+            (false, false) => CheckKind::Ordinary,
+        },
+        cluster_id: ClusterId(check.cluster_id),
+        key_mode,
+        regions: regions.iter().map(log_end).collect(),
+        ranges: check
+            .ranges
+            .into_iter()
+            .map(|it| KeyRange::new(it.start_key, it.end_key))
+            .collect(),
+        until_min: TimeStamp(check.until_min),
+        until_max: TimeStamp(check.until_max),
+    })
+}
+
 fn parse_poll(poll: FeedPoll) -> Result<Poll, String> {
     let position = Position::decode(&poll.position);
     Ok(Poll {
@@ -120,6 +242,7 @@ fn parse_poll(poll: FeedPoll) -> Result<Poll, String> {
         pushed: poll.pushed.into_iter().take(PUSHED_MAX).map(TimeStamp).collect(),
         position: position.map_err(|error| format!("invalid log position: {error}"))?,
         with_contents: poll.with_contents,
+        accepts_resets: poll.accepts_resets,
     })
 }
 
@@ -137,15 +260,16 @@ fn outcome_to_proto(outcome: Outcome) -> FeedOutcome {
 }
 
 fn page_to_proto(page: Page) -> FeedPage {
-    let encode = |digest: Digest| Bytes::copy_from_slice(&digest.0.to_be_bytes());
+    let range = |it: KeyRange| kvrpcpb::KeyRange { start_key: it.start, end_key: it.end };
     FeedPage {
         changes: page.changes.into_iter().map(change_to_proto).collect(),
         until: page.until.0,
         has_more: page.has_more,
         position: page.position.encode(),
-        delta: encode(page.delta),
-        scanned: page.scanned.map(encode).unwrap_or_default(),
+        delta: encode_digest(page.delta),
+        scanned: page.scanned.map(encode_digest).unwrap_or_default(),
         next_key: page.next_key.unwrap_or_default(),
+        resets: page.resets.into_iter().map(range).collect(),
     }
 }
 
@@ -157,7 +281,12 @@ fn change_to_proto(change: Change) -> FeedChange {
         value: change.value.unwrap_or_default(),
         commit_ts: change.commit_ts.0,
         expire_at_ms: change.expire_at_ms.unwrap_or(0),
+        delta: change.delta.map(encode_digest).unwrap_or_default(),
     }
+}
+
+fn encode_digest(digest: Digest) -> Bytes {
+    Bytes::copy_from_slice(&digest.0.to_be_bytes())
 }
 
 fn lock_to_proto(lock: BlockingLock) -> LockInfo {

@@ -1,17 +1,12 @@
 //! Advances the resolved timestamp by scanning the store's locks. The raftstore requests each scan
 //! (`raftstore/src/store/resolved.rs`). Only one scan runs at a time.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use runtime::Clock;
 use storage::Storage;
 use tokio::runtime::Handle;
+use types::sync::Mutex;
 
 use super::mvcc_gc::learn_key_mode;
 use crate::{scheduler_client::SchedulerClient, task::boxed};
@@ -27,7 +22,14 @@ pub(crate) struct Resolver {
     scheduler: SchedulerClient,
     runtime: Handle,
     clock: Arc<dyn Clock>,
-    is_busy: Arc<AtomicBool>,
+    queue: Arc<Mutex<Queue>>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    is_busy: bool,
+    /// The tick of the newest request whose scan has not started.
+    next: Option<u64>,
 }
 
 impl Resolver {
@@ -38,25 +40,34 @@ impl Resolver {
         clock: Arc<dyn Clock>,
     ) -> Resolver {
         let runtime = Handle::current();
-        let is_busy = Arc::default();
-        Resolver { storage, scheduler, runtime, clock, is_busy }
+        Resolver { storage, scheduler, runtime, clock, queue: Arc::default() }
     }
 
-    /// Starts a scan that the raftstore requested after tick `since`. Does nothing while another
-    /// scan is in flight or during the cooldown after a long scan. The raftstore repeats the
-    /// request later.
+    /// Starts a scan that the raftstore requested after tick `since`. The scan waits for the one in
+    /// flight and its cooldown, and replaces any other waiting scan.
     pub(crate) fn start_scan(&self, since: u64) {
-        if self.is_busy.swap(true, Ordering::AcqRel) {
+        let mut queue = self.queue.lock();
+        queue.next = Some(since);
+        if std::mem::replace(&mut queue.is_busy, true) {
             return;
         }
+        drop(queue);
+
         let this = self.clone();
         self.runtime.spawn(boxed(async move {
-            let elapsed = this.scan(since).await;
-            if elapsed > Duration::from_millis(1) {
-                tokio::time::sleep(elapsed * COOLDOWN_FACTOR).await;
+            while let Some(since) = this.take_request() {
+                let elapsed = this.scan(since).await;
+                if elapsed > Duration::from_millis(1) {
+                    tokio::time::sleep(elapsed * COOLDOWN_FACTOR).await;
+                }
             }
-            this.is_busy.store(false, Ordering::Release);
         }));
+    }
+
+    fn take_request(&self) -> Option<u64> {
+        let mut queue = self.queue.lock();
+        queue.is_busy = queue.next.is_some();
+        queue.next.take()
     }
 
     /// Runs one scan and returns its wall-clock duration, an upper bound on the CPU time that it

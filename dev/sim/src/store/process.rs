@@ -409,6 +409,7 @@ impl StoreProcess {
                 | Output::Lease { .. }
                 | Output::PeerStopped { .. }
                 | Output::Resolved { .. }
+                | Output::ResolveFinished
                 | Output::MaintainLog
                 | Output::ReportSplit { .. } => {}
                 Output::LeadersDrained { .. } => context.stop(),
@@ -497,6 +498,7 @@ impl StoreProcess {
                     context.harness.checker.on_peer_destroyed(self.store_id, *region_id);
                 }
                 Output::Resolved { regions } => self.views.resolve(regions),
+                Output::ResolveFinished => self.views.on_resolve_finished(),
                 _ => {}
             }
         }

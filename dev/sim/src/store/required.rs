@@ -27,7 +27,10 @@ pub(super) const REQUIRED_OF_LIVENESS: &[Required] = &[Required {
 pub(super) const REQUIRED_OF_FEEDS: &[Required] = &[Required {
     min_seeds: 150,
     probes: &[
+        "feed: a check advances a cursor",
+        "feed: a check gets a resolved-timestamp round",
         "feed: a digest shows that history was rewritten",
+        "feed: a wait wakes",
         "feed: one transaction exceeds a page",
         "feed: page is read from the log",
         "feed: the versions of one key exceed a page",

@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use client::{Client, WatchEvent, WatchOptions};
+use client::{Client, Watch, WatchEvent, WatchOptions};
 use tokio::time::{sleep, timeout};
 use types::{Bytes, KeyMode, TimeStamp};
 
@@ -22,6 +22,7 @@ use crate::{
         interrupt::unless_signalled,
         measure::measure,
         open::open,
+        process::{self, ResourceUsage},
         progress::Progress,
         report::WindowStats,
         run::generator,
@@ -33,6 +34,9 @@ use crate::{
 
 /// The pause between the commits that the watch observes.
 const COMMIT_PAUSE: Duration = Duration::from_millis(5);
+
+/// The number of distinct region boundaries under the watched prefix.
+const BOUNDARIES: u64 = 10_000;
 
 /// The interval between samples of the backup's checkpoint.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,18 +56,123 @@ async fn start_cluster(args: &GatesArgs) -> Result<(Cluster, Client), Error> {
     Ok((cluster, client))
 }
 
-/// Measures the time from the start of a commit until a watch delivers it.
-async fn watch_latency(args: &GatesArgs) -> Result<Gate, Error> {
-    let (_cluster, client) = start_cluster(args).await?;
-    let commits = (2 * args.seconds).div_duration_f64(COMMIT_PAUSE) as usize + 1;
+pub(super) async fn run_watches(args: &GatesArgs) -> Measured {
+    unless_signalled(watches(args)).await
+}
+
+/// Measures watches on one cluster, whose watched prefix gets more and more regions.
+async fn watches(args: &GatesArgs) -> Measured {
+    let (cluster, client) = start_cluster(args).await?;
+    let mut gates = Vec::new();
+    for (regions, p50_max) in [(1, 5.0), (20, 250.0), (1_000, 250.0)] {
+        split(args, &client, regions).await?;
+        let latencies = latencies_ms(args, &client).await?;
+        let what = format!("commit to watcher, {regions} regions: p50 in ms");
+        let gate = Gate::new("", what, Threshold::AtMost(p50_max), percentile(&latencies, 50));
+        gates.push(gate.with_note(format!("p99 {:.0} ms", percentile(&latencies, 99))));
+    }
+    let small_start = start_cpu(&cluster).await?;
+
+    // The baseline comes last, so that leftover work cannot make the watch look cheaper.
+    split(args, &client, 5_000).await?;
+    let mut watch = open_watch(&client).await?;
+    let consume = async {
+        while watch.next().await?.is_some() {}
+        Ok::<_, Error>(())
+    };
+    let watched = tokio::select! {
+        cores = idle_cores(args, &cluster) => cores?,
+        Err(error) = consume => return Err(error),
+    };
+    drop(watch);
+    let baseline = idle_cores(args, &cluster).await?;
+    let what = "idle watch, 5000 regions: added cores of client and servers";
+    let gate = Gate::new("", what, Threshold::AtMost(0.02), watched - baseline);
+    gates.push(gate.with_note(format!("{watched:.3} with the watch, {baseline:.3} without")));
+
+    split(args, &client, BOUNDARIES).await?;
+    let large_start = start_cpu(&cluster).await?;
+    let what = "watch start, 10000 regions: client CPU relative to 1000";
+    let gate =
+        Gate::new("", what, Threshold::AtMost(15.0), large_start.div_duration_f64(small_start));
+    gates.push(gate.with_note(format!("{large_start:.0?} and {small_start:.0?}")));
+    Ok(gates)
+}
+
+/// Divides the watched prefix evenly, and lets the new regions settle.
+async fn split(args: &GatesArgs, client: &Client, regions: u64) -> Result<(), Error> {
+    let regions = regions.div_ceil(args.scale_down);
+    let key = |n| Bytes::from(format!("watched/{:04}", n * BOUNDARIES / regions));
+    let keys: Vec<_> = (1..regions).map(|n| client.txn_layout().region_key(&key(n))).collect();
+
+    let deadline = clock::now() + CATCH_UP_TIMEOUT;
+    for batch in keys.chunks(500) {
+        while client.split_regions(batch).await? < 100 {
+            if clock::now() > deadline {
+                return Err(Error::Audit(format!("cannot split into {regions} regions")));
+            }
+        }
+    }
+    sleep(args.seconds).await;
+    Ok(())
+}
+
+async fn open_watch(client: &Client) -> Result<Watch, Error> {
     let mut options = WatchOptions::prefix("watched/");
     options.key_mode = Some(KeyMode::Txn);
-    let mut watch = client.watch(options).await?;
+    Ok(client.watch(options).await?)
+}
+
+/// Returns the CPU time that a client without cached routes needs to open a watch.
+async fn start_cpu(cluster: &Cluster) -> Result<Duration, Error> {
+    let client = Client::connect(cluster.endpoints(), client::Options::default()).await?;
+    let before = runtime::platform::cpu_time();
+    open_watch(&client).await?;
+    Ok(runtime::platform::cpu_time() - before)
+}
+
+/// Returns the cores that this process and the cluster use once the leaders have stopped moving.
+async fn idle_cores(args: &GatesArgs, cluster: &Cluster) -> Result<f64, Error> {
+    let deadline = clock::now() + CATCH_UP_TIMEOUT;
+    loop {
+        let leaders = cluster.pd().leader_counts().await?;
+        sleep(2 * args.seconds).await;
+        if cluster.pd().leader_counts().await? == leaders || clock::now() > deadline {
+            break;
+        }
+    }
+
+    let pids = [cluster.pids(), vec![std::process::id()]].concat();
+    let window = 5 * args.seconds;
+    let before = process::usage(&pids);
+    sleep(window).await;
+    let usage = ResourceUsage::between(before, process::usage(&pids));
+    let usage = usage.ok_or_else(|| Error::Audit("cannot read the CPU times".to_owned()))?;
+    Ok(usage.cpu.div_duration_f64(window))
+}
+
+async fn watch_latency(args: &GatesArgs) -> Result<Gate, Error> {
+    let (_cluster, client) = start_cluster(args).await?;
+    let latencies = latencies_ms(args, &client).await?;
+    let note = format!("p50 {:.0} ms; {} commits", percentile(&latencies, 50), latencies.len());
+    let what = "commit to watcher: p99 in ms";
+    Ok(Gate::new("", what, Threshold::AtMost(200.0), percentile(&latencies, 99)).with_note(note))
+}
+
+fn percentile(sorted: &[f64], percent: usize) -> f64 {
+    sorted[sorted.len() * percent / 100]
+}
+
+/// Returns the sorted times from the start of a commit until a watch delivers it.
+async fn latencies_ms(args: &GatesArgs, client: &Client) -> Result<Vec<f64>, Error> {
+    let commits = (2 * args.seconds).div_duration_f64(COMMIT_PAUSE) as usize + 1;
+    let mut watch = open_watch(client).await?;
 
     let write = async {
         let mut sent = Vec::new();
         for n in 0..commits {
-            let key = Bytes::from(format!("watched/{n}"));
+            // The prime stride spreads the commits over the regions.
+            let key = Bytes::from(format!("watched/{:04}/{n}", n as u64 * 7919 % BOUNDARIES));
             let mut txn = client.txn().begin().await?;
             txn.put(key.clone(), "value").await?;
             sent.push((key, clock::now()));
@@ -89,10 +198,7 @@ async fn watch_latency(args: &GatesArgs) -> Result<Gate, Error> {
 
     let mut latencies: Vec<Duration> = sent.iter().map(|(key, at)| received[key] - *at).collect();
     latencies.sort_unstable();
-    let percentile_ms = |percent: usize| latencies[commits * percent / 100].as_secs_f64() * 1e3;
-    let note = format!("p50 {:.0} ms; {commits} commits", percentile_ms(50));
-    let what = "commit to watcher: p99 in ms";
-    Ok(Gate::new("", what, Threshold::AtMost(200.0), percentile_ms(99)).with_note(note))
+    Ok(latencies.iter().map(|latency| latency.as_secs_f64() * 1e3).collect())
 }
 
 /// Alternates between two clusters, one of which has a continuous backup. One cluster would not do,

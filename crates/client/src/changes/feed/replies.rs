@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use types::{
-    KeyMode, TimeStamp,
+    Bytes, KeyMode, TimeStamp,
     changes::{BlockingLock, Outcome, Page, Poll},
     marks::sometimes,
 };
@@ -25,6 +25,9 @@ use crate::{
 /// check can make their transaction retry its commit.
 const LOCK_WAITS: u32 = 2;
 
+/// The number of short backoffs that a low-latency feed tries before those.
+const SHORT_LOCK_WAITS: u32 = 3;
+
 /// The number of lock resolutions in flight. An abandoned transaction can block every region.
 const RESOLUTIONS_MAX: usize = 16;
 
@@ -44,45 +47,44 @@ impl Feed {
 
         for ((start, target, poll), outcome) in sent.polls.iter().zip(outcomes) {
             // A reset may have replaced the cursor.
-            let index = self.index_of(start).filter(|at| self.slots[*at].state == State::Busy(id));
-            match (index, outcome) {
-                (Some(index), Ok(outcome)) => self.on_outcome(index, target, poll, outcome, cx)?,
-                (Some(index), Err(error)) => self.on_store_error(index, target, error, cx)?,
-                (None, _) => {}
+            if self.slots.state(start) != Some(&State::Busy(id)) {
+                continue;
+            }
+            match outcome {
+                Ok(outcome) => self.on_outcome(start, target, poll, outcome, cx)?,
+                Err(error) => self.on_store_error(start, target, error, cx)?,
             }
         }
-        self.join_cursors();
         self.advance_checkpoint(cx);
         Ok(())
     }
 
     pub(super) fn on_resolved(&mut self, id: u64, result: Result<Vec<TimeStamp>>, now: Duration) {
-        self.resolutions = self.resolutions.saturating_sub(1);
-        let Some(index) = self.slots.iter().position(|slot| slot.state == State::Busy(id)) else {
+        let Some(start) = self.resolutions.remove(&id) else { return };
+        if self.slots.state(&start) != Some(&State::Busy(id)) {
             return;
-        };
+        }
 
         match result {
-            Ok(transactions) => {
-                let slot = &mut self.slots[index];
+            Ok(transactions) => self.slots.update(&start, |slot| {
                 slot.state = State::Due(now);
                 if let Some((_, pushed)) = &mut slot.pushed {
                     pushed.extend(transactions);
                     pushed.sort_unstable();
                     pushed.dedup();
                 }
-            }
+            }),
             // No error is final, because the transaction or another client can still end the locks.
             Err(error) => {
                 self.last_error = Some(error);
-                self.back_off(index, BackoffReason::Lock, now);
+                self.back_off(&start, BackoffReason::Lock, now);
             }
         }
     }
 
     fn on_outcome(
         &mut self,
-        index: usize,
+        start: &Bytes,
         target: &Target,
         poll: &Poll,
         outcome: Outcome,
@@ -91,20 +93,23 @@ impl Feed {
         cx.cache.confirm(target.context.region_id, target.store);
         match outcome {
             Outcome::Page(page) => {
-                let page = self.user_page(&self.slots[index].cursor, poll, page);
-                self.on_page(index, poll, page.map_err(|what| invalid(target, what))?, cx);
+                let page = self.user_page(&self.slots[start].cursor, poll, page);
+                self.on_page(start, target, poll, page.map_err(|what| invalid(target, what))?, cx);
             }
-            Outcome::NotReady if poll.is_fresh => self.back_off(index, BackoffReason::Lock, cx.now),
-            Outcome::NotReady => self.await_resolved_ts(index, cx.now),
+            Outcome::NotReady if poll.is_fresh => self.back_off(start, BackoffReason::Lock, cx.now),
+            Outcome::NotReady => {
+                let slot = self.slots.remove(start);
+                self.await_resolved_ts(slot, target, cx.now);
+            }
             Outcome::Locked(locks) => {
                 let locks: Result<_, _> = locks.iter().map(|lock| self.user_lock(lock)).collect();
-                self.on_locked(index, poll, locks.map_err(|what| invalid(target, what))?, cx);
+                self.on_locked(start, poll, locks.map_err(|what| invalid(target, what))?, cx);
             }
-            Outcome::NeedsScan => {
-                self.slots[index].needs_scan = true;
-                self.slots[index].state = State::Due(cx.now);
-            }
-            Outcome::Deferred => self.slots[index].state = State::Due(cx.now),
+            Outcome::NeedsScan => self.slots.update(start, |slot| {
+                slot.needs_scan = true;
+                slot.state = State::Due(cx.now);
+            }),
+            Outcome::Deferred => self.slots.set_state(start, State::Due(cx.now)),
             Outcome::BelowSafePoint(safe_point) => {
                 return Err(crate::changes::below_safe_point(poll.since, safe_point));
             }
@@ -112,9 +117,18 @@ impl Feed {
         Ok(())
     }
 
-    fn on_page(&mut self, index: usize, poll: &Poll, page: Page, cx: &mut Context<'_>) {
+    fn on_page(
+        &mut self,
+        start: &Bytes,
+        target: &Target,
+        poll: &Poll,
+        page: Page,
+        cx: &mut Context<'_>,
+    ) {
         let has_more = page.has_more;
-        let old = self.slots[index].clone();
+        let old = self.slots.remove(start);
+        let has_new_entries =
+            poll.position.is_none_or(|seen| seen.applied_index != page.position.applied_index);
         let scan = |cursor| Slot {
             cursor,
             state: State::Due(cx.now),
@@ -124,23 +138,24 @@ impl Feed {
         };
 
         match ranges::advance(self.options.key_mode, &old.cursor, page, &mut cx.events) {
-            Advance::Reset(cursor) => {
-                let first =
-                    self.slots.partition_point(|it| it.cursor.range.start < cursor.range.start);
-                self.slots.splice(first..=index, [scan(cursor)]);
-            }
+            Advance::Reset(cursor) => self.slots.replace(scan(cursor)),
             Advance::Moved(cursor, rest) => {
+                // Insert the rest first, because its scan limits which cursors can join.
+                if let Some(rest) = rest {
+                    self.slots.insert(scan(*rest));
+                }
+
                 let mut moved = Slot { turn: self.last_id, ..Slot::new(cursor) };
+                self.has_news |= has_new_entries && moved.log_end().is_none();
                 if has_more {
                     moved.state = State::Due(cx.now);
                     moved.is_lagging = old.is_lagging;
-                    moved.pushed = old.pushed.clone();
-                }
-                let rest = rest.map(|rest| scan(*rest));
-                self.slots.splice(index..=index, [moved].into_iter().chain(rest));
-
-                if !has_more && self.slots[index].cursor.since < poll.until_max {
-                    self.await_resolved_ts(index, cx.now);
+                    moved.pushed = old.pushed;
+                    self.slots.insert(moved);
+                } else if moved.cursor.since < poll.until_max {
+                    self.await_resolved_ts(moved, target, cx.now);
+                } else {
+                    self.park(moved, target);
                 }
             }
         }
@@ -148,36 +163,45 @@ impl Feed {
 
     /// Handles a cursor that has reached its region's resolved timestamp. An abandoned lock stops
     /// that timestamp, even if the lock is outside the feed's ranges.
-    fn await_resolved_ts(&mut self, index: usize, now: Duration) {
-        let slot = &mut self.slots[index];
+    fn await_resolved_ts(&mut self, mut slot: Slot, target: &Target, now: Duration) {
         let awaited = if self.options.aligned { self.round_ts } else { slot.cursor.since };
         let lag_ms = self.newest_ts.physical_ms().saturating_sub(awaited.physical_ms());
 
         slot.is_lagging = Duration::from_millis(lag_ms) >= self.options.lag_max;
-        slot.state = if slot.is_lagging { State::Due(now) } else { State::Idle };
         slot.needs_scan = false;
         slot.backoff = None;
+        if slot.is_lagging {
+            self.slots.insert(Slot { state: State::Due(now), ..slot });
+        } else {
+            self.park(slot, target);
+        }
     }
 
-    fn on_locked(&mut self, index: usize, poll: &Poll, locks: Vec<Lock>, cx: &mut Context<'_>) {
-        let id = self.next_id();
-        let slot = &mut self.slots[index];
-        slot.blocked_polls = slot.blocked_polls.saturating_add(1);
-        if slot.blocked_polls <= LOCK_WAITS || self.resolutions >= RESOLUTIONS_MAX {
-            return self.back_off(index, BackoffReason::Lock, cx.now);
+    fn on_locked(&mut self, start: &Bytes, poll: &Poll, locks: Vec<Lock>, cx: &mut Context<'_>) {
+        let blocked_polls = self.slots[start].blocked_polls.saturating_add(1);
+        self.slots.update(start, |slot| slot.blocked_polls = blocked_polls);
+        let short_waits = if self.options.low_latency { SHORT_LOCK_WAITS } else { 0 };
+        if blocked_polls <= short_waits {
+            return self.back_off(start, BackoffReason::Conflict, cx.now);
+        }
+        if blocked_polls <= short_waits + LOCK_WAITS || self.resolutions.len() >= RESOLUTIONS_MAX {
+            return self.back_off(start, BackoffReason::Lock, cx.now);
         }
 
         sometimes!("feed: locks are resolved");
-        self.resolutions += 1;
-        slot.state = State::Busy(id);
-        slot.pushed = Some((poll.until_max, poll.pushed.clone()));
+        let id = self.next_id();
+        self.resolutions.insert(id, start.clone());
+        self.slots.update(start, |slot| {
+            slot.state = State::Busy(id);
+            slot.pushed = Some((poll.until_max, poll.pushed.clone()));
+        });
         let machine = Box::new(ResolveLocks::new(locks, poll.until_max, self.options.timeout));
         cx.outputs.push(Output::Resolve { id, machine });
     }
 
     fn on_store_error(
         &mut self,
-        index: usize,
+        start: &Bytes,
         target: &Target,
         error: StoreError,
         cx: &mut Context<'_>,
@@ -196,7 +220,7 @@ impl Feed {
         }
 
         let (reason, delay) = retry;
-        self.back_off(index, reason, cx.now.saturating_add(delay));
+        self.back_off(start, reason, cx.now.saturating_add(delay));
         Ok(())
     }
 
@@ -209,24 +233,28 @@ impl Feed {
         cx: &mut Context<'_>,
     ) -> Result<()> {
         let (store, _) = sent.lane;
-        for (_, target, _) in &sent.polls {
+        for (start, target, _) in &sent.polls {
             cx.cache.on_store_failure(target.context.region_id, store);
-        }
-        for index in 0..self.slots.len() {
-            match &self.slots[index].state {
-                State::Busy(request) if *request == id => {}
-                State::Queued(route) if route.0.store == store => {
-                    cx.cache.on_store_failure(route.0.context.region_id, store);
-                }
-                _ => continue,
+            if self.slots.state(start) == Some(&State::Busy(id)) {
+                self.back_off(start, BackoffReason::Store, cx.now);
             }
-            self.back_off(index, BackoffReason::Store, cx.now);
         }
 
-        let address = sent.polls[0].1.address.to_string();
+        let lanes = self.slots.starts().queued.range((store, false)..=(store, true));
+        let queued: Vec<_> = lanes.flat_map(|(_, queued)| queued).cloned().collect();
+        for (_, start) in queued {
+            if let State::Queued(route) = &self.slots[&start].state {
+                cx.cache.on_store_failure(route.0.context.region_id, store);
+            }
+            self.back_off(&start, BackoffReason::Store, cx.now);
+        }
+        self.on_unreachable(&sent.polls[0].1, failure)
+    }
+
+    pub(super) fn on_unreachable(&mut self, target: &Target, failure: &Failure) -> Result<()> {
         self.tolerate(Error::StoreUnreachable {
-            store,
-            address,
+            store: target.store,
+            address: target.address.to_string(),
             reason: failure.reason().to_owned(),
         })
     }
@@ -241,7 +269,8 @@ impl Feed {
             }
             covered.end = key;
         }
-        if covered.end != self.layout.request_range(cursor.range.clone()).end {
+        let cursor_end = self.layout.request_range(cursor.range.clone()).end;
+        if covered.end != cursor_end {
             page.next_key = Some(raw::user_key(&covered.end, self.layout)?);
         }
 
@@ -254,6 +283,18 @@ impl Feed {
             return Err("the page ends outside the requested timestamps".to_owned());
         }
 
+        for reset in &mut page.resets {
+            if reset.is_empty() || !covered.covers(reset) {
+                return Err("reset outside the requested range".to_owned());
+            }
+            reset.start = raw::user_key(&reset.start, self.layout)?;
+            // The end of a keyspace is not a key of that keyspace.
+            reset.end = if reset.end == cursor_end {
+                cursor.range.end.clone()
+            } else {
+                raw::user_key(&reset.end, self.layout)?
+            };
+        }
         for change in &mut page.changes {
             if !covered.contains(&change.key) {
                 return Err("key outside the requested range".to_owned());

@@ -1,9 +1,9 @@
 //! Routes the cursors that are due, and batches their polls by store.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use types::{
-    KeyMode, KeyRange,
+    Bytes, KeyMode, KeyRange, Region, StoreId,
     changes::{Poll, Request},
 };
 
@@ -14,80 +14,109 @@ use crate::{
     changes::cursor::Contents,
     raw,
     region_cache::{Located, Location},
-    request::{RouteReply, Target},
+    request::{Route, RouteQuery, RouteReply, Target},
 };
 
 /// The number of polls in a request that may scan. The first large region fills the response.
-const SCAN_POLLS_MAX: usize = 16;
+const SCAN_POLLS_MAX: usize = 64;
+
+/// The number of due cursors above which a cache miss loads a page of routes.
+const SINGLE_ROUTES_MAX: usize = 16;
 
 impl Feed {
     /// Starts all work that is due.
     pub(super) fn dispatch(&mut self, cx: &mut Context<'_>) -> Result<()> {
-        if !self.is_fetching_ts && cx.now >= self.next_round_at {
+        self.send_waits(cx);
+        if !self.is_fetching_ts && cx.now >= self.next_round_at() {
             self.is_fetching_ts = true;
-            self.next_round_at = cx.now.saturating_add(self.options.interval);
+            self.round_started_at = Some(cx.now);
             cx.outputs.push(Output::Timestamp);
         }
         self.route(cx)?;
 
-        let mut lanes = BTreeMap::<Lane, Vec<usize>>::new();
-        for (index, slot) in self.slots.iter().enumerate() {
-            if let State::Queued(route) = &slot.state {
-                lanes.entry((route.0.store, slot.needs_scan)).or_default().push(index);
-            }
-        }
+        let mut lanes: BTreeSet<Lane> = self.slots.starts().queued.keys().copied().collect();
         for sent in self.requests.values() {
             lanes.remove(&sent.lane);
         }
-        for (lane, queued) in lanes {
-            self.send(lane, queued, cx);
+        for lane in lanes {
+            self.send(lane, cx);
         }
         Ok(())
+    }
+
+    /// Caches a page of routes, and treats the region of the missed key as the reply to the query.
+    pub(super) fn on_routes(
+        &mut self,
+        reply: Result<Vec<(Region, Option<StoreId>)>>,
+        cx: &mut Context<'_>,
+    ) -> Result<()> {
+        let Some((RouteQuery::RegionOf(key), _)) = &self.query else { return Ok(()) };
+        let reply = reply.map(|page| {
+            let mut route = Route::NoRegion;
+            for (region, leader) in page {
+                if region.range.contains(key) {
+                    route = Route::Region { region, leader };
+                } else {
+                    cx.cache.insert(region, leader);
+                }
+            }
+            route
+        });
+        self.on_route(reply, cx)
     }
 
     pub(super) fn on_route(&mut self, reply: RouteReply, cx: &mut Context<'_>) -> Result<()> {
         let Some((query, start)) = self.query.take() else { return Ok(()) };
         let Err(error) = cx.cache.on_route(Some(&query), reply) else { return Ok(()) };
 
-        if let Some(index) = self.index_of(&start)
-            && matches!(self.slots[index].state, State::Due(_))
-        {
-            self.back_off(index, BackoffReason::Scheduler, cx.now);
+        if matches!(self.slots.state(&start), Some(State::Due(_))) {
+            self.back_off(&start, BackoffReason::Scheduler, cx.now);
         }
         self.tolerate(error)
     }
 
     /// Queues the cursors that are due, until one of them needs the scheduler.
     fn route(&mut self, cx: &mut Context<'_>) -> Result<()> {
-        let goal = self.goal();
-        for index in 0.. {
-            let Some(slot) = self.slots.get_mut(index).filter(|_| self.query.is_none()) else {
-                break;
-            };
-            if !matches!(slot.state, State::Due(at) if at <= cx.now) {
-                continue;
-            }
-            if slot.cursor.since >= goal {
-                slot.state = State::Idle;
+        while self.query.is_none()
+            && let Some((at, start)) = self.slots.starts().due.first().cloned()
+            && at <= cx.now
+        {
+            let cursor = &self.slots[&start].cursor;
+            if cursor.since >= self.goal() {
+                self.slots.set_state(&start, State::Idle);
                 continue;
             }
 
-            let range = self.layout.request_range(slot.cursor.range.clone());
+            let range = self.layout.request_range(cursor.range.clone());
             match cx.cache.locate(&self.layout.region_key(&range.start)) {
-                Located::At(location) => self.enqueue(index, &range, location)?,
+                Located::At(location) => self.enqueue(&start, &range, location)?,
                 Located::Ask(query) => {
-                    self.query = Some((query.clone(), slot.cursor.range.start.clone()));
-                    cx.outputs.push(Output::Ask(query));
+                    cx.outputs.push(self.route_request(&start, &query));
+                    self.query = Some((query, start));
                 }
             }
         }
         Ok(())
     }
 
+    /// Asks for a page of routes if the following regions are likely to be needed too.
+    fn route_request(&self, start: &Bytes, query: &RouteQuery) -> Output {
+        let needs_page = self.slots[start].cursor.position.is_none()
+            || self.slots.starts().due.len() > SINGLE_ROUTES_MAX;
+        match (query, self.options.ranges.last()) {
+            (RouteQuery::RegionOf(key), Some(last)) if needs_page => {
+                let end = self.layout.request_range(last.clone()).end;
+                let end = if end.is_empty() { end } else { self.layout.region_key(&end) };
+                Output::ScanRoutes(KeyRange { start: key.clone(), end })
+            }
+            _ => Output::Ask(query.clone()),
+        }
+    }
+
     /// Queues a cursor for its first region. `range` holds the cursor's request keys.
-    fn enqueue(&mut self, index: usize, range: &KeyRange, location: Location) -> Result<()> {
+    fn enqueue(&mut self, start: &Bytes, range: &KeyRange, location: Location) -> Result<()> {
         let part = raw::clamp(range, &location.range, self.layout)?;
-        let slot = &mut self.slots[index];
+        let mut slot = self.slots.remove(start);
 
         // Without a digest to check, the regions of a cursor can advance in parallel.
         let has_digest = self.options.key_mode == KeyMode::Txn
@@ -99,30 +128,33 @@ impl Feed {
             let mut rest = slot.clone();
             rest.cursor.range.start = boundary.clone();
             slot.cursor.range.end = boundary;
-            self.slots.insert(index + 1, rest);
+            self.slots.insert(rest);
         }
 
         let mut target = location.target;
         target.context.api_version = self.layout.api_version();
-        self.slots[index].state = State::Queued(Box::new((target, part)));
+        slot.state = State::Queued(Box::new((target, part)));
+        self.slots.insert(slot);
         Ok(())
     }
 
-    /// Sends the polls of the `queued` cursors that have waited longest.
-    fn send(&mut self, lane: Lane, mut queued: Vec<usize>, cx: &mut Context<'_>) {
+    /// Sends the polls of the lane's cursors that have waited longest.
+    fn send(&mut self, lane: Lane, cx: &mut Context<'_>) {
         let (_, may_scan) = lane;
         let limits = self.options.limits;
-        queued.sort_by_key(|index| self.slots[*index].turn);
-        queued.truncate(if may_scan { limits.polls.min(SCAN_POLLS_MAX) } else { limits.polls });
+        let count = if may_scan { limits.polls.min(SCAN_POLLS_MAX) } else { limits.polls };
+        let queued: Vec<_> =
+            self.slots.starts().queued[&lane].iter().take(count).cloned().collect();
 
         let id = self.next_id();
         let mut sent = Sent { lane, polls: Vec::new() };
-        for index in queued {
-            let slot = &mut self.slots[index];
-            let start = slot.cursor.range.start.clone();
-            if let State::Queued(route) = std::mem::replace(&mut slot.state, State::Busy(id)) {
+        for (_, start) in queued {
+            let state = self
+                .slots
+                .update(&start, |slot| std::mem::replace(&mut slot.state, State::Busy(id)));
+            if let State::Queued(route) = state {
                 let (target, range) = *route;
-                let poll = self.poll(index, &target, range);
+                let poll = self.poll(&start, &target, range);
                 sent.polls.push((start, target, poll));
             }
         }
@@ -133,15 +165,18 @@ impl Feed {
         self.requests.insert(id, sent);
     }
 
-    fn poll(&self, index: usize, target: &Target, range: KeyRange) -> Poll {
-        let slot = &self.slots[index];
+    fn poll(&self, start: &Bytes, target: &Target, range: KeyRange) -> Poll {
+        let slot = &self.slots[start];
+        // An old store gets a poll for every region in every round, which must not wake them all.
+        let is_old = self.stores.get(&target.store).is_some_and(|store| store.is_old);
         let (pushed_ts, pushed) = slot.pushed.clone().unwrap_or((self.goal(), Vec::new()));
         Poll {
             context: target.context,
             range,
             since: slot.cursor.since,
             until_max: self.goal().min(pushed_ts),
-            is_fresh: slot.is_lagging || self.slots.len() <= self.options.fresh_regions_max,
+            is_fresh: slot.is_lagging || self.is_small() || (self.options.low_latency && !is_old),
+            accepts_resets: true,
             pushed,
             position: slot.cursor.position,
             with_contents: match slot.cursor.contents {

@@ -2,7 +2,7 @@
 
 use client::changes::Start;
 use eventually::{WithDeadline, eventually};
-use proto::internal::{ChangesRequest, FeedPoll, change_feed_client::ChangeFeedClient};
+use proto::internal::{ChangesRequest, FeedCheck, FeedPoll, change_feed_client::ChangeFeedClient};
 use testkit::wire;
 use types::{Code, KeyMode, KeyRange, TimeStamp};
 
@@ -46,6 +46,13 @@ async fn limited_reader_follows_its_prefix_and_learns_no_other_key() {
     };
     let locks = eventually("the poll is blocked", poll_locks, |locks| locks.len() == 1).await;
     assert!(!format!("{locks:?}").contains("accounts/"), "{locks:?}");
+
+    // A check of all keys would reveal when they are written.
+    let (_, address) = rig.route(&primary).await;
+    let check = Some(FeedCheck { ranges: vec![Default::default()], ..FeedCheck::default() });
+    let mut store = ChangeFeedClient::new(rig.channel("reports", &address));
+    let denied = store.changes(ChangesRequest { check, ..ChangesRequest::default() }).await;
+    assert_eq!(denied.unwrap_err().code(), tonic::Code::PermissionDenied);
 
     let prefix = options(KeyMode::Txn, KeyRange::new("orders/", "orders0"));
     let start = Start::After { ts: TimeStamp(start_version), digest: None };

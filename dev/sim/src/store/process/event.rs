@@ -135,7 +135,7 @@ impl Traced for Event {
             Event::EngineStep => (17, 0),
             Event::HeartbeatResponse { is_evicted } => (18, u64::from(*is_evicted)),
             Event::RangeJob => (19, 0),
-            Event::Feed(call) => (20, call.request.polls.len() as u64),
+            Event::Feed(call) => (20, call.regions() as u64),
         };
         mix(detail << 5 | kind)
     }

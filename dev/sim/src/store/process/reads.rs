@@ -39,7 +39,7 @@ impl StoreProcess {
                 None
             }
             Event::Feed(call) => {
-                context.line(|| format!("receives {:?}", call.request));
+                context.line(|| format!("receives {call:?}"));
                 let port = context.harness.port.clone();
                 self.futures.spawn(0, Box::pin(txn::serve_feed(self.storage.clone(), port, *call)));
                 None

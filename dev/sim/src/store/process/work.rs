@@ -254,6 +254,9 @@ impl StoreProcess {
         if has_effects {
             context.harness.checker.check_peers(self.store_id, &self.store);
         }
+        for applied in &results {
+            self.views.on_applied(applied.region_id, applied.state.index);
+        }
         self.input(Input::Applied(results), context)?;
         for region in ids {
             context.harness.checker.check_indexes(self.store_id, region, self);

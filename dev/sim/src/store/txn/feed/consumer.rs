@@ -9,8 +9,9 @@ use check::feed::{Base, Replay};
 use client::{
     Error, KeyLayout, RegionCache,
     changes::{Cursor, Event, Feed, FeedOptions, Input, Output, Start, is_below_safe_point},
+    request::{Route, RouteQuery},
 };
-use types::{Bytes, KeyMode, KeyRange, TimeStamp};
+use types::{Bytes, KeyMode, KeyRange, Region, StoreId, TimeStamp};
 
 use super::{FeedRecorder, Progress, transport};
 use crate::{
@@ -102,7 +103,8 @@ impl Consumer {
 
         let mut options = FeedOptions::new(self.key_mode, ranges);
         options.interval = Duration::from_secs_f64(log_uniform(rng, 0.1, 1.0));
-        options.aligned = rng.chance(0.4);
+        options.aligned = rng.chance(0.5);
+        options.low_latency = rng.chance(0.7);
         options.fresh_regions_max = *pick(rng, &[0, 0, 2, 16]);
         options.lag_max = Duration::from_secs(*pick(rng, &[2, 10]));
         options.timeout = self.client.timeout();
@@ -211,6 +213,13 @@ impl Subscription<'_> {
                 client.trace((target.store, reply.clone()));
                 Input::Reply(id, reply)
             })),
+            Output::Check { id, target, check } => in_flight.push(Box::pin(async move {
+                let reply = transport::check(&client, target.store, check, timeout).await;
+                client.trace((target.store, reply.clone()));
+                Input::Checked(target.store, id, reply)
+            })),
+            Output::ScanRoutes(range) => in_flight
+                .push(Box::pin(async move { Input::Routes(scan_routes(&client, range).await) })),
             Output::Ask(query) => in_flight.push(Box::pin(async move {
                 let down = Error::SchedulerUnreachable { failures: Vec::new() };
                 Input::Route(client.route(query).await.unwrap_or(Err(down)))
@@ -280,6 +289,24 @@ impl Subscription<'_> {
     fn save(&mut self, start: Start) {
         self.saved_start = start;
         self.saved_replay.clone_from(&self.replay);
+    }
+}
+
+/// Returns a page of up to three routes.
+async fn scan_routes(
+    client: &Client,
+    mut range: KeyRange,
+) -> client::Result<Vec<(Region, Option<StoreId>)>> {
+    let mut page = Vec::new();
+    loop {
+        let down = Error::SchedulerUnreachable { failures: Vec::new() };
+        let route = client.route(RouteQuery::RegionOf(range.start)).await.ok_or(down)??;
+        let Route::Region { region, leader } = route else { return Ok(page) };
+        range.start = region.range.end.clone();
+        page.push((region, leader));
+        if page.len() == 3 || range.start.is_empty() || range.is_empty() {
+            return Ok(page);
+        }
     }
 }
 

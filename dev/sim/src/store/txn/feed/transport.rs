@@ -1,4 +1,4 @@
-//! Carries the polls of a feed to a store, like the `Changes` RPC.
+//! Carries the polls and checks of a feed to a store, like the `Changes` RPC.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use client::request::{Failure, StoreError};
 use storage::{ChangeBudget, Storage};
 use types::{
     StoreId,
-    changes::{Outcome, Request},
+    changes::{Check, CheckKind, Checked, Outcome, Request},
 };
 
 use crate::{
@@ -21,14 +21,26 @@ use crate::{
 
 /// An in-flight request of a feed.
 #[derive(Debug)]
-pub(in crate::store) struct FeedCall {
-    pub(in crate::store) request: Request,
-    /// The delay between each snapshot and its read, during which the log may change.
-    stall: Option<Time>,
-    reply: Sender<Vec<storage::Result<Outcome>>>,
+pub(in crate::store) enum FeedCall {
+    Polls {
+        request: Request,
+        /// The delay between each snapshot and its read, during which the log may change.
+        stall: Option<Time>,
+        reply: Sender<Vec<storage::Result<Outcome>>>,
+    },
+    Check(Check, Sender<Option<Checked>>),
 }
 
-/// Sends a request, and waits for the response. Some responses are lost.
+impl FeedCall {
+    pub(in crate::store) fn regions(&self) -> usize {
+        match self {
+            FeedCall::Polls { request, .. } => request.polls.len(),
+            FeedCall::Check(check, _) => check.regions.len(),
+        }
+    }
+}
+
+/// Sends polls, and waits for their outcomes.
 pub(super) async fn send(
     client: &Client,
     store: StoreId,
@@ -36,15 +48,8 @@ pub(super) async fn send(
     timeout: Duration,
 ) -> Result<Vec<Result<Outcome, StoreError>>, Failure> {
     let stall = client.chance(0.1).then(|| log_uniform(&mut client.rng(), 1e3, 3e5) as Time);
-    let (reply, response) = port::oneshot();
-    client.network_delay().await;
-    client.emit(Effect::PollFeed(store, Box::new(FeedCall { request, stall, reply })));
-
-    let response = port::either(response, client.sleep(micros(timeout))).await;
-    client.network_delay().await;
-    let Some(outcomes) = response.ok().flatten().filter(|_| !client.chance(0.01)) else {
-        return Err(Failure::NoAnswer("connection closed".to_owned()));
-    };
+    let polls = |reply| FeedCall::Polls { request, stall, reply };
+    let outcomes = call(client, store, timeout, polls).await?;
 
     let convert = |error: storage::Error| {
         if error.class() == types::ErrorClass::BackOff
@@ -57,9 +62,66 @@ pub(super) async fn send(
     Ok(outcomes.into_iter().map(|outcome| outcome.map_err(convert)).collect())
 }
 
+/// Sends a check. Some responses are those of a store that is too old for checks.
+pub(super) async fn check(
+    client: &Client,
+    store: StoreId,
+    check: Check,
+    timeout: Duration,
+) -> Result<Option<Checked>, Failure> {
+    let timeout = timeout + check.kind.delay_max();
+    let checked = call(client, store, timeout, |reply| FeedCall::Check(check, reply)).await?;
+    Ok(checked.filter(|_| !client.chance(0.03)))
+}
+
+/// Sends a request, and waits for the response. Some responses are lost.
+async fn call<T>(
+    client: &Client,
+    store: StoreId,
+    timeout: Duration,
+    request: impl FnOnce(Sender<T>) -> FeedCall,
+) -> Result<T, Failure> {
+    let (reply, response) = port::oneshot();
+    client.network_delay().await;
+    client.emit(Effect::PollFeed(store, Box::new(request(reply))));
+
+    let response = port::either(response, client.sleep(micros(timeout))).await;
+    client.network_delay().await;
+    let response = response.ok().flatten().filter(|_| !client.chance(0.01));
+    response.ok_or_else(|| Failure::NoAnswer("connection closed".to_owned()))
+}
+
+async fn serve_check(storage: &Storage, port: &TxnPort, mut check: Check) -> Option<Checked> {
+    let timer = port.sleep(micros(check.kind.delay_max()));
+    match check.kind {
+        CheckKind::Ordinary => {}
+        CheckKind::Fresh => {
+            port::either(storage.resolve_for(&mut check), timer).await.unwrap_or(())
+        }
+        CheckKind::Wait => {
+            let mut wait = storage.change_wait(check)?;
+            let changed = async {
+                loop {
+                    match wait.find_change().ok()? {
+                        None => wait.wake(|pause| port.sleep(micros(pause))).await,
+                        checked => return checked,
+                    }
+                }
+            };
+            return port::either(changed, timer).await.unwrap_or(Some(Checked::default()));
+        }
+    }
+    Some(storage.check_regions(&check))
+}
+
 /// Executes a request on a store, and sends the response.
 pub(in crate::store) async fn serve_feed(storage: Storage, port: TxnPort, call: FeedCall) {
-    let FeedCall { request, stall, reply } = call;
+    let (request, stall, reply) = match call {
+        FeedCall::Polls { request, stall, reply } => (request, stall, reply),
+        FeedCall::Check(check, reply) => {
+            return reply.send(serve_check(&storage, &port, check).await);
+        }
+    };
     let Some(stall) = stall else { return reply.send(storage.changes(&request).await) };
 
     let mut budget = ChangeBudget::new(&request);
