@@ -198,6 +198,10 @@ settings! {
         /// The maximum rate, in bytes per second, at which a store sends region snapshots. 0 means
         /// no limit.
         snap_io_max_bytes_per_sec "server.snap-io-max-bytes-per-sec": ByteSize = ByteSize::mib(100);
+        /// The request bytes that a client can send to a store per gRPC stream and round trip. Raise
+        /// it for distant clients. Each stream may buffer this much. The value is clamped to between
+        /// 256KiB and 8MiB.
+        grpc_stream_initial_window_size "server.grpc-stream-initial-window-size": ByteSize = ByteSize(256 << 10);
     }
     /// The scheduler's addresses and membership, and how stores and clients find the scheduler.
     scheduler: SchedulerSettings {

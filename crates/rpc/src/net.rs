@@ -8,5 +8,7 @@ mod handlers;
 pub mod links;
 pub mod listen;
 pub mod mux;
+pub mod sse;
 pub mod unsupported;
 pub mod web_guard;
+pub mod windows;

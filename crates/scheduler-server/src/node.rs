@@ -121,7 +121,8 @@ impl SchedulerNode {
         };
         let gate = SchedulerGate::new(JoiningService::new(config));
         if let Some(listener) = listener {
-            tasks.spawn(listen::serve(listener, Protocol::Any, gate.clone(), process.acceptor()));
+            let acceptor = process.acceptor().with_windows(rpc::net::windows::Windows::new(config));
+            tasks.spawn(listen::serve(listener, Protocol::Any, gate.clone(), acceptor));
         }
 
         // Open the replicated state, and connect it to the other members.

@@ -138,7 +138,8 @@ impl StoreNode {
         let gate = StoreGate::new(PresenceService { cluster_id, store_id, start_nonce });
         let links = Links::default();
         if let Some(listener) = listener {
-            let acceptor = process.acceptor().with_links(links.clone());
+            let windows = rpc::net::windows::Windows::new(config);
+            let acceptor = process.acceptor().with_links(links.clone()).with_windows(windows);
             tasks.spawn(listen::serve(listener, Protocol::Http2, gate.clone(), acceptor));
         }
         let registration =

@@ -23,6 +23,7 @@ use client::dial::{Dialer, innermost};
 use futures_util::{Stream, future::select};
 use proto::internal::{MessageBatch, StreamHello, store_transport_client::StoreTransportClient};
 use raftstore::StoreMessage;
+use rpc::net::windows::connect_bulk;
 use runtime::{Backoff, Rng};
 use tls::Security;
 use tokio::time::{Instant, sleep, timeout};
@@ -294,16 +295,25 @@ impl JitteredBackoff {
     }
 }
 
-/// Resolves a store's address through the scheduler and connects to it.
+/// Resolves a store's address through the scheduler, and opens a connection for about `bytes` bytes.
 ///
 /// # Errors
 /// Returns a description of the failure if the address cannot be resolved or connecting fails.
 pub(crate) async fn dial_store(
     addresses: &dyn Addresses,
     store: StoreId,
+    bytes: u64,
 ) -> Result<Channel, String> {
     let address = addresses.address(store).await.map_err(|error| error.to_string())?;
-    dial(&address, &addresses.security()).await
+    let security = addresses.security();
+
+    // A bulk connection takes one more round trip to open.
+    if bytes > u64::from(limits::GRPC_REQUEST_WINDOW_BYTES)
+        && let Some(channel) = connect_bulk(&address, &security).await
+    {
+        return Ok(channel);
+    }
+    dial(&address, &security).await
 }
 
 #[cfg(test)]

@@ -5,3 +5,4 @@ mod links;
 pub(crate) mod messages;
 mod node;
 mod streams;
+mod windows;

@@ -9,7 +9,10 @@ use futures_util::future::BoxFuture;
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use proto::health::{HealthCheckRequest, health_client::HealthClient};
 use tls::{Protocol, Security, Stream};
-use tokio::time::timeout;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::timeout,
+};
 use tonic::{
     Status,
     codegen::Service,
@@ -103,6 +106,7 @@ pub struct Dialer {
     /// The store's failure detector, or `None` if the server is not a store. The detector makes
     /// connection attempts fail fast, so that the client can try another peer.
     liveness: Option<Arc<Liveness>>,
+    preface: &'static [u8],
 }
 
 /// The former name of [`Dialer`].
@@ -130,6 +134,7 @@ impl Dialer {
             security: security.clone(),
             connect_timeout,
             liveness: None,
+            preface: &[],
         })
     }
 
@@ -155,6 +160,12 @@ impl Dialer {
         Dialer { endpoint: change(self.endpoint), ..self }
     }
 
+    /// Sends `preface` before HTTP/2. Connecting fails unless the server echoes its first byte.
+    #[doc(hidden)]
+    pub fn with_preface(self, preface: &'static [u8]) -> Dialer {
+        Dialer { preface, ..self }
+    }
+
     /// Returns a channel that connects on first use and reconnects after a failure.
     pub fn connect_lazy(&self) -> Channel {
         self.endpoint.connect_with_connector_lazy(self.connector())
@@ -177,18 +188,19 @@ impl Dialer {
     + Send
     + Clone
     + use<> {
-        let Dialer { host_port, security, connect_timeout, liveness, .. } = self.clone();
+        let Dialer { host_port, security, connect_timeout, liveness, preface, .. } = self.clone();
         tower::service_fn(move |uri: Uri| {
             let host_port = host_port.clone();
             let security = security.clone();
             let liveness = liveness.clone();
             async move {
                 let connecting = async move {
-                    if security.wraps_connections() {
-                        security.connect(&host_port, Protocol::Grpc).await
+                    let stream = if security.wraps_connections() {
+                        security.connect(&host_port, Protocol::Grpc).await?
                     } else {
-                        dial_plain(uri, connect_timeout).await
-                    }
+                        dial_plain(uri, connect_timeout).await?
+                    };
+                    send_preface(stream, preface).await
                 };
 
                 let connected = match liveness {
@@ -217,6 +229,16 @@ async fn dial_plain(uri: Uri, connect_timeout: Duration) -> io::Result<Stream> {
         Ok(connected) => Ok(Stream::Plain(connected.into_inner())),
         Err(error) => Err(io::Error::other(error)),
     }
+}
+
+async fn send_preface(mut stream: Stream, preface: &'static [u8]) -> io::Result<Stream> {
+    let Some(&first) = preface.first() else { return Ok(stream) };
+    stream.write_all(preface).await?;
+    stream.flush().await?;
+    if stream.read_u8().await? != first {
+        return Err(io::Error::other("the server does not accept the preface"));
+    }
+    Ok(stream)
 }
 
 /// Classifies a transport error by whether the request may have been sent.

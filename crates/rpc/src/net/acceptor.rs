@@ -34,9 +34,10 @@ use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT, sync::Mutex};
 
 use super::links::Links;
 use super::{
-    connections::Slot,
+    connections::{ClientConnection, Slot},
     listen::Phase,
     mux::{Mux, ResponseFuture, is_grpc},
+    windows::Windows,
 };
 use crate::{
     admission::large_requests::LargeRequestPool,
@@ -107,6 +108,8 @@ pub struct Acceptor {
     pub large_request_pool: LargeRequestPool,
     /// The service for [links](super::links), if the port accepts them.
     pub(super) links: Option<Links>,
+    /// Without windows, the port has the default request window and accepts no bulk connections.
+    pub(super) windows: Option<Windows>,
     rejections: Arc<RejectionLog>,
 }
 
@@ -117,12 +120,18 @@ impl Acceptor {
         phase: watch::Receiver<Phase>,
         large_request_pool: LargeRequestPool,
     ) -> Acceptor {
-        Acceptor { access, phase, large_request_pool, links: None, rejections: Arc::default() }
+        let rejections = Arc::default();
+        Acceptor { access, phase, large_request_pool, links: None, windows: None, rejections }
     }
 
     /// Returns an acceptor that also accepts links.
     pub fn with_links(self, links: Links) -> Acceptor {
         Acceptor { links: Some(links), ..self }
+    }
+
+    /// Returns an acceptor that uses `windows`, and also accepts bulk connections.
+    pub fn with_windows(self, windows: Windows) -> Acceptor {
+        Acceptor { windows: Some(windows), ..self }
     }
 
     /// Detects TLS or plaintext and authenticates the client. Returns `None` if the client was
@@ -360,6 +369,7 @@ impl Service<Request<Incoming>> for AuthorizingService {
     fn call(&self, mut request: Request<Incoming>) -> ResponseFuture {
         if !is_grpc(&request) {
             request.extensions_mut().insert(RemoteAddr(self.from));
+            request.extensions_mut().insert(ClientConnection(Arc::clone(&self.slot)));
         }
 
         let rejection = match &self.kind {

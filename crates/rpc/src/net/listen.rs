@@ -33,6 +33,7 @@ use super::{
     handlers::{Handlers, WithHandlers},
     links,
     mux::Mux,
+    windows::{BULK_PREFACE, BulkWindow},
 };
 use crate::{
     admission::memory_quota::{Connection, ProgressStream},
@@ -195,7 +196,7 @@ async fn accept(listener: TcpListener, protocol: Protocol, mux: Arc<dyn Mux>, ac
 
 /// An authenticated connection whose protocol is known.
 enum Opened<'a> {
-    Http(BufReader<Socket>, ConnectionKind),
+    Http(BufReader<Socket>, ConnectionKind, Option<BulkWindow>),
     Link(BufReader<Socket>, &'a dyn links::LinkService, Revocation),
 }
 
@@ -205,13 +206,26 @@ async fn open(acceptor: &Acceptor, stream: TcpStream, from: SocketAddr) -> Optio
 
     // The buffer holds only the first byte. All later reads bypass it.
     let mut stream = BufReader::with_capacity(1, stream);
-    let Some(links) = &acceptor.links else { return Some(Opened::Http(stream, kind)) };
+    if acceptor.links.is_none() && acceptor.windows.is_none() {
+        return Some(Opened::Http(stream, kind, None));
+    }
 
     // An HTTP/2 client may wait for the server to speak first. HTTP also handles read errors.
     let first = timeout(limits::TRANSPORT_DIAL_TIMEOUT, stream.fill_buf()).await;
-    if !matches!(first, Ok(Ok([links::FIRST_BYTE]))) {
-        return Some(Opened::Http(stream, kind));
+    let first = if let Ok(Ok(&[byte])) = first { Some(byte) } else { None };
+
+    if let Some(windows) = &acceptor.windows
+        && first == Some(BULK_PREFACE[0])
+        && links::is_allowed(&kind)
+    {
+        let bulk =
+            timeout(limits::HANDSHAKE_TIMEOUT, windows.accept_bulk(&mut stream)).await.ok()?;
+        let bulk = bulk.inspect_err(|error| tracing::debug!(%from, %error, "bad bulk connection"));
+        return Some(Opened::Http(stream, kind, bulk.ok()?));
     }
+    let (Some(links), Some(links::FIRST_BYTE)) = (&acceptor.links, first) else {
+        return Some(Opened::Http(stream, kind, None));
+    };
 
     let revocation = kind.revocation();
     if !links::is_allowed(&kind) {
@@ -237,8 +251,8 @@ async fn connection(
     if matches!(opened, Some(Opened::Link(..))) {
         slot.mark_as_peer();
     }
-    let (stream, kind) = match opened {
-        Some(Opened::Http(stream, kind)) => (stream, kind),
+    let (stream, kind, bulk) = match opened {
+        Some(Opened::Http(stream, kind, bulk)) => (stream, kind, bulk),
         Some(Opened::Link(stream, service, revocation)) => tokio::select! {
             () = service.serve(stream) => return,
             () = revocation.wait() => return,
@@ -250,7 +264,12 @@ async fn connection(
     let service = AuthorizingService { mux, kind, from, slot: Arc::clone(&slot) };
 
     let handlers = Handlers::new(slot);
-    let builder = connection_builder(protocol, handlers.clone());
+    let mut builder = connection_builder(protocol, handlers.clone());
+    if let Some(BulkWindow { bytes, .. }) = &bulk {
+        builder.http2().initial_stream_window_size(*bytes).initial_connection_window_size(*bytes);
+    } else if let Some(windows) = &acceptor.windows {
+        builder.http2().initial_stream_window_size(windows.request_bytes);
+    }
 
     let accounting = Connection::new();
     let stream = TokioIo::new(ProgressStream { stream, connection: Arc::clone(&accounting) });

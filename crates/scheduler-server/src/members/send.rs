@@ -1,21 +1,30 @@
 //! Sends Raft messages to other members. There is one stream per member, opened on demand.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use client::dial;
 use config::StopCause;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use proto::internal::{MemberBatch, StatePart, members_client::MembersClient};
 use raft::{Message, MessageBody, Snapshot};
-use rpc::{convert::raft_message, net::listen, process::Process};
+use rpc::{
+    convert::raft_message,
+    net::{listen, windows::connect_bulk},
+    process::Process,
+};
 use runtime::{Clock as _, real::RealClock};
 use tokio::{
-    sync::mpsc,
+    sync::{Notify, mpsc},
     task::{AbortHandle, JoinSet},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, transport::Channel};
-use types::{Code, KeyRange};
+use types::{Code, KeyRange, sync::Mutex};
 
 use super::{DIAL_TIMEOUT, LocalMember, Queue, SNAPSHOT_CHUNK_BYTES};
 
@@ -35,8 +44,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// message to a peer. A member is idle while it sends no Raft messages.
 const IDLE_HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Timeout for sending a snapshot.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a member may take to accept the next chunk of a snapshot, or to load the snapshot.
+const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Sends the Raft messages in `queue` to the other members, until the process starts shutting down.
 pub(crate) async fn run_sender(mut queue: Queue, local_member: LocalMember, process: Process) {
@@ -44,12 +53,13 @@ pub(crate) async fn run_sender(mut queue: Queue, local_member: LocalMember, proc
         local_member,
         process: process.clone(),
         handles: BTreeMap::new(),
+        snapshots: Arc::default(),
         tasks: JoinSet::new(),
         has_sent: true,
         hellos_sent: 0,
     };
     let mut hello_ticks = tokio::time::interval(IDLE_HELLO_INTERVAL);
-    let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
+    let mut draining = pin!(listen::until_draining(process.phase()));
 
     loop {
         tokio::select! {
@@ -79,6 +89,8 @@ struct Streams {
     local_member: LocalMember,
     process: Process,
     handles: BTreeMap<u64, StreamHandle>,
+    /// The members to which a snapshot is in flight.
+    snapshots: Arc<Mutex<BTreeSet<u64>>>,
     tasks: JoinSet<()>,
     /// Whether any Raft message has been sent since the last call to `send_hello_if_idle`.
     has_sent: bool,
@@ -139,15 +151,19 @@ impl Streams {
 
     /// Sends a snapshot in its own task, and reports the outcome to Raft.
     fn spawn_snapshot_send(&mut self, message: Message) {
+        // Raft repeats a snapshot that takes long. The running transfer reports for both.
         let to = message.to;
+        if !self.snapshots.lock().insert(to) {
+            return;
+        }
+
+        let snapshots = Arc::clone(&self.snapshots);
         let local_member = self.local_member.clone();
         let process = self.process.clone();
 
         let send = async move {
-            let sent =
-                tokio::time::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&local_member, message)).await;
-            let sent =
-                sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot send timed out")));
+            let sent = send_snapshot(&local_member, message).await;
+            snapshots.lock().remove(&to);
             if let Err(status) = &sent {
                 handle_send_error(&local_member, &process, to, status);
             }
@@ -215,8 +231,25 @@ async fn dial(local_member: &LocalMember, to: u64) -> Result<MembersClient<Chann
 /// Sends a snapshot in chunks.
 async fn send_snapshot(local_member: &LocalMember, message: Message) -> Result<(), Status> {
     let to = message.to;
-    let mut client = dial(local_member, to).await?;
-    client.state(snapshot_chunks(local_member, message)).await?;
+    let mut client = if let Some(address) = local_member.address_of(to)
+        && let Some(channel) = connect_bulk(&address, &local_member.security).await
+    {
+        MembersClient::new(channel)
+    } else {
+        dial(local_member, to).await?
+    };
+
+    let progress = Arc::new(Notify::new());
+    let on_chunk = Arc::clone(&progress);
+    let chunks = snapshot_chunks(local_member, message).inspect(move |_| on_chunk.notify_one());
+    let stalled = async {
+        while tokio::time::timeout(SNAPSHOT_STALL_MAX, progress.notified()).await.is_ok() {}
+    };
+    tokio::select! {
+        response = client.state(chunks) => { response?; }
+        () = stalled => return Err(Status::deadline_exceeded("snapshot transfer stalled")),
+    }
+
     tracing::info!(member = to, "sent scheduler snapshot to member");
     Ok(())
 }

@@ -76,6 +76,7 @@ pub(super) fn grpc(
     let requests = request_quota(
         bytes(config.memory.requests()),
         bytes(config.memory.backlog()),
+        rpc::net::windows::Windows::new(config).request_bytes,
         reads.memory().clone(),
     );
 
@@ -103,7 +104,7 @@ pub(super) fn grpc(
         .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
         .request_quota(requests.clone())
         .response_quota(response_quota.clone()),
-        change_feed: ChangeFeedServer::new(ChangeFeedService(kv.clone()))
+        change_feed: ChangeFeedServer::new(ChangeFeedService::new(kv.clone(), process.phase()))
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
             .request_quota(requests.clone())
             .response_quota(response_quota.clone()),

@@ -141,7 +141,8 @@ async fn transfer(
 ) -> Result<(), String> {
     // Use a separate connection. Streams on one connection share a flow control window, so a
     // snapshot would delay Raft messages.
-    let dialed = timeout(limits::SNAPSHOT_STALL_MAX, dial_store(addresses, message.to.store_id));
+    let dialed = dial_store(addresses, message.to.store_id, data.descriptor().bytes);
+    let dialed = timeout(limits::SNAPSHOT_STALL_MAX, dialed);
     let channel = dialed.await.map_err(|_| "timed out connecting to the receiver")??;
     let mut client = StoreTransportClient::new(channel);
 

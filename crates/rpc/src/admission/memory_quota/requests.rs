@@ -18,14 +18,20 @@ use super::{Connection, MemoryQuota, resident};
 
 /// Creates the admission control for requests. The encoded bytes of large requests are limited to
 /// `bytes_max` in total, and their decoded messages to another `bytes_max`. Unary calls that are
-/// waiting for a permit may buffer up to `backlog_bytes` in total.
+/// waiting for a permit may buffer up to `backlog_bytes` in total, and `window_bytes` each.
 pub fn request_quota(
     bytes_max: usize,
-    backlog_bytes: usize,
+    mut backlog_bytes: usize,
+    window_bytes: u32,
     response_quota: MemoryQuota,
 ) -> RequestQuota {
+    // With a larger stream window, a few waiting calls could exhaust their connection's window.
+    if window_bytes > limits::GRPC_REQUEST_WINDOW_BYTES {
+        backlog_bytes = backlog_bytes.min(limits::GRPC_REQUESTS_WINDOW_BYTES as usize / 2);
+    }
+
     let quotas = Arc::new(Quotas::new(bytes_max, response_quota));
-    let backlog = Backlog::new(backlog_bytes, limits::GRPC_REQUEST_WINDOW_BYTES as usize);
+    let backlog = Backlog::new(backlog_bytes, window_bytes as usize);
     RequestQuota::new(backlog, move |demand| Arc::clone(&quotas).acquire(demand))
 }
 

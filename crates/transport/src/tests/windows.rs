@@ -1,0 +1,49 @@
+//! Tests how much of a snapshot can be in flight, which decides its speed between distant sites.
+
+use config::{ByteSize, Config};
+use futures_util::future::Either;
+use hyper::{Request, body::Incoming};
+use rpc::{
+    net::{
+        listen::{self, Protocol},
+        mux::{Mux, ResponseFuture},
+        windows::Windows,
+    },
+    process::Process,
+};
+use types::StoreId;
+
+use super::{
+    messages::SENDER,
+    node::{AddressBook, Node, TestSnapshot},
+};
+use crate::Counter;
+
+/// A receiver that reads nothing, and so never extends the window.
+struct Unread;
+
+impl Mux for Unread {
+    fn serve(&self, request: Request<Incoming>) -> ResponseFuture {
+        Either::Left(Box::pin(async move {
+            let _request = request;
+            std::future::pending().await
+        }))
+    }
+}
+
+#[tokio::test]
+async fn snapshot_has_megabytes_in_flight() {
+    let mut config = Config::default();
+    config.memory.limit = ByteSize::gib(1);
+    let process = Process::new(Default::default());
+    let acceptor = process.acceptor().with_windows(Windows::new(&config));
+
+    let addresses = AddressBook::default();
+    let listener = listen::bind("127.0.0.1:0").await.unwrap();
+    addresses.set(StoreId(2), listener.local_addr().unwrap().to_string());
+    tokio::spawn(listen::serve(listener, Protocol::Http2, Unread, acceptor));
+
+    let sender = Node::start(SENDER, &addresses).await;
+    sender.send_snapshot(&TestSnapshot::new(1, StoreId(2), 8 << 20));
+    sender.wait_until(|sender| sender.count(Counter::SnapshotBytesSent) > 7 << 20).await;
+}
