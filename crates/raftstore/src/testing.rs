@@ -149,6 +149,8 @@ pub struct Cluster {
     now: u64,
     /// The range of message delays in milliseconds, used when the test advances virtual time.
     pub delays: RangeInclusive<u64>,
+    /// Whether each step checks the store's invariants, which is slow with many regions.
+    pub checks_invariants: bool,
     /// Stores that can neither send nor receive messages.
     pub isolated: BTreeSet<StoreId>,
     /// Stores whose engine fsyncs are paused.
@@ -225,6 +227,7 @@ impl Cluster {
             filters: Vec::new(),
             now: 0,
             delays: 1..=5,
+            checks_invariants: true,
             isolated: BTreeSet::new(),
             engine_sync_paused: BTreeSet::new(),
             stalled: BTreeSet::new(),
@@ -471,7 +474,9 @@ impl Cluster {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let outputs =
             node.store.handle_ready().unwrap_or_else(|error| panic!("store {id}: {error}"));
-        if let Err(violation) = node.store.check_invariants() {
+        if self.checks_invariants
+            && let Err(violation) = node.store.check_invariants()
+        {
             panic!("store {id}: {violation}");
         }
 
@@ -562,7 +567,7 @@ impl Cluster {
                 self.read_at.push((id, ts));
                 deferred.cleared_reads.push(number);
             }
-            Output::CheckReadTs { .. } => {}
+            Output::CheckReadTs { .. } | Output::ResolveFinished => {}
             Output::CheckSplit(job) => node.checks.push_back(job),
             Output::AskSplit { region, keys } => deferred.split_requests.push((region, keys)),
             Output::ReportSplit { regions } => self.reported_splits.push(regions),

@@ -11,7 +11,7 @@ use raftstore::{
     StoreConfig,
     message::MessageBody,
     store::RequestKind,
-    testing::{Cluster, Outcome},
+    testing::{Cluster, Outcome, TICK},
 };
 use types::{Bytes, PeerRole, Region, RegionError, RegionId, StoreId};
 
@@ -295,4 +295,29 @@ fn removed_voter_that_reaches_only_a_learner_stays_quiet() {
 
     cluster.clear_filters();
     converge(&mut cluster);
+}
+
+/// A real tick takes 100 ms, so the round trip takes 100 ms and the elections have 6 s.
+#[test]
+fn distant_stores_elect_a_thousand_leaders_in_time() {
+    let config = StoreConfig { early_votes_max: 2_000, ..config() };
+    let (mut cluster, leader, _) = hibernated_cluster(1, config);
+    cluster.checks_invariants = false;
+    must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
+        children: (1..1_000).map(|n| cluster.split_child(region, &format!("k{n:03}"))).collect(),
+    });
+    wait_all_hibernated(&mut cluster);
+
+    let leaders = |cluster: &Cluster| {
+        let views = cluster.nodes.values().flat_map(|node| node.views.values());
+        views.filter(|view| view.is_leader()).count()
+    };
+    cluster.delays = TICK / 2..=TICK / 2;
+    cluster.crash(leader);
+    assert_eq!(leaders(&cluster), 0);
+
+    for _ in 0..60 * TICK {
+        cluster.advance_millisecond();
+    }
+    assert!(leaders(&cluster) >= 990, "{} leaders", leaders(&cluster));
 }

@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use runtime::Rng;
-use types::{Bytes, RegionId};
+use types::{Bytes, KeyRange, RegionId};
 
 use super::{
     clients::{Access, Clients, Target},
@@ -67,6 +67,9 @@ const ZONE_ROUND_TIMEOUT: Time = 5 * SECOND;
 
 /// The time within which sick stores must lose their leaders, and corrupt replicas be rebuilt.
 const REACTION_TIMEOUT: Time = 60 * SECOND;
+
+/// The bound on the lag of resolved timestamps between distant sites.
+const RESOLVED_LAG_MAX: Time = 10 * SECOND;
 
 /// How long the cluster must stay settled, which shows that leaders do not flap.
 const SETTLED_MIN: Time = 4 * SECOND;
@@ -186,6 +189,9 @@ impl Liveness {
             for machine in self.sick.clone() {
                 self.check_stalled_leaders(world, machine)?;
             }
+        }
+        if self.fault.is_harmless() && self.fault.is_drill {
+            self.check_distant_stores(world)?;
         }
         self.check_requests(world, clients, txns)?;
         if let Some((property, details)) = self.find_unsettled(world, clients.names()) {
@@ -356,6 +362,26 @@ impl Liveness {
                     (world.now() - since) / 1_000
                 );
                 return Err(self.violation(world, "stalled leaders step down", &details));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that distance alone neither evicts a store nor holds back its resolved timestamp.
+    fn check_distant_stores(&self, world: &World) -> Verdict {
+        let now_ms = world.scheduler_time(world.harness.scheduler()).wall_ms;
+        for (machine, store, process) in world.stores() {
+            if world.scheduler().is_some_and(|core| core.is_evicted(store)) {
+                let details = format!("m{machine} is evicted");
+                return Err(self.violation(world, "healthy stores keep leading", &details));
+            }
+
+            let resolved_ms = process.storage.resolved_ts(&KeyRange::all()).physical_ms();
+            let lag = now_ms.saturating_sub(resolved_ms).saturating_mul(1_000);
+            let has_regions = process.store.regions().next().is_some();
+            if has_regions && lag.min(world.now() - self.started_at) > RESOLVED_LAG_MAX {
+                let details = format!("m{machine} lags by {} ms", lag / 1_000);
+                return Err(self.violation(world, "resolved timestamps advance", &details));
             }
         }
         Ok(())

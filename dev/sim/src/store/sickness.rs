@@ -267,7 +267,7 @@ impl World {
             Sickness::SlowNetwork if is_tolerated => {
                 self.network.set_lag(machine, fault.scale(200_000, 2 * SECOND))
             }
-            Sickness::SlowNetwork => self.network.set_lag(machine, fault.scale(50_000, 150_000)),
+            Sickness::SlowNetwork => self.network.set_lag(machine, fault.scale(15_000, 150_000)),
             Sickness::BlackHole => disk.condition.drops_data = true,
         }
     }

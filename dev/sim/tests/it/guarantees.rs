@@ -86,3 +86,18 @@ fn every_row_holds_at_three_strengths() {
         }
     }
 }
+
+#[test]
+fn distant_sites_stay_healthy() {
+    for (round_trip_ms, strength) in [(30, 0), (100, 53), (300, 100)] {
+        let settings = Settings {
+            machines: Some(3),
+            engine: Some(EngineKind::Memory),
+            sickness: Some(SlowNetwork),
+            scope: Some(All),
+            drill: Some(strength),
+            ..Stores::DEFAULT_SETTINGS
+        };
+        assert_eq!(Stores::run(1, settings).violation, None, "{round_trip_ms} ms");
+    }
+}
