@@ -7,6 +7,7 @@ pub(crate) mod aggregates;
 pub(crate) mod cluster;
 pub(crate) mod compaction;
 pub(crate) mod contention;
+mod delay;
 pub(crate) mod disturbance;
 pub(crate) mod gates;
 pub(crate) mod idle;

@@ -247,7 +247,7 @@ fn seeds(root: &Path, world: World, share: Budget) -> anyhow::Result<Executed> {
 
 /// The names of the benchmark stages that are passed to `tinykv bench gates`. That command checks
 /// the benchmark results against the performance targets.
-const GATES: [&str; 14] = [
+const GATES: [&str; 15] = [
     "gets",
     "puts",
     "txns",
@@ -260,6 +260,7 @@ const GATES: [&str; 14] = [
     "idle",
     "data",
     "replica",
+    "distance",
     "backup",
     "storage",
 ];

@@ -18,7 +18,7 @@ use std::{
 
 use client::{CertificateFiles, Security};
 
-use super::pd::Pd;
+use super::{delay, pd::Pd};
 use crate::{
     error::Error,
     generator::{
@@ -162,6 +162,19 @@ impl Cluster {
         Ok(())
     }
 
+    /// Restarts all stores behind proxies, so that connections to them have the round-trip time `rtt`.
+    pub(crate) async fn delay_stores(&mut self, rtt: Duration) -> Result<(), Error> {
+        self.kill_stores();
+        for store in &mut self.stores {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
+            let address = listener.local_addr().map_err(failed)?;
+            store.arguments.extend(["--config".into(), format!("server.advertise-addr={address}")]);
+            tokio::spawn(delay::proxy(listener, store.address.clone(), rtt));
+        }
+        self.start_stores()?;
+        self.wait_until_ready().await
+    }
+
     /// Waits until all stores are ready.
     pub(crate) async fn wait_until_ready(&mut self) -> Result<(), Error> {
         for store in &mut self.stores {
@@ -199,6 +212,14 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Returns the process IDs of the running stores and the scheduler.
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.store_pids()
+            .into_iter()
+            .chain(self.scheduler.process.as_ref().map(Child::id))
+            .collect()
     }
 
     /// Returns the process IDs of the running stores.

@@ -13,6 +13,7 @@ mod first_read;
 mod gate;
 mod stages;
 mod storage;
+mod watchers;
 
 use std::fmt;
 
@@ -49,6 +50,7 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
             Stage::Idle => stages::idle(&args).await,
             Stage::Data => stages::data(&args).await,
             Stage::Replica => stages::replica(&args).await,
+            Stage::Distance => stages::distance(&args).await,
             Stage::Txns => stages::txns(&args).await,
             Stage::Sql => stages::sql(&args).await,
             Stage::Neighbors => stages::neighbors(&args).await,
@@ -58,7 +60,9 @@ pub(crate) async fn run(args: GatesArgs, json: bool) -> Result<(), Error> {
             Stage::Encryption => costs::encryption(&args).await,
             Stage::Serializable => costs::serializable(&args).await,
             Stage::Backup => costs::backup(&args).await,
+            Stage::Watches => changes::run_watches(&args).await,
             Stage::Changes => changes::run(&args).await,
+            Stage::Watchers => watchers::run(&args).await,
             Stage::Storage => storage::run(&args).await,
         };
         gates.extend(measured?);

@@ -93,7 +93,7 @@ pub(crate) async fn measure_replica(
 
 /// Moves a follower to a store that has no replica of the region. Returns how long the new peer
 /// took to catch up and become a voter.
-async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
+pub(crate) async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
     let before = pd.region(region).await?;
     let leader = before.leader.unwrap_or_default();
     let from = before.peers.iter().find(|peer| peer.id != leader.id);

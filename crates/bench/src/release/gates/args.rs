@@ -54,6 +54,8 @@ pub(crate) enum Stage {
     Data,
     /// Speed of moving a 1 GiB replica to a new store.
     Replica,
+    /// The same move at a round-trip time of 100 ms.
+    Distance,
     /// Transactions compared with etcd, raw puts and the echo server.
     Txns,
     /// CPU cost of SQL point queries relative to KvGet, and KvGet latency during aggregates.
@@ -73,8 +75,12 @@ pub(crate) enum Stage {
     Serializable,
     /// Put latency during a 2 GiB backup, and restore throughput.
     Backup,
+    /// Latency, start cost and idle cost of watches of up to 10,000 regions.
+    Watches,
     /// Latency of a watch, and checkpoint lag and throughput cost of a continuous backup.
     Changes,
+    /// Memory and latency of a scheduler with 10,000 HTTP watchers.
+    Watchers,
     /// Write amplification and disk usage while one store loads, overwrites and deletes 3 GB.
     Storage,
 }

@@ -31,7 +31,7 @@ use crate::{
         idle::{self, IdleArgs},
         neighbors::{NeighborsArgs, measure_neighbors},
         regions::{open_split, round_robin_puts},
-        replica::{ReplicaReport, measure_replica},
+        replica::{ReplicaReport, measure_replica, move_replica},
     },
 };
 
@@ -262,6 +262,26 @@ pub(super) async fn replica(args: &GatesArgs) -> Measured {
             disk.p99_ratio(),
         ),
     ])
+}
+
+/// Measures the speed of a replica move between distant stores.
+pub(super) async fn distance(args: &GatesArgs) -> Measured {
+    let mut cluster = unless_signalled(args.cluster(STORES + 1, &LARGE_REGIONS)).await?;
+    let keys = 262_144 / args.scale_down;
+    let load = args.load(&format!("--value-size 4096 --keys {keys}"));
+    let target = open_cluster(&load, &cluster.endpoints()).await?;
+    unless_signalled(target.load(load.seed)).await?;
+
+    // Loading is faster without the delay. The pause lets the restarted stores elect a leader.
+    unless_signalled(cluster.delay_stores(std::time::Duration::from_millis(100))).await?;
+    tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    let route = target.routes().find(&target.dataset().key(0));
+    let region = route.map_or(0, |route| route.context.region_id);
+    let took = unless_signalled(move_replica(&cluster.pd(), region)).await?;
+
+    let mb_per_s = keys as f64 * 4096.0 / 1e6 / took.as_secs_f64();
+    let what = "replica move at a 100 ms round trip: MB/s";
+    Ok(vec![Gate::new("", what, Threshold::AtLeast(50.0), mb_per_s)])
 }
 
 /// Moves a 1 GiB replica in a new cluster with these additional settings.
