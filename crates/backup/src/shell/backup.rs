@@ -276,6 +276,12 @@ impl Run<'_> {
         self.progress.add_steps(tasks.len());
 
         let read = stream::iter(tasks).map(|(key_mode, range)| async move {
+            // On a cache miss, this loads the routes of the following tasks too.
+            let rest = KeyRange::new(range.start.clone(), "");
+            if let Err(error) = self.client.within_region(key_mode, rest).await {
+                tracing::debug!(%error, "cannot load routes ahead of a read");
+            }
+
             let sections = match key_mode {
                 KeyMode::Txn => vec![self.read_txn(range).await?],
                 KeyMode::Raw => self.read_raw(range).await?,
@@ -407,6 +413,11 @@ impl Run<'_> {
 
     /// Writes a checkpoint for completed sections, so that a resumed backup can skip them.
     async fn checkpoint(&self, sections: &[Section]) -> Result<()> {
+        // Reading an empty range again is cheaper than writing, reading and removing a file.
+        if sections.iter().all(|section| section.chunks.is_empty()) {
+            return Ok(());
+        }
+
         let checkpoint = Manifest { sections: sections.to_vec(), ..Manifest::new(self.header) };
         let number = self.next_checkpoint.fetch_add(1, Ordering::Relaxed);
         self.repository.put_checkpoint(&checkpoint, number).await

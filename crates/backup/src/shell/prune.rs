@@ -6,14 +6,11 @@ use futures_util::{future::LocalBoxFuture, future::try_join_all};
 use runtime::{Clock as _, real::RealClock};
 use types::{ClusterId, TimeStamp};
 
-use super::{Repository, barrier::LOG_SAFE_POINT_TTL};
+use super::{Repository, barrier::LOG_SAFE_POINT_TTL, repository::REMOVERS};
 use crate::{
     BaseInfo, Head, Header, Manifest, Result, Timeline,
     retention::{expired, unreferenced},
 };
-
-/// The number of segments removed concurrently. A nightly prune removes at least 8,640.
-const REMOVERS: usize = 16;
 
 /// The summary of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use client::ExpiringPair;
 use encryption::{Context, FileKind, KeySet, Keyring, MasterKeys};
+use futures_util::future::try_join_all;
 use types::{Bytes, ClusterId, codec::DecodeError};
 
 use super::{
@@ -18,6 +19,10 @@ pub(super) const CHUNKS: &str = "pieces";
 pub(super) const UNFINISHED: &str = "unfinished";
 pub(super) const LOGS: &str = "logs";
 pub(super) const SEGMENTS: &str = "segments";
+
+/// The number of files removed concurrently. A nightly prune removes at least 8,640 segments, and a
+/// backup removes one checkpoint per region.
+pub(super) const REMOVERS: usize = 16;
 
 /// A lock file, and the subdirectories in which its owner creates files.
 #[derive(Clone, Copy, Debug)]
@@ -320,10 +325,10 @@ impl Repository {
 
     /// Removes all checkpoints of the named backup.
     pub(super) async fn remove_checkpoints(&self, backup: &str) -> Result<()> {
-        for name in self.list(UNFINISHED).await? {
-            if name.split_once('.').is_some_and(|(stem, _)| stem == backup) {
-                self.remove_checkpoint(&name).await?;
-            }
+        let mut names = self.list(UNFINISHED).await?;
+        names.retain(|name| name.split_once('.').is_some_and(|(stem, _)| stem == backup));
+        for batch in names.chunks(REMOVERS) {
+            try_join_all(batch.iter().map(|name| self.remove_checkpoint(name))).await?;
         }
         Ok(())
     }
