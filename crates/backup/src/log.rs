@@ -288,20 +288,20 @@ pub(crate) fn decode_records(bytes: &[u8]) -> Result<Vec<Record>, DecodeError> {
     Ok(records)
 }
 
-fn start_file(header: &Header) -> Writer {
+pub(crate) fn start_file(header: &Header) -> Writer {
     let mut out = Writer::new();
     out.u64(header.cluster.0).u8(header.api.to_byte()).u64(header.backup_ts.0);
     out
 }
 
-fn finish_file(payload: &mut Writer) -> Vec<u8> {
+pub(crate) fn finish_file(payload: &mut Writer) -> Vec<u8> {
     let mut file = Vec::new();
     codec::put_record(&mut file, VERSION, &payload.finish());
     file
 }
 
-/// Validates a head or a segment. Returns the log's header, and a reader for the other fields.
-fn open_file(file: &[u8]) -> Result<(Header, Reader<'_>), DecodeError> {
+/// Validates a file of a log. Returns the log's header, and a reader for the other fields.
+pub(crate) fn open_file(file: &[u8]) -> Result<(Header, Reader<'_>), DecodeError> {
     let (version, payload, record_len) = codec::get_record(file)?;
     if version > VERSION {
         return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
@@ -316,6 +316,6 @@ fn open_file(file: &[u8]) -> Result<(Header, Reader<'_>), DecodeError> {
     Ok((Header::new(cluster, api, TimeStamp(reader.u64()?)), reader))
 }
 
-fn get_hash(reader: &mut Reader<'_>) -> Result<[u8; 32], DecodeError> {
+pub(crate) fn get_hash(reader: &mut Reader<'_>) -> Result<[u8; 32], DecodeError> {
     reader.bytes()?.try_into().map_err(|_| DecodeError::Invalid("segment hash"))
 }

@@ -8,6 +8,7 @@ mod backup;
 mod barrier;
 mod base;
 pub mod copy;
+mod cursors;
 mod feeds;
 mod follow;
 mod history;

@@ -13,7 +13,7 @@
 //! | 4 | the default engine's own manifest (data directory format 3) |
 //! | 5 | region merge, the etcd API, GC per keyspace, pipelined transactions, shared locks, ingest |
 //! | 6 | compressed SSTs on both engines (data directory format 4), replica consistency checks, standby clusters |
-//! | 7 | placement rules with label constraints, roles and their own isolation |
+//! | 7 | placement rules with label constraints, roles and their own isolation, cursor files of continuous backups |
 //!
 //! Add a format change to the newest level if that level has not been released yet. If it has been
 //! released, create a new level.
@@ -65,6 +65,9 @@ impl FeatureLevel {
 
     /// The level that adds label constraints, roles and isolation to placement rules.
     pub const PLACEMENT_RULES: FeatureLevel = FeatureLevel(7);
+
+    /// The level at which a continuous backup may keep its cursors outside the log's head.
+    pub const CURSOR_FILES: FeatureLevel = FeatureLevel(7);
 
     /// The highest level that this binary supports.
     pub const NEWEST: FeatureLevel = FeatureLevel(7);

@@ -53,14 +53,11 @@ impl Auditor {
         }
 
         let log = head.header.name();
-        let cached = self.start.filter(|(cached, _)| *cached == base).map(|(_, first)| first);
-        // A newer base needs no earlier segment, so only the first audit lists the whole log.
-        let known = self.start.filter(|(old, _)| old.header.backup_ts <= base.header.backup_ts);
-        let stored = repository.segments_from(&log, known.map_or(0, |(_, first)| first)).await?;
-        let first = match cached {
-            Some(first) => first,
-            None => repository.seek_among(head, &stored, base.header.backup_ts).await?,
+        let first = match self.start {
+            Some((cached, first)) if cached == base => first,
+            _ => repository.seek(head, base.header.backup_ts).await?,
         };
+        let stored = repository.segments_from(&log, first).await?;
         if let Some(lost) = (first..=head.last.number).find(|n| stored.binary_search(n).is_err()) {
             let detail = format!("segment {lost} is missing");
             return Err(Error::Corrupt { name: format!("log {log}"), detail });

@@ -4,18 +4,15 @@ use std::time::Duration;
 
 use client::{
     Changes, Client, ClusterState, ExpiringPair,
-    changes::{self, Cursor, Digest, Event, FeedOptions, Start},
+    changes::{self, Digest, Event, FeedOptions, Start},
 };
 use futures_util::future::select_all;
 use tokio::time::sleep;
-use types::{
-    ApiMode, Bytes, KeyMode, TimeStamp,
-    codec::{DecodeError, Reader, Writer},
-};
+use types::{ApiMode, KeyMode, TimeStamp};
 
-use super::{backup::key_modes, retry::with_retries};
+use super::{backup::key_modes, cursors::SavedFeed, retry::with_retries};
 use crate::{
-    Error, Head, Header, KeySet, Result,
+    Head, Header, KeySet, Result,
     log::{Change, Record},
 };
 
@@ -62,12 +59,11 @@ impl Feeds {
     pub(super) async fn resume(
         client: &Client,
         head: &Head,
+        saved: Vec<SavedFeed>,
         poll_interval: Duration,
     ) -> Result<Feeds> {
-        let saved = decode(&head.feeds)
-            .map_err(|error| Error::undecodable(format!("log {}", head.header.name()), error))?;
         let mut feeds = Feeds::new(client, head, poll_interval);
-        for (key_mode, checkpoint, cursors) in saved {
+        for SavedFeed { key_mode, checkpoint, cursors } in saved {
             feeds.add(key_mode, Start::Resume(cursors), checkpoint).await?;
         }
         Ok(feeds)
@@ -123,18 +119,14 @@ impl Feeds {
         self.feeds.iter().find_map(|feed| feed.changes.last_error().cloned())
     }
 
-    /// Encodes the state after the returned batches.
-    pub(super) fn save(&self) -> Bytes {
-        let mut out = Writer::new();
-        out.u8(self.feeds.len() as u8);
-        for Feed { key_mode, changes, checkpoint } in &self.feeds {
-            let cursors = changes.cursors();
-            out.u8(u8::from(*key_mode == KeyMode::Raw)).u64(checkpoint.0).u64(cursors.len() as u64);
-            for cursor in cursors {
-                out.bytes(&cursor.encode());
-            }
-        }
-        out.finish().into()
+    /// Returns the state after the returned batches.
+    pub(super) fn save(&self) -> Vec<SavedFeed> {
+        let save = |feed: &Feed| SavedFeed {
+            key_mode: feed.key_mode,
+            checkpoint: feed.checkpoint,
+            cursors: feed.changes.cursors(),
+        };
+        self.feeds.iter().map(save).collect()
     }
 
     async fn add(&mut self, key_mode: KeyMode, start: Start, checkpoint: TimeStamp) -> Result<()> {
@@ -205,25 +197,4 @@ pub(super) fn modes_in_use(state: ClusterState) -> &'static [KeyMode] {
         (ApiMode::V1, None) => &[],
         (api_mode, key_mode) => key_modes(api_mode, key_mode),
     }
-}
-
-/// Reverses [`Feeds::save`].
-fn decode(saved: &[u8]) -> Result<Vec<(KeyMode, TimeStamp, Vec<Cursor>)>, DecodeError> {
-    let mut reader = Reader::new(saved);
-    let mut feeds = Vec::new();
-    for _ in 0..reader.u8()? {
-        let key_mode = match reader.u8()? {
-            0 => KeyMode::Txn,
-            1 => KeyMode::Raw,
-            _ => return Err(DecodeError::NewerKind("key mode")),
-        };
-        let checkpoint = TimeStamp(reader.u64()?);
-        let mut cursors = Vec::new();
-        for _ in 0..reader.u64()? {
-            cursors.push(Cursor::decode(reader.bytes()?)?);
-        }
-        feeds.push((key_mode, checkpoint, cursors));
-    }
-    reader.finish()?;
-    Ok(feeds)
 }

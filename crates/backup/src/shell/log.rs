@@ -1,7 +1,7 @@
 //! Stores and finds the heads and segments of logs.
 //!
 //! A month has 260,000 segments. Appending, following and listing intervals therefore use only the
-//! heads. A restore, a verification and a prune list the segments, and search them by bisection.
+//! heads. A restore bisects the segment numbers, and lists segments only if files may be lost.
 
 #[cfg(test)]
 mod tests;
@@ -16,10 +16,12 @@ use tokio::task::spawn_blocking;
 use types::TimeStamp;
 
 use super::{
-    Repository,
+    Repository, cursors,
     repository::{LOGS, SEGMENTS, is_backup_name},
 };
-use crate::{BaseInfo, Error, Head, Position, Result, Timeline, clock::Offsets, log::Segment};
+use crate::{
+    BaseInfo, Error, Head, Header, Position, Result, Timeline, clock::Offsets, log::Segment,
+};
 
 /// The number of segments that a reader fetches at once. Each takes about 16 MiB at most.
 const READ_AHEAD: usize = 4;
@@ -167,7 +169,38 @@ impl Repository {
     /// # Errors
     /// Returns the same errors as [`Repository::heads`].
     pub async fn lost_heads(&self) -> Result<Vec<(String, Error)>> {
-        let mut logs = self.segment_numbers().await?;
+        self.lost_heads_among(self.segment_numbers().await?).await
+    }
+
+    /// Checks that no log after `log` has lost its head.
+    ///
+    /// # Errors
+    /// Returns [`Error::Corrupt`] for such a head, and the errors of [`Repository::head`].
+    pub async fn check_newer_heads(&self, log: &str) -> Result<()> {
+        // A directory cannot be listed in part, so look for a sign of a newer log first. Its writer
+        // closes this log, stores clock offsets, and takes a base.
+        let head = self.head(log).await?;
+        // This name sorts after all files of the log.
+        let after = format!("{log}.z");
+        let end = Header { backup_ts: head.written_ts, ..head.header }.name();
+        if !head.feeds.is_empty()
+            && self.list(LOGS).await?.iter().all(|name| *name < after)
+            && self.names().await?.iter().all(|name| *name <= end)
+        {
+            return Ok(());
+        }
+
+        let names = self.storage().list_after(SEGMENTS, &format!("{SEGMENTS}/{after}")).await?;
+        match self.lost_heads_among(numbers_by_log(&names)).await?.pop() {
+            Some((lost, error)) if lost.as_str() > log => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    async fn lost_heads_among(
+        &self,
+        mut logs: BTreeMap<String, Vec<u64>>,
+    ) -> Result<Vec<(String, Error)>> {
         for log in self.logs().await? {
             logs.entry(log).or_default();
         }
@@ -204,6 +237,9 @@ impl Repository {
     }
 
     pub(super) async fn remove_head(&self, log: &str) -> Result<()> {
+        for slot in 0..cursors::SLOTS {
+            self.remove(&cursors::path(log, slot)).await?;
+        }
         self.remove(&offsets_path(log)).await?;
         self.remove(&head_path(log)).await
     }
@@ -245,36 +281,38 @@ impl Repository {
 
     /// Lists the numbers of the stored segments of each log, in ascending order.
     pub(super) async fn segment_numbers(&self) -> Result<BTreeMap<String, Vec<u64>>> {
-        let mut logs: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-        for name in self.list(SEGMENTS).await? {
-            if let Some((log, number)) = name.split_once('.')
-                && is_backup_name(log)
-                && let Ok(number) = number.parse()
-            {
-                logs.entry(log.to_owned()).or_default().push(number);
-            }
-        }
-        for numbers in logs.values_mut() {
-            numbers.sort_unstable();
-        }
-        Ok(logs)
+        Ok(numbers_by_log(&self.list(SEGMENTS).await?))
     }
 
     /// Lists the numbers of the stored segments of `log`, in order. May omit those below `first`.
     pub(super) async fn segments_from(&self, log: &str, first: u64) -> Result<Vec<u64>> {
         let after = segment_path(log, first.saturating_sub(1));
         let names = self.storage().list_after(SEGMENTS, &after).await?;
-        let number = |name: &String| name.strip_prefix(log)?.strip_prefix('.')?.parse().ok();
-        let mut numbers: Vec<u64> = names.iter().filter_map(number).collect();
-        numbers.sort_unstable();
-        Ok(numbers)
+        Ok(numbers_by_log(&names).remove(log).unwrap_or_default())
     }
 
     /// Returns the number of the first segment that can have a change from after `ts`. If that
     /// segment may be lost, returns the number of a lost segment, so that reading it fails.
     pub(super) async fn seek(&self, head: &Head, ts: TimeStamp) -> Result<u64> {
-        let numbers = self.segment_numbers().await?.remove(&head.header.name());
-        self.seek_among(head, &numbers.unwrap_or_default(), ts).await
+        if head.written_ts <= ts {
+            return Ok(head.last.number + 1);
+        }
+
+        let log = head.header.name();
+        let mut candidates = 1..head.last.number + 1;
+        while !candidates.is_empty() {
+            let number = candidates.start.midpoint(candidates.end);
+            match self.segment(&log, number).await {
+                Ok((segment, _)) if segment.opened_ts > ts => candidates.end = number,
+                Ok((segment, _)) if segment.written_ts > ts => return Ok(number),
+                // A missing segment is usually an old one that was pruned.
+                Ok(_) | Err(Error::Corrupt { .. }) => candidates.start = number + 1,
+                Err(error) => return Err(error),
+            }
+        }
+
+        // A lost segment has misled the search, or is the one that it was looking for.
+        self.seek_among(head, &self.segments_from(&log, 0).await?, ts).await
     }
 
     /// Like [`Repository::seek`], given the numbers of the log's stored segments.
@@ -314,6 +352,23 @@ impl Repository {
         }
         Ok(after_older.unwrap_or(before_newer))
     }
+}
+
+/// Parses the file names of segments. Returns the numbers of each log in ascending order.
+fn numbers_by_log(names: &[String]) -> BTreeMap<String, Vec<u64>> {
+    let mut logs: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+    for name in names {
+        if let Some((log, number)) = name.split_once('.')
+            && is_backup_name(log)
+            && let Ok(number) = number.parse()
+        {
+            logs.entry(log.to_owned()).or_default().push(number);
+        }
+    }
+    for numbers in logs.values_mut() {
+        numbers.sort_unstable();
+    }
+    logs
 }
 
 fn head_path(log: &str) -> String {

@@ -1,18 +1,19 @@
 //! Appends a cluster's changes to one log.
 //!
-//! Each round writes a segment, then the head, and then advances the GC barrier. The head holds the
-//! feeds' cursors. After a crash, the feeds therefore resume exactly after the last committed
+//! Each round writes a segment, then the head, and then advances the GC barrier. The head commits
+//! the feeds' cursors. After a crash, the feeds therefore resume exactly after the last committed
 //! segment, and GC has kept the versions that they need.
 
 use std::{mem, time::Duration};
 
 use client::Client;
 use tokio::time::{Instant, timeout_at};
-use types::{Code, KeyMode, TimeStamp, barrier::BarrierName, key::RangeSet};
+use types::{Code, FeatureLevel, KeyMode, TimeStamp, barrier::BarrierName, key::RangeSet};
 
 use super::{
     Repository,
     barrier::{Barrier, LOG_SAFE_POINT_TTL, Scope},
+    cursors::{self, CursorFiles},
     feeds::Feeds,
     log::SegmentReader,
     retry::with_retries,
@@ -33,6 +34,9 @@ pub(super) struct LogWriter<'a> {
     repository: &'a Repository,
     pub(super) head: Head,
     pub(super) feeds: Feeds,
+    cursor_files: CursorFiles,
+    /// The cluster's feature level, as last seen.
+    level: FeatureLevel,
     records: Vec<Record>,
     record_bytes: usize,
     has_txn_reset: bool,
@@ -57,7 +61,7 @@ impl<'a> LogWriter<'a> {
 
         // Only a backup that starts from here on is a base, because the feeds were not ready before.
         let header = Header { backup_ts: client.timestamp().await?, ..now };
-        let head = Head { feeds: feeds.save(), ..Head::new(header) };
+        let head = Head { feeds: cursors::encode(&feeds.save()), ..Head::new(header) };
         repository.put_head(&head).await?;
         LogWriter::new(client, repository, head, feeds).await
     }
@@ -70,8 +74,9 @@ impl<'a> LogWriter<'a> {
         poll_interval: Duration,
     ) -> Result<LogWriter<'a>> {
         SegmentReader::new(repository, &head, head.last.number.max(1)).next().await?;
-        let feeds = Feeds::resume(client, &head, poll_interval).await?;
-        LogWriter::new(client, repository, head, feeds).await
+        let (cursor_files, saved) = CursorFiles::load(repository, &head).await?;
+        let feeds = Feeds::resume(client, &head, saved, poll_interval).await?;
+        Ok(LogWriter { cursor_files, ..LogWriter::new(client, repository, head, feeds).await? })
     }
 
     async fn new(
@@ -87,6 +92,8 @@ impl<'a> LogWriter<'a> {
             repository,
             head,
             feeds,
+            cursor_files: CursorFiles::default(),
+            level: FeatureLevel::FIRST,
             records: Vec::new(),
             record_bytes: 0,
             has_txn_reset: false,
@@ -147,7 +154,7 @@ impl<'a> LogWriter<'a> {
         self.record_bytes = 0;
         self.has_txn_reset = false;
 
-        self.head.feeds = self.feeds.save();
+        self.save_cursors().await?;
         self.head = self.repository.append(self.head.clone(), segment).await?;
 
         // A stuck backup does not renew its barrier, so that it cannot block GC forever.
@@ -155,6 +162,22 @@ impl<'a> LogWriter<'a> {
             self.advance_barrier().await?;
         }
         Ok(Some(changes))
+    }
+
+    /// Saves the cursors for the next head. They stay in it while a rollback is possible.
+    async fn save_cursors(&mut self) -> Result<()> {
+        let client = self.client;
+        if self.level < FeatureLevel::CURSOR_FILES {
+            self.level = with_retries(async || client.feature_levels().await).await?.cluster;
+        }
+
+        let feeds = self.feeds.save();
+        self.head.feeds = if self.level < FeatureLevel::CURSOR_FILES {
+            cursors::encode(&feeds)
+        } else {
+            self.cursor_files.save(self.repository, &self.head, feeds).await?
+        };
+        Ok(())
     }
 
     /// Measures the clock offset, and stores it if it has changed.

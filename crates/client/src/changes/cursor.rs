@@ -94,6 +94,25 @@ impl Cursor {
         reader.finish().map(|()| Cursor { range, since, contents, position, scan_start })
     }
 
+    /// Returns true if the feed has passed no log entry and no commit since it was at `earlier`.
+    #[doc(hidden)]
+    pub fn is_idle_since(&self, earlier: &Cursor) -> bool {
+        let (Some(new), Some(old)) = (self.position, earlier.position) else {
+            return self == earlier;
+        };
+        let had_no_pending_commit = old.index == old.applied_index && earlier.since >= old.floor;
+        let position = Some(Position { floor: old.floor, ..new });
+        self == earlier
+            || (had_no_pending_commit
+                && *earlier == Cursor { since: earlier.since, position, ..self.clone() })
+    }
+
+    /// Raises `since` to `ts`. The range must have been [idle](Cursor::is_idle_since) until then.
+    #[doc(hidden)]
+    pub fn skip_to(&mut self, ts: TimeStamp) {
+        self.since = self.since.max(ts);
+    }
+
     /// Returns the digest of the range at `since`, unless a scan has yet to confirm it.
     pub(super) fn digest(&self) -> Option<Digest> {
         match self.contents {

@@ -199,6 +199,27 @@ async fn downtime_causes_a_gap_only_if_gc_overtakes_the_log() {
 }
 
 #[tokio::test]
+async fn log_of_many_regions_has_a_small_head_and_resumes() {
+    let (_source, client) = cluster(ApiMode::V1).await;
+    put_all(&client, &numbered(150, "base")).await;
+    let regions = async || client.regions(KeyRange::all(), 100).await.unwrap().len();
+    eventually("the splits", regions, |count| *count >= 12).await;
+    let dir = tempfile::tempdir().unwrap();
+    let repository = local_repository(dir.path());
+
+    while_following(&client, &repository, put_all(&client, &numbered(20, "log"))).await;
+    put_all(&client, &numbered(40, "downtime")).await;
+    let ts = client.timestamp().await.unwrap();
+    while_following(&client, &repository, async {}).await;
+
+    let log = repository.heads().await.unwrap().0[0].header.name();
+    assert!(std::fs::read(dir.path().join("logs").join(log)).unwrap().len() < 300);
+    let (_target, target) = cluster(ApiMode::V1).await;
+    restore_to(&target, &repository, ts, overwrite()).await.unwrap();
+    assert_eq!(scan_txn(&target).await, scan_txn(&client).await);
+}
+
+#[tokio::test]
 async fn lost_newest_segment_fails_the_restore_and_starts_a_new_log() {
     let (_source, client) = cluster(ApiMode::V1).await;
     let dir = tempfile::tempdir().unwrap();

@@ -2,17 +2,23 @@
 
 use std::{sync::Arc, time::Duration};
 
-use client::{ExpiringPair, Keyspace, shell::policy::PolicyKind};
-use object_store::memory::InMemory;
+use client::{ExpiringPair, Keyspace, changes::Cursor, shell::policy::PolicyKind};
+use object_store::{
+    memory::InMemory,
+    throttle::{ThrottleConfig, ThrottledStore},
+};
 use runtime::{Clock as _, Rng, real::RealClock, sim::SimFs};
-use types::{ApiMode, Bytes, Cf, ClusterId, KeyRange, parse};
+use types::{ApiMode, Bytes, Cf, ClusterId, KeyMode, KeyRange, codec::Writer, parse};
 
 use super::*;
 use crate::{
     Header, KeySet, LocalStorage, Manifest, ObjectStorage, Progress, Section,
     log::{Change, Record},
     prune, rebuild_heads,
-    shell::replay::Replay,
+    shell::{
+        cursors::{CursorFiles, SavedFeed},
+        replay::Replay,
+    },
     verify_logs,
 };
 
@@ -280,6 +286,96 @@ async fn object_store_lists_only_the_needed_segments() {
     let fixture = Fixture { repository: Repository::new(Arc::new(storage)), start_ms: 0 };
     fixture.write().await.unwrap();
     assert_eq!(fixture.repository.segments_from(&fixture.log(), 6).await.unwrap(), [6, 7, 8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_of_a_pruned_log_lists_no_segment() {
+    let store = Arc::new(ThrottledStore::new(InMemory::new(), ThrottleConfig::default()));
+    let storage = ObjectStorage::new("s3".to_owned(), Arc::clone(&store) as _, "b".into());
+    let repository = Repository::new(Arc::new(storage));
+    let fixture = Fixture { repository: repository.clone(), ..Fixture::on(&SimFs::new()) };
+    fixture.write().await.unwrap();
+    fixture.back_up(6).await.unwrap();
+    assert_eq!(fixture.prune(3).await, (2, 6));
+
+    // Each listed file takes a virtual second. The repository has one head and one manifest.
+    store.config_mut(|config| {
+        config.wait_list_per_entry = Duration::from_secs(1);
+        config.wait_list_with_delimiter_per_entry = Duration::from_secs(1);
+    });
+    let started = tokio::time::Instant::now();
+    assert_eq!(fixture.replay(8).await.unwrap(), "78");
+    assert_eq!(started.elapsed().as_secs(), 2);
+}
+
+#[tokio::test]
+async fn any_sign_of_a_newer_log_starts_a_search_for_its_segments() {
+    for sign in ["none", "closed", "offsets", "base"] {
+        let fixture = Fixture::new().await;
+        let repository = &fixture.repository;
+        let newer = fixture.header(9).name();
+        repository.write(&segment_path(&newer, 1), Vec::new()).await.unwrap();
+
+        let closed = repository.head(&fixture.log()).await.unwrap();
+        repository.put_head(&Head { feeds: cursors::encode(&[]), ..closed.clone() }).await.unwrap();
+        match sign {
+            "closed" => repository.put_head(&closed).await.unwrap(),
+            "offsets" => repository.put_offsets(&newer, &Offsets::default()).await.unwrap(),
+            "base" => fixture.back_up(9).await.unwrap(),
+            _ => {}
+        }
+        assert_eq!(repository.check_newer_heads(&fixture.log()).await.is_ok(), sign == "none");
+    }
+}
+
+/// Returns a feed at `ts`. `regions` maps the first key of each region to its last log index.
+fn feed_at(ts: u64, regions: &BTreeMap<u8, u64>) -> Vec<SavedFeed> {
+    let ends = regions.keys().skip(1).chain([&u8::MAX]);
+    let cursor = |((&start, &index), &end): ((&u8, &u64), &u8)| {
+        let position = Writer::new().u64(1).u64(1).u64(index).u64(index).u64(1).u64(0).finish();
+        let mut out = Writer::new();
+        out.u8(1).bytes(&[start]).bytes(&[end]).u64(ts).u8(2).u64(0).u64(0).bytes(&position).u8(0);
+        Cursor::decode(&out.finish()).unwrap()
+    };
+    let cursors = regions.iter().zip(ends).map(cursor).collect();
+    vec![SavedFeed { key_mode: KeyMode::Raw, checkpoint: TimeStamp(ts), cursors }]
+}
+
+#[tokio::test]
+async fn cursors_cost_what_changes_and_survive_a_crash_before_the_head() {
+    let fixture = Fixture::on(&SimFs::new());
+    let repository = &fixture.repository;
+    let mut rng = Rng::new(1);
+    let mut regions: BTreeMap<u8, u64> = (0..200).map(|key| (key, 0)).collect();
+    let mut files = CursorFiles::default();
+    let mut committed = feed_at(0, &regions);
+    let mut head = Head { feeds: cursors::encode(&committed), ..Head::new(fixture.header(0)) };
+    let mut stored = BTreeMap::new();
+
+    for ts in 1..100 {
+        // Odd rounds have a merge, and a write or a split.
+        if ts % 2 == 1 {
+            regions.remove(&(rng.range(1..250) as u8));
+            regions.insert(rng.range(0..250) as u8, ts);
+        }
+        let field = files.save(repository, &head, feed_at(ts, &regions)).await.unwrap();
+        assert_eq!(CursorFiles::load(repository, &head).await.unwrap().1, committed);
+        assert!(field.len() <= 112 && field.starts_with(&[1, 2, 0, 0, 0, 18, 1, 1]));
+        head.feeds = field;
+        committed = feed_at(ts, &regions);
+
+        for slot in 0..cursors::SLOTS {
+            let file = repository.read(&cursors::path(&fixture.log(), slot)).await.unwrap();
+            stored.entry(file.unwrap_or_default()).or_insert(ts);
+        }
+    }
+    assert!(stored.values().all(|ts| ts % 2 == 1), "an idle round should write no file");
+    assert!(stored.keys().map(Bytes::len).sum::<usize>() < 15 * cursors::encode(&committed).len());
+
+    repository.remove_head(&fixture.log()).await.unwrap();
+    assert!(matches!(CursorFiles::load(repository, &head).await, Err(Error::Corrupt { .. })));
+    head.feeds = files.save(repository, &head, committed.clone()).await.unwrap();
+    assert_eq!(CursorFiles::load(repository, &head).await.unwrap().1, committed);
 }
 
 #[tokio::test]

@@ -82,11 +82,7 @@ pub(super) async fn can_reach(
     newest: &Head,
 ) -> Result<()> {
     let log = newest.header.name();
-    if let Some((lost, error)) = repository.lost_heads().await?.pop()
-        && lost > log
-    {
-        return Err(error);
-    }
+    repository.check_newer_heads(&log).await?;
 
     if state.checkpoint_ts >= newest.header.backup_ts
         || Auditor::default().base(repository, newest, newest.checkpoint).await?.is_some()

@@ -104,16 +104,15 @@ pub(super) async fn find(
 async fn latest(repository: &Repository, intervals: &[Interval]) -> Result<TimeStamp, CliError> {
     check_one_cluster(intervals)?;
 
-    // A newer log without a head may hold later changes.
-    let newest = intervals.last();
-    if let Some((log, error)) = repository.lost_heads().await?.pop()
-        && newest.is_none_or(|interval| interval.log.name() < log)
-    {
-        return Err(error.into());
-    }
+    let Some(newest) = intervals.last() else {
+        let missing = Error::NotRestorable("the repository has no restorable interval".to_owned());
+        let lost = repository.lost_heads().await?.pop();
+        return Err(lost.map_or(missing, |(_, error)| error).into());
+    };
 
-    let missing = Error::NotRestorable("the repository has no restorable interval".to_owned());
-    Ok(newest.ok_or(missing)?.last_ts)
+    // A newer log without a head may hold later changes.
+    repository.check_newer_heads(&newest.log.name()).await?;
+    Ok(newest.last_ts)
 }
 
 fn check_one_cluster(intervals: &[Interval]) -> Result<(), CliError> {
