@@ -14,7 +14,7 @@ use std::{
 use client::ExpiringPair;
 use encryption::{Context, FileKind, Keyring};
 use tempfile::SpooledTempFile;
-use types::{Bytes, KeyRange, sync::Mutex};
+use types::{Bytes, KeyRange, key::RangeSet, sync::Mutex};
 
 use crate::{
     Error, KeySet, Result,
@@ -45,7 +45,7 @@ pub(super) struct Overlay {
 /// The latest changes of one key set. The resets apply before the records.
 #[derive(Debug, Default)]
 struct Buffer {
-    resets: Vec<KeyRange>,
+    resets: RangeSet,
     records: BTreeMap<Bytes, Record>,
 }
 
@@ -53,7 +53,7 @@ struct Buffer {
 #[derive(Debug)]
 struct Run {
     key_set: KeySet,
-    resets: Vec<KeyRange>,
+    resets: RangeSet,
     blocks: Vec<Block>,
 }
 
@@ -86,7 +86,7 @@ impl Overlay {
         let buffer = self.buffer.entry(record.key_set).or_default();
         if let Change::Reset(range) = record.change {
             remove_range(&mut buffer.records, &range);
-            buffer.resets.push(range);
+            buffer.resets.add(range);
         } else if let Some(replaced) = buffer.records.insert(record.key().clone(), record) {
             self.buffer_bytes -= replaced.bytes();
         }
@@ -139,8 +139,8 @@ impl Overlay {
         let mut pairs: BTreeMap<_, _> =
             pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
         for run in self.runs_of(key_set) {
-            for reset in &run.resets {
-                remove_range(&mut pairs, reset);
+            if run.resets.overlaps(range) {
+                pairs.retain(|key, _| !run.resets.contains(key));
             }
             for block in run.blocks_in(range) {
                 for record in self.read_block(block).map_err(file_error)? {

@@ -162,6 +162,48 @@ async fn range_deletions_reset_the_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn low_latency_feed_of_many_regions_needs_no_periodic_resolved_ts() {
+    let hour = Duration::from_secs(3600);
+    let server =
+        cluster_with(ApiMode::V1, |config| config.resolved_ts.advance_ts_interval = hour).await;
+    let endpoint = server.ready().scheduler.unwrap().to_string();
+    let client = Client::connect([endpoint], Options::default()).await.unwrap();
+    commit(&client, "a", "0").await;
+    let boundary = |key: char| client.txn_layout().region_key(&key.to_string().into());
+    split_at(&client, &('b'..='z').map(boundary).collect::<Vec<_>>()).await;
+
+    let mut options = options(KeyMode::Txn, KeyRange::all());
+    options.low_latency = true;
+    options.lag_max = hour;
+    let mut consumer = Consumer::start(&client, options, Start::Snapshot).await;
+
+    // A new leader needs polls during its first tick. Later, only the two written regions do.
+    let round = async |consumer: &mut Consumer| {
+        let pages = metric(&server, "tinykv_feed_log_pages_total").await;
+        let expected = consumer.changes + 2;
+        commit(&client, "bx", "1").await;
+        let now = client.timestamp().await.unwrap();
+        while consumer.checkpoint.0 < now {
+            for event in consumer.feed.next().await.unwrap() {
+                consumer.apply(event);
+            }
+        }
+        assert_eq!(consumer.changes, expected);
+        metric(&server, "tinykv_feed_log_pages_total").await - pages
+    };
+    async { while round(&mut consumer).await > 10.0 {} }.with_deadline().await;
+
+    let destroy = UnsafeDestroyRangeRequest {
+        start_key: "a".into(),
+        end_key: "b".into(),
+        ..Default::default()
+    };
+    tikv(&server).await.unsafe_destroy_range(destroy).await.unwrap();
+    round(&mut consumer).with_deadline().await;
+    assert_eq!(consumer.catch_up().await, "b=1 x=1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn flashback_holds_the_checkpoint_and_arrives_as_versions() {
     let (server, client) = start(ApiMode::V1).await;
     commit(&client, "b", "1").await;
@@ -230,7 +272,18 @@ async fn raw_copy_has_all_column_families_and_expiry_times() {
         assert!(expiring.expire_at_ms.is_some());
 
         raw.delete_range(KeyRange::new("c", "d")).await.unwrap();
-        assert_eq!(consumer.catch_up().await, "a=lock a=write b=1 old=0");
+        assert_eq!(consumer.catch_up().await, "a=lock a=write b=1");
+
+        // A reset has the other column families and later writes, but not the key `old`.
+        raw.delete_range(KeyRange::new("", "b")).await.unwrap();
+        assert_eq!(consumer.catch_up().await, "a=lock a=write b=1");
+        raw.delete_range(KeyRange::new("p", "")).await.unwrap();
+        raw.put("q", "2").await.unwrap();
+        assert_eq!(consumer.catch_up().await, "a=lock a=write b=1 q=2");
+
+        // If the remaining keys exceed a page, a scan delivers them.
+        client.raw().with_cf(Cf::Lock).delete_range(KeyRange::new("a", "z")).await.unwrap();
+        assert_eq!(consumer.catch_up().await, "a=write b=1 old=0 q=2");
         assert_eq!(consumer.copy[&("b".into(), Cf::Default)], expiring);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use client::{Client, ExpiringPair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
-use types::{Bytes, KeyRange, TimeStamp};
+use types::{Bytes, KeyRange, TimeStamp, key::RangeSet};
 
 use crate::{
     Header, KeySet, Result,
@@ -107,7 +107,9 @@ impl Effect {
         range: &KeyRange,
     ) -> Result<()> {
         let resets = self.resets.iter().map(|reset| reset.intersect(range));
-        for reset in resets.filter(|reset| !reset.is_empty()) {
+        // Concurrent deletions would conflict if their ranges overlapped.
+        let resets = RangeSet::from_iter(resets).into_ranges();
+        let deletions = stream::iter(resets).map(|reset| async move {
             let now = with_retries(async || client.timestamp().await).await?;
             let mut scanner = Scanner::new(Source::new(client, key_set, now), reset);
             while let Some(page) = scanner.next().await? {
@@ -115,8 +117,9 @@ impl Effect {
                 let stale = keys.filter(|key| !self.keys.contains_key(key)).collect();
                 write(client, key_set, Vec::new(), stale).await?;
             }
-        }
-        Ok(())
+            Result::<()>::Ok(())
+        });
+        deletions.buffer_unordered(WRITERS).try_collect().await
     }
 
     async fn write_keys(&self, client: &Client, key_set: KeySet, range: &KeyRange) -> Result<()> {
