@@ -23,6 +23,7 @@ use tokio::sync::Mutex;
 
 use crate::{
     compute_view,
+    facts::Detail,
     nodes::{NO_RESPONSE, Nodes},
     offload,
     recorder::Records,
@@ -68,7 +69,8 @@ async fn member_report(State(this): State<Arc<Diagnostics>>) -> Result<Json<Valu
     let _permit = this.report_permit.lock().await;
     let nodes = Nodes::new(this.local.pd.clone(), &this.config);
     let now_ms = this.clock.wall_ms();
-    let (view, _) = compute_view(&nodes, &this.local, now_ms).await.ok_or_else(stopped)?;
+    let (view, _) =
+        compute_view(&nodes, &this.local, now_ms, Detail::Regions).await.ok_or_else(stopped)?;
 
     let mut report = json!({
         "member_id": this.local.pd.member().id,

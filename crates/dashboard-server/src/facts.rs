@@ -6,12 +6,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use health::{Faults, KeyFormat, gc::GcState};
+use health::{Faults, ImpairedStores, KeyFormat, RegionSummary, Summarizer, gc::GcState};
 use proto::internal::{
     GetReportRequest, LeaderReport, ListRegionsRequest, NodeSecurity, ProbeRequest, RegionPage,
     ReportedRegion, StoreProbe, console_server::Console as _,
 };
-use scheduler_server::web::Member;
+use scheduler_server::web::{Member, summarize_regions};
 use tokio::time::Instant;
 use tonic::{Request, Response};
 use types::{Bytes, StoreId};
@@ -21,6 +21,14 @@ use crate::{
     service::{BATCH_REGIONS, ConsoleService},
 };
 
+/// How much a page needs to know about the regions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// Their counts. Regions that fit in one batch are listed anyway, so that all pages share a view.
+    Counts,
+    Regions,
+}
+
 /// Everything that the health of the cluster depends on.
 #[derive(Debug)]
 pub(crate) struct Facts {
@@ -29,8 +37,9 @@ pub(crate) struct Facts {
     pub(crate) topology: Topology,
     pub(crate) keys: KeyFormat,
     pub(crate) report: Called<LeaderReport>,
-    /// All regions in key order.
+    /// All regions in key order, unless there is a `summary`.
     pub(crate) regions: Vec<ReportedRegion>,
+    pub(crate) summary: Option<RegionSummary>,
     pub(crate) stores: BTreeMap<StoreId, Called<StoreProbe>>,
     pub(crate) members: BTreeMap<u64, Called<NodeSecurity>>,
     pub(crate) gc: Result<GcState, String>,
@@ -44,18 +53,23 @@ pub(crate) async fn gather(
     nodes: &Nodes,
     local: &ConsoleService,
     now_ms: u64,
+    detail: Detail,
 ) -> Option<(Facts, Duration)> {
     let topology = nodes.topology()?;
     let keys = nodes.key_format()?;
     let backups = nodes.backups(now_ms)?;
 
+    let is_listed = detail == Detail::Regions || topology.regions <= Some(BATCH_REGIONS as u64);
+    let list = |remote| async move {
+        if is_listed { regions(nodes, local, remote).await } else { Ok(Default::default()) }
+    };
     let from_leader = async {
         let Some(leader) = &topology.leader else {
             return Err(Failure::Failed("no leader".to_owned()));
         };
         let report = report(nodes, local, leader).await?;
         let remote = (!nodes.is_local(leader)).then_some(leader);
-        Ok((report, regions(nodes, local, remote).await?))
+        Ok((report, list(remote).await?))
     };
     let (from_leader, stores, members, gc, faults) = tokio::join!(
         from_leader,
@@ -68,23 +82,50 @@ pub(crate) async fn gather(
     // If the leader did not respond, fall back to this member's copy of the regions.
     let (report, (regions, cost)) = match from_leader {
         Ok((report, regions)) => (Ok(report), regions),
-        Err(failure) => (Err(failure), regions(nodes, local, None).await.ok()?),
+        Err(failure) => (Err(failure), list(None).await.ok()?),
     };
     let cluster_id = nodes.cluster_id();
-    let facts = Facts {
+    let mut facts = Facts {
         now_ms,
         cluster_id,
         topology,
         keys,
         report,
         regions,
+        summary: None,
         stores,
         members,
         gc,
         faults,
         backups,
     };
+    let cost = if is_listed { cost } else { summarize(nodes, local, &mut facts).await? };
     Some((facts, cost))
+}
+
+/// Adds the summary of the regions, which depends on the probes. Returns the time taken.
+async fn summarize(nodes: &Nodes, local: &ConsoleService, facts: &mut Facts) -> Option<Duration> {
+    let snapshot = crate::view::snapshot(facts, Vec::new());
+    let remote = facts.topology.leader.as_ref().filter(|leader| !nodes.is_local(leader));
+    if remote.is_some() && facts.report.is_ok() {
+        let started_at = Instant::now();
+        let fetched =
+            match nodes.region_summary(&facts.topology, &ImpairedStores::of(&snapshot)).await {
+                Err(Failure::TooOld) => {
+                    regions(nodes, local, remote).await.map(|(all, _)| facts.regions = all)
+                }
+                summary => summary.map(|summary| facts.summary = Some(summary)),
+            };
+        match fetched {
+            Ok(()) => return Some(started_at.elapsed()),
+            Err(failure) => facts.report = Err(failure),
+        }
+    }
+
+    let started_at = Instant::now();
+    let summarizer = Summarizer::for_snapshot(&snapshot);
+    facts.summary = Some(summarize_regions(&nodes.pd, summarizer).await.ok()?);
+    Some(started_at.elapsed())
 }
 
 async fn report(nodes: &Nodes, local: &ConsoleService, leader: &Member) -> Called<LeaderReport> {

@@ -47,6 +47,7 @@ use scheduler_server::web::{CONSOLE_SERVICE, PdService};
 use tokio::{task::JoinSet, time::Instant};
 
 use cache::Cache;
+use facts::Detail;
 use nodes::Nodes;
 use recorder::Recorder;
 use service::ConsoleService;
@@ -97,6 +98,7 @@ fn collect(
 
     // Each cache has a worker that computes its value on demand.
     let (view, view_worker) = cache::new();
+    let (listing, listing_worker) = cache::new();
     let (transactions, transactions_worker) = cache::new();
     let metrics = [Metric::ReadBytes, Metric::WrittenBytes, Metric::ReadKeys, Metric::WrittenKeys];
     let heatmap_cache = |metric| {
@@ -106,12 +108,14 @@ fn collect(
     let (heatmaps, heatmap_workers): (_, Vec<_>) = metrics.into_iter().map(heatmap_cache).unzip();
 
     let view = Arc::new(view);
+    let listing = Arc::new(listing);
     let source = ClusterSource {
         config: Arc::clone(config),
         pd: pd.clone(),
         clock: Arc::clone(&clock),
         recorder: recorder.clone(),
         view: Arc::clone(&view),
+        listing: Arc::clone(&listing),
         transactions,
         heatmaps,
     };
@@ -126,13 +130,19 @@ fn collect(
         let local = &local;
         let recorder = &recorder;
         let view = &*view;
+        let listing = &*listing;
         let clock = &*clock;
 
         let mut heatmaps = Vec::new();
         for (metric, worker) in heatmap_workers {
-            heatmaps.push(worker.run(move || compute_heatmap(recorder, view, metric)));
+            heatmaps.push(worker.run(move || compute_heatmap(recorder, view, listing, metric)));
         }
-        let views = view_worker.run(move || compute_view(nodes, local, clock.wall_ms()));
+        let views =
+            join_all([(view_worker, Detail::Counts), (listing_worker, Detail::Regions)].map(
+                |(worker, detail)| {
+                    worker.run(move || compute_view(nodes, local, clock.wall_ms(), detail))
+                },
+            ));
         let transactions = transactions_worker.run(move || async move {
             Some((transactions::gather(nodes, clock.wall_ms()).await?, Duration::ZERO))
         });
@@ -151,18 +161,28 @@ async fn compute_view(
     nodes: &Nodes,
     local: &ConsoleService,
     now_ms: u64,
+    detail: Detail,
 ) -> Option<(View, Duration)> {
-    let (facts, listing_cost) = facts::gather(nodes, local, now_ms).await?;
+    let (facts, listing_cost) = facts::gather(nodes, local, now_ms, detail).await?;
     let (view, cost) = offload(move || View::new(facts)).await?;
     Some((view, listing_cost + cost))
+}
+
+async fn all_regions(view: &Cache<View>, listing: &Cache<View>) -> Option<Arc<model::Regions>> {
+    let mut view = view.get().await?;
+    if view.regions.regions.is_empty() {
+        view = listing.get().await?;
+    }
+    Some(Arc::clone(&view.regions))
 }
 
 async fn compute_heatmap(
     recorder: &Recorder,
     view: &Cache<View>,
+    listing: &Cache<View>,
     metric: Metric,
 ) -> Option<(model::Heatmap, Duration)> {
-    let regions = Arc::clone(&view.get().await?.regions);
+    let regions = all_regions(view, listing).await?;
     let columns = recorder.records().columns.all();
 
     let render = move || {

@@ -12,7 +12,7 @@ use std::{
 use client::{ClusterState, dial};
 use config::Config;
 use futures_util::future::join_all;
-use health::{Faults, KeyFormat, gc::GcState};
+use health::{Faults, ImpairedStores, KeyFormat, RegionSummary, gc::GcState};
 use http_body_util::BodyExt as _;
 use proto::internal::{
     NodeSecurity, NodeUsage, ProbeRequest, StoreProbe, console_client::ConsoleClient,
@@ -29,6 +29,9 @@ use types::{FeatureLevel, ReplicaOverrides, StoreId, sync::Mutex};
 
 /// The time limit for one call. It leaves a page enough time to respond within two seconds.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_millis(1200);
+
+/// The time limit for a summary, which visits every region.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason for a call that timed out.
 pub(crate) const NO_RESPONSE: &str = "does not respond";
@@ -199,7 +202,11 @@ impl Nodes {
         topology: &Topology,
         now_ms: u64,
     ) -> Result<GcState, String> {
-        match self.get_from_leader(topology, "/pd/api/v1/gc/safepoint").await.and_then(parse) {
+        match self
+            .get_from_leader(topology, "/pd/api/v1/gc/safepoint", CALL_TIMEOUT)
+            .await
+            .and_then(parse)
+        {
             Ok(report) => Ok(GcState::new(report, now_ms)),
             Err(Failure::TooOld) => Err("the scheduler leader runs an older release".to_owned()),
             Err(Failure::Failed(reason)) => Err(reason),
@@ -208,10 +215,25 @@ impl Nodes {
 
     /// Fetches the nodes' faults, as `tinykv status` does.
     pub(crate) async fn faults(&self, topology: &Topology) -> Called<Faults> {
-        self.get_from_leader(topology, "/pd/api/v1/faults").await.and_then(parse)
+        self.get_from_leader(topology, "/pd/api/v1/faults", CALL_TIMEOUT).await.and_then(parse)
     }
 
-    async fn get_from_leader(&self, topology: &Topology, path: &'static str) -> Called<Value> {
+    pub(crate) async fn region_summary(
+        &self,
+        topology: &Topology,
+        impaired: &ImpairedStores,
+    ) -> Called<RegionSummary> {
+        self.get_from_leader(topology, &impaired.summary_path(), SUMMARY_TIMEOUT)
+            .await
+            .and_then(parse)
+    }
+
+    async fn get_from_leader(
+        &self,
+        topology: &Topology,
+        path: &str,
+        limit: Duration,
+    ) -> Called<Value> {
         let Some(leader) = &topology.leader else {
             return Err(Failure::Failed("the scheduler has no leader".to_owned()));
         };
@@ -221,14 +243,14 @@ impl Nodes {
         let fetch = async {
             let channel = self.channel(address).map_err(|status| dial::reason(&status))?;
             let mut request = http::Request::new(Body::empty());
-            *request.uri_mut() = http::Uri::from_static(path);
+            *request.uri_mut() = path.parse::<http::Uri>().map_err(|error| error.to_string())?;
             let response = channel.oneshot(request).await.map_err(|e| dial::innermost(&e))?;
 
             let status = response.status();
             let body = response.into_body().collect().await.map_err(|e| dial::reason(&e))?;
             Ok((status, body.to_bytes()))
         };
-        let fetched = tokio::time::timeout(CALL_TIMEOUT, fetch).await;
+        let fetched = tokio::time::timeout(limit, fetch).await;
         let fetched =
             fetched.unwrap_or_else(|_| Err(format!("the scheduler leader {NO_RESPONSE}")));
         let (status, body) = fetched.map_err(Failure::Failed)?;

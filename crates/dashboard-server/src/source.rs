@@ -26,6 +26,8 @@ pub(crate) struct ClusterSource {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) recorder: Recorder,
     pub(crate) view: Arc<Cache<View>>,
+    /// A second view for large clusters, which only the pages that show regions request.
+    pub(crate) listing: Arc<Cache<View>>,
     pub(crate) transactions: Cache<model::Transactions>,
     pub(crate) heatmaps: Vec<(Metric, Cache<model::Heatmap>)>,
 }
@@ -79,7 +81,7 @@ impl Source for ClusterSource {
     }
 
     async fn regions(&self) -> model::Result<Arc<model::Regions>> {
-        Ok(Arc::clone(&self.view().await?.regions))
+        crate::all_regions(&self.view, &self.listing).await.ok_or_else(not_ready)
     }
 
     async fn encode_key(&self, key: &str, keyspace: &str) -> model::Result<Vec<Bytes>> {

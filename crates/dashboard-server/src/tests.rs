@@ -39,13 +39,8 @@ impl Fixture {
         let store = Store { id: StoreId(1), address: address.clone(), ..Store::default() };
         handle.run(|scheduler, _| scheduler.bootstrap(store, Vec::new(), api_mode)).await.unwrap();
 
-        let member = Member {
-            name: "s".into(),
-            id: 1,
-            client_address: address,
-            is_learner: false,
-            leader_priority: 0,
-        };
+        let member =
+            Member { name: "s".into(), id: 1, client_address: address, ..Member::default() };
         let pd = PdService::new(handle.clone(), handle.cluster_id(), member, 3, &process);
         let mut tasks = JoinSet::new();
         let source = collect(&Arc::new(config), &pd, &process, &mut tasks);
@@ -104,6 +99,7 @@ async fn hundred_thousand_regions_on_a_paused_store() {
     assert!(regions.regions.iter().map(|region| region.id).eq(1..=REGIONS));
     assert_eq!(regions.regions[HOT as usize - 1].written_bytes, 100_000);
     let summary = source.summary().await;
+    assert!(source.view.get().await.unwrap().regions.regions.is_empty(), "only counted");
     assert_eq!(summary.totals.unwrap().unavailable, REGIONS as usize);
     assert!(summary.problems[0].message.starts_with("store 1: unreachable"), "{summary:?}");
     assert!(summary.problems.iter().all(|problem| problem.remedy.is_some()), "{summary:?}");

@@ -26,6 +26,7 @@ pub(crate) struct View {
     pub(crate) totals: Option<model::Totals>,
     /// The nodes, without the stores' load.
     pub(crate) nodes: model::Nodes,
+    /// Empty if the regions were only counted.
     pub(crate) regions: Arc<model::Regions>,
     pub(crate) operators: model::Result<Vec<model::Operator>>,
 }
@@ -143,7 +144,7 @@ fn region(reported: ReportedRegion) -> (RegionInfo, model::Region) {
     (info, region)
 }
 
-fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
+pub(crate) fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
     let Facts { topology, .. } = facts;
     let report = facts.report.as_ref().ok();
 
@@ -191,6 +192,7 @@ fn snapshot(facts: &Facts, regions: Vec<RegionInfo>) -> ClusterSnapshot {
         removal_blockers: topology.stores.iter().filter_map(|store| blocker(store.id)).collect(),
         plaintext_ports,
         regions,
+        summary: facts.summary.clone(),
         max_store_down_time: report
             .map(|report| Duration::from_millis(report.max_store_down_time_ms)),
         gc: facts.gc.clone(),

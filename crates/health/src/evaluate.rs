@@ -9,23 +9,19 @@ use std::{
 };
 
 use client::{RegionInfo, StoreInfo, StoreState, StoreStats};
-use serde::Serialize;
-use types::{Peer, PeerRole, StoreId, limits::DISK_RESERVE_BYTES};
+use serde::{Deserialize, Serialize};
+use types::{Peer, PeerRole, StoreId};
 
 use crate::{
-    ClusterSnapshot, Finding, ReportedProblem,
+    ClusterSnapshot, Finding, RegionSummary, ReportedProblem,
     faults::ADD_SPACE,
     format::{self, count},
-    machines::Machines,
-    quorum::{needed_stores, quorum_loss_advice},
+    quorum::{QuorumLoss, quorum_loss_advice},
     snapshot::describe_member,
 };
 
 /// The fraction of free disk space below which a store is reported as low on disk space.
 const LOW_DISK: f64 = 0.05;
-
-/// The number of replicas and the number of leaders on each store.
-type StoreCounts = BTreeMap<StoreId, (usize, usize)>;
 
 /// The health of a cluster.
 #[derive(Clone, Debug)]
@@ -86,7 +82,7 @@ pub enum StoreCondition {
 
 /// The number of regions in each condition. The struct is serialized as JSON output, so fields may
 /// be added but not renamed or removed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RegionCounts {
     /// The number of regions.
     pub count: usize,
@@ -110,25 +106,25 @@ pub struct RegionCounts {
 impl Health {
     /// Evaluates the health of the cluster described by `snapshot`.
     pub fn of(snapshot: &ClusterSnapshot) -> Health {
+        let summary = snapshot.region_summary();
+        let regions = summary.counts;
+        let mut machines = snapshot.machines();
+        machines.at_risk.clone_from(&summary.machines);
+
         // A region can have at most one replica per store. If there are fewer stores than
         // configured replicas, expect only one replica per store. Otherwise a single-store cluster
         // would always be reported as under-replicated.
-        let up = snapshot.stores.iter().map(|(store, _)| store);
-        let up = up.filter(|store| store.state == StoreState::Up);
-        let up_stores = up.clone().count();
-        let replicas = snapshot.replicas.min(up_stores);
-        let mut machines = Machines::of(up);
-        let (regions, counts) = count_regions(snapshot, up_stores, &mut machines);
+        let replicas = snapshot.replicas.min(machines.stores());
 
-        let mut problems = store_problems(snapshot);
+        let mut problems = store_problems(snapshot, &summary);
 
         // A lost store cannot be decommissioned while a region needs that store for its quorum.
         // Omit the scheduler's decommission advice for such stores, because the advice would not
         // work.
-        let surviving = snapshot.surviving();
-        let needed = needed_stores(&snapshot.regions, &surviving);
-        let blockers =
-            snapshot.removal_blockers.iter().filter(|(store, _)| !needed.contains(store));
+        let blockers = snapshot
+            .removal_blockers
+            .iter()
+            .filter(|(store, _)| !summary.lost_quorums.needs(*store));
         problems.extend(blockers.map(|(store, reason)| removal_problem(*store, reason)));
 
         problems.extend(scheduler_problems(snapshot));
@@ -139,7 +135,7 @@ impl Health {
                  limited time for every store to report",
             ));
         }
-        problems.extend(region_problems(snapshot, &regions, replicas));
+        problems.extend(region_problems(snapshot, &summary, replicas));
 
         let mut notes = Vec::new();
         // An unavailable store already has a problem, and its last report is outdated.
@@ -180,7 +176,7 @@ impl Health {
         notes.extend(snapshot.faults.eviction_notes());
         notes.extend(crate::encryption::notes(snapshot).into_iter().map(Finding::without_remedy));
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
-        notes.extend(decommissioning(snapshot, &counts).map(Finding::without_remedy));
+        notes.extend(decommissioning(snapshot, &summary).map(Finding::without_remedy));
         notes.extend(upgrade_notes(snapshot));
         notes.extend(plaintext_note(&snapshot.plaintext_ports));
 
@@ -196,8 +192,9 @@ impl Health {
         }
 
         let store = |(info, stats): &(StoreInfo, StoreStats)| {
-            let (replicas, leaders) = counts.get(&info.id).copied().unwrap_or_default();
-            StoreHealth { condition: store_condition(snapshot, info, stats), replicas, leaders }
+            let counts = summary.stores.get(&info.id.0).copied().unwrap_or_default();
+            let condition = store_condition(snapshot, info, stats);
+            StoreHealth { condition, replicas: counts.replicas, leaders: counts.leaders }
         };
         Health { stores: snapshot.stores.iter().map(store).collect(), regions, problems, notes }
     }
@@ -214,27 +211,15 @@ pub fn is_settling(snapshot: &ClusterSnapshot) -> bool {
     stores.iter().all(is_working)
         && (regions.leaderless + regions.unknown_ranges + regions.under_replicated > 0
             || snapshot.faults.placement.is_unchecked
-            || !lagging_voters(snapshot).is_empty()
+            || snapshot.region_summary().stores.values().any(|store| store.lagging_voters > 0)
             || snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start))
-}
-
-/// Counts the voters on each available store that cannot contribute to a quorum yet.
-fn lagging_voters(snapshot: &ClusterSnapshot) -> BTreeMap<StoreId, usize> {
-    let available = snapshot.available_stores();
-    let mut counts = BTreeMap::new();
-    for peer in snapshot.regions.iter().flat_map(|info| &info.pending) {
-        if peer.role != PeerRole::Learner && available.contains(&peer.store_id) {
-            *counts.entry(peer.store_id).or_default() += 1;
-        }
-    }
-    counts
 }
 
 /// Returns the problems that probing the nodes reveals. Unlike the other problems, these remain
 /// valid if the snapshot was taken from a scheduler member that is not the leader.
 pub fn node_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     let mut problems = scheduler_problems(snapshot);
-    problems.extend(store_problems(snapshot));
+    problems.extend(store_problems(snapshot, &snapshot.region_summary()));
     let warnings = snapshot.tls.warnings(Duration::from_millis(snapshot.now_ms));
     let critical = warnings.iter().filter(|warning| warning.is_critical);
     problems.extend(critical.map(|warning| warning.to_finding()));
@@ -270,9 +255,10 @@ fn scheduler_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
 
 fn region_problems(
     snapshot: &ClusterSnapshot,
-    regions: &RegionCounts,
+    summary: &RegionSummary,
     replicas: usize,
 ) -> Vec<Finding> {
+    let regions = summary.counts;
     let mut problems = Vec::new();
     if regions.leaderless > 0 {
         problems.push(Finding::new(
@@ -284,7 +270,7 @@ fn region_problems(
 
     // Base the recovery advice on the surviving stores instead of the available stores. A store
     // that this machine cannot reach may still be running.
-    problems.extend(quorum_loss_advice(&snapshot.regions, &snapshot.surviving()));
+    problems.extend(quorum_loss_advice(&summary.lost_quorums, &snapshot.surviving()));
     problems.extend(snapshot.faults.region_problem());
     if regions.unknown_ranges > 0 {
         let ranges = count(regions.unknown_ranges, "range");
@@ -305,9 +291,9 @@ fn region_problems(
         ));
     }
 
-    for (store, lagging) in lagging_voters(snapshot) {
+    for (store, counts) in summary.stores.iter().filter(|(_, counts)| counts.lagging_voters > 0) {
         problems.push(Finding::new(
-            format!("store {store}: {} still catching up", count(lagging, "replica")),
+            format!("store {store}: {} still catching up", count(counts.lagging_voters, "replica")),
             "stop no other store yet; `tinykv regions --check pending-peer` lists the regions",
         ));
     }
@@ -370,54 +356,6 @@ fn learner_notes(snapshot: &ClusterSnapshot) -> impl Iterator<Item = String> {
     })
 }
 
-fn count_regions(
-    snapshot: &ClusterSnapshot,
-    up_stores: usize,
-    machines: &mut Machines,
-) -> (RegionCounts, StoreCounts) {
-    let available = snapshot.available_stores();
-    let is_full = |(store, stats): &&(StoreInfo, StoreStats)| {
-        snapshot.faults.has(store.id, "disk_full")
-            || (stats.capacity >= DISK_RESERVE_BYTES && stats.available < DISK_RESERVE_BYTES)
-    };
-    let full: BTreeSet<StoreId> =
-        snapshot.stores.iter().filter(is_full).map(|(store, _)| store.id).collect();
-    let writable = &available - &full;
-
-    let mut regions = RegionCounts { count: snapshot.regions.len(), ..RegionCounts::default() };
-    let mut counts = StoreCounts::new();
-    // The end key of the previous region, for detecting gaps. `None` after a region with no upper
-    // bound.
-    let mut previous_end = Some(&[][..]);
-    for info in &snapshot.regions {
-        let live = live_voters(info, &available);
-        regions.leaderless += usize::from(!has_leader(info, &available));
-        let is_blocked = snapshot.faults.blocks(info.region.id.0);
-        regions.unavailable += usize::from(is_blocked || !is_available(info, &available));
-        let is_leader_full = info.leader.is_some_and(|leader| full.contains(&leader));
-        let needs_full_store = has_quorum(info, &available) && !has_quorum(info, &writable);
-        regions.read_only += usize::from(is_leader_full || needs_full_store);
-        let replicas = snapshot.replica_overrides.replicas(&info.region.range, snapshot.replicas);
-        regions.under_replicated += usize::from(live < replicas.min(up_stores));
-        regions.on_one_machine += usize::from(machines.check_region(info));
-
-        let start = &info.region.range.start[..];
-        let end = &info.region.range.end[..];
-        regions.unknown_ranges += usize::from(previous_end.is_some_and(|known| known < start));
-        previous_end = Some(end).filter(|end| !end.is_empty());
-
-        for peer in &info.region.peers {
-            counts.entry(peer.store_id).or_default().0 += 1;
-        }
-        if let Some(leader) = info.leader {
-            counts.entry(leader).or_default().1 += 1;
-        }
-    }
-
-    regions.unknown_ranges += usize::from(previous_end.is_some());
-    (regions, counts)
-}
-
 fn store_condition(
     snapshot: &ClusterSnapshot,
     store: &StoreInfo,
@@ -446,11 +384,10 @@ fn store_condition(
     }
 }
 
-fn store_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
-    let needed = needed_stores(&snapshot.regions, &snapshot.available_stores());
+fn store_problems(snapshot: &ClusterSnapshot, summary: &RegionSummary) -> Vec<Finding> {
     let mut problems = Vec::new();
     for (store, stats) in &snapshot.stores {
-        problems.extend(store_problem(snapshot, store, stats, &needed));
+        problems.extend(store_problem(snapshot, store, stats, &summary.unreachable_quorums));
         // The faults of a disconnected store are outdated.
         if !snapshot.is_disconnected(store) {
             problems.extend(snapshot.faults.store_problems(store.id));
@@ -459,13 +396,12 @@ fn store_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     problems
 }
 
-/// Returns a store's problem with reachability or disk space. `needed` are the stores without which
-/// a region has no quorum.
+/// Returns a store's problem with reachability or disk space.
 fn store_problem(
     snapshot: &ClusterSnapshot,
     store: &StoreInfo,
     stats: &StoreStats,
-    needed: &BTreeSet<StoreId>,
+    loss: &QuorumLoss,
 ) -> Option<Finding> {
     if store.state == StoreState::Tombstone {
         return None;
@@ -475,7 +411,7 @@ fn store_problem(
     // A decommission cannot move the replicas of a region that has no quorum. While replicas are
     // corrupt, this store may hold the only intact copy.
     let has_corruption = snapshot.faults.stores.values().any(|other| other.corrupt_replicas > 0);
-    if store.state == StoreState::Up && !needed.contains(&store.id) && !has_corruption {
+    if store.state == StoreState::Up && !loss.needs(store.id) && !has_corruption {
         restart += &format!(
             "; if its disk is lost, replace it and run `tinykv stores remove {}`",
             store.id
@@ -509,12 +445,12 @@ fn store_problem(
 /// Returns a progress note for each store that is being decommissioned.
 fn decommissioning<'a>(
     snapshot: &'a ClusterSnapshot,
-    counts: &'a StoreCounts,
+    summary: &'a RegionSummary,
 ) -> impl Iterator<Item = String> + 'a {
     let decommissioning =
         snapshot.stores.iter().filter(|(store, _)| store.state == StoreState::Offline);
     decommissioning.map(|(store, _)| {
-        let regions = counts.get(&store.id).map_or(0, |(regions, _)| *regions);
+        let regions = summary.stores.get(&store.id.0).map_or(0, |counts| counts.replicas);
         format!(
             "store {} is being decommissioned: {} left to move",
             store.id,
@@ -590,11 +526,11 @@ pub fn has_quorum(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
     info.region.has_quorum(|peer| is_live(info, peer, available))
 }
 
-fn has_leader(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
+pub(crate) fn has_leader(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
     info.leader.is_some_and(|leader| available.contains(&leader))
 }
 
-fn live_voters(info: &RegionInfo, available: &BTreeSet<StoreId>) -> usize {
+pub(crate) fn live_voters(info: &RegionInfo, available: &BTreeSet<StoreId>) -> usize {
     let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
     voters.filter(|peer| is_live(info, peer, available)).count()
 }

@@ -27,6 +27,7 @@ mod problems;
 mod quorum;
 pub mod redact;
 mod snapshot;
+mod summary;
 
 pub use backups::{BackupProgress, Backups, StandbyProgress};
 pub use clocks::Clocks;
@@ -40,4 +41,7 @@ pub use finding::Finding;
 pub use keys::KeyFormat;
 pub use placement::Placement;
 pub use problems::ReportedProblem;
-pub use snapshot::{ClusterSnapshot, NEARLY_EMPTY_BYTES, UnreadRoute, replaced_stores};
+pub use snapshot::{
+    ClusterSnapshot, NEARLY_EMPTY_BYTES, UnreadRoute, replaced_stores, visit_regions,
+};
+pub use summary::{ImpairedStores, RegionSummary, Summarizer, region_info};

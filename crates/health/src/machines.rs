@@ -3,30 +3,35 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use client::{RegionInfo, StoreInfo};
+use client::RegionInfo;
 use types::{Peer, StoreId, region::has_quorum};
 
 use crate::{Finding, Placement, format::count};
 
 /// The machines of a cluster, and the number of regions whose quorum depends on each machine.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Machines {
     /// The host of each store that is up.
     hosts: BTreeMap<StoreId, String>,
     /// The number of distinct hosts.
     count: usize,
     /// For each host, the number of regions that would lose quorum if the host failed.
-    at_risk: BTreeMap<String, usize>,
+    pub(crate) at_risk: BTreeMap<String, usize>,
 }
 
 impl Machines {
-    pub(crate) fn of<'a>(stores: impl Iterator<Item = &'a StoreInfo>) -> Machines {
+    /// Takes the ID and the address of each store that is up.
+    pub(crate) fn of<'a>(stores: impl Iterator<Item = (StoreId, &'a str)>) -> Machines {
         let host =
             |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
         let mut hosts: BTreeMap<StoreId, String> = BTreeMap::new();
-        hosts.extend(stores.map(|store| (store.id, host(&store.address))));
+        hosts.extend(stores.map(|(id, address)| (id, host(address))));
         let count = hosts.values().collect::<BTreeSet<_>>().len();
         Machines { hosts, count, at_risk: BTreeMap::new() }
+    }
+
+    pub(crate) fn stores(&self) -> usize {
+        self.hosts.len()
     }
 
     /// Returns whether the region would lose quorum if a single machine failed. If so, also
@@ -40,6 +45,12 @@ impl Machines {
         }
 
         let host_of = |peer: &Peer| self.hosts.get(&peer.store_id);
+        let used: Vec<_> = info.region.peers.iter().filter_map(host_of).collect();
+        let shares_host = (1..used.len()).any(|nth| used[..nth].contains(&used[nth]));
+        if !shares_host {
+            return false;
+        }
+
         let mut peers = info.region.peers.clone();
         peers.retain(|peer| host_of(peer).is_some());
         if peers.iter().any(|lost| !has_quorum(&peers, &|peer| peer.store_id != lost.store_id)) {

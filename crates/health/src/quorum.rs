@@ -3,43 +3,46 @@
 use std::collections::BTreeSet;
 
 use client::RegionInfo;
+use serde::{Deserialize, Serialize};
 use types::{PeerRole, StoreId};
 
 use crate::{Finding, format::count};
 
-/// Finds the regions that have no quorum on the `surviving` stores. For each such region, yields
-/// the store IDs of the missing voters, and whether all voters are missing.
-fn without_quorum<'a>(
-    regions: &'a [RegionInfo],
-    surviving: &'a BTreeSet<StoreId>,
-) -> impl Iterator<Item = (Vec<StoreId>, bool)> + 'a {
-    regions.iter().filter_map(|info| {
-        let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let (live, missing): (Vec<_>, Vec<_>) =
-            voters.map(|peer| peer.store_id).partition(|store| surviving.contains(store));
-        let has_quorum = info.region.has_quorum(|peer| surviving.contains(&peer.store_id));
-        (!missing.is_empty() && !has_quorum).then_some((missing, live.is_empty()))
-    })
+/// The regions that have no quorum on a set of stores.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct QuorumLoss {
+    regions: usize,
+    /// The number of those regions in which all voters are missing.
+    without_replicas: usize,
+    /// The stores of the missing voters.
+    needed_stores: BTreeSet<u64>,
 }
 
-/// Returns the lost stores that hold a voter of a region without a quorum. A store is lost if it is
-/// not in `surviving`.
-pub(crate) fn needed_stores(
-    regions: &[RegionInfo],
-    surviving: &BTreeSet<StoreId>,
-) -> BTreeSet<StoreId> {
-    without_quorum(regions, surviving).flat_map(|(missing, _)| missing).collect()
+impl QuorumLoss {
+    /// Counts the region if it has no quorum on `stores`.
+    pub(crate) fn add(&mut self, info: &RegionInfo, stores: &BTreeSet<StoreId>) {
+        let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+        let (live, missing): (Vec<_>, Vec<_>) =
+            voters.map(|peer| peer.store_id).partition(|store| stores.contains(store));
+        if !missing.is_empty() && !info.region.has_quorum(|peer| stores.contains(&peer.store_id)) {
+            self.regions += 1;
+            self.without_replicas += usize::from(live.is_empty());
+            self.needed_stores.extend(missing.iter().map(|id| id.0));
+        }
+    }
+
+    pub(crate) fn needs(&self, store: StoreId) -> bool {
+        self.needed_stores.contains(&store.0)
+    }
 }
 
 /// Returns recovery advice for the regions that have no quorum on the `surviving` stores, or `None`
 /// if every region has a quorum.
 pub(crate) fn quorum_loss_advice(
-    regions: &[RegionInfo],
+    loss: &QuorumLoss,
     surviving: &BTreeSet<StoreId>,
 ) -> Option<Finding> {
-    let lost = without_quorum(regions, surviving).count();
-    let without_replicas =
-        without_quorum(regions, surviving).filter(|(_, is_empty)| *is_empty).count();
+    let QuorumLoss { regions: lost, without_replicas, .. } = *loss;
     let affected = count(lost, "region");
     let summary = match (lost, without_replicas) {
         (0, _) => return None,
@@ -50,8 +53,7 @@ pub(crate) fn quorum_loss_advice(
         _ => format!("{affected} without a quorum, {without_replicas} with no replica left"),
     };
 
-    let store_ids: Vec<String> =
-        needed_stores(regions, surviving).iter().map(ToString::to_string).collect();
+    let store_ids: Vec<String> = loss.needed_stores.iter().map(ToString::to_string).collect();
     let restart_hint =
         if without_replicas == 0 { "again" } else { "again with its original data directory" };
     // Recovery needs at least one store to recreate the regions on.
@@ -71,6 +73,14 @@ pub(crate) mod tests {
     use types::{Peer, PeerId, Region};
 
     use super::*;
+
+    fn quorum_loss_advice(regions: &[RegionInfo], stores: &BTreeSet<StoreId>) -> Option<Finding> {
+        let mut loss = QuorumLoss::default();
+        for info in regions {
+            loss.add(info, stores);
+        }
+        super::quorum_loss_advice(&loss, stores)
+    }
 
     #[test]
     fn advice_covers_only_regions_without_quorum() {

@@ -2,6 +2,7 @@
 //! machine.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     fmt,
     time::Duration,
@@ -14,15 +15,14 @@ use client::{
 use futures_util::future::LocalBoxFuture;
 use runtime::{Clock as _, real::RealClock};
 use serde_json::Value;
-use types::{
-    ApiMode, Bytes, KeyRange, RegionId, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, parse,
-};
+use types::{ApiMode, KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, parse};
 
 use crate::{
-    Backups, Faults, ReportedProblem,
+    Backups, Faults, ImpairedStores, RegionSummary, ReportedProblem, Summarizer,
     api::ReplicaCount,
     certificates::Reports,
     gc::{Advice, GcState},
+    machines::Machines,
 };
 
 /// The number of regions to fetch from the scheduler per request.
@@ -76,8 +76,10 @@ pub struct ClusterSnapshot {
     pub removal_blockers: Vec<(StoreId, String)>,
     /// The non-loopback addresses that accept plaintext connections.
     pub plaintext_ports: Vec<String>,
-    /// All regions, in key order.
+    /// The regions that were listed, in key order. Must be complete if there is no `summary`.
     pub regions: Vec<RegionInfo>,
+    /// The summary of all regions.
+    pub summary: Option<RegionSummary>,
     /// The scheduler's `schedule.max-store-down-time` setting, or `None` if the request for it
     /// failed.
     pub max_store_down_time: Option<Duration>,
@@ -150,8 +152,10 @@ impl ClusterSnapshot {
         loop {
             let mut snapshot = ClusterSnapshot::gather(client, endpoints).await?;
             // A snapshot with missing reports does not show all regions that lag.
-            if !snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start) {
-                lagging = Some(keep_lasting_lag(&mut snapshot.regions, lagging.as_ref()));
+            if !snapshot.faults.problems.iter().flatten().any(ReportedProblem::follows_start)
+                && let Some(summary) = &mut snapshot.summary
+            {
+                lagging = summary.keep_lasting_lag(lagging.as_ref());
             }
             if start.elapsed() >= SETTLE_TIMEOUT || !crate::evaluate::is_settling(&snapshot) {
                 return Ok(snapshot);
@@ -219,7 +223,7 @@ impl ClusterSnapshot {
             && stores.iter().any(|(_, stats)| stats.used > NEARLY_EMPTY_BYTES)
             && has_txn_data(client, state, timestamp).await;
 
-        Ok(ClusterSnapshot {
+        let mut snapshot = ClusterSnapshot {
             cluster_id: client.cluster_id().0,
             state,
             members,
@@ -235,7 +239,8 @@ impl ClusterSnapshot {
             unreachable_stores,
             removal_blockers,
             plaintext_ports,
-            regions: all_regions(client).await?,
+            regions: Vec::new(),
+            summary: None,
             max_store_down_time: down_after,
             gc,
             has_much_txn_data,
@@ -243,7 +248,45 @@ impl ClusterSnapshot {
             faults: faults.unwrap_or_default(),
             backups: backups.unwrap_or_default(),
             unread_routes,
-        })
+        };
+
+        let summary = match admin.get(&ImpairedStores::of(&snapshot).summary_path()).await {
+            Ok(summary) => summary,
+            // A scheduler that is too busy for a summary must not be asked for every region.
+            Err(AdminError::Failed(error)) if snapshot.unread_routes.is_empty() => {
+                return Err(error);
+            }
+            // The scheduler is too old, or this client cannot use its HTTP API.
+            Err(_) => {
+                let mut summarizer = Summarizer::for_snapshot(&snapshot);
+                visit_regions(client, KeyRange::all(), |info| summarizer.add(&info)).await?;
+                summarizer.finish()
+            }
+        };
+        snapshot.summary = Some(summary);
+        Ok(snapshot)
+    }
+
+    pub(crate) fn region_summary(&self) -> Cow<'_, RegionSummary> {
+        if let Some(summary) = &self.summary {
+            return Cow::Borrowed(summary);
+        }
+        let mut summarizer = Summarizer::for_snapshot(self);
+        for info in &self.regions {
+            summarizer.add(info);
+        }
+        Cow::Owned(summarizer.finish())
+    }
+
+    pub(crate) fn machines(&self) -> Machines {
+        let up = self.stores.iter().filter(|(store, _)| store.state == StoreState::Up);
+        Machines::of(up.map(|(store, _)| (store.id, store.address.as_str())))
+    }
+
+    /// Returns the stores that are not tombstones.
+    pub(crate) fn registered_stores(&self) -> BTreeSet<StoreId> {
+        let stores = self.stores.iter().filter(|(store, _)| store.state != StoreState::Tombstone);
+        stores.map(|(store, _)| store.id).collect()
     }
 
     /// Returns the reason why old MVCC versions accumulate, if they do.
@@ -306,25 +349,6 @@ impl ClusterSnapshot {
         available_stores.retain(|store| !self.unreachable_stores.contains_key(store));
         available_stores
     }
-}
-
-/// Clears the pending peers of the regions that did not lag `before`, and returns the regions that
-/// still lag. Followers are pending for a moment after each split and leader transfer, so a busy
-/// cluster always has some.
-fn keep_lasting_lag(
-    regions: &mut [RegionInfo],
-    before: Option<&BTreeSet<RegionId>>,
-) -> BTreeSet<RegionId> {
-    let mut lagging = BTreeSet::new();
-    for info in regions {
-        if before.is_some_and(|before| !before.contains(&info.region.id)) {
-            info.pending.clear();
-        }
-        if !info.pending.is_empty() || !info.down.is_empty() {
-            lagging.insert(info.region.id);
-        }
-    }
-    lagging
 }
 
 /// Returns the name and address of each reachable store.
@@ -464,40 +488,24 @@ pub fn replaced_stores(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
     replaced
 }
 
-/// Fetches all regions from the scheduler, in key order.
-async fn all_regions(client: &Client) -> client::Result<Vec<RegionInfo>> {
-    let mut regions = Vec::new();
-    let mut start = Bytes::new();
+/// Calls `visitor` for the regions that overlap `range`, in key order.
+///
+/// # Errors
+/// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
+pub async fn visit_regions(
+    client: &Client,
+    mut range: KeyRange,
+    mut visitor: impl FnMut(RegionInfo),
+) -> client::Result<()> {
     loop {
-        let page = client.regions(KeyRange { start, end: Bytes::new() }, REGIONS_PAGE).await?;
-        let Some(last) = page.last() else { break };
+        let page = client.regions(range.clone(), REGIONS_PAGE).await?;
         let is_last = page.len() < REGIONS_PAGE;
-        start = last.region.range.end.clone();
-        regions.extend(page);
-        if is_last || start.is_empty() {
-            break;
+        for info in page {
+            range.start = info.region.range.end.clone();
+            visitor(info);
         }
-    }
-    Ok(regions)
-}
-
-#[cfg(test)]
-mod tests {
-    use types::{Peer, Region};
-
-    use super::*;
-
-    #[test]
-    fn only_regions_that_lag_in_every_snapshot_stay_pending() {
-        let pending = |id| RegionInfo {
-            region: Region { id: RegionId(id), ..Region::default() },
-            leader: None,
-            down: Vec::new(),
-            pending: vec![Peer::default()],
-        };
-        let before = keep_lasting_lag(&mut [1, 2].map(pending), None);
-        let mut regions = [2, 3].map(pending);
-        assert_eq!(keep_lasting_lag(&mut regions, Some(&before)), [RegionId(2)].into());
-        assert_eq!(regions.map(|info| info.pending.len()), [1, 0]);
+        if is_last || range.start.is_empty() {
+            return Ok(());
+        }
     }
 }

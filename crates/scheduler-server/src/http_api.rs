@@ -18,6 +18,7 @@ mod operators;
 mod placement_rules;
 mod placement_state;
 mod region_queries;
+pub(crate) mod region_scan;
 mod regions;
 mod resolved;
 mod settings;
@@ -66,6 +67,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
         .route("/store/{id}/state", post(boxed(stores::set_state)))
         .route("/regions", get(boxed(regions::all)))
         .route("/regions/count", get(boxed(regions::count)))
+        .route("/regions/summary", get(boxed(regions::summary)))
         .route("/regions/key", get(boxed(regions::from_key)))
         .route("/regions/replicated", get(boxed(placement_state::replicated)))
         .route("/regions/placement", get(boxed(placement_state::progress)))

@@ -9,6 +9,7 @@ use rpc::process::Process;
 use tokio::task::JoinSet;
 
 pub use crate::{
+    http_api::region_scan::summarize_regions,
     members::{DIAL_TIMEOUT, MESSAGE_BYTES_MAX},
     monitoring::{
         backups::progress as backup_progress,

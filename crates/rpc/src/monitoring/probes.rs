@@ -23,7 +23,7 @@ use futures_util::{
 use http::Request;
 use hyper::body::Incoming;
 use serde::Deserialize;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 use super::{certificates::CertificateMetrics, metrics::Metrics};
 use crate::{
@@ -31,6 +31,7 @@ use crate::{
         gate::{Gated, StartupGate},
         listen::Phase,
         mux::{HttpMux, ResponseFuture, serve_http},
+        sse,
     },
     process::Process,
 };
@@ -51,6 +52,7 @@ pub trait ReplicationCheck: Debug + Send + Sync {
 #[derive(Clone, Debug)]
 pub struct Probes {
     pub(crate) metrics: Arc<Metrics>,
+    scrape_permit: Arc<Mutex<()>>,
     pub(crate) phase: watch::Receiver<Phase>,
     pub(crate) stopped: watch::Receiver<Option<StopCause>>,
     replication: Arc<dyn ReplicationCheck>,
@@ -66,6 +68,7 @@ impl Probes {
         let metrics = Arc::new(metrics.with(CertificateMetrics(process.access.security.clone())));
         Probes {
             metrics,
+            scrape_permit: Arc::default(),
             phase: process.phase(),
             stopped: process.stopped.subscribe(),
             replication,
@@ -91,9 +94,17 @@ pub fn router(probes: Probes) -> Router {
 /// Returns the router to use while startup is blocked. It reports the process as live but not
 /// ready, and calls `reason` for the current cause.
 pub fn starting(reason: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
-    let not_ready = move || {
+    let not_ready = move |request: axum::extract::Request| {
+        let is_once = request.uri().query().is_some_and(|query| query.contains("once=true"));
+        if request.uri().path() == "/api/v1/watch"
+            && !is_once
+            && let Some(retry) = sse::retry_response(request.headers(), "server is starting")
+        {
+            return std::future::ready(retry);
+        }
+
         let text = format!("- server is starting: {}\nnot ready\n", reason());
-        std::future::ready((StatusCode::SERVICE_UNAVAILABLE, text))
+        std::future::ready((StatusCode::SERVICE_UNAVAILABLE, text).into_response())
     };
     Router::new().route("/livez", get(async || "ok\n")).fallback(not_ready)
 }
@@ -149,5 +160,11 @@ async fn ready(State(probes): State<Probes>, Query(verbosity): Query<Verbosity>)
 
 async fn metrics(State(probes): State<Probes>) -> Response {
     const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, OPEN_METRICS)], probes.metrics.encode()).into_response()
+
+    // A scrape visits every region, so scrapes take turns outside the threads that serve requests.
+    let permit = probes.scrape_permit.lock_owned().await;
+    match tokio::task::spawn_blocking(move || (probes.metrics.encode(), permit)).await {
+        Ok((text, _)) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
+    }
 }

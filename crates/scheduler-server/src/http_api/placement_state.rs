@@ -1,6 +1,9 @@
 //! HTTP handlers that report whether regions follow their placement rules, and why not.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+};
 
 use axum::{
     Json,
@@ -12,7 +15,8 @@ use types::KeyRange;
 
 use super::{
     ApiResult,
-    regions::{ListResult, from_hex, query_value, region_json, serialize, visit, with_traffic},
+    region_scan::{Cursor, ListResult, Listing, visit},
+    regions::{Listed, from_hex, query_value, region_json, with_traffic},
 };
 use crate::service::pd::PdService;
 
@@ -71,21 +75,18 @@ pub(super) async fn progress(State(pd): State<PdService>, RawQuery(query): RawQu
 
 /// Lists the regions that do not follow their rules, each with its state and the reason.
 pub(super) async fn misplaced(State(pd): State<PdService>) -> ListResult {
-    let mut found = Vec::new();
-    visit(&pd, KeyRange::all(), usize::MAX, &mut |scheduler, info| {
-        if let Some(misplacement) = scheduler.misplacement(&info) {
-            found.push((with_traffic(scheduler, info), misplacement));
-        }
-    })
-    .await?;
-
-    let body = serialize(&found, |(region, misplacement)| {
-        let mut json = region_json(region);
-        json["state"] = json!(name(misplacement.state));
-        json["reason"] = json!(misplacement.reason);
-        json
-    });
-    Ok(body.await)
+    let listing = Listing::<(Misplacement, Listed)> {
+        found: VecDeque::new(),
+        cursor: Cursor::all(),
+        select: Box::new(|core, info| Some((core.misplacement(&info)?, with_traffic(core, info)))),
+        to_json: |(misplacement, region)| {
+            let mut json = region_json(region);
+            json["state"] = json!(name(misplacement.state));
+            json["reason"] = json!(misplacement.reason);
+            json
+        },
+    };
+    listing.respond(pd).await
 }
 
 fn name(state: ReplicationState) -> &'static str {

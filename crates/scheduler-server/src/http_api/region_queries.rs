@@ -1,6 +1,6 @@
 //! HTTP handlers that rank regions, and that find regions by their position in the key space.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use axum::{
     Json, Router,
@@ -15,7 +15,8 @@ use types::{Bytes, KeyMode, KeyRange, RegionId, hex};
 
 use super::{
     ApiError, ApiResult, boxed, call_core,
-    regions::{ListResult, Listed, parse_limit, scan, serialize_regions, with_traffic},
+    region_scan::{ListResult, visit},
+    regions::{Listed, list_found, parse_limit, with_traffic},
 };
 use crate::service::pd::PdService;
 
@@ -39,10 +40,16 @@ pub(super) fn router() -> Router<PdService> {
 fn top(score: fn(&Listed) -> u64) -> MethodRouter<PdService> {
     get(boxed(move |State(pd): State<PdService>, RawQuery(query): RawQuery| async move {
         let limit = parse_limit(&query.unwrap_or_default())?;
-        let mut regions = scan(&pd, KeyRange::all(), usize::MAX, &|_, _| true).await?;
-        regions.sort_by_cached_key(|region| Reverse(score(region)));
-        regions.truncate(limit);
-        ListResult::Ok(serialize_regions(&regions).await)
+        let mut best = BTreeMap::new();
+        visit(&pd, KeyRange::all(), usize::MAX, &mut |scheduler, info| {
+            let region = with_traffic(scheduler, info);
+            best.insert((Reverse(score(&region)), region.0.region.range.start.clone()), region);
+            if best.len() > limit {
+                best.pop_last();
+            }
+        })
+        .await?;
+        list_found(pd, best.into_values().collect()).await
     }))
 }
 
@@ -60,7 +67,7 @@ async fn siblings(State(pd): State<PdService>, Path(id): Path<u64>) -> ListResul
     });
 
     match found.await? {
-        Some(siblings) => Ok(serialize_regions(&siblings).await),
+        Some(siblings) => list_found(pd.clone(), siblings).await,
         None => Err(ApiError(StatusCode::NOT_FOUND, format!("region {id} not found"))),
     }
 }
@@ -80,16 +87,24 @@ async fn in_keyspace(
         let keys = layout.request_range(KeyRange::all());
         let range = KeyRange::new(layout.region_key(&keys.start), layout.region_key(&keys.end));
         let remaining = limit - regions.len();
-        regions.extend(scan(&pd, range, remaining, &|_, _| true).await?);
+        visit(&pd, range, remaining, &mut |core, info| regions.push(with_traffic(core, info)))
+            .await?;
     }
     regions.dedup_by_key(|(info, _)| info.region.id);
-    Ok(serialize_regions(&regions).await)
+    list_found(pd, regions).await
 }
 
 /// Lists the key ranges for which the scheduler knows no region.
 async fn range_holes(State(pd): State<PdService>) -> ApiResult {
-    let regions = scan(&pd, KeyRange::all(), usize::MAX, &|_, _| true).await?;
-    let holes = holes(regions.iter().map(|(info, _)| &info.region.range));
+    let mut covered = Vec::<KeyRange>::new();
+    visit(&pd, KeyRange::all(), usize::MAX, &mut |_, info| match covered.last_mut() {
+        Some(last) if info.region.range.start <= last.end => {
+            last.end = info.region.range.end.clone()
+        }
+        _ => covered.push(info.region.range.clone()),
+    })
+    .await?;
+    let holes = holes(covered.iter());
     Ok(Json(
         holes.iter().map(|hole| json!([hex::upper(&hole.start), hex::upper(&hole.end)])).collect(),
     ))

@@ -1,38 +1,37 @@
 //! HTTP handlers that return the scheduler's view of regions.
 
-use std::{io::Write as _, sync::Arc};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use axum::{
     Json,
     extract::{Path, RawQuery, State},
-    http::{HeaderName, StatusCode, Uri, header},
+    http::{StatusCode, Uri},
 };
+use health::{ImpairedStores, Summarizer};
 use proto::metapb;
 use scheduler::{Direction, RegionInfo, Scheduler, StoreState, Traffic};
 use serde_json::{Value, json};
 use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, hex, parse};
 
-use super::{ApiError, ApiResult, call_core};
+use super::{
+    ApiError, ApiResult, call_core,
+    region_scan::{Cursor, ListResult, Listing, summarize_regions},
+    respond,
+};
 use crate::service::pd::PdService;
 
 /// The number of regions that a scan returns if the request has no `limit` parameter.
 const SCAN_LIMIT: usize = 16;
 
-/// The number of regions per batch when scanning, and when serializing to JSON. A batch takes 1-2
-/// ms. Handlers yield between batches, so that a long listing does not delay other tasks such as
-/// TSO requests.
-const SCAN_BATCH_SIZE: usize = 1024;
-const SERIALIZE_BATCH_SIZE: usize = 32;
-
 /// A region with its current traffic.
 pub(super) type Listed = (Arc<RegionInfo>, Traffic);
 
-/// Selects regions. It runs under the scheduler's lock, so it must be quick.
-type Predicate = dyn Fn(&Scheduler, &RegionInfo) -> bool + Sync;
-
 /// Lists all regions.
 pub(super) async fn all(State(pd): State<PdService>) -> ListResult {
-    regions_where(&pd, &|_, _| true).await
+    list(pd, Cursor::all(), |_, _| true).await
 }
 
 /// Returns the number of regions.
@@ -41,18 +40,44 @@ pub(super) async fn count(State(pd): State<PdService>) -> ApiResult {
     Ok(Json(json!({ "count": count })))
 }
 
+/// Counts the regions in each condition, given the stores that the caller has found impaired. Does
+/// not wait for durability, because `tinykv status` must work while this member's disk hangs.
+pub(super) async fn summary(State(pd): State<PdService>, RawQuery(query): RawQuery) -> ApiResult {
+    let query = query.unwrap_or_default();
+    let stores = |name| -> Result<BTreeSet<StoreId>, ApiError> {
+        let invalid = |_| ApiError::bad_request(format!("invalid {name}: expected store IDs"));
+        let ids = String::from_utf8_lossy(&query_value(&query, name)).into_owned();
+        ids.split_terminator(',').map(|id| id.parse().map(StoreId).map_err(invalid)).collect()
+    };
+    let lost = stores("lost")?;
+    let impaired = ImpairedStores {
+        unavailable: &stores("unavailable")? | &lost,
+        lost,
+        full: stores("full")?,
+    };
+
+    let summarizer = call_core(&pd, |scheduler, now| {
+        let value = Summarizer::for_scheduler(scheduler, now, &impaired)?;
+        Ok(scheduler::Response { value, after: scheduler::LogPosition::default() })
+    });
+    let summary = summarize_regions(&pd, summarizer.await?).await?;
+    // A deposed leader forgets which peers are down or pending.
+    pd.scheduler().check_leader()?;
+    respond(&summary)
+}
+
 /// Lists up to `limit` regions from `key` to `end_key`. A zero or negative limit means no limit.
 pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQuery) -> ListResult {
     let query = query.unwrap_or_default();
     let key = |name| stored_key(query_value(&query, name), &query);
     let range = KeyRange { start: key("key")?, end: key("end_key")? };
     let limit = parse_limit(&query)?;
-    Ok(serialize_regions(&scan(&pd, range, limit, &|_, _| true).await?).await)
+    list(pd, Cursor { range, remaining: limit }, |_, _| true).await
 }
 
 /// Lists the regions that have a peer on the given store.
 pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -> ListResult {
-    regions_where(&pd, &move |_, info| info.region.peer_on(StoreId(id)).is_some()).await
+    list(pd, Cursor::all(), move |_, info| info.region.peer_on(StoreId(id)).is_some()).await
 }
 
 /// Lists the regions that have the condition named by `check`, such as `miss-peer` (too few
@@ -88,7 +113,7 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
         }
     };
 
-    regions_where(&pd, &predicate).await
+    list(pd, Cursor::all(), predicate).await
 }
 
 fn desired_peers(scheduler: &Scheduler, info: &RegionInfo) -> usize {
@@ -137,81 +162,28 @@ async fn find(
     }
 }
 
-/// Lists the regions that match `predicate`.
-async fn regions_where(pd: &PdService, predicate: &Predicate) -> ListResult {
-    Ok(serialize_regions(&scan(pd, KeyRange::all(), usize::MAX, predicate).await?).await)
+/// Lists the regions that match `predicate`, which runs under the scheduler's lock.
+async fn list(
+    pd: PdService,
+    cursor: Cursor,
+    predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Send + Sync + 'static,
+) -> ListResult {
+    let select = Box::new(move |scheduler: &Scheduler, info: Arc<RegionInfo>| {
+        predicate(scheduler, &info).then(|| with_traffic(scheduler, info))
+    });
+    Listing { found: VecDeque::new(), cursor, select, to_json: region_json }.respond(pd).await
 }
 
-/// Scans the first `limit` regions that overlap `range`, and returns those that match `predicate`.
-pub(super) async fn scan(
-    pd: &PdService,
-    range: KeyRange,
-    limit: usize,
-    predicate: &Predicate,
-) -> Result<Vec<Listed>, ApiError> {
-    let mut found = Vec::new();
-    visit(pd, range, limit, &mut |scheduler, info| {
-        if predicate(scheduler, &info) {
-            found.push(with_traffic(scheduler, info));
-        }
-    })
-    .await?;
-    Ok(found)
-}
-
-/// Calls `visitor` under the scheduler's lock for the first `limit` regions that overlap `range`.
-pub(super) async fn visit(
-    pd: &PdService,
-    mut range: KeyRange,
-    limit: usize,
-    visitor: &mut (dyn FnMut(&Scheduler, Arc<RegionInfo>) + Send),
-) -> Result<(), ApiError> {
-    let mut remaining = limit;
-    while remaining > 0 {
-        let count = remaining.min(SCAN_BATCH_SIZE);
-        let scanned = call_core(pd, |scheduler, _| {
-            let scheduler::Response { value: batch, after } =
-                scheduler.scan_regions(&range, count)?;
-            let end = batch.last().map(|last| last.region.range.end.clone()).unwrap_or_default();
-            for info in batch {
-                visitor(scheduler, info);
-            }
-            Ok(scheduler::Response { value: end, after })
-        });
-        let end = scanned.await?;
-
-        remaining -= count;
-        if end.is_empty() || (!range.end.is_empty() && range.end <= end) {
-            break;
-        }
-        range.start = end;
-        tokio::task::yield_now().await;
-    }
-    Ok(())
-}
-
-/// A JSON response that is already serialized.
-type SerializedJson = ([(HeaderName, &'static str); 1], Vec<u8>);
-
-pub(super) type ListResult = Result<SerializedJson, ApiError>;
-
-pub(super) async fn serialize_regions(regions: &[Listed]) -> SerializedJson {
-    serialize(regions, region_json).await
-}
-
-pub(super) async fn serialize<T: Sync>(regions: &[T], to_json: fn(&T) -> Value) -> SerializedJson {
-    let mut body = format!("{{\"count\":{},\"regions\":[", regions.len()).into_bytes();
-    for (at, part) in regions.chunks(SERIALIZE_BATCH_SIZE).enumerate() {
-        for (nth, info) in part.iter().enumerate() {
-            if at + nth > 0 {
-                body.push(b',');
-            }
-            write!(body, "{}", to_json(info)).expect("writing to a Vec should not fail");
-        }
-        tokio::task::yield_now().await;
-    }
-    body.extend_from_slice(b"]}");
-    ([(header::CONTENT_TYPE, "application/json")], body)
+/// Lists regions that the caller has already selected.
+pub(super) async fn list_found(pd: PdService, found: Vec<Listed>) -> ListResult {
+    let cursor = Cursor { remaining: 0, ..Cursor::all() };
+    let listing = Listing {
+        found: found.into(),
+        cursor,
+        select: Box::new(|_, _| None),
+        to_json: region_json,
+    };
+    listing.respond(pd).await
 }
 
 pub(super) fn region_json((info, traffic): &Listed) -> Value {
@@ -297,29 +269,71 @@ pub(super) fn from_hex(text: &str) -> Result<Bytes, ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use futures_util::{FutureExt as _, StreamExt as _};
+    use rpc::{net::acceptor::Access, process::Process};
+    use scheduler_group::{Options, SchedulerHandle};
+    use types::{ApiMode, PeerId, Region, RegionEpoch};
 
     use super::*;
+    use crate::service::pd::Member;
+
+    /// Returns a scheduler with the regions 1 to `count`, all on store 1.
+    async fn scheduler_with(count: u64) -> PdService {
+        let process = Process::new(Access::default());
+        let fs = Arc::new(runtime::sim::SimFs::new());
+        let options = Options::new(ApiMode::V1Ttl, runtime::Rng::new(1));
+        let handle =
+            SchedulerHandle::open(fs, Arc::clone(&process.clock), "/s".as_ref(), options).unwrap();
+        let fill = handle.run(|scheduler, _| {
+            let store =
+                scheduler::Store { id: StoreId(1), address: "s".into(), ..Default::default() };
+            let _ = scheduler.bootstrap(store, Vec::new(), ApiMode::V1Ttl)?;
+            for id in 1..=count {
+                let peer = Peer { id: PeerId(id), store_id: StoreId(1), ..Peer::default() };
+                let range = KeyRange::new(format!("{id:05}"), format!("{:05}", id + 1));
+                let region = Region {
+                    id: RegionId(id),
+                    range,
+                    epoch: RegionEpoch::FIRST,
+                    peers: vec![peer],
+                };
+                let info = RegionInfo { region, leader: Some(peer), ..RegionInfo::default() };
+                let _ = scheduler.region_heartbeat(info)?;
+            }
+            scheduler.region_count()
+        });
+        fill.await.unwrap();
+        PdService::new(handle.clone(), handle.cluster_id(), Member::default(), 3, &process)
+    }
 
     #[tokio::test]
-    async fn serializing_many_regions_yields_to_other_tasks() {
-        let polls = Arc::<AtomicUsize>::default();
-        let task_polls = Arc::clone(&polls);
-        let other = tokio::spawn(async move {
-            loop {
-                task_polls.fetch_add(1, Ordering::Relaxed);
-                tokio::task::yield_now().await;
-            }
-        });
-        let region = Listed::default();
-        let regions = vec![region; 10 * SERIALIZE_BATCH_SIZE + 1];
-        let (_, body) = serialize_regions(&regions).await;
-        assert!(polls.load(Ordering::Relaxed) >= 10);
-        other.abort();
-        let listed: Value = serde_json::from_slice(&body).unwrap();
-        assert_eq!(listed["count"], regions.len());
-        assert_eq!(listed["regions"].as_array().unwrap().len(), regions.len());
-        assert_eq!(serialize_regions(&[]).await.1, br#"{"count":0,"regions":[]}"#);
+    async fn long_listing_yields_and_is_sent_in_chunks() {
+        for (count, expected_chunks) in [(0, 1), (1024, 1), (1025, 2), (3072, 3)] {
+            let pd = scheduler_with(count).await;
+            assert!(all(State(pd.clone())).now_or_never().is_none());
+            let body = all(State(pd)).await.unwrap().1.into_data_stream();
+            let chunks: Vec<Bytes> = body.map(Result::unwrap).collect().await;
+            assert_eq!(chunks.len(), expected_chunks);
+
+            let listed: Value = serde_json::from_slice(&chunks.concat()).unwrap();
+            assert_eq!(listed["count"], count);
+            assert!(listed["regions"].as_array().unwrap().iter().map(|it| &it["id"]).eq(1..=count));
+        }
+    }
+
+    #[tokio::test]
+    async fn summary_depends_on_the_stores_that_the_caller_names() {
+        let pd = scheduler_with(1000).await;
+        let get = |query: &str| summary(State(pd.clone()), RawQuery(Some(query.to_owned())));
+        for (query, unavailable, lost) in
+            [("", 0, 0), ("unavailable=1,9", 1000, 0), ("lost=1", 1000, 1000)]
+        {
+            let Json(found) = get(query).await.unwrap();
+            assert_eq!(found["counts"]["unavailable"], unavailable);
+            assert_eq!(found["lost_quorums"]["regions"], lost);
+            assert_eq!(found["counts"]["unknown_ranges"], 2);
+        }
+        assert_eq!(get("full=x").await.unwrap_err().0, StatusCode::BAD_REQUEST);
     }
 
     #[test]

@@ -12,7 +12,8 @@ use types::{KeyRange, Peer, PeerRole, StoreId};
 
 use super::{
     ApiError, ApiResult, call_core,
-    regions::{is_empty, query_value, scan, stored_key},
+    region_scan::visit,
+    regions::{is_empty, query_value, stored_key},
     to_object,
 };
 use crate::service::pd::PdService;
@@ -57,18 +58,19 @@ pub(super) async fn region_stats(
     let query = query.unwrap_or_default();
     let key = |name| stored_key(query_value(&query, name), &query);
     let range = KeyRange { start: key("start_key")?, end: key("end_key")? };
-    let regions = scan(&pd, range, usize::MAX, &|_, _| true).await?;
-    let level = call_core(&pd, |scheduler, _| scheduler.levels()).await?.cluster;
 
     let mut total = Sums::default();
     let mut as_peer = BTreeMap::new();
     let mut as_leader = BTreeMap::new();
-    for (info, traffic) in &regions {
+    let mut empty_count = 0;
+    visit(&pd, range, usize::MAX, &mut |scheduler, info| {
+        empty_count += u64::from(is_empty(scheduler.level(), &info));
+        let traffic = scheduler.region_traffic(info.region.id);
         let add = |sums: &mut Sums| {
             sums.count += 1;
             sums.size = sums.size.saturating_add(info.approximate_size.div_ceil(1 << 20));
             sums.keys = sums.keys.saturating_add(info.approximate_keys);
-            sums.traffic = sums.traffic.plus(*traffic);
+            sums.traffic = sums.traffic.plus(traffic);
         };
         add(&mut total);
         for peer in &info.region.peers {
@@ -77,14 +79,15 @@ pub(super) async fn region_stats(
         if let Some(leader) = info.leader {
             add(as_leader.entry(leader.store_id).or_default());
         }
-    }
+    })
+    .await?;
 
     let by_store = |stores: &BTreeMap<StoreId, Sums>, value: fn(&Sums) -> u64| -> Map<_, _> {
         to_object(stores.iter().map(|(id, sums)| (id.to_string(), value(sums).into())))
     };
     Ok(Json(json!({
         "count": total.count,
-        "empty_count": regions.iter().filter(|(info, _)| is_empty(level, info)).count(),
+        "empty_count": empty_count,
         "storage_size": total.size,
         "user_storage_size": total.size,
         "storage_keys": total.keys,

@@ -14,7 +14,7 @@ use clap::{Args, Subcommand};
 use client::{KeyLayout, RegionInfo};
 use health::{ClusterSnapshot, is_available};
 use serde_json::{Value, json};
-use types::{KeyMode, StoreId};
+use types::{KeyMode, KeyRange, StoreId};
 
 use super::{
     CliError, Format, Global,
@@ -98,13 +98,19 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
         let key = args.key.map(|Key(key)| layout.region_key(&layout.request_key(key)));
 
         let mut snapshot = status::snapshot(global, &client).await?;
-        snapshot.regions.retain(|info| {
+        let only = |key: Bytes| KeyRange::new(key.clone(), [&key[..], &[0]].concat());
+        let select = |info: RegionInfo| {
             let region = &info.region;
-            key.as_ref().is_none_or(|key| region.range.contains(key))
-                && args.store.is_none_or(|store| region.peer_on(StoreId(store)).is_some())
+            if args.store.is_none_or(|store| region.peer_on(StoreId(store)).is_some())
                 && matching_ids.as_ref().is_none_or(|ids| ids.contains_key(&region.id.0))
                 && hot.as_ref().is_none_or(|hot| hot.contains_key(&region.id.0))
-        });
+            {
+                snapshot.regions.push(info);
+            }
+        };
+        if !matching_ids.iter().chain(&hot).any(BTreeMap::is_empty) {
+            health::visit_regions(&client, key.map_or_else(KeyRange::all, only), select).await?;
+        }
 
         if let Some(hot) = &hot {
             snapshot.regions.sort_by_key(|info| Reverse(total_load(&hot[&info.region.id.0])));

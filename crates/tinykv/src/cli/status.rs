@@ -432,6 +432,7 @@ mod tests {
             removal_blockers: Vec::new(),
             plaintext_ports: Vec::new(),
             regions: regions.to_vec(),
+            summary: None,
             max_store_down_time: Some(Duration::from_secs(30 * 60)),
             gc: Ok(GcState::default()),
             has_much_txn_data: false,

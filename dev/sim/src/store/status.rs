@@ -4,8 +4,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use check::health::RECOVERY_MAX;
-use client::{ClusterState, MemberInfo, RegionInfo, StoreInfo, StoreState, StoreStats};
-use health::{ClusterSnapshot, Faults, Health, Placement, ReportedProblem, StoreFaults};
+use client::{ClusterState, MemberInfo, StoreInfo, StoreState, StoreStats};
+use health::{
+    ClusterSnapshot, Faults, Health, Placement, ReportedProblem, StoreFaults, region_info,
+};
 use runtime::Rng;
 use scheduler::StoreFilter;
 
@@ -131,6 +133,7 @@ impl World {
             removal_blockers: Vec::new(),
             plaintext_ports: Vec::new(),
             regions: self.scheduler_regions().iter().map(|known| region_info(known)).collect(),
+            summary: None,
             max_store_down_time: None,
             gc: Ok(Default::default()),
             has_much_txn_data: false,
@@ -163,15 +166,6 @@ impl World {
             snapshot.stores.push(store_info(info));
         }
         Some(snapshot)
-    }
-}
-
-fn region_info(known: &scheduler::RegionInfo) -> RegionInfo {
-    RegionInfo {
-        region: known.region.clone(),
-        leader: known.leader.map(|leader| leader.store_id),
-        down: known.down_peers.iter().map(|(peer, _)| *peer).collect(),
-        pending: known.pending_peers.clone(),
     }
 }
 

@@ -23,7 +23,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) type LeaderChannel = Arc<Mutex<Option<(String, Channel)>>>;
 
 /// A scheduler member as reported to clients.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Member {
     /// The member's `node.name`.
     pub name: String,
