@@ -34,8 +34,8 @@ pub struct WatchOptions {
     pub start: WatchStart,
     /// Whether the watch ends once it has caught up with the time at which it was opened.
     pub once: bool,
-    /// The memory for sorting changes, 64 MiB by default. A smaller buffer does not limit the size
-    /// of a transaction, but a backlog then takes more passes to read.
+    /// The memory for sorting changes, 64 MiB by default. A larger backlog is sorted in an
+    /// encrypted temporary file, or read in several passes if that file cannot be written.
     pub buffer_bytes: usize,
 }
 
@@ -66,6 +66,9 @@ pub enum WatchEvent {
         commit_ts: Option<TimeStamp>,
         /// When a raw key expires, in Unix milliseconds. The expiry itself causes no event.
         expire_at_ms: Option<u64>,
+        /// The change's effect on the digest of a token, if the store has reported it.
+        #[doc(hidden)]
+        delta: Option<Digest>,
     },
     /// A key was deleted. The key may not have existed.
     #[non_exhaustive]
@@ -74,6 +77,9 @@ pub enum WatchEvent {
         key: Bytes,
         /// The commit timestamp, or `None` for a raw key.
         commit_ts: Option<TimeStamp>,
+        /// The change's effect on the digest of a token, if the store has reported it.
+        #[doc(hidden)]
+        delta: Option<Digest>,
     },
     /// The consumer must discard its keys in this range. The keys that still exist follow as puts,
     /// before the next checkpoint.
@@ -114,6 +120,18 @@ impl WatchOptions {
 }
 
 impl ResumeToken {
+    /// Creates a token for a part of a watched range.
+    #[doc(hidden)]
+    pub fn new(ts: TimeStamp, digest: Option<Digest>) -> ResumeToken {
+        ResumeToken { ts, digest }
+    }
+
+    /// Returns the digest of the watched keys at the checkpoint.
+    #[doc(hidden)]
+    pub fn digest(&self) -> Option<Digest> {
+        self.digest
+    }
+
     /// Returns the timestamp of the checkpoint.
     pub fn timestamp(&self) -> TimeStamp {
         self.ts

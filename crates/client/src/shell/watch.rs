@@ -1,30 +1,39 @@
-//! Drives a watch: chooses the key mode, polls the change feed, and rewinds it for the sequencer.
+//! Drives a watch: chooses the key mode, polls the change feed, and spills or rewinds large windows.
 
-use std::time::Duration;
+mod spill;
+
+use std::{io, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::{
+    task::{JoinHandle, spawn_blocking},
+    time::{Instant, sleep_until, timeout},
+};
 use types::{ApiMode, Cf, Code, KeyMode, TimeStamp};
 
+use self::spill::Spill;
 use super::{Changes, Client};
 use crate::{
     Error, Result,
-    changes::{Cursor, FeedOptions, Start},
+    changes::{Change, Cursor, Event, FeedOptions, Start},
     watch::{
         WatchEvent, WatchOptions, WatchStart,
         sequencer::{Action, Sequencer},
     },
 };
 
-/// The interval between polls. It is half of the latency target of 200 ms.
+/// The interval between polls of the key mode, and of older stores, which cannot wait for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A watch of up to this many regions reads at a new timestamp in each poll, which costs 160 reads
-/// per second. A larger watch follows the resolved timestamp, and lets idle regions hibernate.
+/// A watch of up to this many regions reads at a new timestamp in each poll. A larger watch lets
+/// idle regions hibernate.
 const FRESH_REGIONS_MAX: usize = 16;
 
 /// The smallest page that a watch requests from a store, however small its buffer is.
 const PAGE_BYTES_MIN: usize = 64 << 10;
+
+/// The size of the changes that are read from a spill at once.
+const MERGE_BYTES: usize = 256 << 10;
 
 /// A stream of the changes to a key range. Created by [`Client::watch`].
 ///
@@ -43,6 +52,47 @@ pub struct Watch {
     feed: Option<Changes>,
     /// The feed's cursors at its last checkpoint.
     cursors: Option<Vec<Cursor>>,
+    overflow: Overflow,
+    /// The checkpoint that follows the spilled changes.
+    held_checkpoint: Option<Event>,
+}
+
+/// The part of the current window that is on disk. Tasks do the I/O, so that [`Watch::next`] neither
+/// blocks nor loses their results.
+#[derive(Debug, Default)]
+enum Overflow {
+    #[default]
+    None,
+    /// A run with this median timestamp is being written.
+    Writing(JoinHandle<io::Result<Box<Spill>>>, TimeStamp),
+    Written(Box<Spill>),
+    Merging(JoinHandle<io::Result<(Vec<Change>, Box<Spill>)>>),
+    /// The window was partly delivered, so it cannot be read again.
+    Failed(Error),
+}
+
+impl Overflow {
+    /// Starts to append a run, which must not be empty.
+    fn write(&mut self, run: Vec<Change>) {
+        let median_ts = run[run.len() / 2].ts;
+        let previous = std::mem::take(self);
+        let task = spawn_blocking(move || {
+            let mut spill = match previous {
+                Overflow::Written(spill) => spill,
+                _ => Box::new(Spill::create()?),
+            };
+            spill.write(&run).map(|()| spill)
+        });
+        *self = Overflow::Writing(task, median_ts);
+    }
+
+    /// Starts to read the next changes.
+    fn merge(&mut self) {
+        let Overflow::Written(mut spill) = std::mem::take(self) else {
+            unreachable!("a merge should follow the writes");
+        };
+        *self = Overflow::Merging(spawn_blocking(move || Ok((spill.read(MERGE_BYTES)?, spill))));
+    }
 }
 
 impl Client {
@@ -76,6 +126,8 @@ impl Client {
             key_mode_check_at: Instant::now() + POLL_INTERVAL,
             feed: None,
             cursors: None,
+            overflow: Overflow::None,
+            held_checkpoint: None,
             options,
         };
         match watch.key_mode {
@@ -153,10 +205,60 @@ impl Watch {
     }
 
     async fn poll(&mut self) -> Result<()> {
-        match self.key_mode {
-            Some(key_mode) => self.poll_feed(key_mode).await,
-            None => self.poll_key_mode().await,
+        let Some(key_mode) = self.key_mode else { return self.poll_key_mode().await };
+        match &mut self.overflow {
+            Overflow::Written(_) if self.held_checkpoint.is_some() => self.overflow.merge(),
+            Overflow::None | Overflow::Written(_) => self.poll_feed(key_mode).await?,
+            Overflow::Writing(task, median_ts) => match join(task).await {
+                Ok(spill) => self.overflow = Overflow::Written(spill),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot sort a watch's backlog in TMPDIR, reading it in parts");
+                    self.sequencer.shorten(*median_ts);
+                    self.rewind();
+                }
+            },
+            Overflow::Merging(task) => {
+                let merged = join(task).await;
+                self.overflow = self.on_merged(merged);
+            }
+            Overflow::Failed(error) => return Err(error.clone()),
         }
+        Ok(())
+    }
+
+    fn on_merged(&mut self, merged: io::Result<(Vec<Change>, Box<Spill>)>) -> Overflow {
+        match merged {
+            Ok((changes, _)) if changes.is_empty() => {
+                let checkpoint =
+                    self.held_checkpoint.take().expect("the window should be complete");
+                self.on_event(KeyMode::Txn, checkpoint);
+                Overflow::None
+            }
+            Ok((changes, spill)) => {
+                for change in changes {
+                    self.sequencer.deliver_change(change);
+                }
+                Overflow::Written(spill)
+            }
+            Err(error) => {
+                let message = format!("cannot read the watch's temporary file: {error}");
+                Overflow::Failed(Error::refused(Code::DiskIo, message))
+            }
+        }
+    }
+
+    fn on_event(&mut self, key_mode: KeyMode, event: Event) {
+        match self.sequencer.on_event(key_mode, event) {
+            Action::Continue => {}
+            Action::Save => self.cursors = self.feed.as_ref().map(Changes::cursors),
+            Action::Rewind => self.rewind(),
+        }
+    }
+
+    fn rewind(&mut self) {
+        self.feed = None;
+        self.overflow = Overflow::None;
+        self.held_checkpoint = None;
     }
 
     /// Checks whether the key mode has been pinned. Reports a failure only after the client's
@@ -203,13 +305,19 @@ impl Watch {
             };
 
             for event in events {
-                match self.sequencer.on_event(key_mode, event) {
-                    Action::Continue => {}
-                    Action::Save => self.cursors = Some(feed.cursors()),
-                    Action::Rewind => {
-                        self.feed = None;
-                        break;
+                match (&event, &self.overflow) {
+                    _ if self.feed.is_none() => break,
+                    (Event::Checkpoint { .. }, Overflow::Written(_)) => {
+                        self.held_checkpoint = Some(event)
                     }
+                    _ => self.on_event(key_mode, event),
+                }
+            }
+
+            if self.sequencer.is_full() || self.held_checkpoint.is_some() {
+                let run = self.sequencer.take_run();
+                if !run.is_empty() {
+                    self.overflow.write(run);
                 }
             }
             Ok(())
@@ -220,10 +328,11 @@ impl Watch {
         let mut options = FeedOptions::new(key_mode, vec![self.options.range.clone()]);
         options.interval = POLL_INTERVAL;
         options.aligned = true;
+        options.low_latency = true;
         options.fresh_regions_max = FRESH_REGIONS_MAX;
         options.timeout = self.client.inner.call.attempt;
         options.limits.page_bytes =
-            (self.options.buffer_bytes / 4).clamp(PAGE_BYTES_MIN, options.limits.page_bytes);
+            self.options.buffer_bytes.clamp(PAGE_BYTES_MIN, options.limits.page_bytes);
         options
     }
 
@@ -236,4 +345,8 @@ impl Watch {
             (None, WatchStart::After(token)) => Start::After { ts: token.ts, digest: token.digest },
         }
     }
+}
+
+async fn join<T>(task: &mut JoinHandle<io::Result<T>>) -> io::Result<T> {
+    task.await?
 }

@@ -1,9 +1,9 @@
 //! Turns the events of an aligned change feed into the events of a watch, in bounded memory.
 //!
 //! A *window* is the span of timestamps between two checkpoints. The feed delivers a window in key
-//! order, so the sequencer buffers and sorts it. If the buffer overflows, the driver rewinds the
-//! feed to the last checkpoint and reads a shorter window. A window of a single timestamp needs no
-//! sorting and bypasses the buffer, so a transaction or a reset can have any size.
+//! order, so the sequencer buffers and sorts it. If the buffer overflows, the driver sorts the
+//! window on disk. If that fails, it rewinds the feed to the last checkpoint and reads a shorter
+//! window. A window of a single timestamp bypasses the buffer, so it can have any size.
 //!
 //! Invariant: a window is rewound only if none of its events was delivered.
 
@@ -116,10 +116,16 @@ impl Sequencer {
             }
             // Such a watch begins at its first checkpoint.
             _ if self.position == WatchStart::Now => {}
-            (Event::Change(change), Some(since)) => return self.push(change, since),
+            (Event::Change(change), Some(_)) => {
+                self.buffer_bytes += change.size();
+                self.buffer.push(change);
+            }
             (Event::Change(change), None) => self.deliver_change(change),
             // A reset can void buffered changes, so it gets a window of its own.
-            (Event::Reset { ts, .. }, Some(since)) => return self.rewind(since, ts),
+            (Event::Reset { ts, .. }, Some(_)) => {
+                self.shorten(ts);
+                return Action::Rewind;
+            }
             (Event::Reset { range, ts }, None) if key_mode == KeyMode::Txn => {
                 self.until_max = ts;
                 self.deliver(WatchEvent::Reset(range));
@@ -136,24 +142,26 @@ impl Sequencer {
         (key_mode == KeyMode::Txn && self.until_max.0 > token.ts.0 + 1).then_some(token.ts)
     }
 
-    fn push(&mut self, change: Change, since: TimeStamp) -> Action {
-        self.buffer_bytes += change.size();
-        self.buffer.push(change);
-        if self.buffer_bytes <= self.buffer_bytes_max {
-            return Action::Continue;
-        }
-
-        let middle = self.buffer.len() / 2;
-        let median_ts = self.buffer.select_nth_unstable_by_key(middle, |change| change.ts).1.ts;
-        self.rewind(since, median_ts)
+    /// Returns whether the driver must take the buffer before it polls the feed again.
+    pub(crate) fn is_full(&self) -> bool {
+        self.buffer_bytes > self.buffer_bytes_max
     }
 
-    /// Shortens the window so that it ends before `excluded_ts`, or has a single timestamp.
-    fn rewind(&mut self, since: TimeStamp, excluded_ts: TimeStamp) -> Action {
+    /// Empties the buffer into a sorted run. The driver must merge the runs of the window into
+    /// [`Sequencer::deliver_change`] before it passes the checkpoint, or shorten the window.
+    pub(crate) fn take_run(&mut self) -> Vec<Change> {
+        self.buffer.sort_by(|a, b| (a.ts, &a.key).cmp(&(b.ts, &b.key)));
+        self.buffer_bytes = 0;
+        mem::take(&mut self.buffer)
+    }
+
+    /// Shortens the window so that it ends before `excluded_ts`, or has a single timestamp. The
+    /// driver must rewind the feed.
+    pub(crate) fn shorten(&mut self, excluded_ts: TimeStamp) {
+        let since = self.sorted_since(KeyMode::Txn).expect("the window should be buffered");
         self.until_max = TimeStamp(excluded_ts.0.saturating_sub(1).max(since.0 + 1));
         self.buffer = Vec::new();
         self.buffer_bytes = 0;
-        Action::Rewind
     }
 
     fn on_checkpoint(&mut self, token: ResumeToken) {
@@ -163,9 +171,7 @@ impl Sequencer {
         self.position = WatchStart::After(token);
         self.has_ended = token.ts >= self.end_ts;
 
-        self.buffer.sort_by(|a, b| (a.ts, &a.key).cmp(&(b.ts, &b.key)));
-        self.buffer_bytes = 0;
-        for change in mem::take(&mut self.buffer) {
+        for change in self.take_run() {
             self.deliver_change(change);
         }
 
@@ -189,16 +195,17 @@ impl Sequencer {
         }
     }
 
-    fn deliver_change(&mut self, change: Change) {
-        let Change { cf, key, value, commit_ts, expire_at_ms, .. } = change;
+    /// Delivers a change that needs no further sorting.
+    pub(crate) fn deliver_change(&mut self, change: Change) {
+        let Change { cf, key, value, commit_ts, expire_at_ms, delta, .. } = change;
         if cf != self.cf {
             return;
         }
 
         let commit_ts = (commit_ts != TimeStamp::ZERO).then_some(commit_ts);
         self.deliver(match value {
-            Some(value) => WatchEvent::Put { key, value, commit_ts, expire_at_ms },
-            None => WatchEvent::Delete { key, commit_ts },
+            Some(value) => WatchEvent::Put { key, value, commit_ts, expire_at_ms, delta },
+            None => WatchEvent::Delete { key, commit_ts, delta },
         });
     }
 

@@ -35,7 +35,7 @@ fn checkpoint(ts: u64) -> Event {
     Event::Checkpoint { ts: TimeStamp(ts), digest: None }
 }
 
-/// Passes events up to a rewind, and returns the delivered events.
+/// Passes events up to a rewind, like a driver without a disk, and returns the delivered events.
 fn pass(
     sequencer: &mut Sequencer,
     key_mode: KeyMode,
@@ -43,6 +43,11 @@ fn pass(
 ) -> Vec<WatchEvent> {
     for event in events {
         if sequencer.on_event(key_mode, event) == Action::Rewind {
+            break;
+        }
+        if sequencer.is_full() {
+            let run = sequencer.take_run();
+            sequencer.shorten(run[run.len() / 2].ts);
             break;
         }
     }
@@ -69,7 +74,7 @@ fn check_catch_up(history: &History, end_ts: u64, capacity: usize) -> usize {
         assert!(events.len() <= capacity + 1 || until == last.ts.0 + 1);
         for event in events {
             match event {
-                WatchEvent::Delete { key, commit_ts } => {
+                WatchEvent::Delete { key, commit_ts, .. } => {
                     delivered.push((u16::from_be_bytes([key[0], key[1]]), commit_ts.unwrap().0));
                 }
                 WatchEvent::Checkpoint(token) => {

@@ -117,6 +117,7 @@ spec:
           resources: {{ toJson $values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tinykv}
+            - {name: tmp, mountPath: /tmp}
             {{- if $.Values.tls.secretName }}
             - {name: tls, mountPath: /etc/tinykv/tls, readOnly: true}
             - {name: roles, mountPath: /etc/tinykv/roles, readOnly: true}
@@ -124,8 +125,8 @@ spec:
             {{- if $.Values.encryption.secretName }}
             - {name: key, mountPath: /etc/tinykv/key, readOnly: true}
             {{- end }}
-      {{- if or $.Values.tls.secretName $.Values.encryption.secretName }}
       volumes:
+        - {name: tmp, emptyDir: {}}
         {{- with $.Values.tls.secretName }}
         - name: tls
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
@@ -136,7 +137,6 @@ spec:
         - name: key
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
-      {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
