@@ -62,6 +62,10 @@ impl Admission {
         }
     }
 
+    pub(crate) fn free_slots(&self) -> usize {
+        self.requests.available_permits()
+    }
+
     /// Waits until the request may use the cluster.
     pub(crate) async fn wait_for_turn(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
         let permit = timeout_at(deadline, self.executing.acquire()).await.ok().and_then(Result::ok);
@@ -173,6 +177,11 @@ impl Reservation {
     /// Returns the total size that has been reserved.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Returns the quota, if this reservation is large enough to hold a part of it.
+    pub(crate) fn used_quota(&self) -> Option<Arc<Semaphore>> {
+        self.permit.as_ref().map(|_| Arc::clone(&self.quota))
     }
 
     fn clear(&mut self) {

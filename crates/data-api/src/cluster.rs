@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, ClusterState, Kind, RawClient, TxnClient, Watch, WatchOptions};
+use client::{Client, ClusterState, KeyLayout, Kind, RawClient, TxnClient};
 use config::Config;
 use http::StatusCode;
 use rpc::{net::web_guard::Problem, process::Process};
@@ -69,7 +69,7 @@ struct Queues {
 /// The keys that one attempt at a request operates on.
 #[derive(Debug)]
 pub(crate) struct Target {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) api_mode: ApiMode,
     pub(crate) key_mode: KeyMode,
     /// Whether a write would pin the key mode.
@@ -228,9 +228,11 @@ impl Target {
         self.client.txn().with_timeout(self.remaining())
     }
 
-    /// Opens a watch. The request's deadline applies only to the opening.
-    pub(crate) async fn watch(self, options: WatchOptions) -> Result<Watch, Failure> {
-        self.read(self.client.watch(options)).await
+    pub(crate) fn layout(&self) -> KeyLayout {
+        match self.key_mode {
+            KeyMode::Raw => self.client.layout(),
+            KeyMode::Txn => self.client.txn_layout(),
+        }
     }
 
     /// Awaits `step`, which must not write, but no longer than the request's deadline allows.

@@ -77,8 +77,7 @@ pub trait Host: Debug + Send + Sync {
 #[derive(Debug)]
 struct Api {
     admission: Admission,
-    /// Separate limits for watches, which would otherwise starve the short requests.
-    watches: Admission,
+    watches: Arc<watch::Watches>,
     cluster: Cluster,
     phase: tokio::sync::watch::Receiver<Phase>,
 }
@@ -90,7 +89,7 @@ pub fn router(config: &Config, host: Box<dyn Host>, process: &Process) -> Router
         let cluster = Cluster::new(config, host, process);
         routes().with_state(Arc::new(Api {
             admission: Admission::new(),
-            watches: Admission::with_slots(watch::WATCHES_MAX),
+            watches: Arc::new(watch::Watches::new(config.memory.limit.0)),
             cluster,
             phase: process.phase(),
         }))

@@ -111,6 +111,11 @@ impl Context {
         self.scope = self.caller.as_ref().and_then(user_key_scope);
     }
 
+    /// Returns whether roles are enforced for the caller.
+    pub(crate) fn has_limits(&self) -> bool {
+        self.caller.as_ref().is_some_and(Caller::has_limits)
+    }
+
     /// Checks that the caller has `role` for all of `keys`.
     pub(crate) fn authorize<'a>(
         &self,

@@ -5,6 +5,9 @@
 //! the older half of the connections stays, and the newer ones take turns. A connection stops
 //! counting as a client once it opens a link or calls an RPC that only peers use.
 //!
+//! The connections of HTTP watchers borrow the descriptors that are set aside for SSTs. They are
+//! evicted only if the process runs out of descriptors, and the JSON API limits their memory.
+//!
 //! Idleness is measured in accepted connections, so a request does not have to read the clock.
 
 use std::{
@@ -66,6 +69,7 @@ impl Statistics {
 #[derive(Debug, Default)]
 struct State {
     clients: BTreeMap<u64, Arc<Entry>>,
+    watchers: BTreeMap<u64, Arc<Entry>>,
     peers: u64,
     is_evicting: bool,
     evicted: u64,
@@ -135,10 +139,11 @@ impl Connections {
         Arc::new(Slot { connections: self, id, entry, is_peer: AtomicBool::new(false) })
     }
 
-    /// Closes an idle connection, if there is one, because the process has no descriptor left.
+    /// Closes an idle connection or else a watcher's, because the process has no descriptor left.
     pub(super) fn evict_idle(&self) {
         let mut state = self.state.lock();
-        if let Some(id) = state.find_idle(|_| true) {
+        let newest_watcher = state.watchers.keys().next_back().copied();
+        if let Some(id) = state.find_idle(|_| true).or(newest_watcher) {
             state.evict(id);
         }
     }
@@ -189,7 +194,8 @@ impl State {
     }
 
     fn evict(&mut self, id: u64) -> SocketAddr {
-        let entry = self.clients.remove(&id).expect("only an open connection should be evicted");
+        let entry = self.clients.remove(&id).or_else(|| self.watchers.remove(&id));
+        let entry = entry.expect("only an open connection should be evicted");
         entry.abort.abort();
         self.evicted += 1;
         self.is_evicting = true;
@@ -232,6 +238,38 @@ impl Drop for Slot {
         let mut state = self.connections.state.lock();
         state.clients.remove(&self.id);
         state.peers -= u64::from(self.is_peer.load(Relaxed));
+    }
+}
+
+/// The connection of a request. Every HTTP request other than gRPC has it in its extensions.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct ClientConnection(pub(super) Arc<Slot>);
+
+/// Counts a connection as a watcher's, and not as a client's, until it is dropped.
+#[non_exhaustive]
+pub struct WatcherConnection(Arc<Slot>);
+
+impl ClientConnection {
+    /// Exempts the connection from the client limit, unless watchers have half of the descriptors.
+    pub fn mark_as_watcher(&self) -> Option<WatcherConnection> {
+        let watchers_max = platform::open_file_limit().unwrap_or(u64::MAX) / 2;
+        let mut state = self.0.connections.state.lock();
+        if state.watchers.len() as u64 >= watchers_max {
+            return None;
+        }
+        let entry = state.clients.remove(&self.0.id)?;
+        state.watchers.insert(self.0.id, entry);
+        Some(WatcherConnection(Arc::clone(&self.0)))
+    }
+}
+
+impl Drop for WatcherConnection {
+    fn drop(&mut self) {
+        let mut state = self.0.connections.state.lock();
+        if let Some(entry) = state.watchers.remove(&self.0.id) {
+            state.clients.insert(self.0.id, entry);
+        }
     }
 }
 
@@ -293,7 +331,15 @@ mod tests {
         requests.extend((0..9).map(|_| admit(1).start_request()));
         assert!(!other.entry.abort.is_aborted());
 
+        // A watcher outlasts a flood from its own host, but not a lack of descriptors.
+        let watcher = ClientConnection(admit(1)).mark_as_watcher().unwrap();
+        requests.extend((0..9).map(|_| admit(1).start_request()));
+        assert!(!watcher.0.entry.abort.is_aborted());
         drop((slots, requests, other));
+        SET.evict_idle();
+        assert!(watcher.0.entry.abort.is_aborted());
+
+        drop(watcher);
         assert_eq!((SET.statistics().clients, SET.state.lock().peers), (0, 0));
     }
 }

@@ -56,6 +56,11 @@ impl Problem {
         Problem { is_retryable: true, ..self }
     }
 
+    /// Returns the status of the response.
+    pub fn status(&self) -> StatusCode {
+        self.status
+    }
+
     /// Returns the body of the response.
     pub fn to_json(&self) -> serde_json::Value {
         let Problem { status, code, detail, cause, remedy, is_retryable } = self;

@@ -2,14 +2,24 @@
 
 use std::time::Duration;
 
-use client::Security;
-use eventually::{WithDeadline as _, eventually};
-use serde_json::Value;
+use client::{Keyspace, Security};
+use eventually::WithDeadline as _;
+use futures_util::future::join_all;
+use proto::kvrpcpb::DeleteRangeRequest;
+use serde_json::{Value, json};
 use server::Server;
+use testkit::http::send_http;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
 use types::ApiMode;
 
-use super::{contract::validate, start};
+use super::{
+    contract::{Api, validate},
+    put, start,
+};
+use crate::{
+    common::{context, metric, tikv},
+    members,
+};
 
 /// A response whose events are checked against the OpenAPI document.
 pub(crate) struct Events(Lines<BufReader<Box<dyn AsyncRead + Unpin>>>);
@@ -58,6 +68,10 @@ impl Events {
         find.with_deadline().await
     }
 
+    async fn token(&mut self) -> String {
+        self.expect("checkpoint").await.unwrap()["token"].as_str().unwrap().to_owned()
+    }
+
     async fn paragraph(&mut self) -> Option<Vec<String>> {
         let mut lines = Vec::new();
         loop {
@@ -99,17 +113,106 @@ async fn stream_resumes_at_the_last_event_id_and_ends_at_shutdown() {
     assert_eq!(events.expect("put").await, None);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn watches_have_their_own_limit_and_a_disconnect_frees_a_slot() {
-    let (server, api) = start(ApiMode::V1, |_| {}).await;
-    let opening = (0..128).map(|_| open(&server, "", ""));
-    let mut watches = futures_util::future::join_all(opening).await;
-    assert_eq!(api.send("GET watch?once=true", "").await.error(), "503 TK5008");
-    assert_eq!(api.get("a?timeout_ms=60000").await, None);
+async fn commit(api: &Api, keys: impl Iterator<Item = String>, value: &str) {
+    let puts = Vec::from_iter(keys.map(|key| put(&key, value)));
+    api.post("txn?timeout_ms=60000", json!({"success": puts})).await;
+}
 
-    watches.pop();
-    let status = async || api.send("GET watch?once=true", "").await.status;
-    eventually("the slot is free", status, |status| *status == 200).await;
+/// There are more watchers than slots for own watches, so they can only succeed by sharing.
+#[tokio::test(flavor = "multi_thread")]
+async fn watchers_of_different_prefixes_share_feeds_and_resume_from_their_own_tokens() {
+    let (server, api) = start(ApiMode::V1, |_| {}).await;
+    let queries = Vec::from_iter((0..150).map(|n| format!("prefix=w/{n}/")));
+    let write = async |value| {
+        for first in [0, 50, 100] {
+            commit(&api, (first..first + 50).map(|n| format!("w/{n}/k")), value).await;
+        }
+    };
+
+    // A token with a wrong digest would cause a reset.
+    let mut tokens = vec![String::new(); queries.len()];
+    for values in [&["live"][..], &["missed", "live"]] {
+        let opening = queries.iter().zip(&tokens).map(|(query, id)| open(&server, query, id));
+        let watchers = join_all(opening).await;
+        write("live").await;
+        for (n, mut events) in watchers.into_iter().enumerate() {
+            for value in values {
+                let put = events.expect("put").await.unwrap();
+                assert!(put["key"] == format!("w/{n}/k") && put["value"] == *value, "{put}");
+            }
+            tokens[n] = events.token().await;
+        }
+        write("missed").await;
+    }
+}
+
+#[tokio::test]
+async fn range_deletion_resets_only_the_watchers_that_lose_keys() {
+    let (server, api) = start(ApiMode::V1, |_| {}).await;
+    commit(&api, ["a", "b"].map(String::from).into_iter(), "1").await;
+    let _others = [open(&server, "", "").await, open(&server, "", "").await];
+    let mut kept = open(&server, "prefix=a", "").await;
+    let mut deleted = open(&server, "prefix=b", "").await;
+
+    let context = Some(context(&server, b"").await);
+    let delete = DeleteRangeRequest { context, start_key: "b".into(), ..Default::default() };
+    tikv(&server).await.kv_delete_range(delete).await.unwrap();
+    assert_eq!(deleted.expect("reset").await.unwrap()["end"], "c");
+    api.put("a", "2").await;
+    assert_eq!(kept.expect("put").await.unwrap()["value"], "2");
+}
+
+#[tokio::test]
+async fn shared_feeds_keep_keyspaces_and_key_modes_apart() {
+    let (server, api) = start(ApiMode::V2, |_| {}).await;
+    super::client(&server).await.create_keyspace(&Keyspace::new(7, "app")).await.unwrap();
+    let scopes = ["mode=raw", "mode=txn", "mode=raw&keyspace=app", "mode=txn&keyspace=app"];
+    for scope in scopes {
+        api.put(&format!("other?{scope}"), "1").await;
+    }
+
+    let _first = open(&server, "", "").await;
+    let queries = scopes.map(|scope| format!("prefix=k&{scope}"));
+    let watchers = join_all(queries.iter().map(|query| open(&server, query, ""))).await;
+    for (scope, mut events) in scopes.into_iter().zip(watchers) {
+        api.put(&format!("k?{scope}"), scope).await;
+        assert_eq!(events.expect("put").await.unwrap()["value"], scope);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_is_sorted_without_repeated_scans() {
+    let (server, api) = start(ApiMode::V1, |_| {}).await;
+    let token = open(&server, "once=true", "").await.token().await;
+    let keys = |txn: usize| (0..100).map(move |n| format!("{n:02}/{txn}"));
+    let value = "v".repeat(4000);
+    for txn in 0..20 {
+        commit(&api, keys(txn), &value).await;
+    }
+
+    let mut events = open(&server, "once=true", &token).await;
+    for key in (0..20).flat_map(keys) {
+        let put = events.expect("put").await.unwrap();
+        assert!(put["key"] == key && put["value"] == value, "{key}");
+    }
+    assert_eq!(events.expect("put").await, None);
+    let scanned = metric(&server, "tinykv_feed_scanned_records_total").await;
+    assert!(scanned <= 4.0 * 2000.0, "{scanned}");
+}
+
+#[tokio::test]
+async fn standard_client_is_told_to_reconnect_during_an_outage() {
+    let server = members::start("127.0.0.1:0", |config| config.http.data_api = true).await.unwrap();
+    let addr = server.ready().scheduler.unwrap();
+
+    let sse = "text/event-stream";
+    for (accept, once, expected) in [(sse, false, 200), (sse, true, 503), ("*/*", false, 503)] {
+        let path = format!("/api/v1/watch?timeout_ms=50&once={once}");
+        let headers = format!("Host: {addr}\r\nAccept: {accept}\r\n");
+        let response = send_http(addr, "GET", &path, &headers, b"").await.unwrap();
+        assert_eq!(response.status, expected);
+        assert_eq!(response.body.starts_with(b"retry: "), expected == 200);
+    }
 }
 
 #[tokio::test]
