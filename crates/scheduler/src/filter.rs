@@ -226,6 +226,7 @@ impl ClusterView<'_> {
         from: StoreId,
         to: StoreId,
     ) -> bool {
+        self.budget.charge(fit.policy.rules.len());
         let after = fit.moved(from, to);
         // An evicted store may hold any peer but the one that a rule wants to lead.
         let strands_leader =
