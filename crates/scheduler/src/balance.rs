@@ -42,6 +42,6 @@ fn sample_regions(
         return Vec::new();
     }
     // Looking up a random region misses the CPU caches.
-    view.budget.charge(4 * SAMPLE_SIZE);
+    view.budget.charge(8 * SAMPLE_SIZE);
     (0..SAMPLE_SIZE).map(|_| regions[rng.range(0..regions.len() as u64) as usize]).collect()
 }

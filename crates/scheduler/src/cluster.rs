@@ -30,8 +30,8 @@ use types::{
     StoreId, TimeStamp, key, marks::mutant,
 };
 
-pub(crate) use budget::Budget;
 pub use budget::STEP_BUDGET;
+pub(crate) use budget::{Budget, OPERATOR_COST};
 pub use faults::Fault;
 pub(crate) use faults::Symptoms;
 pub(crate) use health::{Health, Liveness, is_pending};

@@ -52,7 +52,9 @@ impl<'a> ClusterView<'a> {
     pub(crate) fn fit(&self, region: &RegionInfo) -> Fit<'a> {
         let health = &self.health;
         let policy = self.policy(region);
-        self.budget.charge(1);
+        // The checks that follow a fit compare each pair of peers.
+        let peers = region.region.peers.len();
+        self.budget.charge((peers * peers.saturating_sub(1) / 2).max(1));
         let member = |peer: &Peer| {
             let store = peer.store_id;
             let position = policy.domains.position(store)?;

@@ -32,6 +32,9 @@ pub use report::{Exposure, PlacementReport, UnmetRule};
 use state::Balancer;
 pub(crate) use state::Placement;
 
+/// The number of running operators above which computing the store loads is a step of its own.
+const MANY_OPERATORS: usize = 256;
+
 impl Scheduler {
     /// Replaces the scheduling configuration.
     pub fn set_schedule_config(&mut self, config: ScheduleConfig) {
@@ -189,6 +192,10 @@ impl Scheduler {
         self.placement.tick_operators(&self.cluster);
 
         self.placement.batch.loads = Some(OnceCell::new());
+        // The loads visit every operator, which would use up the first step that needs them.
+        if self.placement.operators().running().len() > MANY_OPERATORS {
+            self.step(|scheduler| scheduler.view().stores().count());
+        }
         self.step(Scheduler::transfer_evicted_leaders);
         if self.placement.is_prepared(&self.cluster) {
             self.patrol();

@@ -82,6 +82,11 @@ pub fn largest_step(scheduler: &Scheduler) -> usize {
     scheduler.placement.batch.budget.peak
 }
 
+/// Calls `observer` at the start and at the end of each scheduling step.
+pub fn observe_steps(scheduler: &mut Scheduler, observer: fn()) {
+    scheduler.placement.batch.budget.observer = Some(observer);
+}
+
 /// Sets the scheduling time without running a tick.
 pub fn set_time(scheduler: &mut Scheduler, now: Duration) {
     scheduler.set_placement_time(now);

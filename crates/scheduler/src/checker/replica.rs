@@ -31,6 +31,7 @@ use crate::{
 pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo, fit: &Fit<'_>) -> Option<Repair> {
     let checker = Checker { view, region, fit };
     if region.voter_stores().count() > fit.policy.voters {
+        view.budget.charge(2 * region.region.peers.len().pow(2));
         // A failing voter must leave the quorum before a healthy one does.
         let repair = checker
             .demote_voter(|member| !member.is_healthy)

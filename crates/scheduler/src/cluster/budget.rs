@@ -5,8 +5,11 @@
 
 use std::cell::Cell;
 
-/// The number of comparisons in one step. Each takes less than a microsecond.
+/// The number of comparisons in one step.
 pub const STEP_BUDGET: usize = 5_000;
+
+/// The cost of starting an operator, in comparisons.
+pub(crate) const OPERATOR_COST: usize = 64;
 
 /// A step never stops within a region. This part of the budget lets it finish the last one, which
 /// may compare each of its peers with 100 stores.
@@ -20,15 +23,19 @@ pub(crate) struct Budget {
     pub(crate) cursor: Cell<usize>,
     /// The most that any step has spent.
     pub(crate) peak: usize,
+    /// Called at the start and at the end of each step, so that a benchmark can time it.
+    pub(crate) observer: Option<fn()>,
 }
 
 impl Budget {
     pub(crate) fn start_step(&mut self) {
+        self.observer.inspect(|observe| observe());
         self.spent.set(Some(0));
     }
 
     pub(crate) fn end_step(&mut self) {
         self.peak = self.peak.max(self.spent.take().unwrap_or(0));
+        self.observer.inspect(|observe| observe());
     }
 
     pub(crate) fn charge(&self, comparisons: usize) {

@@ -265,10 +265,7 @@ impl<'a> Health<'a> {
     /// Returns whether a region's replica on `store` may be corrupt. If the store has more corrupt
     /// replicas than a heartbeat lists, none of its replicas is trusted.
     pub(crate) fn is_corrupt(&self, region: RegionId, store: StoreId) -> bool {
-        self.report(store).is_some_and(|report| {
-            report.corrupt_count > report.corrupt_regions.len() as u64
-                || report.corrupt_regions.contains(&region)
-        })
+        self.report(store).is_some_and(|report| reports_corrupt(report, region))
     }
 
     /// Returns whether the store had a fault at its last heartbeat.
@@ -300,4 +297,9 @@ impl<'a> Health<'a> {
 
 fn has_backlog(report: &HealthReport) -> bool {
     report.is_backlogged || report.is_stalled()
+}
+
+pub(super) fn reports_corrupt(report: &HealthReport, region: RegionId) -> bool {
+    report.corrupt_count > report.corrupt_regions.len() as u64
+        || report.corrupt_regions.contains(&region)
 }

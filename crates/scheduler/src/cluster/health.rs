@@ -18,7 +18,7 @@ use types::{
     region::has_quorum,
 };
 
-use super::{KnownStore, RegionInfo, StoreState};
+use super::{KnownStore, RegionInfo, StoreState, faults::reports_corrupt};
 use crate::{ScheduleConfig, eviction::Evictions};
 
 /// A store's liveness, derived from its heartbeats.
@@ -79,8 +79,10 @@ impl<'a> Health<'a> {
     /// Returns the store's liveness. A store that has not sent its first heartbeat is disconnected,
     /// not down, until `max_store_down_time` has passed.
     pub(crate) fn liveness(&self, id: StoreId) -> Liveness {
-        // This function runs several times per region check, so look the store up only once.
-        let store = self.store(id);
+        self.liveness_of(self.store(id))
+    }
+
+    fn liveness_of(&self, store: Option<&KnownStore>) -> Liveness {
         let elapsed = self.time_since_seen(store);
         let has_stats = store.is_some_and(|known| known.stats.is_some());
         let is_stream_closed = store.is_some_and(|known| known.is_stream_closed)
@@ -163,11 +165,11 @@ impl<'a> Health<'a> {
 
     /// Returns whether a peer is intact, on a live store, and in contact with its leader.
     fn is_responsive(&self, region: &RegionInfo, peer: &Peer) -> bool {
-        let is_store_live =
-            matches!(self.state(peer.store_id), Some(StoreState::Up | StoreState::Offline))
-                && self.liveness(peer.store_id) == Liveness::Serving;
-        is_store_live
-            && !self.is_corrupt(region.region.id, peer.store_id)
+        // This function runs several times per region check, so look the store up only once.
+        let Some(known) = self.store(peer.store_id) else { return false };
+        known.store.state != StoreState::Tombstone
+            && self.liveness_of(Some(known)) == Liveness::Serving
+            && !known.stats.as_ref().is_some_and(|it| reports_corrupt(&it.health, region.region.id))
             && self.time_cut_off(region, peer.store_id).is_none()
             && !region.down_peers.iter().any(|(down, _)| down.id == peer.id)
     }

@@ -24,6 +24,9 @@ const EVICTED_MAX: usize = 1024;
 /// How often expired entries are dropped.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The number of splits that one tick checks for expiry.
+const PRUNE_BATCH: usize = 2048;
+
 /// Recent events, by region. The history is not persisted.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
@@ -34,6 +37,8 @@ pub(crate) struct History {
     /// Regions whose eviction left a gap in the region tree, oldest first.
     evicted: VecDeque<Evicted>,
     next_prune: Duration,
+    /// The region at which an unfinished check for expired splits resumes.
+    prune_cursor: Option<RegionId>,
 }
 
 /// A region that was replaced by a newer region which covers only part of its range.
@@ -83,10 +88,16 @@ impl History {
     pub(crate) fn on_tick(&mut self, config: &ScheduleConfig, now: Duration) {
         if now >= self.next_prune {
             self.next_prune = now + PRUNE_INTERVAL;
-            self.split_at.retain(|_, at| now.saturating_sub(*at) < config.split_merge_interval);
+            self.prune_cursor.get_or_insert(RegionId(0));
             self.hot_moves.retain(|_, first| now < *first + HOT_SETTLE + HOT_REST);
             self.evicted.retain_mut(|evicted| !std::mem::replace(&mut evicted.is_old, true));
         }
+
+        let Some(first) = self.prune_cursor else { return };
+        self.prune_cursor = self.split_at.range(first..).nth(PRUNE_BATCH).map(|(id, _)| *id);
+        let batch = first..=self.prune_cursor.unwrap_or(RegionId(u64::MAX));
+        let interval = config.split_merge_interval;
+        self.split_at.extract_if(batch, |_, at| now.saturating_sub(*at) >= interval).for_each(drop);
     }
 }
 

@@ -11,7 +11,7 @@ use types::{Bytes, RegionId, StoreId, limits};
 use super::patrol::Patrol;
 use crate::{
     DispatchedStep, LogPosition, Response, ScheduleConfig, StoreState,
-    cluster::{Batch, Cluster, Health, KnownStore},
+    cluster::{Batch, Cluster, Health, KnownStore, OPERATOR_COST},
     events::Recorder,
     operator::{Class, Operator, Operators},
     scatter,
@@ -203,6 +203,7 @@ impl Placement {
         }
         self.operators.start(operators, &cluster.regions, &health, self.now);
         for operator in ids.into_iter().filter_map(|id| self.operators.get(id)) {
+            self.batch.budget.charge(OPERATOR_COST);
             self.batch.add(operator, cluster);
         }
     }

@@ -3,14 +3,21 @@
 //! A store restarts, then the smallest zone is lost, and then another scheduler takes over. Stores
 //! execute each operator step within a tick.
 
-use std::time::Duration;
+use std::{cell::RefCell, time::Duration};
 
 use runtime::Rng;
-use scheduler::{Now, RegionInfo, STEP_BUDGET, ScheduleConfig, Scheduler, StoreStats, testing};
+use scheduler::{
+    ClusterConfig, Now, RegionInfo, STEP_BUDGET, ScheduleConfig, Scheduler, StoreStats, testing,
+};
 use serde::Serialize;
 use types::{Peer, PeerId, PeerRole, StoreId, limits};
 
 use super::{Stores, bootstrap_scheduler, cpu_time, region};
+
+thread_local! {
+    /// The CPU times at the start and at the end of each step.
+    static STEP_TIMES: RefCell<Vec<Duration>> = RefCell::default();
+}
 
 /// The measurements of one stage.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -19,6 +26,8 @@ pub struct Stage {
     pub name: &'static str,
     /// The CPU time of the longest tick, which runs all scheduling steps.
     pub tick_ms_max: f64,
+    /// The CPU time of the longest scheduling step.
+    pub step_ms_max: f64,
     /// The store comparisons of the largest step since the scheduler started.
     pub comparisons_max: usize,
     /// The number of operator steps that the stores executed.
@@ -37,13 +46,14 @@ struct Cluster {
     now: Now,
 }
 
-/// Runs all stages.
+/// Runs all stages. The restarted store gets a minute for every 10,000 leaders.
 ///
 /// # Panics
 /// Panics with fewer than ten stores, or if a step on up to 100 stores exceeds its budget.
 pub fn measure(stores: u64, regions: u64) -> Vec<Stage> {
     assert!(stores >= 10, "three unequal zones need at least ten stores");
     let zones = [0..stores / 2, stores / 2..stores * 4 / 5, stores * 4 / 5..stores];
+    let restart_seconds = (60 * regions / stores).div_ceil(10_000);
     let mut rng = Rng::new(1);
     let mut regions: Vec<RegionInfo> = (0..regions).map(|number| region(number, stores)).collect();
     for (number, info) in (0u64..).zip(&mut regions) {
@@ -66,6 +76,8 @@ pub fn measure(stores: u64, regions: u64) -> Vec<Stage> {
     }
 
     let mut core = bootstrap_scheduler(stores, &regions);
+    let configured = core.put_cluster_config(ClusterConfig { max_peer_count: 5 });
+    let _ = configured.expect("the cluster should be bootstrapped");
     for zone in &zones {
         let labels = [("zone".into(), zone.start.to_string())].into();
         for store in zone.clone() {
@@ -79,7 +91,7 @@ pub fn measure(stores: u64, regions: u64) -> Vec<Stage> {
     let mut stages = vec![cluster.run("balancing", 5)];
 
     cluster.elect_without(|store| store == 1);
-    stages.push(cluster.run("store restart", 60));
+    stages.push(cluster.run("store restart", restart_seconds));
 
     cluster.running = zones[2].start;
     cluster.elect_without(|store| store > zones[2].start);
@@ -117,6 +129,7 @@ impl Cluster {
             ..ScheduleConfig::default()
         });
 
+        testing::observe_steps(core, || STEP_TIMES.with_borrow_mut(|times| times.push(cpu_time())));
         let mut stage = Stage { name, ..Stage::default() };
         for tick in 0..10 * seconds {
             now.monotonic += limits::PATROL_INTERVAL;
@@ -141,6 +154,8 @@ impl Cluster {
 
         let leaders = model.regions.iter().filter_map(|info| info.leader);
         stage.leaders = leaders.filter(|leader| leader.store_id == StoreId(1)).count();
+        let longest = STEP_TIMES.take().chunks(2).map(|step| step[1] - step[0]).max();
+        stage.step_ms_max = longest.unwrap_or_default().as_secs_f64() * 1e3;
         stage.comparisons_max = testing::largest_step(core);
         stage.copy_ms = cpu_ms(|| core.copy_state());
         stage
@@ -158,9 +173,9 @@ fn cpu_ms<T>(run: impl FnOnce() -> T) -> f64 {
 mod tests {
     #[test]
     fn steps_stay_within_their_budget_and_make_progress() {
-        let stages = super::measure(10, 30_000);
-        // Four transfers per tick would return only 2,400 of the 3,000 leaders.
-        assert!(stages[1].leaders >= 2_700, "{stages:?}");
+        let stages = super::measure(10, 5_000);
+        // Four transfers per tick would return only 120 of the 500 leaders.
+        assert!(stages[1].leaders >= 450, "{stages:?}");
         assert!(stages[3].operator_steps >= 400, "{stages:?}");
     }
 }
