@@ -23,7 +23,7 @@ pub const FEED_MUTANTS: &[(&str, &str)] = &[
     ("feed_ignores_locks", "a checkpoint passes a transaction that is still committing"),
     ("feed_check_ignores_new_entries", "a checkpoint passes the writes to a quiet region"),
     ("feed_check_ignores_resolved_ts", "a quiet cursor passes a commit that is not applied yet"),
-    ("feed_check_ignores_ingests", "a quiet cursor passes an ingest that is not applied yet"),
+    ("feed_audit_misses_first_key", "a reset omits the first key of a range deletion"),
     ("feed_check_ignores_omitted_commits", "a cursor becomes quiet before it has all commits"),
     ("feed_cache_ignores_gap", "a feed skips the entries before a cached chunk"),
 ];

@@ -43,7 +43,8 @@ use crate::{
 /// The maximum number of watches on one scheduler.
 const WATCHES_MAX: u64 = 16_384;
 
-/// The scheduler admits one watch per this much of its memory limit, about what an idle one needs.
+/// The scheduler admits one watch per this much of its memory limit. A watch needs twice as much,
+/// but the default limit is only a quarter of the machine's memory.
 const MEMORY_PER_WATCH_BYTES: u64 = 32 << 10;
 
 /// The number of watchers that read from the stores by themselves. Each needs a buffer and pages.

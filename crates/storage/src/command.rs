@@ -86,6 +86,15 @@ pub struct Swapped {
 }
 
 impl Command {
+    /// Returns the unconditional changes of a client's write.
+    pub(crate) fn changes(&self) -> &[Modify] {
+        match self {
+            Command::Change(change) => std::slice::from_ref(change),
+            Command::Changes(changes) => changes,
+            _ => &[],
+        }
+    }
+
     /// Returns the total size of the keys and values, which is checked against the Raft entry size
     /// limit.
     pub(crate) fn size(&self) -> usize {

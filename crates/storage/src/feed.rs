@@ -4,6 +4,7 @@
 //! rejected at apply time therefore only costs a lookup. If the log cannot serve a poll, the store
 //! scans the range.
 
+mod audit;
 pub(crate) mod cache;
 mod log;
 mod raw;
@@ -97,7 +98,7 @@ impl ChangeBudget {
 
 impl PageReader<'_> {
     pub(crate) fn read(mut self, key_mode: KeyMode) -> txn::Result<Outcome> {
-        let position = self.valid_position();
+        let position = self.valid(self.poll.position);
         let is_below_floor = position.is_some_and(|position| self.poll.since < position.floor);
         let from_log = match (key_mode, position) {
             (KeyMode::Txn, Some(position)) if !is_below_floor => {
@@ -118,7 +119,8 @@ impl PageReader<'_> {
             // of every release reset the range.
             FromLog::Erased => {
                 let page = self.scan(key_mode, None)?;
-                Page { scanned: page.scanned.map(|digest| digest + Digest(1)), ..page }
+                let scanned = page.scanned.map(|digest| digest + Digest(1));
+                Page { scanned, delta: page.delta - Digest(1), ..page }
             }
             FromLog::NeedsScan if self.budget.may_scan => {
                 self.scan(key_mode, position.filter(|_| is_below_floor))?
@@ -135,9 +137,7 @@ impl PageReader<'_> {
         sometimes!("feed: page is scanned");
         let mut page = self.empty_page();
         let records = match key_mode {
-            KeyMode::Txn => {
-                txn::history::scan(self.snapshot, self.poll, self.budget.limits, &mut page)?
-            }
+            KeyMode::Txn => self.scan_versions(&mut page)?,
             KeyMode::Raw => self.scan_raw(&mut page)?,
         };
         if let Some(Position { index, floor, .. }) = kept {

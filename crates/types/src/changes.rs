@@ -101,8 +101,10 @@ pub struct Poll {
     pub position: Option<Position>,
     /// Whether a scan also returns the unchanged keys.
     pub with_contents: bool,
-    /// Whether the consumer understands [`Page::resets`].
+    /// Whether the consumer understands [`Page::resets`] and [`Page::audit`].
     pub accepts_resets: bool,
+    /// The position before the first page of a scan, if all pages so far have had an audit.
+    pub audit_from: Option<Position>,
 }
 
 /// Asks a store which regions have changed. It replaces the polls of all other regions.
@@ -188,6 +190,18 @@ pub struct Page {
     pub next_key: Option<Bytes>,
     /// The raw key ranges that the consumer must discard before it applies `changes`.
     pub resets: Vec<KeyRange>,
+    pub audit: Audit,
+}
+
+/// What the Raft log proves about the history of a scanned page of transactional keys.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audit {
+    None = 0,
+    /// No entry since the consumer's position has rewritten the page's history.
+    Intact = 1,
+    /// A range deletion has removed versions from the page.
+    Deleted = 2,
 }
 
 /// A prewritten lock that may commit at or below a poll's `until_max`.
@@ -317,6 +331,7 @@ impl Page {
             scanned: None,
             next_key: None,
             resets: Vec::new(),
+            audit: Audit::None,
         }
     }
 }

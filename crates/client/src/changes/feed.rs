@@ -114,6 +114,7 @@ pub struct Feed {
     checkpoint: TimeStamp,
     last_error: Option<Error>,
     has_failed: bool,
+    scanned_pages: u64,
     last_id: u64,
     random: u64,
 }
@@ -168,6 +169,7 @@ impl Feed {
             checkpoint: TimeStamp::ZERO,
             last_error: None,
             has_failed: false,
+            scanned_pages: 0,
             last_id: 0,
             random: seed,
         };
@@ -237,6 +239,11 @@ impl Feed {
     /// Returns the last error that was retried since the last checkpoint.
     pub fn last_error(&self) -> Option<&Error> {
         self.last_error.as_ref()
+    }
+
+    /// Returns the number of pages that stores have scanned since the last call.
+    pub fn take_scanned_pages(&mut self) -> u64 {
+        std::mem::take(&mut self.scanned_pages)
     }
 
     fn goal(&self) -> TimeStamp {

@@ -16,11 +16,14 @@ use super::{Cursor, Event, FeedOptions, Start, cursor::Contents};
 use crate::{Error, Result};
 
 /// The effect of a page on its cursor.
-pub(super) enum Advance {
-    /// The first cursor covers the page, and the second one covers the remaining keys.
-    Moved(Cursor, Option<Box<Cursor>>),
-    /// This cursor replaces all cursors in its range.
-    Reset(Cursor),
+#[derive(Default)]
+pub(super) struct Advance {
+    /// The cursors that replace all others in their ranges, and need the contents.
+    pub(super) resets: Vec<Cursor>,
+    /// The cursor for the keys of the page, unless they were reset.
+    pub(super) moved: Option<Cursor>,
+    /// The cursor for the keys after the page.
+    pub(super) rest: Option<Cursor>,
 }
 
 /// Checks the ranges and the start of a feed, and sorts both.
@@ -86,18 +89,21 @@ pub(super) fn first_cursors(
 }
 
 /// Applies a page of user keys. `next_key` must be set unless the page covers the whole cursor.
+/// If `deleted` is not empty, the other pages of the scan are known to be intact.
 pub(super) fn advance(
     key_mode: KeyMode,
     cursor: &Cursor,
     mut page: Page,
+    deleted: &[KeyRange],
     events: &mut Vec<Event>,
 ) -> Advance {
     let mut range = cursor.range.clone();
     let mut rest = page.next_key.map(|key| {
         let end = std::mem::replace(&mut range.end, key.clone());
-        Box::new(Cursor { range: KeyRange { start: key, end }, ..cursor.clone() })
+        Cursor { range: KeyRange { start: key, end }, ..cursor.clone() }
     });
 
+    let mut resets = Vec::new();
     if let (KeyMode::Txn, Contents::Known(expected), Some(scanned)) =
         (key_mode, cursor.contents, page.scanned)
     {
@@ -109,9 +115,15 @@ pub(super) fn advance(
             rest.position = cursor.position.filter(|position| cursor.since < position.floor);
         } else if scanned != expected && !mutant!("feed_ignores_digest") {
             sometimes!("feed: a digest shows that history was rewritten");
-            range.start = scan_start;
-            events.push(Event::Reset { range: range.clone(), ts: cursor.reset_ts() });
-            return Advance::Reset(Cursor::new(range, cursor.since, Contents::Missing));
+            let whole = [KeyRange::new(scan_start, range.end.clone())];
+            for range in if deleted.is_empty() { &whole } else { deleted } {
+                events.push(Event::Reset { range: range.clone(), ts: cursor.reset_ts() });
+                resets.push(Cursor::new(range.clone(), cursor.since, Contents::Missing));
+            }
+            if resets.last().is_some_and(|last| last.range.covers(&range)) {
+                return Advance { resets, ..Advance::default() };
+            }
+            sometimes!("feed: a reset spares intact pages");
         }
     }
 
@@ -128,7 +140,7 @@ pub(super) fn advance(
     let before: Digest = page.scanned.or(cursor.digest()).unwrap_or_default();
     let mut moved = Cursor::new(range, page.until, Contents::Known(before + page.delta));
     moved.position = Some(page.position);
-    Advance::Moved(moved, rest)
+    Advance { resets, moved: Some(moved), rest }
 }
 
 /// Joins the adjacent ones of sorted ranges. Returns `None` if a range is empty or overlaps another.

@@ -90,6 +90,10 @@ impl Changes {
         self.feed.last_error()
     }
 
+    pub(super) fn take_scanned_pages(&mut self) -> u64 {
+        self.feed.take_scanned_pages()
+    }
+
     /// Steps the feed, starts the requests that it asks for, and returns its events.
     fn step(&mut self, input: Input) -> Vec<Event> {
         let inner = &*self.client.inner;

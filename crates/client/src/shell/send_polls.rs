@@ -10,8 +10,8 @@ use proto::{
 use types::{
     Cf, Code, FeatureLevel, KeyMode, KeyRange, StoreId, TimeStamp,
     changes::{
-        BlockingLock, Change, Check, CheckKind, Checked, Digest, Outcome, Page, Poll, Position,
-        Request,
+        Audit, BlockingLock, Change, Check, CheckKind, Checked, Digest, Outcome, Page, Poll,
+        Position, Request,
     },
 };
 
@@ -138,6 +138,7 @@ impl Client {
             position: poll.position.map(|position| position.encode()).unwrap_or_default(),
             with_contents: poll.with_contents,
             accepts_resets: poll.accepts_resets,
+            audit_from: poll.audit_from.map(|position| position.encode()).unwrap_or_default(),
         }
     }
 }
@@ -177,6 +178,11 @@ fn page(page: FeedPage) -> Option<Page> {
         // The key outlives the response in a cursor, so it must not share the response's buffer.
         next_key: (!page.next_key.is_empty()).then(|| page.next_key.to_vec().into()),
         resets: page.resets.into_iter().map(|it| KeyRange::new(it.start_key, it.end_key)).collect(),
+        audit: match page.audit {
+            1 => Audit::Intact,
+            2 => Audit::Deleted,
+            _ => Audit::None,
+        },
     })
 }
 

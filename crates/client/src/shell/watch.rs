@@ -190,6 +190,13 @@ impl Watch {
         self.key_mode
     }
 
+    /// Returns the number of pages that stores have scanned since the last call. Unlike the log, a
+    /// scan does not reveal versions that were written and erased within its window.
+    #[doc(hidden)]
+    pub fn take_scanned_pages(&mut self) -> u64 {
+        self.feed.as_mut().map_or(0, Changes::take_scanned_pages)
+    }
+
     /// Polls until a store has accepted the watch, and the watch can miss no later write.
     async fn establish(&mut self, key_mode: KeyMode) -> Result<()> {
         self.poll_feed(key_mode).await?;

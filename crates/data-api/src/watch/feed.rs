@@ -42,6 +42,8 @@ pub(super) struct Feed {
     pub(super) status: watch::Sender<Status>,
     pub(super) cache: Arc<Cache>,
     pub(super) key_mode: OnceLock<KeyMode>,
+    /// The number of scanned pages. It rises before the checkpoint that follows them.
+    pub(super) scanned_pages: AtomicU64,
     topics: Mutex<Topics>,
 }
 
@@ -118,6 +120,7 @@ impl Feed {
             status: watch::Sender::new(Status::Opening),
             cache,
             key_mode: OnceLock::new(),
+            scanned_pages: AtomicU64::new(0),
             topics: Mutex::default(),
         }
     }
@@ -195,6 +198,7 @@ impl Feed {
                 next => next?,
             };
 
+            self.scanned_pages.fetch_add(watch.take_scanned_pages(), SeqCst);
             let key_mode = watch.key_mode().map(|mode| *self.key_mode.get_or_init(|| mode));
             while let Some(event) = next {
                 if let WatchEvent::Checkpoint(token) = event {

@@ -74,6 +74,10 @@ pub(super) struct Subscription {
     start_ts: TimeStamp,
     /// A timestamp from after the watcher's own last read of raw keys, until the feed reaches it.
     raw_read_ts: Option<TimeStamp>,
+    /// The watcher's own last checkpoint of transactional keys, until the feed reaches it.
+    ahead_ts: Option<TimeStamp>,
+    /// The feed's number of scanned pages at the time of the subscription.
+    scanned_pages: u64,
 }
 
 /// The result of reading a subscription.
@@ -133,6 +137,7 @@ impl Hub {
         let opened = subscription.status.wait_for(|status| !matches!(status, Status::Opening));
         let _ = timeout_at(deadline, opened).await;
         subscription.next = subscription.topic.published.load(SeqCst);
+        subscription.scanned_pages = subscription.feed.scanned_pages.load(SeqCst);
         subscription.start_ts = client.timestamp().await?;
         Ok(subscription)
     }
@@ -185,6 +190,8 @@ impl Subscription {
             next: 0,
             start_ts: TimeStamp::MAX,
             raw_read_ts: None,
+            ahead_ts: None,
+            scanned_pages: 0,
         }
     }
 
@@ -207,9 +214,20 @@ impl Subscription {
         self.raw_read_ts = Some(ts);
     }
 
+    /// Notes that the watcher holds the versions up to `ts`. If a range deletion erases one of them
+    /// before the feed scans it, the feed sees no reason for a reset. Such a scan is therefore a gap.
+    pub(super) fn hold_versions_until(&mut self, ts: TimeStamp) {
+        self.ahead_ts = Some(ts);
+    }
+
     pub(super) fn read(&mut self) -> Read {
         // The feed publishes its batches before its status, so the status must be read first.
         let status = self.status();
+        if self.ahead_ts.is_some() && self.feed.scanned_pages.load(SeqCst) != self.scanned_pages {
+            return Read::Gap;
+        }
+        self.ahead_ts.take_if(|ahead_ts| matches!(status, Status::At(ts) if ts >= *ahead_ts));
+
         if self.raw_read_ts.is_none() && self.next < self.topic.published.load(SeqCst) {
             let Some(batch) = self.feed.cache.get(&self.topic, self.next) else { return Read::Gap };
             self.next += 1;
@@ -295,6 +313,20 @@ mod tests {
             assert!(matches!(reading.read(), Read::Batch(_)));
         }
         assert!(matches!(stalled.read(), Read::Gap));
+    }
+
+    #[test]
+    fn scan_is_a_gap_only_for_a_watcher_that_is_ahead_of_the_feed() {
+        let [mut level, mut ahead] = subscribe();
+        publish(&level, 5, "value");
+        for (watcher, ts) in [(&mut level, 5), (&mut ahead, 6)] {
+            watcher.hold_versions_until(TimeStamp(ts));
+            assert!(matches!(watcher.read(), Read::Batch(_)));
+        }
+
+        level.feed.scanned_pages.fetch_add(1, SeqCst);
+        publish(&level, 7, "value");
+        assert!(matches!((level.read(), ahead.read()), (Read::Batch(_), Read::Gap)));
     }
 
     #[test]

@@ -84,8 +84,9 @@ impl Source {
         if !subscription.can_continue_from(ts) {
             return Ok(None);
         }
-        if key_mode == KeyMode::Raw {
-            subscription.skip_raw_values_before(self.client.timestamp().await?);
+        match key_mode {
+            KeyMode::Raw => subscription.skip_raw_values_before(self.client.timestamp().await?),
+            KeyMode::Txn => subscription.hold_versions_until(ts),
         }
         Ok(own.subscription.take())
     }

@@ -59,6 +59,15 @@ impl Consumer {
         String::from_utf8(self.copy.values().map(pair).collect::<Vec<_>>().join(&b' ')).unwrap()
     }
 
+    async fn read_without_restarts(&mut self) {
+        let now = self.client.timestamp().await.unwrap();
+        while self.checkpoint.0 < now {
+            for event in self.feed.next().with_deadline().await.unwrap() {
+                self.apply(event);
+            }
+        }
+    }
+
     async fn restart(&mut self, start: Start) {
         self.feed = self.client.changes(self.options.clone(), start).await.unwrap();
     }
@@ -162,6 +171,33 @@ async fn range_deletions_reset_the_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn logged_range_deletions_resend_no_other_keys() {
+    let (server, client) = start(ApiMode::V1).await;
+    commit(&client, "abcdefgh", "1").await;
+    let options = options(KeyMode::Txn, KeyRange::all());
+    let mut consumer = Consumer::start(&client, options, Start::Snapshot).await;
+
+    for (start_key, end_key) in [("b", "d"), ("f", "g")] {
+        let delete = DeleteRangeRequest {
+            context: Some(context(&server, b"").await),
+            start_key: start_key.into(),
+            end_key: end_key.into(),
+            ..Default::default()
+        };
+        tikv(&server).await.kv_delete_range(delete).await.unwrap();
+    }
+    commit(&client, "h", "2").await;
+    consumer.read_without_restarts().await;
+    assert_eq!((consumer.changes, consumer.resets), (9, 3));
+
+    // A wrong digest would cause another reset.
+    let (ts, digest) = consumer.checkpoint;
+    consumer.restart(Start::After { ts, digest }).await;
+    assert_eq!(consumer.catch_up().await, "a=1 d=1 e=1 g=1 h=2");
+    assert_eq!(consumer.resets, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn low_latency_feed_of_many_regions_needs_no_periodic_resolved_ts() {
     let hour = Duration::from_secs(3600);
     let server =
@@ -182,12 +218,7 @@ async fn low_latency_feed_of_many_regions_needs_no_periodic_resolved_ts() {
         let pages = metric(&server, "tinykv_feed_log_pages_total").await;
         let expected = consumer.changes + 2;
         commit(&client, "bx", "1").await;
-        let now = client.timestamp().await.unwrap();
-        while consumer.checkpoint.0 < now {
-            for event in consumer.feed.next().await.unwrap() {
-                consumer.apply(event);
-            }
-        }
+        consumer.read_without_restarts().await;
         assert_eq!(consumer.changes, expected);
         metric(&server, "tinykv_feed_log_pages_total").await - pages
     };

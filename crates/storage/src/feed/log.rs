@@ -26,10 +26,10 @@ pub(super) enum Visit {
 }
 
 impl PageReader<'_> {
-    /// Returns the poll's position, if the log leads from there to the snapshot.
-    pub(super) fn valid_position(&self) -> Option<Position> {
+    /// Returns `position`, if the log leads from there to the snapshot.
+    pub(super) fn valid(&self, position: Option<Position>) -> Option<Position> {
         let applied = self.applied;
-        let position = self.poll.position.filter(|position| {
+        let position = position.filter(|position| {
             (position.region_id, position.version) == (applied.region_id, applied.version)
                 && (position.index..=applied.index).contains(&position.applied_index)
         })?;

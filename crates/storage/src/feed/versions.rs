@@ -17,13 +17,14 @@ use super::{
     PageReader,
     log::{Stop, Visit},
 };
-use crate::command::Command;
 
 /// The oldest commits that the log names after `since`.
 struct Commits {
     /// The index of the first entry for each commit timestamp and user key.
     entries: BTreeMap<(TimeStamp, Bytes), u64>,
     bytes: usize,
+    /// The number of commits that the poll could return, if pages had no limit.
+    backlog: usize,
     until: TimeStamp,
     /// The index before the first entry with a commit above `until`.
     done_index: u64,
@@ -48,17 +49,14 @@ impl PageReader<'_> {
         let mut commits = Commits {
             entries: BTreeMap::new(),
             bytes: 0,
+            backlog: 0,
             until: self.until,
             done_index: self.applied.index,
         };
         let stop = self.visit_log(position, |reader, index, command| {
-            let changes = match &command {
-                Command::Change(change) => std::slice::from_ref(change),
-                Command::Changes(changes) => changes,
-                // GC removes no version that a poll above the safe point needs.
-                _ => &[],
-            };
-            let is_named = changes.iter().all(|change| reader.collect(&mut commits, index, change));
+            // GC removes no version that a poll above the safe point needs.
+            let mut changes = command.changes().iter();
+            let is_named = changes.all(|change| reader.collect(&mut commits, index, change));
             Ok(if is_named { Visit::Continue } else { Visit::NeedsScan })
         })?;
         match stop {
@@ -68,6 +66,16 @@ impl PageReader<'_> {
             }
             Stop::Full(_) | Stop::NeedsScan => Ok(FromLog::NeedsScan),
         }
+    }
+
+    /// Fills `page` by a scan, and returns the number of records read.
+    pub(super) fn scan_versions(&mut self, page: &mut Page) -> txn::Result<usize> {
+        (page.audit, page.next_key) = self.audit()?;
+        let mut poll = self.poll.clone();
+        if let Some(end) = &page.next_key {
+            poll.range.end = end.clone();
+        }
+        history::scan(self.snapshot, &poll, self.budget.limits, page)
     }
 
     /// Returns true if the snapshot lacks the version of one of `commits`.
@@ -106,13 +114,14 @@ impl PageReader<'_> {
 
         if write.is_change() && ts > self.poll.since {
             let Some(key) = key::decode_exact(encoded) else { return false };
+            commits.backlog += usize::from(ts <= self.until);
             commits.add(ts, key.into(), index);
             commits.shrink_to(self.budget.limits.page_bytes);
         }
         true
     }
 
-    /// Looks up the versions of `commits`. Returns `None` if one transaction exceeds a page.
+    /// Looks up the versions of `commits`. Returns `None` if a scan must deliver them.
     fn load_versions(&self, mut commits: Commits) -> txn::Result<Option<Page>> {
         let mut versions = Vec::new();
         let mut bytes = 0;
@@ -136,6 +145,12 @@ impl PageReader<'_> {
         let has_more = commits.until < self.until;
         if has_more && versions.is_empty() {
             sometimes!("feed: one transaction exceeds a page");
+            return Ok(None);
+        }
+
+        // Each page reads the rest of the log again, while a scan reads a long backlog only once.
+        let pages = (commits.backlog / versions.len().max(1)) as u64;
+        if has_more && pages * self.budget.used.log_bytes > self.budget.limits.log_bytes as u64 {
             return Ok(None);
         }
 

@@ -232,7 +232,6 @@ fn parse_check(check: FeedCheck, key_mode: KeyMode) -> Result<Check, String> {
 }
 
 fn parse_poll(poll: FeedPoll) -> Result<Poll, String> {
-    let position = Position::decode(&poll.position);
     Ok(Poll {
         context: convert::context(poll.context.as_ref()),
         range: KeyRange { start: poll.start_key, end: poll.end_key },
@@ -240,10 +239,15 @@ fn parse_poll(poll: FeedPoll) -> Result<Poll, String> {
         until_max: TimeStamp(poll.until_max),
         is_fresh: poll.is_fresh,
         pushed: poll.pushed.into_iter().take(PUSHED_MAX).map(TimeStamp).collect(),
-        position: position.map_err(|error| format!("invalid log position: {error}"))?,
+        position: decode_position(&poll.position)?,
         with_contents: poll.with_contents,
         accepts_resets: poll.accepts_resets,
+        audit_from: decode_position(&poll.audit_from)?,
     })
+}
+
+fn decode_position(bytes: &[u8]) -> Result<Option<Position>, String> {
+    Position::decode(bytes).map_err(|error| format!("invalid log position: {error}"))
 }
 
 fn outcome_to_proto(outcome: Outcome) -> FeedOutcome {
@@ -270,6 +274,7 @@ fn page_to_proto(page: Page) -> FeedPage {
         scanned: page.scanned.map(encode_digest).unwrap_or_default(),
         next_key: page.next_key.unwrap_or_default(),
         resets: page.resets.into_iter().map(range).collect(),
+        audit: page.audit as u32,
     }
 }
 

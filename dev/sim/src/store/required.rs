@@ -30,6 +30,7 @@ pub(super) const REQUIRED_OF_FEEDS: &[Required] = &[Required {
         "feed: a check advances a cursor",
         "feed: a check gets a resolved-timestamp round",
         "feed: a digest shows that history was rewritten",
+        "feed: a reset spares intact pages",
         "feed: a wait wakes",
         "feed: one transaction exceeds a page",
         "feed: page is read from the log",

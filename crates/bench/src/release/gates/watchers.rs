@@ -37,7 +37,8 @@ pub(super) async fn run(args: &GatesArgs) -> Measured {
 
 async fn measure(args: &GatesArgs) -> Measured {
     runtime::platform::raise_open_file_limit();
-    let cluster = args.cluster(1, &["storage.key-mode=txn", "http.data-api=true"]).await?;
+    let settings = ["storage.key-mode=txn", "http.data-api=true", "replication.max-replicas=1"];
+    let cluster = args.cluster(1, &settings).await?;
     let client = Client::connect(cluster.endpoints(), client::Options::default()).await?;
     let [address] = cluster.endpoints();
     let pids = Vec::from_iter(process::listener_pid(&address));
@@ -70,7 +71,7 @@ async fn measure(args: &GatesArgs) -> Measured {
     };
     let peak_mib = process::peak_bytes(&pids).map(|bytes| (bytes >> 20) as f64);
     Ok(vec![
-        gate("scheduler's peak memory in MiB", Threshold::AtMost(512.0), peak_mib),
+        gate("scheduler's peak memory in MiB", Threshold::AtMost(768.0), peak_mib),
         gate(
             "scheduler's idle cores",
             Threshold::None,

@@ -134,30 +134,36 @@ impl Feed {
             state: State::Due(cx.now),
             needs_scan: true,
             backoff: None,
+            audit: None,
             ..old.clone()
         };
 
-        match ranges::advance(self.options.key_mode, &old.cursor, page, &mut cx.events) {
-            Advance::Reset(cursor) => self.slots.replace(scan(cursor)),
-            Advance::Moved(cursor, rest) => {
-                // Insert the rest first, because its scan limits which cursors can join.
-                if let Some(rest) = rest {
-                    self.slots.insert(scan(*rest));
-                }
+        self.scanned_pages += u64::from(page.scanned.is_some());
+        let audit = old.audit_with(&page);
+        let deleted = audit.as_ref().map_or(&[][..], |audit| &audit.deleted);
+        let Advance { resets, moved, rest } =
+            ranges::advance(self.options.key_mode, &old.cursor, page, deleted, &mut cx.events);
 
-                let mut moved = Slot { turn: self.last_id, ..Slot::new(cursor) };
-                self.has_news |= has_new_entries && moved.log_end().is_none();
-                if has_more {
-                    moved.state = State::Due(cx.now);
-                    moved.is_lagging = old.is_lagging;
-                    moved.pushed = old.pushed;
-                    self.slots.insert(moved);
-                } else if moved.cursor.since < poll.until_max {
-                    self.await_resolved_ts(moved, target, cx.now);
-                } else {
-                    self.park(moved, target);
-                }
-            }
+        // Insert the scans first, because they limit which cursors can join.
+        for cursor in resets {
+            self.slots.replace(scan(cursor));
+        }
+        if let Some(rest) = rest {
+            self.slots.insert(Slot { audit, ..scan(rest) });
+        }
+        let Some(cursor) = moved else { return };
+
+        let mut moved = Slot { turn: self.last_id, ..Slot::new(cursor) };
+        self.has_news |= has_new_entries && moved.log_end().is_none();
+        if has_more {
+            moved.state = State::Due(cx.now);
+            moved.is_lagging = old.is_lagging;
+            moved.pushed = old.pushed;
+            self.slots.insert(moved);
+        } else if moved.cursor.since < poll.until_max {
+            self.await_resolved_ts(moved, target, cx.now);
+        } else {
+            self.park(moved, target);
         }
     }
 

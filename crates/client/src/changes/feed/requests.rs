@@ -177,6 +177,7 @@ impl Feed {
             until_max: self.goal().min(pushed_ts),
             is_fresh: slot.is_lagging || self.is_small() || (self.options.low_latency && !is_old),
             accepts_resets: true,
+            audit_from: slot.audit.as_ref().map(|audit| audit.from),
             pushed,
             position: slot.cursor.position,
             with_contents: match slot.cursor.contents {

@@ -5,9 +5,16 @@ use std::{
     time::Duration,
 };
 
-use types::{Bytes, KeyRange, StoreId, TimeStamp, changes::LogEnd, marks::mutant};
+use types::{
+    Bytes, KeyRange, StoreId, TimeStamp,
+    changes::{Audit, LogEnd, Page, Position},
+    marks::mutant,
+};
 
 use crate::{backoff::Backoff, changes::Cursor, request::Target};
+
+/// The number of pages with deletions above which a scan resets its whole range.
+const DELETED_PAGES_MAX: usize = 64;
 
 /// A cursor and the state of its next poll.
 #[derive(Clone, Debug)]
@@ -24,6 +31,16 @@ pub(super) struct Slot {
     /// A timestamp, and live transactions that cannot commit at or below it.
     pub(super) pushed: Option<(TimeStamp, Vec<TimeStamp>)>,
     pub(super) backoff: Option<Backoff>,
+    pub(super) audit: Option<Box<AuditedScan>>,
+}
+
+/// An unfinished scan whose pages the store has compared with its log. It is not saved, so a
+/// resumed scan resets its whole range.
+#[derive(Clone, Debug)]
+pub(super) struct AuditedScan {
+    pub(super) from: Position,
+    /// The pages with deletions. All other pages are intact.
+    pub(super) deleted: Vec<KeyRange>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +78,8 @@ pub(super) struct Index {
     pub(super) quiet: BTreeMap<StoreId, BTreeSet<(TimeStamp, Bytes)>>,
     /// The slots that are not quiet, ordered by `since`.
     polled: BTreeSet<(TimeStamp, Bytes)>,
-    by_scan_start: BTreeMap<Bytes, BTreeSet<Bytes>>,
+    /// The unfinished scans, by the keys at which their resets would start or end.
+    by_reset_bound: BTreeMap<Bytes, BTreeSet<Bytes>>,
 }
 
 #[derive(Clone, Copy)]
@@ -81,7 +99,23 @@ impl Slot {
             blocked_polls: 0,
             pushed: None,
             backoff: None,
+            audit: None,
         }
+    }
+
+    /// Adds `page` to the audit of the slot's scan. Returns `None` if any page had no audit.
+    pub(super) fn audit_with(&self, page: &Page) -> Option<Box<AuditedScan>> {
+        let cursor = &self.cursor;
+        let mut audit = match cursor.digest().and(cursor.position) {
+            _ if page.audit == Audit::None => return None,
+            Some(from) => Box::new(AuditedScan { from, deleted: Vec::new() }),
+            None => self.audit.clone()?,
+        };
+        if page.audit == Audit::Deleted {
+            let end = page.next_key.as_ref().unwrap_or(&cursor.range.end);
+            audit.deleted.push(KeyRange::new(cursor.range.start.clone(), end.clone()));
+        }
+        (audit.deleted.len() <= DELETED_PAGES_MAX).then_some(audit)
     }
 
     /// Returns the last entry that the cursor has seen, if the consumer has all changes up to it.
@@ -178,9 +212,9 @@ impl Slots {
 
     fn joined(&self, left: &Cursor, right: &Cursor) -> Option<Cursor> {
         // A reset must be able to replace whole cursors.
-        let starts_scan = self.index.by_scan_start.contains_key(&right.range.start);
+        let is_bound = self.index.by_reset_bound.contains_key(&right.range.start);
         let mut joined = left.clone();
-        (!starts_scan && joined.absorb(right)).then_some(joined)
+        (!is_bound && joined.absorb(right)).then_some(joined)
     }
 }
 
@@ -196,8 +230,10 @@ impl Index {
     fn edit(&mut self, edit: Edit, slot: &Slot) {
         let start = || slot.cursor.range.start.clone();
         let since = slot.cursor.since;
-        if let Some(key) = &slot.cursor.scan_start {
-            edit.group(&mut self.by_scan_start, key.clone(), start());
+        let deleted = slot.audit.iter().flat_map(|audit| &audit.deleted);
+        let bounds = deleted.flat_map(|range| [&range.start, &range.end]);
+        for key in BTreeSet::from_iter(bounds.chain(&slot.cursor.scan_start)) {
+            edit.group(&mut self.by_reset_bound, key.clone(), start());
         }
         if !matches!(slot.state, State::Quiet(..)) {
             edit.set(&mut self.polled, (since, start()));

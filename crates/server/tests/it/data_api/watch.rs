@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use client::{Keyspace, Security};
-use eventually::WithDeadline as _;
+use eventually::{WithDeadline as _, eventually};
 use futures_util::future::join_all;
 use proto::kvrpcpb::DeleteRangeRequest;
 use serde_json::{Value, json};
@@ -198,6 +198,22 @@ async fn backlog_is_sorted_without_repeated_scans() {
     assert_eq!(events.expect("put").await, None);
     let scanned = metric(&server, "tinykv_feed_scanned_records_total").await;
     assert!(scanned <= 4.0 * 2000.0, "{scanned}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_have_their_own_limit_and_a_disconnect_frees_a_slot() {
+    let limit = types::parse::ByteSize::mib(32);
+    let (server, api) = start(ApiMode::V1, |config| config.memory.limit = limit).await;
+    let mut watches = Vec::new();
+    for _ in 0..1024 {
+        watches.push(open(&server, "", "").await);
+    }
+    assert_eq!(api.send("GET watch?once=true", "").await.error(), "503 TK5008");
+    assert_eq!(api.get("a?timeout_ms=60000").await, None);
+
+    watches.pop();
+    let status = async || api.send("GET watch?once=true", "").await.status;
+    eventually("the slot is free", status, |status| *status == 200).await;
 }
 
 #[tokio::test]

@@ -81,10 +81,8 @@ impl Storage {
 
         // The resolved timestamp ignores pending ingests and destroyed ranges. Each of them is either
         // still registered here, or has an applied entry that the second pass sees.
-        if !mutant!("feed_check_ignores_ingests") {
-            for range in &check.ranges {
-                until = self.inner().executor().concurrency().before_ingests(range, until);
-            }
+        for range in &check.ranges {
+            until = self.inner().executor().concurrency().before_ingests(range, until);
         }
         let mut changed = Vec::new();
         for (offset, (seen, resolved)) in (0..).zip(check.regions.iter().zip(resolved)) {
