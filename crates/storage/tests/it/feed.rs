@@ -1,5 +1,10 @@
 //! Tests of the pages that a store returns to a change feed.
 
+use std::{
+    pin::pin,
+    task::{Context, Waker},
+};
+
 use engine::Meter;
 use storage::{ChangeBudget, Error, GcPass, TxnWrite};
 use txn::commands::{Commit, Ingest, Mutation, MutationOp as Op, Prewrite};
@@ -220,6 +225,25 @@ fn check_reports_every_region_that_it_cannot_prove_unchanged() {
         edit(&mut check);
         assert_eq!(store.storage.check_regions(&check).changed, [0], "{check:?}");
     }
+}
+
+#[test]
+fn check_does_not_pass_an_ingest_that_is_not_applied_yet() {
+    let (store, position) = start();
+    let check = check(position, KeyRange::all());
+    store.storage.raft().views().resolve(&[(check.regions[0].region_id, TimeStamp(100))]);
+    assert_eq!(store.storage.check_regions(&check).until, TimeStamp(100));
+
+    store.block_syncs();
+    let pairs = vec![(bytes("new"), Some(bytes("ingested")))];
+    let ingest = Ingest { pairs, commit_ts: TimeStamp(3), received_ts: TimeStamp(30) };
+    let context = store.context(b"");
+    let mut write = pin!(store.storage.txn_write(&context, ingest));
+    assert!(write.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert_eq!(store.storage.check_regions(&check).until, TimeStamp(29));
+
+    store.release_and_wait(write).unwrap().unwrap();
+    assert_eq!(store.storage.check_regions(&check).changed, [0]);
 }
 
 #[test]

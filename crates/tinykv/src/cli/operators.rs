@@ -1,17 +1,24 @@
 //! `tinykv operators`: lists, creates and cancels the scheduler's region operators, through PD's
 //! HTTP API.
 
-use std::io::{self, Write as _};
+use std::{
+    io::{self, Write as _},
+    time::Duration,
+};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use types::{ApiMode, KeyMode, hex};
+use types::{ApiMode, Bytes, KeyMode, KeyRange, hex};
 
 use super::{
     CliError, Format, Global,
-    data::{Key, ScopeArgs, block_on, parse_key},
+    data::{Key, ScopeArgs, block_on, connect, parse_key},
+    key_mode::note,
     pd::{self, Method},
 };
+
+/// How long a split at keys waits for its regions. The operator keeps running afterwards.
+const SPLIT_WAIT: Duration = Duration::from_secs(5);
 
 /// Arguments for `tinykv operators`.
 #[derive(Debug, Args)]
@@ -90,19 +97,31 @@ enum Action {
 /// Runs `tinykv operators`.
 pub(super) fn run(global: &Global, args: OperatorsArgs) -> Result<(), CliError> {
     let response = block_on(async {
+        let mut last_split_key = None;
         let (method, path) = match args.action {
             None => (Method::Get, "operators".to_owned()),
             Some(Action::Show { region }) => (Method::Get, format!("operators/{region}")),
             Some(Action::Cancel { region }) => (Method::Delete, format!("operators/{region}")),
             Some(action) => {
-                (Method::Post(request_body(global, action).await?), "operators".to_owned())
+                let body = request_body(global, action, &mut last_split_key).await?;
+                (Method::Post(body), "operators".to_owned())
             }
         };
         let remedy = "run `tinykv regions` to list regions and their stores, or `tinykv operators` to list \
              running operators";
-        pd::request(global, method, &path)
+        let response = pd::request(global, method, &path)
             .await
-            .map_err(|error| error.with_remedy_if_invalid(remedy))
+            .map_err(|error| error.with_remedy_if_invalid(remedy))?;
+
+        if let Some(key) = last_split_key {
+            let waited =
+                tokio::time::timeout(SPLIT_WAIT.min(global.timeout), wait_for_split(global, key))
+                    .await;
+            if !matches!(waited, Ok(Ok(()))) {
+                note(global, "the split has not finished yet; see `tinykv operators`");
+            }
+        }
+        Ok(response)
     })?;
 
     let text = match (global.output, &response) {
@@ -113,12 +132,28 @@ pub(super) fn run(global: &Global, args: OperatorsArgs) -> Result<(), CliError> 
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
 
+/// Waits until the scheduler knows a region that starts at `key`, so that a script can use it.
+async fn wait_for_split(global: &Global, key: Bytes) -> Result<(), CliError> {
+    let client = connect(global).await?;
+    loop {
+        let regions = client.regions(KeyRange::point(&key), 1).await?;
+        if regions.iter().any(|info| info.region.range.start == key && info.leader.is_some()) {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 fn line(value: &Value) -> String {
     value.as_str().map_or_else(|| format!("{value}\n"), |text| format!("{text}\n"))
 }
 
-/// Builds the JSON body for PD's `POST /operators`.
-async fn request_body(global: &Global, action: Action) -> Result<Value, CliError> {
+/// Builds the JSON body for PD's `POST /operators`. A split at keys also sets `last_split_key`.
+async fn request_body(
+    global: &Global,
+    action: Action,
+    last_split_key: &mut Option<Bytes>,
+) -> Result<Value, CliError> {
     Ok(match action {
         Action::TransferLeader { region, to } => {
             json!({ "name": "transfer-leader", "region_id": region, "to_store_id": to })
@@ -153,9 +188,10 @@ async fn request_body(global: &Global, action: Action) -> Result<Value, CliError
                 KeyMode::Raw => client.layout(),
                 KeyMode::Txn => client.txn_layout(),
             };
-            let encode_key =
-                |Key(key): Key| hex::upper(&layout.region_key(&layout.request_key(key)));
-            let keys: Vec<String> = keys.into_iter().map(encode_key).collect();
+            let encode_key = |Key(key): Key| layout.region_key(&layout.request_key(key));
+            let keys: Vec<Bytes> = keys.into_iter().map(encode_key).collect();
+            *last_split_key = keys.iter().max().cloned();
+            let keys: Vec<String> = keys.iter().map(|key| hex::upper(key)).collect();
             json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": keys })
         }
         Action::Show { .. } | Action::Cancel { .. } => Value::Null,
