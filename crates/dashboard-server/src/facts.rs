@@ -124,7 +124,10 @@ async fn summarize(nodes: &Nodes, local: &ConsoleService, facts: &mut Facts) -> 
 
     let started_at = Instant::now();
     let summarizer = Summarizer::for_snapshot(&snapshot);
-    facts.summary = Some(summarize_regions(&nodes.pd, summarizer).await.ok()?);
+    let summary = summarize_regions(&nodes.pd, summarizer)
+        .await
+        .inspect_err(|error| tracing::debug!(?error, "failed to summarize the regions"));
+    facts.summary = Some(summary.ok()?);
     Some(started_at.elapsed())
 }
 

@@ -21,10 +21,14 @@ pub(crate) struct QuorumLoss {
 impl QuorumLoss {
     /// Counts the region if it has no quorum on `stores`.
     pub(crate) fn add(&mut self, info: &RegionInfo, stores: &BTreeSet<StoreId>) {
+        if info.region.has_quorum(|peer| stores.contains(&peer.store_id)) {
+            return;
+        }
+
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let (live, missing): (Vec<_>, Vec<_>) =
             voters.map(|peer| peer.store_id).partition(|store| stores.contains(store));
-        if !missing.is_empty() && !info.region.has_quorum(|peer| stores.contains(&peer.store_id)) {
+        if !missing.is_empty() {
             self.regions += 1;
             self.without_replicas += usize::from(live.is_empty());
             self.needed_stores.extend(missing.iter().map(|id| id.0));

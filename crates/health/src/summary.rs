@@ -51,7 +51,7 @@ pub(crate) struct StoreCounts {
 pub struct ImpairedStores {
     /// The stores that the observer cannot use.
     pub unavailable: BTreeSet<StoreId>,
-    /// The unavailable stores that are known not to run.
+    /// The stores that are known not to run.
     pub lost: BTreeSet<StoreId>,
     /// The stores that accept no new data.
     pub full: BTreeSet<StoreId>,
@@ -194,8 +194,9 @@ impl Summarizer {
 
         if !is_quorate {
             summary.unreachable_quorums.add(info, available);
-            summary.lost_quorums.add(info, &self.surviving);
         }
+        // A replaced store is lost even while its last heartbeat is recent.
+        summary.lost_quorums.add(info, &self.surviving);
         if is_unavailable && summary.unavailable_examples.len() < EXAMPLES_MAX {
             summary.unavailable_examples.push(id);
         }

@@ -124,7 +124,10 @@ async fn wait_for_change(mut wait: ChangeWait) -> Option<Checked> {
             (wait.find_change(), wait)
         };
         let found;
-        (found, wait) = spawn_blocking(read).await.ok()?;
+        (found, wait) = spawn_blocking(read)
+            .await
+            .inspect_err(|error| tracing::debug!(%error, "a waiting change feed was interrupted"))
+            .ok()?;
         match found {
             Ok(None) => wait.wake(sleep).await,
             Ok(checked) => return checked,
