@@ -1,13 +1,14 @@
-// Command go-bench compares the write throughput and server CPU time of tinykv and etcd, using the
+// Command go-bench compares the throughput and server CPU time of tinykv and etcd, using the
 // official Go client of each system.
 //
-// For each workload, it starts a tinykv cluster and an etcd cluster on loopback, with three
+// For each API and region count, it starts a tinykv cluster and an etcd cluster on loopback, with three
 // replicas and default settings. Each round measures one cluster and then the other, so that a
 // change in the machine's speed affects both. The result is the median ratio of the rounds.
 //
 // Usage:
 //
 //	go-bench -tinykv PATH [-etcd PATH] [-rounds N] [-duration D] [-warmup D] [-data-dir DIR]
+//		[-regions LIST] [-keys LIST] [-workloads LIST]
 //
 // The module in the etcd directory builds the pinned etcd server.
 package main
@@ -50,6 +51,7 @@ type options struct {
 	tinykv, etcd, dataDir string
 	rounds                int
 	duration, warmup      time.Duration
+	matrix
 }
 
 func main() {
@@ -60,6 +62,7 @@ func main() {
 	flag.IntVar(&opts.rounds, "rounds", 5, "number of rounds per workload")
 	flag.DurationVar(&opts.duration, "duration", 10*time.Second, "duration of each measurement")
 	flag.DurationVar(&opts.warmup, "warmup", time.Second, "duration of the warm-up before each measurement")
+	opts.registerFlags()
 	flag.Parse()
 	if opts.tinykv == "" || opts.rounds < 1 || opts.duration <= 0 || opts.warmup < 0 || flag.NArg() > 0 {
 		fmt.Fprintln(os.Stderr, "-tinykv is required, -rounds and -duration must be positive, and -warmup must not be negative")
@@ -87,17 +90,23 @@ func run(opts options) error {
 		fmt.Println(version)
 	}
 	fmt.Printf("%d clients, %d-byte keys, %d-byte values, %v per measurement\n", clients, keyBytes, valueBytes, opts.duration)
-	for _, w := range workloads {
-		if err := compare(ctx, opts, w); err != nil {
-			return fmt.Errorf("%s: %w", w.name, err)
+	for _, regions := range opts.regions {
+		for _, api := range []string{"raw", "txn"} {
+			if err := compareClusters(ctx, opts, api, regions); err != nil {
+				return fmt.Errorf("%s API with %d regions: %w", api, regions, err)
+			}
 		}
 	}
 	return nil
 }
 
-// compare runs all rounds of a workload and prints the results. It starts new clusters, because a
+// compareClusters runs the selected workloads of one API. It starts new clusters, because a
 // tinykv cluster in the default API mode holds either raw or transactional data.
-func compare(ctx context.Context, opts options, w workload) error {
+func compareClusters(ctx context.Context, opts options, api string, regions int) error {
+	selected := opts.workloadsOf(api)
+	if len(selected) == 0 {
+		return nil
+	}
 	servers, err := newServers(ctx, opts.dataDir)
 	if err != nil {
 		return err
@@ -112,17 +121,50 @@ func compare(ctx context.Context, opts options, w workload) error {
 	if err != nil {
 		return err
 	}
-	systems := [2]system{
-		{"tinykv", w.tinykv, []string{scheduler}, servers.pids[:tinykvProcesses]},
-		{"etcd", w.etcd, members, servers.pids[tinykvProcesses:]},
+	if err := load(servers.ctx, api, scheduler, members); err != nil {
+		return fmt.Errorf("cannot load the keys: %w", err)
+	}
+	if err := split(servers.ctx, opts.tinykv, api, scheduler, regions); err != nil {
+		return err
 	}
 
+	for _, w := range selected {
+		for _, keys := range opts.keys {
+			systems := [2]system{
+				{"tinykv", w.tinykv, []string{scheduler}, servers.pids[:tinykvProcesses]},
+				{"etcd", w.etcd, members, servers.pids[tinykvProcesses:]},
+			}
+			name := fmt.Sprintf("%-9s %5d regions %s", w.name, regions, keys)
+			if err := compare(servers.ctx, opts, name, systems, distributions[keys]); err != nil {
+				return fmt.Errorf("%s: %w", w.name, err)
+			}
+		}
+	}
+	return nil
+}
+
+// compare runs all rounds of a workload and prints the results.
+func compare(ctx context.Context, opts options, name string, systems [2]system, keys distribution) error {
+	var operations [2]writeFunc
+	for i, s := range systems {
+		operation, client, err := s.connect(ctx, s.endpoints)
+		if err != nil {
+			return fmt.Errorf("cannot connect to %s: %w", s.name, err)
+		}
+		defer client.Close()
+		operations[i] = operation
+	}
+	if err := loadRoutes(ctx, operations[0]); err != nil {
+		return err
+	}
+
+	var err error
 	var throughputRatios, cpuRatios []float64
 	for round := range opts.rounds {
 		var results [2]result
 		// Alternate which system runs first.
 		for _, i := range []int{round % 2, 1 - round%2} {
-			if results[i], err = measure(servers.ctx, opts, systems[i]); err != nil {
+			if results[i], err = measure(ctx, opts, systems[i], operations[i], keys); err != nil {
 				return fmt.Errorf("round %d, %s: %w", round+1, systems[i].name, err)
 			}
 		}
@@ -130,10 +172,10 @@ func compare(ctx context.Context, opts options, w workload) error {
 		throughputRatios = append(throughputRatios, ours.throughput/theirs.throughput)
 		cpuRatios = append(cpuRatios, ours.cpuMicros/theirs.cpuMicros)
 		fmt.Printf("%-9s round %d: tinykv %6.0f/s at %3.0f µs, etcd %6.0f/s at %3.0f µs\n",
-			w.name, round+1, ours.throughput, ours.cpuMicros, theirs.throughput, theirs.cpuMicros)
+			name, round+1, ours.throughput, ours.cpuMicros, theirs.throughput, theirs.cpuMicros)
 	}
-	fmt.Printf("%-9s throughput: %s\n", w.name, summarize(throughputRatios))
-	fmt.Printf("%-9s server CPU: %s\n", w.name, summarize(cpuRatios))
+	fmt.Printf("%-9s throughput: %s\n", name, summarize(throughputRatios))
+	fmt.Printf("%-9s server CPU: %s\n", name, summarize(cpuRatios))
 	return nil
 }
 
@@ -161,16 +203,11 @@ type result struct {
 }
 
 // measure runs a closed loop of writes. It returns an error if any write fails.
-func measure(ctx context.Context, opts options, s system) (result, error) {
+func measure(ctx context.Context, opts options, s system, write writeFunc, keys distribution) (result, error) {
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout+opts.warmup+opts.duration+drainTimeout)
 	defer cancel()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	write, client, err := s.connect(ctx, s.endpoints)
-	if err != nil {
-		return result{}, fmt.Errorf("cannot connect: %w", err)
-	}
-	defer client.Close()
 	cpuBefore, err := cpuTime(s.pids)
 	if err != nil {
 		return result{}, err
@@ -185,13 +222,13 @@ func measure(ctx context.Context, opts options, s system) (result, error) {
 			var seed [32]byte
 			rand.Read(seed[:])
 			source := mathrand.NewChaCha8(seed)
+			next := keys(mathrand.New(source))
 			for ctx.Err() == nil {
-				index := source.Uint64()%keysPerClient*clients + uint64(id)
-				key := fmt.Appendf(nil, "%s%0*d", keyPrefix, keyBytes-len(keyPrefix), index)
+				key := keyAt(int(next())*clients + id)
 				value := make([]byte, valueBytes)
 				source.Read(value) // Random values are incompressible.
 				if err := write(ctx, key, value); err != nil {
-					fail(fmt.Errorf("cannot write %s: %w", key, err))
+					fail(fmt.Errorf("cannot access %s: %w", key, err))
 					return
 				}
 				allWrites.Add(1)
@@ -208,7 +245,7 @@ func measure(ctx context.Context, opts options, s system) (result, error) {
 		return result{}, err
 	}
 	if writes.Load() == 0 {
-		return result{}, errors.New("no write finished during the measurement")
+		return result{}, errors.New("no operation finished during the measurement")
 	}
 	cpuAfter, err := cpuTime(s.pids)
 	return result{

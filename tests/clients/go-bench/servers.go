@@ -94,7 +94,8 @@ func (s *servers) startTinykv(binary string) (string, error) {
 		return s.start(name, binary, append([]string{"start", "--data", filepath.Join(s.dir, name)}, args...)...)
 	}
 	scheduler := addresses[0]
-	if err := start("scheduler", "--roles", "scheduler", "--scheduler-addr", scheduler); err != nil {
+	if err := start("scheduler", "--roles", "scheduler", "--scheduler-addr", scheduler,
+		"--config", "schedule.leader-schedule-limit=64"); err != nil {
 		return "", err
 	}
 	for i := range replicas {

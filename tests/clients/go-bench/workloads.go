@@ -27,6 +27,8 @@ type workload struct {
 
 // workloads are named after the corresponding `tinykv bench` commands.
 var workloads = []workload{
+	{"raw-get", tinykvGet, etcdGet},
+	{"txn-read", tinykvTxnGet, etcdGet},
 	{"raw-put", tinykvPut, etcdPut},
 	{"txn-write", tinykvTxn, etcdTxn},
 }

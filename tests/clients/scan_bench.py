@@ -1,0 +1,127 @@
+"""Compares the CPU time per scanned row of a store under TiDB with that of PostgreSQL.
+
+Usage: scan_bench.py TINYKV TIDB_SERVER
+
+Needs Linux, `mysql`, and a `psql` that reaches a PostgreSQL server on this machine through the
+usual PG* variables. The benchmark creates and drops the table `tinykv_item` there.
+"""
+
+import contextlib
+import datetime
+import os
+import random
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+from typing import Iterator
+
+from cluster import Cluster, free_address
+
+ROWS = 400_000
+ROUNDS = 5
+RUNS = 10
+PORT = free_address().split(":")[1]
+TABLE = """CREATE TABLE tinykv_item (
+    id bigint primary key, part bigint, quantity decimal(15,2), price decimal(15,2),
+    discount decimal(15,2), tax decimal(15,2), flag char(1), state char(1), shipped date,
+    note varchar(44));"""
+QUERIES = {
+    "count": "SELECT count(*) FROM tinykv_item;",
+    "filter": """SELECT sum(price * discount) FROM tinykv_item WHERE shipped >= '1994-01-01'
+        AND shipped < '1995-01-01' AND discount BETWEEN 0.05 AND 0.07 AND quantity < 24;""",
+    "group": """SELECT flag, state, sum(quantity), sum(price * (1 - discount)),
+        sum(price * (1 - discount) * (1 + tax)), count(*) FROM tinykv_item
+        WHERE shipped <= '1998-09-02' GROUP BY flag, state ORDER BY flag, state;""",
+}
+
+
+def tidb(statements: str) -> str:
+    command = ["mysql", "--no-defaults", "-h127.0.0.1", f"-P{PORT}", "-uroot", "-NB", "test"]
+    return subprocess.check_output(command, input=statements, text=True, stderr=subprocess.PIPE)
+
+
+def postgres(statements: str) -> str:
+    command = ["psql", "-XqAtF\t", "-vON_ERROR_STOP=1"]
+    settings = "SET max_parallel_workers_per_gather = 0; SET jit = off;\n"
+    return subprocess.check_output(command, input=settings + statements, text=True)
+
+
+def cpu_seconds(stat: str) -> float:
+    fields = stat.rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def write_rows(path: Path) -> None:
+    rng = random.Random(1)
+    with path.open("w") as file:
+        for number in range(ROWS):
+            row: list[object] = [number, rng.randrange(200_000), rng.randrange(1, 51)]
+            row += [rng.randrange(limit) / 100 for limit in (10**7, 11, 9)]
+            row += [rng.choice("ANR"), rng.choice("FO")]
+            row += [datetime.date(1992, 1, 1) + datetime.timedelta(rng.randrange(2500))]
+            print(*row, rng.randbytes(20).hex(), sep=",", file=file)
+
+
+@contextlib.contextmanager
+def tidb_server(binary: str, cluster: Cluster, scratch: str) -> Iterator[None]:
+    Path(scratch, "tidb.toml").write_text("[tikv-client.copr-cache]\ncapacity-mb = 0.0\n")
+    command = [binary, "--store=tikv", f"--path={cluster.endpoints}", "--config=tidb.toml"]
+    command += ["--host=127.0.0.1", f"-P={PORT}", "--status-host=127.0.0.1", "--status=0"]
+    command += ["--socket=", "--log-file=tidb.log", "--temp-dir=."]
+    with subprocess.Popen(command, cwd=scratch) as server:
+        try:
+            for _ in range(120):
+                with contextlib.suppress(subprocess.CalledProcessError):
+                    tidb("SELECT 1")
+                    break
+                time.sleep(1)
+            yield
+        finally:
+            server.kill()
+
+
+def measure(query: str, store_stat: Path) -> tuple[float, float]:
+    """Returns the nanoseconds per row of the store and of PostgreSQL."""
+    before = cpu_seconds(store_stat.read_text())
+    rows = tidb(query * RUNS).splitlines()
+    ours = cpu_seconds(store_stat.read_text()) - before
+
+    stat = "\nSELECT pg_backend_pid() AS pid \\gset\n\\set it `cat /proc/:pid/stat`\n\\echo :it\n"
+    first, *expected, last = postgres(stat + query * RUNS + stat).splitlines()
+    theirs = cpu_seconds(last) - cpu_seconds(first)
+    assert rows == expected, f"the results differ: {rows} and {expected}"
+    return ours * 1e9 / ROWS / RUNS, theirs * 1e9 / ROWS / RUNS
+
+
+def main(tinykv_binary: str, tidb_binary: str) -> None:
+    with contextlib.ExitStack() as stack:
+        scratch = stack.enter_context(tempfile.TemporaryDirectory())
+        csv = Path(scratch, "rows.csv")
+        write_rows(csv)
+        postgres(TABLE)
+        stack.callback(postgres, "DROP TABLE tinykv_item")
+        postgres(f"\\copy tinykv_item FROM '{csv}' csv\nVACUUM ANALYZE tinykv_item")
+
+        settings = ["memory.limit=512MiB", "replication.max-replicas=1"]
+        cluster = stack.enter_context(Cluster(tinykv_binary, Path(scratch, "data"), 1, settings))
+        stack.enter_context(tidb_server(os.path.abspath(tidb_binary), cluster, scratch))
+        tidb(f"{TABLE} IMPORT INTO tinykv_item FROM '{csv}'; ANALYZE TABLE tinykv_item")
+        store = cluster.stores[0]
+        status = store.command[store.command.index("--status-addr") + 1]
+        urllib.request.urlopen(f"http://{status}/compact", data=b"").close()
+
+        for name, query in QUERIES.items():
+            rounds = [
+                measure(query, Path(f"/proc/{store.process.pid}/stat")) for _ in range(ROUNDS)
+            ]
+            ours, theirs = map(statistics.median, zip(*rounds))
+            ratio = statistics.median(ours / theirs for ours, theirs in rounds)
+            print(f"{name}: {ours:.0f} ns per row, PostgreSQL {theirs:.0f} ns, ratio {ratio:.2f}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
