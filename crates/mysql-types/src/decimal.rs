@@ -5,7 +5,8 @@
 //! integer part displaces fractional groups. This module computes with exact integers and then
 //! applies those limits, so every value satisfies `groups(integer digits) + groups(scale) <= 9`.
 //!
-//! Coefficients of up to 38 digits use `i128` arithmetic and never allocate.
+//! Coefficients of up to 38 digits use `i128` arithmetic and never allocate. Those that fit an `i64`
+//! also skip the checks of MySQL's limits.
 
 mod arithmetic;
 mod binary;
@@ -23,6 +24,9 @@ use crate::Outcome;
 const GROUP_DIGITS: u32 = 9;
 const GROUPS_MAX: u32 = 9;
 const DIGITS_MAX: u32 = GROUP_DIGITS * GROUPS_MAX;
+
+/// The largest number of digits that always fits an `i64`.
+const WORD_DIGITS_MAX: u8 = 18;
 
 /// An exact number of up to 81 digits.
 ///
@@ -176,6 +180,35 @@ impl Decimal {
             .then(|| if self.is_negative { -magnitude } else { magnitude })
     }
 
+    /// Returns the coefficient if its magnitude fits in 63 bits.
+    #[inline(always)]
+    fn word(&self) -> Option<i64> {
+        let magnitude = self.low[0] as i64;
+        let high = self.high.iter().fold(self.low[1], |bits, limb| bits | u64::from(*limb));
+        let is_word = high == 0 && magnitude >= 0;
+        is_word.then(|| if self.is_negative { -magnitude } else { magnitude })
+    }
+
+    /// Returns both coefficients at the larger scale, if both are words with a short fraction.
+    /// Their sum cannot overflow.
+    #[inline(always)]
+    fn aligned_words(&self, other: &Self) -> Option<(i128, i128)> {
+        let scale = Some(self.scale.max(other.scale)).filter(|scale| *scale <= WORD_DIGITS_MAX)?;
+        let align = |word: i64, from: u8| {
+            i128::from(word) * i128::from(POWERS[usize::from(scale - from)] as i64)
+        };
+        Some((align(self.word()?, self.scale), align(other.word()?, other.scale)))
+    }
+
+    #[inline(never)]
+    fn cmp_large(&self, other: &Self) -> Ordering {
+        let scale = self.scale.max(other.scale);
+        match (self.small_at(scale), other.small_at(scale)) {
+            (Some(left), Some(right)) => left.cmp(&right),
+            _ => self.coefficient_at(scale.into()).cmp(&other.coefficient_at(scale.into())),
+        }
+    }
+
     /// Returns the coefficient at a `scale` no less than the value's own, if it fits an `i128`.
     #[inline]
     fn small_at(&self, scale: u8) -> Option<i128> {
@@ -211,12 +244,11 @@ impl Default for Decimal {
 }
 
 impl Ord for Decimal {
-    #[inline]
+    #[inline(always)]
     fn cmp(&self, other: &Self) -> Ordering {
-        let scale = self.scale.max(other.scale);
-        match (self.small_at(scale), other.small_at(scale)) {
-            (Some(left), Some(right)) => left.cmp(&right),
-            _ => self.coefficient_at(scale.into()).cmp(&other.coefficient_at(scale.into())),
+        match self.aligned_words(other) {
+            Some((left, right)) => left.cmp(&right),
+            None => self.cmp_large(other),
         }
     }
 }

@@ -7,7 +7,9 @@
 use std::ops::{Add, Mul, Neg, Sub};
 
 use super::int::{Int, POWERS};
-use super::{DIGITS_MAX, Decimal, GROUP_DIGITS, GROUPS_MAX, Rounding, groups, scale_max};
+use super::{
+    DIGITS_MAX, Decimal, GROUP_DIGITS, GROUPS_MAX, Rounding, WORD_DIGITS_MAX, groups, scale_max,
+};
 use crate::Outcome;
 
 /// A product keeps the four groups that hold the 30 digits which SQL can show.
@@ -21,6 +23,33 @@ impl Decimal {
     #[inline]
     pub fn checked_add(self, other: Self) -> Option<Self> {
         (self + other).in_range()
+    }
+
+    /// Returns the exact sum if both operands fit an `i64`. Unlike `+`, this has no slow path, so a
+    /// loop can keep the operands in registers.
+    #[inline(always)]
+    pub fn add_words(self, other: Self) -> Option<Self> {
+        let (left, right) = self.aligned_words(&other)?;
+        let sum = Self::from_small(left + right, self.scale.max(other.scale));
+        Some(Self { result_scale: self.result_scale.max(other.result_scale), ..sum })
+    }
+
+    /// Like [`add_words`](Self::add_words), but subtracts.
+    #[inline(always)]
+    pub fn sub_words(self, other: Self) -> Option<Self> {
+        self.add_words(Self { is_negative: !other.is_negative, ..other })
+    }
+
+    /// Like [`add_words`](Self::add_words), but multiplies.
+    #[inline(always)]
+    pub fn mul_words(self, other: Self) -> Option<Self> {
+        // Such operands have at most four groups each, so the product loses no digit.
+        if self.scale.max(other.scale) > WORD_DIGITS_MAX {
+            return None;
+        }
+        let product = i128::from(self.word()?) * i128::from(other.word()?);
+        let result_scale = (self.result_scale + other.result_scale).min(Self::SCALE_MAX);
+        Some(Self { result_scale, ..Self::from_small(product, self.scale + other.scale) })
     }
 
     /// Divides, and returns `None` if `divisor` is zero.
@@ -129,8 +158,15 @@ impl Decimal {
     }
 
     /// Adds operands of any size.
-    #[cold]
     fn add_large(self, other: Self) -> Outcome<Self> {
+        let scale = self.scale.max(other.scale);
+        if scale <= SMALL_SCALE_MAX
+            && let (Some(left), Some(right)) = (self.small_at(scale), other.small_at(scale))
+            && let Some(sum) = left.checked_add(right)
+        {
+            return Outcome::Exact(Self::from_small(sum, scale));
+        }
+
         let mut integer_groups = groups(self.integer_digits().max(other.integer_digits()));
         if self.is_negative == other.is_negative && integer_groups < GROUPS_MAX {
             // MySQL reserves a group for the carry whenever the leading groups could produce one.
@@ -146,47 +182,8 @@ impl Decimal {
         Self::fit(sum, scale).truncated_if(scale < wanted)
     }
 
-    /// Returns the integer digits that MySQL counts when it sizes a product.
-    fn reserved_digits(&self) -> u32 {
-        (groups(self.integer_digits()) * GROUP_DIGITS).min(self.declared_digits.into())
-    }
-}
-
-/// The scale of a sum is the larger scale of its operands.
-impl Add for Decimal {
-    type Output = Outcome<Self>;
-
-    #[inline]
-    fn add(self, other: Self) -> Outcome<Self> {
-        let scale = self.scale.max(other.scale);
-        let result_scale = self.result_scale.max(other.result_scale);
-        if scale <= SMALL_SCALE_MAX
-            && let (Some(left), Some(right)) = (self.small_at(scale), other.small_at(scale))
-            && let Some(sum) = left.checked_add(right)
-        {
-            return Outcome::Exact(Self { result_scale, ..Self::from_small(sum, scale) });
-        }
-        self.add_large(other).map(|sum| Self { result_scale, ..sum })
-    }
-}
-
-impl Sub for Decimal {
-    type Output = Outcome<Self>;
-
-    #[inline]
-    fn sub(self, other: Self) -> Outcome<Self> {
-        self + -other
-    }
-}
-
-/// The scale of a product is the sum of its operands' scales. The result scale is at most 30.
-///
-/// MySQL decides on overflow from the lengths of the operands, before it multiplies. A product of
-/// more than 65 integer digits can therefore overflow although it has fewer than 81.
-impl Mul for Decimal {
-    type Output = Outcome<Self>;
-
-    fn mul(self, other: Self) -> Outcome<Self> {
+    /// Multiplies operands of any size.
+    fn mul_large(self, other: Self) -> Outcome<Self> {
         let integer_groups = groups(self.reserved_digits() + other.reserved_digits());
         if integer_groups > GROUPS_MAX {
             let bound = Self::largest(DIGITS_MAX, 0);
@@ -218,6 +215,47 @@ impl Mul for Decimal {
             .truncated_if(excess > 0)
             .map(|value| Self { result_scale, ..value })
     }
+
+    /// Returns the integer digits that MySQL counts when it sizes a product.
+    fn reserved_digits(&self) -> u32 {
+        (groups(self.integer_digits()) * GROUP_DIGITS).min(self.declared_digits.into())
+    }
+}
+
+/// The scale of a sum is the larger scale of its operands.
+impl Add for Decimal {
+    type Output = Outcome<Self>;
+
+    #[inline]
+    fn add(self, other: Self) -> Outcome<Self> {
+        if let Some(sum) = self.add_words(other) {
+            return Outcome::Exact(sum);
+        }
+        let result_scale = self.result_scale.max(other.result_scale);
+        self.add_large(other).map(|sum| Self { result_scale, ..sum })
+    }
+}
+
+impl Sub for Decimal {
+    type Output = Outcome<Self>;
+
+    #[inline]
+    fn sub(self, other: Self) -> Outcome<Self> {
+        self + -other
+    }
+}
+
+/// The scale of a product is the sum of its operands' scales. The result scale is at most 30.
+///
+/// MySQL decides on overflow from the lengths of the operands, before it multiplies. A product of
+/// more than 65 integer digits can therefore overflow although it has fewer than 81.
+impl Mul for Decimal {
+    type Output = Outcome<Self>;
+
+    #[inline]
+    fn mul(self, other: Self) -> Outcome<Self> {
+        self.mul_words(other).map_or_else(|| self.mul_large(other), Outcome::Exact)
+    }
 }
 
 impl Neg for Decimal {
@@ -226,5 +264,31 @@ impl Neg for Decimal {
     #[inline]
     fn neg(self) -> Self {
         Self { is_negative: !self.is_negative && !self.is_zero(), ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_give_the_results_of_the_general_arithmetic() {
+        let magnitudes = [0, 1, 999_999_999, 1_000_000_000, POWERS[18], (1 << 63) - 1, 1 << 63];
+        let coefficients = magnitudes.into_iter().flat_map(|it| [it, -it]);
+        let values: Vec<Decimal> = coefficients
+            .flat_map(|it| [0, 1, 9, 10, 18, 19].map(|scale| Decimal::from_small(it, scale)))
+            .collect();
+
+        let fields = |it: Decimal| (it.small(), it.scale, it.result_scale, it.declared_digits);
+        for &left in &values {
+            for &right in &values {
+                assert_eq!((left * right).map(fields), left.mul_large(right).map(fields));
+                assert_eq!((left + right).map(fields), left.add_large(right).map(fields));
+                if let Some(difference) = left.sub_words(right) {
+                    assert_eq!(fields(difference), fields(left.add_large(-right).value()));
+                }
+                assert_eq!(left.cmp(&right), left.cmp_large(&right));
+            }
+        }
     }
 }

@@ -6,16 +6,25 @@
 //! therefore sort like their values.
 
 use super::int::{Int, POWERS};
-use super::{Decimal, GROUP_DIGITS, scale_max};
+use super::{Decimal, GROUP_DIGITS, WORD_DIGITS_MAX, scale_max};
 use crate::{Error, Result};
 
 const HEADER_BYTES: usize = 2;
 const SIGN_BIT: u8 = 0x80;
 
-/// The largest number of digits that always fits an `i64`, which is faster to multiply.
-const WORD_DIGITS_MAX: u32 = 18;
 /// The largest number of digits that always fits an `i128`.
 const SMALL_DIGITS_MAX: u32 = 38;
+
+/// The packed length and the exclusive upper bound for each number of digits that fits a word.
+static WORD_PARTS: [(usize, u64); WORD_DIGITS_MAX as usize + 1] = {
+    let mut parts = [(0, 0); _];
+    let mut digits = 0;
+    while digits < parts.len() {
+        parts[digits] = (packed_len(digits as u32), 10_u64.pow(digits as u32));
+        digits += 1;
+    }
+    parts
+};
 
 /// A precision and a scale that fit in nine groups.
 #[derive(Clone, Copy)]
@@ -34,14 +43,55 @@ impl Decimal {
     /// Decodes the decimal at the start of `input`, and advances `input` past it.
     #[inline(always)]
     pub fn decode(input: &mut &[u8]) -> Result<Self> {
+        match Self::decode_word(input) {
+            Some(value) => Ok(value),
+            None => Self::decode_large(input),
+        }
+    }
+
+    /// Decodes a valid decimal whose packed digits fit a `u64`, and whose fraction is one group.
+    #[inline(always)]
+    pub fn decode_word(input: &mut &[u8]) -> Option<Self> {
+        let (&[precision, scale], rest) = input.split_first_chunk()?;
+        let integer_digits = precision.checked_sub(scale)?;
+        let (integer_len, integer_limit) = *WORD_PARTS.get(usize::from(integer_digits))?;
+        let (fraction_len, fraction_limit) =
+            *WORD_PARTS[..=GROUP_DIGITS as usize].get(usize::from(scale))?;
+        let len = integer_len + fraction_len;
+        let (packed, rest) = rest.split_at_checked(len).filter(|_| (1..=8).contains(&len))?;
+
+        // Two loads that may overlap are faster than a copy of a variable length.
+        let stored = match packed.first_chunk().zip(packed.last_chunk()) {
+            Some((first, last)) => {
+                u64::from(u32::from_be_bytes(*first)) << (8 * (len - 4))
+                    | u64::from(u32::from_be_bytes(*last))
+            }
+            None => packed.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte)),
+        };
+        let is_negative = packed[0] & SIGN_BIT == 0;
+        let sign_bit = 1 << (8 * len - 1);
+        let bits = (if is_negative { !stored } else { stored }) & (sign_bit - 1);
+
+        let base = POWERS[GROUP_DIGITS as usize] as u64;
+        let fraction = bits & ((1 << (8 * fraction_len)) - 1);
+        let groups = bits >> (8 * fraction_len);
+        let low = u64::from(groups as u32);
+        let integer = (groups >> 32) * base + low;
+        if low >= base || integer >= integer_limit || fraction >= fraction_limit {
+            return None;
+        }
+
+        *input = rest;
+        let magnitude = (integer * fraction_limit + fraction) as i64;
+        let value =
+            Self::from_small((if is_negative { -magnitude } else { magnitude }).into(), scale);
+        Some(Self { declared_digits: integer_digits, ..value })
+    }
+
+    fn decode_large(input: &mut &[u8]) -> Result<Self> {
         let (layout, packed) = Layout::read(input)?;
         let sign = if packed[0] & SIGN_BIT == 0 { -1 } else { 1 };
-        let digits = layout.integer_digits + layout.scale;
-        let value = if digits <= WORD_DIGITS_MAX {
-            let magnitude = layout
-                .fold(packed, 0, |sum, base, group| sum * i64::from(base) + i64::from(group))?;
-            Self::from_small((sign as i64 * magnitude).into(), layout.scale as u8)
-        } else if digits <= SMALL_DIGITS_MAX {
+        let value = if layout.integer_digits + layout.scale <= SMALL_DIGITS_MAX {
             let magnitude = layout
                 .fold(packed, 0, |sum, base, group| sum * i128::from(base) + i128::from(group))?;
             Self::from_small(sign * magnitude, layout.scale as u8)
@@ -184,7 +234,7 @@ impl Layout {
 
 /// A full group takes four bytes. A partial group takes one byte for every two digits.
 #[inline]
-fn packed_len(digits: u32) -> usize {
+const fn packed_len(digits: u32) -> usize {
     (digits / GROUP_DIGITS * 4 + (digits % GROUP_DIGITS).div_ceil(2)) as usize
 }
 
