@@ -312,6 +312,11 @@ pub trait Engine: fmt::Debug + Send + Sync {
         }
     }
 
+    /// Returns a function that lends memory to the block cache, if its size can change.
+    fn block_cache_loan(&self) -> Option<CacheLoan> {
+        None
+    }
+
     /// Switches to a newer on-disk format, which earlier releases cannot read. Does nothing if the
     /// engine already uses `format` or a newer one.
     fn finalize_upgrade(&self, format: Format) -> Result<()> {
@@ -438,6 +443,18 @@ pub trait Iter: Send {
     /// Moves to the previous key. The iterator must be valid.
     fn prev(&mut self) -> Result<bool>;
 
+    /// Moves forward past the pairs that `visitor` accepts, starting with the current pair. Stops
+    /// at the first pair that it declines, or at the first key at or after `end`.
+    ///
+    /// This is much faster than stepping, because an engine can pass the pairs of a whole block by
+    /// reference.
+    fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
+        while self.valid() && is_before(self.key(), end) && visitor(self.key(), self.value()) {
+            self.next()?;
+        }
+        Ok(self.valid())
+    }
+
     /// Returns true if the iterator is positioned at a pair.
     fn valid(&self) -> bool;
 
@@ -463,6 +480,20 @@ pub trait Iter: Send {
         Bytes::copy_from_slice(self.value())
     }
 }
+
+/// Receives a key and its value, and returns whether it accepts them. A declined pair may be
+/// offered again.
+pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> bool + 'a;
+
+/// The size up to which copying a visited value is faster than stepping to it and sharing it.
+pub const VISIT_COPY_BYTES_MAX: usize = 1024;
+
+fn is_before(key: &[u8], end: Option<&[u8]>) -> bool {
+    end.is_none_or(|end| key < end)
+}
+
+/// Receives the number of bytes that a cache may use beyond its own capacity.
+pub type CacheLoan = Box<dyn Fn(u64) + Send + Sync>;
 
 /// The write progress of an engine, as batch sequence numbers. The numbers never decrease while the
 /// engine is open, and are not comparable across restarts.

@@ -373,6 +373,11 @@ impl Engine for Lsm {
         self.core.compactor.set_load(Load::Quiet);
     }
 
+    fn block_cache_loan(&self) -> Option<crate::CacheLoan> {
+        let caches = Arc::clone(&self.core.files.caches);
+        Some(Box::new(move |bytes| caches.set_spare_row_bytes(bytes)))
+    }
+
     fn on_compaction(&self, listener: Listener) {
         self.core.compactor.listener.get_or_init(|| listener);
     }

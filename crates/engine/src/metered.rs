@@ -11,7 +11,7 @@ use std::{
 
 use types::{Bytes, KeyRange};
 
-use crate::{ColumnFamily, Error, Iter, Result, Snapshot};
+use crate::{ColumnFamily, Error, Iter, Result, Snapshot, Visitor};
 
 /// The work that a meter charges for a seek and for a point read, measured in iterator steps.
 const SEEK_COST: u64 = 8;
@@ -95,11 +95,12 @@ impl Meter {
         self.versions.load(Ordering::Relaxed)
     }
 
-    fn count_version(&self) {
+    fn count_versions(&self, count: u64) {
         // Only the thread that runs the read updates the counter.
-        self.versions.store(self.versions() + 1, Ordering::Relaxed);
+        self.versions.store(self.versions() + count, Ordering::Relaxed);
     }
 
+    #[inline]
     fn spend(&self, steps: u64, bytes: usize) -> Result<()> {
         let steps = steps + bytes as u64 / STEP_BYTES;
         let remaining = match self.remaining.load(Ordering::Relaxed).checked_sub(steps) {
@@ -144,7 +145,7 @@ impl Snapshot for Metered {
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         let newest = self.snapshot.newest(key)?;
-        self.meter.count_version();
+        self.meter.count_versions(1);
         self.meter.spend(GET_COST, newest.as_ref().map_or(0, |(_, value)| value.len()))?;
         Ok(newest)
     }
@@ -194,7 +195,7 @@ impl MeteredIter {
     /// iterator landed on.
     fn charge_move(&self, steps: u64, is_valid: bool) -> Result<bool> {
         if is_valid && self.cf == ColumnFamily::Write {
-            self.meter.count_version();
+            self.meter.count_versions(1);
         }
         self.meter.spend(steps, if is_valid { self.iter.value().len() } else { 0 })?;
         Ok(is_valid)
@@ -230,6 +231,27 @@ impl Iter for MeteredIter {
     fn prev(&mut self) -> Result<bool> {
         let is_valid = self.iter.prev()?;
         self.charge_move(1, is_valid)
+    }
+
+    fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
+        let mut accepted = 0;
+        let mut failure = None;
+        let is_valid = self.iter.visit(end, &mut |key, value| {
+            if failure.is_some() || !visitor(key, value) {
+                return false;
+            }
+            accepted += 1;
+            if let Err(error) = self.meter.spend(1, value.len()) {
+                failure = Some(error);
+            }
+            true
+        })?;
+
+        // As with steps, count the versions that the iterator has moved to.
+        if self.cf == ColumnFamily::Write && accepted > 0 {
+            self.meter.count_versions(accepted - u64::from(!is_valid));
+        }
+        failure.map_or(Ok(is_valid), Err)
     }
 
     fn valid(&self) -> bool {

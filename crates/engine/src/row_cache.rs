@@ -31,7 +31,7 @@ use std::{
 use types::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{ColumnFamily, Result, VERSION_BYTES};
+use crate::{CacheLoan, ColumnFamily, Result, VERSION_BYTES};
 
 /// The maximum total size of the rows in one set of the set-associative cache.
 const SET_BYTES: usize = 8 << 10;
@@ -47,6 +47,9 @@ const ROW_BYTES_MAX: usize = SET_BYTES / 4;
 /// The memory used by a row in addition to its key and value.
 const ROW_OVERHEAD: usize = size_of::<Row>() + 16;
 
+/// The cache takes back lent memory in this many steps.
+const LOAN_STEPS: usize = 64;
+
 /// The size of a CPU cache line.
 const LINE_BYTES: usize = 64;
 
@@ -58,6 +61,10 @@ const LINES_PREFETCHED: usize = 8;
 #[derive(Default)]
 pub(crate) struct RowCache {
     sets: Box<[AlignedSet]>,
+    /// Receives the memory that no set has needed yet.
+    loan: Option<CacheLoan>,
+    /// The sum of the peak sizes of the sets. A full cache no longer updates it.
+    peak_bytes: Mutex<usize>,
 }
 
 /// A cache set that is aligned to two CPU cache lines. CPUs fetch cache lines in pairs, so this
@@ -73,6 +80,7 @@ struct Set {
     tags: [u16; WAYS],
     rows: Vec<Row>,
     bytes: usize,
+    peak_bytes: usize,
     /// The hand of the CLOCK eviction algorithm: the index in `rows` at which the last eviction
     /// scan stopped.
     hand: usize,
@@ -101,7 +109,33 @@ impl RowCache {
     /// Creates a cache with a capacity of about `bytes`. A capacity of 0 disables caching.
     pub(crate) fn new(bytes: u64) -> RowCache {
         let sets = usize::try_from(bytes).unwrap_or(usize::MAX) / SET_BYTES;
-        RowCache { sets: (0..sets).map(|_| AlignedSet::default()).collect() }
+        RowCache { sets: (0..sets).map(|_| AlignedSet::default()).collect(), ..RowCache::default() }
+    }
+
+    /// Lends the unused capacity to another cache. Scans add no rows, but profit from blocks.
+    #[cfg(any(feature = "fjall", feature = "rocksdb"))]
+    pub(crate) fn lending_to(self, loan: Option<CacheLoan>) -> RowCache {
+        let loan = loan.filter(|_| !self.sets.is_empty()).inspect(|loan| loan(self.spare_bytes(0)));
+        RowCache { loan, ..self }
+    }
+
+    fn spare_bytes(&self, peak_bytes: usize) -> u64 {
+        let capacity = self.sets.len() * SET_BYTES;
+        (capacity - peak_bytes.next_multiple_of(capacity / LOAN_STEPS)) as u64
+    }
+
+    /// Takes back lent memory if `set` has grown.
+    fn reclaim(&self, set: &mut Set) {
+        let Some(loan) = self.loan.as_ref().filter(|_| set.bytes > set.peak_bytes) else { return };
+        let mut total = self.peak_bytes.lock().expect("row cache lock poisoned");
+        let lent = self.spare_bytes(*total);
+        *total += set.bytes - set.peak_bytes;
+        set.peak_bytes = set.bytes;
+
+        let spare = self.spare_bytes(*total);
+        if spare < lent {
+            loan(spare);
+        }
     }
 
     /// Looks up `key` as of the snapshot with sequence number `number`. Returns `None` on a cache
@@ -214,6 +248,7 @@ impl RowCache {
             && let row @ Some(_) = row.with_referenced(referenced)
         {
             set.put(tag, ColumnFamily::Write, key, row);
+            self.reclaim(&mut set);
         }
         Ok(found)
     }
@@ -228,6 +263,7 @@ impl RowCache {
         let Some((mut set, tag)) = self.set(cf, key) else { return };
         if set.last_write <= number {
             set.put(tag, cf, key, Row::new(cf, key, number, value));
+            self.reclaim(&mut set);
         }
     }
 
@@ -261,6 +297,7 @@ impl RowCache {
             // The batch deleted a version that did not exist, so the cached row is still correct.
             (Ordering::Less, None) => {}
         }
+        self.reclaim(&mut set);
     }
 
     /// Empties the cache after a write whose keys are unknown, such as a bulk load. `number` is the
@@ -268,7 +305,8 @@ impl RowCache {
     /// published.
     pub(crate) fn clear(&self, number: u64) {
         for set in &self.sets {
-            *lock(set) = Set { last_write: number, ..Set::default() };
+            let mut set = lock(set);
+            *set = Set { last_write: number, peak_bytes: set.peak_bytes, ..Set::default() };
         }
     }
 

@@ -30,13 +30,13 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Condvar, Mutex, MutexGuard,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     thread::JoinHandle,
     time::Duration,
 };
 
-use arc_swap::{ArcSwap, Guard};
+use arc_swap::ArcSwapOption;
 use types::{Bytes, KeyRange, key::RangeSet};
 
 use self::{
@@ -68,16 +68,12 @@ const SMALL_RANGE_BYTES: usize = 1 << 20;
 /// last flush.
 const IDLE_FLUSH_BYTES_MIN: usize = 1 << 20;
 
-/// After a reader requests a snapshot, this many subsequent writes each publish a new snapshot, so
-/// that further readers find one ready. If no reader arrives in the meantime, writes stop
-/// publishing, and the next reader has to publish the snapshot itself. Not publishing speeds up
-/// write-only workloads, because a write can update tree nodes in place if no snapshot shares them.
-const EAGER_PUBLISH_WRITES: u32 = 64;
+/// The number of snapshots between two batches from which reads count as frequent.
+const FREQUENT_READS: usize = 32;
 
-/// A range deletion, or a batch with more than this many operations, counts as large. Before applying a large batch, the
-/// writer publishes a snapshot of all earlier writes. Readers can use that snapshot while the batch
-/// is being applied, instead of waiting for the writer lock.
-const LARGE_BATCH_OPS: usize = 1_000;
+/// A range deletion, or a batch with more than this many operations, takes too long for any reader
+/// to wait for it.
+const LARGE_BATCH_OPS: usize = 256;
 
 /// The size above which a batch may be written through to the backing engine. If a batch exceeds
 /// both this size and the write buffer's capacity, the write call drains the buffer before it
@@ -108,15 +104,14 @@ struct Core {
     /// held while draining the buffer and while replacing the backing engine snapshot, so that
     /// these operations never overlap.
     lock_keys: Mutex<LockKeys>,
-    published: ArcSwap<View>,
+    published: ArcSwapOption<View>,
     /// The sequence number of the last written batch. Readers compare it with the published
     /// snapshot's number to tell, without locking, whether that snapshot is up to date.
     last_written: AtomicU64,
     /// The sequence number of the last batch that is known to be durable.
     last_durable: AtomicU64,
-    /// The number of upcoming writes that will each publish a new snapshot for readers. At zero,
-    /// writes stop publishing, and the next reader publishes a snapshot on demand.
-    eager_publishes: AtomicU32,
+    /// The approximate number of snapshots since the last batch, up to [`FREQUENT_READS`].
+    reads: AtomicUsize,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
 }
@@ -204,7 +199,7 @@ impl WriteBuffer {
         let backing = BackingSnapshot::of(&*engine)?;
         let lock_keys = Mutex::new(backing.lock_keys());
         let newest = Layer::on(backing);
-        let rows = Arc::new(RowCache::new(row_cache_bytes));
+        let rows = Arc::new(RowCache::new(row_cache_bytes).lending_to(engine.block_cache_loan()));
         let view = View { layer: newest.clone(), number: 0, rows: rows.clone() };
 
         let writer = Writer {
@@ -233,10 +228,10 @@ impl WriteBuffer {
             rows,
             shared: Arc::new(Shared { writer: Mutex::new(writer), condvar: Condvar::new() }),
             lock_keys,
-            published: ArcSwap::from_pointee(view),
+            published: ArcSwapOption::from_pointee(view),
             last_written: AtomicU64::new(0),
             last_durable: AtomicU64::new(0),
-            eager_publishes: AtomicU32::new(0),
+            reads: AtomicUsize::new(0),
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
         });
@@ -325,8 +320,14 @@ impl Core {
         let charged = bytes + count * CHANGE_OVERHEAD;
         let (generation, mut in_base_flags) = self.find_locks_in_base(&batch)?;
         let mut writer = self.wait_for_capacity(&batch, charged)?;
+
+        // A published snapshot lets readers continue during the batch, but the batch must then copy
+        // every tree node that it changes. While writes outnumber reads, a reader waits instead.
+        let favours_reads = self.reads.swap(0, Ordering::Relaxed) >= count.min(FREQUENT_READS);
         if count > LARGE_BATCH_OPS || matches!(batch.ops(), [Op::DeleteRange(..)]) {
             self.publish(&writer);
+        } else if !favours_reads && self.published.load().is_some() {
+            self.published.store(None);
         }
 
         writer.number += 1;
@@ -340,9 +341,7 @@ impl Core {
         self.buffer_batch(&mut writer, batch, in_base_flags);
 
         self.last_written.store(writer.number, Ordering::Release);
-        let eager_publishes = self.eager_publishes.load(Ordering::Relaxed);
-        if eager_publishes > 0 {
-            self.eager_publishes.store(eager_publishes - 1, Ordering::Relaxed);
+        if favours_reads {
             self.publish(&writer);
         }
 
@@ -473,22 +472,22 @@ impl Core {
         let layer = writer.newest.clone();
         let number = writer.number;
         let view = Arc::new(View { layer, number, rows: self.rows.clone() });
-        self.published.store(view.clone());
+        self.published.store(Some(view.clone()));
         view
     }
 
     /// Returns a snapshot that includes all earlier writes. Reuses the published snapshot if it is
     /// up to date, and publishes a new snapshot if it is not.
     fn view(&self) -> Arc<View> {
-        if self.eager_publishes.load(Ordering::Relaxed) < EAGER_PUBLISH_WRITES {
-            self.eager_publishes.store(EAGER_PUBLISH_WRITES, Ordering::Relaxed);
+        let reads = self.reads.load(Ordering::Relaxed);
+        if reads < FREQUENT_READS {
+            self.reads.store(reads + 1, Ordering::Relaxed);
         }
-        let published = self.published.load();
-        if published.number == self.last_written.load(Ordering::Acquire) {
-            return Guard::into_inner(published);
+
+        match self.published.load_full() {
+            Some(view) if view.number == self.last_written.load(Ordering::Acquire) => view,
+            _ => self.publish(&self.writer()),
         }
-        drop(published);
-        self.publish(&self.writer())
     }
 }
 

@@ -6,7 +6,7 @@ use runtime::Rng;
 use types::KeyRange;
 
 use super::{Subject, pairs};
-use crate::{ColumnFamily, Engine, Snapshot, WriteBatch};
+use crate::{ColumnFamily, Engine, Snapshot, WriteBatch, is_before};
 
 pub(crate) type Model = [BTreeMap<Vec<u8>, Vec<u8>>; 4];
 
@@ -110,6 +110,26 @@ pub(crate) fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, con
             more = iter.prev().unwrap();
         }
         assert!(!more, "{context}: {cf:?} backward");
+
+        // Mix visits with steps and changes of direction.
+        let mut unvisited = expected.iter().peekable();
+        let mut more = iter.seek_to_first().unwrap();
+        while more {
+            let end = rng.chance(0.5).then(|| random_key(rng));
+            let mut wanted = rng.range(0..100);
+            let mut visitor = |key: &[u8], value: &[u8]| {
+                let (expected_key, expected_value) = unvisited.peek().unwrap();
+                assert!(key == *expected_key && value == *expected_value, "{context}: {key:?}");
+                assert!(is_before(key, end.as_deref()), "{context}: {key:?} is past the end");
+                unvisited.next_if(|_| wanted > 0).inspect(|_| wanted -= 1).is_some()
+            };
+            more = iter.visit(end.as_deref(), &mut visitor).unwrap();
+            assert_eq!(more.then(|| iter.key()), unvisited.peek().map(|(key, _)| &key[..]));
+            assert!(!more || wanted == 0 || !is_before(iter.key(), end.as_deref()), "{context}");
+            if more && rng.chance(0.2) {
+                iter.seek_for_prev(&iter.key_bytes()).unwrap();
+            }
+        }
 
         for _ in 0..20 {
             let key = random_key(rng);

@@ -1,4 +1,5 @@
-//! The caches that all SSTs of an engine share. Each one has a fixed bound.
+//! The caches that all SSTs of an engine share. Their total size is bounded. The block cache
+//! borrows the memory that the row cache and the indexes have not needed yet.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -7,7 +8,7 @@ use encryption::Keyring;
 use quick_cache::{OptionsBuilder, Weighter, sync::DefaultLifecycle};
 use runtime::{File, Fs};
 use rustc_hash::FxBuildHasher;
-use types::Bytes;
+use types::{Bytes, sync::Mutex};
 
 use super::{damage::Damage, legacy, summary::Summary};
 use crate::{CacheStatistics, Options, Result};
@@ -24,6 +25,9 @@ const SHARDS_MAX: u64 = 64;
 
 /// Compactions need a few summaries at a time, however small the memory for indexes is.
 const SUMMARY_BYTES_MIN: u64 = 1 << 20;
+
+/// The indexes take back lent memory in about this many steps.
+const INDEX_LOAN_STEPS: u64 = 32;
 
 /// The number of SSTs to close when the process runs out of descriptors.
 const DESCRIPTORS_TO_FREE: usize = 4;
@@ -42,6 +46,13 @@ pub(super) struct Caches {
     pub(super) damage: Damage,
     pub(super) keyring: Keyring,
     total: Budget,
+    loans: Mutex<Loans>,
+}
+
+/// The memory that other caches lend to the block cache.
+struct Loans {
+    row_bytes: u64,
+    index_bytes: u64,
 }
 
 /// The resources for reading SSTs.
@@ -79,6 +90,7 @@ impl Caches {
             damage: Damage::default(),
             keyring: options.keyring.clone(),
             total,
+            loans: Mutex::new(Loans { row_bytes: 0, index_bytes: total.index_bytes }),
         }
     }
 
@@ -96,9 +108,39 @@ impl Caches {
 
         let current = self.total.halves(2 - legacy_halves);
         self.legacy.store(Arc::new(legacy::Readers::new(legacy)));
-        self.blocks.0.set_capacity(current.block_bytes);
+        self.resize_blocks(&self.loans.lock());
         self.indexes.0.set_capacity(current.index_bytes);
         self.descriptors.open.0.set_capacity(current.open_files);
+    }
+
+    pub(super) fn set_spare_row_bytes(&self, bytes: u64) {
+        let mut loans = self.loans.lock();
+        loans.row_bytes = bytes;
+        self.resize_blocks(&loans);
+    }
+
+    /// Takes back lent memory, so that the indexes can grow by at least one step.
+    pub(super) fn reclaim_for_indexes(&self) {
+        let mut loans = self.loans.lock();
+        if loans.index_bytes == 0 {
+            return;
+        }
+
+        let step = self.total.index_bytes / INDEX_LOAN_STEPS;
+        let spare = self.total.index_bytes.saturating_sub(self.indexes.0.weight() + step);
+        if spare < loans.index_bytes {
+            loans.index_bytes = spare.saturating_sub(step);
+            self.resize_blocks(&loans);
+        }
+    }
+
+    fn resize_blocks(&self, loans: &Loans) {
+        let legacy = self.legacy.load().budget;
+        let own_bytes = self.total.block_bytes - legacy.block_bytes;
+        let index_bytes = loans.index_bytes.saturating_sub(legacy.index_bytes);
+        if self.total.block_bytes > 0 {
+            self.blocks.0.set_capacity(own_bytes + loans.row_bytes + index_bytes);
+        }
     }
 
     /// Returns the memory that all caches use.

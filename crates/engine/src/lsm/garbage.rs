@@ -4,11 +4,12 @@
 //! small. Only new entries can create it, so each SST is checked at most once per [`Load`].
 
 use rustc_hash::{FxHashMap, FxHashSet};
-use types::KeyRange;
+use types::{KeyRange, key::successor};
 
 use super::{
     planner::Load,
     runs::{self, BOTTOM, Runs},
+    summary::{Chunk, Summary},
     table::Entry,
 };
 use crate::{Result, TOMBSTONES_MAX};
@@ -104,7 +105,11 @@ impl GarbageFinder {
                     has_scanned = true;
                 }
 
-                for chunk in table.summary()?.chunks(&slice.range) {
+                let summary = table.summary()?;
+                if load == Load::Quiet {
+                    self.suspects.extend(tombstone_stretches(&summary, &slice.range));
+                }
+                for chunk in summary.chunks(&slice.range) {
                     let first = chunk.after.max(&slice.range.start);
                     self.suspects.push(runs.partitions_around(first, chunk.last));
                 }
@@ -117,6 +122,27 @@ impl GarbageFinder {
         self.suspects.dedup();
         Ok(())
     }
+}
+
+/// Returns the parts of `range` in which an SST consists mostly of tombstones.
+///
+/// Such a stretch may be a small share of its partition, but a reader of an emptied queue has to
+/// skip all of it. The first chunk of a stretch may reach far back, so it is also left out once.
+fn tombstone_stretches(summary: &Summary, range: &KeyRange) -> Vec<KeyRange> {
+    let is_dense = |chunk: &Chunk<'_>| chunk.size.tombstones > chunk.size.values;
+    let chunks: Vec<_> = summary.chunks(range).collect();
+
+    let mut stretches = Vec::new();
+    for stretch in chunks.chunk_by(|a, b| is_dense(a) && is_dense(b)) {
+        let tombstones: u64 = stretch.iter().map(|chunk| chunk.size.tombstones).sum();
+        if tombstones >= TOMBSTONES_MAX as u64 {
+            let end = successor(stretch[stretch.len() - 1].last);
+            for first in stretch.iter().take(2) {
+                stretches.push(KeyRange::new(successor(first.after), end.clone()).intersect(range));
+            }
+        }
+    }
+    stretches
 }
 
 /// Returns true if compacting `range` would remove at least half of its data, or a tenth if the

@@ -9,7 +9,7 @@ use super::{
     run::{Run, Slice},
     table::{Entries, Entry, ScanOptions},
 };
-use crate::{Direction, Result};
+use crate::{Direction, Result, Visitor};
 
 /// A cursor that moves in one direction over a key range of several runs.
 pub(super) struct Merge {
@@ -66,6 +66,28 @@ impl Merge {
         Ok(Some(entry))
     }
 
+    /// Offers `visitor` the values after the current entry, as long as they come from the same SST
+    /// and are before `end`. The next [`advance`](Merge::advance) skips those that it accepts.
+    pub(super) fn visit_following(
+        &mut self,
+        end: Option<&[u8]>,
+        visitor: &mut Visitor<'_>,
+    ) -> Result<()> {
+        let [(_, run), others @ ..] = &mut self.heads[..] else { return Ok(()) };
+        let Some((range, entries)) = &mut run.open else { return Ok(()) };
+        if self.direction == Direction::Backward || run.options.since > 0 {
+            return Ok(());
+        }
+
+        let next_head = others.first().map(|(entry, _)| &entry.key.user_key[..]);
+        let end = end.into_iter().chain(next_head).fold(&range.end[..], Ord::min);
+        run.peeked = entries.visit(end, visitor)?.filter(|it| it.key.user_key[..] < range.end[..]);
+        if run.peeked.is_none() {
+            run.open = None;
+        }
+        Ok(())
+    }
+
     /// Removes the first head, and replaces it with the next entry of the same run.
     fn pop(&mut self) -> Result<Option<Entry>> {
         let Some((entry, cursor)) = self.heads.first_mut() else { return Ok(None) };
@@ -111,7 +133,7 @@ struct RunCursor {
     options: ScanOptions,
     /// The part of the open slice to read, and its SST's cursor.
     open: Option<(KeyRange, Entries)>,
-    /// An entry that a reverse scan has read but not yet returned.
+    /// An entry that has been read but not yet returned.
     peeked: Option<Entry>,
 }
 
@@ -120,7 +142,7 @@ impl RunCursor {
     /// first. A reverse scan meets that entry last, so it has to read ahead.
     fn next(&mut self) -> Result<Option<Entry>> {
         if self.options.direction == Direction::Forward {
-            return self.read();
+            return if self.peeked.is_some() { Ok(self.peeked.take()) } else { self.read() };
         }
         let first = match self.peeked.take() {
             None => self.read()?,

@@ -9,7 +9,10 @@ use super::{
     merge::Merge,
     table::{Entry, ScanOptions},
 };
-use crate::{ColumnFamily, Direction, Error, Format, Iter, Result, Snapshot, TOMBSTONES_MAX};
+use crate::{
+    ColumnFamily, Direction, Error, Format, Iter, Result, Snapshot, TOMBSTONES_MAX, Visitor,
+    is_before,
+};
 
 /// A forward seek first tries to reach its target with up to this many steps. Opening the runs at a
 /// new position costs about as much as this many steps.
@@ -190,6 +193,16 @@ impl Iter for LsmIter {
                 self.open(&KeyRange::new("", self.key_bytes()), Direction::Backward)
             }
         }
+    }
+
+    fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
+        while self.valid() && is_before(self.key(), end) && visitor(self.key(), self.value()) {
+            let merge = self.merge.as_mut().expect("iterator must be valid");
+            let visited = self.snapshot.core.checked(|| merge.visit_following(end, visitor));
+            visited.inspect_err(|_| self.merge = None)?;
+            self.next()?;
+        }
+        Ok(self.valid())
     }
 
     fn valid(&self) -> bool {

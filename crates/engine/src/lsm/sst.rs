@@ -36,7 +36,7 @@ use self::{
     sorted::SortedBlock,
 };
 use super::{
-    caches::{BlockCache, Caches},
+    caches::Caches,
     summary::Summary,
     table::{Entry, read_error},
 };
@@ -108,13 +108,17 @@ impl Sst {
         let top_index = self.top_index()?;
         let Some((_, partition)) = top_index.targets_from(key).next() else { return Ok(None) };
         let [index] = self.handles(partition)?;
-        let index = self.cached(&self.caches.indexes, index);
+        let index = self.cached_index(index);
         let index = index.map_err(|error| self.report(keys_around(key, &[&top_index]), error))?;
 
         let index = SortedBlock::new(index);
         let Some((_, target)) = index.targets_from(key).next() else { return Ok(None) };
         let [data] = self.handles(target)?;
-        match self.cached(&self.caches.blocks, data) {
+        match self
+            .caches
+            .blocks
+            .get_or_read((self.identity.id, data.offset), || self.read_block(data))
+        {
             Ok(data) => Ok(SortedBlock::new(data).get(key)),
             Err(error) => Err(self.report(keys_around(key, &[&top_index, &index]), error)),
         }
@@ -124,7 +128,7 @@ impl Sst {
     pub(super) fn may_contain(&self, hash: u64) -> Result<bool> {
         let footer = self.footer()?;
         let shard = footer.shard(filter_shard(hash, footer.shards()));
-        match StandardBloomFilterReader::new(&self.cached(&self.caches.indexes, shard)?) {
+        match StandardBloomFilterReader::new(&self.cached_index(shard)?) {
             Ok(filter) => Ok(filter.contains_hash(hash)),
             Err(error) => Err(self.corrupt(format!("invalid Bloom filter: {error}"))),
         }
@@ -152,7 +156,8 @@ impl Sst {
         self.read_summary().map(drop)
     }
 
-    /// Closes the file, and frees its cached indexes and filters. Data blocks age out instead.
+    /// Closes the file, and frees its cached blocks. A scan could not evict them, because the cache
+    /// protects its older contents from scans.
     pub(super) fn close(&self) {
         self.caches.descriptors.close(self.identity.id);
 
@@ -164,14 +169,19 @@ impl Sst {
 
         let Some(top_index) = evict(footer.top_index) else { return };
         for (_, partition) in SortedBlock::new(top_index).targets_from(&[]) {
-            if let Some([index]) = Handle::decode(partition) {
-                evict(index);
+            let Some(index) = Handle::decode(partition).and_then(|[index]| evict(index)) else {
+                continue;
+            };
+            for (_, target) in SortedBlock::new(index).targets_from(&[]) {
+                if let Some([data]) = Handle::decode(target) {
+                    self.caches.blocks.remove((self.identity.id, data.offset));
+                }
             }
         }
     }
 
     fn top_index(&self) -> Result<SortedBlock> {
-        self.cached(&self.caches.indexes, self.footer()?.top_index).map(SortedBlock::new)
+        self.cached_index(self.footer()?.top_index).map(SortedBlock::new)
     }
 
     fn footer(&self) -> Result<Footer> {
@@ -199,9 +209,12 @@ impl Sst {
         Ok(Footer { first_shard, top_index, summary })
     }
 
-    /// Returns a block from `cache`, after adding it if it is missing.
-    fn cached(&self, cache: &BlockCache, handle: Handle) -> Result<Bytes> {
-        cache.get_or_read((self.identity.id, handle.offset), || self.read_block(handle))
+    /// Returns an index or a filter shard from the cache, after adding it if it is missing.
+    fn cached_index(&self, handle: Handle) -> Result<Bytes> {
+        self.caches.indexes.get_or_read((self.identity.id, handle.offset), || {
+            self.caches.reclaim_for_indexes();
+            self.read_block(handle)
+        })
     }
 
     fn read_block(&self, handle: Handle) -> Result<Bytes> {

@@ -19,7 +19,7 @@ use super::{
     sst::{self, Identity, Sst},
     summary::{Size, Summary},
 };
-use crate::{ColumnFamily, Direction, Error, Result};
+use crate::{ColumnFamily, Direction, Error, Result, Visitor};
 
 /// A key with its sequence number, and its value or tombstone.
 pub(super) type Entry = lsm_tree::InternalValue;
@@ -115,6 +115,12 @@ impl Entries {
             Cursor::Legacy(entries) => entries.next(),
         };
         entry.map_err(|error| self.table.report(error))
+    }
+
+    /// Like [`next`](Entries::next), but may skip values before `end` that `visitor` accepts.
+    pub(super) fn visit(&mut self, end: &[u8], visitor: &mut Visitor<'_>) -> Result<Option<Entry>> {
+        let Cursor::Current(entries) = &mut self.cursor else { return self.next() };
+        entries.visit(end, visitor).map_err(|error| self.table.report(error))
     }
 }
 

@@ -324,6 +324,23 @@ fn bounded_iterator_stops_at_tombstone_run_until_it_is_compacted() {
 }
 
 #[test]
+fn tombstone_run_is_compacted_although_it_is_a_small_part_of_its_sst() {
+    let mut fixture = Fixture::new(&Options { worker_threads: 0, ..Options::default() });
+    let mut batch = WriteBatch::new();
+    for number in 0..100_000 {
+        batch.put(CF, key(number), "value");
+    }
+    fixture.lsm.write(batch).unwrap();
+    fixture.lsm.compact().unwrap();
+
+    fixture.delete(50_000..59_000);
+    fixture.settle(Load::Quiet);
+    let mut queue =
+        fixture.lsm.snapshot().unwrap().iter_bounded(CF, &range(50_000..59_000)).unwrap();
+    assert!(!queue.seek_to_first().unwrap());
+}
+
+#[test]
 fn small_flushes_do_not_accumulate_files() {
     let mut fixture = Fixture::new(&options());
     for round in 0..200 {

@@ -148,6 +148,17 @@ impl Iter for MaskedIter {
             || self.find((0..position).rev(), |iter| iter.seek_to_last())?)
     }
 
+    fn visit(&mut self, end: Option<&[u8]>, visitor: &mut crate::Visitor<'_>) -> Result<bool> {
+        while let Some((position, mut iter)) = self.current.take() {
+            if iter.visit(end, visitor)? {
+                self.current = Some((position, iter));
+                break;
+            }
+            self.find(position + 1..self.parts.len(), |iter| iter.seek_to_first())?;
+        }
+        Ok(self.valid())
+    }
+
     fn valid(&self) -> bool {
         self.current.is_some()
     }

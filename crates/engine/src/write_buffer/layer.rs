@@ -11,9 +11,9 @@ use super::{
     window::{Open, Window},
 };
 use crate::{
-    ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX,
+    ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX, Visitor,
     cf_trees::CfTrees,
-    newest,
+    is_before, newest,
     tree::{Cursor, Entry, Position},
 };
 
@@ -346,6 +346,20 @@ impl Iter for LayerIter {
 
     fn prev(&mut self) -> Result<bool> {
         self.advance(Direction::Backward)
+    }
+
+    fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
+        while self.valid() && is_before(self.key(), end) && visitor(self.key(), self.value()) {
+            self.next()?;
+
+            // The base is unchanged up to the next buffered key.
+            if self.current.take_if(|source| matches!(source, Source::Base)).is_some() {
+                let next_change = self.changes.entry().map(|change| &change.key[..]);
+                self.base.visit(end.into_iter().chain(next_change).min(), visitor)?;
+                self.find_visible()?;
+            }
+        }
+        Ok(self.valid())
     }
 
     fn valid(&self) -> bool {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use types::{Bytes, KeyRange, key::successor};
 
-use crate::{ColumnFamily, Direction, Iter, Result, Snapshot};
+use crate::{ColumnFamily, Direction, Iter, Result, Snapshot, Visitor};
 
 /// A function that opens an iterator on a snapshot, such as [`Snapshot::iter`] or
 /// [`Snapshot::scan`].
@@ -133,6 +133,11 @@ impl Window {
             };
         }
         Ok(())
+    }
+
+    /// Calls [`Iter::visit`] within the open window.
+    pub(super) fn visit(&mut self, end: Option<&[u8]>, visitor: &mut Visitor<'_>) -> Result<bool> {
+        self.iter.as_mut().map_or(Ok(false), |iter| iter.visit(end, visitor))
     }
 
     /// Returns the engine iterator, positioned at the current pair. Returns `None` if no sub-range

@@ -115,6 +115,11 @@ impl Packer {
         Ok(Packer { identity, keyring, offset: 0, zstd, incompressible: 0 })
     }
 
+    /// Returns false if the last data block was incompressible.
+    pub(super) fn is_compressing(&self) -> bool {
+        self.incompressible == 0
+    }
+
     /// Tries to compress the next block, even if the previous blocks were incompressible.
     pub(super) fn expect_compressible(&mut self) {
         self.incompressible = 0;

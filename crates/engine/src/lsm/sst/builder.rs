@@ -23,6 +23,11 @@ const FILTER_BITS_PER_KEY: f32 = 10.0;
 /// A partition's index and a filter shard are each about as large as this many data blocks.
 const METADATA_BLOCKS: usize = 2;
 
+/// zstd rebuilds its decoding tables for each block, which takes longer than decoding 4 KiB. Blocks
+/// of the write column family, which every SQL scan reads, are therefore this many times as large.
+/// The other column families mostly serve point reads, which prefer small blocks.
+const ZSTD_BLOCK_FACTOR: usize = 4;
+
 /// A writer of one SST.
 pub(in crate::lsm) struct Builder {
     file: Arc<dyn File>,
@@ -102,7 +107,7 @@ impl Builder {
             self.hashes.push(hash);
         }
         self.data.push(entry);
-        if self.data.bytes < self.block_bytes {
+        if self.data.bytes < self.data_block_bytes() {
             return Ok(());
         }
 
@@ -138,6 +143,14 @@ impl Builder {
             self.file.sync()?;
         }
         Ok((self.packer.offset, self.data_blocks))
+    }
+
+    fn data_block_bytes(&self) -> usize {
+        let is_large = self.cf == ColumnFamily::Write
+            && self.codec == Codec::Zstd
+            && self.data_blocks > 0
+            && self.packer.is_compressing();
+        if is_large { ZSTD_BLOCK_FACTOR * self.block_bytes } else { self.block_bytes }
     }
 
     fn is_partition_full(&self) -> bool {

@@ -11,7 +11,7 @@ use super::{
     sorted::{Cursor, SortedBlock},
 };
 use crate::{
-    Direction, Error, Result,
+    Direction, Error, Result, Visitor,
     lsm::{
         caches::BlockCache,
         table::{Entry, ScanOptions},
@@ -30,6 +30,9 @@ pub(in crate::lsm) struct Entries {
     partitions: Targets,
     blocks: Option<Targets>,
     data: Option<Cursor>,
+    /// The last key of the block in `data`.
+    last_key: Bytes,
+    key_buffer: Vec<u8>,
     readahead: Readahead,
 }
 
@@ -41,7 +44,17 @@ impl Entries {
     ) -> Result<Entries> {
         let partitions = Targets::new(sst.top_index()?, &range, options.direction);
         let readahead = Readahead::default();
-        Ok(Entries { sst, range, options, partitions, blocks: None, data: None, readahead })
+        Ok(Entries {
+            sst,
+            range,
+            options,
+            partitions,
+            blocks: None,
+            data: None,
+            last_key: Bytes::new(),
+            key_buffer: Vec::new(),
+            readahead,
+        })
     }
 
     pub(in crate::lsm) fn next(&mut self) -> Result<Option<Entry>> {
@@ -62,6 +75,24 @@ impl Entries {
         }
     }
 
+    /// Continues a forward scan of all entries. See [`Cursor::visit`].
+    pub(in crate::lsm) fn visit(
+        &mut self,
+        end: &[u8],
+        visitor: &mut Visitor<'_>,
+    ) -> Result<Option<Entry>> {
+        loop {
+            let data = self.data.as_mut().expect("the scan must have returned an entry");
+            let end_in_block = Some(end).filter(|end| self.last_key >= *end);
+            if let Some(entry) = data.visit(end_in_block, &mut self.key_buffer, visitor) {
+                return Ok(Some(entry));
+            }
+
+            let Some(block) = self.next_data_block()? else { return Ok(None) };
+            self.data = Some(SortedBlock::new(block).cursor());
+        }
+    }
+
     fn next_data_block(&mut self) -> Result<Option<Bytes>> {
         loop {
             let blocks = self.blocks.as_mut();
@@ -77,7 +108,10 @@ impl Entries {
             let [data] = self.sst.handles(&target.value)?;
             let cache = self.options.use_cache.then_some(&self.sst.caches.blocks);
             match self.readahead.block(&self.sst, cache, data) {
-                Ok(block) => return Ok(Some(block)),
+                Ok(block) => {
+                    self.last_key = target.key.user_key.into();
+                    return Ok(Some(block));
+                }
                 Err(error) => self.on_unreadable(&target, error)?,
             }
         }
@@ -87,7 +121,7 @@ impl Entries {
         self.blocks = None;
         let [index] = self.sst.handles(&partition.value)?;
         let index = if self.options.use_cache {
-            self.sst.cached(&self.sst.caches.indexes, index)
+            self.sst.cached_index(index)
         } else {
             self.sst.read_block(index)
         };

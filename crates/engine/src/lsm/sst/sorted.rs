@@ -13,7 +13,7 @@ use lsm_tree::{
 use types::{Bytes, KeyRange};
 
 use super::HASH_RATIO;
-use crate::{Direction, lsm::table::Entry};
+use crate::{Direction, Visitor, is_before, lsm::table::Entry};
 
 /// In a data block, one of this many keys is stored in full. The others omit a common prefix.
 const RESTART_INTERVAL: u8 = 16;
@@ -100,6 +100,37 @@ impl Cursor {
                 items.seek_upper(last_key);
             }
         });
+    }
+
+    /// Returns the next entry that is a tombstone, is not before `end`, or is declined by `visitor`.
+    /// `key` is a scratch buffer.
+    pub(super) fn visit(
+        &mut self,
+        end: Option<&[u8]>,
+        key: &mut Vec<u8>,
+        visitor: &mut Visitor<'_>,
+    ) -> Option<Entry> {
+        self.with_dependent_mut(|block, items| {
+            let bytes = &block.0.as_slice()[..];
+            let mut buffered_prefix = 0..0;
+            for item in items {
+                // Neighbouring keys usually omit the same prefix.
+                let prefix = item.prefix.as_ref().map_or(0..0, |prefix| prefix.0..prefix.1);
+                key.truncate(prefix.len());
+                if prefix != buffered_prefix {
+                    key.clear();
+                    key.extend_from_slice(&bytes[prefix.clone()]);
+                    buffered_prefix = prefix;
+                }
+                key.extend_from_slice(&bytes[item.key.0..item.key.1]);
+
+                let value = item.value.as_ref().map(|value| &bytes[value.0..value.1]);
+                if !value.is_some_and(|value| is_before(key, end) && visitor(key, value)) {
+                    return Some(item.materialize(block.0.as_slice()));
+                }
+            }
+            None
+        })
     }
 
     /// Returns the next entry whose sequence number is at least `since`.

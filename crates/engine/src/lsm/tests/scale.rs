@@ -230,3 +230,47 @@ fn newest_matches_a_scan_between_all_steps() {
         assert_eq!(snapshot.newest(&key).unwrap(), scanned.unwrap(), "round {round}");
     }
 }
+
+#[test]
+fn scans_use_the_spare_row_cache_and_leave_the_working_set() {
+    let options = Options {
+        cache_bytes: 256 << 10,
+        row_cache_bytes: 2 << 20,
+        index_bytes: 512 << 10,
+        ..Options::default()
+    };
+    let fs = Arc::<CountingFs>::default();
+    let clock = Arc::new(SimClock::new(Duration::ZERO));
+    let engine = ManualEngine::open(fs, clock, Path::new("/engine"), &options).unwrap().engine();
+    flush_versions(&*engine, 0..100_000, 9);
+
+    let snapshot = engine.snapshot().unwrap();
+    let misses = |numbers: Range<u64>| {
+        let before = engine.statistics().block_cache.misses;
+        assert_eq!(keys(&*snapshot, WRITE, &range(numbers.clone())).len(), numbers.count());
+        engine.statistics().block_cache.misses - before
+    };
+    assert!(misses(0..10_000) > 0);
+    assert_eq!(misses(0..10_000), 0, "a table that fits should be read once");
+    misses(10_000..100_000);
+    assert_eq!(misses(0..10_000), 0, "a large scan should not evict it");
+
+    // Point reads take the memory back.
+    for number in 0..100_000 {
+        snapshot.newest(&key(number)).unwrap();
+    }
+    let bytes = engine.statistics().cache_bytes;
+    assert!(bytes < options.cache_bytes + options.row_cache_bytes + options.index_bytes, "{bytes}");
+}
+
+#[test]
+fn blocks_of_replaced_ssts_leave_the_cache() {
+    let mut fixture = Fixture::loaded(1_000);
+    fixture.check();
+    let before = fixture.lsm.statistics().cache_bytes;
+    assert!(before > 1_000 * PAIR_BYTES);
+
+    fixture.flush(Some(KeyRange::all()), BTreeMap::new());
+    while fixture.lsm.core.delete_replaced_files() {}
+    assert!(fixture.lsm.statistics().cache_bytes < before / 10);
+}
