@@ -135,7 +135,16 @@ impl Column {
             Values::Int(values) => values.push(row::uint(raw)? as i64),
             Values::Real(values) => values.push(row::real(raw)?),
             Values::Bytes(values) => values.push(raw),
-            Values::Decimal(values) => push_decimal(values, raw, self.field_type.decimal)?,
+            Values::Decimal(values) => match Decimal::decode_word(&mut &*raw) {
+                Some(value) if self.field_type.decimal >= value.scale().into() => {
+                    values.push(value)
+                }
+                _ => push_decimal(values, raw, self.field_type.decimal)?,
+            },
+            Values::Time(values) => {
+                let time = local_time(row::uint(raw)?, &self.field_type, &self.time_zone);
+                values.push(time.map_err(value_error)?);
+            }
             _ => self.push_other_raw(raw)?,
         }
         Ok(())
@@ -145,7 +154,6 @@ impl Column {
     #[inline(never)]
     fn push_other_raw(&mut self, raw: &[u8]) -> Result<(), DecodeError> {
         self.push_other(match self.values {
-            Values::Time(_) => Datum::Uint(row::uint(raw)?),
             Values::Duration(_) => Datum::Int(row::int(raw)?),
             Values::Json(..) => Datum::Json(raw),
             _ => Datum::Vector(raw),
@@ -264,6 +272,7 @@ fn push_decimal(
 }
 
 /// Decodes a stored time. A TIMESTAMP is stored in UTC, and expressions see it in `time_zone`.
+#[inline(always)]
 pub(crate) fn local_time(
     packed: u64,
     field_type: &FieldType,

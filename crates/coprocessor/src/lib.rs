@@ -47,4 +47,4 @@ pub use analyze::analyze;
 pub use checksum::checksum;
 pub use error::{Error, Result};
 pub use plan::{Page, lookup_range, select, select_page};
-pub use source::{Budget, Direction, Source, Unlimited};
+pub use source::{Budget, Direction, Source, Unlimited, Visitor};

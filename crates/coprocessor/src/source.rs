@@ -16,6 +16,9 @@ pub enum Direction {
     Reverse,
 }
 
+/// Receives a key and its value, and returns whether it accepts them.
+pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> bool + 'a;
+
 /// A snapshot of user keys and values. A read fails if it encounters the lock of a transaction that
 /// may commit at or before the snapshot's timestamp.
 pub trait Source {
@@ -25,6 +28,12 @@ pub trait Source {
     /// Returns the next key-value pair, or `None` at the end of the range. The pair is valid until
     /// the next call.
     fn next(&mut self) -> Result<Option<(&[u8], &[u8])>>;
+
+    /// Moves past any number of the next pairs, while `visitor` accepts them. This is a faster
+    /// alternative to [`next`](Source::next). Unless `needs_keys` is set, the keys may be empty.
+    fn visit(&mut self, _needs_keys: bool, _visitor: &mut Visitor<'_>) -> Result<()> {
+        Ok(())
+    }
 
     /// Returns the value of `key`. Does not affect a scan in progress.
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>>;

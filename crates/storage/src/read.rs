@@ -375,9 +375,42 @@ impl Reader<'_> {
                     break;
                 }
             }
-            valid = if options.reverse { iter.prev()? } else { iter.next()? };
+            if options.reverse {
+                valid = iter.prev()?;
+                continue;
+            }
+
+            // Copy small pairs straight from the blocks. The iterator reads one pair ahead, so the
+            // last pair is left to the code above.
+            let mut flow = Ok(Continue(()));
+            valid = iter.next()?
+                && iter.visit(None, &mut |key, stored| {
+                    let is_wanted = remaining > 1 && matches!(flow, Ok(Continue(())));
+                    let Some(pair) =
+                        is_wanted.then(|| self.copy_small_pair(key, stored, options)).flatten()
+                    else {
+                        return false;
+                    };
+                    remaining -= 1;
+                    flow = visit(pair);
+                    true
+                })?;
+            if flow?.is_break() {
+                break;
+            }
         }
         Ok(())
+    }
+
+    /// Returns a copy of a stored pair, unless it is large, expired or corrupt.
+    fn copy_small_pair(&self, key: &[u8], stored: &[u8], options: ScanOptions) -> Option<KvPair> {
+        let parts = value::decode(self.checks.layout.api(), stored).ok()?;
+        let value = if options.key_only { &[] } else { &stored[..parts.len] };
+        if value.len() > engine::VISIT_COPY_BYTES_MAX || parts.is_expired(self.now_ms) {
+            return None;
+        }
+        let key = self.checks.layout.user_key(Bytes::copy_from_slice(key))?;
+        Some(KvPair { key, value: Bytes::copy_from_slice(value) })
     }
 
     /// Returns the pair at the iterator's position, unless it has expired.

@@ -6,7 +6,9 @@
 //!
 //! Usually a key is unlocked and its newest write record is the visible one. The fast path
 //! (`read_fast`) handles this case without allocating, by borrowing the value from the iterator.
-//! All other cases take the slow path (`read_slow`).
+//! All other cases take the slow path (`read_slow`). `visit.rs` reads many such keys at once.
+
+mod visit;
 
 use std::{cmp::Ordering, fmt, mem};
 
@@ -539,6 +541,7 @@ fn corrupt(stored: &[u8], source: DecodeError) -> Error {
 }
 
 /// Replaces the contents of `buffer` with `bytes`, reusing the allocation.
+#[inline]
 pub(crate) fn replace(buffer: &mut Vec<u8>, bytes: &[u8]) {
     buffer.clear();
     buffer.extend_from_slice(bytes);

@@ -38,6 +38,7 @@ impl LastChange {
     }
 
     /// Decodes a value that was encoded by [`write`](LastChange::write).
+    #[inline]
     pub(crate) fn read(from: &mut Reader<'_>) -> Result<LastChange, DecodeError> {
         match from.u8()? {
             0 => Ok(LastChange::Unknown),

@@ -47,6 +47,7 @@ impl Key {
 
 /// Splits a versioned key into the encoded key and the timestamp. Returns `None` if the key is too
 /// short.
+#[inline]
 pub fn split_version(stored: &[u8]) -> Option<(&[u8], TimeStamp)> {
     let (encoded, version) = stored.split_last_chunk::<VERSION_BYTES>()?;
     Some((encoded, version_ts(u64::from_be_bytes(*version))))

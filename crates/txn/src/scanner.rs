@@ -89,6 +89,9 @@ impl ScanResults<'_> {
     /// Collects results from `cursor` until it is exhausted or the limit is reached.
     fn fill(&mut self, mut cursor: Cursor<'_>) -> Result<()> {
         while self.found.len() < self.options.limit {
+            if self.options.sample_step <= 1 {
+                self.fill_from_blocks(&mut cursor)?;
+            }
             match cursor.advance() {
                 Ok(false) => break,
                 Err(Error::Key(error)) => {
@@ -107,6 +110,27 @@ impl ScanResults<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Collects the next small pairs. Leaves room for one more result, because a visit reads one
+    /// pair ahead.
+    fn fill_from_blocks(&mut self, cursor: &mut Cursor<'_>) -> Result<()> {
+        let mut accounted = Ok(());
+        cursor.visit(true, |key, value| {
+            let is_wanted = self.found.len() + 1 < self.options.limit
+                && value.len() <= engine::VISIT_COPY_BYTES_MAX
+                && accounted.is_ok();
+            if is_wanted {
+                let pair = KvPair {
+                    key: Bytes::copy_from_slice(key),
+                    value: Bytes::copy_from_slice(value),
+                };
+                accounted = self.account_bytes(size(&pair));
+                self.found.push(Ok(pair));
+            }
+            is_wanted
+        })?;
+        accounted
     }
 
     fn account_bytes(&mut self, bytes: usize) -> Result<()> {

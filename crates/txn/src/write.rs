@@ -163,6 +163,7 @@ impl<V> Write<V> {
 
 impl<'a> Write<&'a [u8]> {
     /// Decodes a record without copying its short value.
+    #[inline(always)]
     pub fn view(bytes: &'a [u8]) -> Result<Write<&'a [u8]>, DecodeError> {
         let mut from = Reader::new(bytes);
         read_version(&mut from, VERSION)?;
@@ -205,12 +206,14 @@ pub(crate) fn put_short(out: &mut Vec<u8>, value: &[u8]) {
 }
 
 /// Reads a value that was written by [`put_short`].
+#[inline]
 pub(crate) fn read_short<'a>(from: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     let len = from.u8()?;
     from.take(usize::from(len))
 }
 
 /// Reads a record's format version. Rejects zero and versions newer than `known`.
+#[inline]
 pub(crate) fn read_version(from: &mut Reader<'_>, known: u8) -> Result<(), DecodeError> {
     match from.u8()? {
         0 => Err(DecodeError::Invalid("version")),

@@ -146,6 +146,13 @@ pub fn decode_into(encoded: &[u8], key: &mut Vec<u8>) -> Option<usize> {
     None
 }
 
+/// Returns the length of a valid memcomparable key after decoding.
+#[inline]
+pub fn decoded_len(encoded: &[u8]) -> usize {
+    let padding = encoded.last().map_or(0, |marker| MARKER - marker);
+    (encoded.len() / ENCODED_GROUP * GROUP).saturating_sub(padding.into())
+}
+
 /// Returns the length of the memcomparable key at the start of `encoded`, without copying it.
 /// Returns `None` in the same cases as [`decode`].
 pub fn encoded_prefix_len(encoded: &[u8]) -> Option<usize> {

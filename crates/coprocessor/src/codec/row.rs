@@ -190,7 +190,7 @@ impl<'a> RowV2<'a> {
         None
     }
 
-    #[inline]
+    #[inline(always)]
     fn value<const LARGE: bool>(&self, at: usize) -> Option<&'a [u8]> {
         let start = if at == 0 { 0 } else { self.end::<LARGE>(at - 1)? };
         self.data.get(start..self.end::<LARGE>(at)?)

@@ -133,7 +133,12 @@ impl<'p> KeyColumns<'p> {
             match column {
                 _ if column.is_null(nth) => datum::write_null(key),
                 Vector::Bytes(items) if *collation != Collation::Binary => {
-                    write_collated(&items.values[nth], *collation, key);
+                    // Groups need no order, so a length replaces the memcomparable encoding.
+                    key.extend([NOT_NULL, 0, 0, 0, 0]);
+                    let start = key.len();
+                    collation.write_sort_key(&items.values[nth], key);
+                    let len = (key.len() - start) as u32;
+                    key[before + 1..start].copy_from_slice(&len.to_le_bytes());
                 }
                 Vector::Decimal(items) => {
                     key.push(NOT_NULL);

@@ -11,7 +11,7 @@ use crate::codec::{
 };
 use crate::context::Context;
 use crate::rows::{Record, RowSource, Schema};
-use crate::{Direction, Result, Source};
+use crate::{Direction, Error, Result, Source};
 
 /// The number of rows in the first batch, kept small for point queries. Each later batch doubles in
 /// size, up to [`ROWS_MAX`].
@@ -24,6 +24,8 @@ pub(crate) struct ScanNeeds {
     pub(crate) eager_columns: Vec<usize>,
     /// Whether to retain the encoded rows for later executors or the response.
     pub(crate) rows: bool,
+    /// Whether the plan may read the key of a pair.
+    pub(crate) keys: bool,
     /// Whether the plan reads a column that may be stored in the value of a pair.
     pub(crate) values: bool,
     /// Whether the plan reads the commit timestamp.
@@ -132,6 +134,9 @@ impl<'r> Scan<'r> {
                 } else {
                     self.push(Record::new(key, value), batch, cx)?;
                     if has_room(steps, batch) {
+                        // Leave the last row to `next`, because paging needs its key.
+                        let rows = (steps_max - steps).min(limit - batch.len()) - 1;
+                        steps += self.push_many(rows, batch, source, cx)?;
                         continue;
                     }
                     self.last_key.extend_from_slice(key);
@@ -149,6 +154,36 @@ impl<'r> Scan<'r> {
         cx.grow(batch.memory())?;
         cx.check()?;
         Ok(true)
+    }
+
+    /// Appends up to `rows_max` rows that the source can pass by reference, and returns their number.
+    fn push_many(
+        &mut self,
+        rows_max: usize,
+        batch: &mut Batch,
+        source: &mut dyn Source,
+        cx: &mut Context<'_>,
+    ) -> Result<usize> {
+        let mut rows = 0;
+        let mut failure = None;
+        source.visit(self.needs.keys, &mut |key, value| {
+            if rows == rows_max || failure.is_some() || batch.is_full() {
+                return false;
+            }
+            match self.push(Record::new(key, value), batch, cx) {
+                Ok(()) => rows += 1,
+                Err(error) => failure = Some(error),
+            }
+            failure.is_none()
+        })?;
+
+        // The error must name the row, even if the plan needs no keys.
+        if let Some(Error::Corrupt { key, .. }) = &mut failure
+            && let Some((declined, _)) = source.next()?
+        {
+            *key = declined.to_vec();
+        }
+        failure.map_or(Ok(rows), Err)
     }
 
     /// Returns the part of `all` ranges that the batches so far have covered, or `None` if they

@@ -192,11 +192,7 @@ impl Aggregate {
                 rows.fold(sums, items, |sum, item| Ok(sum.unwrap_or(0) + widen(item, ty)))
             }
             (Values::DecimalSum(sums), Some(Vector::Decimal(items))) => {
-                rows.fold(sums, items, |sum, item| {
-                    let Some(sum) = sum else { return Ok(item) };
-                    let overflow = || out_of_range("DECIMAL", &format!("({sum} + {item})"));
-                    sum.checked_add(item).ok_or_else(overflow)
-                })
+                rows.sum_decimals(sums, items)
             }
             (Values::Chosen(..), Some(vector)) => self.choose(vector, rows, cx),
             _ => unreachable!("aggregate argument does not match the compiled type"),
@@ -383,6 +379,31 @@ impl Rows<'_> {
             if let Some(item) = item {
                 let value = &mut values[self.row_groups.group(nth)];
                 *value = Some(f(*value, *item)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds decimals in place, which saves most of the time of a [`fold`](Rows::fold).
+    fn sum_decimals(
+        self,
+        sums: &mut Vec<Option<Decimal>>,
+        items: &Items<'_, Decimal>,
+    ) -> Result<()> {
+        sums.resize(self.groups, None);
+        for (nth, item) in items.iter().enumerate() {
+            let Some(item) = item else { continue };
+            let slot = &mut sums[self.row_groups.group(nth)];
+            let Some(sum) = slot else {
+                *slot = Some(*item);
+                continue;
+            };
+
+            if let Some(total) = sum.add_words(*item) {
+                *sum = total;
+            } else {
+                let overflow = || out_of_range("DECIMAL", &format!("({sum} + {item})"));
+                *sum = sum.checked_add(*item).ok_or_else(overflow)?;
             }
         }
         Ok(())

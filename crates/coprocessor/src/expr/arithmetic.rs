@@ -136,7 +136,7 @@ pub(super) fn int_name(is_unsigned: bool) -> &'static str {
 
 /// Applies `f` pairwise. Fails with the index of the first pair of non-NULL values for which `f`
 /// returns `None`.
-fn checked<'a, T: Clone + Copy + Default>(
+pub(super) fn checked<'a, T: Clone + Copy + Default>(
     a: &Items<'a, T>,
     b: &Items<'a, T>,
     f: impl Fn(T, T) -> Option<T>,

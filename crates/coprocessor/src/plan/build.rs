@@ -140,6 +140,7 @@ impl ColumnUsage {
             RowSource::Record { .. } => reads(|column| column.origin.is_in_value()),
             _ => reads(ColumnInfo::needs_index_value),
         };
+        let reads_key = reads(|column| column.origin != Origin::Cell);
         let commit_ts = reads(|column| column.origin == Origin::CommitTs);
 
         // If the encoded rows are needed downstream, retain them and eagerly decode only the first
@@ -154,7 +155,15 @@ impl ColumnUsage {
         };
         eager_columns.sort_unstable();
         eager_columns.dedup();
-        ScanNeeds { eager_columns, rows, values, commit_ts, limit: self.limit.unwrap_or(u64::MAX) }
+        let keys = rows || reads_key;
+        ScanNeeds {
+            eager_columns,
+            rows,
+            keys,
+            values,
+            commit_ts,
+            limit: self.limit.unwrap_or(u64::MAX),
+        }
     }
 }
 

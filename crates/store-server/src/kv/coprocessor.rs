@@ -489,6 +489,20 @@ impl Source for Rows<'_> {
         }
     }
 
+    fn visit(
+        &mut self,
+        needs_keys: bool,
+        visitor: &mut coprocessor::Visitor<'_>,
+    ) -> coprocessor::Result<()> {
+        let Some(cursor) = &mut self.cursor else { return Ok(()) };
+        let prefix_len = if needs_keys { self.keyspace.len() } else { 0 };
+        let (keys, bytes) =
+            cursor.visit(needs_keys, |key, value| visitor(&key[prefix_len..], value))?;
+        self.served.keys += keys;
+        self.served.bytes += bytes;
+        Ok(())
+    }
+
     fn get(&mut self, key: &[u8]) -> coprocessor::Result<Option<Bytes>> {
         let key = self.with_keyspace(key);
         if self.region_range.contains(&key) {

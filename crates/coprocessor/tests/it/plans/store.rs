@@ -143,6 +143,18 @@ impl Source for Store {
         Ok(self.last.as_ref().map(|(key, value)| (&key[..], &value[..])))
     }
 
+    fn visit(&mut self, needs_keys: bool, visitor: &mut coprocessor::Visitor<'_>) -> Result<()> {
+        loop {
+            let before = (self.range.clone(), self.trace.clone());
+            let pair = self.next()?;
+            if !pair.is_some_and(|(key, value)| visitor(if needs_keys { key } else { &[] }, value))
+            {
+                (self.range, self.trace) = before;
+                return Ok(());
+            }
+        }
+    }
+
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
         self.record_access("point gets");
         Ok(self.pairs.get(key).map(|value| Bytes::copy_from_slice(value)))

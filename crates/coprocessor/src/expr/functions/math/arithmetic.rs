@@ -9,7 +9,7 @@ use super::exact;
 use crate::context::{Context, Dialect, out_of_range};
 use crate::expr::Vector;
 use crate::expr::arithmetic::{self, Operation};
-use crate::expr::kernel::{CallSite, Input, Kernel, kernel};
+use crate::expr::kernel::{CallSite, Input, Kernel, apply, borrow, describe, kernel};
 use crate::value::{FieldType, Kind, Type};
 use crate::{Error, Result};
 
@@ -23,6 +23,20 @@ macro_rules! vectorised {
             arithmetic::$function(Operation::$operation, a, b, site, cx).map(Vector::$kind)
         })
         .fallible()
+    };
+}
+
+/// Builds a kernel of two decimals that first tries to compute the whole batch in machine words.
+macro_rules! decimals {
+    ($words:path, $general:expr) => {
+        describe($general, |operands, rows, site, cx| {
+            if let [Vector::Decimal(a), Vector::Decimal(b)] = &operands[..]
+                && let Ok(results) = arithmetic::checked(a, b, $words)
+            {
+                return Ok(Vector::Decimal(results));
+            }
+            apply($general, &borrow(&operands, site), rows, site, cx)
+        })
     };
 }
 
@@ -47,9 +61,13 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
         Sig::ModReal => kernel!(real_modulo),
         Sig::UnaryMinusReal => kernel!(|x: f64| -x),
 
-        Sig::PlusDecimal => kernel!(|a: Decimal, b: Decimal| exact_sum(a + b, a, "+", b)),
-        Sig::MinusDecimal => kernel!(|a: Decimal, b: Decimal| exact_sum(a - b, a, "-", b)),
-        Sig::MultiplyDecimal => kernel!(decimal_multiply),
+        Sig::PlusDecimal => {
+            decimals!(Decimal::add_words, |a: Decimal, b: Decimal| exact_sum(a + b, a, "+", b))
+        }
+        Sig::MinusDecimal => {
+            decimals!(Decimal::sub_words, |a: Decimal, b: Decimal| exact_sum(a - b, a, "-", b))
+        }
+        Sig::MultiplyDecimal => decimals!(Decimal::mul_words, decimal_multiply),
         Sig::DivideDecimal => kernel!(decimal_divide),
         Sig::IntDivideDecimal => kernel!(decimal_int_divide).typed(unsigned_if_any),
         Sig::ModDecimal => kernel!(decimal_modulo),

@@ -1,0 +1,83 @@
+//! Reads consecutive unlocked keys straight from the engine's blocks.
+
+use types::key;
+
+use super::{Cursor, STEPS_BEFORE_SEEK, replace, step_or_seek};
+use crate::{
+    error::Result,
+    layout,
+    write::{Write, WriteKind},
+};
+
+impl Cursor<'_> {
+    /// Moves past the next pairs while `visitor` accepts them, and returns their number and size.
+    /// Unless `needs_keys` is set, the visitor receives empty keys.
+    ///
+    /// The visit ends early at any key that needs more than its newest write record, so the caller
+    /// must alternate it with [`next`](Cursor::next). A declined pair may be offered again.
+    ///
+    /// # Errors
+    /// Returns an error if the engine fails.
+    pub fn visit(
+        &mut self,
+        needs_keys: bool,
+        mut visitor: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(usize, usize)> {
+        if self.options.reverse || self.encoded.is_empty() {
+            return Ok((0, 0));
+        }
+        self.is_at_newest = false;
+        self.key.clear();
+
+        let mut pairs = 0;
+        let mut bytes = 0;
+        let mut old_versions = 0;
+        let mut failure = None;
+        let next_lock = self.locks.as_ref().filter(|locks| locks.valid()).map(|locks| locks.key());
+        self.records.visit(next_lock, &mut |stored, record| {
+            // Corrupt records are left to `next`, which reports them.
+            let Some((encoded, commit_ts)) = layout::split_version(stored) else { return false };
+            if encoded == self.encoded {
+                old_versions += 1;
+                return old_versions <= STEPS_BEFORE_SEEK;
+            }
+            let Ok(write) = Write::view(record) else { return false };
+            if commit_ts > self.read.version || !self.read.sees(&write) || failure.is_some() {
+                return false;
+            }
+
+            if write.kind == WriteKind::Put {
+                let value = match (write.short_value, &mut self.values) {
+                    _ if self.options.key_only => &[],
+                    (Some(value), _) => value,
+                    (None, None) => return false,
+                    (None, Some(values)) => {
+                        replace(&mut self.value_key, encoded);
+                        self.value_key.extend(layout::version(write.start_ts).to_be_bytes());
+                        let found = step_or_seek(&mut **values, &self.value_key, false);
+                        if !matches!(found, Ok(true)) {
+                            failure = found.err();
+                            return false;
+                        }
+                        values.value()
+                    }
+                };
+
+                let has_key =
+                    !needs_keys || key::decode_into(encoded, &mut self.key) == Some(encoded.len());
+                if !has_key || !visitor(&self.key, value) {
+                    return false;
+                }
+                pairs += 1;
+                bytes += key::decoded_len(encoded) + value.len();
+            }
+
+            replace(&mut self.encoded, encoded);
+            old_versions = 0;
+            true
+        })?;
+
+        failure.map_or_else(|| self.skip_versions(), Err)?;
+        Ok((pairs, bytes))
+    }
+}
