@@ -91,7 +91,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let awaits_result = self.vote != 0 && !matches!(self.role, Role::PreCandidate(_));
         let backoff = if awaits_result { self.election_backoff } else { 0 };
         self.election_elapsed = self.election_elapsed.saturating_add(1);
-        if self.election_elapsed >= self.election_timeout + backoff && self.is_promotable() {
+        if self.election_elapsed >= self.election_timeout + backoff
+            && self.is_promotable()
+            && !self.has_promised_not_to_vote()
+        {
             self.election_elapsed = 0;
             self.start_campaign(Campaign::Timeout);
         }
@@ -107,7 +110,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns whether this node must withhold its vote because it is the leader or has recently
     /// heard from one. Leader leases depend on this promise. It corresponds to `inLease` in etcd.
-    pub(crate) fn has_promised_not_to_vote(&self) -> bool {
+    pub fn has_promised_not_to_vote(&self) -> bool {
         if !self.config.check_quorum {
             return false;
         }

@@ -16,6 +16,7 @@ use crate::{
     membership::{ConfChange, ConfState},
     message::{Message, MessageBody, RejectHint},
     quorum,
+    read::Lease,
     ready::{ReadState, RoleKind, RoleState, SnapshotStatus},
     role::Role,
     storage::Storage,
@@ -247,13 +248,27 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Prepares the node for a period without ticks while its group is idle.
     ///
-    /// A leader drops its lease, because the lease is measured in ticks. It must then contact a
-    /// quorum before the next read, and sends its next heartbeat one full interval after ticks
-    /// resume. A follower keeps its promise not to vote.
-    pub fn hibernate(&mut self) {
+    /// Leases and promises are measured in ticks, so the driver keeps their time until it calls
+    /// [`Node::resume`]. Returns the age of the leader's lease, or of the follower's promise not to
+    /// vote. Meanwhile a leader has no lease, and a follower's promise does not expire.
+    pub fn hibernate(&mut self) -> Option<u64> {
+        let lease = self.lease();
         self.invalidate_lease();
-        if let Role::Leader(leader) = &mut self.role {
-            leader.heartbeat_elapsed = 0;
+        let Role::Leader(leader) = &mut self.role else {
+            return Some(std::mem::take(&mut self.ticks_since_leader).into());
+        };
+        leader.heartbeat_elapsed = 0;
+        if let Lease::Ticks(age) = lease { Some(age) } else { None }
+    }
+
+    /// Restores a lease or a promise after [`Node::hibernate`]. It began `age` ticks ago.
+    pub fn resume(&mut self, age: u64) {
+        let Role::Leader(leader) = &mut self.role else {
+            self.ticks_since_leader = u32::try_from(age).unwrap_or(u32::MAX);
+            return;
+        };
+        if let Some(since) = self.now.checked_sub(age) {
+            leader.reads.extend_lease(since);
         }
     }
 
@@ -268,11 +283,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Advances the election timers by `ticks`, the time that the node spent hibernating without
+    /// Advances the election timer by `ticks`, the time that the node spent hibernating without
     /// contact from the leader. Does nothing on a leader.
     pub fn add_missed_ticks(&mut self, ticks: u32) {
         if !matches!(self.role, Role::Leader(_)) {
-            self.ticks_since_leader = self.ticks_since_leader.saturating_add(ticks);
             self.election_elapsed = self.election_elapsed.saturating_add(ticks);
         }
     }

@@ -228,8 +228,21 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// of the current tick.
     pub(crate) fn has_lease(&self) -> bool {
         let ReadMode::Lease { ticks, drift_percent } = self.config.read_mode else { return false };
+        let Some(from) = self.role.leader().and_then(|leader| leader.reads.lease_start) else {
+            return false;
+        };
+
+        // Count the current tick in full, and allow for clock drift.
+        let elapsed = self.now + 1 - from;
+        elapsed * (100 + u64::from(drift_percent)) <= 100 * u64::from(ticks)
+            && self.may_hold_lease()
+    }
+
+    /// Returns whether this node is the leader, and may rely on its followers' promises not to vote.
+    pub fn may_hold_lease(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        if (leader.sent_timeout_now && !mutant!("lease_kept_on_transfer"))
+        if matches!(self.config.read_mode, ReadMode::Index)
+            || (leader.sent_timeout_now && !mutant!("lease_kept_on_transfer"))
             || !leader.has_committed_in_term(&self.log)
         {
             return false;
@@ -241,14 +254,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let has_unapplied_conf_change = leader.pending_conf_index > leader.term_start_index
             && self.log.applied() < leader.pending_conf_index
             && leader.pending_conf_index <= self.log.committed();
-        if has_unapplied_conf_change || leader.removed_at.is_some() {
-            return false;
-        }
-
-        // Count the current tick in full, and allow for clock drift.
-        let Some(from) = leader.reads.lease_start else { return false };
-        let elapsed = self.now + 1 - from;
-        elapsed * (100 + u64::from(drift_percent)) <= 100 * u64::from(ticks)
+        !has_unapplied_conf_change && leader.removed_at.is_none()
     }
 
     /// Returns the current lease, so that other threads can serve local reads.

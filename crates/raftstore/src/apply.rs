@@ -17,10 +17,11 @@ mod deferred;
 mod region;
 mod replace;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use engine::{Engine, WriteBatch};
 use raft::{ConfChange, Entry, EntryKind};
+use rustc_hash::FxHashMap;
 use types::{
     Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, limits,
     marks::{mutant, sometimes},
@@ -40,6 +41,10 @@ use crate::{
 pub use changes::{Changes, Written};
 pub(crate) use region::AppliedRegion;
 pub use replace::{RangeJob, RangeJobResult};
+
+/// Regions share an engine batch up to this many operations. The engine can apply such a batch in
+/// place, but must keep a snapshot for readers during a long one.
+const SHARED_BATCH_OPS: usize = 128;
 
 /// The replicated state machine that interprets write commands. `storage` implements it for raw and
 /// transactional commands.
@@ -281,7 +286,7 @@ pub struct Applier<M> {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) machine: M,
     /// The values are boxed because each task removes its region from the map and reinserts it.
-    pub(crate) regions: BTreeMap<RegionId, Box<AppliedRegion>>,
+    pub(crate) regions: FxHashMap<RegionId, Box<AppliedRegion>>,
     pub(crate) batch: WriteBatch,
     /// The jobs that the driver has not taken yet.
     jobs: Vec<RangeJob>,
@@ -300,7 +305,7 @@ impl<M: StateMachine> Applier<M> {
         Applier {
             engine,
             machine,
-            regions: BTreeMap::new(),
+            regions: FxHashMap::default(),
             batch: WriteBatch::new(),
             jobs: Vec::new(),
             deferred: Default::default(),
@@ -318,6 +323,9 @@ impl<M: StateMachine> Applier<M> {
         let mut results = Vec::with_capacity(tasks.len());
         for task in tasks {
             self.run_task(task, &mut results)?;
+            if self.batch.len() >= SHARED_BATCH_OPS {
+                self.flush()?;
+            }
         }
 
         self.flush()?;
@@ -416,7 +424,7 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Applied<M::Response>> {
         let region_id = replica.region.id;
         let peer_id = replica.peer_id;
-        let mut results = Vec::new();
+        let mut results = Vec::with_capacity(entries.len());
         let mut effects = Vec::new();
         let mut written = Written::default();
 

@@ -188,6 +188,11 @@ pub enum Output<A> {
         /// The new lease.
         lease: Lease,
     },
+    /// Extend all [`Lease::Pledged`] leases that rest on these stores.
+    PledgesRenewed {
+        /// The local tick from which each store's pledges now run.
+        ticks: Vec<(StoreId, u64)>,
+    },
     /// The store no longer runs a peer of this region, so the driver must remove its view.
     PeerStopped {
         /// The stopped peer's region.

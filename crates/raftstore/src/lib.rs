@@ -77,7 +77,7 @@ pub use merge_state::{MergeId, MergePoint, MergeState};
 pub use message::StoreMessage;
 #[cfg(feature = "mutants")]
 pub use mutants::MUTANTS;
-pub use peer::view::{Lease, PeerView};
+pub use peer::view::{Lease, PeerView, Supporters};
 pub use region_event::{RegionEvent, RegionEventKind};
 pub use replicas::replicas;
 pub use report::RegionReport;

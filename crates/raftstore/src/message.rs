@@ -47,6 +47,9 @@ pub enum MessageBody {
     Wake,
     /// A store-level liveness signal. It replaces the Raft heartbeats of all hibernated regions.
     Ping,
+    /// A ping that also renews the leases of hibernated leaders. Earlier releases receive it as a
+    /// [`MessageBody::Ping`].
+    Renew(Renewal),
     /// A store-level report that the sender is impaired or has recovered. Earlier releases receive
     /// it as a [`MessageBody::Ping`].
     Status(StoreStatus),
@@ -111,6 +114,20 @@ pub struct StoreStatus {
     pub avoids_leaders: bool,
     /// The regions whose replica is corrupt. The list is truncated if it is long.
     pub corrupt_regions: Vec<RegionId>,
+}
+
+/// The part of a ping that renews leases.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Renewal {
+    /// Grows by one with each ping to the same store.
+    pub sequence: u64,
+    /// The sender's tick, plus a random offset that identifies its process.
+    pub tick: u64,
+    /// The last `tick` that the sender has received from the receiver.
+    pub returned_tick: Option<u64>,
+    /// The changes since the previous ping. Each has the term in which a follower has
+    /// hibernated, or `None` if the follower has woken.
+    pub pledges: Vec<(RegionId, Option<u64>)>,
 }
 
 /// A leader's notice to one follower that the region is hibernating.

@@ -48,6 +48,8 @@ mod waiters;
 
 use std::task::Waker;
 
+pub use apply::ApplyDelay;
+pub use group_commit::{GroupCommit, HeldWrites, Precedence};
 pub use handle::StoreHandle;
 pub use jobs::KeyEncodingFn;
 pub use listeners::{Listener, Topic};

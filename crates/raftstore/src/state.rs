@@ -96,8 +96,8 @@ pub fn delete_region_state(batch: &mut WriteBatch, region: RegionId) {
 
 /// Writes a region's apply state to `batch`.
 pub fn put_apply_state(batch: &mut WriteBatch, region: RegionId, state: ApplyState) {
-    let payload = Writer::new().u64(state.index).u64(state.term).finish();
-    batch.put(ColumnFamily::Meta, meta_key(region, APPLY_STATE), record(&payload));
+    let payload = [state.index.to_be_bytes(), state.term.to_be_bytes()];
+    batch.put(ColumnFamily::Meta, meta_key(region, APPLY_STATE), record(payload.as_flattened()));
 }
 
 /// Deletes all of a region's records in `batch`, except its region state. A missing apply state

@@ -21,6 +21,7 @@ mod hibernate;
 mod installs;
 mod large_writes;
 mod leader_shedding;
+mod leases;
 mod lifecycle;
 mod log_gc;
 mod log_hold;
@@ -256,7 +257,8 @@ impl<A> Store<A> {
                 self.snapshots.generate_if_requested(&mut self.cx, region_id);
                 let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
                 peer.update_locks(|| self.merger.holds_locks_closed(region_id));
-                peer.publish(self.cx.ticks, &mut self.cx.out);
+                let lease = self.hibernator.leases.lease(&self.cx.config, self.cx.ticks, peer);
+                peer.publish(self.cx.ticks, lease, &mut self.cx.out);
                 if peer.lifecycle.is_removed() && !peer.is_leader() {
                     self.destroy(region_id);
                 } else if peer.node.has_ready() {
@@ -265,6 +267,7 @@ impl<A> Store<A> {
             }
             self.apply_queue.advance(&mut self.cx);
         }
+        self.hibernator.leases.publish(&mut self.cx);
         self.regions.release_accepted();
         self.delete_dropped_snapshots();
         self.prober.take_reply(&mut self.cx.out);
@@ -376,12 +379,12 @@ impl<A> Store<A> {
     /// Ticks every peer that is awake.
     fn tick_peers(&mut self) -> DuePeers {
         let cx = &mut self.cx;
+        cx.peer_ticks = cx.ticks;
         let mut due = DuePeers::default();
         let status = self.statuses.local();
         let is_store_impaired = status.avoids_leaders || status.disk_space < DiskSpace::Sufficient;
         let is_gc_tick = cx.ticks.is_multiple_of(u64::from(cx.config.log_gc_ticks.max(1)));
-        let idle_timeout =
-            hibernate::idle_timeout(&cx.config, cx.peers.len() - self.hibernator.count());
+        let idle_timeout = hibernate::idle_timeout(&cx.config, cx.peers.len());
 
         for region_id in cx.awake.take() {
             let peer =
@@ -438,8 +441,9 @@ impl<A> Store<A> {
         due
     }
 
-    /// Drops all leases after the process was paused. Hibernated peers hold no lease.
+    /// Drops the leases that are measured in ticks, after the process was paused.
     fn expire_leases(&mut self) {
+        self.hibernator.leases.on_ticks_missed(self.cx.ticks);
         for region_id in self.cx.awake.take() {
             self.cx.awake.push(region_id);
             if let Some(peer) = self.cx.peers.get_mut(&region_id).filter(|peer| peer.is_leader()) {

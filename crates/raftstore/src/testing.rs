@@ -14,11 +14,15 @@ use std::{
     ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use engine::{ColumnFamily, Engine, MemoryEngine};
 use raft_log::{LogBatch, RaftLog, RaftLogWriter};
-use runtime::{Fs, Rng, sim::SimFs};
+use runtime::{
+    Clock, Fs, Rng,
+    sim::{SimClock, SimFs},
+};
 use types::{
     Bytes, Cf, KeyRange, Modify, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionError,
     RegionId, StoreId, TimeStamp,
@@ -28,6 +32,7 @@ use crate::{
     PeerView, RegionReport, SplitChild, StoreMessage,
     apply::{Applier, RangeJob, Task},
     config::StoreConfig,
+    shell::{TickTimes, Views},
     snapshot::{Descriptor, Sending, Snapshots},
     split_check::{KeyEncoding, SplitJob},
     store::{self, Input, Output, Request, RequestKind, Response, Store, Token, check_read},
@@ -68,6 +73,9 @@ pub struct Node {
     checks: VecDeque<SplitJob>,
     /// The last published view of each peer.
     pub views: BTreeMap<RegionId, PeerView>,
+    /// The same views as readers see them, with leases that expire in virtual time.
+    reader_views: Views,
+    tick_times: TickTimes,
     /// The tick of the store's pending lock scan request, if any.
     pub lock_scan_since: Option<u64>,
     /// The last published resolved timestamp of each region.
@@ -75,6 +83,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns whether a reader could serve a read of `region` without the store's help.
+    pub fn has_lease(&self, region: RegionId) -> bool {
+        let views = &self.reader_views;
+        views.check(region, views.read_stamp(), |_, has_lease| has_lease) == Some(true)
+    }
+
     /// Fsyncs the Raft log without notifying the store.
     pub fn sync_log(&mut self) -> raft_log::Result<raft_log::Ticket> {
         self.log_writer.sync()
@@ -147,6 +161,9 @@ pub struct Cluster {
     network: Vec<InFlight>,
     filters: Vec<Filter>,
     now: u64,
+    clock: Arc<SimClock>,
+    /// The stores that receive no ticks in virtual time.
+    pub paused: BTreeSet<StoreId>,
     /// The range of message delays in milliseconds, used when the test advances virtual time.
     pub delays: RangeInclusive<u64>,
     /// Whether each step checks the store's invariants, which is slow with many regions.
@@ -226,6 +243,8 @@ impl Cluster {
             network: Vec::new(),
             filters: Vec::new(),
             now: 0,
+            clock: Arc::new(SimClock::new(Duration::ZERO)),
+            paused: BTreeSet::new(),
             delays: 1..=5,
             checks_invariants: true,
             isolated: BTreeSet::new(),
@@ -301,6 +320,7 @@ impl Cluster {
         .unwrap_or_else(|error| panic!("store {id}: {error}"));
         let applier = Applier::new(Arc::clone(&engine) as Arc<dyn Engine>, KvMachine);
 
+        let lease = Duration::from_millis(TICK) * (self.config.core.election_ticks - 1);
         let node = Node {
             fs,
             engine,
@@ -319,6 +339,8 @@ impl Cluster {
             max_snapshot_jobs: 0,
             checks: VecDeque::new(),
             views: BTreeMap::new(),
+            reader_views: Views::new(self.clock.clone(), lease),
+            tick_times: TickTimes::new(self.clock.monotonic()),
             lock_scan_since: None,
             resolved: BTreeMap::new(),
         };
@@ -548,12 +570,17 @@ impl Cluster {
             }
             Output::View(view) => {
                 node.resolved.entry(view.region.id).and_modify(|ts| *ts = view.resolved_ts);
+                node.reader_views.put(PeerView::clone(&view), &node.tick_times);
                 node.views.insert(view.region.id, *view);
             }
             Output::Lease { region_id, lease } => {
+                node.reader_views.renew(region_id, lease, &node.tick_times);
                 node.views.entry(region_id).and_modify(|view| view.lease = lease);
             }
-            Output::PeerStopped { .. } => {}
+            Output::PledgesRenewed { ticks } => {
+                node.reader_views.renew_pledges(&ticks, &node.tick_times)
+            }
+            Output::PeerStopped { region_id } => node.reader_views.remove(region_id),
             Output::Report(report) => {
                 self.reported += 1;
                 self.reports.insert(report.region.id, *report);
@@ -587,6 +614,9 @@ impl Cluster {
 
     fn step(&mut self, id: StoreId, input: Input<OldValue>) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
+        if matches!(input, Input::Tick) {
+            node.tick_times.record_tick(self.clock.monotonic());
+        }
         node.store.step(input).unwrap_or_else(|error| panic!("store {id}: {error}"));
         self.handle_ready(id);
     }
@@ -644,7 +674,9 @@ impl Cluster {
                 let count = self.rng.range(1..=node.tasks.len() as u64) as usize;
                 let tasks = node.tasks.drain(..count).collect();
                 let results = node.applier.apply(tasks).unwrap();
-                node.applier.check_invariants().unwrap();
+                if self.checks_invariants {
+                    node.applier.check_invariants().unwrap();
+                }
                 node.range_jobs.extend(node.applier.take_jobs());
                 Input::Applied(results)
             }

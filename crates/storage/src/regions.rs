@@ -8,12 +8,18 @@
 
 use std::sync::Arc;
 
-use raftstore::shell::{ReadStamp, Views};
+use raftstore::{
+    PeerView,
+    shell::{ReadStamp, Views},
+};
 use types::{
     Bytes, ClusterId, KeyRange, Region, RegionEpoch, RegionError, RegionId, RequestContext, StoreId,
 };
 
 use crate::{Error, Result, StoreIdent};
+
+/// A local region, and a `NotLeader` error if this store is not its leader.
+type Route = (Arc<Region>, Result<(), RegionError>);
 
 /// The regions that this store serves.
 #[derive(Clone, Debug)]
@@ -102,40 +108,35 @@ impl Regions {
             Access::Lease(read_stamp) => *read_stamp,
         };
 
-        let (region, leader) = self.find(ctx)?;
-        let may_read = self.views.check(region.id, read_stamp, |view, lease_valid| {
-            // The region may have changed since `find`, so compare the version again.
-            lease_valid && view.region.epoch.version == region.epoch.version
+        // With many regions, each pointer is a CPU cache miss. The usual case follows few of them.
+        self.check_store(ctx)?;
+        let leased = self.views.check(ctx.region_id, read_stamp, |view, has_lease| {
+            let is_current = ctx.epoch.is_some_and(|it| it.version == view.region.epoch.version);
+            let is_addressed = view.is_leader() && view.peer_id == ctx.peer_id;
+            (has_lease && is_current && is_addressed).then(|| Arc::clone(&view.region))
         });
+        if let Some(region) = leased.flatten() {
+            return Ok(region);
+        }
 
-        match (leader, may_read) {
-            (Ok(()), Some(true)) => Ok(region),
-            (Err(error), _) if !ctx.allows_follower_read() => Err(error.into()),
+        match self.find(ctx)? {
+            (_, Err(error)) if !ctx.allows_follower_read() => Err(error.into()),
             _ => Err(Error::LeaseExpired),
         }
     }
 
     /// Returns the request's region, along with a `NotLeader` error if this store is not its
     /// leader.
-    pub(crate) fn find(
-        &self,
-        ctx: &RequestContext,
-    ) -> Result<(Arc<Region>, Result<(), RegionError>)> {
+    pub(crate) fn find(&self, ctx: &RequestContext) -> Result<Route> {
         self.check_store(ctx)?;
-        let view = self.views.find(ctx.region_id).ok_or_else(|| self.missing(ctx.region_id))?;
-        let region = &view.region;
-        self.check_peer(ctx, region)?;
-        check_epoch(ctx, region, || {
+        let found = self.views.inspect(ctx.region_id, route);
+        let (region, leader) = found.ok_or_else(|| self.missing(ctx.region_id))?;
+        self.check_peer(ctx, &region)?;
+        check_epoch(ctx, &region, || {
             let version = ctx.epoch.map_or(0, |epoch| epoch.version);
-            self.views.regions_since(region, version)
+            self.views.regions_since(&region, version)
         })?;
-
-        let leader = if view.is_leader() {
-            Ok(())
-        } else {
-            Err(RegionError::NotLeader { region: region.id, leader: view.leader })
-        };
-        Ok((view.region, leader))
+        Ok((region, leader))
     }
 
     /// Returns the error for a region that is not on this store. If the region was merged, the error
@@ -178,6 +179,14 @@ impl Regions {
         }
         Ok(())
     }
+}
+
+fn route(view: &PeerView) -> Route {
+    let region = Arc::clone(&view.region);
+    if view.is_leader() {
+        return (region, Ok(()));
+    }
+    (region, Err(RegionError::NotLeader { region: view.region.id, leader: view.leader }))
 }
 
 /// Checks the version in the request's region epoch, and rejects both older and newer versions.

@@ -22,7 +22,7 @@ use proto::{
 use raft::{Entry, Message, MessageBody};
 use raftstore::{
     MergeId, MergePoint, StoreMessage,
-    message::{HibernateNotice, MessageBody as StoreBody, ResolvedRegion, StoreStatus},
+    message::{HibernateNotice, MessageBody as StoreBody, Renewal, ResolvedRegion, StoreStatus},
     store::DiskSpace,
 };
 use rpc::convert::{
@@ -75,6 +75,7 @@ pub(crate) fn weight(message: &StoreMessage) -> usize {
     const FIXED: usize = 256;
     const HIBERNATED: usize = 64;
     const RESOLVED: usize = 48;
+    const PLEDGE: usize = 24;
     const REGION_ID: usize = 10;
 
     FIXED
@@ -86,6 +87,7 @@ pub(crate) fn weight(message: &StoreMessage) -> usize {
             | StoreBody::EchoResponse(_)
             | StoreBody::CheckMerge(_)
             | StoreBody::CheckMergeResponse(_) => 0,
+            StoreBody::Renew(renewal) => renewal.pledges.len() * PLEDGE,
             StoreBody::Status(status) => status.corrupt_regions.len() * REGION_ID,
             StoreBody::Hibernate { regions } => regions.len() * HIBERNATED,
             StoreBody::ReadAt { message, .. } => raft_bytes(&message.body),
@@ -195,6 +197,10 @@ pub(crate) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
         }),
         StoreBody::Wake => store_message::Body::Wake(wire::Nothing {}),
         StoreBody::Ping => store_message::Body::Ping(wire::Ping::default()),
+        StoreBody::Renew(renewal) => {
+            let renewal = Some(renewal_to_wire(renewal));
+            store_message::Body::Ping(wire::Ping { renewal, ..Default::default() })
+        }
         StoreBody::Echo(tick) => {
             store_message::Body::Ping(wire::Ping { echo: Some(tick), ..Default::default() })
         }
@@ -246,6 +252,18 @@ pub(crate) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
 fn hibernated_to_wire(hibernated: HibernateNotice) -> wire::Asleep {
     let HibernateNotice { region_id, from, to, term, index } = hibernated;
     wire::Asleep { region_id: region_id.0, from_peer: from.0, to_peer: to.0, term, index }
+}
+
+fn renewal_to_wire(renewal: Renewal) -> wire::Renewal {
+    let Renewal { sequence, tick, returned_tick, pledges } = renewal;
+    let pledges = pledges.into_iter().map(|(id, term)| wire::Pledge { region_id: id.0, term });
+    wire::Renewal { sequence, tick, returned_tick, pledges: pledges.collect() }
+}
+
+fn renewal_from_wire(renewal: wire::Renewal) -> Renewal {
+    let wire::Renewal { sequence, tick, returned_tick, pledges } = renewal;
+    let pledges = pledges.into_iter().map(|pledge| (RegionId(pledge.region_id), pledge.term));
+    Renewal { sequence, tick, returned_tick, pledges: pledges.collect() }
 }
 
 fn status_to_wire(status: &StoreStatus) -> wire::PingStatus {
@@ -319,6 +337,9 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
         store_message::Body::Ping(wire::Ping { echo: Some(tick), .. }) => StoreBody::Echo(tick),
         store_message::Body::Ping(wire::Ping { echo_response: Some(tick), .. }) => {
             StoreBody::EchoResponse(tick)
+        }
+        store_message::Body::Ping(wire::Ping { renewal: Some(renewal), .. }) => {
+            StoreBody::Renew(renewal_from_wire(renewal))
         }
         store_message::Body::Ping(wire::Ping { status, .. }) => {
             status.map(status_from_wire).map_or(StoreBody::Ping, StoreBody::Status)

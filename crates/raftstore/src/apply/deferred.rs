@@ -4,8 +4,9 @@
 //! data it takes over. Other tasks may overtake a job, because the store reserves the job's key
 //! ranges until it has the result.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
+use rustc_hash::FxHashMap;
 use types::RegionId;
 
 use super::{AppliedRegion, Task};
@@ -29,7 +30,7 @@ impl Deferred {
     pub(super) fn admit(
         &mut self,
         task: Task,
-        replicas: &BTreeMap<RegionId, Box<AppliedRegion>>,
+        replicas: &FxHashMap<RegionId, Box<AppliedRegion>>,
     ) -> Option<Task> {
         if self.jobs.is_empty() {
             return Some(task);

@@ -10,8 +10,13 @@ enum State {
     Awake,
     /// The leader has hibernated. This follower hibernates too once it has applied its log.
     Pending,
-    /// The peer receives no ticks. The value is the ID of the leader's store.
-    Hibernated(StoreId),
+    /// The peer receives no ticks.
+    Hibernated {
+        leader_store: StoreId,
+        /// The age of the leader's lease or of the follower's promise, at the tick `confirmed_at`.
+        /// It is `None` if there is none, or if it has long expired.
+        lease_age: Option<u16>,
+    },
 }
 
 /// Tracks whether a peer hibernates, and when it can free its buffers.
@@ -44,7 +49,17 @@ impl Hibernation {
 
     /// Returns the leader's store if the peer is hibernated.
     pub(crate) fn leader_store(&self) -> Option<StoreId> {
-        if let State::Hibernated(store) = self.state { Some(store) } else { None }
+        if let State::Hibernated { leader_store, .. } = self.state {
+            Some(leader_store)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the tick at which the leader's lease or the follower's promise began.
+    pub(crate) fn lease_start(&self) -> Option<u64> {
+        let State::Hibernated { lease_age, .. } = self.state else { return None };
+        Some(self.confirmed_at - u64::from(lease_age?))
     }
 
     pub(crate) fn idle_ticks(&self) -> u32 {
@@ -69,8 +84,14 @@ impl Hibernation {
 
     /// Hibernates the peer. Returns true if its buffers should be freed immediately, or false if
     /// the peer has woken recently.
-    pub(crate) fn hibernate(&mut self, leader_store: StoreId, now: u64) -> bool {
-        self.state = State::Hibernated(leader_store);
+    pub(crate) fn hibernate(
+        &mut self,
+        leader_store: StoreId,
+        now: u64,
+        lease_start: Option<u64>,
+    ) -> bool {
+        let lease_age = lease_start.and_then(|start| u16::try_from(now - start).ok());
+        self.state = State::Hibernated { leader_store, lease_age };
         self.confirmed_at = now;
         !self.has_woken
     }
@@ -85,7 +106,9 @@ impl Hibernation {
     }
 
     pub(crate) fn confirm_leader(&mut self, now: u64) {
-        self.confirmed_at = now;
+        if let Some(leader_store) = self.leader_store() {
+            self.hibernate(leader_store, now, self.lease_start());
+        }
     }
 
     pub(crate) fn confirmed_at(&self) -> u64 {

@@ -22,7 +22,7 @@
 use std::sync::Arc;
 
 use raft::Lease as CoreLease;
-use types::{Peer as Member, PeerId, Region, RegionEpoch, TimeStamp, marks::sometimes};
+use types::{Peer as Member, PeerId, Region, RegionEpoch, StoreId, TimeStamp, marks::sometimes};
 
 use super::{Peer, resolved::Progress};
 use crate::{events::Output, lock_table::LockTable};
@@ -70,6 +70,44 @@ pub enum Lease {
     Since(u64),
     /// The peer is the only voter, so the lease lasts until the view changes.
     SoleVoter,
+    /// The leader is hibernated, and the pings of its supporters' stores renew its lease.
+    Pledged(Supporters),
+}
+
+impl Lease {
+    pub(crate) fn supporters(self) -> Option<Supporters> {
+        if let Lease::Pledged(supporters) = self { Some(supporters) } else { None }
+    }
+}
+
+/// The voters that have pledged to treat pings as heartbeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Supporters {
+    /// One bit for each of the region's first 32 peers.
+    members: u32,
+    needed: u32,
+}
+
+impl Supporters {
+    /// Returns `None` if fewer than `needed` members of `region` are supporters.
+    pub(crate) fn new(
+        region: &Region,
+        needed: usize,
+        is_supporter: impl Fn(&Member) -> bool,
+    ) -> Option<Supporters> {
+        let bits = region.peers.iter().zip(0..u32::BITS);
+        let members: u32 = bits.map(|(member, bit)| u32::from(is_supporter(member)) << bit).sum();
+        let needed = u32::try_from(needed).ok()?;
+        (members.count_ones() >= needed).then_some(Supporters { members, needed })
+    }
+
+    /// Returns whether the leader forms a quorum with the supporters on the renewed stores.
+    pub(crate) fn has_quorum(self, region: &Region, is_renewed: impl Fn(StoreId) -> bool) -> bool {
+        let bits = region.peers.iter().zip(0..u32::BITS);
+        let renewed = bits
+            .filter(|(member, bit)| self.members >> bit & 1 == 1 && is_renewed(member.store_id));
+        renewed.count() >= self.needed as usize
+    }
 }
 
 /// Tracks the last published view, in order to detect changes.
@@ -100,12 +138,17 @@ impl Summary {
 
 impl Peer {
     /// Publishes the peer's view if it has changed. `ticks` is the store's tick count.
-    pub(crate) fn publish<A>(&mut self, ticks: u64, out: &mut Vec<Output<A>>) {
+    pub(crate) fn publish<A>(
+        &mut self,
+        ticks: u64,
+        hibernated_lease: Lease,
+        out: &mut Vec<Output<A>>,
+    ) {
         if !self.lifecycle.is_initialized() {
             return;
         }
 
-        let lease = self.lease(ticks);
+        let lease = self.lease(ticks, hibernated_lease);
         let summary = Summary {
             epoch: self.region.epoch,
             leader: self.find(self.node.role().leader),
@@ -162,7 +205,7 @@ impl Peer {
         is_leader && self.applied.term == self.node.term()
     }
 
-    fn lease(&self, ticks: u64) -> Lease {
+    fn lease(&self, ticks: u64, hibernated_lease: Lease) -> Lease {
         let is_behind = self.applied.term != self.node.term()
             || self.applied.index < self.proposed_admin.split_index
             || self.may_be_sealed();
@@ -178,7 +221,7 @@ impl Peer {
             return Lease::None;
         }
         match self.node.lease() {
-            CoreLease::None => Lease::None,
+            CoreLease::None => hibernated_lease,
             CoreLease::Ticks(age_ticks) => Lease::Since(ticks.saturating_sub(age_ticks)),
             CoreLease::SoleVoter => Lease::SoleVoter,
         }

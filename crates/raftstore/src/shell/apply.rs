@@ -3,7 +3,7 @@
 //! The poll thread applies small batches inline. To preserve the submission order, it does so only
 //! while the apply thread has no outstanding work.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use engine::Engine;
 use raft::Entry;
@@ -34,6 +34,9 @@ const INLINE_BYTES: usize = 64 << 10;
 /// fixed overhead for each key, which dominates if the keys are short.
 const BUFFER_BYTES_PER_BYTE: usize = 8;
 
+/// The maximum time for which committed writes stay unapplied while no request is pending.
+const APPLY_DELAY_MAX: Duration = Duration::from_millis(10);
+
 /// A work item for the apply thread.
 #[derive(Debug)]
 pub(super) enum Work {
@@ -46,6 +49,10 @@ pub(super) enum Work {
 }
 
 impl Work {
+    pub(super) fn task(&self) -> Option<&Task> {
+        if let Work::Task(task) = self { Some(task) } else { None }
+    }
+
     /// Returns the size of the work item as an entry count and a byte count, or `None` if the item
     /// can take arbitrarily long.
     fn cost<M: StateMachine>(&self) -> Option<(usize, usize)> {
@@ -69,13 +76,44 @@ impl Work {
     }
 }
 
+/// Defers the writes that no request waits for, so that a follower acknowledges its new entries
+/// first, and applies in larger batches.
+#[derive(Debug, Default)]
+pub struct ApplyDelay {
+    deadline: Option<Duration>,
+}
+
+impl ApplyDelay {
+    /// Returns the time at which the deferred work is due.
+    pub fn deadline(&self) -> Option<Duration> {
+        self.deadline
+    }
+
+    /// Returns whether the caller must now apply its non-empty `work`. `None` stands for a snapshot.
+    pub fn is_due<'a>(
+        &mut self,
+        work: impl Iterator<Item = Option<&'a Task>>,
+        pending_requests: usize,
+        clock: &dyn Clock,
+    ) -> bool {
+        if pending_requests == 0 && can_defer(work) {
+            let now = clock.monotonic();
+            if now < *self.deadline.get_or_insert(now + APPLY_DELAY_MAX) {
+                return false;
+            }
+        }
+        self.deadline = None;
+        true
+    }
+}
+
 /// Returns whether `work` consists of so few writes that it may wait for more. Applying them together
 /// saves cache misses and engine writes.
-pub(super) fn can_defer(work: &[Work]) -> bool {
+fn can_defer<'a>(work: impl Iterator<Item = Option<&'a Task>>) -> bool {
     let mut count = 0;
     let mut bytes = 0;
     for item in work {
-        let Work::Task(Task::Entries { entries, .. }) = item else { return false };
+        let Some(Task::Entries { entries, .. }) = item else { return false };
         for entry in entries {
             count += 1;
             bytes += entry.data.len();

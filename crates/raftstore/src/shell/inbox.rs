@@ -19,7 +19,7 @@ use crate::{
     store::{Input, RequestKind},
 };
 
-use super::{OfferReply, waiters::PendingRequest};
+use super::{HeldWrites, OfferReply, Precedence, waiters::PendingRequest};
 
 /// The retry delay suggested when the inbox is full. It covers a few loop iterations.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -29,9 +29,6 @@ const MESSAGE_COST: usize = 256;
 
 /// The queue capacity, in items, that stays allocated between loop iterations.
 const RETAINED_CAPACITY: usize = 512;
-
-/// The maximum size of the requests that wait for a fuller batch. A larger batch saves nothing.
-const BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// An item in the poll thread's inbox.
 #[derive(Debug)]
@@ -56,10 +53,7 @@ pub(super) enum InboxItem<A, W> {
 struct Queue<A, W> {
     items: VecDeque<InboxItem<A, W>>,
     /// The writes that wait for a fuller batch. Messages and reads overtake them.
-    batch: Vec<InboxItem<A, W>>,
-    batch_bytes: usize,
-    /// The number of writes that fill `batch`.
-    batch_size: usize,
+    held: HeldWrites<InboxItem<A, W>>,
     requests: usize,
     request_bytes: usize,
     message_bytes: usize,
@@ -69,13 +63,8 @@ struct Queue<A, W> {
 }
 
 impl<A, W> Queue<A, W> {
-    fn is_batch_full(&self) -> bool {
-        self.batch.len() >= self.batch_size || self.batch_bytes > BATCH_BYTES_MAX
-    }
-
-    fn release_batch(&mut self) {
-        self.items.extend(self.batch.drain(..));
-        self.batch_bytes = 0;
+    fn set_batch_size(&mut self, batch_size: usize) {
+        self.held.set_batch_size(batch_size, &mut self.items);
     }
 }
 
@@ -116,9 +105,7 @@ impl<A, W> Inbox<A, W> {
     pub(super) fn new(capacity: Capacity) -> Inbox<A, W> {
         let queue = Queue {
             items: VecDeque::new(),
-            batch: Vec::new(),
-            batch_bytes: 0,
-            batch_size: 1,
+            held: HeldWrites::default(),
             requests: 0,
             request_bytes: 0,
             message_bytes: 0,
@@ -150,22 +137,10 @@ impl<A, W> Inbox<A, W> {
 
         queue.requests += 1;
         queue.request_bytes += bytes;
-        if request.kind.is_read() {
-            queue.items.push_back(InboxItem::Request(request));
-        } else {
-            // Any other request releases the batch, because it must not overtake earlier writes.
-            let is_write = matches!(request.kind, RequestKind::Write { .. });
-            queue.batch.push(InboxItem::Request(request));
-            queue.batch_bytes += bytes;
-            if is_write && !queue.is_batch_full() {
-                return Ok(());
-            }
-            queue.release_batch();
-
-            // Writes that arrive before the poll thread wakes join the same round.
-            queue.batch_size = 1;
+        let Queue { held, items, .. } = &mut *queue;
+        if held.admit(Precedence::of(&request.kind), InboxItem::Request(request), items) {
+            self.notify(queue);
         }
-        self.notify(queue);
         Ok(())
     }
 
@@ -226,10 +201,7 @@ impl<A, W> Inbox<A, W> {
         batch_size: usize,
     ) {
         let mut queue = self.queue.lock();
-        queue.batch_size = batch_size;
-        if queue.is_batch_full() {
-            queue.release_batch();
-        }
+        queue.set_batch_size(batch_size);
 
         if queue.items.is_empty() && !queue.is_closed && !timeout.is_zero() {
             queue.is_waiting = true;
@@ -237,15 +209,15 @@ impl<A, W> Inbox<A, W> {
             queue.is_waiting = false;
         }
         if queue.items.is_empty() || queue.is_closed {
-            queue.release_batch();
+            queue.set_batch_size(1);
         }
 
         // Hold further writes until the next call, which sets the next batch size.
-        queue.batch_size = usize::MAX;
+        queue.set_batch_size(usize::MAX);
         std::mem::swap(&mut queue.items, into);
         queue.items.shrink_to(RETAINED_CAPACITY);
-        queue.requests = queue.batch.len();
-        queue.request_bytes = queue.batch_bytes;
+        queue.requests = queue.held.writes.len();
+        queue.request_bytes = queue.held.bytes;
         queue.message_bytes = 0;
     }
 
@@ -322,6 +294,7 @@ mod tests {
     use types::{RegionEpoch, RegionId};
 
     use super::*;
+    use crate::shell::group_commit::BATCH_BYTES_MAX;
 
     type TestInbox = Inbox<(), ()>;
 

@@ -14,7 +14,7 @@ use types::{Region, RegionError, limits};
 
 use super::{
     Commits, DiskSpaceFn, Events, Transport, Views, Waiter,
-    apply::{self, ApplyWorker, Work},
+    apply::{self, ApplyDelay, ApplyWorker, Work},
     group_commit::GroupCommit,
     inbox::{Inbox, InboxItem},
     jobs::{Job, JobQueues},
@@ -43,9 +43,6 @@ const INLINE_WAITERS: usize = 4;
 /// The maximum number of bytes that the poll thread fsyncs inline. A larger fsync would delay ticks
 /// and let leases expire.
 const INLINE_BYTES: u64 = 256 << 10;
-
-/// The maximum time for which committed writes stay unapplied while no request is pending.
-const APPLY_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// The store and the resources that the poll thread uses to drive it.
 pub(super) struct Poll<M: StateMachine, W> {
@@ -82,8 +79,7 @@ pub(super) struct PollState<W> {
     outbox: Vec<StoreMessage>,
     wakers: Vec<Waker>,
     work: Vec<Work>,
-    /// The time until which `work` is deferred.
-    apply_at: Option<Duration>,
+    apply_delay: ApplyDelay,
     group_commit: GroupCommit,
     /// The last write of this loop iteration.
     last_write: Option<Token>,
@@ -110,7 +106,7 @@ impl<W> PollState<W> {
             outbox: Vec::new(),
             wakers: Vec::new(),
             work: Vec::new(),
-            apply_at: None,
+            apply_delay: ApplyDelay::default(),
             group_commit: GroupCommit::new(group_commit_delay_max),
             last_write: None,
             must_sync: false,
@@ -164,7 +160,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         let now = self.clock.monotonic();
         let (batch_size, batch_delay) =
             self.state.group_commit.wait(now).unwrap_or((1, Duration::MAX));
-        let apply_delay = self.state.apply_at.map_or(Duration::MAX, |at| at.saturating_sub(now));
+        let apply_delay =
+            self.state.apply_delay.deadline().map_or(Duration::MAX, |at| at.saturating_sub(now));
 
         let timeout = self.state.ticker.time_to_next_tick(now).min(batch_delay).min(apply_delay);
         self.inbox.take(incoming, timeout, batch_size);
@@ -290,7 +287,6 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             // Apply a small batch inline if the store is idle, to save a thread handoff.
             let is_inbox_empty = self.inbox.is_empty();
             if self.is_apply_due() {
-                self.state.apply_at = None;
                 let work = std::mem::take(&mut self.state.work);
                 let is_idle = is_inbox_empty && self.state.applying == 0;
                 if is_idle && apply::can_apply_inline::<M>(&work, &*self.store.cx.engine) {
@@ -320,18 +316,10 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         }
     }
 
-    /// Returns whether there is work to apply now. Writes that no request waits for are deferred,
-    /// so that a follower acknowledges its new entries first, and applies in larger batches.
     fn is_apply_due(&mut self) -> bool {
-        if self.state.work.is_empty() {
-            return false;
-        }
-        if self.state.waiters.len() > 0 || !apply::can_defer(&self.state.work) {
-            return true;
-        }
-
-        let now = self.clock.monotonic();
-        now >= *self.state.apply_at.get_or_insert(now + APPLY_DELAY_MAX)
+        let PollState { work, waiters, apply_delay, .. } = &mut self.state;
+        !work.is_empty()
+            && apply_delay.is_due(work.iter().map(Work::task), waiters.len(), &*self.clock)
     }
 
     fn perform(&mut self, output: Output<M::Response>) {
@@ -369,6 +357,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             Output::Lease { region_id, lease } => {
                 self.views.renew(region_id, lease, &self.state.ticks);
             }
+            Output::PledgesRenewed { ticks } => self.views.renew_pledges(&ticks, &self.state.ticks),
             Output::PeerStopped { region_id } => {
                 self.traffic.forget(region_id);
                 self.views.remove(region_id);

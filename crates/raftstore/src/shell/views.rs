@@ -20,15 +20,17 @@ use arc_swap::ArcSwap;
 use runtime::Clock;
 use rustc_hash::FxHashMap;
 use types::{
-    Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, changes::LogEnd, marks::mutant,
-    sync::RwLock,
+    Bytes, KeyRange, PeerId, Region, RegionId, StoreId, TimeStamp,
+    changes::LogEnd,
+    marks::{mutant, sometimes},
+    sync::{Mutex, RwLock},
 };
 
 use super::{
     listeners::{Listeners, Topic},
     traffic::{LazyCounters, StoreCounters},
 };
-use crate::{Lease, PeerView, admin::split::split_successors};
+use crate::{Lease, PeerView, Supporters, admin::split::split_successors};
 
 /// The number of recent ticks whose start times are kept. It must exceed the lease duration in
 /// ticks.
@@ -44,6 +46,9 @@ const SUCCESSORS_MAX: usize = 64;
 /// The expiry time of a lease that lasts until its view is replaced.
 const UNLIMITED: u64 = u64::MAX;
 
+/// The expiry time of a lease that lasts as long as the pledges of its supporters.
+const PLEDGED: u64 = 1;
+
 /// The views of all initialized peers on a store. Only the poll thread updates them.
 pub struct Views {
     pub(super) clock: Arc<dyn Clock>,
@@ -51,6 +56,8 @@ pub struct Views {
     lease: Duration,
     stamp: AtomicU64,
     slots: RwLock<Slots>,
+    /// The expiry time of each store's pledges.
+    pledges: ArcSwap<FxHashMap<StoreId, u64>>,
     pub(super) traffic: StoreCounters,
     pub(super) listeners: Listeners,
     /// The store's health as of its last tick.
@@ -78,6 +85,8 @@ struct ViewEntry {
     stamp: AtomicU64,
     /// The lease expiry in nanoseconds on the monotonic clock, or 0 if there is no lease.
     expires_at: AtomicU64,
+    /// Set while `expires_at` is [`PLEDGED`].
+    supporters: Mutex<Option<Supporters>>,
     /// The peer's resolved timestamp. It is stored only after the entries that it covers are
     /// applied.
     resolved_ts: AtomicU64,
@@ -111,6 +120,7 @@ impl Views {
             lease,
             stamp: AtomicU64::new(0),
             slots: RwLock::default(),
+            pledges: ArcSwap::default(),
             traffic: StoreCounters::default(),
             listeners: Listeners::default(),
             health: RwLock::default(),
@@ -124,7 +134,12 @@ impl Views {
 
     /// Returns the view of a region, if this store has an initialized peer of it.
     pub fn find(&self, region: RegionId) -> Option<PeerView> {
-        self.with(region, |entry| entry.view.clone())
+        self.inspect(region, PeerView::clone)
+    }
+
+    /// Like [`Views::find`], but does not copy the view. `inspect` must not use these views.
+    pub fn inspect<T>(&self, region: RegionId, inspect: impl FnOnce(&PeerView) -> T) -> Option<T> {
+        self.with(region, |entry| inspect(&entry.view))
     }
 
     /// Returns the view of the region that contains `key`, if it is on this store.
@@ -190,13 +205,27 @@ impl Views {
         inspect: impl FnOnce(&PeerView, bool) -> T,
     ) -> Option<T> {
         self.with(region, |entry| {
-            let expires_at = entry.expires_at.load(Ordering::Acquire);
-            let is_lease_valid = entry.is_older(read_stamp)
-                && (expires_at == UNLIMITED
-                    || (expires_at != 0 && nanos(self.clock.monotonic()) < expires_at)
-                    || (expires_at != 0 && mutant!("lease_used_after_expiry")));
-            inspect(&entry.view, is_lease_valid)
+            inspect(&entry.view, self.has_lease(entry) && entry.is_older(read_stamp))
         })
+    }
+
+    fn has_lease(&self, entry: &ViewEntry) -> bool {
+        match entry.expires_at.load(Ordering::Acquire) {
+            0 => false,
+            UNLIMITED => true,
+            _ if mutant!("lease_used_after_expiry") => true,
+            PLEDGED => {
+                // Load the times first. A later time may not cover the supporters of this moment.
+                let pledges = self.pledges.load();
+                let Some(supporters) = *entry.supporters.lock() else { return false };
+                sometimes!("store: read checks a pledged lease");
+
+                let now = nanos(self.clock.monotonic());
+                let is_renewed = |store| pledges.get(&store).is_some_and(|end| now < *end);
+                supporters.has_quorum(&entry.view.region, is_renewed)
+            }
+            expires_at => nanos(self.clock.monotonic()) < expires_at,
+        }
     }
 
     /// Returns the term in which the region's peer is the leader, provided that the peer had
@@ -228,9 +257,15 @@ impl Views {
     /// a resolved timestamp are ignored, and the result is zero if no region has one.
     pub fn resolved_ts(&self, range: &KeyRange) -> TimeStamp {
         let slots = self.slots.read();
-        let timestamps =
-            slots.overlapping(range).map(|entry| entry.resolved_ts.load(Ordering::Acquire));
-        TimeStamp(timestamps.filter(|ts| *ts != 0).min().unwrap_or(0))
+        let resolved = |entry: &ViewEntry| {
+            Some(entry.resolved_ts.load(Ordering::Acquire)).filter(|ts| *ts != 0)
+        };
+        let min = if *range == KeyRange::all() {
+            slots.by_id.values().filter_map(|(slot, _)| resolved(&slot.load())).min()
+        } else {
+            slots.overlapping(range).filter_map(|entry| resolved(&entry)).min()
+        };
+        TimeStamp(min.unwrap_or(0))
     }
 
     /// Returns the last applied entry and the resolved timestamp of a region that this store leads,
@@ -284,6 +319,7 @@ impl Views {
     /// whether the peer has lost the leadership.
     pub fn put(&self, view: PeerView, ticks: &TickTimes) -> bool {
         let expires_at = AtomicU64::new(self.expires_at(view.lease, ticks));
+        let supporters = Mutex::new(view.lease.supporters());
         let region = Arc::clone(&view.region);
         let stamp = self.next_stamp();
         let kept = |old: &ViewEntry| (old.first_stamp, old.applied_index.load(Ordering::Relaxed));
@@ -296,6 +332,7 @@ impl Views {
             first_stamp,
             stamp,
             expires_at,
+            supporters,
             resolved_ts,
             applied_index,
         });
@@ -307,7 +344,7 @@ impl Views {
             let previous = slot.load();
             // Revoke the old view's lease. A reader may still hold the old view, but it checks the
             // lease after taking its engine snapshot.
-            previous.expires_at.store(0, Ordering::Release);
+            previous.revoke_lease();
             old_start = Some(previous.view.region.range.start.clone());
             was_leader = previous.view.is_leader();
             slot.store(Arc::clone(&entry));
@@ -339,8 +376,18 @@ impl Views {
             if expires_at != 0 && entry.expires_at.load(Ordering::Acquire) == 0 {
                 entry.stamp.store(self.next_stamp(), Ordering::Release);
             }
+            *entry.supporters.lock() = lease.supporters();
             entry.expires_at.store(expires_at, Ordering::Release);
         });
+    }
+
+    /// Extends the pledges of each store, so that they run from the given tick.
+    pub fn renew_pledges(&self, renewed: &[(StoreId, u64)], ticks: &TickTimes) {
+        let mut pledges = FxHashMap::clone(&self.pledges.load());
+        for &(store, tick) in renewed {
+            pledges.insert(store, self.expires_at(Lease::Since(tick), ticks));
+        }
+        self.pledges.store(Arc::new(pledges));
     }
 
     /// Allocates a new stamp. A reader that observes the new stamp also sees all previously applied
@@ -354,7 +401,7 @@ impl Views {
         let mut slots = self.slots.write();
         if let Some((slot, _)) = slots.by_id.remove(&region) {
             let entry = slot.load();
-            entry.expires_at.store(0, Ordering::Release);
+            entry.revoke_lease();
             let start = &entry.view.region.range.start;
             if slots.by_start.get(start) == Some(&region) {
                 slots.by_start.remove(start);
@@ -372,6 +419,7 @@ impl Views {
         match lease {
             Lease::None => 0,
             Lease::SoleVoter => UNLIMITED,
+            Lease::Pledged(_) => PLEDGED,
             Lease::Since(tick) => {
                 ticks.started_at(tick).map_or(0, |started_at| nanos(started_at + self.lease))
             }
@@ -380,6 +428,11 @@ impl Views {
 }
 
 impl ViewEntry {
+    fn revoke_lease(&self) {
+        self.expires_at.store(0, Ordering::Release);
+        *self.supporters.lock() = None;
+    }
+
     fn is_older(&self, read_stamp: ReadStamp) -> bool {
         self.stamp.load(Ordering::Acquire) <= read_stamp.0
     }

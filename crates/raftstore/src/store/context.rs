@@ -30,6 +30,8 @@ pub(crate) struct Context<A> {
     /// Peers that receive ticks. A peer that hibernates stays in the list until the next tick.
     pub(super) awake: Worklist,
     pub(super) ticks: u64,
+    /// The last tick that the awake peers have received. It trails `ticks` early in a tick.
+    pub(super) peer_ticks: u64,
     /// The outputs of the current loop iteration.
     pub(crate) out: Vec<Output<A>>,
 }

@@ -1,8 +1,8 @@
 //! Hibernation: an idle region costs no ticks and no messages.
 //!
 //! The leader decides when to hibernate. It waits for
-//! [`StoreConfig::hibernate_ticks`](crate::StoreConfig) without traffic, or fewer ticks if many
-//! regions are awake. If all members are caught up, the leader then sends
+//! [`StoreConfig::hibernate_ticks`](crate::StoreConfig) without traffic, or fewer ticks if the
+//! store has many regions. If all members are caught up, the leader then sends
 //! [`MessageBody::Hibernate`] and hibernates. The message gives each follower the leader's ID and
 //! the commit index. The follower applies its log and hibernates too. A follower that cannot
 //! hibernate sends [`MessageBody::Wake`]. Any request or message wakes a peer.
@@ -16,26 +16,23 @@
 //! The leader wakes when that store sends a message again, so that the member can catch up. A
 //! leader also wakes when it loses its quorum, so that it steps down.
 //!
-//! Safety does not depend on hibernation, because a hibernated peer merely receives no ticks. A
-//! leader gives up its lease before it hibernates, and contacts a quorum before its first read
-//! after waking. At worst, a hibernated follower rejects vote requests for longer than necessary.
+//! The pings also renew the leases of hibernated leaders (`leases.rs`), so a read wakes no peer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raft::{Message, MessageBody as RaftBody, ProgressKind, RoleKind};
 use types::{Bytes, Peer as Member, RegionId, StoreId, marks::mutant};
 
-use super::{Context, RegionMap};
+use super::{Context, RegionMap, leases::Leases};
 use crate::{
     config::StoreConfig,
     message::{HibernateNotice, MessageBody, StoreMessage},
     peer::Peer,
 };
 
-/// The number of awake regions above which the idle timeout shrinks, down to a single tick. The
-/// shorter timeout bounds the total cost of idle regions, however many there are. On a store with
-/// few regions, leaders stay awake longer and keep their leases.
-const AWAKE_THRESHOLD: u64 = 128;
+/// The number of regions above which the idle timeout shrinks, down to a single tick. A write to a
+/// quiet region of a large store is then followed by no heartbeat.
+const FEW_REGIONS: u64 = 128;
 
 /// The number of ticks for which a follower may stay busy after its leader hibernates. A follower
 /// that is still busy then wakes the leader.
@@ -50,8 +47,9 @@ const RETURN_WAKES_MAX: usize = 256;
 
 /// Manages hibernation for a store, and tracks the liveness of other stores. Each peer holds its
 /// own hibernation state.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Hibernator {
+    pub(super) leases: Leases,
     /// The number of hibernated regions, by the store of their leader.
     by_leader: BTreeMap<StoreId, usize>,
     /// The number of hibernated regions shared with each other store.
@@ -70,6 +68,20 @@ pub(crate) struct Hibernator {
 }
 
 impl Hibernator {
+    /// Creates the hibernator of a starting store. `random` must differ between its starts.
+    pub(super) fn new(random: u64) -> Hibernator {
+        Hibernator {
+            leases: Leases::new(random),
+            by_leader: BTreeMap::new(),
+            partners: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
+            absent: BTreeMap::new(),
+            seen_down: BTreeMap::new(),
+            scan_cursor: None,
+            shrink_checks: VecDeque::new(),
+        }
+    }
+
     /// Returns the number of hibernated regions.
     pub(super) fn count(&self) -> usize {
         self.by_leader.values().sum()
@@ -192,7 +204,9 @@ impl Hibernator {
     /// Wakes a peer. A follower also wakes its leader. Called for a request, or for a message that
     /// is not from the peer's leader.
     pub(crate) fn wake<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
-        let Some(peer) = cx.peers.get(&region_id) else { return };
+        let Some(peer) = cx.peers.get_mut(&region_id) else { return };
+        self.leases.resume(cx.peer_ticks, peer);
+
         // Wake the leader too, so that the follower gets a heartbeat before its election timeout.
         if !peer.hibernation.is_awake()
             && let Some(to) = peer.find(peer.node.role().leader)
@@ -204,10 +218,13 @@ impl Hibernator {
     }
 
     /// Wakes a peer without notifying its leader. Called for a message from the leader, which is
-    /// therefore already awake.
+    /// therefore already awake. That message has renewed the peer's promise not to vote.
     pub(super) fn wake_quietly<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
         if let Some(leader) = peer.hibernation.wake() {
+            if leader != cx.config.store_id {
+                self.leases.withdraw(leader, region_id);
+            }
             self.remove(leader, other_stores(peer, cx.config.store_id));
             for regions in self.absent.values_mut() {
                 regions.remove(&region_id);
@@ -222,8 +239,16 @@ impl Hibernator {
         let Some(peer) = peer else { return };
         let Some(leader) = peer.find(peer.node.role().leader) else { return };
 
-        peer.node.hibernate();
-        if peer.hibernation.hibernate(leader.store_id, cx.ticks) {
+        let age = peer.node.hibernate();
+        let lease_start = if peer.is_leader() {
+            self.leases.on_leader_hibernated(region_id);
+            age.and_then(|age| cx.ticks.checked_sub(age + lease_margin(&cx.config)))
+        } else {
+            self.leases.pledge(leader.store_id, region_id, peer.node.term());
+            age.map(|age| cx.ticks.saturating_sub(age))
+        };
+
+        if peer.hibernation.hibernate(leader.store_id, cx.ticks, lease_start) {
             peer.shrink();
             cx.log.evict_cache(region_id.0);
         } else if peer.hibernation.schedule_shrink() {
@@ -232,10 +257,6 @@ impl Hibernator {
 
         let others = other_stores(peer, cx.config.store_id);
         self.add(leader.store_id, others, cx.ticks);
-        // The leader has given up its lease, so its view must be published again.
-        if peer.is_leader() {
-            cx.dirty.push(region_id);
-        }
     }
 
     /// Frees the buffers of peers that have stayed hibernated since their last check. A peer that
@@ -332,10 +353,14 @@ impl Hibernator {
     /// leader is on an unreachable store.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
         if cx.ticks.is_multiple_of(cx.config.ping_ticks.max(1)) {
-            for &store in self.partners.keys() {
-                cx.send_to_store(store, MessageBody::Ping);
+            let stores: BTreeSet<StoreId> =
+                self.partner_stores().chain(self.leases.outdated_stores()).collect();
+            for store in stores {
+                let renewal = self.leases.next_ping(store, cx.ticks);
+                cx.send_to_store(store, MessageBody::Renew(renewal));
             }
         }
+        self.leases.tick(cx.ticks);
 
         self.wake_followers_of_unreachable(cx);
         self.wake_leaders_without_quorum(cx);
@@ -437,16 +462,25 @@ impl Hibernator {
     }
 }
 
-/// Returns the number of idle ticks after which a region hibernates, given the number of awake
-/// regions. 0 means never.
-pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
+/// Returns the number of idle ticks after which a region hibernates, given the store's number
+/// of regions. 0 means never.
+pub(super) fn idle_timeout(config: &StoreConfig, regions: usize) -> u32 {
     let max_ticks = u64::from(config.hibernate_ticks);
-    let awake = (awake as u64).max(AWAKE_THRESHOLD);
-    let timeout = max_ticks * AWAKE_THRESHOLD.pow(2) / awake.pow(2);
+    let regions = (regions as u64).max(FEW_REGIONS);
+    let timeout = max_ticks * FEW_REGIONS.pow(2) / regions.pow(2);
     // If the timeout is at most one heartbeat interval, staying awake would only add a heartbeat
     // exchange. Hibernate after one tick instead.
     let outlasts_heartbeat = timeout > u64::from(config.core.heartbeat_ticks);
     u32::try_from(if outlasts_heartbeat { timeout } else { max_ticks.min(1) }).unwrap_or(u32::MAX)
+}
+
+/// Returns the number of ticks by which a hibernating leader must age its lease.
+///
+/// The leader has not received the current tick. A follower of an earlier release also counts its
+/// pending ticks twice, but never votes before the store timeout.
+fn lease_margin(config: &StoreConfig) -> u64 {
+    let excess = u64::from(config.core.election_ticks).saturating_sub(config.store_timeout_ticks);
+    1 + excess.min(PENDING_TICKS_MAX.into())
 }
 
 /// Returns whether a follower is responsive and has acknowledged the leader's whole log.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use raft::{Message, MessageBody as RaftBody};
 use types::{
-    KeyRange, Peer as Member, PeerId, PeerRole, Region, RegionEpoch, RegionId,
+    KeyRange, Peer as Member, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
     marks::{mutant, sometimes},
 };
 
@@ -58,12 +58,11 @@ impl<A> Store<A> {
                 self.hibernator.wake(&mut self.cx, region_id);
                 self.on_check_stale_peer(&message)?;
             }
-            // The sender may wait for this store to return, although it has no peer here yet.
-            MessageBody::Ping if !self.hibernator.is_partner(from_store) => {
-                let status = self.statuses.local().clone();
-                self.cx.send_to_store(from_store, MessageBody::Status(status));
+            MessageBody::Ping => self.on_ping(from_store),
+            MessageBody::Renew(renewal) => {
+                self.hibernator.leases.on_ping(self.cx.ticks, from_store, renewal);
+                self.on_ping(from_store);
             }
-            MessageBody::Ping => {}
             MessageBody::Status(status) => self.statuses.receive(from_store, status, self.cx.ticks),
             MessageBody::Echo(sent) => {
                 self.cx.send_to_store(from_store, MessageBody::EchoResponse(sent));
@@ -113,6 +112,14 @@ impl<A> Store<A> {
             }
         }
         Ok(())
+    }
+
+    fn on_ping(&mut self, from: StoreId) {
+        // The sender may wait for this store to return, although it has no peer here yet.
+        if !self.hibernator.is_partner(from) {
+            let status = self.statuses.local().clone();
+            self.cx.send_to_store(from, MessageBody::Status(status));
+        }
     }
 
     /// Routes a Raft message to its peer, after creating or replacing the peer if necessary.

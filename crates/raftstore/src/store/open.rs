@@ -111,7 +111,13 @@ impl<A> Store<A> {
     }
 
     /// Creates a store without peers.
-    fn new(config: StoreConfig, engine: Arc<dyn Engine>, log: RaftLog, rng: runtime::Rng) -> Self {
+    fn new(
+        config: StoreConfig,
+        engine: Arc<dyn Engine>,
+        log: RaftLog,
+        mut rng: runtime::Rng,
+    ) -> Self {
+        let hibernator = super::hibernate::Hibernator::new(rng.u64());
         Store {
             cx: Context {
                 config,
@@ -122,6 +128,7 @@ impl<A> Store<A> {
                 dirty: Default::default(),
                 awake: Default::default(),
                 ticks: 0,
+                peer_ticks: 0,
                 out: Vec::new(),
             },
             regions: Default::default(),
@@ -142,7 +149,7 @@ impl<A> Store<A> {
             full_followers: Default::default(),
             repairs: Default::default(),
             shedding: Default::default(),
-            hibernator: Default::default(),
+            hibernator,
             reporter: Default::default(),
             split_checker: Default::default(),
             merger: Default::default(),

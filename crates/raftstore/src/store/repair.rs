@@ -103,7 +103,7 @@ impl<A> Store<A> {
         // Publish the loss of the lease first, because the aborted writes may still commit.
         peer.node.request_snapshot();
         peer.update_locks(|| self.merger.holds_locks_closed(region_id));
-        peer.publish(self.cx.ticks, &mut self.cx.out);
+        peer.publish(self.cx.ticks, crate::Lease::None, &mut self.cx.out);
         peer.abort_requests(&mut self.cx.out);
 
         self.repairs.rebuilding.remove(&region_id);

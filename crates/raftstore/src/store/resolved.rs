@@ -38,7 +38,7 @@ const TIMEOUT_TICKS: u64 = 2;
 const OLD_LOCK_MS: u64 = 60_000;
 
 /// The interval, in rounds, at which hibernated regions are included. They are not included in
-/// every round, because they can outnumber awake regions tenfold.
+/// every round, because they can outnumber awake regions tenfold. Each round takes its share.
 const HIBERNATED_ROUND_INTERVAL: u64 = 5;
 
 /// Tracks the `CheckLeader` rounds started by this store and by other stores.
@@ -171,20 +171,27 @@ impl Resolver {
         self.old_locks = Problem::of(ProblemKind::OldLocks, old.map(|(id, _)| *id));
 
         // Propose a resolved timestamp for each region, and group the claims by follower store.
-        let with_hibernated =
-            self.rounds.is_multiple_of(HIBERNATED_ROUND_INTERVAL) || self.is_stalled(cx);
+        let is_stalled = self.is_stalled(cx);
+        let mut has_waiting = false;
         let local_store = cx.config.store_id;
         let mut regions = Vec::new();
         let mut claims = BTreeMap::<StoreId, Vec<_>>::new();
         for region_id in candidates {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
-            let is_included = with_hibernated
+            let is_included = is_stalled
+                || is_turn_of(region_id, self.rounds)
                 || !peer.hibernation.is_hibernated()
+                || cx.ticks < peer.hibernation.confirmed_at() + cx.config.resolve_ticks
                 || requested.contains(&region_id);
+            if !is_included {
+                has_waiting = has_waiting || peer.has_led_since(since);
+                continue;
+            }
+
             // The keys of a merge's source change their owner at a time that neither leader knows.
             let is_merging = peer.may_be_sealed()
                 || merger.state(region_id).is_some_and(|merge| !merge.is_sealed());
-            if !is_included || is_merging || !peer.has_led_since(since) {
+            if is_merging || !peer.has_led_since(since) {
                 continue;
             }
 
@@ -200,7 +207,7 @@ impl Resolver {
             }
         }
 
-        if with_hibernated && !is_extra && regions.is_empty() {
+        if !has_waiting && !is_extra && regions.is_empty() {
             self.succeeded_at = cx.ticks;
         }
 
@@ -312,6 +319,12 @@ impl Resolver {
         claims.retain(|claim| except.binary_search(&claim.region_id).is_err());
         record_resolved(cx, claims);
     }
+}
+
+/// Returns whether a round includes a hibernated region. Blocks of IDs share a turn, so that a small
+/// store sends no messages in most rounds.
+fn is_turn_of(region_id: RegionId, round: u64) -> bool {
+    (region_id.0 / 1024 + round).is_multiple_of(HIBERNATED_ROUND_INTERVAL)
 }
 
 fn record_resolved<A>(cx: &mut Context<A>, resolved: Vec<ResolvedRegion>) {

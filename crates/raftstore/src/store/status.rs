@@ -77,6 +77,11 @@ impl<A> Store<A> {
         self.cx.peers.get(&region).map(|peer| peer.node.status())
     }
 
+    /// Returns whether a region's peer would take part in an election now.
+    pub fn may_vote(&self, region: RegionId) -> bool {
+        self.cx.peers.get(&region).is_some_and(|peer| !peer.node.has_promised_not_to_vote())
+    }
+
     /// Returns the apply state of a region's peer.
     pub fn applied(&self, region: RegionId) -> Option<ApplyState> {
         self.cx.peers.get(&region).map(|peer| peer.applied)

@@ -4,7 +4,7 @@
 //! ignore time and deliver messages in random order. [`Cluster::advance_millisecond`] uses virtual
 //! time, with message and disk delays derived from the seed.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use runtime::Rng;
 use types::StoreId;
@@ -66,6 +66,7 @@ impl Cluster {
     /// background jobs. Each store ticks at its own offset within the [`TICK`] interval.
     pub fn advance_millisecond(&mut self) {
         self.now += 1;
+        self.clock.advance(Duration::from_millis(1));
         let now = self.now;
         let due: Vec<InFlight> =
             self.network.extract_if(.., |in_flight| now >= in_flight.due).collect();
@@ -74,7 +75,7 @@ impl Cluster {
         }
         let ids: Vec<StoreId> = self.nodes.keys().copied().collect();
         for id in ids {
-            if (now + 7 * id.0).is_multiple_of(TICK) {
+            if (now + 7 * id.0).is_multiple_of(TICK) && !self.paused.contains(&id) {
                 self.tick(id);
             }
             while self.rng.chance(0.5) && self.work(id) {}

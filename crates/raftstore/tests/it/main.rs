@@ -10,6 +10,7 @@ mod force_leader;
 mod hibernate;
 mod ids;
 mod large_writes;
+mod leases;
 mod locks;
 mod log_gc;
 mod merge;

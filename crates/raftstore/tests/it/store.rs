@@ -565,8 +565,9 @@ fn message_does_not_create_peer_of_pending_split() {
 #[test]
 fn snapshot_waits_until_range_change_is_durable() {
     let mut cluster = Cluster::new(17, 3, 3, config());
-    let third = StoreId(3);
     must_put(&mut cluster, "a", "1");
+    let (leader, _) = cluster.leader_of(b"a").unwrap();
+    let third = StoreId(leader.0 % 3 + 1);
     cluster.isolated.insert(third);
     let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],

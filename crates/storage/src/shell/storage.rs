@@ -598,7 +598,7 @@ impl Inner {
 
     /// Returns the term in which this store leads `region`, or `None` if it is not the leader.
     pub(super) fn leader_term(&self, region: RegionId) -> Option<u64> {
-        self.replicated.handle.views().find(region).and_then(|view| view.leader_term)
+        self.replicated.handle.views().inspect(region, |view| view.leader_term)?
     }
 
     /// Pins a v1 cluster's key mode to `requested`, and fails if the other mode is already pinned.

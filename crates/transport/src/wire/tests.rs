@@ -150,6 +150,18 @@ fn status() -> impl Strategy<Value = StoreStatus> {
     })
 }
 
+fn renewal() -> impl Strategy<Value = Renewal> {
+    let pledges = vec((any::<u64>().prop_map(RegionId), any::<Option<u64>>()), 0..5);
+    (any::<(u64, u64, Option<u64>)>(), pledges).prop_map(
+        |((sequence, tick, returned_tick), pledges)| Renewal {
+            sequence,
+            tick,
+            returned_tick,
+            pledges,
+        },
+    )
+}
+
 fn any_message() -> impl Strategy<Value = StoreMessage> {
     let raft = (any::<u64>(), any::<u64>(), any::<u64>(), raft_body())
         .prop_map(|(from, to, term, body)| Message { from, to, term, body })
@@ -158,6 +170,7 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
         1 => Just(StoreBody::CheckStalePeer),
         1 => Just(StoreBody::Wake),
         1 => Just(StoreBody::Ping),
+        1 => renewal().prop_map(StoreBody::Renew),
         1 => any::<u64>().prop_map(StoreBody::Echo),
         1 => any::<u64>().prop_map(StoreBody::EchoResponse),
         1 => status().prop_map(StoreBody::Status),

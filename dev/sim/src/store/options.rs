@@ -39,6 +39,8 @@ pub(super) struct Options {
     pub(super) command_padding: usize,
     /// The number of non-transactional clients.
     pub(super) clients: usize,
+    /// The load that group commit sees beside the clients, which are too few to make writes wait.
+    pub(super) background_requests: usize,
     /// The number of transactional clients.
     pub(super) txn_clients: usize,
     /// The timeout for a single transactional RPC. The timeout exceeds the write latency of a
@@ -162,6 +164,7 @@ impl Options {
             keys: log_uniform(rng, 3.0, 1_000.0) as usize,
             padding: *pick(rng, &[0, 0, 20, 300]),
             command_padding: 0,
+            background_requests: 0,
             clients: 1 + index(rng, 8),
             txn_clients: *pick(rng, &[0, 2, 4, 8]),
             accounts: *pick(rng, &[4, 6, 12]),
@@ -260,7 +263,11 @@ impl Options {
         let rng = &mut seed.stream("schedule");
         self.executes_operators = rng.chance(0.7);
         self.schedule = schedule(rng, self.down_after);
-        self.store.hibernate_ticks = *pick(rng, &[2, 24, 24]);
+        self.store.hibernate_ticks = *pick(rng, &[1, 2, 24]);
+
+        let rng = &mut seed.stream("group commit");
+        self.background_requests = *pick(rng, &[0, 7, 30]);
+        self.store.group_commit_delay_max = Duration::from_millis(*pick(rng, &[4, 20]));
 
         let rng = &mut seed.stream("log gc");
         self.purge_segments = *pick(rng, &[4, 8]);

@@ -8,6 +8,7 @@
 
 mod event;
 mod health;
+mod pacing;
 mod reads;
 mod transport;
 mod txns;
@@ -30,7 +31,7 @@ use storage::{Driven, Driver, Storage, StorageOptions, StoreIdent, identity};
 use store_control::Registration;
 use types::{ApiMode, ClusterId, ClusterLevel, FeatureLevel, StoreId};
 
-use self::health::Health;
+use self::{health::Health, pacing::Pacing};
 use super::{
     command::{Kv, decode_value},
     harness::{Harness, Outcome},
@@ -106,6 +107,7 @@ pub(super) struct StoreProcess {
     /// Whether the store is collecting a batch of inputs. The outputs are only processed when the
     /// batch ends.
     is_batching: bool,
+    pacing: Pacing,
     /// The number of snapshots being sent.
     snapshots_in_flight: usize,
     pub(super) registration: Registration,
@@ -203,6 +205,7 @@ impl StoreProcess {
             ticks: 0,
             missed_ticks: 0,
             is_batching: false,
+            pacing: Pacing::new(options.store.group_commit_delay_max),
             snapshots_in_flight: 0,
             registration,
             health,
@@ -263,6 +266,7 @@ impl StoreProcess {
         self.tick_times.record_tick(Duration::from_micros(self.clock_reading));
         self.input(Input::Tick, context)?;
 
+        self.pacing.tick(context);
         self.ticks += 1;
         if self.ticks.is_multiple_of(INVARIANT_TICKS) {
             self.check_invariants(context);
@@ -344,6 +348,10 @@ impl StoreProcess {
                 self.health.monitor.set_evicted(is_evicted);
                 Ok(())
             }
+            Event::Pace => {
+                self.pace(None, context)?;
+                self.finish_input(context)
+            }
             Event::BatchEnd => {
                 self.is_batching = false;
                 self.process_outputs(context)
@@ -380,7 +388,15 @@ impl StoreProcess {
     }
 
     fn input(&mut self, input: Input<WriteResult>, context: &mut ProcessContext<'_>) -> StepResult {
-        self.store.step(input).or_violates("store keeps running")?;
+        match input {
+            Input::Request(request) => self.pace(Some(request), context)?,
+            input => self.store.step(input).or_violates("store keeps running")?,
+        }
+        self.finish_input(context)
+    }
+
+    /// Processes the outputs, unless the store collects more inputs first.
+    fn finish_input(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
         if self.is_batching {
             return Ok(());
         }
@@ -403,10 +419,14 @@ impl StoreProcess {
 
         let mut cleared_reads = Vec::new();
         for output in outputs {
+            if let Output::Reply { token, .. } | Output::Read { token, .. } = output {
+                self.pacing.on_response(token, self.clock.monotonic());
+            }
             match output {
                 // Views were published above, and log maintenance runs on every tick.
                 Output::View(_)
                 | Output::Lease { .. }
+                | Output::PledgesRenewed { .. }
                 | Output::PeerStopped { .. }
                 | Output::Resolved { .. }
                 | Output::ResolveFinished
@@ -492,6 +512,9 @@ impl StoreProcess {
                 }
                 Output::Lease { region_id, lease } => {
                     self.views.renew(*region_id, *lease, &self.tick_times);
+                }
+                Output::PledgesRenewed { ticks } => {
+                    self.views.renew_pledges(ticks, &self.tick_times)
                 }
                 Output::PeerStopped { region_id } => {
                     self.views.remove(*region_id);

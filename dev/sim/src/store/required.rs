@@ -105,6 +105,8 @@ const COMMON_PROBES: &[&str] = &[
     "locks: leader flushes its locks",
     "locks: lock exceeds a memory limit",
     "locks: prewrite amends a lost lock",
+    "store: read checks a pledged lease",
+    "store: pledge is forgotten after a lost ping",
     "store: message to a tombstoned peer is rejected",
     "store: leaderless peer checks whether it is stale",
     "store: peer learns of its removal from another peer",
@@ -150,6 +152,8 @@ const RARE_PROBES: &[&str] = &[
 /// Counters that must be non-zero.
 const COUNTS: &[&str] = &[
     "applier_stalls",
+    "applies_deferred",
+    "writes_held",
     "clock_jumps",
     "clogs",
     "compactions",

@@ -76,6 +76,8 @@ pub(in crate::store) enum Event {
     CheckSplit(SplitJob),
     /// The input batch has ended, so the store's outputs can be processed.
     BatchEnd,
+    /// Held writes or deferred applies may be due.
+    Pace,
     /// The response to a store heartbeat.
     HeartbeatResponse {
         is_evicted: bool,
@@ -135,6 +137,7 @@ impl Traced for Event {
             Event::EngineStep => (17, 0),
             Event::HeartbeatResponse { is_evicted } => (18, u64::from(*is_evicted)),
             Event::RangeJob => (19, 0),
+            Event::Pace => (21, 0),
             Event::Feed(call) => (20, call.regions() as u64),
         };
         mix(detail << 5 | kind)

@@ -174,8 +174,8 @@ impl StoreProcess {
         self.wake_applier(context);
     }
 
-    fn wake_applier(&mut self, context: &mut ProcessContext<'_>) {
-        if !self.is_applying && !self.tasks.is_empty() {
+    pub(super) fn wake_applier(&mut self, context: &mut ProcessContext<'_>) {
+        if !self.is_applying && !self.tasks.is_empty() && self.is_apply_due(context) {
             self.is_applying = true;
             let lag = exponential(context.rng, context.harness.options.apply_lag)
                 + context.disk.condition.engine_delay;
