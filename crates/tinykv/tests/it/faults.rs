@@ -420,3 +420,29 @@ async fn clusters_without_stores_or_without_a_scheduler_port_still_start() {
     assert_fails(cluster.faults().pause(Node::Store(1)).await, Code::InvalidRequest, "no network");
     cluster.shutdown().await.unwrap();
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn restart_waits_for_a_port_that_is_briefly_in_use() {
+    let cluster = Cluster::builder().stores(0).start().await.unwrap();
+    let faults = cluster.faults();
+    let endpoints = cluster.endpoints();
+    faults.crash(Node::Scheduler(1)).await.unwrap();
+
+    // The child process of another test may still hold the old listener.
+    let bind = async {
+        loop {
+            match std::net::TcpListener::bind(&endpoints[0]) {
+                Ok(listener) => return listener,
+                Err(_) => tokio::time::sleep(BRIEFLY).await,
+            }
+        }
+    };
+    let holder = timeout(Duration::from_secs(60), bind).await.unwrap();
+    let mut restart = Box::pin(faults.restart(Node::Scheduler(1)));
+    timeout(BRIEFLY, &mut restart).await.unwrap_err();
+
+    drop(holder);
+    restart.await.unwrap();
+    greet(&endpoints[0]).await.read_u8().await.unwrap();
+}

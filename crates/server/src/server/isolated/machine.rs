@@ -10,12 +10,16 @@ use scheduler_server::SchedulerNode;
 use store_server::{SchedulerClient, StoreMemory, StoreNode};
 use tls::Firewall;
 use tokio::{net::TcpSocket, sync::watch, task::JoinSet, time::Instant};
-use types::sync::Mutex;
+use types::{Code, sync::Mutex};
 
 use crate::{Ready, Server, server::is_scheduler_unavailable, web};
 
 /// The delay before a starting store tries the scheduler again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time for which a restart waits for its ports. If another thread is starting a child process
+/// during a crash, the child holds the node's listeners until its `exec`.
+const PORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state that all nodes of a cluster share.
 #[derive(Clone, Debug)]
@@ -94,7 +98,7 @@ impl Machine {
         let started = Instant::now();
         loop {
             match self.start_server(Arc::clone(&clock)).await {
-                Err(error) if self.is_transient(&error) && started.elapsed() < retry_for => {
+                Err(error) if started.elapsed() < self.retry_budget(&error, retry_for) => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                     self.reserve_ports();
                 }
@@ -173,8 +177,14 @@ impl Machine {
         Ok(Server::assemble(process, vec![tasks], schedulers, stores))
     }
 
-    fn is_transient(&self, error: &StartError) -> bool {
-        matches!(self.role, Role::Store(..)) && is_scheduler_unavailable(error)
+    /// Returns the time for which a start is retried after `error`.
+    fn retry_budget(&self, error: &StartError, scheduler_timeout: Duration) -> Duration {
+        let is_restart = !self.addresses.lock().bound.is_empty();
+        match self.role {
+            _ if is_restart && error.code() == Code::AddressInUse => PORT_TIMEOUT,
+            Role::Store(..) if is_scheduler_unavailable(error) => scheduler_timeout,
+            _ => Duration::ZERO,
+        }
     }
 
     /// Replaces the configured listen addresses, whose port may be 0, with the bound addresses.
