@@ -299,6 +299,10 @@ fn check_remove_peer(region: &RegionInfo, health: &Health<'_>, peer: &Peer) -> P
         }
         let has_quorum = region.region.has_quorum(|voter| health.is_healthy(region, voter));
         if !health.is_offline(peer) || !has_quorum {
+            // A lost voter is never rebuilt, and a waiting operator would block its replacement.
+            if voters(region).any(|voter| is_corrupt(voter) && health.is_lost(region, voter)) {
+                return Precondition::Failed("a corrupt replica must be replaced first");
+            }
             return Precondition::Wait;
         }
     }

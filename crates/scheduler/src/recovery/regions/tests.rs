@@ -92,6 +92,17 @@ fn corrupt_replica_is_the_last_resort() {
 }
 
 #[test]
+fn choice_is_stable_while_a_replica_applies_its_log() {
+    let cached = region(1, ("", ""), (5, 1), "1 2 3 4");
+    let mut survivors = [store(1, &[(&cached, (6, 9))]), store(2, &[(&cached, (6, 9))])];
+    for applied in [8, 9] {
+        survivors[0].replicas[0].applied.index = applied;
+        let plan = plan_regions(&lost_stores(&[3, 4]), &survivors, &[]);
+        assert_eq!(forced_leaders(&plan), [(1, 1)]);
+    }
+}
+
+#[test]
 fn most_up_to_date_replica_becomes_leader() {
     let five_voters = region(1, ("", ""), (5, 1), "1 2 3 4 5 6L");
 

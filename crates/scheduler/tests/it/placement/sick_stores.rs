@@ -374,6 +374,22 @@ fn disconnected_replica_is_kept_while_all_others_are_corrupt() {
 }
 
 #[test]
+fn waiting_removal_does_not_block_the_replacement_of_a_corrupt_voter() {
+    let mut cluster = cluster(4, &["1* 2 3 4l"]);
+    let removal = Change::Remove { store: StoreId(4) };
+    cluster.stores.get_mut(&3).unwrap().is_disconnected = true;
+    cluster.corrupt(3, 1);
+    let _ = cluster.scheduler.add_operator(RegionId(1), removal).unwrap();
+    assert!(!cluster.pass(5));
+
+    let mut report = RegionInfo::clone(&cluster.regions[&1]);
+    report.down_peers = vec![(*report.region.peer_on(StoreId(3)).unwrap(), 1800)];
+    cluster.report(report);
+    cluster.pass(30);
+    assert_eq!([3, 4].map(|store| cluster.replicas(store)), [0, 1]);
+}
+
+#[test]
 fn unreachable_peer_of_a_hibernated_region_is_replaced() {
     for is_store_down in [true, false] {
         // The region's heartbeats never report the peer as down.
