@@ -13,6 +13,9 @@ use types::{
 use super::{Store, health::LISTED_REGIONS_MAX};
 use crate::{peer::Peer, request::RequestKind};
 
+/// The number of neighbours that a removal checks. A store does not record which are children.
+const CHILDREN_MAX: usize = 64;
+
 impl<A> Store<A> {
     /// Checks that an intact voter remains after a request to `peer`.
     pub(super) fn check_removal(&self, peer: &Peer, kind: &RequestKind) -> Result<(), RegionError> {
@@ -47,7 +50,29 @@ impl<A> Store<A> {
         if voters.iter().any(|voter| voter.id == leader.id) {
             voters.retain(|voter| voter.id == leader.id);
         }
-        !has_removal || self.may_keep(&leader.region, &voters)
+
+        // The leader has applied every split.
+        let mut removed = changes.iter().filter(|(role, it)| role.is_none() && it.id != leader.id);
+        (!has_removal || self.may_keep(&leader.region, &voters))
+            && removed.all(|(_, member)| self.children_can_spare(&leader.region, member))
+    }
+
+    /// A peer that has missed a split deletes the keys of the children too. Returns whether the
+    /// regions that may have split off `parent` can do without the store of `removed`.
+    fn children_can_spare(&self, parent: &Region, removed: &Member) -> bool {
+        let next = |last: &&Region| {
+            let end = Some(&last.range.end).filter(|end| !end.is_empty())?;
+            let id = self.regions.starting_at(end).filter(|id| *id > parent.id)?;
+            Some(&*self.cx.peers.get(&id)?.region)
+        };
+
+        let children = std::iter::successors(next(&parent), next);
+        children.take(CHILDREN_MAX).all(|child| {
+            let Some(at_risk) = child.peer_on(removed.store_id) else { return true };
+            let is_corrupt = |member: &Member| self.integrity(child, member) == Integrity::Corrupt;
+            let mut others = child.peers.iter().filter(|member| member.id != at_risk.id);
+            is_corrupt(at_risk) || !others.all(is_corrupt)
+        })
     }
 
     fn may_keep(&self, region: &Region, kept: &[Member]) -> bool {

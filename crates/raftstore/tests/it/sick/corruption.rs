@@ -105,6 +105,32 @@ fn only_intact_replica_is_kept_after_the_corrupt_ones_restart() {
 }
 
 #[test]
+fn peer_that_missed_a_split_is_kept_for_a_corrupt_child() {
+    let mut cluster = cluster(1);
+    must_put(&mut cluster, "d", "old");
+    converge(&mut cluster);
+    cluster.crash(THIRD);
+    must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
+        children: vec![cluster.split_child(region, "c")],
+    });
+    for store in [LEADER, SECOND] {
+        corrupt(&cluster, store, "d");
+    }
+    ticks(&mut cluster, 20);
+
+    let (leader, parent) = cluster.leader_of(b"a").unwrap();
+    let changes = vec![(None, *parent.peer_on(THIRD).unwrap())];
+    let token = cluster.request(leader, &parent, RequestKind::ConfChange { changes });
+    ticks(&mut cluster, 5);
+    let outcome = format!("{:?}", cluster.outcomes[&token]);
+    assert!(outcome.contains("no intact replica"), "{outcome}");
+
+    cluster.start(THIRD);
+    wait_for_repair(&mut cluster);
+    assert_eq!(must_get(&mut cluster, "d").unwrap(), "old");
+}
+
+#[test]
 fn rebuild_keeps_the_vote_and_the_acknowledged_entries() {
     for_each_seed(|seed| {
         let mut cluster = cluster(seed);
