@@ -63,9 +63,12 @@ impl<T: Ord + Debug> HealthChecker<T> {
         Ok(())
     }
 
-    /// Records the start of a fault.
+    /// Records the start of a fault. Later failures then say nothing about earlier verdicts.
     pub fn on_fault(&mut self) {
         self.repaired_at = None;
+        for outage in self.outages.values_mut() {
+            outage.healthy_at = None;
+        }
     }
 
     /// Records that all faults and repairs have ended. A repeated call keeps the first time.
@@ -126,6 +129,23 @@ mod tests {
         }
         for events in ["fffffhfuf", "ffffffhsf", "ffuuffhf", "ruuuuuuuuuuuh", "rxuuuuuuuuuuuu"] {
             assert!(passes(events), "{events}");
+        }
+    }
+
+    #[test]
+    fn new_fault_excuses_only_earlier_verdicts() {
+        for is_repeated in [false, true] {
+            let mut checker = HealthChecker::default();
+            for now in (0..=OUTAGE_MAX.as_secs()).map(Duration::from_secs) {
+                checker.on_failure("key", now, now).unwrap();
+            }
+            checker.on_verdict(OUTAGE_MAX, &[]).unwrap();
+
+            checker.on_fault();
+            if is_repeated {
+                checker.on_verdict(OUTAGE_MAX, &[]).unwrap();
+            }
+            assert_eq!(checker.on_failure("key", OUTAGE_MAX, OUTAGE_MAX).is_err(), is_repeated);
         }
     }
 }

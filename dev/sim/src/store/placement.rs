@@ -319,8 +319,11 @@ impl Placement {
         if !learners.is_empty() {
             let learner = *pick(&mut self.rng, &learners);
             let promotion = (Some(PeerRole::Voter), learner);
+
+            // A leader notices a lost disk only after a timeout, and two voters tolerate no loss.
+            let is_fatal = voters.len() < 3 && !self.last_heartbeat.contains_key(&learner.store_id);
             return Some(match self.rng.range(0..4) {
-                0 => vec![(None, learner)],
+                choice if choice == 0 || is_fatal => vec![(None, learner)],
                 1 => vec![promotion],
                 _ => vec![promotion, (Some(PeerRole::Learner), *pick(&mut self.rng, &voters))],
             });

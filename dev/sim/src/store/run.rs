@@ -381,7 +381,12 @@ impl Scenario for Cluster {
                 }
             }
             Action::Fault(_) if self.phase != Phase::Chaos => {}
-            Action::Fault(nemesis_action) => self.run_nemesis(nemesis_action),
+            Action::Fault(nemesis_action) => {
+                if matches!(nemesis_action, NemesisAction::Inject(_)) {
+                    self.world.harness.health.on_fault();
+                }
+                self.run_nemesis(nemesis_action);
+            }
             Action::FreeSpace(_) if self.phase != Phase::Chaos => {}
             Action::FreeSpace(machine) => self.world.disk_mut(machine).condition.capacity = None,
             Action::CheckPhase => self.check_phase()?,
