@@ -380,16 +380,14 @@ async fn open_scheduler(
 /// scheduling. It also reserves more timestamps ahead of time, so that TSO requests do not have to
 /// wait for a disk write.
 async fn run_ticker(scheduler: SchedulerHandle, process: Process) {
-    let mut ticks = tokio::time::interval(limits::TSO_UPDATE_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = rpc::timer::ticks(limits::TSO_UPDATE_INTERVAL);
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
     loop {
+        if let Some(recovery) = scheduler.tick() {
+            log_id_recovery(&recovery);
+        }
         tokio::select! {
-            _ = ticks.tick() => {
-                if let Some(recovery) = scheduler.tick() {
-                    log_id_recovery(&recovery);
-                }
-            }
+            _ = ticks.tick() => {}
             () = &mut draining => return,
         }
     }
@@ -455,8 +453,7 @@ fn log_id_recovery(outcome: &RecoveryOutcome) {
 /// A step may contain newly allocated IDs, and must wait until that allocation is durable. This
 /// loop is separate from `run_ticker` so that the wait does not delay ticks.
 async fn push_operator_steps(pd: PdService, process: Process) {
-    let mut ticks = tokio::time::interval(limits::PATROL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = rpc::timer::ticks(limits::PATROL_INTERVAL);
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
     loop {
         tokio::select! {

@@ -18,6 +18,7 @@ pub use rpc::{
     TIKV_VERSION,
     admission::memory_quota::{limit_resident, resident_bytes},
     monitoring::logging,
+    timer,
 };
 pub use server::{Ready, Server, isolated};
 

@@ -214,10 +214,12 @@ async fn wait_for_stop(
     signals: &mut Signals,
     failed: impl Future<Output = StopCause>,
 ) -> Result<StopSignal, CliError> {
-    let memory = memory::watch(launch.loaded.config.memory.limit);
+    if launch.roles.store {
+        // Polling the monitor here would wake the main thread for every check.
+        tokio::spawn(memory::watch(launch.loaded.config.memory.limit));
+    }
     tokio::select! {
         stopped = signals.next() => Ok(stopped),
-        never = memory, if launch.roles.store => match never {},
         cause = failed => Err(CliError::new(cause.code, cause.message)),
     }
 }

@@ -5,7 +5,7 @@
 //! immediately. This library does not know which allocator the binary uses, so the binary registers
 //! a hook that notifies the allocator.
 
-use std::{convert::Infallible, sync::OnceLock, time::Duration};
+use std::{sync::OnceLock, time::Duration};
 
 use runtime::platform::{disable_huge_pages, resident_bytes};
 use server::config::ByteSize;
@@ -26,10 +26,10 @@ pub fn set_memory_pressure_hook(hook: fn(bool)) {
 }
 
 /// Monitors the process's resident set size against `limit`, and calls the hook whenever memory
-/// pressure starts or ends. Never returns.
-pub(super) async fn watch(limit: ByteSize) -> Infallible {
+/// pressure starts or ends.
+pub(super) async fn watch(limit: ByteSize) {
     server::limit_resident(limit);
-    let Some(hook) = ALLOCATOR.get() else { return std::future::pending().await };
+    let Some(hook) = ALLOCATOR.get() else { return };
 
     // A huge page cannot be returned to the OS while any part of it is in use.
     if limit < SMALL_LIMIT
@@ -38,16 +38,16 @@ pub(super) async fn watch(limit: ByteSize) -> Infallible {
         tracing::debug!(%error, "cannot disable transparent huge pages");
     }
 
-    let mut ticks = tokio::time::interval(INTERVAL);
+    let mut ticks = server::timer::ticks(INTERVAL);
     let mut was_under_pressure = false;
     loop {
-        ticks.tick().await;
         let under_pressure =
             resident_bytes().is_some_and(|resident| is_under_pressure(limit, resident));
         if under_pressure != was_under_pressure {
             hook(under_pressure);
             was_under_pressure = under_pressure;
         }
+        ticks.tick().await;
     }
 }
 
