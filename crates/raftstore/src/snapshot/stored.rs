@@ -45,6 +45,17 @@ impl Snapshots {
         Ok(Some(Descriptor { region: header.region, applied, bytes: reader.file.len }))
     }
 
+    /// Returns whether the store has all data of a received snapshot. A crash can bring back the
+    /// file of a deleted snapshot without its staged SSTs.
+    pub(crate) fn is_installable(&self, region: RegionId, applied: ApplyState) -> Result<bool> {
+        let id = SnapshotId { region, applied };
+        if !self.is_stored(id) {
+            return Ok(false);
+        }
+        let needs_stage = matches!(self.open_stored(id)?.reader.next_record()?, Record::Staged);
+        Ok(!needs_stage || self.engine.staged().contains(&id.to_string()))
+    }
+
     /// Deletes a received snapshot, if it exists. After an error, the next startup deletes it.
     pub fn delete_received(&self, region: RegionId, applied: ApplyState) -> Result<()> {
         let id = SnapshotId { region, applied };

@@ -82,6 +82,39 @@ fn remove_absorbed_sources(engine: &dyn Engine, log: &RaftLog, files: &Snapshots
     Ok(())
 }
 
+/// Marks the rebuilds that a crash has undone as incomplete, so that their installations resume. The
+/// other replicas may have been removed while the rebuilt one was intact.
+fn reopen_lost_rebuilds(engine: &dyn Engine, log: &RaftLog, files: &Snapshots) -> Result<()> {
+    let corrupt = engine.corrupt_ranges();
+    if corrupt.is_empty() {
+        return Ok(());
+    }
+
+    let snapshot = engine.snapshot()?;
+    let mut batch = WriteBatch::new();
+    for state::RegionState { state, region } in state::region_states(&*snapshot)? {
+        let Some(bounds) = log.bounds(region.id.0) else { continue };
+        let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
+        if state == PeerState::Normal
+            && corrupt.iter().any(|range| range.overlaps(&region.range))
+            && state::apply_state(&*snapshot, region.id)? == Some(position)
+        {
+            let before = ApplyState { index: position.index - 1, ..position };
+            match files.is_installable(region.id, position) {
+                Ok(true) => state::put_apply_state(&mut batch, region.id, before),
+                Ok(false) => {}
+                Err(error) => tracing::warn!(region = region.id.0, %error, "cannot resume rebuild"),
+            }
+        }
+    }
+
+    if !batch.is_empty() {
+        engine.write(batch)?;
+        engine.sync()?;
+    }
+    Ok(())
+}
+
 impl<A> Store<A> {
     /// Opens the store persisted in `engine`, `log` and `snapshots`. The first call to
     /// [`Store::handle_ready`] returns its initial outputs.
@@ -99,6 +132,7 @@ impl<A> Store<A> {
         // logs and snapshot files based on the engine's contents, so make those contents durable
         // first.
         engine.sync()?;
+        reopen_lost_rebuilds(&*engine, &log, snapshots)?;
         installs::discard_unreadable(&*engine, &log, snapshots)?;
         remove_absorbed_sources(&*engine, &log, snapshots)?;
 

@@ -168,6 +168,24 @@ fn rebuild_keeps_the_vote_and_the_acknowledged_entries() {
 }
 
 #[test]
+fn crash_does_not_undo_a_rebuild() {
+    let mut cluster = cluster(1);
+    converge(&mut cluster);
+    cluster.nodes[&THIRD].engine.sync().unwrap();
+    corrupt(&cluster, THIRD, "a");
+    crate::common::random_steps_until(&mut cluster, "the replica is rebuilt", |cluster| {
+        cluster.nodes[&THIRD].engine.corrupt_ranges().is_empty()
+    });
+
+    for store in ALL {
+        cluster.crash_keeping(store, 0);
+    }
+    cluster.start(THIRD);
+    ticks(&mut cluster, 5);
+    assert_eq!(cluster.nodes[&THIRD].engine.corrupt_ranges(), []);
+}
+
+#[test]
 fn rebuild_survives_a_crash_at_any_step() {
     for seed in 0..60 {
         let mut cluster = cluster(seed);
