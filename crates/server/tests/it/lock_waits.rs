@@ -112,18 +112,19 @@ async fn wait_for_waiters(server: &server::Server, count: usize) {
 }
 
 #[tokio::test]
-async fn waiter_acquires_released_lock() {
+async fn waiter_gets_conflict_after_rollback() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     client.lock(10, "a").await;
     let waiter = client.spawn_request(client.request(20, 20, "a"));
     wait_for_waiters(&server, 1).await;
     client.rollback(10, "a").await;
-    assert_eq!(waiter.await.unwrap().errors, []);
+
+    let conflict = waiter.await.unwrap().errors.remove(0).conflict.unwrap();
+    assert_eq!(conflict.reason(), kvrpcpb::write_conflict::Reason::PessimisticRetry);
+    assert_eq!((conflict.conflict_ts, conflict.conflict_commit_ts), (10, 10));
     wait_for_waiters(&server, 0).await;
-    let locked =
-        client.send(PessimisticLockRequest { wait_timeout: -1, ..client.request(30, 30, "a") });
-    assert_eq!(locked.await.errors[0].locked.as_ref().unwrap().lock_version, 20);
+    client.lock(30, "a").await;
 }
 
 #[tokio::test]
@@ -223,7 +224,7 @@ async fn deadlock_is_reported_immediately() {
     assert_eq!(chain, [(10, 20), (20, 10)]);
     assert_eq!(deadlock.deadlock_key_hash, deadlock.wait_chain[0].key_hash);
     client.rollback(20, "b").await;
-    assert_eq!(waiter.await.unwrap().errors, []);
+    assert!(waiter.await.unwrap().errors[0].conflict.is_some());
 }
 
 #[tokio::test]

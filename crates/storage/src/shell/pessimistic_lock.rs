@@ -1,10 +1,10 @@
 //! Pessimistic lock requests, which wait for locks held by other transactions.
 //!
-//! When a lock is released, the oldest waiting transaction is woken and retries its request. The
-//! retry either takes the lock or fails with a write conflict. After a conflict, the client soon
-//! sends the request again and takes the lock, so the next waiter is woken only after a short
-//! delay. Waking all waiters at once would be wasteful, because most would find the key locked
-//! again.
+//! When a lock is released, the oldest waiting transaction is woken and retries its request. Only a
+//! fair request (`ForceLock`) then takes the lock. Any other fails with a write conflict, as in TiKV.
+//! Its client soon sends the request again and takes the lock, so the next waiter is woken only
+//! after a short delay. Waking all waiters at once would be wasteful, because most would find the
+//! key locked again.
 //!
 //! An exclusive request that waits for a shared lock first closes the lock to new holders. It has
 //! an edge to every holder in the wait-for graph. A shared request that joins a lock wakes the next
@@ -24,7 +24,10 @@ use std::{
 use runtime::wait::Wait;
 use txn::{
     KeyError, LockInfo, WaitFor,
-    commands::{CloseSharedLock, LockMode, PessimisticLock, PessimisticLockResponse, WaitTimeout},
+    commands::{
+        CloseSharedLock, LockMode, PessimisticLock, PessimisticLockResponse, WaitTimeout,
+        WakeUpMode,
+    },
 };
 use types::{Bytes, RequestContext, TimeStamp};
 
@@ -115,7 +118,7 @@ impl Storage {
     pub async fn txn_lock(
         &self,
         context: &RequestContext,
-        command: PessimisticLock,
+        mut command: PessimisticLock,
         env: &dyn LockWaitEnv,
     ) -> Result<Result<PessimisticLockResponse, KeyError>> {
         let timeout = match command.wait_timeout {
@@ -162,7 +165,10 @@ impl Storage {
             let wait_start = clock.monotonic();
             let timer = timer.get_or_insert_with(|| env.sleep(timeout));
             match self.wait_for_lock(&mut wait, &command, timer, env).await {
-                WaitOutcome::Woken => wakeup.key = Some(key),
+                WaitOutcome::Woken => {
+                    mark_woken(&mut command, wait.first_lock());
+                    wakeup.key = Some(key);
+                }
                 WaitOutcome::Deadlock(error) => return Ok(Err(error)),
                 WaitOutcome::Expired => {
                     return Ok(Err(end_expired_wait(wait, &command, env).await));
@@ -217,6 +223,15 @@ impl Storage {
             let waits = waits.clone();
             env.run_after(WAKE_NEXT_AFTER, Box::new(move || waits.wake(&outdated)));
         }
+    }
+}
+
+/// Prepares the retry of a request that has waited for `locked`.
+fn mark_woken(command: &mut PessimisticLock, locked: &LockInfo) {
+    if command.wake_up_mode != WakeUpMode::ForceLock {
+        let key_index = command.keys.iter().position(|it| it.key == locked.key);
+        let key_index = key_index.expect("a request should wait for one of its keys");
+        command.wake_up_mode = WakeUpMode::Woken { holder: locked.start_ts, key_index };
     }
 }
 

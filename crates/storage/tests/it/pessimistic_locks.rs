@@ -267,7 +267,7 @@ fn remaining_waiter_reports_the_new_holder_to_the_deadlock_detector() {
     let ctx = store.context(b"k");
     let env = Env::default();
     run(&store, lock("k", 10)).unwrap();
-    let mut first = pin!(store.storage.txn_lock(&ctx, lock("k", 11), &env));
+    let mut first = pin!(store.storage.txn_lock(&ctx, fair_lock("k", 11), &env));
     let mut second = pin!(store.storage.txn_lock(&ctx, lock("k", 12), &env));
     assert!(poll(first.as_mut()).is_pending() && poll(second.as_mut()).is_pending());
 

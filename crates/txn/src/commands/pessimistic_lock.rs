@@ -61,6 +61,14 @@ pub enum WakeUpMode {
     Normal,
     /// Acquires the lock anyway and returns the newer value. Allowed only for single-key requests.
     ForceLock,
+    /// The executor's repetition of a `Normal` request after a wait. As in TiKV, it returns a write
+    /// conflict even if the holder has written nothing.
+    Woken {
+        /// The start timestamp of the transaction that the request has waited for.
+        holder: TimeStamp,
+        /// The position of the holder's key in the request.
+        key_index: usize,
+    },
 }
 
 /// Acquires pessimistic locks at `for_update_ts`.
@@ -186,6 +194,13 @@ impl Command for PessimisticLock {
             }
         }
 
+        if let WakeUpMode::Woken { holder, key_index } = self.wake_up_mode {
+            // TiKV reports a commit timestamp of zero, which our released clients do not retry.
+            let rollback = NewerVersion { start_ts: holder, commit_ts: holder };
+            let key = Key::new(self.keys[key_index].key.clone());
+            return Err(self.conflict(&key, rollback).into());
+        }
+
         Ok(Outcome::new(changes, PessimisticLockResponse { results }))
     }
 }
@@ -261,10 +276,10 @@ impl PessimisticLock {
                 // Report the lock's actual `for_update_ts`, which the client must pass to its
                 // prewrite.
                 WakeUpMode::ForceLock => newer = Some(found),
-                WakeUpMode::Normal if lock.is_locked_with_conflict => {
+                _ if lock.is_locked_with_conflict => {
                     return Err(self.conflict(key, found).into());
                 }
-                WakeUpMode::Normal => {}
+                _ => {}
             }
         }
 
@@ -329,7 +344,7 @@ impl PessimisticLock {
         }
         let newer = NewerVersion { start_ts: write.start_ts, commit_ts };
         match self.wake_up_mode {
-            WakeUpMode::Normal => Err(self.conflict(key, newer).into()),
+            WakeUpMode::Normal | WakeUpMode::Woken { .. } => Err(self.conflict(key, newer).into()),
             WakeUpMode::ForceLock => Ok(Some(newer)),
         }
     }
