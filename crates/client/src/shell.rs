@@ -74,7 +74,7 @@ pub mod wire;
 
 use std::{
     collections::hash_map::RandomState,
-    hash::{BuildHasher as _, Hasher as _},
+    hash::BuildHasher as _,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -185,6 +185,8 @@ struct Inner {
     calls: AtomicU64,
     /// The origin of the monotonic time that is passed to calls.
     epoch: Instant,
+    /// The runtime on which the client has connected.
+    runtime: tokio::runtime::Handle,
 }
 
 impl Client {
@@ -243,6 +245,7 @@ impl Client {
                 seed: options.seed.unwrap_or_else(random_seed),
                 calls: AtomicU64::new(0),
                 epoch: Instant::now(),
+                runtime: tokio::runtime::Handle::current(),
             };
             Ok(Client {
                 inner: Arc::new(inner),
@@ -454,5 +457,6 @@ impl Client {
 
 /// Returns a random seed, using the standard library's per-process entropy.
 fn random_seed() -> u64 {
-    RandomState::new().build_hasher().finish()
+    // Forked processes share that entropy.
+    RandomState::new().hash_one(std::process::id())
 }

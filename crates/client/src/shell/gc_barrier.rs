@@ -28,8 +28,8 @@ use crate::{
 /// The retry delay if the scheduler lacks the RPC, as PD and older versions do.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The runtime of the background thread, or `None` if the thread could not be started.
-static BACKGROUND: LazyLock<Option<Handle>> = LazyLock::new(|| {
+/// The process ID and the runtime of the background thread, or `None` if it could not be started.
+static BACKGROUND: LazyLock<Option<(u32, Handle)>> = LazyLock::new(|| {
     let runtime = Builder::new_current_thread().enable_all().build().ok()?;
     let handle = runtime.handle().clone();
     // Pass the runtime only to a running thread, because dropping it here would panic.
@@ -40,8 +40,16 @@ static BACKGROUND: LazyLock<Option<Handle>> = LazyLock::new(|| {
         }
     });
     sender.send(runtime).map_err(|unsent| unsent.0.shutdown_background()).ok()?;
-    Some(handle)
+    Some((std::process::id(), handle))
 });
+
+/// Returns the runtime that renews barriers. A forked process does not have the background thread.
+fn runtime() -> Option<Handle> {
+    match &*BACKGROUND {
+        Some((pid, runtime)) if *pid == std::process::id() => Some(runtime.clone()),
+        _ => Handle::try_current().ok(),
+    }
+}
 
 /// The owner of one client's barrier.
 #[derive(Debug)]
@@ -86,7 +94,7 @@ impl BarrierKeeper {
         let mut state = self.state.lock();
         let reader = state.barrier.open(self.epoch.elapsed(), ts);
         if !state.has_task
-            && let Some(runtime) = BACKGROUND.clone().or_else(|| Handle::try_current().ok())
+            && let Some(runtime) = runtime()
         {
             state.has_task = true;
             runtime.spawn(Arc::clone(self).run());

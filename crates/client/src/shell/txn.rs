@@ -1,10 +1,12 @@
 //! The transactional API.
 
+mod cancel;
+
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use proto::pdpb;
-use tokio::task::JoinHandle;
+use tokio::{runtime::Handle, task::JoinHandle};
 use types::{Bytes, KeyRange, TimeStamp, barrier::BarrierName, sync::Mutex};
 
 use super::{Client, gc_barrier::Protection};
@@ -12,8 +14,8 @@ use crate::{
     CallOptions, Direction, Error, Kind, Pair, Request, Response, Result,
     backoff::{Backoff, BackoffReason},
     txn::{
-        Command, Commit, CommitMode, HeartBeat, Input, Lock, Locking, Lookup, Machine, Output,
-        Read, Retrying, Transaction as Core, TxnResponse, lock::LockIntent, read,
+        Command, Commit, CommitMode, HeartBeat, Input, Locking, Lookup, Machine, Output, Read,
+        Retrying, Transaction as Core, TxnResponse, lock::LockIntent, read,
     },
 };
 
@@ -207,7 +209,14 @@ impl TxnClient {
 
     fn open(&self, core: Core) -> Transaction {
         let _protection = self.client.inner.gc_barrier.protect(core.start_ts());
-        Transaction { txns: self.clone(), core, heart_beat: None, _protection }
+        Transaction {
+            txns: self.clone(),
+            core,
+            heart_beat: None,
+            lock_turn: None,
+            has_ended: false,
+            _protection,
+        }
     }
 
     /// Returns a read-only snapshot of the data committed at or before `version`.
@@ -246,13 +255,26 @@ impl TxnClient {
 
     /// Runs a cleanup command, if any, in a background task.
     fn spawn_cleanup(&self, cleanup: Option<Command>) {
-        let Some(command) = cleanup else { return };
+        if let Some(command) = cleanup {
+            self.spawn(self.cleanup(command));
+        }
+    }
+
+    fn cleanup(&self, command: Command) -> BoxFuture<'static, ()> {
         let client = self.client.clone();
         let options = self.options;
-        let task = tokio::spawn(async move {
-            // If the cleanup fails, other clients resolve the locks when they encounter them.
-            let _ = client.run(Request::Txn(command), options).await;
-        });
+        Box::pin(async move {
+            if let Err(error) = client.run(Request::Txn(command), options).await {
+                tracing::debug!(%error, "cleanup failed, so other clients will resolve the locks");
+            }
+        })
+    }
+
+    /// Starts a task that [`TxnClient::idle`] waits for. A destructor can call this on any thread.
+    fn spawn(&self, work: BoxFuture<'static, ()>) {
+        let runtime = Handle::try_current().unwrap_or_else(|_| self.client.inner.runtime.clone());
+        let task = runtime.spawn(work);
+
         let mut background = self.background.lock();
         background.retain(|task| !task.is_finished());
         background.push(task);
@@ -382,21 +404,27 @@ fn in_order(keys: &[Bytes], mut found: Vec<Pair>) -> Vec<Pair> {
 
 /// An active transaction. It holds garbage collection back for as long as it is open.
 ///
-/// Dropping a transaction without calling [`Transaction::commit`] or [`Transaction::rollback`]
-/// discards its writes. Any pessimistic locks remain until their TTL expires and another client
-/// resolves them.
+/// Dropping a transaction rolls it back. Dropping the future of a call that locks keys leaves the
+/// transaction unchanged, and releases those keys in the background.
 #[derive(Debug)]
 pub struct Transaction {
     txns: TxnClient,
     core: Core,
     /// The task that extends the TTL of the transaction's locks.
     heart_beat: Option<JoinHandle<()>>,
+    /// Held by a pessimistic lock request, which can outlive its caller.
+    lock_turn: Option<Arc<tokio::sync::Mutex<()>>>,
+    /// Whether a commit has taken over the locks.
+    has_ended: bool,
     _protection: Protection,
 }
 
 impl Drop for Transaction {
     fn drop(&mut self) {
         self.stop_heart_beat();
+        if !self.has_ended {
+            self.txns.spawn_cleanup(self.core.rollback());
+        }
     }
 }
 
@@ -597,11 +625,9 @@ impl Transaction {
             let Some(plan) = self.core.lock_plan(keys, intent) else {
                 return Ok(());
             };
-            let timeout = self.txns.options.timeout;
-            let seed = self.txns.client.next_seed();
-            let finished = self.txns.drive(Lock::new(plan.clone(), timeout, seed)).await;
-            self.txns.spawn_cleanup(finished.then);
-            self.core.on_locked(plan, finished.result?);
+            let turn = Arc::clone(self.lock_turn.get_or_insert_default()).lock_owned().await;
+            let locked = self.txns.lock(plan.clone(), turn).await?;
+            self.core.on_locked(plan, locked);
 
             self.start_heart_beat(self.core.heart_beat());
             Ok(())
@@ -626,15 +652,22 @@ impl Transaction {
     /// Commits the transaction and returns the commit timestamp. The writes are visible to reads at
     /// or after that timestamp. Returns `None` if nothing was written or locked.
     ///
+    /// If the future is dropped, the outcome is unknown. A pessimistic transaction then finishes
+    /// its commit in the background.
+    ///
     /// # Errors
     /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other
     /// error, the transaction has not committed and never will.
-    pub async fn commit(mut self) -> Result<Option<TimeStamp>> {
-        self.run_commit().await
+    pub async fn commit(self) -> Result<Option<TimeStamp>> {
+        match self.core.locking() {
+            Locking::Optimistic => self.run_commit().await,
+            Locking::Pessimistic => self.txns.clone().run_to_end(|_| self.run_commit()).await,
+        }
     }
 
-    fn run_commit(&mut self) -> BoxFuture<'_, Result<Option<TimeStamp>>> {
+    fn run_commit(mut self) -> BoxFuture<'static, Result<Option<TimeStamp>>> {
         Box::pin(async move {
+            self.has_ended = true;
             let timeout = self.txns.options.timeout;
             let seed = self.txns.client.next_seed();
             let commit = Commit::new(self.core.commit_plan(), timeout, seed)
@@ -649,8 +682,7 @@ impl Transaction {
     }
 
     /// Rolls back the transaction. Its locks are released in the background.
-    pub fn rollback(mut self) {
-        self.stop_heart_beat();
-        self.txns.spawn_cleanup(self.core.rollback());
+    pub fn rollback(self) {
+        drop(self);
     }
 }

@@ -1,6 +1,8 @@
-//! Tests what a client observes when a store loses its in-memory pessimistic locks.
+//! Tests what a client observes when a pessimistic lock is lost, or a call is cancelled.
 
-use client::{Error, error::Kind};
+use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
+
+use client::{Error, TxnClient, error::Kind};
 use tinykv::{Cluster, Node};
 
 async fn crash_and_restart(cluster: &Cluster) {
@@ -57,4 +59,65 @@ async fn durable_lock_survives_a_crash() {
     crash_and_restart(&cluster).await;
     older.commit().await.unwrap();
     cluster.shutdown().await.unwrap();
+}
+
+/// Drops `call` at its `wakeups`th wakeup, when a response has arrived but is unread. Returns
+/// whether the call has finished before that.
+async fn cancel_at(mut wakeups: usize, call: impl Future) -> bool {
+    let mut call = pin!(call);
+    let poll = poll_fn(|cx| {
+        let Some(rest) = wakeups.checked_sub(1) else { return Poll::Ready(false) };
+        wakeups = rest;
+        call.as_mut().poll(cx).map(|_| true)
+    });
+    poll.await
+}
+
+async fn assert_unlocked(txns: &TxnClient, key: &'static str) {
+    txns.idle().await;
+    let before_expiry = types::limits::CLIENT_LOCK_TTL_PROLONGED - Duration::from_secs(5);
+    let mut txn = txns.clone().with_timeout(before_expiry).begin_pessimistic().await.unwrap();
+    txn.lock_keys([key]).await.unwrap();
+    txn.commit().await.unwrap();
+}
+
+#[tokio::test]
+async fn call_that_is_cancelled_at_any_step_leaves_no_lock() {
+    let cluster = Cluster::builder().stores(1).start().await.unwrap();
+    let txns = cluster.client().await.unwrap().txn();
+
+    for wakeups in 0.. {
+        let call = async {
+            let mut txn = txns.begin_pessimistic().await.unwrap();
+            txn.put("a", "1").await.unwrap();
+            txn.put("b", "1").await.unwrap();
+            txn.commit().await.unwrap();
+        };
+        let has_finished = cancel_at(wakeups, call).await;
+
+        assert_unlocked(&txns, "a").await;
+        assert_unlocked(&txns, "b").await;
+        if has_finished {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn transaction_continues_after_a_cancelled_call() {
+    let cluster = Cluster::builder().stores(1).start().await.unwrap();
+    let txns = cluster.client().await.unwrap().txn();
+
+    for wakeups in 0.. {
+        let mut txn = txns.begin_pessimistic().await.unwrap();
+        if cancel_at(wakeups, txn.lock_keys(["a", "b"])).await {
+            break;
+        }
+        txn.put("a", "1").await.unwrap();
+        assert_unlocked(&txns, "b").await;
+
+        let impatient = txns.clone().with_timeout(Duration::from_millis(200));
+        impatient.begin_pessimistic().await.unwrap().put("a", "2").await.unwrap_err();
+        txn.commit().await.unwrap();
+    }
 }
