@@ -22,7 +22,7 @@ use tokio::{
     sync::{OnceCell, Semaphore},
     time::{Instant, sleep, timeout, timeout_at},
 };
-use types::{ApiMode, Bytes, Code, KeyMode, limits, parse::Address, sync::Mutex};
+use types::{ApiMode, Bytes, Code, KeyMode, TimeStamp, limits, parse::Address, sync::Mutex};
 
 use crate::{
     Host,
@@ -226,6 +226,14 @@ impl Target {
     /// Returns a transactional client whose operations each take at most the remaining time.
     pub(crate) fn txn(&self) -> TxnClient {
         self.client.txn().with_timeout(self.remaining())
+    }
+
+    /// Fetches a timestamp for reading transactional keys. Returns `None` for raw keys.
+    pub(crate) async fn read_ts(&self) -> Result<Option<TimeStamp>, Failure> {
+        match self.key_mode {
+            KeyMode::Raw => Ok(None),
+            KeyMode::Txn => self.read(self.client.timestamp()).await.map(Some),
+        }
     }
 
     pub(crate) fn layout(&self) -> KeyLayout {

@@ -16,7 +16,7 @@ use rpc::{auth::Role, net::web_guard::Problem};
 use runtime::offload;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
-use types::{ApiMode, Bytes, Code, KeyMode, key, limits};
+use types::{ApiMode, Bytes, Code, KeyMode, TimeStamp, key, limits};
 
 use crate::{
     Api,
@@ -31,6 +31,10 @@ use crate::{
 
 /// The response header with the remaining TTL of a key, in seconds.
 const TTL: HeaderName = HeaderName::from_static("tinykv-ttl");
+
+/// The response header with the read or commit timestamp. It is not a field of the body, because the
+/// released schemas forbid other fields.
+const TIMESTAMP: HeaderName = HeaderName::from_static("tinykv-timestamp");
 
 /// The response header of the write that pins the key mode.
 const PINNED: HeaderName = HeaderName::from_static("tinykv-key-mode-pinned");
@@ -210,37 +214,49 @@ async fn perform(
 ) -> Result<Response, Failure> {
     check_mode(operation, context, target)?;
 
-    let object = match (operation, target.key_mode) {
+    let (object, ts) = match (operation, target.key_mode) {
         (Operation::Get(key), _) => return read_value(key, target, memory).await,
         (Operation::Put(key, value), KeyMode::Raw) => {
             target.raw().put_with_ttl(key.clone(), value.clone(), context.ttl).await?;
-            None
+            (None, None)
         }
         (Operation::Delete(key), KeyMode::Raw) => {
             target.raw().delete(key.clone()).await?;
-            None
+            (None, None)
         }
         (Operation::Put(key, value), KeyMode::Txn) => {
             let success = vec![Op::Put(key.clone(), value.clone())];
-            Txn { success, ..Txn::default() }.run(target, &mut memory).await?;
-            None
+            (None, Some(Txn { success, ..Txn::default() }.run(target, &mut memory).await?.ts))
         }
         (Operation::Delete(key), KeyMode::Txn) => {
             let success = vec![Op::Delete(key.clone())];
-            Txn { success, ..Txn::default() }.run(target, &mut memory).await?;
-            None
+            (None, Some(Txn { success, ..Txn::default() }.run(target, &mut memory).await?.ts))
         }
-        (Operation::Scan(scan), _) => Some(scan.run(target, &mut memory).await?),
-        (Operation::Cas(cas), _) => Some(compare_and_swap(cas, target, &mut memory).await?),
-        (Operation::Txn(txn), _) => Some(txn.response(txn.run(target, &mut memory).await?)),
+        (Operation::Scan(scan), _) => {
+            let (page, ts) = scan.run(target, &mut memory).await?;
+            (Some(page), ts)
+        }
+        (Operation::Cas(cas), _) => {
+            let (result, ts) = compare_and_swap(cas, target, &mut memory).await?;
+            (Some(result), ts)
+        }
+        (Operation::Txn(txn), _) => {
+            let outcome = txn.run(target, &mut memory).await?;
+            let ts = outcome.ts;
+            (Some(txn.response(outcome)), Some(ts))
+        }
     };
 
-    let Some(object) = object else { return Ok(StatusCode::NO_CONTENT.into_response()) };
+    let Some(object) = object else { return Ok(with_timestamp(ts, StatusCode::NO_CONTENT)) };
     if memory.bytes() >= HEAVY_BYTES {
         offload::enter_heavy().await;
     }
     let body = memory.into_body(format!("{}\n", Value::Object(object)).into());
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(with_timestamp(ts, ([(header::CONTENT_TYPE, "application/json")], body)))
+}
+
+fn with_timestamp(ts: Option<TimeStamp>, response: impl IntoResponse) -> Response {
+    (ts.map(|ts| [(TIMESTAMP, ts.0)]), response).into_response()
 }
 
 /// Rejects an operation that the addressed keys do not support.
@@ -302,28 +318,26 @@ async fn read_value(
 ) -> Result<Response, Failure> {
     let raw = target.raw();
     let txns = target.txn();
+    let read_ts = target.read_ts().await?;
     let read = async {
-        match (target.key_mode, target.api_mode) {
-            (KeyMode::Txn, _) => {
-                let snapshot = txns.snapshot(txns.timestamp().await?);
-                Ok((snapshot.get(key.clone()).await?, TimeToLive::Forever))
-            }
-            (KeyMode::Raw, ApiMode::V1) => Ok((raw.get(key.clone()).await?, TimeToLive::Forever)),
-            (KeyMode::Raw, _) => tokio::try_join!(raw.get(key.clone()), raw.ttl(key.clone())),
+        match (read_ts, target.api_mode) {
+            (Some(ts), _) => Ok((txns.snapshot(ts).get(key.clone()).await?, TimeToLive::Forever)),
+            (None, ApiMode::V1) => Ok((raw.get(key.clone()).await?, TimeToLive::Forever)),
+            (None, _) => tokio::try_join!(raw.get(key.clone()), raw.ttl(key.clone())),
         }
     };
 
     let (Some(value), ttl) = target.read_values(1, read).await? else {
         let detail = format!("key not found: {}", key::display(key));
-        return Err(Problem::new(StatusCode::NOT_FOUND, Code::KeyNotFound, detail)
-            .with_remedy("list keys with POST /api/v1/scan")
-            .into());
+        let problem = Problem::new(StatusCode::NOT_FOUND, Code::KeyNotFound, detail)
+            .with_remedy("list keys with POST /api/v1/scan");
+        return Ok(with_timestamp(read_ts, problem));
     };
 
     memory.grow(value.len())?;
     // The type does not depend on the value, so a browser never renders a value.
     let content_type = [(header::CONTENT_TYPE, "application/octet-stream")];
-    let mut response = (content_type, memory.into_body(value)).into_response();
+    let mut response = with_timestamp(read_ts, (content_type, memory.into_body(value)));
     if let TimeToLive::Seconds(seconds) = ttl {
         response.headers_mut().insert(TTL, seconds.into());
     }
@@ -334,13 +348,13 @@ async fn compare_and_swap(
     cas: &Cas,
     target: &Target,
     memory: &mut Reservation,
-) -> Result<Map<String, Value>, Failure> {
+) -> Result<(Map<String, Value>, Option<TimeStamp>), Failure> {
     let Cas { key, expected, value, ttl, encoding } = cas;
     let memory_of = |value: &Option<Bytes>| encoding.memory(value.as_deref().unwrap_or_default());
     // A successful swap returns the expected value, and must not fail after it has written.
     memory.grow(memory_of(expected))?;
 
-    let (has_swapped, previous) = match target.key_mode {
+    let (has_swapped, previous, ts) = match target.key_mode {
         KeyMode::Raw => {
             let raw = target.raw();
             let swap = raw.compare_and_swap(key.clone(), expected.clone(), value.clone(), *ttl);
@@ -348,7 +362,7 @@ async fn compare_and_swap(
             if !has_swapped {
                 memory.grow(memory_of(&previous))?;
             }
-            (has_swapped, previous)
+            (has_swapped, previous, None)
         }
         KeyMode::Txn => {
             let key = || key.clone();
@@ -360,12 +374,16 @@ async fn compare_and_swap(
                 encoding: *encoding,
             };
             let mut outcome = txn.run(target, memory).await?;
-            (outcome.has_succeeded, outcome.values.pop().unwrap_or(expected.clone()))
+            (
+                outcome.has_succeeded,
+                outcome.values.pop().unwrap_or(expected.clone()),
+                Some(outcome.ts),
+            )
         }
     };
 
     let mut response = Map::new();
     response.insert("swapped".to_owned(), has_swapped.into());
     encoding.set(&mut response, "previous", previous.as_deref());
-    Ok(response)
+    Ok((response, ts))
 }

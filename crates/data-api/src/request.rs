@@ -65,6 +65,13 @@ impl Context {
         };
         let pairs = request.uri.query().unwrap_or_default().split('&');
         let (options, fields): (Vec<_>, Vec<_>) = pairs.partition(is_option);
+
+        // Python's URL encoders write `True` and `False`.
+        let normalize = |pair: &str| match pair.split_once('=') {
+            Some(("keys_only" | "reverse" | "snapshot" | "once", _)) => pair.to_ascii_lowercase(),
+            _ => pair.to_owned(),
+        };
+        let fields: Vec<String> = fields.into_iter().map(normalize).collect();
         Ok((Context::new(request, &options.join("&"))?, fields.join("&")))
     }
 

@@ -5,7 +5,7 @@
 
 use client::{Direction, Pair, Snapshot, Transaction};
 use serde_json::{Map, Value};
-use types::{Bytes, KeyMode, KeyRange, key::successor, limits};
+use types::{Bytes, KeyMode, KeyRange, TimeStamp, key::successor, limits};
 
 use crate::{
     admission::Reservation,
@@ -44,18 +44,15 @@ enum PageEnd {
 }
 
 impl Scan {
-    /// Reads the page and returns the response. Transactional keys are read at one timestamp.
+    /// Reads the page and returns the response. Also returns the timestamp at which it has read
+    /// transactional keys.
     pub(crate) async fn run(
         &self,
         target: &Target,
         memory: &mut Reservation,
-    ) -> Result<Map<String, Value>, Failure> {
-        let source = match target.key_mode {
-            KeyMode::Raw => Source::Raw,
-            KeyMode::Txn => Source::Snapshot(
-                target.txn().snapshot(target.read(target.txn().timestamp()).await?),
-            ),
-        };
+    ) -> Result<(Map<String, Value>, Option<TimeStamp>), Failure> {
+        let read_ts = target.read_ts().await?;
+        let source = read_ts.map_or(Source::Raw, |ts| Source::Snapshot(target.txn().snapshot(ts)));
 
         let mut pairs = Vec::new();
         let add = |Pair { key, value }: &Pair| {
@@ -74,7 +71,7 @@ impl Scan {
             pairs.push(Value::Object(pair));
             Ok(true)
         };
-        let end = self.read_page(target, &source, add).await?;
+        let end = self.read_page(target, &source, limits::HTTP_SCAN_BYTES, add).await?;
 
         let mut response = Map::new();
         response.insert("pairs".to_owned(), pairs.into());
@@ -87,7 +84,7 @@ impl Scan {
                 }
             }
         }
-        Ok(response)
+        Ok((response, read_ts))
     }
 
     /// Returns whether `range` has `digest` in `txn`. A range that exceeds a page has no digest.
@@ -105,7 +102,10 @@ impl Scan {
             keys_only: digest.keys_only,
             encoding: Encoding::default(),
         };
-        let end = scan.read_page(target, &Source::Txn(txn), |_| Ok(true)).await?;
+
+        // The last pair of a page can cross the size limit, and it comes first after a reverse scan.
+        let bytes_max = limits::HTTP_SCAN_BYTES + limits::MESSAGE_BYTES_MAX;
+        let end = scan.read_page(target, &Source::Txn(txn), bytes_max, |_| Ok(true)).await?;
         Ok(matches!(end, PageEnd::Last(found) if found == digest))
     }
 
@@ -114,6 +114,7 @@ impl Scan {
         &self,
         target: &Target,
         source: &Source<'_>,
+        bytes_max: usize,
         mut add: impl FnMut(&Pair) -> Result<bool, Failure>,
     ) -> Result<PageEnd, Failure> {
         let mut digest = DigestBuilder::default();
@@ -127,7 +128,7 @@ impl Scan {
             let batch = self.read(target, source, last.as_ref(), count).await?;
 
             for pair in &batch {
-                if pairs == self.limit || bytes >= limits::HTTP_SCAN_BYTES || !add(pair)? {
+                if pairs == self.limit || bytes >= bytes_max || !add(pair)? {
                     return Ok(PageEnd::After(last));
                 }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use types::{Bytes, Code, KeyRange, limits};
+use types::{Bytes, Code, KeyRange, TimeStamp, limits};
 
 use crate::{
     admission::Reservation,
@@ -67,6 +67,8 @@ pub(crate) struct Outcome {
     pub(crate) has_succeeded: bool,
     /// The value that each `Get` of the branch has read, in order.
     pub(crate) values: Vec<Option<Bytes>>,
+    /// The commit timestamp, or the read timestamp if the branch has written nothing.
+    pub(crate) ts: TimeStamp,
 }
 
 impl Txn {
@@ -155,7 +157,7 @@ impl Txn {
             }
         }
 
-        let outcome = Outcome { has_succeeded, values };
+        let outcome = Outcome { has_succeeded, values, ts: txn.start_ts() };
         if writes.is_empty() {
             return Ok(outcome);
         }
@@ -168,8 +170,8 @@ impl Txn {
                 None => txn.delete(key.clone()).await?,
             }
         }
-        txn.commit().await?;
-        Ok(outcome)
+        let ts = txn.commit().await?.expect("a write should have a commit timestamp");
+        Ok(Outcome { ts, ..outcome })
     }
 
     /// Builds the response, with one result for each operation that ran.

@@ -96,13 +96,43 @@ async fn new_cluster_has_one_set_of_keys_whichever_write_comes_first() {
 }
 
 #[tokio::test]
+async fn responses_carry_their_read_or_commit_timestamp() {
+    let (server, api) = start(ApiMode::V2, |_| {}).await;
+    let txns = client(&server).await.txn();
+    let value_at = async |ts| txns.snapshot(types::TimeStamp(ts)).get("a").await.unwrap();
+    let cas = json!({"key": "a", "expected": "1", "value": "2"}).to_string();
+    let txn = json!({"success": [put("a", 3)]}).to_string();
+
+    let mut previous = None;
+    for (line, body, value) in [
+        ("GET kv/a", "", None),
+        ("PUT kv/a", "1", Some("1")),
+        ("GET kv/a", "", Some("1")),
+        ("POST cas", &cas, Some("2")),
+        ("POST cas", &cas, Some("2")),
+        ("POST txn", &txn, Some("3")),
+        ("GET scan", "", Some("3")),
+        ("DELETE kv/a", "", None),
+    ] {
+        let response = api.send(&format!("{line}?mode=txn"), body).await;
+        let ts: u64 = response.headers["tinykv-timestamp"].parse().unwrap();
+        assert_eq!(value_at(ts).await, value.map(Bytes::from), "{line}");
+        if value != previous {
+            assert_eq!(value_at(ts - 1).await, previous.map(Bytes::from), "{line}");
+        }
+        previous = value;
+    }
+    assert!(!api.send("PUT kv/a", "raw").await.headers.contains_key("tinykv-timestamp"));
+}
+
+#[tokio::test]
 async fn scan_takes_its_fields_from_the_url() {
     let (_server, api) = start(ApiMode::V1, |_| {}).await;
     for key in ["a/~", "a/~~", "b"] {
         api.put(key, "1").await;
     }
 
-    let line = "GET scan?prefix=a%2F&mode=txn&limit=1&keys_only=true";
+    let line = "GET scan?prefix=a%2F&mode=txn&limit=1&keys_only=True";
     let first = api.send(line, "").await.json();
     assert_eq!(first, json!({"pairs": [{"key": "a/~"}], "cursor": "YS9+"}));
     let second = api.send(&format!("{line}&cursor=YS9+"), "").await.json();

@@ -48,3 +48,13 @@ async fn only_one_of_the_concurrent_inserts_into_a_range_succeeds() {
     assert_eq!(responses.iter().filter(|response| response["succeeded"] == true).count(), 1);
     assert_eq!(api.post("scan", json!({})).await["pairs"].as_array().unwrap().len(), 2);
 }
+
+#[tokio::test]
+async fn digest_of_a_full_reverse_page_holds() {
+    let (_server, api) = start(ApiMode::V1, |_| {}).await;
+    api.put("a", &"x".repeat(limits::HTTP_SCAN_BYTES)).await;
+    api.put("b", "1").await;
+
+    let digest = digest(&api, json!({"reverse": true})).await;
+    assert!(holds(&api, "", &digest).await);
+}
