@@ -193,7 +193,7 @@ impl<'a> Recovery<'a> {
             for group in contents.groups() {
                 let group =
                     group.map_err(|error| segment.file.corruption_error(contents.end, error))?;
-                let applied = replay.apply(ordinal, &group);
+                let applied = replay.apply(ordinal, contents.end, &group);
                 applied.map_err(|detail| {
                     segment.file.corruption_error(u64::from(group.offset), detail)
                 })?;

@@ -28,26 +28,23 @@ struct PartialRegion {
     /// The log index of the first element of `slots`.
     first: u64,
     slots: VecDeque<Location>,
+    /// The entries that did not continue `slots`, by index. A hole takes no memory, so an invalid
+    /// index cannot exhaust it. If both hold an index, the entry in `slots` is the newer one.
+    detached: BTreeMap<u64, Location>,
     /// The state value and the segment that contains it. Most state values are overwritten during
     /// replay, so the `Vec` is reused instead of reallocated.
     state: Option<(Vec<u8>, Ordinal)>,
 }
 
-/// The placeholder for an entry whose location is not known yet.
-const HOLE: Location = Location { segment: Ordinal::MAX, offset: 0, len: 0, crc: 0, term: 0 };
-
-/// The largest gap allowed between replayed entries. The limit is far above any real log length. It
-/// keeps a corrupt entry index from exhausting memory.
-const HOLE_MAX: u64 = 1 << 28;
-
 impl Replay {
-    /// Replays the operations of a write group in `segment`.
+    /// Replays the operations of a write group in `segment`, whose groups end at offset `end`.
     ///
     /// # Errors
     /// Returns a description of the problem if the digest is invalid.
     pub(crate) fn apply(
         &mut self,
         segment: Ordinal,
+        end: u64,
         group: &FooterGroup<'_>,
     ) -> Result<(), String> {
         let mut offset = u64::from(group.offset) + FRAME_BYTES as u64;
@@ -56,8 +53,9 @@ impl Replay {
             let op = format::read_op(&mut reader).map_err(|error| error.to_string())?;
             self.apply_op(segment, &mut offset, op)?;
         }
-        // If the final offset overflows `u32`, some offsets recorded above have wrapped around.
-        u32::try_from(offset).map_err(|_| "write group exceeds the maximum segment size")?;
+        if offset > end {
+            return Err("write group extends past the end of the segment".to_owned());
+        }
         Ok(())
     }
 
@@ -91,12 +89,15 @@ impl Replay {
                 *state_segment = segment;
                 Ok(())
             }
+            DigestOp::Base { index: u64::MAX, .. } | DigestOp::Reset { index: u64::MAX, .. } => {
+                Err("base index is too large".to_owned())
+            }
             DigestOp::Base { region, index, term } => {
                 self.region(region).compact(Base { index, term, segment })
             }
             DigestOp::Reset { region, index, term } => {
                 let partial = self.region(region);
-                partial.slots.clear();
+                partial.truncate(0);
                 partial.base = Some(Base { index, term, segment });
                 Ok(())
             }
@@ -133,10 +134,10 @@ impl PartialRegion {
     fn truncate(&mut self, from: u64) {
         let retained = from.saturating_sub(self.first);
         self.slots.truncate(usize::try_from(retained).unwrap_or(usize::MAX));
+        self.detached.split_off(&from);
     }
 
-    /// Stores entry locations starting at index `first`. If there is a gap between the new and the
-    /// existing entries, fills it with [`HOLE`] placeholders.
+    /// Stores entry locations starting at index `first`.
     fn insert(
         &mut self,
         first: u64,
@@ -145,6 +146,7 @@ impl PartialRegion {
         if self.base.is_some_and(|base| first <= base.index) {
             return Err(format!("entry {first} is at or below the base index"));
         }
+        let end = first.checked_add(locations.len() as u64).ok_or("entry index is too large")?;
 
         if self.slots.is_empty() {
             self.first = first;
@@ -154,24 +156,12 @@ impl PartialRegion {
             return Ok(());
         }
 
-        // Extend the slots with holes until they cover the new entries, then fill those in.
-        let end = first + locations.len() as u64;
-        let growth_before = self.first.saturating_sub(first);
-        let growth_after = end.saturating_sub(self.end());
-        if growth_before.max(growth_after) > HOLE_MAX {
-            return Err(format!("entry {first} is too far from the known entries"));
-        }
-        while first < self.first {
-            self.slots.push_front(HOLE);
-            self.first -= 1;
-        }
-        while self.end() < end {
-            self.slots.push_back(HOLE);
-        }
-
-        let start = (first - self.first) as usize;
-        for (slot, location) in self.slots.range_mut(start..).zip(locations) {
-            *slot = location;
+        for (index, location) in (first..end).zip(locations) {
+            if (self.first..self.end()).contains(&index) {
+                self.slots[(index - self.first) as usize] = location;
+            } else {
+                self.detached.insert(index, location);
+            }
         }
         Ok(())
     }
@@ -183,18 +173,34 @@ impl PartialRegion {
         let dropped = (base.index + 1).saturating_sub(self.first).min(self.slots.len() as u64);
         self.slots.drain(..dropped as usize);
         self.first += dropped;
+        self.detached = self.detached.split_off(&(base.index + 1));
         self.base = Some(base);
         Ok(())
     }
 
-    fn finish(self) -> Result<Region, String> {
+    fn finish(mut self) -> Result<Region, String> {
         let base = self.base.ok_or("base record is missing")?;
-        if !self.slots.is_empty() && self.first != base.index + 1 {
-            return Err(format!("entries {} to {} are missing", base.index + 1, self.first - 1));
+        if self.slots.is_empty() {
+            self.first = base.index + 1;
         }
-        if let Some(hole) = self.slots.iter().position(|slot| *slot == HOLE) {
-            return Err(format!("entry {} is missing", self.first + hole as u64));
+
+        // Attach the entries before the slots, and then those after them.
+        while self.first > base.index + 1 {
+            self.first -= 1;
+            let Some(location) = self.detached.remove(&self.first) else {
+                let known = self.detached.range(..self.first).next_back();
+                let from = known.map_or(base.index, |(index, _)| *index) + 1;
+                return Err(format!("entries {from} to {} are missing", self.first));
+            };
+            self.slots.push_front(location);
         }
+        for (index, location) in self.detached.split_off(&self.end()) {
+            if index != self.end() {
+                return Err(format!("entry {} is missing", self.end()));
+            }
+            self.slots.push_back(location);
+        }
+
         let state = self.state.map(|(value, segment)| State { value: Bytes::from(value), segment });
         Ok(Region { entries: self.slots, state, ..Region::new(base) })
     }
@@ -218,7 +224,7 @@ mod tests {
         for (segment, group) in (0..).zip(groups) {
             let mut digest = Vec::new();
             group(&mut digest);
-            replay.apply(segment, &FooterGroup { offset: 100 * segment, digest: &digest })?;
+            replay.apply(segment, 1000, &FooterGroup { offset: 100 * segment, digest: &digest })?;
         }
         replay.finish()
     }
@@ -292,12 +298,40 @@ mod tests {
             }]),
             "base index regressed to 4"
         );
-        assert_eq!(
-            replay_error(&[&|out| entries(Origin::New, 1, 1, out), &|out| {
-                entries(Origin::New, u64::MAX / 2, 1, out);
-            }]),
-            format!("entry {} is too far from the known entries", u64::MAX / 2)
-        );
+    }
+
+    #[test]
+    fn extreme_numbers_are_rejected_without_allocating() {
+        for (first, count, error) in [
+            (1 << 28, 1, "region 1: entry 2 is missing"),
+            (u64::MAX / 2, 1, "region 1: entry 2 is missing"),
+            (u64::MAX, 1, "entry index is too large"),
+            (2, 1000, "write group extends past the end of the segment"),
+        ] {
+            let replayed = replay(&[&|out| {
+                format::put_reset(out, 1, 0, 0);
+                entries(Origin::New, 1, 1, out);
+                entries(Origin::New, first, count, out);
+            }]);
+            assert_eq!(replayed.unwrap_err(), error);
+        }
+
+        let replayed = replay(&[&|out| format::put_base(out, 1, u64::MAX, 0)]);
+        assert_eq!(replayed.unwrap_err(), "base index is too large");
+    }
+
+    #[test]
+    fn detached_entries_are_replaced_truncated_and_compacted() {
+        let regions = replay(&[
+            &|out| entries(Origin::Rewritten, 4, 1, out),
+            &|out| entries(Origin::New, 6, 5, out),
+            &|out| entries(Origin::Rewritten, 1, 3, out),
+            &|out| entries(Origin::Rewritten, 5, 2, out),
+            &|out| entries(Origin::New, 8, 1, out),
+            &|out| format::put_base(out, 1, 2, 0),
+        ])
+        .unwrap();
+        assert_eq!(segments(&regions[&1]), [2, 0, 3, 3, 1, 4]);
     }
 
     #[test]
