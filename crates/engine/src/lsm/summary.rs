@@ -17,6 +17,9 @@ const SAMPLES_MAX: usize = 128;
 /// value. It ensures that a long sequence of tombstones is sampled even next to large values.
 const ENTRY_WEIGHT: u64 = 128;
 
+/// No SST comes near this many bytes or entries. The limit keeps sums of estimates from overflowing.
+const TOTAL_MAX: u64 = 1 << 48;
+
 const RECORD_VERSION: u8 = 1;
 
 /// An amount of data.
@@ -156,6 +159,9 @@ impl Summary {
             let bytes = fields.u64()?;
             let values = fields.u64()?;
             let tombstones = fields.u64()?;
+            if bytes.max(values).max(tombstones) > TOTAL_MAX {
+                return Err(DecodeError::Invalid("sample size"));
+            }
             samples.push((key, Size { bytes, values, tombstones }));
         }
 
@@ -250,6 +256,13 @@ mod tests {
     fn decreasing_totals_are_rejected() {
         let mut summary = summary();
         summary.samples.swap(0, 1);
+        assert!(Summary::decode(&summary.encode()).is_err());
+    }
+
+    #[test]
+    fn overflowing_totals_are_rejected() {
+        let mut summary = summary();
+        summary.samples.last_mut().unwrap().1.values = u64::MAX;
         assert!(Summary::decode(&summary.encode()).is_err());
     }
 
