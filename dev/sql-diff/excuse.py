@@ -111,7 +111,7 @@ def _aggregated_values(one: Comparison, compare: Compare) -> Proofs:
 
 def _sql_mode(one: Comparison, compare: Compare) -> Proofs:
     """The store's outcome is right without the SQL modes that are not visible in the plan."""
-    variant = _with_visible_modes(one.query, is_strict=_is_strict(one.query))
+    variant = _with_visible_modes(one.query)
     return _if_pushed_alike(one, variant, compare)
 
 
@@ -119,9 +119,9 @@ def _is_strict(query: Query) -> bool:
     return bool(re.search("DEFAULT|TRADITIONAL|STRICT", query.settings.sql_mode))
 
 
-def _with_visible_modes(query: Query, is_strict: bool) -> Query:
+def _with_visible_modes(query: Query) -> Query:
     """Strictness is visible in the flags of a plan, and NO_UNSIGNED_SUBTRACTION in its types."""
-    modes = ["STRICT_ALL_TABLES"] if is_strict else []
+    modes = ["STRICT_ALL_TABLES"] if _is_strict(query) else []
     if "NO_UNSIGNED_SUBTRACTION" in query.settings.sql_mode:
         modes.append("NO_UNSIGNED_SUBTRACTION")
     return query.with_settings(sql_mode=f"'{','.join(modes)}'")
@@ -131,24 +131,6 @@ def _update_as_delete(one: Comparison, compare: Compare) -> Proofs:
     """The store's outcome for an UPDATE is right for a DELETE."""
     if one.query.shape == "update":
         yield from _if_pushed_alike(one, one.query._replace(shape="delete"), compare)
-
-
-def _invalid_time(one: Comparison, compare: Compare) -> Proofs:
-    """TiDB fails a strict write at an invalid time, and the store continues as in a lenient one."""
-    query, pushed, reference = one
-    is_hidden = query.expr.functions() & _HIDING_ERRORS
-    messages = [*reference.messages(), *(pushed.warnings if is_hidden else ())]
-    has_invalid_time = any(_INVALID_TIME.search(message.text) for message in messages)
-    if not (query.is_write() and _is_strict(query) and has_invalid_time):
-        return
-
-    variant = _with_visible_modes(query, is_strict=False)
-    yield from _if_pushed_alike(one, variant, compare)
-
-    # The statement can still fail later, for example at a truncated number.
-    [lenient] = compare([variant])
-    if pushed.error and _is_among(pushed.error, lenient.pushed.warnings):
-        yield [lenient]
 
 
 def _unparsable_time(one: Comparison, compare: Compare) -> Proofs:
@@ -168,25 +150,6 @@ def _unparsable_time(one: Comparison, compare: Compare) -> Proofs:
 def _rewritten(rewrite: Callable[[Expr], Expr]) -> Rule:
     """The store's outcome is right for a variant in which TiDB computes what TiKV does."""
     return lambda one, compare: _if_pushed_alike(one, one.query.with_nodes(rewrite), compare)
-
-
-def _clock_change(one: Comparison, compare: Compare) -> Proofs:
-    """A call differs, and the store returns the first instant at which the clock reaches the time.
-
-    The clocks of the tested zones change by one hour.
-    """
-    for call in _differing_calls(one, {"unix_timestamp"}, compare):
-        instant = _number(call.pushed)
-        if not instant:
-            continue
-
-        time = "CAST({any} AS DATETIME(6))"
-        checks = [f"FROM_UNIXTIME({instant:f}) >= {time}"]
-        checks += [f"FROM_UNIXTIME({instant:f} - {step}) < {time}" for step in ("0.000001", 3600)]
-        is_first = Expr(" AND ".join(checks), "and", call.query.expr.arguments * len(checks))
-        [check] = compare([one.query.values_of(is_first)])
-        if _number(check.reference) == 1:
-            yield []
 
 
 def _math_library(one: Comparison, compare: Compare) -> Proofs:
@@ -422,11 +385,9 @@ def _if_pushed_alike(one: Comparison, query: Query, compare: Compare) -> Proofs:
 _RULES: dict[Excuse, Rule] = {
     Excuse.SORT_KEY: _sort_key,
     Excuse.MATH_LIBRARY: _math_library,
-    Excuse.CLOCK_CHANGE: _clock_change,
     Excuse.UNPARSABLE_TIME: _unparsable_time,
     Excuse.LIKE_CHARACTERS: _rewritten(models.match_characters),
     Excuse.SQL_MODE: _sql_mode,
-    Excuse.INVALID_TIME: _invalid_time,
     Excuse.ZERO_IN_DATE: _rewritten(models.reject_zero_in_date),
     Excuse.SUBSTRING_LENGTH: _rewritten(models.limit_substring_length),
     Excuse.WEEK_FORMAT: _week_format,

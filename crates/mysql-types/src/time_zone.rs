@@ -86,20 +86,6 @@ impl TimeZone {
         with_seconds(whole, change_s.ok_or_else(|| incorrect(local))?)
     }
 
-    /// Like [`Self::to_utc`], but a repeated time resolves to its first occurrence in every zone.
-    pub fn to_earliest_utc(&self, local: Time) -> Result<Time> {
-        if local.is_zero() {
-            return Ok(local);
-        }
-
-        match self.0.to_ambiguous_timestamp(to_civil(local)?).offset() {
-            tz::AmbiguousOffset::Fold { before, .. } => {
-                with_seconds(local, to_seconds(local)? - i64::from(before.seconds()))
-            }
-            _ => self.to_utc(local),
-        }
-    }
-
     /// Like [`Self::to_utc`], but also fails if a clock change skips the time. TiDB applies this
     /// check when it encodes a TIMESTAMP.
     pub fn to_utc_strict(&self, local: Time) -> Result<Time> {

@@ -16,7 +16,7 @@ use sql_oracle::{plan, value::Kind};
 use types::KeyRange;
 
 use crate::codec::hex;
-use crate::replay::exchanges;
+use crate::recording::exchanges;
 use crate::stored::{Pairs, Quota};
 use crate::tidb::{BIGINT, VARCHAR, column, input, request};
 

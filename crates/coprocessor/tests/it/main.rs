@@ -14,6 +14,7 @@ mod hostile;
 mod paging;
 mod plans;
 mod random;
+mod recording;
 mod replay;
 mod rows;
 mod stored;

@@ -5,7 +5,7 @@ use coprocessor::Error;
 use fastrand::Rng;
 
 use super::mutate;
-use crate::replay::{Exchange, exchanges};
+use crate::recording::{Exchange, exchanges};
 use crate::stored::Quota;
 
 const ROUNDS: u64 = 40;

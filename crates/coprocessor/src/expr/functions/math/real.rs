@@ -40,13 +40,8 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
     })
 }
 
-fn pow(base: f64, power: f64) -> Result<Option<f64>> {
-    let result = base.powf(power);
-    if result.is_nan() {
-        return Ok(None);
-    }
-
-    finite(result, || format!("pow({}, {})", positional(base), positional(power))).map(Some)
+fn pow(base: f64, power: f64) -> Result<f64> {
+    finite(base.powf(power), || format!("pow({}, {})", positional(base), positional(power)))
 }
 
 fn exp(x: f64) -> Result<f64> {

@@ -34,12 +34,14 @@ pub(super) fn format_unixtime(
     from_unixtime(cx, site, seconds).map(|time| format::format(cx, time, pattern)).transpose()
 }
 
+/// A time that a clock change skips counts as the instant of that change.
 pub(super) fn unix_timestamp(cx: &mut Context<'_>, time: Time) -> i64 {
-    unix_micros(cx, time).map_or(0, |micros| micros / MICROS_PER_SECOND)
+    unix_micros(cx.time_zone().to_utc(time).ok()).map_or(0, |micros| micros / MICROS_PER_SECOND)
 }
 
+/// Unlike [`unix_timestamp`], this returns 0 for a time that a clock change skips. So does TiDB.
 pub(super) fn unix_timestamp_decimal(cx: &mut Context<'_>, site: &CallSite, time: Time) -> Decimal {
-    unix_micros(cx, time).map_or(Decimal::ZERO, |micros| {
+    unix_micros(cx.time_zone().to_utc_strict(time).ok()).map_or(Decimal::ZERO, |micros| {
         let digits = Fsp::new(site.result.decimal).digits();
         Decimal::from(micros).shift(-6).value().round(digits.into(), Rounding::Truncate).value()
     })
@@ -56,11 +58,7 @@ fn to_local(cx: &Context<'_>, seconds: Decimal, fsp: Fsp) -> Option<Time> {
 }
 
 /// Returns `None` outside the range of UNIX_TIMESTAMP, which starts one second after the epoch.
-///
-/// As in TiKV, a time that a clock change repeats counts as its first occurrence. A skipped time
-/// counts as the instant of the change.
-fn unix_micros(cx: &Context<'_>, time: Time) -> Option<i64> {
-    let utc = cx.time_zone().to_earliest_utc(time).ok()?;
-    let micros = calendar::to_micros(utc.parts()) - UNIX_EPOCH_MICROS;
+fn unix_micros(utc: Option<Time>) -> Option<i64> {
+    let micros = calendar::to_micros(utc?.parts()) - UNIX_EPOCH_MICROS;
     (1..=UNIX_SECONDS_MAX).contains(&(micros / MICROS_PER_SECOND)).then_some(micros)
 }
