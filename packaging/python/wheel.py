@@ -1,6 +1,6 @@
 """Packs the Python package with a release binary.
 
-Usage: wheel.py BINARY VERSION PLATFORM FOLDER [LICENCE_FILE...]
+Usage: wheel.py BINARY MODULE VERSION PLATFORM FOLDER [LICENCE_FILE...]
 
 PLATFORM is what the binary needs, as Python calls it, such as manylinux_2_17_x86_64. Prints the path of the wheel.
 """
@@ -15,7 +15,7 @@ METADATA = """\
 Metadata-Version: 2.1
 Name: tinykv
 Version: {version}
-Summary: A TiKV-compatible key-value store, and clusters of it for tests
+Summary: A TiKV-compatible key-value store, with a client and clusters for tests
 License: Apache-2.0
 Requires-Python: >=3.8
 Description-Content-Type: text/plain
@@ -26,16 +26,21 @@ WHEEL = """\
 Wheel-Version: 1.0
 Generator: tinykv
 Root-Is-Purelib: false
+Tag: cp310-abi3-{platform}
+Tag: cp310-none-{platform}
+Tag: py3-abi3-{platform}
 Tag: py3-none-{platform}
 """
 
 
-def main(binary, version, platform, folder, *licences):
+def main(binary, native, version, platform, folder, *licences):
     package = Path(__file__).parent / "tinykv"
     source = (package / "__init__.py").read_text()
     info = f"tinykv-{version}.dist-info"
     files = {
-        **{f"tinykv/{module.name}": module.read_bytes() for module in sorted(package.glob("*.py"))},
+        **{f"tinykv/{module.name}": module.read_bytes() for module in sorted(package.glob("*.py*"))},
+        "tinykv/py.typed": b"",
+        "tinykv/_native.abi3.so": Path(native).read_bytes(),
         f"tinykv-{version}.data/scripts/tinykv": Path(binary).read_bytes(),
         f"{info}/METADATA": METADATA.format(version=version, description=source.split('"""')[1]).encode(),
         **{f"{info}/licenses/{Path(path).name}": Path(path).read_bytes() for path in licences},
@@ -48,7 +53,8 @@ def main(binary, version, platform, folder, *licences):
         record += f"{name},sha256={digest},{len(content)}\n"
     files[f"{info}/RECORD"] = f"{record}{info}/RECORD,,\n".encode()
 
-    path = Path(folder) / f"tinykv-{version}-py3-none-{platform}.whl"
+    # Only the client needs CPython 3.10. Test clusters work on any Python.
+    path = Path(folder) / f"tinykv-{version}-cp310.py3-abi3.none-{platform}.whl"
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, compresslevel=6) as wheel:
         for name, content in files.items():
             # A fixed date: the same content is the same wheel.

@@ -1,9 +1,10 @@
-"""Clusters of tinykv for tests.
+"""A client for tinykv, and clusters of it for tests.
 
     import tinykv
 
-    with tinykv.Cluster() as cluster:
-        client = RawClient.connect([cluster.endpoint])  # any TiKV client
+    with tinykv.Cluster() as cluster, tinykv.Client(cluster.endpoints) as client:
+        with client.transaction() as txn:
+            txn.put("hello", "world")
 
 The package carries the program: `tinykv` is in the path of the environment too.
 """
@@ -17,10 +18,19 @@ import sysconfig
 import tempfile
 from typing import Iterable, Mapping, Optional
 
+from ._asyncio import AsyncClient, AsyncRawKeys, AsyncSnapshot, AsyncTransaction, AsyncWatch
+from ._blocking import Client, RawKeys, Snapshot, Transaction, Watch
 from ._commands import Commands, FaultError
+from ._errors import ConflictError, Error, KeyExistsError, RejectedError, UnavailableError, UndeterminedError
 from ._faults import ClusterControl, Faults, Key, NodeInfo, Placement
+from ._retry import transactional
+from ._types import TLS, Checkpoint, Delete, Event, Put, Reset, Swap
 
 __all__ = ["Cluster", "FaultError", "Faults", "Key", "NodeInfo", "Placement", "program"]
+__all__ += ["Client", "RawKeys", "Snapshot", "Transaction", "Watch", "transactional"]
+__all__ += ["AsyncClient", "AsyncRawKeys", "AsyncSnapshot", "AsyncTransaction", "AsyncWatch"]
+__all__ += ["ConflictError", "Error", "KeyExistsError", "RejectedError", "UnavailableError", "UndeterminedError"]
+__all__ += ["TLS", "Checkpoint", "Delete", "Event", "Put", "Reset", "Swap"]
 
 
 def program():

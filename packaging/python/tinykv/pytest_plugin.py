@@ -1,4 +1,4 @@
-"""The pytest fixture `tinykv_cluster`. pytest loads this module through the wheel's entry point."""
+"""The pytest fixtures. pytest loads this module through the wheel's entry point."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Iterator
 
 import pytest
 
-from . import Cluster
+from . import Client, Cluster
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -31,3 +31,10 @@ def tinykv_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
         arguments.setdefault("stores", 3)
     with Cluster(**arguments) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def tinykv_client(tinykv_cluster: Cluster) -> Iterator[Client]:
+    """A client of the test's `tinykv_cluster`."""
+    with Client(tinykv_cluster.endpoints) as client:
+        yield client

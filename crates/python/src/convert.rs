@@ -1,0 +1,143 @@
+//! Converts arguments, results and errors.
+
+use std::{convert::Infallible, time::Duration};
+
+use client::{Kind, Pair};
+use pyo3::{
+    exceptions::{PyTypeError, PyValueError},
+    import_exception,
+    prelude::*,
+    types::{PyByteArray, PyBytes, PyMemoryView, PyString},
+};
+use types::{Bytes, Code, KeyRange, key::prefix_end};
+
+import_exception!(tinykv._errors, Error);
+import_exception!(tinykv._errors, ConflictError);
+import_exception!(tinykv._errors, KeyExistsError);
+import_exception!(tinykv._errors, RejectedError);
+import_exception!(tinykv._errors, UnavailableError);
+import_exception!(tinykv._errors, UndeterminedError);
+
+/// An exception that `?` can create from a client error.
+pub(crate) struct Failure(PyErr);
+
+impl From<client::Error> for Failure {
+    fn from(error: client::Error) -> Failure {
+        let args = (error.to_string(), error.code().entry().code, error.help());
+        Failure(match error.kind() {
+            _ if error.code() == Code::KeyExists => KeyExistsError::new_err(args),
+            Kind::Conflict => ConflictError::new_err(args),
+            Kind::Refused => RejectedError::new_err(args),
+            Kind::Unavailable => UnavailableError::new_err(args),
+            Kind::Undetermined => UndeterminedError::new_err(args),
+            Kind::Bug => Error::new_err(args),
+        })
+    }
+}
+
+impl From<PyErr> for Failure {
+    fn from(error: PyErr) -> Failure {
+        Failure(error)
+    }
+}
+
+impl From<Failure> for PyErr {
+    fn from(failure: Failure) -> PyErr {
+        failure.0
+    }
+}
+
+pub(crate) fn rejected(message: &'static str, remedy: &'static str) -> PyErr {
+    RejectedError::new_err((message, Code::InvalidRequest.entry().code, remedy))
+}
+
+/// A key or a value. An argument can also be a string, which stands for its UTF-8 bytes.
+pub(crate) struct Data(pub(crate) Bytes);
+
+impl FromPyObject<'_, '_> for Data {
+    type Error = PyErr;
+
+    fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Data> {
+        if let Ok(bytes) = object.cast::<PyBytes>() {
+            Ok(Data(Bytes::copy_from_slice(bytes.as_bytes())))
+        } else if let Ok(text) = object.cast::<PyString>() {
+            Ok(Data(text.to_str()?.to_owned().into()))
+        } else if object.is_instance_of::<PyByteArray>() || object.is_instance_of::<PyMemoryView>()
+        {
+            Ok(Data(PyByteArray::from(&object)?.to_vec().into()))
+        } else {
+            let name = object.get_type().name()?;
+            Err(PyTypeError::new_err(format!("expected bytes or str, not {name}")))
+        }
+    }
+}
+
+impl<'py> IntoPyObject<'py> for Data {
+    type Target = PyBytes;
+    type Output = Bound<'py, PyBytes>;
+    type Error = Infallible;
+
+    fn into_pyobject(self, py: Python<'py>) -> Result<Self::Output, Infallible> {
+        Ok(PyBytes::new(py, &self.0))
+    }
+}
+
+/// Any iterable of keys.
+pub(crate) struct Keys(pub(crate) Vec<Bytes>);
+
+impl FromPyObject<'_, '_> for Keys {
+    type Error = PyErr;
+
+    fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Keys> {
+        // A string is an iterable of valid keys too.
+        if object.extract::<Data>().is_ok() {
+            return Err(PyTypeError::new_err("expected a collection of keys, not a single key"));
+        }
+        let keys = object.try_iter()?.map(|key| Ok(key?.extract::<Data>()?.0));
+        keys.collect::<PyResult<_>>().map(Keys)
+    }
+}
+
+/// The keys that a start, an end and a prefix all allow.
+pub(crate) struct Range(pub(crate) KeyRange);
+
+impl FromPyObject<'_, '_> for Range {
+    type Error = PyErr;
+
+    fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Range> {
+        let bounds: [Option<Data>; 3] = object.extract()?;
+        // TiKV's clients take an empty end for no bound, whereas a slice takes it for no keys.
+        if bounds[1].as_ref().is_some_and(|end| end.0.is_empty()) {
+            return Err(PyValueError::new_err(
+                "end is empty: pass None for a range without an end",
+            ));
+        }
+
+        let [start, end, prefix] = bounds.map(|bound| bound.map(|it| it.0).unwrap_or_default());
+        let prefixed = KeyRange::new(prefix.clone(), prefix_end(&prefix));
+        Ok(Range(prefixed.intersect(&KeyRange::new(start, end))))
+    }
+}
+
+/// A positive number of seconds, or a `timedelta`.
+pub(crate) struct Seconds(pub(crate) Duration);
+
+impl FromPyObject<'_, '_> for Seconds {
+    type Error = PyErr;
+
+    fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Seconds> {
+        let seconds: f64 = match object.getattr_opt("total_seconds")? {
+            Some(method) => method.call0()?.extract()?,
+            None => object.extract()?,
+        };
+        if !(1e-9..=f64::from(u32::MAX)).contains(&seconds) {
+            let message = format!("expected a positive duration below 136 years, not {seconds} s");
+            return Err(PyValueError::new_err(message));
+        }
+        Ok(Seconds(Duration::from_secs_f64(seconds)))
+    }
+}
+
+pub(crate) fn to_tuples(pairs: Vec<Pair>) -> Vec<(Data, Data)> {
+    pairs.into_iter().map(|pair| (Data(pair.key), Data(pair.value))).collect()
+}

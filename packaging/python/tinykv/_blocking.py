@@ -1,0 +1,281 @@
+"""The blocking client."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Iterable, Iterator
+
+from ._errors import UnavailableError
+from ._session import WATCH_RETRY_SECONDS, Session, check_bounded, log, on_closed, to_list
+from ._types import TLS, Bound, Checkpoint, Data, Event, Mode, Pair, Pairs, Seconds, Swap
+
+if TYPE_CHECKING:
+    from . import _native
+
+
+class Client:
+    """A connection to a cluster. Threads can share it, but processes cannot.
+
+    `endpoints` are the addresses of schedulers. `timeout` limits each call, including its retries.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] = "127.0.0.1:2379",
+        *,
+        tls: TLS | None = None,
+        keyspace: str | None = None,
+        timeout: Seconds = 10.0,
+    ) -> None:
+        self._session = Session(endpoints, tls, keyspace, timeout)
+        self._session.native.connect().wait()
+
+    @property
+    def raw(self) -> RawKeys:
+        """The API for raw keys, which have no transactions."""
+        return RawKeys(self._session)
+
+    def begin(self, mode: Mode = "serializable") -> Transaction:
+        """Begins a transaction, which the caller must commit or roll back."""
+        return Transaction(self._session, self._session.native.begin(mode).wait())
+
+    @contextmanager
+    def transaction(self, mode: Mode = "serializable") -> Iterator[Transaction]:
+        """Commits at the end of the block, or rolls back after an exception. Does not retry."""
+        with self.begin(mode) as txn:
+            yield txn
+
+    @contextmanager
+    def snapshot(self, timestamp: int | None = None) -> Iterator[Snapshot]:
+        """Reads the data of one timestamp, by default the present, for the length of a block."""
+        reader, read_ts = self._session.native.snapshot(timestamp).wait()
+        try:
+            yield Snapshot(reader, read_ts)
+        finally:
+            reader.close()
+
+    def watch(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
+        since: str | int | None = None,
+        snapshot: bool = False,
+        once: bool = False,
+    ) -> Watch:
+        """Follows the changes to transactional keys.
+
+        The watch starts now, `since` a token or a timestamp, or with a `snapshot` of the keys. With
+        `once`, it ends when it has caught up.
+        """
+        token = None if since is None else str(since)
+        call = self._session.native.watch((start, end, prefix), token, snapshot, once, raw=False)
+        return Watch(call.wait(), token)
+
+    def close(self) -> None:
+        """Waits briefly until finished transactions have released their locks, and disconnects."""
+        on_closed(self._session.native.close().wait())
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class _Reads:
+    def __init__(self, reader: _native.Reader) -> None:
+        self._reader = reader
+
+    def get(self, key: Data) -> bytes | None:
+        """Returns the value of `key`, or None if the key does not exist."""
+        return self._reader.get(key).wait()
+
+    def batch_get(self, keys: Iterable[Data]) -> dict[bytes, bytes]:
+        """Returns the values of those keys that exist."""
+        return dict(self._reader.batch_get(keys).wait())
+
+    def scan(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> Iterator[Pair]:
+        """Lazily reads the pairs from `start` up to `end`. With `keys_only`, values are empty."""
+        return _Scan(self._reader.scan((start, end, prefix), limit, reverse, keys_only))
+
+
+class _Scan(Iterator[Pair]):
+    """Unlike a generator, this iterator continues after an exception instead of ending early."""
+
+    def __init__(self, native: _native.Scan) -> None:
+        self._native = native
+        self._page: deque[Pair] = deque()
+
+    def __next__(self) -> Pair:
+        if not self._page:
+            self._page.extend(self._native.next_page().wait())
+        if not self._page:
+            raise StopIteration
+        return self._page.popleft()
+
+
+class RawKeys(_Reads):
+    """Reads and writes raw keys. Batches and ranges are not atomic."""
+
+    def __init__(self, session: Session) -> None:
+        super().__init__(session.native.reader())
+        self._session = session
+
+    def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
+        """Sets `key`. A TTL is rounded up to seconds, and needs API mode v1ttl or v2."""
+        self._session.native.put(key, value, ttl).wait()
+
+    def batch_put(self, pairs: Pairs, *, ttl: Seconds | None = None) -> None:
+        """Writes a mapping, or an iterable of pairs."""
+        self._session.native.batch_put(to_list(pairs), ttl).wait()
+
+    def delete(self, key: Data) -> None:
+        """Deletes `key` if it exists."""
+        self._session.native.delete(key).wait()
+
+    def batch_delete(self, keys: Iterable[Data]) -> None:
+        """Deletes those keys that exist."""
+        self._session.native.batch_delete(keys).wait()
+
+    def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> None:
+        """Deletes the keys that a scan with the same bounds returns."""
+        check_bounded(start, end, prefix)
+        self._session.native.delete_range((start, end, prefix)).wait()
+
+    def compare_and_swap(
+        self, key: Data, expected: Data | None, value: Data | None, *, ttl: Seconds | None = None
+    ) -> Swap:
+        """Sets `key` if it has the `expected` value. None stands for a key that does not exist."""
+        return Swap(*self._session.native.compare_and_swap(key, expected, value, ttl).wait())
+
+    def ttl(self, key: Data) -> int | None:
+        """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
+        return self._session.native.ttl(key).wait()
+
+    def watch(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
+        snapshot: bool = False,
+        once: bool = False,
+    ) -> Watch:
+        """Follows raw keys. They have no history, so the watch can skip intermediate values."""
+        call = self._session.native.watch((start, end, prefix), None, snapshot, once, raw=True)
+        return Watch(call.wait(), None)
+
+
+class Snapshot(_Reads):
+    """The transactional data at `timestamp`."""
+
+    def __init__(self, reader: _native.Reader, timestamp: int) -> None:
+        super().__init__(reader)
+        self.timestamp = timestamp
+
+
+class Transaction(_Reads):
+    """Reads the data at `start_ts` and its own writes. A commit with writes sets `commit_ts`."""
+
+    def __init__(self, session: Session, native: _native.Transaction) -> None:
+        super().__init__(native.reader())
+        self._native = native
+        self._session = session
+        self._has_ended = False
+        self.start_ts = native.start_ts
+        self.commit_ts: int | None = None
+
+    def get_for_update(self, key: Data) -> bytes | None:
+        """Reads and locks `key`. A pessimistic transaction gets the latest value."""
+        return self._native.get_for_update(key).wait()
+
+    def lock(self, keys: Iterable[Data]) -> None:
+        """Ensures that no other transaction writes `keys` before this one commits."""
+        self._native.lock(keys).wait()
+
+    def put(self, key: Data, value: Data) -> None:
+        """Sets `key`."""
+        self._native.put(key, value).wait()
+
+    def insert(self, key: Data, value: Data) -> None:
+        """Creates `key`. If it exists, this call or the commit raises KeyExistsError."""
+        self._native.insert(key, value).wait()
+
+    def delete(self, key: Data) -> None:
+        """Deletes `key` if it exists."""
+        self._native.delete(key).wait()
+
+    def commit(self) -> int | None:
+        """Commits. After UndeterminedError or an interruption, the outcome is unknown."""
+        self._has_ended = True
+        self.commit_ts = self._native.commit().wait()
+        return self.commit_ts
+
+    def rollback(self) -> None:
+        """Discards the writes and releases the locks, unless the transaction has ended."""
+        self._has_ended = True
+        self._native.rollback().wait()
+
+    def __enter__(self) -> Transaction:
+        return self
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        try:
+            if error_type is None and not self._has_ended:
+                self.commit()
+        finally:
+            self.rollback()
+
+
+class Watch(Iterator[Event]):
+    """An iterator of events, which waits out outages. `token` is that of the last checkpoint."""
+
+    def __init__(self, native: _native.Watch, token: str | None) -> None:
+        self._native = native
+        self.token = token
+
+    def poll(self, timeout: Seconds | None) -> Event | None:
+        """Returns the next event, or None at the end.
+
+        Raises TimeoutError after `timeout`, and UnavailableError in an outage. No event is lost.
+        """
+        event = self._native.next(timeout).wait()
+        if isinstance(event, Checkpoint):
+            self.token = event.token
+        return event
+
+    def __next__(self) -> Event:
+        while True:
+            try:
+                event = self.poll(None)
+            except UnavailableError as error:
+                log.warning("the watch is waiting for the cluster: %s", error)
+                time.sleep(WATCH_RETRY_SECONDS)
+                continue
+
+            if event is None:
+                raise StopIteration
+            return event
+
+    def close(self) -> None:
+        """Ends the iteration. Any thread or task can call this."""
+        self._native.close()
+
+    def __enter__(self) -> Watch:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,51 @@
+"""Runs native calls on an asyncio event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from ._native import Call
+
+T = TypeVar("T")
+
+
+class _Waiters:
+    """The calls that wait on one event loop, by their IDs."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        from ._native import Wakeups
+
+        self.wakeups = Wakeups()
+        self.futures: dict[int, asyncio.Future[None]] = {}
+        loop.add_reader(self.wakeups.fileno(), self._wake)
+
+    def _wake(self) -> None:
+        for token in self.wakeups.take():
+            future = self.futures.pop(token, None)
+            if future is not None and not future.done():
+                future.set_result(None)
+
+
+# Each loop owns its entry through its reader, so closing the loop frees the entry.
+_WAITERS: weakref.WeakValueDictionary[asyncio.AbstractEventLoop, _Waiters]
+_WAITERS = weakref.WeakValueDictionary()
+
+
+async def run(call: Call[T]) -> T:
+    """Returns the result of `call`. Cancelling the task cancels the call."""
+    loop = asyncio.get_running_loop()
+    waiters = _WAITERS.get(loop)
+    if waiters is None:
+        waiters = _WAITERS[loop] = _Waiters(loop)
+
+    try:
+        while (result := call.poll(waiters.wakeups, id(call))) is None:
+            waiters.futures[id(call)] = future = loop.create_future()
+            await future
+        return result[0]
+    finally:
+        waiters.futures.pop(id(call), None)
+        call.cancel()

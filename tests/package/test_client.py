@@ -1,0 +1,326 @@
+"""Tests the Python client of an installed wheel, in its blocking and its asyncio form."""
+
+import asyncio
+import inspect
+import os
+import pickle
+import re
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import tinykv
+from tinykv import Checkpoint, Delete, Put
+
+pytestmark = pytest.mark.tinykv(stores=1, settings={"storage.api": "v2"})
+
+MANUAL = Path(__file__).parents[2] / "docs/clients/python.md"
+
+
+class Awaiting:
+    """Gives an object of the asyncio API the blocking API, so that both run the same tests."""
+
+    def __init__(self, loop, target):
+        self.loop = loop
+        self.target = target
+
+    def wrap(self, value):
+        if inspect.isawaitable(value):
+            value = self.loop.run_until_complete(value)
+        is_async = any(hasattr(value, name) for name in ("batch_get", "__aenter__", "__anext__"))
+        return Awaiting(self.loop, value) if is_async else value
+
+    def __getattr__(self, name):
+        value = getattr(self.target, name)
+        return (
+            (lambda *a, **kw: self.wrap(value(*a, **kw))) if callable(value) else self.wrap(value)
+        )
+
+    def __enter__(self):
+        return self.__aenter__()
+
+    def __exit__(self, *error):
+        return self.__aexit__(*error)
+
+    def __iter__(self):
+        while True:
+            try:
+                yield self.__anext__()
+            except StopAsyncIteration:
+                return
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def connect(request, tinykv_cluster):
+    loop = asyncio.new_event_loop()
+    if request.param == "blocking":
+        yield lambda **options: tinykv.Client(tinykv_cluster.endpoints, **options)
+    else:
+        yield lambda **options: Awaiting(
+            loop, tinykv.AsyncClient(tinykv_cluster.endpoints, **options)
+        )
+    loop.close()
+
+
+@pytest.fixture
+def client(connect):
+    with connect() as client:
+        yield client
+
+
+def put(client, key, value, mode="serializable"):
+    with client.transaction(mode) as txn:
+        txn.put(key, value)
+    return txn.commit_ts
+
+
+def read_all(client):
+    with client.snapshot() as snapshot:
+        return dict(iter(snapshot.scan()))
+
+
+def python(program, cluster):
+    command = [sys.executable, "-c", program.replace("127.0.0.1:2379", cluster.endpoint)]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+
+
+@tinykv.transactional
+def increment(txn, key):
+    txn.put(key, str(int(txn.get(key) or 0) + 1))
+
+
+@pytest.mark.parametrize("name", ["Client", "RawKeys", "Snapshot", "Transaction", "Watch"])
+def test_both_forms_have_the_same_methods(name):
+    def methods(cls):
+        members = inspect.getmembers(cls, inspect.isfunction)
+        return {n: (inspect.signature(f).parameters, f.__doc__) for n, f in members if n[0] != "_"}
+
+    assert methods(getattr(tinykv, name)) == methods(getattr(tinykv, f"Async{name}"))
+
+
+def test_examples_of_the_manual(tinykv_cluster):
+    examples = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", MANUAL.read_text())
+    assert len(examples) >= 3
+    for program, output in examples:
+        process = python(program, tinykv_cluster)
+        assert (process.communicate(timeout=60)[0], process.returncode) == (output, 0)
+
+
+def test_raw_keys(client):
+    raw = client.raw
+    raw.batch_put({"a": "é", b"b": bytearray(), "c": memoryview(b"3")})
+    raw.put("d", "4", ttl=timedelta(hours=1))
+    assert raw.batch_get(iter(["a", "b", "x"])) == {b"a": "é".encode(), b"b": b""}
+    assert (raw.ttl("a"), raw.ttl("d") > 3000) == (None, True)
+
+    assert not raw.compare_and_swap("c", None, "5")
+    assert raw.compare_and_swap("c", "3", "5") == (True, b"3")
+
+    raw.delete("a")
+    raw.batch_delete(["b"])
+    raw.delete_range(prefix="d")
+    raw.delete_range("z", "a")
+    assert list(raw.scan()) == [(b"c", b"5")]
+
+
+def test_bad_arguments_change_nothing(client):
+    client.raw.put("a", "1")
+    for error, call in [
+        (TypeError, lambda: client.raw.put("a", 5)),
+        (TypeError, lambda: client.raw.batch_delete("abc")),
+        (ValueError, lambda: client.raw.put("a", "2", ttl=0)),
+        (ValueError, lambda: client.raw.put("a", "2", ttl=float("nan"))),
+        (ValueError, client.raw.delete_range),
+        (ValueError, lambda: client.raw.delete_range("a", "")),
+        (ValueError, lambda: client.begin("careful")),
+        (KeyError, lambda: client.raw.ttl("missing")),
+        (tinykv.RejectedError, lambda: client.raw.put("a", bytes(9 << 20))),
+        (tinykv.RejectedError, lambda: client.watch(since="yesterday")),
+    ]:
+        with pytest.raises(error):
+            call()
+    assert client.raw.get("a") == b"1"
+
+
+def test_scans_are_lazy_and_see_own_writes(client, tinykv_cluster):
+    pairs = [(b"k%04d" % n, b"%d" % n) for n in range(500)]
+    with client.transaction() as txn:
+        for pair in pairs[::2]:
+            txn.put(*pair)
+    tinykv_cluster.faults.split(tinykv.Key.txn("k0250"))
+
+    with client.transaction() as txn:
+        for pair in pairs[1::2]:
+            txn.put(*pair)
+        txn.delete(pairs.pop(14)[0])
+        assert list(txn.scan(prefix="k")) == pairs
+        assert list(txn.scan(reverse=True, limit=400)) == pairs[::-1][:400]
+        assert list(txn.scan("k0001", "k0002", keys_only=True)) == [(b"k0001", b"")]
+
+        unfinished = iter(txn.scan())
+        next(unfinished)
+    with pytest.raises(tinykv.RejectedError, match="has ended"):
+        list(unfinished)
+
+
+@pytest.mark.parametrize("mode", ["serializable", "optimistic", "pessimistic"])
+def test_block_commits_or_rolls_back(client, mode):
+    def insert(*keys):
+        with client.transaction(mode) as txn:
+            for key in keys:
+                txn.insert(key, "new")
+
+    first_ts = put(client, "a", "1", mode)
+    with pytest.raises(tinykv.KeyExistsError) as raised:
+        insert("b", "a")
+    with pytest.raises(TypeError):
+        insert("b", None)
+    insert("b")
+
+    assert read_all(client) == {b"a": b"1", b"b": b"new"}
+    with client.snapshot(first_ts) as snapshot:
+        assert snapshot.batch_get(["a", "b"]) == {b"a": b"1"}
+    assert re.fullmatch(r"TK\d{4}", pickle.loads(pickle.dumps(raised.value)).code)
+
+
+def test_default_mode_prevents_write_skew(client):
+    first, second = client.begin(), client.begin()
+    for txn, key in [(first, "a"), (second, "b")]:
+        assert list(txn.scan()) == []
+        txn.put(key, "alone")
+
+    first.commit()
+    with pytest.raises(tinykv.ConflictError):
+        second.commit()
+
+
+def test_keyspaces_are_separate(connect, client, tinykv_cluster):
+    create = ["keyspaces", "create", "shop", "-e", tinykv_cluster.endpoint]
+    subprocess.run([tinykv.program(), *create], check=True)
+    with connect(keyspace="shop") as shop:
+        put(shop, "a", "1")
+        assert (read_all(shop), read_all(client)) == ({b"a": b"1"}, {})
+
+    with pytest.raises(tinykv.RejectedError, match="closed"):
+        shop.begin()
+    with pytest.raises(tinykv.RejectedError, match="missing"):
+        connect(keyspace="missing").begin()
+
+
+def test_watch_resumes_after_an_outage_and_from_a_token(
+    connect, tinykv_client, tinykv_cluster, monkeypatch
+):
+    def end_outage(*_):
+        monkeypatch.undo()
+        tinykv_cluster.faults.restart("store-1")
+        put(tinykv_client, "a", "1")
+
+    with connect(timeout=2).watch(prefix="a") as watch:
+        tinykv_cluster.faults.crash("store-1")
+        monkeypatch.setattr(tinykv._session.log, "warning", end_outage)
+        assert next(event for event in watch if isinstance(event, Put)).value == b"1"
+        assert isinstance(watch.poll(30), Checkpoint)
+    assert list(watch) == []
+
+    with tinykv_client.transaction() as txn:
+        txn.delete("a")
+    events = connect().watch(prefix="a", since=watch.token, once=True)
+    assert [it for it in events if not isinstance(it, Checkpoint)] == [Delete(b"a", txn.commit_ts)]
+
+
+def test_raw_watch_starts_with_a_snapshot(client):
+    client.raw.put("a", "1")
+    events = list(client.raw.watch(snapshot=True, once=True))
+    assert events[:2] == [tinykv.Reset(b"", None), Put(b"a", b"1", None, None)]
+
+
+def test_decorator_retries_conflicts_and_joins_transactions(tinykv_client):
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda _: increment(tinykv_client, "n"), range(80)))
+
+    with tinykv_client.transaction() as txn:
+        increment(txn, "n")
+        txn.rollback()
+    assert read_all(tinykv_client) == {b"n": b"80"}
+
+
+def test_undetermined_commit_is_not_retried(tinykv_cluster):
+    attempts = []
+
+    @tinykv.transactional
+    def write(txn):
+        attempts.append(txn.get("a"))
+        txn.put("a", "1")
+        tinykv_cluster.faults.pause("store-1")
+
+    with tinykv.Client(tinykv_cluster.endpoints, timeout=2) as client:
+        with pytest.raises(tinykv.UndeterminedError, match="TK5009"):
+            write(client)
+        tinykv_cluster.faults.resume("store-1")
+    assert len(attempts) == 1
+
+
+def test_cancelled_task_leaves_no_lock(tinykv_client, tinykv_cluster):
+    holder = tinykv_client.begin("pessimistic")
+    holder.lock(["b"])
+
+    async def wait_for_lock():
+        client = tinykv.AsyncClient(tinykv_cluster.endpoints)
+        async with client, client.transaction("pessimistic") as txn:
+            await txn.put("a", "1")
+            try:
+                await asyncio.wait_for(txn.get_for_update("b"), 0.2)
+            finally:
+                holder.rollback()
+
+    with pytest.raises(asyncio.TimeoutError):
+        asyncio.run(wait_for_lock())
+    # A remaining lock would outlast the client's timeout.
+    for key in "ab":
+        assert put(tinykv_client, key, "2", "pessimistic")
+
+
+BLOCKED_PROGRAM = """
+import signal, threading, tinykv
+signal.signal(signal.SIGINT, signal.default_int_handler)
+with tinykv.Client("127.0.0.1:2379", timeout=600).transaction("pessimistic") as txn:
+    txn.put("a", "1")
+    threading.Timer(0.1, lambda: print("the GIL is free", flush=True)).start()
+    txn.put("b", "1")
+"""
+
+
+def test_ctrl_c_ends_a_blocked_program_and_releases_its_locks(tinykv_client, tinykv_cluster):
+    with tinykv_client.transaction("pessimistic") as holder:
+        holder.lock(["b"])
+        with python(BLOCKED_PROGRAM, tinykv_cluster) as process:
+            assert process.stdout.readline() == "the GIL is free\n"
+            process.send_signal(signal.SIGINT)
+            assert process.wait(60) == -signal.SIGINT
+        assert holder.get_for_update("a") is None
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_needs_its_own_client(tinykv_client, tinykv_cluster):
+    txn = tinykv_client.begin("pessimistic")
+    txn.put("parent", "1")
+
+    if (child := os.fork()) == 0:
+        try:
+            for inherited in (tinykv_client.begin, txn.commit):
+                with pytest.raises(tinykv.RejectedError, match="fork"):
+                    inherited()
+            del txn, inherited
+            tinykv_client.close()
+            increment(tinykv.Client(tinykv_cluster.endpoints), "child")
+        finally:
+            os._exit(0)
+    else:
+        os.waitpid(child, 0)
+        txn.commit()
+    assert read_all(tinykv_client) == {b"child": b"1", b"parent": b"1"}
