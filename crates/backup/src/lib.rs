@@ -34,6 +34,8 @@ mod chunk;
 mod chunker;
 mod clock;
 mod error;
+#[cfg(fuzzing)]
+pub mod fuzz;
 mod log;
 mod manifest;
 mod pages;

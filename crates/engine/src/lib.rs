@@ -68,6 +68,8 @@ mod write_buffer;
 pub use batch::{Op, WriteBatch};
 pub use disk::{Error, Format, KEY_BYTES_MAX, Kind, Poison, Result, data_dir, is_disk_full};
 pub use load::Pairs;
+#[cfg(all(fuzzing, feature = "fjall"))]
+pub use lsm::fuzz_sst;
 #[cfg(feature = "fjall")]
 pub use manual::{ManualEngine, Work};
 pub use memory::MemoryEngine;

@@ -50,6 +50,8 @@ use lsm_tree::ValueType;
 use runtime::fs::FileLock;
 use types::{Bytes, KeyRange};
 
+#[cfg(fuzzing)]
+pub use self::sst::fuzz::fuzz_sst;
 use self::{
     commit::Committer,
     compactor::{Compactor, LEAD_THREADS_MAX, Step},

@@ -20,6 +20,8 @@
 
 mod connect;
 mod counters;
+#[cfg(fuzzing)]
+pub mod fuzz;
 mod handshake;
 mod link;
 mod outbox;

@@ -16,6 +16,8 @@
 mod block;
 mod builder;
 mod entries;
+#[cfg(fuzzing)]
+pub(super) mod fuzz;
 mod sorted;
 
 use std::{

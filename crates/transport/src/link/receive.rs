@@ -8,7 +8,7 @@ use proto::internal::StreamHello;
 use socket2::{SockRef, TcpKeepalive};
 use tls::Stream;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, BufReader},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     task::yield_now,
     time::timeout,
 };
@@ -23,27 +23,29 @@ const HELLO_BYTES_MAX: usize = 1 << 10;
 const KEEPALIVE_TIME: Duration = Duration::from_secs(20);
 
 /// Reads verified batches from a link.
-pub(crate) struct Receiver {
-    stream: BufReader<BufReader<Stream>>,
+pub(crate) struct Receiver<S = BufReader<Stream>> {
+    stream: BufReader<S>,
     /// The chunks of the current bulk batch.
     bulk: Vec<u8>,
 }
 
 impl Receiver {
-    pub(crate) fn new(stream: BufReader<Stream>) -> Receiver {
+    /// Tells the sender to start.
+    pub(crate) async fn accept(&mut self) -> io::Result<()> {
+        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
+        SockRef::from(self.stream.get_ref().get_ref().socket()).set_tcp_keepalive(&keepalive)?;
+        self.write(PREFACE).await
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Receiver<S> {
+    pub(crate) fn new(stream: S) -> Self {
         Receiver { stream: BufReader::with_capacity(READ_BUFFER_BYTES, stream), bulk: Vec::new() }
     }
 
     /// Reads the preface and the hello.
     pub(crate) async fn hello(&mut self) -> Result<StreamHello, Error> {
         timeout(limits::HANDSHAKE_TIMEOUT, self.read_hello()).await.map_err(io::Error::from)?
-    }
-
-    /// Tells the sender to start.
-    pub(crate) async fn accept(&mut self) -> io::Result<()> {
-        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
-        SockRef::from(self.stream.get_ref().get_ref().socket()).set_tcp_keepalive(&keepalive)?;
-        self.write(PREFACE).await
     }
 
     /// Returns the payload of the next batch, and responds to the pings before it.

@@ -204,7 +204,7 @@ pub(super) fn unpack(
 }
 
 /// Decompresses a block that lacks its checksum. The error names the fault.
-fn decompress(mut stored: Vec<u8>) -> Result<Bytes, &'static str> {
+pub(super) fn decompress(mut stored: Vec<u8>) -> Result<Bytes, &'static str> {
     let (rest, len) = stored.split_last_chunk().ok_or("missing length")?;
     let (&codec, payload) = rest.split_last().ok_or("missing codec")?;
     let len = u32::from_be_bytes(*len) as usize;
