@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::{
-    Config, advertised, as_configured,
+    Address, Config, advertised, as_configured,
     machine::{address_toward, likely_address, likely_ipv6_address},
 };
 
@@ -40,6 +40,15 @@ pub async fn reachable_address(config: &Config, bound: SocketAddr) -> String {
     }
 }
 
+/// Returns the status address to advertise for a store that advertises `store_address`. A wildcard
+/// gets the host of that address, which the store's certificate covers.
+pub fn status_address(config: &Config, store_address: &str, bound: SocketAddr) -> String {
+    match store_address.parse::<Address>() {
+        Ok(store) if bound.ip().is_unspecified() => store.with_port(bound.port()).to_string(),
+        _ => advertised(&as_configured(&config.server.status_addr, bound), bound),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -54,6 +63,17 @@ mod tests {
         assert_eq!(reachable_address(&config, bound).await, "store-1.example:7");
         config.server.advertise_addr = "10.0.0.5:0".to_owned();
         assert_eq!(reachable_address(&config, wildcard).await, "10.0.0.5:7");
+    }
+
+    #[test]
+    fn wildcard_status_address_gets_the_host_of_the_store() {
+        for (store, bound, expected) in [
+            ("store-1:1", "0.0.0.0:2", "store-1:2"),
+            ("[fd00::1]:1", "[::]:2", "[fd00::1]:2"),
+            ("store-1:1", "127.0.0.1:2", "127.0.0.1:2"),
+        ] {
+            assert_eq!(status_address(&Config::default(), store, bound.parse().unwrap()), expected);
+        }
     }
 
     #[tokio::test]

@@ -46,12 +46,14 @@ mod zones;
 mod tests;
 
 pub use address::{advertised, as_configured};
-pub use advertise::reachable_address;
+pub use advertise::{reachable_address, status_address};
 pub use client::ClientSettings;
 pub use describe::{Origins, SettingInfo};
 pub use engine::EngineResources;
 pub use error::{StartError, StopCause};
-pub use live::{ChangeError, Changes, MAX_REPLICAS, Overrides, is_live, setting_name};
+pub use live::{
+    ChangeError, Changes, MAX_REPLICAS, Overrides, is_live, is_permanent, setting_name,
+};
 pub use load::{ApiModeSource, Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
 pub use master_keys::KeyWatch;
@@ -179,7 +181,8 @@ settings! {
         /// the store instead advertises the local IP address that it uses to reach the scheduler.
         advertise_addr "server.advertise-addr": String = String::new();
         /// The address of the store's HTTP server, which serves metrics, health checks and status.
-        /// If empty, the HTTP server is disabled.
+        /// If empty, the HTTP server is disabled. For a wildcard address, the store advertises the
+        /// host of `server.advertise-addr`.
         status_addr "server.status-addr": String = "127.0.0.1:20180".to_owned();
         /// The number of threads that serve network requests. 0 means half the number of CPUs.
         grpc_concurrency "server.grpc-concurrency": usize = 0;

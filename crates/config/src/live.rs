@@ -48,6 +48,11 @@ pub fn is_live(name: &str) -> bool {
     LIVE.iter().any(|entry| *entry == name || (entry.ends_with('.') && name.starts_with(entry)))
 }
 
+/// Returns whether existing data determines a setting, so that not even a restart can change it.
+pub fn is_permanent(name: &str) -> bool {
+    matches!(name, "storage.api" | "storage.engine" | "storage.key-mode")
+}
+
 impl Overrides {
     /// Extracts the overrides from the scheduler's persisted settings.
     pub fn from_persisted(persisted: &BTreeMap<String, String>) -> Overrides {

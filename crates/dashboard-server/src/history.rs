@@ -145,9 +145,9 @@ impl History {
         samples
     }
 
-    /// Returns a member's uptime, or `None` if the member did not respond in the last round.
-    pub(crate) fn member_uptime_ms(&self, member: u64) -> Option<u64> {
-        self.members.get(&member).map(|usage| usage.uptime_ms)
+    /// Returns a member's report, or `None` if the member did not respond in the last round.
+    pub(crate) fn member_usage(&self, member: u64) -> Option<&NodeUsage> {
+        self.members.get(&member)
     }
 
     /// Returns the nodes of the latest sample.
@@ -174,7 +174,7 @@ fn store_sample(
     add_growth(&mut fsyncs, &old.fsync_buckets, &new.fsync_buckets);
 
     let errors = |probe: &StoreProbe| probe.region_errors.saturating_add(probe.other_errors);
-    let usage = new.usage.map(|usage| usage_sample(old.usage.as_ref(), &usage));
+    let usage = new.usage.as_ref().map(|usage| usage_sample(old.usage.as_ref(), usage));
     NodeSample {
         id: store.0,
         requests: Some(per_second(reads.saturating_add(writes), interval_ms) as f32),

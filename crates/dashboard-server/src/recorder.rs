@@ -159,11 +159,10 @@ impl Recorder {
         let mut first = RegionId(0);
         while let Ok(batch) =
             scheduler.inspect(|member| member.state().active_regions(first, BATCH_REGIONS))
-            && let Some((last, _)) = batch.last()
+            && let Some((last, ..)) = batch.last()
         {
-            let next = last.region.id.0.checked_add(1);
-            let ranges = batch.iter().map(|(info, rate)| (info.region.range.clone(), *rate));
-            active.extend(ranges);
+            let next = last.0.checked_add(1);
+            active.extend(batch.into_iter().map(|(_, range, rate)| (range, rate)));
             let Some(next) = next else { break };
             first = RegionId(next);
             tokio::task::yield_now().await;

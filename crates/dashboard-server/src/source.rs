@@ -208,7 +208,10 @@ fn add_load(nodes: &mut model::Nodes, history: &History) {
     }
 
     for member in &mut nodes.schedulers {
-        member.uptime_ms = history.member_uptime_ms(member.id);
+        if let Some(usage) = history.member_usage(member.id) {
+            member.uptime_ms = Some(usage.uptime_ms);
+            member.version.clone_from(&usage.binary);
+        }
         let Some(node) = latest(true, member.id) else { continue };
         member.cpu_cores = node.cpu_cores.map(f64::from);
         member.memory_used_bytes = node.resident_bytes.map(|bytes| bytes as u64);

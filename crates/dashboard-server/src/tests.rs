@@ -141,6 +141,15 @@ async fn region_that_a_split_left_empty_is_not_in_the_heatmap() {
             drop(scheduler.region_heartbeat(info).unwrap());
             assert_eq!(scheduler.active_regions(RegionId(0), 9).len(), active);
         }
+
+        // The parent has counted the child's writes, until the child reports its own.
+        for (bytes_written, end) in [(0, ""), (1000, "a")] {
+            let mut child = RegionInfo { bytes_written, ..report(2, "", 9) };
+            child.region.id = RegionId(2);
+            child.region.range.start = "a".into();
+            drop(scheduler.region_heartbeat(child).unwrap());
+            assert_eq!(scheduler.active_regions(RegionId(0), 1)[0].1, KeyRange::new("", end));
+        }
     };
     Fixture::new(ApiMode::V1Ttl).await.change(split_and_fill).await;
 }

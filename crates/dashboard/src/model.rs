@@ -212,6 +212,8 @@ pub struct Scheduler {
     pub name: String,
     /// The advertised address.
     pub address: String,
+    /// The version of the binary, or an empty string if it is unknown.
+    pub version: String,
     /// The state: leader, follower, learner or unreachable.
     pub state: String,
     /// The severity of the state.

@@ -18,3 +18,6 @@ pub mod timer;
 
 /// The TiKV version that this server reports to clients. The server implements that version's API.
 pub const TIKV_VERSION: &str = "8.5.0";
+
+/// The name and version of this binary. Nodes report it in TiKV's and PD's field `git_hash`.
+pub const BINARY: &str = concat!("tinykv-", env!("CARGO_PKG_VERSION"));

@@ -8,8 +8,8 @@ use runtime::{
     real::{RealClock, RealFs},
     retry_fs::Retrying,
 };
-use tokio::sync::watch;
-use types::Code;
+use tokio::{net::TcpListener, sync::watch};
+use types::{Code, sync::Mutex};
 
 use crate::{
     admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
@@ -41,6 +41,8 @@ pub struct Process {
     pub response_quota: MemoryQuota,
     /// Whether the `storage.api` value was set explicitly or is only a default.
     pub api_source: ApiModeSource,
+    /// The first store's port, if it was opened before the store and may have waiting clients.
+    pub store_listener: Arc<Mutex<Option<TcpListener>>>,
 }
 
 impl Process {
@@ -55,6 +57,7 @@ impl Process {
             large_request_pool: LargeRequestPool::default(),
             response_quota: MemoryQuota::new(0),
             api_source: ApiModeSource::Setting,
+            store_listener: Arc::default(),
         }
     }
 

@@ -224,7 +224,7 @@ async fn version() -> Json<Value> {
 async fn status(State(pd): State<PdService>) -> Json<Value> {
     Json(json!({
         "version": format!("v{TIKV_VERSION}"),
-        "git_hash": "",
+        "git_hash": rpc::BINARY,
         "build_ts": "",
         "start_timestamp": pd.start_timestamp_s(),
     }))

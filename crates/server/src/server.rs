@@ -1,5 +1,6 @@
 //! The lifecycle of a server process, which runs a scheduler, a store or both.
 
+mod bare;
 pub mod isolated;
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
@@ -20,7 +21,7 @@ use store_server::{
     waiting::{self, Waiting},
 };
 use tls::Security;
-use tokio::{sync::watch, task::JoinSet, time::Instant};
+use tokio::{net::TcpListener, sync::watch, task::JoinSet, time::Instant};
 use types::{ClusterId, Code, StoreId};
 
 use crate::web;
@@ -130,6 +131,16 @@ impl Server {
         roles: Roles,
         api_source: ApiModeSource,
     ) -> BoxFuture<'static, Result<Server, StartError>> {
+        Server::start_on(None, config, roles, api_source)
+    }
+
+    /// Starts a server whose first store takes over `listener`.
+    fn start_on(
+        mut listener: Option<TcpListener>,
+        config: Config,
+        roles: Roles,
+        api_source: ApiModeSource,
+    ) -> BoxFuture<'static, Result<Server, StartError>> {
         Box::pin(async move {
             check_data_dir(&config)?;
             crate::check_master_keys(&config, roles)?;
@@ -145,7 +156,9 @@ impl Server {
             let has_tls = access.security.has_tls();
             let mut waiting = None;
             loop {
-                match Server::start_components(&config, roles, api_source, &access).await {
+                let started =
+                    Server::start_components(listener.take(), &config, roles, api_source, &access);
+                match started.await {
                     Err(error) if !roles.scheduler && waiting::is_transient(&error, has_tls) => {
                         let start_waiting = || Waiting::start(Arc::new(RealClock::new()));
                         let waiting = waiting.get_or_insert_with(start_waiting);
@@ -162,6 +175,7 @@ impl Server {
     }
 
     async fn start_components(
+        listener: Option<TcpListener>,
         config: &Arc<Config>,
         roles: Roles,
         api_source: ApiModeSource,
@@ -177,6 +191,7 @@ impl Server {
             large_request_pool,
             response_quota,
             api_source,
+            store_listener: Arc::new(types::sync::Mutex::new(listener)),
             ..Process::new(access.clone())
         };
         let mut tasks = JoinSet::new();

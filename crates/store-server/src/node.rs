@@ -22,7 +22,7 @@ pub(crate) mod stop_check;
 
 use std::{convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use config::{Config, StartError, as_configured, bytes, reachable_address};
+use config::{Config, StartError, bytes, reachable_address};
 use engine::{Engine, data_dir::DataDir};
 use futures_util::future::BoxFuture;
 use proto::internal::store_transport_server::StoreTransportServer;
@@ -117,7 +117,10 @@ impl StoreNode {
         scheduler: SchedulerClient,
         tasks: &mut JoinSet<()>,
     ) -> Result<StoreNode, StartError> {
-        let listener = bind_when_available(&config.server.addr).await?;
+        let mut listener = process.store_listener.lock().take();
+        if listener.is_none() {
+            listener = bind_when_available(&config.server.addr).await?;
+        }
         let status_listener = bind_when_available(&config.server.status_addr).await?;
         let addr = local_addr(listener.as_ref())?;
         let status_addr = local_addr(status_listener.as_ref())?;
@@ -540,15 +543,16 @@ pub(crate) async fn store_meta(
     status_addr: Option<SocketAddr>,
     start_timestamp_s: u64,
 ) -> StoreMeta {
+    let address = match addr {
+        Some(addr) => reachable_address(config, addr).await,
+        None => format!("embedded-store-{id}"),
+    };
+    let status_address = status_addr.map(|bound| config::status_address(config, &address, bound));
+
     StoreMeta {
         id,
-        address: match addr {
-            Some(addr) => reachable_address(config, addr).await,
-            None => format!("embedded-store-{id}"),
-        },
-        status_address: status_addr
-            .map(|addr| as_configured(&config.server.status_addr, addr))
-            .unwrap_or_default(),
+        address,
+        status_address: status_address.unwrap_or_default(),
         labels: config.node.labels.clone().into_iter().collect(),
         start_timestamp_s,
     }

@@ -660,7 +660,7 @@ pub(crate) fn store_to_proto(store: &StoreMeta) -> metapb::Store {
         status_address: store.status_address.clone(),
         peer_address: store.address.clone(),
         version: rpc::TIKV_VERSION.to_owned(),
-        git_hash: concat!("tinykv-", env!("CARGO_PKG_VERSION")).to_owned(),
+        git_hash: rpc::BINARY.to_owned(),
         labels: store
             .labels
             .iter()

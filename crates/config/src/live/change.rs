@@ -130,6 +130,8 @@ fn live_setting(name: &str) -> Result<&'static Setting, ChangeError> {
     let reason = match setting.name {
         name if is_live(name) => return Ok(setting),
         "storage.api" => "is fixed when the cluster is created",
+        "storage.key-mode" => "is fixed while the cluster has data: see `tinykv key-mode`",
+        name if super::is_permanent(name) => "is fixed when a store is created",
         _ => "needs a restart: change it in each node's configuration file, and restart the node",
     };
     Err(ChangeError::invalid(setting.name, reason))

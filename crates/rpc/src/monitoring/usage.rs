@@ -29,6 +29,7 @@ impl UsageMeter {
             resident_bytes: platform::resident_bytes(),
             received_bytes: tls::received_bytes(),
             sent_bytes: tls::sent_bytes(),
+            binary: crate::BINARY.to_owned(),
         }
     }
 }

@@ -4,7 +4,12 @@
 //! A port calls its mux directly from hyper, without a generic router. Dispatching a
 //! request on a store costs only a comparison of the path prefix and a function call.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use config::StartError;
 use futures_util::{
@@ -92,12 +97,20 @@ fn bind_first(mut addrs: Vec<SocketAddr>) -> io::Result<TcpListener> {
 }
 
 fn bind_one(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket =
-        socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::STREAM, None)?;
+    let is_dual_stack = addr.is_ipv6() && addr.ip().is_unspecified();
+    let domain = socket2::Domain::for_address(addr);
+    let socket = match socket2::Socket::new(domain, socket2::Type::STREAM, None) {
+        Err(error) if is_dual_stack => {
+            tracing::info!(%addr, %error, "IPv6 is unavailable, listening only on IPv4");
+            return bind_one((Ipv4Addr::UNSPECIFIED, addr.port()).into());
+        }
+        socket => socket?,
+    };
+
     // Allow a restarted server to bind while old connections are still in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
-    if addr.is_ipv6() && addr.ip().is_unspecified() {
+    if is_dual_stack {
         // A server on `[::]` may advertise an IPv4 address, so accept IPv4 regardless of the system
         // default.
         socket.set_only_v6(false)?;

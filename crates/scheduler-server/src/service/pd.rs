@@ -88,11 +88,13 @@ fn error_type(error: &Error) -> pdpb::ErrorType {
 ///
 /// BR lists the stores before it changes anything. If it got further, it would set a GC barrier or
 /// create tables, fail at a service that stores lack, and keep those changes for its next attempt.
+/// TiDB Lightning sends the same request before it pauses all scheduling.
 fn reject_br(header: Option<&pdpb::RequestHeader>) -> Result<(), Status> {
     if header.is_some_and(|header| header.caller_component == "br-pd-controller") {
         return Err(Status::unimplemented(unsupported::message(
-            "BR (including BACKUP and RESTORE)",
-            "use `tinykv backup` and `tinykv restore`",
+            "BR (including BACKUP and RESTORE) or TiDB Lightning's global pause",
+            "use `tinykv backup` and `tinykv restore`, or set Lightning's \
+             tikv-importer.pause-pd-scheduler-scope to \"table\"",
         )));
     }
     Ok(())

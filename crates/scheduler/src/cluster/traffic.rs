@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use types::{RegionId, StoreId};
+use types::{KeyRange, RegionId, StoreId};
 
 use super::{RegionInfo, StoreStats};
 use crate::Scheduler;
@@ -37,6 +37,12 @@ const DECAY_TIME: Duration = Duration::from_secs(20);
 /// How long a region's rates can include traffic from before its split. The next two heartbeats
 /// may count that traffic, and a quiet region reports once a minute.
 const INHERITED_TIME: Duration = Duration::from_secs(130);
+
+/// How long the rates of a busy region come from the heartbeat that has reported its split.
+const SPLIT_SAMPLE_TIME: Duration = Duration::from_secs(12);
+
+/// The most split children that can share their parent's traffic.
+const CHILDREN_MAX: usize = 64;
 
 /// The heat at which a region is hot.
 pub(crate) const HOT: i64 = 1000;
@@ -420,14 +426,14 @@ impl Scheduler {
 
     /// Returns up to `limit` regions that have traffic, in order of ID from `first`. Idle regions
     /// cost nothing. Omits a region that a recent split has left empty, because its traffic belongs
-    /// to the keys that it has lost.
+    /// to the keys that it has lost. Each region comes with the range in which its traffic occurred.
     pub fn active_regions(
         &self,
         first: RegionId,
         limit: usize,
-    ) -> Vec<(std::sync::Arc<RegionInfo>, Traffic)> {
+    ) -> Vec<(RegionId, KeyRange, Traffic)> {
         let active = self.cluster.meters.regions.range(first..).filter_map(|(id, region)| {
-            Some((self.cluster.regions.get(*id)?.clone(), region.meter.traffic))
+            Some((self.cluster.regions.get(*id)?, region.meter.traffic))
         });
         let has_inherited = |info: &RegionInfo| {
             let split_at = self.cluster.history.split_at(info.region.id);
@@ -435,7 +441,33 @@ impl Scheduler {
             info.approximate_size == 1
                 && split_at.is_some_and(|at| self.placement.now() < at + INHERITED_TIME)
         };
-        active.filter(|(info, _)| !has_inherited(info)).take(limit).collect()
+        let active = active.filter(|(info, _)| !has_inherited(info)).take(limit);
+        active.map(|(info, rate)| (info.region.id, self.measured_range(info), rate)).collect()
+    }
+
+    /// Returns a region's range. Just after a split, that includes the children without traffic.
+    fn measured_range(&self, info: &RegionInfo) -> KeyRange {
+        let has_just_split = |id| {
+            let split_at = self.cluster.history.split_at(id);
+            split_at.is_some_and(|at| self.placement.now() < at + SPLIT_SAMPLE_TIME)
+        };
+        let mut range = info.region.range.clone();
+        if range.end.is_empty() || !has_just_split(info.region.id) {
+            return range;
+        }
+
+        let rest = KeyRange::new(range.end.clone(), "");
+        for next in self.cluster.regions.overlapping(&rest).take(CHILDREN_MAX) {
+            let id = next.region.id;
+            if id < info.region.id
+                || !has_just_split(id)
+                || self.cluster.meters.regions.contains_key(&id)
+            {
+                break;
+            }
+            range.end = next.region.range.end.clone();
+        }
+        range
     }
 
     /// Returns a store's current traffic, based on the totals in its heartbeats.

@@ -23,8 +23,10 @@ use rpc::{
     net::{
         gate::{Gated, StartupGate},
         mux::{ResponseFuture, service_of, unimplemented_service},
+        unsupported,
     },
 };
+use tonic::Status;
 use tower::Service;
 use transport::Receiver;
 
@@ -68,6 +70,11 @@ impl StoreMux {
                 }
             },
             "tinykvpb.TinyKv" => Either::Left(self.tinykv.clone().call(request)),
+            "import_sstpb.ImportSST" | "debugpb.Debug"
+                if let Some(status) = reject_lightning(request.uri().path()) =>
+            {
+                Either::Right(ready(Ok(status.into_http())))
+            }
             "import_sstpb.ImportSST" => Either::Left(self.import.clone().call(request)),
             "deadlock.Deadlock" => Either::Left(self.deadlock.clone().call(request)),
             "tinykv.internal.StoreTransport" => Either::Left(self.transport.clone().call(request)),
@@ -81,6 +88,22 @@ impl StoreMux {
             _ => Either::Right(ready(Ok(unimplemented_service(&request)))),
         }
     }
+}
+
+/// Rejects the calls behind TiDB Lightning's unsupported options, and names those options.
+fn reject_lightning(path: &str) -> Option<Status> {
+    let (feature, alternative) = match path {
+        "/import_sstpb.ImportSST/Compact" => (
+            "TiDB Lightning's compaction (post-restore.compact, level-1-compact or --compact)",
+            "omit the option, and send POST /compact to each store's status port if needed",
+        ),
+        "/debugpb.Debug/GetMetrics" => (
+            "Debug/GetMetrics, which tidb-lightning-ctl --fetch-mode calls,",
+            "stores have no import mode, and serve /metrics on their status port",
+        ),
+        _ => return None,
+    };
+    Some(Status::unimplemented(unsupported::message(feature, alternative)))
 }
 
 /// The startup gate for a store's gRPC port. The port opens before the store registers with the

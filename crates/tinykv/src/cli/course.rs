@@ -39,7 +39,8 @@ use super::{
 };
 use crate::course_flags::{normalise, parse_bool};
 
-/// Run a store, using the command-line flags of the TinyKV course.
+/// Run a store, using the command-line flags of the TinyKV course. Without arguments, a new server
+/// becomes standalone if its first client arrives before a scheduler.
 #[derive(Debug, Parser)]
 #[command(name = "tinykv-server", disable_version_flag = true, max_term_width = 100)]
 #[command(
@@ -328,6 +329,7 @@ fn try_run(invocation: Invocation) -> Result<ExitCode, CliError> {
         loaded,
         roles: invocation.roles,
         ready_file: invocation.ready_file,
+        is_bare: invocation.roles.store && std::env::args_os().len() == 1,
         print_ready: false,
         interactive: false,
         color: Color::Auto.stderr() == Style::Coloured,

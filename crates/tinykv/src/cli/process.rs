@@ -32,7 +32,7 @@ use runtime::{
 };
 use server::{
     Config, Ready, Roles, Server, StartError, StopCause,
-    config::{Loaded, LogFormat, Origin, Problem, advertised, as_configured},
+    config::{Loaded, LogFormat, Origin, Problem, advertised, as_configured, preferred_spelling},
     logging,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -56,6 +56,8 @@ pub(super) struct Launch {
     pub(super) loaded: Loaded,
     /// The roles to run: scheduler, store or both.
     pub(super) roles: Roles,
+    /// Whether this is `tinykv-server` without arguments, which may add a scheduler to `roles`.
+    pub(super) is_bare: bool,
     /// The file to write the listen addresses to once the server is ready.
     pub(super) ready_file: Option<PathBuf>,
     /// Whether to also print the listen addresses to stdout.
@@ -255,6 +257,9 @@ fn abandon<T>(servers: T, error: CliError) -> CliError {
 /// cluster's API mode.
 async fn start(launch: &Launch) -> Result<Server, StartError> {
     let Launch { loaded, roles, .. } = launch;
+    if launch.is_bare {
+        return Server::start_bare(loaded.config.clone(), loaded.api_source()).await;
+    }
     Server::start_with(loaded.config.clone(), *roles, loaded.api_source()).await
 }
 
@@ -378,7 +383,7 @@ fn log_settings(loaded: &Loaded) {
     let overrides: Vec<String> = loaded
         .rows()
         .filter(|(.., origin)| *origin != Origin::Default)
-        .map(|(name, value, _)| format!("{name}={value}"))
+        .map(|(name, value, _)| format!("{name}={}", preferred_spelling(name, value)))
         .collect();
     let data = if loaded.config.is_in_memory() {
         "memory".into()

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use client::MemberInfo;
+use client::{MemberInfo, admin::AdminClient};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use types::{Code, parse::address::host_port_with_tls};
@@ -90,11 +90,12 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         Ok(if wants_leader {
             Members { members, ..Members::default() }
         } else {
-            Members {
-                learners: client.learner_members().await?,
-                unreachable: client.unreachable_members(&members).await,
-                members,
+            let unreachable = client.unreachable_members(&members).await;
+            let mut programs = BTreeMap::new();
+            for member in members.iter().filter(|member| !unreachable.contains_key(&member.id)) {
+                programs.insert(member.id, program(&client.admin(), member).await);
             }
+            Members { learners: client.learner_members().await?, unreachable, programs, members }
         })
     })?;
 
@@ -138,6 +139,18 @@ async fn priorities(global: &Global, change: Option<(u64, i32)>) -> Result<Strin
     })
 }
 
+/// Asks a member for the name and version of its binary.
+async fn program(admin: &AdminClient, member: &MemberInfo) -> String {
+    let status = admin.get_from(address(member), "/pd/api/v1/status").await;
+    let status =
+        status.inspect_err(|error| tracing::debug!(%error, "cannot read a member's status"));
+    let status: serde_json::Value = status.unwrap_or_default().parse().unwrap_or_default();
+    match status["git_hash"].as_str() {
+        Some("") => "before 0.2.0".to_owned(),
+        program => program.unwrap_or("unknown").to_owned(),
+    }
+}
+
 fn address(member: &MemberInfo) -> &str {
     member.client_urls.first().map_or("", |url| host_port_with_tls(url).unwrap_or(url))
 }
@@ -166,6 +179,8 @@ struct Members {
     learners: Vec<u64>,
     /// The connection error for each member that this machine cannot reach, by member ID.
     unreachable: BTreeMap<u64, String>,
+    /// The binary of each reachable member, by member ID.
+    programs: BTreeMap<u64, String>,
 }
 
 impl Members {
@@ -199,6 +214,7 @@ impl Members {
                     let mut object = to_json(member);
                     object["votes"] = self.is_voter(member).into();
                     object["answers"] = (!self.unreachable.contains_key(&member.id)).into();
+                    object["program"] = json!(self.programs.get(&member.id));
                     object
                 };
                 let members: Vec<_> = self.members.iter().map(member_json).collect();
@@ -213,8 +229,14 @@ impl Members {
                     ("NAME", Align::Left),
                     ("ADDRESS", Align::Left),
                     ("ROLE", Align::Left),
+                    ("VERSION", Align::Left),
                 ];
-                table(&columns, self.members.iter().map(row))
+                let rows = self.members.iter().map(|member| {
+                    let mut row = row(member);
+                    row.push(self.programs.get(&member.id).map_or("-", String::as_str).to_owned());
+                    row
+                });
+                table(&columns, rows)
             }
         }
     }
@@ -237,12 +259,13 @@ mod tests {
             members: vec![member(1, false), member(2, true), member(3, false)],
             learners: vec![3],
             unreachable: BTreeMap::from([(1, refused)]),
+            programs: BTreeMap::from([(2, "tinykv-0.2.0".into()), (3, "before 0.2.0".into())]),
         };
         insta::assert_snapshot!(listed.show(Format::Table), @r"
-        MEMBER  NAME      ADDRESS        ROLE
-        1       tinykv-1  10.0.0.1:2379  follower, unreachable: Connection refused
-        2       tinykv-2  10.0.0.2:2379  leader
-        3       tinykv-3  10.0.0.3:2379  learner
+        MEMBER  NAME      ADDRESS        ROLE                                       VERSION
+        1       tinykv-1  10.0.0.1:2379  follower, unreachable: Connection refused  -
+        2       tinykv-2  10.0.0.2:2379  leader                                     tinykv-0.2.0
+        3       tinykv-3  10.0.0.3:2379  learner                                    before 0.2.0
         ");
 
         // Plain and JSON output keep their released words.
@@ -255,7 +278,7 @@ mod tests {
         let json: serde_json::Value = serde_json::from_str(&listed.show(Format::Json)).unwrap();
         let first = json!({
             "id": 1, "name": "tinykv-1", "address": "10.0.0.1:2379",
-            "leads": false, "votes": true, "answers": false,
+            "leads": false, "votes": true, "answers": false, "program": null,
         });
         assert_eq!(json["members"][0], first);
 

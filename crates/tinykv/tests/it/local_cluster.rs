@@ -1,9 +1,17 @@
 //! Tests that a cluster in a single process is complete and independent of other clusters.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
-use std::net::TcpListener;
+use std::{
+    net::{TcpListener, TcpStream},
+    path::Path,
+};
 
-use testkit::command::{Running, output};
+use proto::{kvrpcpb::RawPutRequest, tinykvpb::tiny_kv_client::TinyKvClient};
+use testkit::{
+    address::unique_loopback_host,
+    command::{Running, command, output},
+    wire,
+};
 use tinykv::Cluster;
 
 use crate::processes::{EPHEMERAL_PORTS, TINYKV};
@@ -46,4 +54,51 @@ fn standalone_course_server_needs_no_other_process() {
     let put = ["put", "a", "1", "--timeout", "60s", "-e", ready["scheduler"].as_str().unwrap()];
     let (code, _, stderr) = output(TINYKV, dir.path(), &put);
     assert_eq!(code, 0, "{stderr}");
+}
+
+/// Starts a course binary without arguments on `host`, and waits for `line` in its log.
+fn start_bare(binary: &str, dir: &Path, host: &str, line: &str) -> Running {
+    let mut command = command(binary, dir);
+    command.env("TINYKV_SERVER__ADDR", format!("{host}:20160"));
+    command.env("TINYKV_SCHEDULER__ADDR", format!("{host}:2379"));
+    command.env("TINYKV_SCHEDULER__ENDPOINTS", format!("{host}:2379"));
+
+    let mut process = Running(command.spawn().unwrap());
+    process.wait_for(line);
+    process
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bare_course_server_serves_its_first_clients_and_stays_standalone() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = unique_loopback_host();
+    let start = |line| start_bare(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &host, line);
+
+    let server = start("first client");
+    let put = async |key: &'static str| {
+        let mut client = TinyKvClient::new(wire::dial_lazy(&format!("{host}:20160")));
+        let request = RawPutRequest { key: key.into(), value: "1".into(), ..Default::default() };
+        assert_eq!(client.raw_put(request).await.unwrap().into_inner(), Default::default());
+    };
+    tokio::join!(put("a"), put("b"), put("c"));
+    drop(server);
+
+    let _server = start(": ready ");
+    let get = ["get", "a", "--timeout", "60s", "-e", &format!("{host}:2379")];
+    assert_eq!(output(TINYKV, dir.path(), &get).1, "1\n");
+}
+
+#[test]
+fn bare_course_server_joins_a_later_scheduler_in_the_same_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = unique_loopback_host();
+
+    for line in ["first client", "waiting for the scheduler"] {
+        let mut store = start_bare(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &host, line);
+        TcpStream::connect(format!("{host}:20160")).unwrap();
+
+        let scheduler = env!("CARGO_BIN_EXE_tinyscheduler-server");
+        let _scheduler = start_bare(scheduler, dir.path(), &host, ": ready ");
+        store.wait_for(": ready ");
+    }
 }

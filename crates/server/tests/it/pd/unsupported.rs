@@ -94,6 +94,7 @@ async fn br_is_rejected_when_it_lists_the_stores() {
     let rejected = list_as("br-pd-controller").await.unwrap_err();
     assert_eq!(rejected.code(), tonic::Code::Unimplemented);
     assert!(rejected.message().contains("tinykv backup"), "{rejected}");
+    assert!(rejected.message().contains("pause-pd-scheduler-scope"), "{rejected}");
 
     list_as("lightning-local-backend").await.unwrap();
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use health::api::{Setting, SettingsOverview};
 use serde_json::{Map, Value, json};
-use server::config::{Loaded, Overrides, preferred_spelling, setting_name};
+use server::config::{Loaded, Overrides, is_permanent, preferred_spelling, setting_name};
 use tokio::time::{Instant, sleep};
 use types::Code;
 
@@ -160,7 +160,13 @@ fn report(global: &Global, overview: &SettingsOverview) -> String {
 
 /// Returns a row for the scheduler leader, and one for each store that differs.
 fn rows_of(setting: &Setting) -> Vec<[String; 3]> {
-    let note = if setting.live { "" } else { " (a change needs a restart)" };
+    let note = if setting.live {
+        ""
+    } else if is_permanent(&setting.name) {
+        " (fixed by the stored data)"
+    } else {
+        " (a change needs a restart)"
+    };
     let mut rows =
         vec![[setting.name.clone(), setting.value.clone(), format!("{}{note}", setting.origin)]];
     for (id, value) in &setting.stores {

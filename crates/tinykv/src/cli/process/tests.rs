@@ -22,6 +22,7 @@ fn launch(config: Config) -> Launch {
         loaded,
         roles: Roles::ALL,
         ready_file: None,
+        is_bare: false,
         print_ready: false,
         interactive: true,
         color: false,
