@@ -18,6 +18,7 @@ export default [
       ],
     },
   },
+  { files: ["examples/**/*.js"], languageOptions: { globals: globals.node } },
   // A test also contains functions that run in the browser.
   {
     files: ["tests/**/*.js"],

@@ -1,0 +1,89 @@
+// Lists the keys of a prefix, changes one, and sees that change in a watch. Needs only Node.js 20.
+//
+//     node examples/node/config.js 127.0.0.1:2379
+
+import process from "node:process";
+import { setTimeout as sleep } from "node:timers/promises";
+
+const API = `http://${process.argv[2] ?? "127.0.0.1:2379"}/api/v1`;
+
+/**
+ * Sends a JSON request, and returns the response with its read or commit timestamp.
+ * @param {string} operation
+ * @param {object} request
+ * @returns {Promise<{body: any, ts: string}>}
+ */
+async function post(operation, request) {
+  const url = `${API}/${operation}?mode=txn`;
+  const response = await fetch(url, { method: "POST", body: JSON.stringify(request) });
+  if (!response.ok) throw new Error(await response.text());
+
+  // The timestamp stays a string, because a number would lose its last digits.
+  return { body: await response.json(), ts: response.headers.get("Tinykv-Timestamp") ?? "" };
+}
+
+/**
+ * Returns the values under `prefix`, and the timestamp of the first page.
+ * @param {string} prefix
+ * @returns {Promise<{values: Map<string, string>, since: string}>}
+ */
+async function list(prefix) {
+  const values = new Map();
+  let since = "";
+  let cursor = null;
+  do {
+    const { body, ts } = await post("scan", { prefix, cursor });
+    for (const { key, value } of body.pairs) values.set(key, value);
+    since ||= ts;
+    cursor = body.cursor;
+  } while (cursor);
+  return { values, since };
+}
+
+/**
+ * Yields the events after `since`. After an outage, it continues from the last checkpoint.
+ * @param {string} prefix
+ * @param {string} since
+ * @returns {AsyncGenerator<Record<string, string>>}
+ */
+async function* watch(prefix, since) {
+  for (; ; await sleep(1000)) {
+    try {
+      const query = new URLSearchParams({ prefix, since, mode: "txn" });
+      const response = await fetch(`${API}/watch?${query}`);
+      if (response.status === 503) continue;
+      if (!response.ok || !response.body) throw new Error(await response.text());
+
+      let rest = "";
+      for await (const text of response.body.pipeThrough(new TextDecoderStream())) {
+        const messages = (rest + text).split("\n\n");
+        rest = messages.pop() ?? "";
+        for (const message of messages) {
+          const [, type, data] = /event: (\w+)\n.*?data: ([^\n]*)/s.exec(message) ?? [];
+          if (!type) continue;
+
+          const event = { ...JSON.parse(data), type };
+          since = event.token ?? since;
+          yield event;
+        }
+      }
+    } catch (error) {
+      // fetch reports a failed connection as a TypeError.
+      if (!(error instanceof TypeError)) throw error;
+      console.error(`reconnecting: ${error.message}`);
+    }
+  }
+}
+
+await post("txn", { success: [{ put: { key: "config/colour", value: "red" } }] });
+const { values, since } = await list("config/");
+console.log("listed", values.get("config/colour"));
+
+// This write precedes the watch, which delivers it nevertheless.
+const swap = await post("cas", { key: "config/colour", expected: "red", value: "blue" });
+if (!swap.body.swapped) throw new Error("another program has changed the colour");
+
+for await (const event of watch("config/", since)) {
+  if (event.type === "put") console.log("changed to", event.value);
+  if (event.type === "checkpoint" && BigInt(event.ts) >= BigInt(swap.ts)) break;
+}
