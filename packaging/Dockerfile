@@ -6,7 +6,7 @@
 
 # Both stages use the same Debian release, so that the binary finds its C library.
 FROM rust:1.95.0-bookworm AS build
-RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
+RUN apt-get update && apt-get install -y --no-install-recommends python3
 WORKDIR /src
 COPY . .
 # The commit that `tinykv version` prints. The build context has no git history.
@@ -15,7 +15,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/src/target,sharing=locked \
     cargo fetch --locked \
     && cargo build --locked --release -p tinykv --bin tinykv \
-    && cargo xtask package --binaries target/release --out /packages
+    && cargo xtask package --out /packages
 
 FROM debian:bookworm-slim
 # The slim image omits /usr/share/doc, which holds the licence notices.
@@ -23,15 +23,16 @@ RUN echo "path-include /usr/share/doc/tinykv/*" > /etc/dpkg/dpkg.cfg.d/tinykv
 # Volumes outlive images, so the user has a fixed ID.
 RUN groupadd --system --gid 999 tinykv \
     && useradd --system --uid 999 --gid 999 --home-dir /var/lib/tinykv tinykv
+# The Helm chart's updater needs curl and jq.
 RUN --mount=from=build,source=/packages,target=/packages \
     apt-get update \
-    && apt-get install -y --no-install-recommends /packages/tinykv_*.deb \
+    && apt-get install -y --no-install-recommends /packages/tinykv_*.deb curl jq \
     && rm -rf /var/lib/apt/lists/*
 USER 999:999
 ENV TINYKV_CONFIG_FILE=/etc/tinykv/tinykv.toml \
-    TINYKV_SCHEDULER__ADDR=0.0.0.0:2379 \
-    TINYKV_SERVER__ADDR=0.0.0.0:20160 \
-    TINYKV_SERVER__STATUS_ADDR=0.0.0.0:20180
+    TINYKV_SCHEDULER__ADDR=[::]:2379 \
+    TINYKV_SERVER__ADDR=[::]:20160 \
+    TINYKV_SERVER__STATUS_ADDR=[::]:20180
 VOLUME /var/lib/tinykv
 EXPOSE 2379 20160 20180
 ENTRYPOINT ["tinykv"]

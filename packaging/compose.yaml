@@ -13,6 +13,7 @@ x-node: &node
     TINYKV_SCHEDULER__INITIAL_CLUSTER: node1:2379,node2:2379,node3:2379
     # A connection to a published port does not arrive over the container's loopback interface.
     TINYKV_HTTP__ALLOW_REMOTE: "true"
+    TINYKV_HTTP__DATA_API: "true"
     TINYKV_MEMORY__LIMIT: 512MiB
   healthcheck:
     test: [CMD-SHELL, "tinykv probe 127.0.0.1:2379 && tinykv probe 127.0.0.1:20180"]

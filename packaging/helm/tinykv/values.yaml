@@ -3,8 +3,10 @@
 image:
   # Required. Build packaging/Dockerfile, and push the image to your registry.
   repository: ""
-  # Defaults to the chart's appVersion.
+  # Defaults to the chart's appVersion. Quote a tag such as "1.10", which YAML would read as a number.
   tag: ""
+  # Pins the image, as in sha256:0123...
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -13,6 +15,39 @@ clusterDomain: cluster.local
 
 # Settings for all nodes, such as `log.level: debug`. A change restarts the pods one at a time.
 settings: {}
+
+# Labels and environment variables for all pods of the nodes and the backups.
+podLabels: {}
+extraEnv: []
+
+# The service account of those pods, for example for a cloud's access to S3. They get no API token.
+serviceAccount:
+  create: false
+  # Defaults to the release's name if `create` is true.
+  name: ""
+  annotations: {}
+
+# For a dual-stack Kubernetes cluster. The nodes always listen on both IPv4 and IPv6.
+service:
+  ipFamilyPolicy: ""
+  ipFamilies: []
+
+updater:
+  # Replaces pods only while every quorum can spare them. Without the updater, Kubernetes replaces
+  # them, and may do so while another pod is down.
+  enabled: true
+  # Defaults to the image of the nodes. It must have tinykv 0.2.0 or later.
+  image: ""
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+
+# Creates a PodMonitor for the Prometheus Operator.
+podMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+  # Required with TLS. The Secret holds a certificate with the role read, as ca.crt, tls.crt and tls.key.
+  tlsSecretName: ""
 
 # Whether pods of the same role need different Kubernetes nodes: required or preferred.
 spreadAcrossNodes: required
@@ -31,17 +66,21 @@ scheduler:
     limits: {memory: 1Gi}
   # Settings for schedulers only. They take precedence over the settings for all nodes.
   settings: {}
-  # A rolling update leaves the pods with a lower ordinal unchanged.
+  # An update leaves the pods with a lower ordinal running. If one is deleted, it is updated too.
   partition: 0
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}
+  podLabels: {}
+  extraEnv: []
 
 # Stores have the same values as schedulers.
 store:
   # Decommission a store with `tinykv stores remove` before you lower this number.
   replicas: 3
+  # Further stores that stay in one zone each, as in {eu-1a: 2, eu-1b: 2, eu-1c: 2}.
+  zones: {}
   storage:
     size: 100Gi
     className: ""
@@ -55,6 +94,8 @@ store:
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}
+  podLabels: {}
+  extraEnv: []
 
 tls:
   # Enables mutual TLS. The Secret holds the nodes' certificate as ca.crt, tls.crt and tls.key.

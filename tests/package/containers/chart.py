@@ -1,8 +1,10 @@
-"""Runs the rendered Helm chart through its life cycle, under load. See engine.py for how to run it.
+"""Runs the Helm chart through its life cycle, under load. See engine.py for how to run it.
 
-Usage: chart.py BINARY [--tls]
+Usage: chart.py BINARY [--tls --ipv6]
 
-With --tls, the cluster also has roles and zones, and the load uses transactions. Needs `helm`.
+The plaintext run covers scaling, rollbacks and the manual's procedures. With --tls, the cluster has
+roles, encryption and zones, and the load uses transactions. Needs helm, kubectl, etcd,
+kube-apiserver, kube-controller-manager, curl and jq.
 """
 
 from __future__ import annotations
@@ -12,20 +14,26 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 import time
 from typing import Any
 
+import control_plane
 import engine
-import yaml
 from checks import Checks
-from engine import SOURCE, Container, background, eventually
-from kubernetes import DOMAIN, NAMESPACE, Kubernetes, write_files
+from control_plane import api
+from engine import SCRATCH, SOURCE, Container, background, eventually
+from kubernetes import DOMAIN, Kubelet
 
-CHART = str(SOURCE / "packaging/helm/tinykv")
 CLIENTS = 4
 
 VALUES = [
     "image.repository=tinykv",
+    "image.tag=20261229",
+    "podLabels.tier=1",
+    "serviceAccount.create=true",
+    "store.settings.node.labels.disk=ssd",
+    "store.storage.className=growing",
     "backup.enabled=true",
     "backup.claimName=backups",
     "settings.memory.limit=256MiB",
@@ -38,6 +46,19 @@ VALUES = [
 ]
 TLS_VALUES = ["tls.secretName=node-tls", "tls.roles.app=write", "backup.tlsSecretName=backup-tls"]
 KEY_VALUES = ["encryption.secretName=data-key", "backup.keySecretName=backup-key"]
+ZONE_VALUES = ["store.replicas=0", "store.zones.a=1", "store.zones.b=1", "store.zones.c=1"]
+
+UPGRADE = "helm upgrade tinykv packaging/helm/tinykv --reuse-values"
+WAIT = "--wait --timeout 10m"
+
+# `kubectl exec` needs a real kubelet.
+PRELUDE = f"""
+PATH={SCRATCH}/bin:$PATH
+kubectl() {{
+  [[ "$*" == "-n data exec "* ]] || {{ command kubectl "$@"; return; }}
+  sh {SCRATCH}/exec/$4 "${{@:6}}"
+}}
+"""
 
 
 class Load:
@@ -83,111 +104,204 @@ class Load:
         assert not self.failures, self.failures
 
 
-class Release:
-    """An installation of the chart."""
-
-    def __init__(self, values: list[str], zones: list[str]) -> None:
-        self.values = values
-        self.cluster = Kubernetes(zones)
-        engine.run("helm", "lint", "--strict", CHART, "--set", ",".join(values))
-        self.upgrade()
-
-    def upgrade(self, *changes: str) -> int:
-        """Like `helm upgrade --reuse-values --wait`. Returns the number of new pods."""
-        self.values = [*self.values, *changes]
-        options = ("--namespace", NAMESPACE, "--set", ",".join(self.values))
-        rendered = engine.run("helm", "template", "tinykv", CHART, *options)
-
-        before = set(self.cluster.pods.values())
-        self.cluster.apply([manifest for manifest in yaml.safe_load_all(rendered) if manifest])
-        return len(set(self.cluster.pods.values()) - before)
-
-    def regions(self) -> list[dict[str, Any]]:
-        listed = self.cluster.pods["tinykv-scheduler-0"].container.exec("tinykv regions -o json")
-        return [json.loads(line) for line in listed.splitlines()]
-
-    def stores_with_replicas(self) -> int:
-        return len({store for region in self.regions() for store in region["stores"]})
+def shell(script: str) -> str:
+    command = ["bash", "-eo", "pipefail", "-c", PRELUDE + script]
+    return subprocess.check_output(command, cwd=SCRATCH, text=True, timeout=900)
 
 
-def create_secrets() -> None:
-    """Creates the certificates and keys with the manual's commands."""
-    manual = (SOURCE / "docs/operating/kubernetes.md").read_text().replace("\\\n", " ")
-    work = engine.volume("desk")
-    desk = Container("desk", {}, {"/work": work})
-    for line in re.findall(r"^tinykv (?:cert|key) .*", manual, re.MULTILINE):
-        desk.exec(f"cd /work && {line}")
-
-    for name in ("node", "backup", "app"):
-        files = {"ca.crt": "ca.pem", "tls.crt": f"{name}.pem", "tls.key": f"{name}-key.pem"}
-        texts = {key: (work / "tls" / file).read_text() for key, file in files.items()}
-        write_files(f"{name}-tls", texts)
-    for name in ("data", "backup"):
-        write_files(f"{name}-key", {f"{name}.key": (work / f"{name}.key").read_text()})
+def follow_manual(heading: str) -> None:
+    """Runs the first block of commands below `heading`."""
+    section = (SOURCE / "docs/operating/kubernetes.md").read_text().split(f"## {heading}\n")[1]
+    shell(re.search(r"```(?:ba)?sh\n(.*?)```", section, re.DOTALL)[1])
 
 
-def install(has_tls: bool) -> tuple[Release, Container]:
-    """Installs the chart. Also returns an application's container, which knows only the Service."""
+def tinykv(args: str) -> str:
+    return shell(f"kubectl -n data exec tinykv-scheduler-0 -- tinykv --timeout 1m {args}")
+
+
+def stores() -> list[dict[str, Any]]:
+    return [json.loads(line) for line in tinykv("stores -o json").splitlines()]
+
+
+def new_nodes(kubelet: Kubelet, script: str) -> int:
+    """Runs `script`, and returns the number of store and scheduler pods that it has created."""
+    before = set(kubelet.pods)
+    shell(script)
+    return sum("subdomain" in kubelet.pods[uid].spec for uid in set(kubelet.pods) - before)
+
+
+def upgrade(kubelet: Kubelet, values: str) -> int:
+    return new_nodes(kubelet, f"{UPGRADE} {WAIT} --set {values}")
+
+
+def wait_for_log(component: str, text: str) -> None:
+    def has_text() -> bool:
+        newest = max(SCRATCH.glob(f"tinykv-{component}*.log"), key=lambda it: it.stat().st_mtime)
+        return text in newest.read_text()
+
+    eventually(f"the {component} logs {text!r}", has_text)
+
+
+def install(values: list[str]) -> None:
+    options = f"packaging/helm/tinykv --set {','.join(values)}"
+    shell(f"helm lint --strict {options}; helm install tinykv {options} --create-namespace {WAIT}")
+
+
+def create_app(has_tls: bool) -> Container:
+    """Returns an application's container, which knows only the Service."""
     env = {"TINYKV_ENDPOINTS": f"tinykv.{DOMAIN}:2379"}
     if not has_tls:
-        return Release(VALUES, zones=[""]), Container("app", env, {})
+        return Container("app", env, {})
 
-    create_secrets()
-    for setting, file in (("CA", "ca.crt"), ("CERT", "tls.crt"), ("KEY", "tls.key")):
+    follow_manual("Enable TLS")
+    follow_manual("Enable encryption at rest")
+    shell(f"chown -R {engine.IMAGE.user} tls")
+    for setting, file in (("CA", "ca.pem"), ("CERT", "app.pem"), ("KEY", "app-key.pem")):
         env[f"TINYKV_SECURITY__{setting}_PATH"] = f"/tls/{file}"
-    app = Container("app", env, {"/tls": engine.SCRATCH / "app-tls"})
-    return Release(VALUES + TLS_VALUES + KEY_VALUES, zones=["a", "b", "c"]), app
+    return Container("app", env, {"/tls": SCRATCH / "tls"})
 
 
-def check_changes(release: Release, load: Load, checks: Checks) -> None:
-    load.check(checks, "the installation")
-
+def check_update(kubelet: Kubelet, load: Load, checks: Checks) -> None:
     # These pods restart first. Until they reach their peers, the next pods hold the quorum.
-    release.cluster.isolation_s = {"tinykv-scheduler-2": 15, "tinykv-store-2": 15}
-    checks.equal("a new setting replaces all pods", release.upgrade("settings.log.level=info"), 6)
+    kubelet.isolation_s = {"tinykv-scheduler-2": 15, "tinykv-store-a-0": 15}
+    checks.equal("a new setting replaces all pods", upgrade(kubelet, "settings.log.level=info"), 6)
     load.check(checks, "the rolling restart")
 
-    checks.equal("adding stores replaces no pod", release.upgrade("store.replicas=5"), 2)
-    eventually("five stores have replicas", lambda: release.stores_with_replicas() == 5)
-    load.check(checks, "scaling to five stores")
+    labels = sorted((store["labels"]["zone"], store["labels"]["disk"]) for store in stores())
+    checks.equal("the stores have their labels", labels, [(zone, "ssd") for zone in "abc"])
+    checks.equal(
+        "commands in a pod see the settings", "256MiB" in tinykv("config show --local"), True
+    )
+    volumes = [engine.volume(f"data-tinykv-{pod}") for pod in ("scheduler-1", "store-b-0")]
+    checks.equal("the nodes are encrypted", all(any(it.rglob("KEYS")) for it in volumes), True)
 
-    release.cluster.run_cron_job().exec("tinykv backup verify /backups/tinykv")
-    load.check(checks, "the backup")
-
-    checks.equal("adding schedulers replaces all pods", release.upgrade("scheduler.replicas=5"), 10)
+    checks.equal("adding schedulers replaces all pods", upgrade(kubelet, "scheduler.replicas=5"), 8)
     load.check(checks, "scaling to five schedulers")
 
 
-def check_failures(release: Release, checks: Checks) -> None:
-    for name in list(release.cluster.pods):
-        release.cluster.kill(name)
-    checks.equal("all pods become ready after a power failure", release.upgrade(), 10)
+def check_stalled_rollback(kubelet: Kubelet, load: Load, checks: Checks) -> None:
+    kubelet.failing_pulls = {("tinykv-store-1", "tinykv:next")}
+    shell(f"{UPGRADE} --set image.tag=next,scheduler.partition=3")
+    wait_for_log("updater", "not ready: tinykv-store-1")
+    load.check(checks, "a stalled update")
 
-    for name in ("tinykv-scheduler-0", "tinykv-store-0"):
-        release.cluster.kill(name)
-        shutil.rmtree(engine.volume(f"data-{name}"))
-    checks.equal("pods become ready after losing their volumes", release.upgrade(), 2)
+    replaced = new_nodes(kubelet, f"helm rollback tinykv {WAIT}")
+    checks.equal("the rollback replaces the two updated pods", replaced, 2)
+    load.check(checks, "the rollback")
+
+
+def check_scaling(kubelet: Kubelet, load: Load, checks: Checks) -> None:
+    checks.equal("adding a store replaces no pod", upgrade(kubelet, "store.replicas=4"), 1)
+    for values in ("store.replicas=3", "scheduler.replicas=1"):
+        rejection = shell(f"! {UPGRADE} --no-hooks --set {values} 2>&1")
+        checks.equal(f"{values} is rejected", "still serving" in rejection, True)
+    shell("! helm rollback tinykv 1 2>&1")
+    wait_for_log("guard", "cannot delete the pod tinykv-store-3")
+    replaced = new_nodes(kubelet, f"helm rollback tinykv {WAIT}")
+    checks.equal("clearing the rejected rollback replaces no pod", replaced, 0)
+
+    def last_store() -> dict[str, Any]:
+        return next(store for store in stores() if store["address"].startswith("tinykv-store-3."))
+
+    eventually("the new store has replicas", lambda: last_store()["regions"])
+    tinykv(f"stores remove {last_store()['id']}")
+    shell("kubectl wait pod/tinykv-store-3 --for=condition=Ready=false --timeout=5m")
+    eventually("the store exits", lambda: len(kubelet.running("tinykv-store")) == 3)
+    checks.equal("removing a store replaces no pod", upgrade(kubelet, "store.replicas=3"), 0)
+    shell("kubectl delete pvc data-tinykv-store-3")
+    load.check(checks, "scaling")
+
+
+def check_growth(kubelet: Kubelet, checks: Checks) -> None:
+    storage_class = {
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": {"name": "growing"},
+        "provisioner": "example.com/disk",
+        "allowVolumeExpansion": True,
+    }
+    shell(f"kubectl create -f - <<<'{json.dumps(storage_class)}'")
+    claims = [f"persistentvolumeclaims/data-tinykv-store-{number}" for number in range(3)]
+    for claim in claims:
+        api("PATCH", f"{claim}/status", {"status": {"phase": "Bound"}})
+
+    before = kubelet.running("tinykv-store")
+    follow_manual("Grow the volumes")
+    sizes = {api("GET", claim)["spec"]["resources"]["requests"]["storage"] for claim in claims}
+    checks.equal("the claims grow", sizes, {"200Gi"})
+    checks.equal("growing restarts no pod", kubelet.running("tinykv-store"), before)
+
+
+def crash(kubelet: Kubelet, names: list[str], loses_volumes: bool) -> None:
+    """Kills pods, and waits until their replacements run."""
+    for pod in [pod for pod in kubelet.running() if pod.name in names]:
+        process = pod.container.process
+        process.kill()
+        process.wait()
+        if loses_volumes:
+            shutil.rmtree(engine.volume(f"data-{pod.name}"))
+
+    shell(f"kubectl delete pod {' '.join(names)}")
+    eventually("the pods run", lambda: {pod.name for pod in kubelet.running()} >= set(names))
+
+
+def check_failures(kubelet: Kubelet) -> None:
+    nodes = sorted(pod.name for pod in kubelet.running() if "subdomain" in pod.spec)
+    for names, loses_volumes in ((nodes, False), ([nodes[0], nodes[-1]], True)):
+        crash(kubelet, names, loses_volumes)
+        eventually("all pods are ready", lambda: all(pod.is_ready for pod in kubelet.running()))
+
+
+def check_keys(app: Container, mode: str, load: Load, checks: Checks, phase: str) -> None:
+    exported = app.exec(f"tinykv export {mode} --timeout 1m").splitlines()
+    keys = {json.loads(line)["key"] for line in exported}
+    checks.equal(f"no acknowledged write is lost after {phase}", load.keys - keys, set())
+
+
+def back_up_and_reinstall(kubelet: Kubelet, values: list[str]) -> None:
+    shell("kubectl create job first --from=cronjob/tinykv-backup")
+    shell("kubectl wait job/first --for=condition=Complete --timeout=5m; helm uninstall tinykv")
+    eventually("all pods are gone", lambda: not kubelet.running())
+    shell("rm -r volumes/data-*; kubectl delete pvc --all")
+    install(values)
 
 
 def main(binary: str, *options: str) -> None:
     checks = Checks()
     has_tls = "--tls" in options
-    api = "--txn" if has_tls else "--raw"
+    mode = "--txn" if has_tls else "--raw"
+    values = VALUES + TLS_VALUES + KEY_VALUES + ZONE_VALUES if has_tls else VALUES
+    errors = []
+    threading.excepthook = lambda error: (errors.append(error), threading.__excepthook__(error))
 
     with engine.running(binary):
-        release, app = install(has_tls)
-        load = Load(app, api)
-        check_changes(release, load, checks)
-        load.stop()
-        volumes = [engine.volume(f"data-tinykv-{role}-1") for role in ("scheduler", "store")]
-        is_encrypted = [any(volume.rglob("KEYS")) for volume in volumes]
-        checks.equal("the nodes are encrypted if they have a key", is_encrypted, [has_tls] * 2)
+        (SCRATCH / "packaging").symlink_to(SOURCE / "packaging")
+        control_plane.start()
+        kubelet = Kubelet()
+        app = create_app(has_tls)
+        install(values)
 
-        check_failures(release, checks)
-        exported = app.exec(f"tinykv export {api} --timeout 1m").splitlines()
-        keys = {json.loads(line)["key"] for line in exported}
-        checks.equal("no acknowledged write is lost", load.keys - keys, set())
-        print(f"{len(keys)} keys in {len(release.regions())} regions")
+        load = Load(app, mode)
+        load.check(checks, "the installation")
+        if has_tls:
+            check_update(kubelet, load, checks)
+            load.stop()
+            check_failures(kubelet)
+        else:
+            check_stalled_rollback(kubelet, load, checks)
+            check_scaling(kubelet, load, checks)
+            check_growth(kubelet, checks)
+            load.stop()
+            crash(
+                kubelet, [f"tinykv-scheduler-{number}" for number in range(3)], loses_volumes=True
+            )
+            follow_manual("Rebuild lost schedulers")
+        check_keys(app, mode, load, checks, "the failures")
+
+        back_up_and_reinstall(kubelet, values)
+        follow_manual("Restore a backup")
+        check_keys(app, mode, load, checks, "the restore")
+        checks.equal("no pod has broken the kubelet's rules", errors, [])
     checks.done()
 
 

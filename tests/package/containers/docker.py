@@ -130,6 +130,9 @@ def check_compose(docker: Docker, checks: Checks) -> None:
     check_dashboard(checks, "127.0.0.1:2379")
     app = Container("app", {"TINYKV_ENDPOINTS": "node1:2379,node2:2379,node3:2379"}, {})
     app.exec("tinykv put hello compose --timeout 1m")
+    checks.equal(
+        "the host gets the JSON API", http_status("127.0.0.1:2380", "/api/v1/kv/hello"), 200
+    )
     eventually("the regions have three voters", lambda: is_replicated("127.0.0.1:2379"))
 
     for name in services:
@@ -147,6 +150,7 @@ def check_versions(checks: Checks) -> None:
     checks.equal("the image's compiler", rust, find("rust-toolchain.toml", r'^channel = "(.*)"'))
     chart = find("packaging/helm/tinykv/Chart.yaml", r"^appVersion: (.*)")
     checks.equal("the chart's version", chart, find("Cargo.toml", r'^version = "(.*)"'))
+    checks.equal("the Python version", find("pyproject.toml", r'^version = "(.*)"'), chart)
 
 
 def main(binary: str, *options: str) -> None:

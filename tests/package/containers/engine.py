@@ -14,9 +14,9 @@ import http.client
 import itertools
 import json
 import os
-import shlex
 import shutil
 import subprocess
+import sys
 import threading
 import time
 from pathlib import Path
@@ -25,6 +25,8 @@ from typing import Any, Callable, Iterator
 SOURCE = Path(__file__).resolve().parents[3]
 SCRATCH = Path("/run/containers")
 SUBNET = "10.0.0"
+HAS_IPV6 = "--ipv6" in sys.argv
+MASK = "64 nodad" if HAS_IPV6 else "24"
 TIMEOUT_S = 150
 
 
@@ -54,7 +56,7 @@ class Container:
         number = next(self.numbers)
         self.name = name
         self.id = f"veth{number}"
-        self.ip = f"{SUBNET}.{number}"
+        self.ip = address_of(number)
         self.env = {"PATH": "/opt:/usr/sbin:/usr/bin", **IMAGE.env, **env}
         self.mounts = {"/opt": SCRATCH / "bin", "/dns": SCRATCH / "dns", **mounts}
         self.root = SCRATCH / self.id
@@ -63,7 +65,8 @@ class Container:
         shutil.copytree(SOURCE / "packaging/root/etc", self.root / "etc")
         (self.root / "etc/hosts").symlink_to("/dns/hosts")
         (self.root / "etc/nsswitch.conf").write_text("hosts: files\n")
-        system = map(Path, ("/bin", "/dev", "/lib", "/lib64", "/proc", "/usr"))
+        (self.root / "etc/host.conf").write_text("multi on\n")
+        system = map(Path, ("/bin", "/dev", "/etc/alternatives", "/lib", "/lib64", "/proc", "/usr"))
         self.mounts.update({str(path): path for path in system if path.exists()})
         for target in self.mounts:
             (self.root / target[1:]).mkdir(parents=True)
@@ -71,22 +74,36 @@ class Container:
         ip(f"netns add {self.id}")
         ip(f"link add name {self.id} type veth peer name eth0 netns {self.id}")
         ip(f"link set {self.id} master lan up")
-        ip(f"-n {self.id} address add {self.ip}/24 dev eth0")
+        ip(f"-n {self.id} address add {self.ip}/{MASK} dev eth0")
         ip(f"-n {self.id} link set lo up")
         ip(f"-n {self.id} link set eth0 up")
-        ip(f"-n {self.id} route add default via {SUBNET}.1")
+        ip(f"-n {self.id} route add default via {address_of(1)}")
+
+    def launcher(self) -> list[str]:
+        """Returns a command that runs its arguments in the container."""
+        mounts = [f"mount -n --rbind {src} {self.root}{dst}" for dst, src in self.mounts.items()]
+        enter = f'exec chroot --userspec={IMAGE.user} {self.root} "$@"'
+        env = ["env", "-i", *(f"{name}={value}" for name, value in self.env.items())]
+        return [
+            *env,
+            "ip",
+            "netns",
+            "exec",
+            self.id,
+            "sh",
+            "-ec",
+            "\n".join([*mounts, enter]),
+            "sh",
+        ]
 
     def spawn(self, command: list[str], **options: Any) -> subprocess.Popen[str]:
         """Starts a process in the container."""
-        mounts = [f"mount -n --rbind {src} {self.root}{dst}" for dst, src in self.mounts.items()]
-        enter = f"exec chroot --userspec={IMAGE.user} {self.root} {shlex.join(command)}"
-        line = ["ip", "netns", "exec", self.id, "sh", "-ec", "\n".join([*mounts, enter])]
-        return subprocess.Popen(line, env=self.env, text=True, **options)
+        return subprocess.Popen([*self.launcher(), *command], text=True, **options)
 
-    def start(self, args: list[str]) -> None:
-        """Starts the image's entry point."""
+    def start(self, args: list[str], entrypoint: list[str] | None = None) -> None:
+        """Starts the container's main process."""
         with (SCRATCH / f"{self.name}.log").open("a") as log:
-            command = IMAGE.entrypoint + (args or IMAGE.command)
+            command = (entrypoint or IMAGE.entrypoint) + (args or IMAGE.command)
             self.process = self.spawn(command, stdout=log, stderr=log)
 
     def exec(self, line: str) -> str:
@@ -101,7 +118,8 @@ class Container:
         for other in others:
             ip(f"-n {self.id} route add blackhole {other.ip}")
         self.isolated_until = time.monotonic() + duration_s
-        threading.Timer(duration_s, ip, [f"-n {self.id} route flush type blackhole"]).start()
+        flush = f"-{6 if HAS_IPV6 else 4} -n {self.id} route flush type blackhole"
+        threading.Timer(duration_s, ip, [flush]).start()
 
     def stop(self, grace_s: float) -> None:
         """Sends SIGTERM, and expects a clean exit."""
@@ -136,7 +154,7 @@ def running(binary: str) -> Iterator[None]:
     ip("link set lo up")
     # Without a fixed MAC address, the bridge changes its own as containers come and go.
     ip("link add name lan address 02:00:00:00:00:01 type bridge")
-    ip(f"address add {SUBNET}.1/24 dev lan")
+    ip(f"address add {address_of(1)}/{MASK} dev lan")
     ip("link set lan up")
     try:
         yield
@@ -144,6 +162,15 @@ def running(binary: str) -> Iterator[None]:
         for log in sorted(SCRATCH.glob("*.log")):
             print(f"--- {log.name}\n{log.read_text()[-8000:]}")
         raise
+
+
+def address_of(number: int) -> str:
+    """Returns an IP address of the network. The host has the number 1."""
+    return f"fd00:1::{number}" if HAS_IPV6 else f"{SUBNET}.{number}"
+
+
+def with_port(address: str, port: int) -> str:
+    return f"[{address}]:{port}" if HAS_IPV6 else f"{address}:{port}"
 
 
 def volume(name: str) -> Path:

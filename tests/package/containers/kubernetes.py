@@ -1,24 +1,27 @@
-"""A stand-in for the kubelet, the cluster DNS and the controllers that the Helm chart relies on.
+"""A stand-in for the kubelet and the cluster DNS, which runs the pods of a real control plane.
 
-It knows nothing about tinykv. Commands, variables, volumes, names and probes all come from the
-rendered manifests. A Service's name resolves to its ready pods instead of a virtual IP address.
+It knows nothing about tinykv. Commands, variables, volumes, names and probes all come from the API
+server. A Service's name resolves to its ready pods instead of a virtual IP address.
 """
 
 from __future__ import annotations
 
+import base64
 import collections
 import re
+import shlex
+import subprocess
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Dict
 
+import control_plane
 import engine
-from engine import Container, background, eventually
+from control_plane import NAMESPACE, api
+from engine import Container, background
 
 Manifest = Dict[str, Any]
 
-NAMESPACE = "data"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
 
 # DNS caches keep a pod's old address for this long.
@@ -26,187 +29,170 @@ DNS_DELAY_S = 5
 
 
 class Pod:
-    """A pod of a StatefulSet, with one probed container."""
+    """A pod with one container, and possibly init containers. No container is restarted."""
 
-    def __init__(self, statefulset: Manifest, ordinal: int, zone: str) -> None:
-        self.name = f"{statefulset['metadata']['name']}-{ordinal}"
-        self.subdomain = statefulset["spec"]["serviceName"]
-        self.template = statefulset["spec"]["template"]
-        self.passes = {"livenessProbe": True, "readinessProbe": False}
-        self.is_terminating = False
+    def __init__(self, kubelet: Kubelet, manifest: Manifest) -> None:
+        self.kubelet = kubelet
+        self.metadata = manifest["metadata"]
+        self.spec = manifest["spec"]
+        self.name = self.metadata["name"]
+        self.container: Container | None = None
+        self.is_ready = False
 
-        volumes = volumes_of(self.template["spec"])
-        for claim in statefulset["spec"]["volumeClaimTemplates"]:
-            name = claim["metadata"]["name"]
-            volumes[name] = engine.volume(f"{name}-{self.name}")
-        fields = {
-            "metadata.name": self.name,
-            "spec.nodeName": f"worker-{ordinal}",
-            "metadata.labels['topology.kubernetes.io/zone']": zone,
+    def run(self) -> None:
+        binding = {"metadata": {"name": self.name}, "target": {"name": self.name}}
+        api("POST", f"pods/{self.name}/binding", binding)
+
+        if (self.name, self.spec["containers"][0]["image"]) not in self.kubelet.failing_pulls:
+            volumes = {volume["name"]: self.mount(volume) for volume in self.spec["volumes"]}
+            specs = self.spec.get("initContainers", []) + self.spec["containers"]
+            has_succeeded = all(self.run_container(spec, volumes) == 0 for spec in specs)
+
+            self.is_ready = False
+            phase = "Succeeded" if has_succeeded else "Failed"
+            self.report(phase if self.spec["restartPolicy"] == "Never" else "Running", "waiting")
+
+        # The API server deletes the finished pod of a job without waiting for its kubelet.
+        if self.spec["restartPolicy"] != "Never":
+            while not self.is_terminating():
+                time.sleep(0.2)
+            api("DELETE", f"pods/{self.name}", {"gracePeriodSeconds": 0})
+
+    def is_terminating(self) -> bool:
+        return "deletionTimestamp" in self.metadata
+
+    def run_container(self, spec: Manifest, volumes: dict[str, Path]) -> int:
+        mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in spec["volumeMounts"]}
+        container = Container(self.name, self.environment(spec), mounts)
+        write_files("exec", {self.name: f'{shlex.join(container.launcher())} "$@"'})
+        if self.name in self.kubelet.isolation_s:
+            peers = [it.container for it in self.kubelet.running(self.spec["subdomain"])]
+            container.isolate(peers, self.kubelet.isolation_s.pop(self.name))
+
+        container.start(spec["args"], spec.get("command"))
+        self.container = container
+        self.report("Running", "running")
+        self.supervise(spec)
+
+        container.process.terminate()
+        code = container.process.wait(engine.TIMEOUT_S)
+        assert code <= 0 or not self.is_terminating(), f"{self.name} has stopped with code {code}"
+        self.container = None
+        container.kill()
+        return code
+
+    def supervise(self, spec: Manifest) -> None:
+        """Probes the container until it exits, or the pod is deleted."""
+        probed_at = collections.defaultdict(float)
+        failures = collections.Counter()
+        while self.container.process.poll() is None and not self.is_terminating():
+            time.sleep(0.2)
+            for kind in spec.keys() & {"livenessProbe", "readinessProbe"}:
+                probe = spec[kind]
+                if time.monotonic() < probed_at[kind] + probe["periodSeconds"]:
+                    continue
+                probed_at[kind] = time.monotonic()
+                failures[kind] = 0 if self.probe(spec, probe) else failures[kind] + 1
+
+                has_failed = failures[kind] >= probe["failureThreshold"]
+                if kind == "livenessProbe":
+                    assert not has_failed, f"{self.name} has failed its liveness probe"
+                elif has_failed if self.is_ready else failures[kind] == 0:
+                    assert time.monotonic() > self.container.isolated_until, "isolated but ready"
+                    self.is_ready = not self.is_ready
+                    self.report("Running", "running")
+
+    def probe(self, spec: Manifest, probe: Manifest) -> bool:
+        if "exec" in probe:
+            return subprocess.call(self.container.launcher() + probe["exec"]["command"]) == 0
+        ports = {port["name"]: port["containerPort"] for port in spec["ports"]}
+        address = engine.with_port(self.container.ip, ports[probe["httpGet"]["port"]])
+        return engine.http_status(address, probe["httpGet"]["path"], probe["timeoutSeconds"]) == 200
+
+    def report(self, phase: str, state: str) -> None:
+        status = {
+            "phase": phase,
+            "conditions": [{"type": "Ready", "status": str(self.is_ready)}],
+            "containerStatuses": [
+                {"name": self.spec["containers"][0]["name"], "state": {state: {}}}
+            ],
         }
+        api("PATCH", f"pods/{self.name}/status", {"status": status})
 
-        [self.spec] = self.template["spec"]["containers"]
-        self.container = create_container(self.name, self.spec, volumes, fields)
+    def environment(self, spec: Manifest) -> dict[str, str]:
+        fields = {"metadata.name": self.name, "spec.nodeName": self.name}
+        env = {
+            "KUBERNETES_SERVICE_HOST": control_plane.HOST,
+            "KUBERNETES_SERVICE_PORT": str(control_plane.PORT),
+        }
+        for variable in spec["env"]:
+            if "valueFrom" in variable:
+                value = fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "")
+            else:
+                value = re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], variable["value"])
+            env[variable["name"]] = value
+        return env
 
-    def start(self) -> None:
-        self.container.start(self.spec["args"])
-        for kind in self.passes:
-            background(self.probe, kind)
-
-    def probe(self, kind: str) -> None:
-        probe = self.spec[kind]
-        ports = {port["name"]: port["containerPort"] for port in self.spec["ports"]}
-        address = f"{self.container.ip}:{ports[probe['httpGet']['port']]}"
-
-        failures = 0
-        while not self.is_terminating and self.passes["livenessProbe"]:
-            status = engine.http_status(address, probe["httpGet"]["path"], probe["timeoutSeconds"])
-            failures = 0 if 200 <= status < 400 else failures + 1
-            if failures == 0 or failures >= probe["failureThreshold"]:
-                self.passes[kind] = failures == 0
-            time.sleep(probe["periodSeconds"])
-
-    def is_ready(self) -> bool:
-        return self.passes["readinessProbe"] and not self.is_terminating
-
-    def wait_until_ready(self) -> None:
-        """Fails if the kubelet would have to restart the container, or if it is ready too soon."""
-
-        def check() -> bool:
-            assert self.container.process.poll() is None, f"{self.name} has exited"
-            assert self.passes["livenessProbe"], f"{self.name} has failed its liveness probe"
-            return self.is_ready()
-
-        eventually(f"{self.name} is ready", check)
-        assert time.monotonic() > self.container.isolated_until, f"isolated {self.name} is ready"
-
-
-class Kubernetes:
-    """The objects and pods of one namespace. Pods are spread evenly across `zones`."""
-
-    def __init__(self, zones: list[str]) -> None:
-        self.zones = zones
-        self.manifests: list[Manifest] = []
-        self.pods: dict[str, Pod] = {}
-        # For how long the next pod of each name cannot reach the other pods of its StatefulSet.
-        self.isolation_s: dict[str, float] = {}
-        background(self.serve_dns)
-
-    def all(self, kind: str) -> list[Manifest]:
-        return [manifest for manifest in self.manifests if manifest["kind"] == kind]
-
-    def apply(self, manifests: list[Manifest]) -> None:
-        """Updates all StatefulSets at the same time, and waits until their pods are ready."""
-        self.manifests = manifests
-        for config_map in self.all("ConfigMap"):
-            write_files(config_map["metadata"]["name"], config_map["data"])
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(self.reconcile, self.all("StatefulSet")))
-
-    def reconcile(self, statefulset: Manifest) -> None:
-        spec = statefulset["spec"]
-        names = [f"{statefulset['metadata']['name']}-{n}" for n in range(spec["replicas"])]
-
-        for ordinal, name in enumerate(names):
-            if name not in self.pods:
-                self.create(statefulset, ordinal)
-            if spec.get("podManagementPolicy") != "Parallel":
-                self.pods[name].wait_until_ready()
-
-        for ordinal, name in reversed(list(enumerate(names))):
-            pod = self.pods[name]
-            if pod.template != spec["template"]:
-                pod.is_terminating = True
-                pod.container.stop(pod.template["spec"]["terminationGracePeriodSeconds"])
-                self.create(statefulset, ordinal)
-            self.pods[name].wait_until_ready()
-
-    def create(self, statefulset: Manifest, ordinal: int) -> None:
-        pod = Pod(statefulset, ordinal, self.zones[ordinal % len(self.zones)])
-        if pod.name in self.isolation_s:
-            peers = [p.container for p in list(self.pods.values()) if p.subdomain == pod.subdomain]
-            pod.container.isolate(peers, self.isolation_s.pop(pod.name))
-
-        pod.start()
-        self.pods[pod.name] = pod
-
-    def kill(self, name: str) -> None:
-        """Deletes a pod without a grace period. The next `apply` replaces it."""
-        pod = self.pods.pop(name)
-        pod.is_terminating = True
-        pod.container.kill()
-
-    def run_cron_job(self) -> Container:
-        """Runs the CronJob once. Returns an idle container with the job's volumes and variables."""
-        [job] = self.all("CronJob")
-        pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-        for spec in pod["initContainers"] + pod["containers"]:
-            container = create_container(spec["name"], spec, volumes_of(pod), {})
-            container.start(spec["args"])
-            container.wait()
-        return create_container("job", spec, volumes_of(pod), {})
-
-    def serve_dns(self) -> None:
-        history = collections.deque([self.records()], maxlen=DNS_DELAY_S + 1)
-        while True:
-            history.append(self.records())
-            engine.set_hosts(history[0] + self.service_records())
-            time.sleep(1)
-
-    def records(self) -> list[tuple[str, str]]:
-        return [
-            (pod.container.ip, f"{pod.name}.{pod.subdomain}.{DOMAIN}")
-            for service, pod in self.endpoints()
-            if pod.subdomain == service
-        ]
-
-    def service_records(self) -> list[tuple[str, str]]:
-        return [(pod.container.ip, f"{service}.{DOMAIN}") for service, pod in self.endpoints()]
-
-    def endpoints(self) -> list[tuple[str, Pod]]:
-        return [
-            (service["metadata"]["name"], pod)
-            for service in self.all("Service")
-            for pod in list(self.pods.values())
-            if service["spec"]["selector"].items() <= pod.template["metadata"]["labels"].items()
-            if pod.is_ready() or service["spec"].get("publishNotReadyAddresses")
-        ]
-
-
-def create_container(
-    name: str, spec: Manifest, volumes: dict[str, Path], fields: dict[str, str]
-) -> Container:
-    """Creates a container. `fields` holds the values of the downward API."""
-    env: dict[str, str] = {}
-    for variable in spec["env"]:
-        if "valueFrom" in variable:
-            value = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-        else:
-            value = re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], variable["value"])
-        env[variable["name"]] = value
-
-    mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in spec["volumeMounts"]}
-    return Container(name, env, mounts)
-
-
-def volumes_of(pod: Manifest) -> dict[str, Path]:
-    volumes = {}
-    for volume in pod.get("volumes", []):
+    def mount(self, volume: Manifest) -> Path:
+        name = f"{self.metadata['uid']}-{volume['name']}"
         if "secret" in volume:
-            path = engine.SCRATCH / volume["secret"]["secretName"]
-        elif "configMap" in volume:
-            path = engine.SCRATCH / volume["configMap"]["name"]
-        else:
-            path = engine.volume(volume.get("persistentVolumeClaim", {}).get("claimName", "empty"))
-        volumes[volume["name"]] = path
-    return volumes
+            data = api("GET", f"secrets/{volume['secret']['secretName']}")["data"]
+            return write_files(
+                name, {key: base64.b64decode(it).decode() for key, it in data.items()}
+            )
+        if "configMap" in volume:
+            return write_files(
+                name, api("GET", f"configmaps/{volume['configMap']['name']}")["data"]
+            )
+        if "projected" in volume:
+            token = api("POST", f"serviceaccounts/{self.spec['serviceAccountName']}/token", {})
+            files = {"ca.crt": control_plane.CA.read_text(), "namespace": NAMESPACE}
+            return write_files(name, {**files, "token": token["status"]["token"]})
+        return engine.volume(volume.get("persistentVolumeClaim", {}).get("claimName", name))
+
+
+class Kubelet:
+    """Runs all pods of the namespace, each on a worker of its own."""
+
+    def __init__(self) -> None:
+        # All pods that have ever existed, by UID.
+        self.pods: dict[str, Pod] = {}
+        # For how long the next pod of each name cannot reach the other pods of its Service.
+        self.isolation_s: dict[str, float] = {}
+        # The pod names and images that stay pending.
+        self.failing_pulls: set[tuple[str, str]] = set()
+        background(self.run)
+
+    def running(self, service: str | None = None) -> list[Pod]:
+        pods = [pod for pod in list(self.pods.values()) if pod.container]
+        return [pod for pod in pods if service in (None, pod.spec.get("subdomain"))]
+
+    def run(self) -> None:
+        history = collections.deque(maxlen=DNS_DELAY_S + 1)
+        while True:
+            for manifest in api("GET", "pods")["items"]:
+                uid = manifest["metadata"]["uid"]
+                if uid not in self.pods:
+                    self.pods[uid] = Pod(self, manifest)
+                    background(self.pods[uid].run)
+                self.pods[uid].metadata = manifest["metadata"]
+
+            endpoints = [
+                (container.ip, pod.name, f"{service['metadata']['name']}.{DOMAIN}")
+                for service in api("GET", "services")["items"]
+                for pod in self.running()
+                if service["spec"]["selector"].items() <= pod.metadata["labels"].items()
+                if pod.is_ready or service["spec"].get("publishNotReadyAddresses")
+                if (container := pod.container)
+            ]
+            history.append([(ip, f"{pod}.{service}") for ip, pod, service in endpoints])
+            engine.set_hosts(history[0] + [(ip, service) for ip, _, service in endpoints])
+            time.sleep(1)
 
 
 def write_files(name: str, files: dict[str, str]) -> Path:
-    """Creates or updates a Secret or a ConfigMap."""
     path = engine.SCRATCH / name
     path.mkdir(exist_ok=True)
     for file, text in files.items():
-        (path / ".draft").write_text(text)
-        (path / ".draft").replace(path / file)
+        (path / file).write_text(text)
     return path

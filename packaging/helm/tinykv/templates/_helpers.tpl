@@ -38,24 +38,126 @@ labels:
 {{- end }}
 {{- end }}
 
-{{/* One --config argument per setting. Takes a name prefix and a map, which may be nested. */}}
-{{- define "tinykv.settings" -}}
+{{/* The StatefulSets of a role as JSON, by name. Takes the root and the role. */}}
+{{- define "tinykv.sets" -}}
+{{- $values := get (first .).Values (last .) }}
+{{- $name := print (include "tinykv.name" (first .)) "-" (last .) }}
+{{- $sets := dict $name (dict "replicas" $values.replicas) }}
+{{- range $zone, $replicas := $values.zones }}
+{{- $zoned := print $name "-" (regexReplaceAll "[^a-z0-9]" (lower $zone) "-") }}
+{{- if or (gt (len $zoned) 52) (hasKey $sets $zoned) }}
+{{- fail (printf "the name %s is ambiguous or has more than 52 characters: use a shorter release name" $zoned) }}
+{{- end }}
+{{- $_ := set $sets $zoned (dict "replicas" $replicas "zone" $zone) }}
+{{- end }}
+{{- toJson $sets }}
+{{- end }}
+
+{{/* The names of a role's pods, each followed by a space. Takes the root and the role. */}}
+{{- define "tinykv.podNames" -}}
+{{- range $name, $set := include "tinykv.sets" . | fromJson }}
+{{- range until (int $set.replicas) }}{{ $name }}-{{ . }} {{ end }}
+{{- end }}
+{{- end }}
+
+{{/* A value as text. Without toJson, a large number would be printed with an exponent. */}}
+{{- define "tinykv.text" -}}
+{{ ternary . (toJson .) (kindIs "string" .) }}
+{{- end }}
+
+{{/* A map whose values Kubernetes requires to be strings, as JSON. */}}
+{{- define "tinykv.strings" -}}
+{{- $strings := dict }}
+{{- range $key, $value := . }}{{ $_ := set $strings $key (include "tinykv.text" $value) }}{{ end }}
+{{- toJson $strings }}
+{{- end }}
+
+{{/* The labels of a component's pods, as JSON. Takes the root and the component. */}}
+{{- define "tinykv.podLabels" -}}
+{{- $own := (get (first .).Values (last .) | default dict).podLabels | default dict }}
+{{- $labels := merge (include "tinykv.labels" . | fromYaml) $own ((first .).Values.podLabels | default dict) }}
+{{- include "tinykv.strings" $labels }}
+{{- end }}
+
+{{/* Adds nested settings to a map by their full names. Takes that map, a prefix and the settings. */}}
+{{- define "tinykv.flatten" -}}
+{{- $flat := first . }}
 {{- range $key, $value := last . }}
-{{- $name := print (first $) $key }}
+{{- $name := print (index $ 1) $key }}
 {{- if kindIs "map" $value }}
-{{- include "tinykv.settings" (list (print $name ".") $value) }}
+{{- include "tinykv.flatten" (list $flat (print $name ".") $value) }}
 {{- else if kindIs "slice" $value }}
-- {{ printf "--config=%s=%s" $name (join "," $value) | quote }}
+{{- $_ := set $flat $name (join "," $value) }}
 {{- else if not (kindIs "invalid" $value) }}
-{{- /* Without toJson, a large number would be printed with an exponent. */}}
-- {{ printf "--config=%s=%s" $name (ternary $value (toJson $value) (kindIs "string" $value)) | quote }}
+{{- $_ := set $flat $name (include "tinykv.text" $value) }}
 {{- end }}
 {{- end }}
 {{- end }}
 
+{{/*
+The variables that connect to the cluster and hold its settings. Unlike flags, they also apply to
+commands under `kubectl exec`. Takes the root, flat settings and a list of extra variables.
+*/}}
+{{- define "tinykv.env" -}}
+{{- $env := dict "TINYKV_SCHEDULER__ENDPOINTS" (include "tinykv.schedulers" (first .)) }}
+{{- if (first .).Values.tls.secretName }}
+{{- range $kind, $file := dict "CA" "ca.crt" "CERT" "tls.crt" "KEY" "tls.key" }}
+{{- $_ := set $env (printf "TINYKV_SECURITY__%s_PATH" $kind) (print "/etc/tinykv/tls/" $file) }}
+{{- end }}
+{{- end }}
+
+{{- $labels := dict }}
+{{- range $name, $value := index . 1 }}
+{{- if regexMatch `^(node|server)\.labels\.` $name }}
+{{- $label := (splitn "." 3 $name)._2 }}
+{{- $_ := set $labels $label (print $label "=" $value) }}
+{{- else if contains "." $name }}
+{{- $_ := set $env (print "TINYKV_" (upper $name | replace "." "__" | replace "-" "_")) $value }}
+{{- end }}
+{{- end }}
+{{- if and $labels (not (hasKey $env "TINYKV_NODE__LABELS")) }}
+{{- $_ := set $env "TINYKV_NODE__LABELS" (values $labels | sortAlpha | join ",") }}
+{{- end }}
+
+{{- /* Extra variables come first, so that settings can refer to them. Each name appears once. */}}
+{{- $extra := dict }}
+{{- range last . }}{{ $_ := set $extra .name (deepCopy .) }}{{ $_ := unset $env .name }}{{ end }}
+{{- range last . }}
+{{- with get $extra .name }}
+{{- if hasKey . "value" }}{{ $_ := set . "value" (include "tinykv.text" .value) }}{{ end }}
+- {{ toJson . }}
+{{- $_ := unset $extra .name }}
+{{- end }}
+{{- end }}
+{{- range $name, $value := $env }}
+- {name: {{ quote $name }}, value: {{ quote $value }}}
+{{- end }}
+{{- end }}
+
+{{/* "true" if the updater is enabled. `--reuse-values` omits values that an older chart lacked. */}}
+{{- define "tinykv.hasUpdater" -}}
+{{ if dig "enabled" true (.Values.updater | default dict) }}true{{ end }}
+{{- end }}
+
+{{/* The service account of the nodes and the backups. */}}
+{{- define "tinykv.account" -}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- $account.name | default (ternary "default" (include "tinykv.name" .) (not $account.create)) }}
+{{- end }}
+
+{{- define "tinykv.image" -}}
+{{- $image := .Values.image }}
+{{- $tag := $image.tag | default .Chart.AppVersion }}
+{{- /* YAML turns 1.10 into 1.1, and 2.0 into 2. */}}
+{{- if and (kindIs "float64" $tag) (not (regexMatch `^\d{2,15}$` (toJson $tag))) }}
+{{- fail (printf "YAML has read image.tag as the number %s: put the tag in quotes" (toJson $tag)) }}
+{{- end }}
+{{- required "set image.repository to your build of packaging/Dockerfile" $image.repository -}}
+:{{ include "tinykv.text" $tag }}{{ with $image.digest }}@{{ . }}{{ end }}
+{{- end }}
+
 {{/* The fields that all pods share. */}}
 {{- define "tinykv.pod" -}}
-automountServiceAccountToken: false
 enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 securityContext: {{ toJson .Values.podSecurityContext }}
@@ -63,8 +165,6 @@ securityContext: {{ toJson .Values.podSecurityContext }}
 
 {{/* The fields that all containers share. */}}
 {{- define "tinykv.container" -}}
-{{- $repository := required "set image.repository to your build of packaging/Dockerfile" .Values.image.repository -}}
-image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -73,15 +173,37 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* The environment that connects to the cluster. Commands under `kubectl exec` inherit it. */}}
-{{- define "tinykv.clientEnv" -}}
-- name: TINYKV_SCHEDULER__ENDPOINTS
-  value: {{ include "tinykv.schedulers" . }}
-{{- if .Values.tls.secretName }}
-- {name: TINYKV_SECURITY__CA_PATH, value: /etc/tinykv/tls/ca.crt}
-- {name: TINYKV_SECURITY__CERT_PATH, value: /etc/tinykv/tls/tls.crt}
-- {name: TINYKV_SECURITY__KEY_PATH, value: /etc/tinykv/tls/tls.key}
-{{- end }}
+{{/* The pod of a script in files/. Takes the root, the script's name and extra variables. */}}
+{{- define "tinykv.scriptPod" -}}
+{{- $root := first . }}
+{{- $settings := dict }}
+{{- include "tinykv.flatten" (list $settings "" $root.Values.settings) }}
+{{- include "tinykv.pod" $root }}
+nodeSelector: {{ include "tinykv.strings" $root.Values.scheduler.nodeSelector }}
+tolerations: {{ toJson $root.Values.scheduler.tolerations }}
+terminationGracePeriodSeconds: 1
+volumes:
+  - {name: tmp, emptyDir: {}}
+  {{- with $root.Values.tls.secretName }}
+  - name: tls
+    secret: {secretName: {{ quote . }}, defaultMode: 0440}
+  {{- end }}
+containers:
+  - name: {{ index . 1 }}
+    image: {{ ($root.Values.updater).image | default (include "tinykv.image" $root) | quote }}
+    {{- include "tinykv.container" $root | nindent 4 }}
+    command: [bash, -c]
+    args:
+      - |
+        {{- $root.Files.Get (printf "files/%s.sh" (index . 1)) | replace "\r" "" | trim | nindent 8 }}
+    env:
+      {{- include "tinykv.env" (list $root (pick $settings "security.accept-plain") (last .)) | indent 6 }}
+    resources: {{ toJson (($root.Values.updater).resources | default dict) }}
+    volumeMounts:
+      - {name: tmp, mountPath: /tmp}
+      {{- if $root.Values.tls.secretName }}
+      - {name: tls, mountPath: /etc/tinykv/tls, readOnly: true}
+      {{- end }}
 {{- end }}
 
 {{/* The ports of a role, by name. */}}

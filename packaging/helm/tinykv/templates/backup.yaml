@@ -1,7 +1,8 @@
 {{- define "tinykv.backupContainer" -}}
+image: {{ include "tinykv.image" . | quote }}
 {{ include "tinykv.container" . }}
 env:
-  {{- include "tinykv.clientEnv" . | nindent 2 }}
+  {{- include "tinykv.env" (list . dict (.Values.extraEnv | default list)) | indent 2 }}
   {{- if .Values.backup.keySecretName }}
   - {name: TINYKV_BACKUP_KEY_FILE, value: /etc/tinykv/key/backup.key}
   {{- end }}
@@ -43,19 +44,20 @@ spec:
       backoffLimit: 3
       template:
         metadata:
-          labels:
-            {{- include "tinykv.labels" (list . "backup") | nindent 12 }}
+          labels: {{ include "tinykv.podLabels" (list . "backup") }}
         spec:
           {{- include "tinykv.pod" . | nindent 10 }}
+          serviceAccountName: {{ include "tinykv.account" . | quote }}
+          automountServiceAccountToken: false
           restartPolicy: Never
           # Old backups are pruned only after the new one has succeeded.
           initContainers:
             - name: backup
-              args: [backup, {{ quote $target }}, --rate, {{ quote $backup.rate }}]
+              args: [backup, {{ quote $target }}, --rate, {{ include "tinykv.text" $backup.rate | quote }}]
               {{- include "tinykv.backupContainer" . | nindent 14 }}
           containers:
             - name: prune
-              args: [backup, prune, {{ quote $target }}, --keep, {{ quote $backup.keep }}]
+              args: [backup, prune, {{ quote $target }}, --keep, {{ include "tinykv.text" $backup.keep | quote }}]
               {{- include "tinykv.backupContainer" . | nindent 14 }}
           volumes:
             - {name: tmp, emptyDir: {}}

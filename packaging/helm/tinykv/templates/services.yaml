@@ -1,3 +1,10 @@
+{{- define "tinykv.ipFamilies" }}
+{{- range $field, $value := .Values.service }}
+{{- with $value }}
+  {{ $field }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end }}
 # The address for clients and the dashboard. It leads only to ready schedulers.
 apiVersion: v1
 kind: Service
@@ -7,6 +14,7 @@ metadata:
   labels:
     {{- include "tinykv.labels" (list . "client") | nindent 4 }}
 spec:
+  {{- include "tinykv.ipFamilies" $ }}
   selector:
     {{- include "tinykv.labels" (list . "scheduler") | nindent 4 }}
   ports:
@@ -19,6 +27,7 @@ kind: Service
 metadata:
   {{- include "tinykv.metadata" (list $ $role) | nindent 2 }}
 spec:
+  {{- include "tinykv.ipFamilies" $ }}
   clusterIP: None
   # A pod becomes ready only after its peers have reached it.
   publishNotReadyAddresses: true

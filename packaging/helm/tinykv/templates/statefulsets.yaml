@@ -1,35 +1,73 @@
+{{/* The settings that the chart derives. Takes the root, the role and the zone of the StatefulSet. */}}
+{{- define "tinykv.defaultSettings" -}}
+{{- $root := first . }}
+{{- $name := include "tinykv.name" $root }}
+{{- $domain := include "tinykv.domain" $root }}
+{{- if $root.Values.tls.secretName }}
+security.roles-path: /etc/tinykv/roles/roles.toml
+{{- end }}
+{{- if $root.Values.encryption.secretName }}
+security.encryption.key-file: /etc/tinykv/key/data.key
+{{- end }}
+{{- if eq (index . 1) "scheduler" }}
+{{- $service := print $name "." $root.Release.Namespace }}
+node.name: $(POD_NAME)
+scheduler.advertise-addr: $(POD_NAME).{{ $name }}-scheduler.{{ $domain }}:2379
+scheduler.initial-cluster: {{ include "tinykv.schedulers" $root }}
+replication.location-labels: zone,host
+http.allowed-hosts: {{ $name }},{{ $service }},{{ $service }}.svc,{{ $name }}.{{ $domain }}
+http.data-api: true
+{{- else }}
+node.labels.zone: {{ last . | default "$(ZONE)" | quote }}
+node.labels.host: $(NODE_NAME)
+server.advertise-addr: $(POD_NAME).{{ $name }}-store.{{ $domain }}:20160
+{{- end }}
+{{- end }}
+
 {{- $name := include "tinykv.name" . }}
-{{- $domain := include "tinykv.domain" . }}
 {{- range $role := list "scheduler" "store" }}
 {{- $values := get $.Values $role }}
 {{- $labels := include "tinykv.labels" (list $ $role) }}
 {{- $probePort := ternary "client" "status" (eq $role "scheduler") }}
+{{- range $setName, $set := include "tinykv.sets" (list $ $role) | fromJson }}
+{{- $zoneLabel := ternary (dict) (dict "tinykv/zone" $set.zone) (empty $set.zone) }}
+{{- $zoneSelector := ternary (dict) (dict "topology.kubernetes.io/zone" $set.zone) (empty $set.zone) }}
+{{- $settings := include "tinykv.defaultSettings" (list $ $role $set.zone) | fromYaml }}
+{{- include "tinykv.flatten" (list $settings "" $.Values.settings) }}
+{{- include "tinykv.flatten" (list $settings "" $values.settings) }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  {{- include "tinykv.metadata" (list $ $role) | nindent 2 }}
+  name: {{ $setName }}
+  namespace: {{ quote $.Release.Namespace }}
+  labels:
+    {{- $labels | nindent 4 }}
+  annotations: {tinykv/partition: {{ quote $values.partition }}}
 spec:
   serviceName: {{ $name }}-{{ $role }}
-  replicas: {{ $values.replicas }}
-  # A pod is ready only with a quorum, so the first pod cannot become ready alone. Rolling updates
-  # still replace one pod at a time.
+  replicas: {{ $set.replicas }}
+  # A pod is ready only with a quorum, so the first pod cannot become ready alone.
   podManagementPolicy: Parallel
   updateStrategy:
+    {{- if include "tinykv.hasUpdater" $ }}
+    type: OnDelete
+    {{- else }}
     type: RollingUpdate
     rollingUpdate: {partition: {{ $values.partition }}}
+    {{- end }}
   selector:
-    matchLabels:
-      {{- $labels | nindent 6 }}
+    matchLabels: {{ merge (fromYaml $labels) $zoneLabel | toJson }}
   template:
     metadata:
-      labels:
-        {{- $labels | nindent 8 }}
-      annotations: {{ toJson $values.podAnnotations }}
+      labels: {{ merge (include "tinykv.podLabels" (list $ $role) | fromJson) $zoneLabel | toJson }}
+      annotations: {{ include "tinykv.strings" $values.podAnnotations }}
     spec:
       {{- include "tinykv.pod" $ | nindent 6 }}
+      serviceAccountName: {{ include "tinykv.account" $ | quote }}
+      automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60
-      nodeSelector: {{ toJson $values.nodeSelector }}
+      nodeSelector: {{ include "tinykv.strings" (merge $zoneSelector ($values.nodeSelector | default dict)) }}
       tolerations: {{ toJson $values.tolerations }}
       priorityClassName: {{ quote $values.priorityClassName }}
       affinity:
@@ -58,46 +96,27 @@ spec:
               {{- $labels | nindent 14 }}
       containers:
         - name: {{ $role }}
+          image: {{ include "tinykv.image" $ | quote }}
           {{- include "tinykv.container" $ | nindent 10 }}
           args:
             - start
             - --roles={{ $role }}
-            {{- range list $.Values.settings $values.settings }}
-            {{- with include "tinykv.settings" (list "" .) }}{{ trim . | nindent 12 }}{{ end }}
+            {{- /* Some of PD's names have no section, and therefore no variable. */}}
+            {{- range $setting, $value := $settings }}
+            {{- if not (contains "." $setting) }}
+            - {{ printf "--config=%s=%s" $setting $value | quote }}
+            {{- end }}
             {{- end }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            {{- include "tinykv.clientEnv" $ | nindent 12 }}
-            {{- if $.Values.tls.secretName }}
-            - {name: TINYKV_SECURITY__ROLES_PATH, value: /etc/tinykv/roles/roles.toml}
-            {{- end }}
-            {{- if $.Values.encryption.secretName }}
-            - {name: TINYKV_SECURITY__ENCRYPTION__KEY_FILE, value: /etc/tinykv/key/data.key}
-            {{- end }}
-            {{- if eq $role "scheduler" }}
-            - name: TINYKV_NODE__NAME
-              value: $(POD_NAME)
-            - name: TINYKV_SCHEDULER__ADVERTISE_ADDR
-              value: $(POD_NAME).{{ $name }}-scheduler.{{ $domain }}:2379
-            - name: TINYKV_SCHEDULER__INITIAL_CLUSTER
-              value: {{ include "tinykv.schedulers" $ }}
-            - name: TINYKV_REPLICATION__LOCATION_LABELS
-              value: zone,host
-            - name: TINYKV_HTTP__ALLOWED_HOSTS
-              {{- $service := print $name "." $.Release.Namespace }}
-              value: {{ $name }},{{ $service }},{{ $service }}.svc,{{ $name }}.{{ $domain }}
-            {{- else }}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             # Empty unless Kubernetes copies the node's zone label to the pod.
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            - name: TINYKV_NODE__LABELS
-              value: zone=$(ZONE),host=$(NODE_NAME)
-            - name: TINYKV_SERVER__ADVERTISE_ADDR
-              value: $(POD_NAME).{{ $name }}-store.{{ $domain }}:20160
-            {{- end }}
+            {{- $extra := concat ($.Values.extraEnv | default list) ($values.extraEnv | default list) }}
+            {{- include "tinykv.env" (list $ $settings $extra) | indent 12 }}
           ports:
             {{- range $portName, $port := include "tinykv.ports" $role | fromYaml }}
             - {name: {{ $portName }}, containerPort: {{ $port }}}
@@ -146,5 +165,6 @@ spec:
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
-          requests: {storage: {{ quote $values.storage.size }}}
+          requests: {storage: {{ include "tinykv.text" $values.storage.size | quote }}}
+{{- end }}
 {{- end }}
