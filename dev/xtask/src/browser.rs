@@ -1,4 +1,4 @@
-//! The Node.js tests of the built-in dashboard and of the Grafana dashboard.
+//! The Node.js tests of the built-in dashboard, the Grafana dashboard and the Node.js example.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,6 +18,12 @@ const TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let passed = node_test(root, &install(root)?.join("dashboard.test.js"))?;
     Ok(Executed::new(passed, "stages in a browser"))
+}
+
+/// Runs the Node.js example.
+pub(crate) fn example(root: &Path) -> anyhow::Result<Executed> {
+    let passed = node_test(root, &root.join("tests/browser/example.test.js"))?;
+    Ok(Executed::new(passed, "example"))
 }
 
 /// Runs every query of the Grafana dashboard on a real Prometheus.

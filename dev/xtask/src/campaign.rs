@@ -15,7 +15,7 @@ use serde::Deserialize;
 use crate::{
     bank, browser, checks, clients, downstream,
     faults::{self, Scenario},
-    go_clients,
+    fuzz, go_clients,
     package::{containers, smoke_test},
     programs::{self, BUILD_TIMEOUT, Engine, Harness},
     public_api,
@@ -88,6 +88,7 @@ const SUITES: &[Suite] = &[
         .at_least(32),
     Suite::new("mutants", 1, 3, |root, _| simulator::mutants(root, World::Group, None)),
     Suite::new("mutants-store", 1, 30, |root, _| simulator::mutants(root, World::Stores, None)),
+    Suite::new("fuzz", 300, 40, |root, share| fuzz::run(root, share.amount)).at_least(10),
     Suite::new("large", 1, 6, |root, _| simulator::schedulers(root)),
     Suite::new("package", 1, 1, |root, _| smoke_test::run(root)),
     Suite::new("containers", 1, 6, |root, _| containers::run(root)),

@@ -22,8 +22,8 @@ pub(crate) fn fmt(root: &Path) -> anyhow::Result<Executed> {
 
 pub(crate) fn clippy(root: &Path) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT);
-    command.args(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]);
-    stream(&mut command)?;
+    programs::with_python_module(command.args(["clippy", "--workspace", "--all-targets"]));
+    stream(command.args(["--", "-D", "warnings"]))?;
     Ok(Executed::new(packages(root)?, "packages without warnings"))
 }
 

@@ -302,7 +302,7 @@ fn python_examples(root: &Path, binary: &Path, cache: &Path) -> anyhow::Result<u
             Ok(command)
         })
     };
-    Ok(run_page("python.md")? + run_page("testing.md")?)
+    Ok(run_page("python-tikv.md")? + run_page("testing.md")?)
 }
 
 /// Parses the `output` of the surrealdb-tikv-client tests, and returns the lowest region count in

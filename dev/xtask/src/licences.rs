@@ -14,6 +14,7 @@ use serde::Deserialize;
 use spdx::{Expression, ParseMode};
 
 use crate::{
+    programs::with_python_module,
     run::{capture, cargo},
     tidy::Finding,
 };
@@ -103,11 +104,12 @@ pub(crate) fn notices(root: &Path, features: &str) -> anyhow::Result<String> {
     Ok(notices)
 }
 
-/// Returns the third-party crates in a binary with the default features and `features`.
+/// Returns the third-party crates in the Python module, and in a binary with the default features and
+/// `features`.
 fn linked_crates(root: &Path, features: &str) -> anyhow::Result<Vec<Crate>> {
     // `cargo metadata` unifies the features of the whole workspace, so it lists too many crates.
     let mut command = cargo(root, CARGO_TIMEOUT);
-    command.args(["tree", "-p", "tinykv", "--features", features]);
+    with_python_module(command.args(["tree", "-p", "tinykv", "--features", features]));
     let tree = capture(command.args(["-e", "normal,no-proc-macro", "--prefix", "none"]))?;
     let linked: BTreeSet<&str> = tree.lines().map(|line| line.trim_end_matches(" (*)")).collect();
 

@@ -24,17 +24,25 @@ const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
 /// Runs all linters.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    let files = python(root)? + javascript(root)?;
+    let files = python(root)? + javascript(root)? + shell(root)?;
     let skipped = go_clients::missing_go();
     let modules = if skipped.is_none() { &go_clients::MODULES[..] } else { &[] };
     for module in modules {
         go_clients::lint(&root.join("tests/clients").join(module))?;
     }
-    let description = "Python files, JavaScript files and Go modules without warnings";
+    let description = "Python, JavaScript and shell files and Go modules without warnings";
     Ok(Executed { skipped, ..Executed::new(files + modules.len() as u64, description) })
 }
 
-/// Runs ESLint on all JavaScript files, and TypeScript's checker on the dashboard's scripts.
+/// Runs ShellCheck on the Helm chart's scripts, and returns their number.
+fn shell(root: &Path) -> anyhow::Result<u64> {
+    let mut git = with_timeout(TIMEOUT, "git");
+    let listed = capture(git.current_dir(root).args(["ls-files", "packaging/helm/*.sh"]))?;
+    stream(with_timeout(TIMEOUT, "shellcheck").current_dir(root).args(listed.lines()))?;
+    Ok(listed.lines().count() as u64)
+}
+
+/// Runs ESLint on all JavaScript files, and TypeScript's checker on those that are not tests.
 /// Returns the number of files.
 fn javascript(root: &Path) -> anyhow::Result<u64> {
     let dir = browser::install(root)?;
@@ -47,7 +55,9 @@ fn javascript(root: &Path) -> anyhow::Result<u64> {
     let listed = capture(git.current_dir(root).args(["ls-files", "*.js", ":!*/vendor/*"]))?;
     let config = dir.join("eslint.config.js");
     stream(tool("eslint").args(["--max-warnings", "0", "-c"]).arg(config).args(listed.lines()))?;
-    stream(tool("tsc").arg("-p").arg(&dir))?;
+    for project in ["tsconfig.json", "tsconfig.node.json"] {
+        stream(tool("tsc").arg("-p").arg(dir.join(project)))?;
+    }
     Ok(listed.lines().count() as u64)
 }
 
@@ -64,7 +74,10 @@ fn python(root: &Path) -> anyhow::Result<u64> {
     };
     let root = root.canonicalize()?;
     let listed = capture(tool("ruff").args(["check", "--show-files"]))?;
-    let files = listed.lines().filter(|file| file.ends_with(".py")).map(Path::new);
+    let files = listed
+        .lines()
+        .filter(|file| file.ends_with(".py") || file.ends_with(".pyi"))
+        .map(Path::new);
     let files: Vec<PathBuf> =
         files.map(|file| file.strip_prefix(&root).unwrap_or(file).to_owned()).collect();
     let sources: Vec<&PathBuf> = files.iter().filter(|file| !is_test(file)).collect();

@@ -20,6 +20,7 @@ mod cluster;
 mod downstream;
 mod examples;
 mod faults;
+mod fuzz;
 mod go_clients;
 mod licences;
 mod lint;

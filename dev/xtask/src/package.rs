@@ -22,16 +22,17 @@ use serde::Deserialize;
 
 use self::deps::SystemDeps;
 use crate::{
-    clients::{copy_dir, interpreter},
+    clients::copy_dir,
     licences,
-    programs::{Engine, build_tinykv, target_dir},
+    programs::{Engine, PYTHON_MODULE, build_python_module, build_tinykv, target_dir},
     run::{capture, with_timeout},
 };
 
 /// Arguments of `cargo xtask package`.
 #[derive(Debug, Args)]
 pub(crate) struct PackageArgs {
-    /// Package the `tinykv` release binary in this directory [default: build the binary].
+    /// Package the `tinykv` release binary in this directory, and `libtinykv_python.so` if it is
+    /// there too [default: build them].
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
     /// Build a binary for publishing. The binary uses link-time optimisation, and runs on any Linux
@@ -62,11 +63,16 @@ pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
         None if args.portable => optimised::portable(root)?,
         None => build_tinykv(root, Engine::Default)?,
     };
+    let module = match args.binaries.as_ref().map(|dir| dir.join(PYTHON_MODULE)) {
+        Some(built) if built.exists() => built,
+        _ if args.portable => optimised::portable_python_module(root)?,
+        _ => build_python_module(root)?,
+    };
     let out = match &args.out {
         Some(out) => out.clone(),
         None => target_dir(root)?.join("packages"),
     };
-    let Packages { deb, archive, wheel } = pack(root, &binary, &out)?;
+    let Packages { deb, archive, wheel } = pack(root, &binary, &module, &out)?;
     println!("{}\n{}\n{}", deb.display(), archive.display(), wheel.display());
     Ok(())
 }
@@ -89,8 +95,13 @@ struct Build {
     features: Vec<String>,
 }
 
-/// Builds the packages for `binary` in the directory `out`.
-pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Packages> {
+/// Builds the packages for `binary` and the Python `module` in the directory `out`.
+pub(crate) fn pack(
+    root: &Path,
+    binary: &Path,
+    module: &Path,
+    out: &Path,
+) -> anyhow::Result<Packages> {
     let json = capture(with_timeout(TOOL_TIMEOUT, binary).args(["version", "--output", "json"]))
         .with_context(|| format!("cannot run {} to get the tinykv version", binary.display()))?;
     let build: Build = serde_json::from_str(&json)?;
@@ -113,7 +124,7 @@ pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Pac
     let packages = Packages {
         archive: release.archive(&files, out)?,
         deb: release.deb(&files, out)?,
-        wheel: release.wheel(&files, out)?,
+        wheel: release.wheel(module, &files, out)?,
     };
     fs::remove_dir_all(files)?;
     Ok(packages)
@@ -234,10 +245,10 @@ impl Release<'_> {
         Ok(path)
     }
 
-    fn wheel(&self, files: &Path, out: &Path) -> anyhow::Result<PathBuf> {
-        let mut command = with_timeout(TOOL_TIMEOUT, interpreter()?);
-        command.arg(self.root.join("packaging/python/wheel.py")).arg(self.binary);
-        command.args([self.version, &self.deps.python()]).arg(out);
+    fn wheel(&self, module: &Path, files: &Path, out: &Path) -> anyhow::Result<PathBuf> {
+        let mut command = with_timeout(TOOL_TIMEOUT, "python3");
+        command.arg(self.root.join("packaging/python/wheel.py")).arg(self.binary).arg(module);
+        command.args([self.version, &self.deps.python(SystemDeps::of(module)?)]).arg(out);
         command.arg(self.root.join("LICENSE")).arg(files.join(NOTICES));
         Ok(PathBuf::from(capture(&mut command)?.trim()))
     }

@@ -7,6 +7,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
@@ -72,6 +73,23 @@ pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBu
             Ok(kept)
         }
     }
+}
+
+/// The file name of the Python client's native module in a build directory.
+pub(crate) const PYTHON_MODULE: &str = "libtinykv_python.so";
+
+/// Builds the native module of the Python client, and returns its path.
+pub(crate) fn build_python_module(root: &Path) -> anyhow::Result<PathBuf> {
+    // With `tinykv`, the dependencies have the features of the release build, and are reused.
+    let mut command = cargo(root, BUILD_TIMEOUT);
+    stream(with_python_module(command.args(["build", "--release", "--lib", "-p", "tinykv"])))?;
+    Ok(target_dir(root)?.join("release").join(PYTHON_MODULE))
+}
+
+/// Adds the native module to a cargo command. The stable ABI needs no interpreter at build time.
+pub(crate) fn with_python_module(cargo: &mut Command) -> &mut Command {
+    cargo.envs([("PYO3_NO_PYTHON", "1"), ("PYO3_BUILD_EXTENSION_MODULE", "1")]);
+    cargo.args(["-p", "python", "--features", "python/extension"])
 }
 
 /// The git commit of the previous release.

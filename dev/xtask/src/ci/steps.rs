@@ -118,7 +118,7 @@ const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(6);
 pub(crate) const STEPS: &[Step] = &[
     Step::always("tidy", "repository conventions", 1, tidy::run),
     Step::always("fmt", "cargo fmt --check", 1, checks::fmt),
-    Step::always("lint", "linters and type checkers for Python, JavaScript and Go", 1, lint::run),
+    Step::always("lint", "linters and type checkers for all languages but Rust", 1, lint::run),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
     Step::always("sim", "simulate a Raft group with all fault types enabled", 1, |root| {
         seeds(root, World::Group, GROUP_SEEDS)
@@ -129,7 +129,8 @@ pub(crate) const STEPS: &[Step] = &[
     // The end of the release build and the package tests leave a core idle.
     Step::always("clippy", "cargo clippy, warnings are errors", 6, checks::clippy).in_background(),
     Step::always("release", "release build of tinykv", 11, checks::release),
-    Step::always("package", "build, install and smoke-test the packages", 2, smoke_test::run),
+    Step::always("package", "build, install and smoke-test the packages", 4, smoke_test::run),
+    Step::always("node", "the Node.js example", 1, browser::example),
     Step::long("chaos-cluster", "all fault types against a real cluster", 3, |root| {
         let stores = faults::cluster(root, Harness::Debug, faults::CLUSTER_KILLS_MIN)?;
         let schedulers =

@@ -15,7 +15,7 @@ use crate::{
 const PYYAML: &str = "PyYAML==6.0.2";
 
 /// The timeout for each script.
-const TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Runs the `containers` suite of the soak run.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
@@ -25,7 +25,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
     let checks = script(root, "docker.py", &binary, &["--compose"])?
         + script(root, "chart.py", &binary, &[])?
-        + script(root, "chart.py", &binary, &["--tls"])?;
+        + script(root, "chart.py", &binary, &["--tls", "--ipv6"])?;
     Ok(Executed::new(checks, "container checks"))
 }
 

@@ -48,9 +48,9 @@ impl SystemDeps {
         if self.glibc <= GLIBC_WITHOUT_ZSTD { "-Zxz" } else { "-Zzstd" }
     }
 
-    /// Returns the manylinux platform tag for the wheel.
-    pub(super) fn python(self) -> String {
-        format!("manylinux_2_{}_{}", self.glibc, std::env::consts::ARCH)
+    /// Returns the manylinux platform tag for a wheel that also has the native `module`.
+    pub(super) fn python(self, module: SystemDeps) -> String {
+        format!("manylinux_2_{}_{}", self.glibc.max(module.glibc), std::env::consts::ARCH)
     }
 }
 
@@ -68,7 +68,7 @@ mod tests {
         let needs = SystemDeps::parse(text).unwrap();
         assert_eq!(needs, SystemDeps { glibc: 34, libgcc: true });
         assert_eq!(needs.debian(), "libc6 (>= 2.34), libgcc-s1 | libgcc1");
-        assert!(needs.python().starts_with("manylinux_2_34_"));
+        assert!(needs.python(SystemDeps { glibc: 17, ..needs }).starts_with("manylinux_2_34_"));
         assert_eq!(SystemDeps::parse("There is no dynamic section"), None);
     }
 }

@@ -17,7 +17,7 @@ use anyhow::Context;
 
 use crate::{
     cluster::Cluster,
-    programs::{BUILD_TIMEOUT, target_dir},
+    programs::{BUILD_TIMEOUT, PYTHON_MODULE, target_dir, with_python_module},
     run::{capture, cargo, stream, with_timeout},
 };
 
@@ -55,6 +55,15 @@ pub(super) fn portable(root: &Path) -> anyhow::Result<PathBuf> {
 pub(super) fn portable_with_pgo(root: &Path) -> anyhow::Result<PathBuf> {
     let profile = record_profile(root)?;
     compile(root, &[&format!("-Cprofile-use={}", profile.display())])
+}
+
+/// Builds the native module of the Python client for the same systems as [`portable`].
+pub(super) fn portable_python_module(root: &Path) -> anyhow::Result<PathBuf> {
+    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    let mut command = cargo(root, BUILD_TIMEOUT);
+    command.args(["zigbuild", "--profile=dist", "--target", &format!("{target}.{OLDEST_GLIBC}")]);
+    stream(with_python_module(&mut command))?;
+    Ok(target_dir(root)?.join(target).join("dist").join(PYTHON_MODULE))
 }
 
 /// Compiles tinykv against [`OLDEST_GLIBC`] with the additional rustc `flags`, and returns the

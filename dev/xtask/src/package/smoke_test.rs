@@ -18,8 +18,9 @@ const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// Packages the default release build and smoke-tests each package.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
+    let module = programs::build_python_module(root)?;
     let dir = cache("package")?;
-    let Packages { deb, archive, wheel } = pack(root, &binary, &dir.join("packages"))?;
+    let Packages { deb, archive, wheel } = pack(root, &binary, &module, &dir.join("packages"))?;
 
     let mut tar = with_timeout(TIMEOUT, "tar");
     let files = capture(tar.args(["--list", "--file"]).arg(archive))?;
@@ -92,16 +93,16 @@ fn with_wheel(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
     passed(root, with_timeout(TIMEOUT, &python).arg(root.join("tests/package/wheel.py")))
 }
 
-/// Installs the wheel next to pytest and a TiKV client, and runs the tests that inject faults.
+/// Installs the wheel next to pytest and a TiKV client, and tests the client and fault injection.
 /// Returns the number of tests that passed.
 fn with_pytest(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
     let python = venv(dir, &format!("{PYTEST} {TIKV_PYTHON}"))?;
     install(&python, wheel)?;
-    let mut pytest = with_timeout(TIMEOUT, &python);
+    let mut pytest = with_timeout(3 * TIMEOUT, &python);
+    pytest.env("PYTHONPATH", root.join("tests/clients"));
     pytest.current_dir(root).env("PYTHONDONTWRITEBYTECODE", "1");
     pytest.args(["-m", "pytest", "--quiet", "--strict-markers", "-p", "no:cacheprovider"]);
-    let output =
-        stream(pytest.args(["tests/package/test_faults.py", "examples/test_failover.py"]))?;
+    let output = stream(pytest.args(["tests/package", "examples/test_failover.py"]))?;
     let summary = output.lines().last().filter(|line| !line.contains("skipped"));
     let summary = summary.and_then(|line| line.split_once(" passed"));
     summary.and_then(|(count, _)| count.parse().ok()).context("pytest did not pass every test")
