@@ -35,7 +35,7 @@ def is_math_result(function: str, operands: Sequence[float], result: float | Non
     try:
         expected = MATH[function](*operands)
     except (ValueError, ZeroDivisionError):
-        return result is None
+        return result == math.inf if MATH[function] is math.pow else result is None
     except OverflowError:
         return result == math.inf
 
