@@ -28,13 +28,13 @@ TABLES = {
 # Each configuration, and the option that its error must name.
 REJECTED = {
     'tikv-importer.pause-pd-scheduler-scope = "global"': "pause-pd-scheduler-scope",
+    'tikv-importer.compress-kv-pairs = "gzip"': "compress-kv-pairs",
     "post-restore.compact = true": "post-restore.compact",
 }
 ACCEPTED = [
     "",
     'conflict.strategy = "replace"',
     'tikv-importer.store-write-bwlimit = "64MiB"',
-    'tikv-importer.compress-kv-pairs = "gzip"',
     "tikv-importer.parallel-import = true",
     "tikv-importer.add-index-by-sql = true",
     "post-restore.checksum-via-sql = true",
@@ -106,8 +106,11 @@ def check_imports(endpoints):
             run(command)
             check.equal(f"equal rows with {config or 'the defaults'}", checked_rows() == rows, True)
 
-    for option in ("--compact", "--fetch-mode"):
-        check_rejected(f"tidb-lightning-ctl {flags} -sorted-kv-dir sorted {option}", option)
+    control = f"tidb-lightning-ctl {flags} -sorted-kv-dir sorted"
+    check_rejected(f"{control} --compact", "--compact")
+    # This command prints each store's error, and always exits with 0.
+    modes = attempt(f"{control} --fetch-mode").stderr
+    check.equal("each store's error names --fetch-mode", modes.count("--fetch-mode"), 3)
 
 
 def main():

@@ -71,7 +71,7 @@ impl StoreMux {
             },
             "tinykvpb.TinyKv" => Either::Left(self.tinykv.clone().call(request)),
             "import_sstpb.ImportSST" | "debugpb.Debug"
-                if let Some(status) = reject_lightning(request.uri().path()) =>
+                if let Some(status) = reject_lightning(&request) =>
             {
                 Either::Right(ready(Ok(status.into_http())))
             }
@@ -91,8 +91,12 @@ impl StoreMux {
 }
 
 /// Rejects the calls behind TiDB Lightning's unsupported options, and names those options.
-fn reject_lightning(path: &str) -> Option<Status> {
-    let (feature, alternative) = match path {
+fn reject_lightning(request: &Request<Incoming>) -> Option<Status> {
+    let is_compressed = request.headers().get("grpc-encoding").is_some_and(|it| it != "identity");
+    let (feature, alternative) = match request.uri().path() {
+        "/import_sstpb.ImportSST/Write" if is_compressed => {
+            ("TiDB Lightning's tikv-importer.compress-kv-pairs", "omit the option")
+        }
         "/import_sstpb.ImportSST/Compact" => (
             "TiDB Lightning's compaction (post-restore.compact, level-1-compact or --compact)",
             "omit the option, and send POST /compact to each store's status port if needed",
@@ -103,7 +107,9 @@ fn reject_lightning(path: &str) -> Option<Status> {
         ),
         _ => return None,
     };
-    Some(Status::unimplemented(unsupported::message(feature, alternative)))
+
+    // Lightning takes a store that responds with Unimplemented for TiFlash, and reports success.
+    Some(Status::invalid_argument(unsupported::message(feature, alternative)))
 }
 
 /// The startup gate for a store's gRPC port. The port opens before the store registers with the
