@@ -274,10 +274,17 @@ impl PdService {
 
     /// Rejects a safe point that is later than every timestamp issued so far.
     async fn check_not_future(&self, target: TimeStamp) -> Result<(), Error> {
-        let now = self.scheduler.tso(1).await?;
+        // client-go's tests add a few logical ticks to a timestamp. Issuing those makes it safe.
+        const SKIPPED_MAX: u64 = 64;
+
+        let mut now = self.scheduler.tso(1).await?;
+        if let ahead @ 1..=SKIPPED_MAX = target.0.saturating_sub(now.0) {
+            now = self.scheduler.tso(ahead as u32).await?;
+        }
         if now >= target {
             return Ok(());
         }
+
         let detail = format!(
             "cannot move a safe point to {target}: the target is in the future (the current \
              timestamp is {now})"

@@ -102,6 +102,14 @@ async fn move_safe_points(rig: &Rig, caller: &str, target: u64) {
 }
 
 #[tokio::test]
+async fn timestamps_skip_past_a_safe_point_a_few_ticks_ahead() {
+    let rig = Rig::v2().await;
+    let target = rig.now().await + 50;
+    update_service(&rig, "admin", "gc_worker", i64::MAX, target).await.unwrap();
+    assert!(rig.now().await > target);
+}
+
+#[tokio::test]
 async fn only_admins_advance_safe_points_and_never_into_future() {
     let rig = Rig::v2().await;
     let now = rig.now().await;
