@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use types::{KeyRange, RegionId, StoreId};
+use types::{KeyRange, RegionEpoch, RegionId, StoreId};
 
 use super::{RegionInfo, StoreStats};
 use crate::Scheduler;
@@ -452,7 +452,8 @@ impl Scheduler {
             split_at.is_some_and(|at| self.placement.now() < at + SPLIT_SAMPLE_TIME)
         };
         let mut range = info.region.range.clone();
-        if range.end.is_empty() || !has_just_split(info.region.id) {
+        let is_original = info.region.epoch.version == RegionEpoch::FIRST.version;
+        if range.end.is_empty() || is_original || !has_just_split(info.region.id) {
             return range;
         }
 
