@@ -377,8 +377,8 @@ fn disconnected_replica_is_kept_while_all_others_are_corrupt() {
 fn waiting_removal_does_not_block_the_replacement_of_a_corrupt_voter() {
     let mut cluster = cluster(4, &["1* 2 3 4l"]);
     let removal = Change::Remove { store: StoreId(4) };
-    cluster.stores.get_mut(&3).unwrap().is_disconnected = true;
     cluster.corrupt(3, 1);
+    cluster.stores.get_mut(&3).unwrap().is_disconnected = true;
     let _ = cluster.scheduler.add_operator(RegionId(1), removal).unwrap();
     assert!(!cluster.pass(5));
 
