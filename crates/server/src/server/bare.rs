@@ -44,7 +44,7 @@ impl Server {
                 return Server::start_with(config, store_only, api_source).await;
             }
             if dir.join(MARKER).exists() {
-                return Server::start_with(config, Roles::ALL, api_source).await;
+                return Server::start_with(without_splits(config), Roles::ALL, api_source).await;
             }
 
             let waited = wait_for_client(&config).await;
@@ -61,9 +61,15 @@ impl Server {
                 StartError::new(Code::InvalidSetting, message)
                     .with_remedy("start the server in a writable directory")
             })?;
-            Server::start_on(listener, config, Roles::ALL, api_source).await
+            Server::start_on(listener, without_splits(config), Roles::ALL, api_source).await
         })
     }
+}
+
+/// Keeps all keys in one region, because the clients of a standalone server do not route requests.
+fn without_splits(mut config: Config) -> Config {
+    config.raftstore.split_region_check_tick_interval = Duration::ZERO;
+    config
 }
 
 /// Returns the store's listener once a client has sent something. Returns `None` if the store turns

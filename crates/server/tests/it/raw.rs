@@ -202,6 +202,24 @@ async fn tinykv_course_service_shares_the_port() {
 }
 
 #[tokio::test]
+async fn course_requests_need_a_context_only_after_a_split() {
+    let server = cluster(ApiMode::V1).await;
+    let mut client = TinyKvClient::new(dial(server.ready().store()).await);
+    client.raw_put(put(&Default::default(), "k", "v")).await.unwrap();
+    let scan = kvrpc::RawScanRequest { limit: 9, ..Default::default() };
+    assert_eq!(client.raw_scan(scan.clone()).await.unwrap().into_inner().kvs.len(), 1);
+
+    let split = kvrpcpb::SplitRegionRequest {
+        context: Some(context(&server, b"").await),
+        split_keys: vec!["b".into()],
+        is_raw_kv: true,
+        ..Default::default()
+    };
+    tikv(&server).await.split_region(split).await.unwrap();
+    assert!(client.raw_scan(scan).await.unwrap().into_inner().region_error.is_some());
+}
+
+#[tokio::test]
 async fn invalid_requests_get_typed_errors() {
     let server = cluster(ApiMode::V1).await;
     let good = context(&server, b"").await;

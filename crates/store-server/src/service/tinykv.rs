@@ -6,6 +6,7 @@
 //! - RawScan and CheckTxnStatus have their own messages.
 //! - The `Rollback` and `Lock` values of a mutation's `op` are swapped.
 //! - CheckTxnStatus always rolls back a transaction that it does not find.
+//! - While one region holds all keys, only coprocessor requests need a context.
 //! - Locks expire one millisecond earlier.
 //! - With `compat.tinykv-commit-missing`, committing a key that was never prewritten succeeds
 //!   instead of failing.
@@ -13,7 +14,7 @@
 use std::pin::pin;
 
 use proto::{coprocessor, kvrpcpb, tinykv::kvrpc, tinykvpb::tiny_kv_server::TinyKv};
-use rpc::methods::KvMethod;
+use rpc::{convert, methods::KvMethod};
 use tonic::{Request, Response, Status};
 use txn::commands::TtlRule;
 
@@ -31,49 +32,65 @@ impl TinyKvService {
     pub(crate) fn new(kv: KvService, on_missing: OnMissing) -> TinyKvService {
         TinyKvService { kv, on_missing }
     }
+
+    /// Starts timing a call. The clients of the course's standalone server name no region, so this
+    /// addresses their requests to the only one.
+    fn start_call(&self, method: KvMethod, context: &mut Option<kvrpcpb::Context>) -> Call {
+        let storage = self.kv.storage();
+        let context = context.get_or_insert_default();
+        if context.region_id == 0
+            && let Some(region) = storage.region_at(b"")
+            && region.range.end.is_empty()
+        {
+            context.region_id = region.id.0;
+            context.region_epoch = Some(convert::epoch_to_proto(region.epoch));
+            context.peer = region.peer_on(storage.ident().store_id).map(convert::peer_to_proto);
+        }
+        Call::new(method, Some(context))
+    }
 }
 
 impl TinyKv for TinyKvService {
     async fn raw_get(
         &self,
-        request: Request<kvrpcpb::RawGetRequest>,
+        mut request: Request<kvrpcpb::RawGetRequest>,
     ) -> Result<Response<kvrpcpb::RawGetResponse>, Status> {
-        let call = Call::new(KvMethod::RawGet, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::RawGet, &mut request.get_mut().context);
         let response = self.kv.raw_get(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn raw_put(
         &self,
-        request: Request<kvrpcpb::RawPutRequest>,
+        mut request: Request<kvrpcpb::RawPutRequest>,
     ) -> Result<Response<kvrpcpb::RawPutResponse>, Status> {
         if let Err(error) = self.kv.fence().check_writable() {
             return kvrpcpb::RawPutResponse::failed(&error).into_unary();
         }
 
-        let call = Call::new(KvMethod::RawPut, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::RawPut, &mut request.get_mut().context);
         let response = self.kv.raw_put(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn raw_delete(
         &self,
-        request: Request<kvrpcpb::RawDeleteRequest>,
+        mut request: Request<kvrpcpb::RawDeleteRequest>,
     ) -> Result<Response<kvrpcpb::RawDeleteResponse>, Status> {
         if let Err(error) = self.kv.fence().check_writable() {
             return kvrpcpb::RawDeleteResponse::failed(&error).into_unary();
         }
 
-        let call = Call::new(KvMethod::RawDelete, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::RawDelete, &mut request.get_mut().context);
         let response = self.kv.raw_delete(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn raw_scan(
         &self,
-        request: Request<kvrpc::RawScanRequest>,
+        mut request: Request<kvrpc::RawScanRequest>,
     ) -> Result<Response<kvrpc::RawScanResponse>, Status> {
-        let call = Call::new(KvMethod::RawScan, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::RawScan, &mut request.get_mut().context);
         let request = request.into_inner();
         let response = self.kv.raw_scan(kvrpcpb::RawScanRequest {
             context: request.context,
@@ -98,9 +115,9 @@ impl TinyKv for TinyKvService {
 
     async fn kv_get(
         &self,
-        request: Request<kvrpcpb::GetRequest>,
+        mut request: Request<kvrpcpb::GetRequest>,
     ) -> Result<Response<kvrpcpb::GetResponse>, Status> {
-        let call = Call::new(KvMethod::KvGet, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::KvGet, &mut request.get_mut().context);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_get(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
@@ -108,9 +125,9 @@ impl TinyKv for TinyKvService {
 
     async fn kv_scan(
         &self,
-        request: Request<kvrpcpb::ScanRequest>,
+        mut request: Request<kvrpcpb::ScanRequest>,
     ) -> Result<Response<kvrpcpb::ScanResponse>, Status> {
-        let call = Call::new(KvMethod::KvScan, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::KvScan, &mut request.get_mut().context);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_scan(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
@@ -118,13 +135,13 @@ impl TinyKv for TinyKvService {
 
     async fn kv_prewrite(
         &self,
-        request: Request<kvrpcpb::PrewriteRequest>,
+        mut request: Request<kvrpcpb::PrewriteRequest>,
     ) -> Result<Response<kvrpcpb::PrewriteResponse>, Status> {
         if let Err(error) = self.kv.fence().check_writable() {
             return kvrpcpb::PrewriteResponse::failed(&error).into_unary();
         }
 
-        let call = Call::new(KvMethod::KvPrewrite, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::KvPrewrite, &mut request.get_mut().context);
         let mut request = request.into_inner();
         for mutation in &mut request.mutations {
             mutation.op = op_from_course(mutation.op);
@@ -135,22 +152,22 @@ impl TinyKv for TinyKvService {
 
     async fn kv_commit(
         &self,
-        request: Request<kvrpcpb::CommitRequest>,
+        mut request: Request<kvrpcpb::CommitRequest>,
     ) -> Result<Response<kvrpcpb::CommitResponse>, Status> {
         if let Err(error) = self.kv.fence().check_writable() {
             return kvrpcpb::CommitResponse::failed(&error).into_unary();
         }
 
-        let call = Call::new(KvMethod::KvCommit, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::KvCommit, &mut request.get_mut().context);
         let response = self.kv.commit(request.into_inner(), self.on_missing);
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn kv_check_txn_status(
         &self,
-        request: Request<kvrpc::CheckTxnStatusRequest>,
+        mut request: Request<kvrpc::CheckTxnStatusRequest>,
     ) -> Result<Response<kvrpc::CheckTxnStatusResponse>, Status> {
-        let call = Call::new(KvMethod::KvCheckTxnStatus, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::KvCheckTxnStatus, &mut request.get_mut().context);
         let kv = self.kv.for_caller(&request);
         let request = request.into_inner();
         let response = kv.check_txn_status(
@@ -183,18 +200,18 @@ impl TinyKv for TinyKvService {
 
     async fn kv_batch_rollback(
         &self,
-        request: Request<kvrpcpb::BatchRollbackRequest>,
+        mut request: Request<kvrpcpb::BatchRollbackRequest>,
     ) -> Result<Response<kvrpcpb::BatchRollbackResponse>, Status> {
-        let call = Call::new(KvMethod::KvBatchRollback, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::KvBatchRollback, &mut request.get_mut().context);
         let response = self.kv.kv_batch_rollback(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()
     }
 
     async fn kv_resolve_lock(
         &self,
-        request: Request<kvrpcpb::ResolveLockRequest>,
+        mut request: Request<kvrpcpb::ResolveLockRequest>,
     ) -> Result<Response<kvrpcpb::ResolveLockResponse>, Status> {
-        let call = Call::new(KvMethod::KvResolveLock, request.get_ref().context.as_ref());
+        let call = self.start_call(KvMethod::KvResolveLock, &mut request.get_mut().context);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_resolve_lock(request.into_inner());
         self.kv.latency().timed(call, pin!(response)).await.into_unary()

@@ -84,8 +84,12 @@ async fn bare_course_server_serves_its_first_clients_and_stays_standalone() {
     drop(server);
 
     let _server = start(": ready ");
-    let get = ["get", "a", "--timeout", "60s", "-e", &format!("{host}:2379")];
-    assert_eq!(output(TINYKV, dir.path(), &get).1, "1\n");
+    let options = ["--timeout", "60s", "-e", &format!("{host}:2379")];
+    let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &options].concat());
+    assert_eq!(run(&["get", "a"]).1, "1\n");
+    assert!(
+        run(&["config", "get", "raftstore.split-region-check-tick-interval"]).1.contains(" 0s")
+    );
 }
 
 #[test]
