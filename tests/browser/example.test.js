@@ -14,9 +14,10 @@ test("the example prints what the manual shows", async (t) => {
   t.after(() => cluster.stop());
   await cluster.start("scheduler", ["http.data-api=true"]);
   await cluster.start("store", []);
+  const [scheduler] = cluster.schedulers();
 
   const manual = readFileSync(new URL("docs/clients/node.md", ROOT), "utf8");
   const [, script, expected] = /\$ node (\S+) \S+\n([^`]+)/.exec(manual);
   const options = { cwd: ROOT, encoding: "utf8", timeout: 60_000 };
-  assert.equal(execFileSync(process.execPath, [script, cluster.endpoints()], options), expected);
+  assert.equal(execFileSync(process.execPath, [script, scheduler], options), expected);
 });
