@@ -1,9 +1,9 @@
 //! Compares the public API of the released crates with the last release, using cargo-semver-checks.
 
-use std::path::Path;
+use std::{fs, path::Path};
 
 use crate::{
-    programs::BUILD_TIMEOUT,
+    programs::{BUILD_TIMEOUT, target_dir},
     run::{Executed, cache, capture, cargo, stream, with_timeout},
 };
 
@@ -33,8 +33,12 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         return skip(format!("cannot install {TOOL}: {error:#}"));
     }
 
+    let source = prefix.join("source");
+    clone_with_visible_items(root, &source)?;
+
     let mut check = with_timeout(BUILD_TIMEOUT, prefix.join("bin/cargo-semver-checks"));
-    check.current_dir(root).args(["semver-checks", "--default-features"]);
+    check.current_dir(&source).env("CARGO_TARGET_DIR", target_dir(root)?);
+    check.args(["semver-checks", "--default-features"]);
     // Without a release type, a step from 0.1 to 0.2 would allow any change.
     check.args(["--baseline-rev", BASELINE, "--release-type", "minor"]);
     for name in CRATES {
@@ -42,4 +46,25 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     }
     stream(&mut check)?;
     Ok(Executed::new(CRATES.len() as u64, description))
+}
+
+/// Clones the last commit into `clone`, and removes `#[doc(hidden)]` from the released crates.
+///
+/// The tool takes a hidden item for a removed one. Some released items are hidden, but programs
+/// still compile against them, so the tool must compare them like all others.
+fn clone_with_visible_items(root: &Path, clone: &Path) -> anyhow::Result<()> {
+    if clone.exists() {
+        fs::remove_dir_all(clone)?;
+    }
+    capture(with_timeout(BUILD_TIMEOUT, "git").args(["clone", "--quiet"]).arg(root).arg(clone))?;
+
+    let mut list = with_timeout(BUILD_TIMEOUT, "git");
+    list.current_dir(clone).arg("ls-files");
+    list.args(CRATES.map(|name| format!("crates/{name}/src/*.rs")));
+    for file in capture(&mut list)?.lines() {
+        let path = clone.join(file);
+        let code = fs::read_to_string(&path)?;
+        fs::write(&path, code.replace("#[doc(hidden)]", ""))?;
+    }
+    Ok(())
 }
