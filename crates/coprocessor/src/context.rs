@@ -191,7 +191,8 @@ impl<'a> Context<'a> {
         self.is_strict_write() && !self.has_flag(IGNORE_ZERO_IN_DATE)
     }
 
-    fn is_strict_write(&self) -> bool {
+    /// Returns whether the statement is a write that fails on an invalid value.
+    pub(crate) fn is_strict_write(&self) -> bool {
         let is_strict = match self.dialect() {
             Dialect::TinySql => self.has_mode(STRICT_TRANS_TABLES | STRICT_ALL_TABLES),
             Dialect::Tidb => !self.has_flag(IGNORE_TRUNCATE | TRUNCATE_AS_WARNING),

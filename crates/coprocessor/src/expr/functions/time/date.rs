@@ -25,7 +25,9 @@ pub(super) fn date(cx: &mut Context<'_>, time: Time) -> Result<Option<Time>> {
 }
 
 pub(super) fn month_name(cx: &mut Context<'_>, time: Time) -> Result<Option<&'static str>> {
-    if time.is_zero() {
+    // Only the flags of a strict write can show that the SQL mode allows zero dates.
+    let allows_zero = cx.is_strict_write() && !cx.rejects_zero_dates();
+    if time.is_zero() && !allows_zero {
         return reject_by_default(cx, time);
     }
     Ok(format::month_name(time.parts().month))
