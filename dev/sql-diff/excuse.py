@@ -12,7 +12,7 @@ import re
 from typing import Callable, Container, Iterator, Sequence
 
 import models
-from outcome import Comparison, Excuse, Message, Outcome, union
+from outcome import Comparison, Excuse, Kind, Message, Outcome, union
 from query import Expr, Query
 
 Compare = Callable[[Sequence[Query]], Sequence[Comparison]]
@@ -111,17 +111,23 @@ def _aggregated_values(one: Comparison, compare: Compare) -> Proofs:
 
 def _sql_mode(one: Comparison, compare: Compare) -> Proofs:
     """The store's outcome is right without the SQL modes that are not visible in the plan."""
-    variant = _with_visible_modes(one.query)
-    return _if_pushed_alike(one, variant, compare)
+    yield from _if_pushed_alike(one, _with_visible_modes(one.query), compare)
+
+    # The flags of a read or a lenient write also occur in the default mode, which warns of more.
+    if one.difference() in (Kind.WARNINGS, Kind.WARNING_TEXT):
+        variant = _with_visible_modes(one.query, "ERROR_FOR_DIVISION_BY_ZERO", "NO_ZERO_DATE")
+        yield from _if_pushed_alike(one, variant, compare)
 
 
 def _is_strict(query: Query) -> bool:
     return bool(re.search("DEFAULT|TRADITIONAL|STRICT", query.settings.sql_mode))
 
 
-def _with_visible_modes(query: Query) -> Query:
+def _with_visible_modes(query: Query, *assumed: str) -> Query:
     """Strictness is visible in the flags of a plan, and NO_UNSIGNED_SUBTRACTION in its types."""
-    modes = ["STRICT_ALL_TABLES"] if _is_strict(query) else []
+    modes = list(assumed)
+    if _is_strict(query):
+        modes.append("STRICT_ALL_TABLES")
     if "NO_UNSIGNED_SUBTRACTION" in query.settings.sql_mode:
         modes.append("NO_UNSIGNED_SUBTRACTION")
     return query.with_settings(sql_mode=f"'{','.join(modes)}'")
