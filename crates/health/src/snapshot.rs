@@ -324,7 +324,7 @@ impl ClusterSnapshot {
 
     /// Returns the stores that are not known to be lost.
     ///
-    /// A store is lost if it is disconnected, or if a newer store has taken over its address. The
+    /// A store is lost if it is disconnected, or if another store has taken over its address. The
     /// scheduler forgets heartbeats when it restarts, so a store is also lost if it has no recorded
     /// heartbeat and is unreachable.
     pub(crate) fn surviving(&self) -> BTreeSet<StoreId> {
@@ -468,21 +468,26 @@ async fn removal_blocker(admin: &AdminClient, store: StoreId) -> Option<String> 
     }
 }
 
-/// Returns the stores whose address a newer store has taken over, each with a message that names
-/// the newer store. A takeover happens when a machine loses its disk and rejoins as a new store.
+/// Returns the stores whose address another store has taken over, each with a message that names
+/// the new owner. A takeover happens when a machine starts with a different data directory.
 pub fn replaced_stores(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
+    // The scheduler decommissions a replaced store, even before the owner's first heartbeat.
+    let claim =
+        |store: &StoreInfo| (store.state == StoreState::Up, store.last_heartbeat_ms, store.id);
     let registered = stores.iter().filter(|store| store.state != StoreState::Tombstone);
-    let mut newest = BTreeMap::<&str, StoreId>::new();
+    let mut owners = BTreeMap::<&str, &StoreInfo>::new();
     for store in registered.clone() {
-        let newest = newest.entry(&store.address).or_insert(store.id);
-        *newest = store.id.max(*newest);
+        let owner = owners.entry(&store.address).or_insert(store);
+        if claim(store) > claim(owner) {
+            *owner = store;
+        }
     }
 
     let mut replaced = BTreeMap::new();
     for store in registered {
-        let newer = newest[store.address.as_str()];
-        if store.id < newer {
-            replaced.insert(store.id, format!("store {newer} now uses this address"));
+        let owner = owners[store.address.as_str()].id;
+        if store.id != owner {
+            replaced.insert(store.id, format!("store {owner} now uses this address"));
         }
     }
     replaced

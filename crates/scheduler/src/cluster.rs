@@ -242,14 +242,15 @@ impl Cluster {
             // comes back with a new store ID.
             let has_no_regions = self.regions.store_counts(other.id).regions == 0;
             let is_empty = has_no_regions && health.is_heartbeat_overdue(other.id);
-            is_disk_restored |=
-                claim == AddressClaim::Verified && has_no_regions && store.id < other.id;
+            let is_stand_in = claim == AddressClaim::Verified
+                && known.is_some_and(|known| self.is_stand_in_for(other, known));
+            is_disk_restored |= is_stand_in;
             let state = match claim {
                 // The previous holder has no data to lose, so remove it immediately.
                 _ if is_empty => StoreState::Tombstone,
                 // The registering store is already known, so its disk is not a replacement for the
                 // previous holder's. The previous holder may come back at another address.
-                AddressClaim::Verified if known.is_some() => continue,
+                AddressClaim::Verified if known.is_some() && !is_stand_in => continue,
                 // The previous holder's disk was replaced. Move its replicas now instead of waiting
                 // until it is declared down.
                 AddressClaim::Verified => StoreState::Offline,
@@ -278,6 +279,15 @@ impl Cluster {
             changed.push(store);
         }
         Ok(changed)
+    }
+
+    /// Returns whether `other` has run in place of `store`, which is registered at the same address.
+    fn is_stand_in_for(&self, other: &Store, store: &Store) -> bool {
+        // If `store` has started later, it has moved here, and `other` is about to move elsewhere.
+        let has_displaced = store.state == StoreState::Offline
+            && other.state == StoreState::Up
+            && other.start_timestamp >= store.start_timestamp;
+        has_displaced || (other.id > store.id && self.regions.store_counts(other.id).regions == 0)
     }
 
     /// Returns the health of stores and peers at time `now`.

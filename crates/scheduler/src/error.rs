@@ -83,6 +83,20 @@ pub enum Error {
         /// The store that is registered with the address.
         owner: StoreId,
     },
+    /// An empty store tried to replace a store whose data cannot be rebuilt from other stores.
+    #[error(
+        "cannot replace store {owner} at {address} with an empty data directory: store {owner} \
+         holds the last usable replica of region {region}; start with its data directory, or, only \
+         if that is lost, run `tinykv stores remove {owner} --force` and start again"
+    )]
+    LastReplica {
+        /// The address of both stores.
+        address: String,
+        /// The store that is registered with the address.
+        owner: StoreId,
+        /// One of the regions that depend on that store.
+        region: RegionId,
+    },
     /// The store's binary does not support the cluster's feature level.
     #[error(
         "store {id} supports feature levels up to {supported_level}, but the cluster is at level \
@@ -281,6 +295,7 @@ impl Error {
             | Error::StoreAlive { .. }
             | Error::NotEnoughStores { .. }
             | Error::AddressTaken { .. }
+            | Error::LastReplica { .. }
             | Error::MemberExists { .. }
             | Error::LevelNotSupported { .. }
             | Error::DuplicateStore { .. }
@@ -316,7 +331,7 @@ impl Error {
             Error::StoreTombstone { .. } => Code::StoreRemoved,
             Error::StoreAlive { .. } => Code::StoreAlive,
             Error::NotEnoughStores { .. } => Code::StoreNeeded,
-            Error::AddressTaken { .. } => Code::AddressTaken,
+            Error::AddressTaken { .. } | Error::LastReplica { .. } => Code::AddressTaken,
             Error::NotLeader { .. } => Code::SchedulerFollows,
             Error::MemberExists { .. } => Code::MemberKnown,
             Error::MemberRemoved { .. } => Code::MemberGone,

@@ -9,14 +9,18 @@
 //! - The store is reachable at its advertised address.
 //! - Any other store registered at that address no longer runs there. If the joining store has a
 //!   new ID, the machine's disk was replaced. The old store is then decommissioned and its replicas
-//!   are moved immediately.
+//!   are moved immediately. If the old store returns, the two change places again.
+//! - An empty store does not replace the last replica of a region. A wrong directory or a missing
+//!   mount is then more likely than a lost disk, so an operator must decommission the old store.
 //! - The store is not running twice.
 //! - The store's data directory is not a stale copy. A stale copy may lack votes or writes that the
 //!   store has acknowledged.
 
+use std::collections::BTreeSet;
+
 use types::{
-    ApiMode, FeatureLevel, Incarnation, Region, RegistrationState, StoreId, incarnation::Verdict,
-    marks::mutant,
+    ApiMode, FeatureLevel, Incarnation, Peer, PeerRole, Region, RegistrationState, StoreId,
+    incarnation::Verdict, marks::mutant,
 };
 
 use crate::{
@@ -103,7 +107,8 @@ impl Scheduler {
     /// Returns `StoreTombstone` if the store was removed, and `StoreTooOld` or `SchedulerTooOld` on
     /// a feature level mismatch. Returns `DuplicateStore` if the store is already running,
     /// `OutdatedData` if its data directory is stale, `StoreUnreachable` if the probe failed, and
-    /// `Invalid` if the request is malformed.
+    /// `Invalid` if the request is malformed. Returns `LastReplica` if the store is empty and would
+    /// replace the only copy of a region.
     pub fn join(
         &mut self,
         request: JoinRequest,
@@ -151,8 +156,19 @@ impl Scheduler {
 
         if self.cluster.bootstrapped {
             let store = self.with_assigned_labels(store);
-            for changed in self.cluster.check_put_store(store, &self.health(), claim)? {
-                self.commit(Record::StorePut(changed));
+            let changed = self.cluster.check_put_store(store, &self.health(), claim)?;
+
+            // A scheduler that was restored from a copy does not know the regions of newer stores.
+            let is_forgotten = registered_address.is_none()
+                && registration.as_ref().is_some_and(|state| state.confirmed.is_some());
+            if self.cluster.regions.store_counts(id).regions == 0 && !is_forgotten {
+                for displaced in changed.iter().filter(|store| store.id != id) {
+                    self.check_replaceable(displaced)?;
+                }
+            }
+
+            for store in changed {
+                self.commit(Record::StorePut(store));
             }
             // The joining store may have displaced an empty store from its address. Check right
             // away whether the displaced store can become a tombstone.
@@ -183,6 +199,33 @@ impl Scheduler {
         self.check_registration(id, registration.as_ref())?;
         self.update_registration(id, supported_level, registration);
         Ok(self.cluster_response(()))
+    }
+
+    /// Checks that each region of `owner` has another voter that is neither corrupt nor lost. A
+    /// store that is merely down counts, so that the stores of a cluster can start in any order.
+    fn check_replaceable(&self, owner: &Store) -> Result<()> {
+        let stores = || self.cluster.stores.values().map(|known| &known.store);
+        let in_service = stores().filter(|store| store.state == StoreState::Up);
+        let taken: BTreeSet<&str> = in_service.map(|store| store.address.as_str()).collect();
+        let displaced = stores()
+            .filter(|store| store.state == StoreState::Offline && taken.contains(&*store.address));
+        let mut lost = self.removed_stores();
+        lost.extend(displaced.map(|store| store.id));
+        lost.insert(owner.id);
+
+        let health = self.health();
+        for region in self.regions_on(owner.id).map(|info| &info.region) {
+            let is_usable = |peer: &Peer| {
+                peer.role != PeerRole::Learner
+                    && !lost.contains(&peer.store_id)
+                    && !health.is_corrupt(region.id, peer.store_id)
+            };
+            if !region.peers.iter().any(is_usable) {
+                let address = owner.address.clone();
+                return Err(Error::LastReplica { address, owner: owner.id, region: region.id });
+            }
+        }
+        Ok(())
     }
 
     /// Rejects a data directory that predates the store's latest incarnation. Also rejects a

@@ -88,7 +88,7 @@ impl Scheduler {
         ids.into_iter().rev().map(|(_, id)| &policies.all[id]).collect()
     }
 
-    fn regions_on(&self, id: StoreId) -> impl Iterator<Item = &RegionInfo> {
+    pub(crate) fn regions_on(&self, id: StoreId) -> impl Iterator<Item = &RegionInfo> {
         let regions = &self.cluster.regions;
         let roles = [StoreRole::Leader, StoreRole::Follower, StoreRole::Learner].into_iter();
         roles

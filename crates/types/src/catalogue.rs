@@ -240,10 +240,11 @@ catalogue! {
     }
     AddressTaken = "TK3005" {
         title: "store address is already registered",
-        cause: "Two stores advertise the same address. The error message names the store that \
-                registered the address first.",
-        remedy: "advertise a different address; if the other store is permanently lost, run \
-                 `tinykv stores remove ID`",
+        cause: "Two stores advertise the same address. A store that starts with an empty data \
+                directory is a new store, and cannot replace the last replica of a region.",
+        remedy: "check the data directory and its mount, or advertise a different address; if the \
+                 other store is permanently lost, run `tinykv stores remove ID --force` while a \
+                 scheduler is running (`tinykv start --roles scheduler`)",
         retryable: false, alias: ""
     }
     LevelNotKnown = "TK3006" {

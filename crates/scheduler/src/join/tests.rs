@@ -301,20 +301,98 @@ fn moving_to_empty_stores_address_does_not_remove_it() {
     assert_eq!([state(&scheduler, 1), state(&scheduler, 2)], [StoreState::Up; 2]);
 }
 
+/// Reports the only region, with its first peer as the leader.
+fn report(scheduler: &mut Scheduler, peers: Vec<Peer>) {
+    let info = RegionInfo { leader: Some(peers[0]), region: region(peers), ..Default::default() };
+    let _ = scheduler.region_heartbeat(info).unwrap();
+}
+
+/// Returns a cluster whose region has voters on the stores at `a`, `b` and `c`.
+fn replicated_cluster() -> Scheduler {
+    let mut scheduler = cluster();
+    for (id, address) in [(2, "b"), (3, "c")] {
+        join(&mut scheduler, join_request(id, address, None)).unwrap();
+    }
+    report(&mut scheduler, vec![peer(11, 1), peer(12, 2), peer(13, 3)]);
+    scheduler
+}
+
+#[track_caller]
+fn assert_cannot_replace(scheduler: &mut Scheduler, id: u64, address: &str) {
+    let before = scheduler.position();
+    let rejected = start(scheduler, id, address, &mut RegistrationState::default()).unwrap_err();
+    assert!(matches!(rejected, Error::LastReplica { .. }), "{rejected}");
+    assert_eq!(scheduler.position(), before);
+}
+
+#[test]
+fn empty_store_replaces_the_only_voter_only_after_its_decommission() {
+    let mut scheduler = restarted(&cluster());
+    assert_cannot_replace(&mut scheduler, 3, "a");
+
+    join(&mut scheduler, join_request(2, "b", None)).unwrap();
+    report(&mut scheduler, vec![peer(11, 1), Peer { role: PeerRole::Learner, ..peer(12, 2) }]);
+    assert_cannot_replace(&mut scheduler, 3, "a");
+
+    let _ = scheduler.remove_store(StoreId(1)).unwrap();
+    join(&mut scheduler, join_request(3, "a", None)).unwrap();
+
+    // The disk turns up after all, and is protected again.
+    join(&mut scheduler, join_request(1, "a", None)).unwrap();
+    assert_cannot_replace(&mut scheduler, 3, "a");
+}
+
+#[test]
+fn empty_stores_cannot_replace_all_replicas_in_turn() {
+    let mut scheduler = replicated_cluster();
+    join(&mut scheduler, join_request(4, "a", None)).unwrap();
+    join(&mut scheduler, join_request(5, "b", None)).unwrap();
+    assert_cannot_replace(&mut scheduler, 6, "c");
+}
+
+#[test]
+fn restored_scheduler_accepts_a_replacement_that_it_has_forgotten() {
+    let mut data = RegistrationState::default();
+    start(&mut replicated_cluster(), 4, "a", &mut data).unwrap();
+    start(&mut cluster(), 4, "a", &mut data).unwrap();
+}
+
+#[test]
+fn latest_registration_owns_the_address() {
+    let mut scheduler = replicated_cluster();
+    join(&mut scheduler, join_request(4, "c", None)).unwrap();
+    report(&mut scheduler, vec![peer(11, 1), peer(12, 2), peer(13, 3), peer(14, 4)]);
+
+    for (running, stopped) in [(3, 4), (4, 3), (3, 4)] {
+        join(&mut scheduler, join_request(running, "c", None)).unwrap();
+        assert_eq!(state(&scheduler, running), StoreState::Up);
+        assert_eq!(state(&scheduler, stopped), StoreState::Offline);
+    }
+}
+
+#[test]
+fn decommissioned_store_that_has_moved_displaces_no_store() {
+    let mut scheduler = replicated_cluster();
+    let _ = scheduler.remove_store(StoreId(2)).unwrap();
+    for start_timestamp in [1, 2] {
+        let mut request = join_request(2, "c", None);
+        request.store.start_timestamp = start_timestamp;
+        join(&mut scheduler, request).unwrap();
+    }
+    assert_eq!([state(&scheduler, 2), state(&scheduler, 3)], [StoreState::Offline, StoreState::Up]);
+}
+
 #[test]
 fn displaced_store_returns_to_up_when_disk_is_restored() {
-    let mut scheduler = cluster();
-    let region = region(vec![peer(11, 1)]);
-    let report = RegionInfo { region, leader: Some(peer(11, 1)), ..RegionInfo::default() };
-    let _ = scheduler.region_heartbeat(report).unwrap();
-    join(&mut scheduler, join_request(2, "a", None)).unwrap();
+    let mut scheduler = replicated_cluster();
+    join(&mut scheduler, join_request(4, "a", None)).unwrap();
     assert_eq!(state(&scheduler, 1), StoreState::Offline);
     join(&mut scheduler, join_request(1, "a", None)).unwrap();
-    assert_eq!(state(&scheduler, 1), StoreState::Up);
+    assert_eq!([state(&scheduler, 1), state(&scheduler, 4)], [StoreState::Up, StoreState::Offline]);
 
     // A store that an administrator decommissioned stays offline across restarts.
     let _ = scheduler.remove_store(StoreId(1)).unwrap();
-    join(&mut scheduler, join_request(1, "c", None)).unwrap();
+    join(&mut scheduler, join_request(1, "d", None)).unwrap();
     assert_eq!(state(&scheduler, 1), StoreState::Offline);
 }
 

@@ -89,7 +89,7 @@ async fn rejects_copied_data_dir_whether_or_not_original_runs() {
 }
 
 #[tokio::test]
-async fn store_with_new_disk_replaces_old_store_immediately() {
+async fn new_disk_replaces_the_only_store_after_its_decommission() {
     let scheduler = scheduler(|_| {}).await;
     let dir = tempfile::tempdir().unwrap();
     let at = |addr: SocketAddr| move |config: &mut Config| config.server.addr = addr.to_string();
@@ -100,6 +100,13 @@ async fn store_with_new_disk_replaces_old_store_immediately() {
     let addr = first.ready().store().unwrap();
     stop(first).await;
 
+    let rejected = store(&scheduler, &dir.path().join("second"), at(addr)).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::AddressTaken);
+    let old = &get(&scheduler, "/pd/api/v1/stores").await["stores"][0]["store"];
+    assert_ne!(old["state_name"], "Offline");
+    let remove = format!("/pd/api/v1/store/{}?force=true", old["id"]);
+    assert_eq!(http(scheduler.ready().scheduler, "DELETE", &remove, "").await.0, 200);
+
     let second = store(&scheduler, &dir.path().join("second"), at(addr)).await.unwrap();
     let stores = get(&scheduler, "/pd/api/v1/stores").await;
     let mut states: Vec<&str> = Vec::new();
@@ -107,10 +114,7 @@ async fn store_with_new_disk_replaces_old_store_immediately() {
         assert_eq!(store["store"]["address"], json!(addr.to_string()));
         states.push(store["store"]["state_name"].as_str().unwrap());
     }
-    assert_eq!(
-        states[0], "Offline",
-        "the old store should be decommissioned immediately: {stores}"
-    );
+    assert_eq!(states[0], "Offline", "{stores}");
     assert_eq!(states.len(), 2);
     stop(second).await;
 }

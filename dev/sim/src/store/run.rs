@@ -595,6 +595,8 @@ impl Cluster {
         let Registrant { store, machine, is_clone: is_copy } = registrant;
         match joined {
             Err(_) if is_copy => self.clones.on_rejected(registrant),
+            // The scheduler may not know a region's newer replicas yet. Follow the error's remedy.
+            Err(Error::LastReplica { .. }) => self.world.decommission_wiped_stores(),
             Ok(()) if !is_copy => {
                 let is_current = self.world.harness.stores[machine] == store;
                 let should_start =

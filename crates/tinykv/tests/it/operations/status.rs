@@ -73,8 +73,19 @@ fn status_reports_down_store_and_suggests_recovery() {
         assert!(regions.ends_with(state), "{regions}");
     }
 
-    let _empty = start(2, &store);
+    // An empty directory replaces the only copy only after the command that the error names.
+    let (code, _, error) = output(TINYKV, dirs[2].path(), &store.split(' ').collect::<Vec<_>>());
+    assert!(code != 0 && error.contains("TK3005"), "{error}");
+    let remedy = error.split('`').find_map(|text| text.strip_prefix("tinykv ")).unwrap();
+    let args: Vec<&str> = remedy.split(' ').chain(["-e", endpoint]).collect();
+    assert_eq!(output(TINYKV, dirs[0].path(), &args).0, 0, "{remedy}");
+
+    let empty = start(2, &store);
     let text = status();
     assert!(text.contains("no replica left") && text.contains("tinykv recover regions"), "{text}");
     assert!(!text.contains("add a store"), "{text}");
+
+    drop(empty);
+    let _original = start(1, &store);
+    eventually_blocking("the original store serves", status, |text| text.contains(" healthy"));
 }
