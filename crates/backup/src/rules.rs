@@ -4,19 +4,31 @@
 
 use client::KeyLayout;
 use serde_json::Value;
-use types::{ApiMode, Bytes, KeyMode, KeyRange, hex, parse::bytes::from_hex};
+use types::{
+    ApiMode, Bytes, KeyMode, KeyRange, hex,
+    parse::bytes::from_hex,
+    replicas::{GROUP_PREFIX, group_index, upgrade_group_index},
+};
 
 use crate::{Error, Result, routes::Route};
 
 /// A group of placement rules.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Bundle(pub(crate) Value);
 
 impl Bundle {
+    /// Parses a group, and corrects its index as the scheduler does.
     pub(crate) fn parse(definition: &[u8]) -> Result<Bundle> {
         let object = serde_json::from_slice(definition)
             .map_err(|error| Error::Placement(format!("invalid rule group: {error}")))?;
-        Ok(Bundle(Value::Object(object)))
+        let mut bundle = Bundle(Value::Object(object));
+        if let Some(range) = bundle.rules().first().and_then(range)
+            && let Some(id) = bundle.0["group_id"].as_str()
+            && let Some(index) = bundle.0["group_index"].as_i64()
+        {
+            bundle.0["group_index"] = upgrade_group_index(id, index, &range).into();
+        }
+        Ok(bundle)
     }
 
     pub(crate) fn rules(&self) -> &[Value] {
@@ -44,6 +56,7 @@ impl Bundle {
         source: ApiMode,
         destination: ApiMode,
     ) -> Option<Bundle> {
+        let mut moved = self.clone();
         let mut rules = Vec::new();
         for rule in self.rules() {
             let old = range(rule)?;
@@ -57,6 +70,14 @@ impl Bundle {
 
             let keys = route.target.range(&decode(&old, source, route.key_mode)?);
             let new = encode(&keys, destination, route.key_mode);
+            if id.starts_with(GROUP_PREFIX) {
+                // The rank follows the length of the prefix, or a wider placement could win.
+                let keyspace_len =
+                    layout(destination, route.key_mode).request_key(Bytes::new()).len();
+                let prefix_len = keys.start.len().saturating_sub(keyspace_len);
+                moved.0["group_index"] = group_index(&new, prefix_len).into();
+            }
+
             let mut rule = rule.clone();
             rule["group_id"] = id.into();
             rule["start_key"] = hex::lower(&new.start).into();
@@ -64,7 +85,6 @@ impl Bundle {
             rules.push(rule);
         }
 
-        let mut moved = self.clone();
         moved.0["group_id"] = id.into();
         moved.0["rules"] = rules.into();
         Some(moved)
@@ -95,4 +115,35 @@ fn decode(range: &KeyRange, api: ApiMode, mode: KeyMode) -> Option<KeyRange> {
 
 fn layout(api: ApiMode, mode: KeyMode) -> KeyLayout {
     if mode == KeyMode::Txn { KeyLayout::txn(api) } else { KeyLayout::raw(api) }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::Target;
+
+    #[test]
+    fn rank_follows_the_restored_keys() {
+        let source = KeyRange::new("x\0\0\x01", "x\0\0\x02");
+        let bounds = encode(&source, ApiMode::V2, KeyMode::Txn);
+        let rule =
+            json!({ "start_key": hex::lower(&bounds.start), "end_key": hex::lower(&bounds.end) });
+        let old = json!({ "group_id": "tinykv:1", "group_index": 2, "rules": [rule] });
+        let bundle = Bundle::parse(old.to_string().as_bytes()).unwrap();
+        assert_eq!(bundle.0["group_index"], 30);
+
+        for (api, to, index) in [
+            (ApiMode::V2, "x\0\0\x07", 30),
+            (ApiMode::V2, "x\0\0\x07eu/", 1003),
+            (ApiMode::V1, "eu/", 1003),
+            (ApiMode::V1, "", 1),
+        ] {
+            let target = Target { from: source.start.clone(), to: to.into() };
+            let route = Route { key_mode: KeyMode::Txn, source: source.clone(), target };
+            let moved = bundle.moved("tinykv:1", &[&route], ApiMode::V2, api).unwrap();
+            assert_eq!(moved.0["group_index"], index, "{to:?}");
+        }
+    }
 }

@@ -4,13 +4,18 @@
 
 use std::collections::BTreeSet;
 
-use scheduler::{Exposure, PlacementReport, ScheduleConfig, Scheduler, StoreFilter, StoreInfo};
+use scheduler::{
+    Exposure, PlacementReport, RuleWarning, ScheduleConfig, Scheduler, StoreFilter, StoreInfo,
+};
 use serde::{Deserialize, Serialize};
 use types::StoreId;
 
 use crate::{Finding, faults::list, format::count};
 
 const LIST_REGIONS: &str = "`tinykv regions --check misplaced` lists the regions";
+
+/// The number of rule warnings in a report. One of TiDB's policies can cause one for each table.
+const WARNINGS_MAX: usize = 8;
 
 /// The placement findings in the HTTP API. Fields may be added, but not renamed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -54,6 +59,12 @@ impl Placement {
                 format!("run `tinykv stores label ID {label}=VALUE`, or correct the label's name"),
                 is_essential(&label, scheduler.schedule_config(), &stores),
             );
+        }
+
+        for RuleWarning { message, remedy, is_breach, .. } in
+            scheduler.rule_warnings().iter().take(WARNINGS_MAX)
+        {
+            placement.add(message.clone(), (*remedy).to_owned(), *is_breach);
         }
 
         let unenforced = scheduler.unenforced_exclusive_stores();

@@ -145,19 +145,19 @@ impl<'a> Fit<'a> {
     /// Returns the best role that the peer on `store` has in any equally good assignment.
     pub(crate) fn best_role(&self, store: StoreId) -> RuleRole {
         let assigned = self.role(store).unwrap_or(RuleRole::Learner);
-        let Some(member) = self.member(store) else { return assigned };
+        let mut better = RuleRole::ALL.into_iter().filter(|&role| role < assigned);
+        better.find(|&role| self.pinned(store, role).is_some()).unwrap_or(assigned)
+    }
 
-        for role in RuleRole::ALL.into_iter().filter(|&role| role < assigned) {
-            let matches = member.matches & self.policy.rules_with(|other| other == role);
-            if matches == 0 {
-                continue;
-            }
-            let pinned = self.changed(store, Some(Member { matches, ..*member }));
-            if pinned.role(store).is_some() && pinned.keeps_rules_of(self) {
-                return role;
-            }
+    /// Returns an equally good assignment in which the peer on `store` has `role`, if there is one.
+    pub(crate) fn pinned(&self, store: StoreId, role: RuleRole) -> Option<Fit<'a>> {
+        let member = self.member(store)?;
+        let matches = member.matches & self.policy.rules_with(|other| other == role);
+        if matches == 0 {
+            return None;
         }
-        assigned
+        let pinned = self.changed(store, Some(Member { matches, ..*member }));
+        (pinned.role(store).is_some() && pinned.keeps_rules_of(self)).then_some(pinned)
     }
 
     /// Returns whether `member` fills a slot, and has the role of that slot.

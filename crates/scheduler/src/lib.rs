@@ -126,10 +126,12 @@ pub use mutants::{CLOCK_MUTANTS, MUTANTS, MUTANTS_WITH_STORES};
 pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };
-pub use placement::{Exposure, Misplacement, PlacementReport, ReplicationState, UnmetRule};
+pub use placement::{
+    Exposure, Misplacement, PlacementReport, ReplicationState, RuleFit, UnmetRule,
+};
 pub use placement_rule::{
     DEFAULT_RULE, DEFAULT_RULE_GROUP, LabelConstraint, LabelOp, PlacementRule, RuleBundle,
-    RuleGroup, RuleRole, Selector, StoreCheck,
+    RuleGroup, RuleRole, RuleWarning, Selector, StoreCheck,
 };
 pub use record::Record;
 pub use region_label::{Label, LabelRule, LabelTtl};

@@ -27,7 +27,7 @@ use crate::{
     cluster::{ClusterView, Health, KnownStore},
     operator::{Cause, Change, Class, Draft, Operator, Plan, Priority, build},
 };
-pub use explain::{Misplacement, ReplicationState};
+pub use explain::{Misplacement, ReplicationState, RuleFit};
 pub use report::{Exposure, PlacementReport, UnmetRule};
 use state::Balancer;
 pub(crate) use state::Placement;

@@ -5,6 +5,7 @@
 //! nothing. `order.rs` decides which rules apply to a key, and `policy.rs` compiles them.
 
 mod order;
+mod review;
 mod selector;
 
 use std::{
@@ -17,9 +18,11 @@ use types::{
     codec::{DecodeError, Reader, Writer},
     key,
     limits::REPLICAS_MAX,
+    replicas::upgrade_group_index,
 };
 
 pub(crate) use order::{Demand, Order};
+pub use review::RuleWarning;
 pub use selector::{LabelConstraint, LabelOp, RuleRole, Selector};
 
 use crate::{ClusterConfig, Error, MetadataChange, Record, Response, Result, Scheduler};
@@ -72,6 +75,9 @@ pub enum StoreCheck {
     AnyMatch,
     /// There are enough stores and failure domains for all replicas.
     Satisfiable,
+    /// Like `Satisfiable`, but replicas may be missing where the rules exclude no store. Elsewhere,
+    /// a replica that cannot be replaced would stay on an excluded store.
+    Contained,
 }
 
 type Bundles = BTreeMap<String, RuleBundle>;
@@ -167,6 +173,17 @@ impl Scheduler {
         self.prepare_bundles(bundles, check).map(drop)
     }
 
+    /// Checks that a rule takes its count from `max-replicas`, as PD does before it changes that.
+    pub(crate) fn check_default_rule_exists(&self) -> Result<()> {
+        if self.rule_bundle(DEFAULT_RULE_GROUP).rules.iter().any(|rule| rule.id == DEFAULT_RULE) {
+            return Ok(());
+        }
+        Err(Error::invalid(
+            "cannot change max-replicas: other placement rules have replaced pd/default; change \
+             their counts instead",
+        ))
+    }
+
     /// Validates a request. Returns the bundles that it changes, and the new `max-replicas`.
     fn prepare_bundles(&self, requested: Bundles, check: StoreCheck) -> Result<(Bundles, u32)> {
         let mut max_replicas = self.cluster.config.max_peer_count;
@@ -211,17 +228,40 @@ impl Scheduler {
             })?;
         }
 
+        // The other checks serve restores, which must accept what an earlier release has stored.
+        if matches!(check, StoreCheck::AnyMatch | StoreCheck::Satisfiable) {
+            self.check_values_given(&changed)?;
+        }
         if check != StoreCheck::Skip {
             self.check_stores_match(&changed)?;
         }
-        if check == StoreCheck::Satisfiable {
+        if matches!(check, StoreCheck::Satisfiable | StoreCheck::Contained) {
             let ranges =
                 changed.values().flat_map(|bundle| bundle.rules.iter()).map(|rule| &rule.range);
-            self.compile(&all, max_replicas).check_satisfiable(ranges).map_err(|reason| {
+            self.compile(&all, max_replicas).check_satisfiable(ranges, check).map_err(|reason| {
                 Error::invalid(format!("cannot change placement rules: {reason}; add or label stores, or relax the rules"))
             })?;
         }
         Ok((changed, max_replicas))
+    }
+
+    /// Rejects a new exclusion without values, which would match every store.
+    fn check_values_given(&self, changed: &Bundles) -> Result<()> {
+        for (group, bundle) in changed {
+            let old = self.rule_bundle(group);
+            for rule in bundle.rules.iter() {
+                if let Some(empty) = rule.selector.constraints.iter().find(|it| it.lacks_values())
+                    && !old.rules.iter().any(|old| old.selector == rule.selector)
+                {
+                    return Err(Error::invalid(format!(
+                        "invalid placement rule {group}/{}: the test notIn of label {} has no \
+                         values; list them, or use notExists",
+                        rule.id, empty.key
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Checks that a store matches each new constraint. TiDB posts a table's old rules again with
@@ -291,6 +331,7 @@ impl Scheduler {
             return Err(Error::invalid(format!("invalid placement rule {group}/{id}: {reason}")));
         }
 
+        bundle.upgrade_index(group);
         let rules = Arc::make_mut(&mut bundle.rules);
         rules.sort_by(|left, right| (left.index, &left.id).cmp(&(right.index, &right.id)));
 
@@ -304,11 +345,22 @@ impl Scheduler {
     }
 }
 
+impl RuleBundle {
+    /// Corrects an index from an older log, backup or command. This needs no record of its own,
+    /// because every member corrects the index when it loads the group.
+    fn upgrade_index(&mut self, id: &str) {
+        if let Some(rule) = self.rules.first() {
+            self.group.index = upgrade_group_index(id, self.group.index, &rule.range);
+        }
+    }
+}
+
 impl PlacementRules {
     /// Changes one bundle, and removes it if that leaves the default.
     pub(crate) fn update(&mut self, id: &str, change: impl FnOnce(&mut RuleBundle)) {
         let mut bundle = self.bundles.remove(id).unwrap_or_default();
         change(&mut bundle);
+        bundle.upgrade_index(id);
         if bundle != RuleBundle::default() {
             self.bundles.insert(id.to_owned(), bundle);
         }

@@ -14,8 +14,8 @@ use std::{
 use types::{KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, marks::mutant};
 
 use crate::{
-    MetadataChange, Record, RegionInfo, RuleBundle, RuleRole, Scheduler, Selector, Store,
-    StoreState,
+    MetadataChange, Record, RegionInfo, RuleBundle, RuleRole, RuleWarning, Scheduler, Selector,
+    Store, StoreCheck, StoreState,
     cluster::Domains,
     placement_rule::{Demand, Order, default_bundle},
     setting_key::SettingKey,
@@ -41,6 +41,8 @@ pub(crate) struct Policies {
     pub(crate) labels: BTreeSet<String>,
     /// The positions of the stores that are up.
     pub(crate) up: Vec<usize>,
+    /// The result of [`Scheduler::rule_warnings`].
+    pub(crate) warnings: OnceCell<Vec<RuleWarning>>,
 }
 
 /// The rules that apply to a key.
@@ -55,6 +57,10 @@ pub(crate) struct Policy {
     pub(crate) learners: usize,
     /// Whether the policy only sets a number of voters, which all stores may hold.
     pub(crate) is_plain: bool,
+    /// Whether the counts change with `max-replicas`.
+    pub(crate) includes_default: bool,
+    /// The rules that are exempt from the cluster's isolation level, because it would defeat them.
+    pub(crate) exempt: RuleSet,
     /// The failure domains under the cluster's location labels.
     pub(crate) domains: Arc<Domains>,
     /// For each level with several domains, whether regions should survive the loss of one.
@@ -111,8 +117,10 @@ impl Scheduler {
         max_replicas: u32,
     ) -> Policies {
         let config = self.schedule_config();
+        let stores: Vec<_> = self.cluster.stores.values().map(|known| &known.store).collect();
         let mut compiler = Compiler {
-            stores: self.cluster.stores.values().map(|known| &known.store).collect(),
+            up: (0..stores.len()).filter(|&at| stores[at].state == StoreState::Up).collect(),
+            stores,
             exclusive: self.exclusive_stores(),
             max_replicas: max_replicas as usize,
             labels: &config.location_labels,
@@ -124,8 +132,9 @@ impl Scheduler {
         };
 
         let default = default_bundle(bundles, max_replicas);
+        let plain = Selector::default();
         let unruled =
-            Demand { plain: max_replicas as usize, selected: Vec::new(), includes_default: true };
+            Demand { plain: max_replicas as usize, selected: Vec::new(), default: Some(&plain) };
         let mut all = vec![compiler.policy(0, &unruled)];
         let mut ids = BTreeMap::from([(unruled, 0)]);
         let mut by_segment = vec![0];
@@ -142,13 +151,14 @@ impl Scheduler {
             }
         }
 
-        let Compiler { stores, domains, .. } = compiler;
+        let Compiler { up, domains, .. } = compiler;
         Policies {
             overrides: ReplicaOverrides(segments.into()),
             by_segment,
             all,
             labels: domains.into_keys().flatten().collect(),
-            up: (0..stores.len()).filter(|&at| stores[at].state == StoreState::Up).collect(),
+            up,
+            warnings: OnceCell::new(),
         }
     }
 }
@@ -186,6 +196,7 @@ impl Policies {
     pub(crate) fn check_satisfiable<'r>(
         &self,
         ranges: impl Iterator<Item = &'r KeyRange>,
+        check: StoreCheck,
     ) -> Result<(), String> {
         let ids: BTreeSet<usize> =
             ranges.flat_map(|range| self.within(range)).map(|policy| policy.id).collect();
@@ -200,12 +211,18 @@ impl Policies {
                     ));
                 }
             }
-            policy.check_capacity(&self.up)?;
+            if check != StoreCheck::Contained || self.up.iter().any(|&at| policy.matches[at] == 0) {
+                policy.check_capacity(&self.up)?;
+            }
         }
         Ok(())
     }
 
-    fn within(&self, range: &KeyRange) -> impl Iterator<Item = &Policy> + Clone + use<'_> {
+    /// Returns the policies of the keys in `range`.
+    pub(crate) fn within(
+        &self,
+        range: &KeyRange,
+    ) -> impl Iterator<Item = &Policy> + Clone + use<'_> {
         let segments = &self.overrides.0;
         let first = segments.partition_point(|segment| segment.start <= range.start);
         let inside = segments[first..].iter().take_while(|it| range.contains(&it.start)).count();
@@ -271,7 +288,11 @@ impl Policy {
 
     /// Checks that the stores at `positions` can fill all slots.
     pub(crate) fn check_capacity(&self, positions: &[usize]) -> Result<(), String> {
-        for (subset, stores) in self.subsets(self.rules_with(|_| true), positions) {
+        self.check_capacity_of(self.rules_with(|_| true), positions)
+    }
+
+    fn check_capacity_of(&self, rules: RuleSet, positions: &[usize]) -> Result<(), String> {
+        for (subset, stores) in self.subsets(rules, positions) {
             // The weakest isolation level among these rules applies to all their replicas.
             let mut levels = subset.iter().map(|&rule| self.isolation(subset[0], rule)?.1);
             let required = levels.try_fold(0, |weakest, level| Some(level?.max(weakest)));
@@ -302,6 +323,7 @@ impl fmt::Display for Rule {
 
 struct Compiler<'a> {
     stores: Vec<&'a Store>,
+    up: Vec<usize>,
     exclusive: ExclusiveStores,
     max_replicas: usize,
     /// The cluster's location labels and isolation level.
@@ -337,8 +359,10 @@ impl Compiler<'_> {
                 .map(|rule| rule.count)
                 .sum()
         };
-        Policy {
+        let mut policy = Policy {
             id,
+            includes_default: demand.default.is_some(),
+            exempt: 0,
             voters: slots(true),
             learners: slots(false),
             is_plain: demand.selected.is_empty() && !matches.contains(&0),
@@ -346,6 +370,39 @@ impl Compiler<'_> {
             matches,
             domains: self.domains(self.labels.to_vec()),
             survivable: OnceCell::new(),
+        };
+        if self.level.is_some() {
+            self.exempt_from_isolation(&mut policy, demand);
+        }
+        policy
+    }
+
+    /// Drops the inherited isolation level of the rules that the stores cannot meet under it.
+    ///
+    /// PD applies the level only to the default rule, so TiDB's policies do not expect it. We keep
+    /// it wherever it can hold. Stores that are down still count, so an outage weakens no rule.
+    fn exempt_from_isolation(&self, policy: &mut Policy, demand: &Demand<'_>) {
+        let rules = &policy.rules;
+        let is_default =
+            |rule: &Rule| demand.default == Some(&rule.selector) && rule.count == self.max_replicas;
+        let default: RuleSet = rules.iter().position(is_default).map_or(0, |index| 1 << index);
+        let inheriting =
+            (0..rules.len()).filter(|&index| rules[index].selector.inherits_isolation());
+        let inheriting: RuleSet = inheriting.map(|index| 1 << index).sum();
+
+        // All voters are isolated from each other, but learners only within their rule.
+        let voters = policy.rules_with(RuleRole::votes);
+        let learners = (0..rules.len()).map(|index| (1 << index) & !voters);
+        for isolated in learners.chain([voters]).map(|set| set & inheriting) {
+            if policy.check_capacity_of(isolated, &self.up).is_err() {
+                policy.exempt |= isolated & !default;
+            }
+        }
+
+        for (index, rule) in policy.rules.iter_mut().enumerate() {
+            if policy.exempt & (1 << index) != 0 {
+                rule.required = None;
+            }
         }
     }
 

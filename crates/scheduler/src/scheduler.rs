@@ -573,13 +573,15 @@ impl Scheduler {
     /// Replaces the cluster configuration.
     ///
     /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `max_peer_count` is 0.
+    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `max_peer_count` is 0 or
+    /// changes while no placement rule uses it.
     pub fn put_cluster_config(&mut self, config: ClusterConfig) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         if config.max_peer_count == 0 {
             return Err(Error::invalid("max_peer_count must be at least 1"));
         }
         if config != self.cluster.config {
+            self.check_default_rule_exists()?;
             self.commit(Record::ConfigPut(config));
         }
         Ok(self.cluster_response(()))

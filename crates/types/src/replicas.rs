@@ -1,8 +1,30 @@
-//! The key ranges in which placement rules change the number of replicas.
+//! The key ranges in which placement rules change the number of replicas, and the ranks of the
+//! rule groups that `tinykv placement` creates.
 
 use std::sync::Arc;
 
 use crate::{Bytes, KeyRange};
+
+/// The prefix of the IDs of the rule groups that `tinykv placement` owns.
+pub const GROUP_PREFIX: &str = "tinykv:";
+
+/// Returns the index of such a group, which places the keys in `range`. They share a user prefix of
+/// `prefix_len` bytes.
+///
+/// A higher index wins. PD's default rule has 0. TiDB gives its global and meta ranges, which contain
+/// whole keyspaces, 20 and 21. It gives tables and partitions 40 and 80.
+pub fn group_index(range: &KeyRange, prefix_len: usize) -> i64 {
+    match prefix_len {
+        _ if *range == KeyRange::all() => 1,
+        0 => 30,
+        _ => 1000 + prefix_len as i64,
+    }
+}
+
+/// Corrects the `index` of a stored group. Release 0.2.0 gave keyspaces the index 2.
+pub fn upgrade_group_index(id: &str, index: i64, range: &KeyRange) -> i64 {
+    if id.starts_with(GROUP_PREFIX) && index == 2 { group_index(range, 0) } else { index }
+}
 
 /// A range in which the number of replicas is constant.
 #[derive(Clone, Debug, PartialEq, Eq)]

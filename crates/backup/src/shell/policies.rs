@@ -1,6 +1,6 @@
 //! Restores the scheduler's policies: resource groups, placement rules and label rules.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use client::{
     Client, Kind,
@@ -26,12 +26,14 @@ const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+const BREACH: &str = "data may be stored outside its placement rules";
+
 /// How a restore or a standby treats the backup's placement rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Placement {
-    /// Fails unless the cluster's stores can satisfy the rules. Waits until the ranges are on
-    /// those stores, so that no data is written elsewhere.
+    /// Waits until the ranges have left the stores that the rules exclude, and fails if they
+    /// cannot. Does not wait for a missing replica.
     #[default]
     Check,
     /// Stores the rules even if the stores cannot satisfy them, and does not wait.
@@ -134,9 +136,10 @@ async fn write_differences(
     placement: Placement,
 ) -> Result<Option<String>> {
     let mut selecting = Vec::new();
-    for ((kind, _), definition) in policies {
+    for (name @ (kind, _), definition) in policies {
         if *kind == PolicyKind::PlacementRules && placement != Placement::Skip {
-            selecting.extend(Some(Bundle::parse(definition)?).filter(Bundle::selects_stores));
+            let bundle = Bundle::parse(definition)?;
+            selecting.extend(bundle.selects_stores().then_some((name, bundle)));
         }
     }
     let existing = match with_retries(async || client.policies().await).await {
@@ -152,6 +155,9 @@ async fn write_differences(
         match (existing.get(name), on_conflict) {
             _ if *kind == PolicyKind::PlacementRules && placement == Placement::Skip => {}
             (Some(current), _) if current == definition => {}
+            (Some(current), _)
+                if *kind == PolicyKind::PlacementRules
+                    && Bundle::parse(current)? == Bundle::parse(definition)? => {}
             (Some(_), OnConflict::Keep) => {}
             (Some(_), OnConflict::Fail) => return Err(Error::PolicyConflict(*kind, id.clone())),
             (Some(_), OnConflict::Overwrite) | (None, _) => changed.push(name),
@@ -159,12 +165,12 @@ async fn write_differences(
     }
 
     // Rule groups may be valid only together, so they change in one request.
-    let (groups, others): (Vec<_>, Vec<_>) =
+    let (groups, others): (BTreeSet<_>, BTreeSet<_>) =
         changed.into_iter().partition(|(kind, _)| *kind == PolicyKind::PlacementRules);
     let mut unmet = None;
     if placement != Placement::Skip && !groups.is_empty() {
         let mut bundles = Vec::new();
-        for name @ (_, id) in groups {
+        for name @ (_, id) in &groups {
             bundles.push(match policies.get(name) {
                 Some(definition) => Bundle::parse(definition)?,
                 None => Bundle(with_retries(async || client.initial_rule_bundle(id).await).await?),
@@ -174,16 +180,24 @@ async fn write_differences(
     }
     // This precedes the label rules, which can stop scheduling.
     if placement == Placement::Check {
-        wait_until_placed(client, &selecting).await?;
+        for (name, bundle) in &selecting {
+            // A restore into existing data must not depend on a move that the cluster already owed.
+            // Without such data, the rules may be those that an interrupted restore has stored.
+            if groups.contains(name) || on_conflict == OnConflict::Fail {
+                wait_until_contained(client, bundle).await?;
+            } else if unmet.is_none() {
+                unmet = find_breach(client, bundle).await?;
+            }
+        }
     }
 
     for name @ (kind, id) in others {
         with_retries(async || client.set_policy(*kind, id, policies.get(name)).await).await?;
     }
-    Ok(unmet.map(|reason| format!("data may be stored outside its placement rules: {reason}")))
+    Ok(unmet)
 }
 
-/// Stores `bundles`. Returns the reason if they had to be forced.
+/// Stores `bundles`. Returns a warning if the stores cannot satisfy them.
 async fn put_rules(
     client: &Client,
     bundles: &[Bundle],
@@ -196,12 +210,17 @@ async fn put_rules(
 
     let Err(error) = post_rules(client, &body, "satisfiable").await else { return Ok(None) };
     let reason = rejection(error)?;
-    if placement != Placement::Force {
-        return Err(Error::Placement(reason));
-    }
-    match post_rules(client, &body, "skip").await {
-        Ok(()) => Ok(Some(reason)),
-        Err(error) => Err(Error::Placement(rejection(error)?)),
+    let (check, warning) = match placement {
+        Placement::Force => ("skip", BREACH),
+        _ => ("contained", "the placement rules are restored, although a check failed"),
+    };
+    match post_rules(client, &body, check).await {
+        Ok(()) => Ok(Some(format!("{warning}: {reason}"))),
+        Err(error) => {
+            // Release 0.2.0 does not know the check `contained`, so the first reason says more.
+            let second = rejection(error)?;
+            Err(Error::Placement(if placement == Placement::Force { second } else { reason }))
+        }
     }
 }
 
@@ -212,23 +231,12 @@ async fn post_rules(client: &Client, body: &Value, check: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the ranges of `bundles` follow their rules.
-async fn wait_until_placed(client: &Client, bundles: &[Bundle]) -> Result<()> {
-    let mut ranges: Vec<KeyRange> = bundles.iter().flat_map(Bundle::ranges).collect();
-    ranges.dedup();
-    for range in ranges {
-        let [start, end] = [range.start, range.end].map(|key| hex::lower(&key));
-        let path = format!("/pd/api/v1/regions/placement?startKey={start}&endKey={end}");
+/// Waits until the ranges of `bundle` have no replica on a store that their rules exclude.
+async fn wait_until_contained(client: &Client, bundle: &Bundle) -> Result<()> {
+    for range in distinct_ranges(bundle) {
         let deadline = Instant::now() + PLACEMENT_TIMEOUT;
-        loop {
-            let progress: Value =
-                with_retries(async || Ok(client.admin().get(&path).await?)).await?;
-            if progress["state"] == "REPLICATED" {
-                break;
-            }
+        while let Some(reason) = check_contained(client, &range).await? {
             if Instant::now() >= deadline {
-                let reason = progress["reasons"][0]["reason"].as_str();
-                let reason = reason.unwrap_or("a region has not reported");
                 return Err(Error::Placement(format!(
                     "they are stored, but not met yet: {reason}"
                 )));
@@ -237,6 +245,36 @@ async fn wait_until_placed(client: &Client, bundles: &[Bundle]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns a warning if a range of `bundle` may have a replica on an excluded store.
+async fn find_breach(client: &Client, bundle: &Bundle) -> Result<Option<String>> {
+    for range in distinct_ranges(bundle) {
+        if let Some(reason) = check_contained(client, &range).await? {
+            return Ok(Some(format!("{BREACH}: {reason}")));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the scheduler's reason if `range` may have a replica on an excluded store.
+async fn check_contained(client: &Client, range: &KeyRange) -> Result<Option<String>> {
+    let [start, end] = [&range.start, &range.end].map(|key| hex::lower(key));
+    let path = format!("/pd/api/v1/regions/placement?startKey={start}&endKey={end}");
+    let progress: Value = with_retries(async || Ok(client.admin().get(&path).await?)).await?;
+
+    // Release 0.2.0 reports only the state.
+    if progress["on_excluded_stores"] == 0 || progress["state"] == "REPLICATED" {
+        return Ok(None);
+    }
+    let reason = progress["reasons"][0]["reason"].as_str();
+    Ok(Some(reason.unwrap_or("a region has not reported").to_owned()))
+}
+
+fn distinct_ranges(bundle: &Bundle) -> Vec<KeyRange> {
+    let mut ranges: Vec<KeyRange> = bundle.ranges().collect();
+    ranges.dedup();
+    ranges
 }
 
 /// Returns the message if the cluster has rejected a request, and any other error as an error.

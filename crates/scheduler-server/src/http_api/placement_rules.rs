@@ -1,9 +1,13 @@
 //! HTTP handlers for PD's placement rules, rule groups and bundles (a group with its rules).
 //!
 //! The count, location labels and isolation level of the rule `pd/default` are the replication
-//! settings. Rules for witnesses and for TiFlash are rejected.
+//! settings. Rules for witnesses and for TiFlash are rejected. So are unknown fields, because a
+//! mistyped field would drop a constraint or widen a range.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use axum::{
     Extension, Json, Router,
@@ -15,19 +19,24 @@ use config::Changes;
 use health::api::ReplicaCount;
 use scheduler::{
     DEFAULT_RULE, DEFAULT_RULE_GROUP, LabelConstraint, LabelOp, PlacementRule, Response,
-    RuleBundle, RuleGroup, RuleRole, Scheduler, Selector, StoreCheck,
+    RuleBundle, RuleFit, RuleGroup, RuleRole, RuleWarning, Scheduler, Selector, StoreCheck,
 };
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
-use types::{KeyMode, KeyRange, RegionId, hex};
+use types::{KeyMode, KeyRange, Peer, RegionId, hex};
 
 use super::{
-    ApiError, ApiResult, boxed, call_core, parse_body, regions::from_hex, respond, success,
+    ApiError, ApiResult, boxed, call_core, parse_body,
+    regions::{from_hex, peer_json},
+    respond, success,
 };
 use crate::{service::pd::PdService, settings::Settings};
 
 /// A restore sends all rules in one request. That is up to 32,768 rules of about 500 bytes.
 const BODY_BYTES_MAX: usize = 16 << 20;
+
+/// The number of warnings in the response to a change.
+const WARNINGS_MAX: usize = 8;
 
 pub(super) fn router() -> Router<PdService> {
     Router::new()
@@ -35,10 +44,13 @@ pub(super) fn router() -> Router<PdService> {
         .route("/config/rules/batch", post(boxed(change_rules)))
         .route("/config/rules/group/{group}", get(boxed(rules_of_group)))
         .route("/config/rules/region/{id}", get(boxed(rules_of_region)))
+        .route("/config/rules/region/{id}/detail", get(boxed(fit_of_region)))
         .route("/config/rules/key/{key}", get(boxed(rules_of_key)))
         .route("/config/rules/replicas", get(boxed(replica_counts)))
+        .route("/config/rules/warnings", get(boxed(warnings)))
         .route("/config/rule", post(boxed(set_rule)))
         .route("/config/rule/{group}/{id}", get(boxed(rule)).delete(boxed(remove_rule)))
+        .route("/config/rule/{group}/{id}/stores", get(boxed(stores_of_rule)))
         .route("/config/rule_groups", get(boxed(all_groups)))
         .route("/config/rule_group", post(boxed(set_group)))
         .route("/config/rule_group/{group}", get(boxed(group)).delete(boxed(reset_group)))
@@ -57,7 +69,7 @@ type Context = (State<PdService>, Extension<Settings>, Query<Parameters>);
 
 /// The query parameters of a change. PD has only `partial` and `regexp`.
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Parameters {
     check: Option<String>,
     dry_run: bool,
@@ -68,7 +80,7 @@ struct Parameters {
 
 /// A rule, or an operation in a batch.
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Rule {
     group_id: String,
     id: String,
@@ -84,10 +96,15 @@ struct Rule {
     isolation_level: String,
     action: String,
     delete_by_id_prefix: bool,
+    // PD sets these two, so they are in the files that pd-ctl has saved.
+    #[serde(rename = "version")]
+    _version: IgnoredAny,
+    #[serde(rename = "create_timestamp")]
+    _create_timestamp: IgnoredAny,
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Constraint {
     key: String,
     op: String,
@@ -95,7 +112,7 @@ struct Constraint {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Bundle {
     group_id: String,
     group_index: i64,
@@ -104,7 +121,7 @@ struct Bundle {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Group {
     id: String,
     index: i64,
@@ -138,6 +155,56 @@ async fn rules_of_region(State(pd): State<PdService>, Path(id): Path<u64>) -> Ap
     effective_rules(&pd, &found.ok_or_else(missing)?.region.range.start).await
 }
 
+/// Returns the peers that fill each rule of a region.
+async fn fit_of_region(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
+    let read = call_core(&pd, |scheduler, _| {
+        let Response { value: listing, after } = Listing::new(scheduler, Bundles::new())?;
+        let found = scheduler.get_region_by_id(RegionId(id))?;
+        let value = found.value.map(|info| (listing, scheduler.rule_fits(&info)));
+        Ok(Response { value, after: after.max(found.after) })
+    });
+    let missing = || ApiError(StatusCode::NOT_FOUND, format!("region {id} not found"));
+    let (listing, (fits, orphans)) = read.await?.ok_or_else(missing)?;
+
+    let list = |peers: &[Peer]| peers.iter().map(peer_json).collect::<Value>();
+    let fits = fits.iter().map(|RuleFit { group, rule, peers, wrong_role, .. }| {
+        let rule = listing.rule_json(group, rule);
+        json!({ "rule": rule, "peers": list(peers), "peers-different-role": list(wrong_role) })
+    });
+    Ok(Json(json!({ "rule-fits": fits.collect::<Value>(), "orphan-peers": list(&orphans) })))
+}
+
+/// Lists the IDs of the stores that match a rule. PD has no such route.
+async fn stores_of_rule(
+    State(pd): State<PdService>,
+    Path((group, id)): Path<(String, String)>,
+) -> ApiResult {
+    let read = call_core(&pd, |scheduler, _| {
+        let bundle = scheduler.rule_bundle(&group);
+        let rule = bundle.rules.iter().find(|rule| rule.id == id);
+        Ok(committed(scheduler, rule.map(|rule| scheduler.matching_stores(&rule.selector))))
+    });
+    let missing = || ApiError(StatusCode::NOT_FOUND, format!("rule {group}/{id} not found"));
+    Ok(Json(read.await?.ok_or_else(missing)?.iter().map(|store| store.0).collect()))
+}
+
+/// Lists the warnings about rule groups and replication settings. PD has no such route.
+async fn warnings(State(pd): State<PdService>) -> ApiResult {
+    let read = call_core(&pd, |scheduler, _| {
+        let mut settings = scheduler.setting_warnings();
+        let labels = scheduler.location_label_warnings().into_iter();
+        settings.extend(labels.map(|text| ("replication.location-labels", text)));
+        Ok(committed(scheduler, (scheduler.rule_warnings().to_vec(), settings)))
+    });
+    let (rules, settings) = read.await?;
+
+    let rules = rules.iter().map(|warning| {
+        json!({ "groups": Vec::from_iter(groups_of(warning)), "message": describe(warning) })
+    });
+    let settings = settings.iter().map(|(name, text)| json!({ "setting": name, "message": text }));
+    Ok(Json(rules.chain(settings).collect()))
+}
+
 async fn rules_of_key(State(pd): State<PdService>, Path(key): Path<String>) -> ApiResult {
     effective_rules(&pd, &from_hex(&key)?).await
 }
@@ -169,14 +236,14 @@ async fn replica_counts(State(pd): State<PdService>) -> ApiResult {
 }
 
 async fn set_rule(context: Context, body: String) -> ApiResult {
-    edit_rules(context, vec![parse_body::<Rule>(&body)?.into_put()?]).await?;
-    success("Update rule successfully.")
+    let warnings = edit_rules(context, vec![parse_body::<Rule>(&body)?.into_put()?]).await?;
+    success_with("Update rule successfully.", warnings)
 }
 
 async fn set_rules(context: Context, body: String) -> ApiResult {
     let edits = parse_list(&body)?.into_iter().map(Rule::into_put);
-    edit_rules(context, edits.collect::<Result<_, _>>()?).await?;
-    success("Update rules successfully.")
+    let warnings = edit_rules(context, edits.collect::<Result<_, _>>()?).await?;
+    success_with("Update rules successfully.", warnings)
 }
 
 async fn change_rules(context: Context, body: String) -> ApiResult {
@@ -187,13 +254,14 @@ async fn change_rules(context: Context, body: String) -> ApiResult {
         }
         action => Err(ApiError::bad_request(format!("unknown rule action {action:?}"))),
     });
-    edit_rules(context, edits.collect::<Result<_, _>>()?).await?;
-    success("Batch operations successfully.")
+    let warnings = edit_rules(context, edits.collect::<Result<_, _>>()?).await?;
+    success_with("Batch operations successfully.", warnings)
 }
 
 async fn remove_rule(context: Context, Path((group, id)): Path<(String, String)>) -> ApiResult {
-    edit_rules(context, vec![(group, Edit::Remove { id, is_prefix: false })]).await?;
-    success("Delete rule successfully.")
+    let warnings =
+        edit_rules(context, vec![(group, Edit::Remove { id, is_prefix: false })]).await?;
+    success_with("Delete rule successfully.", warnings)
 }
 
 async fn all_groups(State(pd): State<PdService>) -> ApiResult {
@@ -209,13 +277,13 @@ async fn group(State(pd): State<PdService>, Path(id): Path<String>) -> ApiResult
 
 async fn set_group(context: Context, body: String) -> ApiResult {
     let Group { id, index, r#override: overrides } = parse_body(&body)?;
-    put_group(context, id, RuleGroup { index, overrides }).await?;
-    success("Update rule group successfully.")
+    let warnings = put_group(context, id, RuleGroup { index, overrides }).await?;
+    success_with("Update rule group successfully.", warnings)
 }
 
 async fn reset_group(context: Context, Path(id): Path<String>) -> ApiResult {
-    put_group(context, id, RuleGroup::default()).await?;
-    success("Delete rule group successfully.")
+    let warnings = put_group(context, id, RuleGroup::default()).await?;
+    success_with("Delete rule group successfully.", warnings)
 }
 
 async fn all_bundles(State(pd): State<PdService>) -> ApiResult {
@@ -244,14 +312,14 @@ async fn set_bundles(context: Context, body: String) -> ApiResult {
         }
         bundles
     });
-    put.await?;
-    success("Update rules and groups successfully.")
+    let warnings = put.await?;
+    success_with("Update rules and groups successfully.", warnings)
 }
 
 async fn set_bundle(context: Context, Path(group_id): Path<String>, body: String) -> ApiResult {
     let bundle = Bundle { group_id, ..parse_body(&body)? }.convert()?;
-    update(context, |_| [bundle].into()).await?;
-    success("Update group and rules successfully.")
+    let warnings = update(context, |_| [bundle].into()).await?;
+    success_with("Update group and rules successfully.", warnings)
 }
 
 async fn clear_bundle(context: Context, Path(id): Path<String>) -> ApiResult {
@@ -259,11 +327,15 @@ async fn clear_bundle(context: Context, Path(id): Path<String>) -> ApiResult {
     if parameters.regexp.is_some() {
         return Err(ApiError::bad_request("regexp is not supported: delete each group by its ID"));
     }
-    update(context, |_| [(id, RuleBundle::default())].into()).await?;
-    success("Delete group and rules successfully.")
+    let warnings = update(context, |_| [(id, RuleBundle::default())].into()).await?;
+    success_with("Delete group and rules successfully.", warnings)
 }
 
-async fn put_group(context: Context, id: String, group: RuleGroup) -> Result<(), ApiError> {
+async fn put_group(
+    context: Context,
+    id: String,
+    group: RuleGroup,
+) -> Result<Vec<String>, ApiError> {
     let put = update(context, |scheduler| {
         let bundle = RuleBundle { group, ..scheduler.rule_bundle(&id) };
         [(id, bundle)].into()
@@ -272,7 +344,7 @@ async fn put_group(context: Context, id: String, group: RuleGroup) -> Result<(),
 }
 
 /// Atomically applies edits, each with its group ID, in order.
-async fn edit_rules(context: Context, edits: Vec<(String, Edit)>) -> Result<(), ApiError> {
+async fn edit_rules(context: Context, edits: Vec<(String, Edit)>) -> Result<Vec<String>, ApiError> {
     let put = update(context, |scheduler| {
         let mut edited: BTreeMap<String, BTreeMap<String, PlacementRule>> = BTreeMap::new();
         for (group, edit) in edits {
@@ -315,18 +387,19 @@ fn apply_edit(rules: &mut BTreeMap<String, PlacementRule>, edit: Edit) {
 }
 
 /// Stores the bundles that `build` returns, and the replication settings in `pd/default`. Changes
-/// nothing if either is rejected.
+/// nothing if either is rejected. Returns the warnings about those bundles.
 async fn update(
     (State(pd), Extension(settings), Query(parameters)): Context,
     build: impl FnOnce(&Scheduler) -> Bundles + Send,
-) -> Result<(), ApiError> {
+) -> Result<Vec<String>, ApiError> {
     let check = match parameters.check.as_deref() {
         None | Some("any-match") => StoreCheck::AnyMatch,
         Some("satisfiable") => StoreCheck::Satisfiable,
+        Some("contained") => StoreCheck::Contained,
         Some("skip") => StoreCheck::Skip,
         Some(other) => {
             return Err(ApiError::bad_request(format!(
-                "unknown check {other:?}: expected any-match, satisfiable or skip"
+                "unknown check {other:?}: expected any-match, satisfiable, contained or skip"
             )));
         }
     };
@@ -339,20 +412,49 @@ async fn update(
         }
         if parameters.dry_run {
             scheduler.check_rule_bundles(bundles, check)?;
-            return Ok(Response { value: (), after: scheduler.rule_bundles().after });
+            return Ok(committed(scheduler, Vec::new()));
         }
 
         if let Some(mode) = &parameters.key_mode {
             scheduler.check_rule_bundles(bundles.clone(), check)?;
             pin_key_mode(scheduler, mode)?;
         }
-        let Response { after, .. } = scheduler.put_checked_rule_bundles(bundles, check)?;
+        let with_rules = bundles.iter().filter(|(_, bundle)| !bundle.rules.is_empty());
+        let groups: BTreeSet<String> = with_rules.map(|(id, _)| id.clone()).collect();
+        let _ = scheduler.put_checked_rule_bundles(bundles, check)?;
         if let Some(changes) = &changes {
             settings.apply(scheduler, changes)?;
         }
-        Ok(Response { value: (), after: after.max(scheduler.cluster_response(()).after) })
+
+        let all = scheduler.rule_warnings().iter();
+        let own = all.filter(|warning| groups_of(warning).any(|id| groups.contains(id)));
+        Ok(committed(scheduler, own.take(WARNINGS_MAX).map(describe).collect()))
     });
     put.await
+}
+
+/// Appends warnings to PD's success message. Also logs them, because TiDB and pd-ctl show no response.
+pub(super) fn success_with(message: &str, warnings: Vec<String>) -> ApiResult {
+    let mut message = message.to_owned();
+    for warning in warnings {
+        tracing::warn!(warning, "placement may not work as intended");
+        message += &format!(" Warning: {warning}.");
+    }
+    success(&message)
+}
+
+fn groups_of(warning: &RuleWarning) -> impl Iterator<Item = &String> {
+    [&warning.group].into_iter().chain(&warning.rival)
+}
+
+fn describe(warning: &RuleWarning) -> String {
+    format!("{}; {}", warning.message, warning.remedy)
+}
+
+/// Returns a response that waits until the rules, the stores and the settings are committed.
+fn committed<T>(scheduler: &Scheduler, value: T) -> Response<T> {
+    let after = scheduler.rule_bundles().after.max(scheduler.cluster_response(()).after);
+    Response { value, after }
 }
 
 /// Pins the key mode for which the rules' keys are encoded, so that no write can choose the other.

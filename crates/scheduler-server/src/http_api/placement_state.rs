@@ -37,6 +37,7 @@ pub(super) async fn progress(State(pd): State<PdService>, RawQuery(query): RawQu
 
     let mut counts = BTreeMap::<ReplicationState, u64>::new();
     let mut reasons = BTreeMap::new();
+    let mut excluded = 0_u64;
     // The first key for which no region has been seen. It stops at a gap in the region tree.
     let mut uncovered = Some(range.start.clone());
     visit(&pd, range.clone(), usize::MAX, &mut |scheduler, info| {
@@ -48,6 +49,7 @@ pub(super) async fn progress(State(pd): State<PdService>, RawQuery(query): RawQu
             *counts.entry(ReplicationState::Replicated).or_default() += 1;
             return;
         };
+        excluded += u64::from(scheduler.has_excluded_replica(&info, &range));
         *counts.entry(state).or_default() += 1;
         let (regions, _) = reasons.entry((Reverse(state), reason)).or_insert((0, info.region.id));
         *regions += 1_u64;
@@ -69,6 +71,7 @@ pub(super) async fn progress(State(pd): State<PdService>, RawQuery(query): RawQu
         "placed": count(ReplicationState::Replicated),
         "in_progress": count(ReplicationState::InProgress),
         "pending": count(ReplicationState::Pending),
+        "on_excluded_stores": gap.is_none().then_some(excluded),
         "reasons": reasons.collect::<Value>(),
     })))
 }
@@ -83,6 +86,23 @@ pub(super) async fn misplaced(State(pd): State<PdService>) -> ListResult {
             let mut json = region_json(region);
             json["state"] = json!(name(misplacement.state));
             json["reason"] = json!(misplacement.reason);
+            json
+        },
+    };
+    listing.respond(pd).await
+}
+
+/// Lists the regions whose quorum depends on one failure domain. The reason names the domain.
+pub(super) async fn single_points(pd: PdService) -> ListResult {
+    let listing = Listing::<(String, Listed)> {
+        found: VecDeque::new(),
+        cursor: Cursor::all(),
+        select: Box::new(|core, info| {
+            Some((core.single_point_of_failure(&info)?, with_traffic(core, info)))
+        }),
+        to_json: |(domain, region)| {
+            let mut json = region_json(region);
+            json["reason"] = json!(format!("would lose quorum if {domain} failed"));
             json
         },
     };

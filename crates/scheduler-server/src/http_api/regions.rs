@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use types::{Bytes, FeatureLevel, KeyRange, Peer, PeerRole, RegionId, StoreId, hex, parse};
 
 use super::{
-    ApiError, ApiResult, call_core,
+    ApiError, ApiResult, call_core, placement_state,
     region_scan::{Cursor, ListResult, Listing, summarize_regions},
     respond,
 };
@@ -81,8 +81,7 @@ pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -
 }
 
 /// Lists the regions that have the condition named by `check`, such as `miss-peer` (too few
-/// replicas). The names are PD's, except for `hot-region` and `one-machine`. The latter lists the
-/// regions that would lose quorum if a single machine failed.
+/// replicas). The names are PD's, except for `hot-region` and `one-machine`.
 pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<String>) -> ListResult {
     let predicate: fn(&Scheduler, &RegionInfo) -> bool = match check.as_str() {
         "miss-peer" => |scheduler, info| info.region.peers.len() < desired_peers(scheduler, info),
@@ -102,7 +101,7 @@ pub(super) async fn by_check(State(pd): State<PdService>, Path(check): Path<Stri
             let traffic = scheduler.region_traffic(info.region.id);
             Direction::ALL.into_iter().any(|direction| traffic.is_hot(direction))
         },
-        "one-machine" => |scheduler, info| scheduler.has_single_point_of_failure(info),
+        "one-machine" => return placement_state::single_points(pd).await,
         _ => {
             return Err(ApiError::bad_request(rpc::net::unsupported::message(
                 &format!("region check {check}"),
@@ -218,7 +217,7 @@ pub(super) fn region_json((info, traffic): &Listed) -> Value {
     })
 }
 
-fn peer_json(peer: &Peer) -> Value {
+pub(super) fn peer_json(peer: &Peer) -> Value {
     let role = metapb::PeerRole::try_from(i32::from(peer.role.to_byte())).unwrap_or_default();
     json!({
         "id": peer.id.0,

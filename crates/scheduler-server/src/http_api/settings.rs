@@ -6,13 +6,16 @@ use axum::{
     Extension, Json,
     extract::{RawQuery, State},
 };
-use config::{ChangeError, Changes, Section, SettingInfo, is_live, placement_to_json};
+use config::{
+    ChangeError, Changes, Section, SettingInfo, is_live, placement_to_json, setting_name,
+};
 use health::api;
 use scheduler::{LogPosition, Response as CoreResponse};
 use serde_json::{Map, Value, json};
 
 use super::{
-    ApiError, ApiResult, call_core, parse_body, parse_object, respond, success, to_object,
+    ApiError, ApiResult, call_core, parse_body, parse_object, placement_rules::success_with,
+    respond, success, to_object,
 };
 use crate::{
     service::pd::PdService,
@@ -93,6 +96,7 @@ pub(super) async fn overview(Extension(settings): Extension<Settings>) -> ApiRes
 
 /// Updates settings in any section.
 pub(super) async fn change_any(
+    State(pd): State<PdService>,
     Extension(settings): Extension<Settings>,
     RawQuery(query): RawQuery,
     body: String,
@@ -102,23 +106,25 @@ pub(super) async fn change_any(
                       revert it later";
         return Err(ApiError::bad_request(reason));
     }
-    change(&settings, parse_object(&body)?).await
+    change(&pd, &settings, parse_object(&body)?).await
 }
 
 /// Updates the `schedule` section.
 pub(super) async fn change_schedule(
+    State(pd): State<PdService>,
     Extension(settings): Extension<Settings>,
     body: String,
 ) -> ApiResult {
-    change(&settings, parse_section("schedule", &body)?).await
+    change(&pd, &settings, parse_section("schedule", &body)?).await
 }
 
 /// Updates the `replication` section.
 pub(super) async fn change_replication(
+    State(pd): State<PdService>,
     Extension(settings): Extension<Settings>,
     body: String,
 ) -> ApiResult {
-    change(&settings, parse_section("replication", &body)?).await
+    change(&pd, &settings, parse_section("replication", &body)?).await
 }
 
 /// Updates `log.level`. The body is a JSON string.
@@ -131,9 +137,21 @@ pub(super) async fn change_log_level(
     success("The log level is updated.")
 }
 
-async fn change(settings: &Settings, values: Map<String, Value>) -> ApiResult {
+async fn change(pd: &PdService, settings: &Settings, mut values: Map<String, Value>) -> ApiResult {
+    for name in ["enable-placement-rules", "replication.enable-placement-rules"] {
+        if values.remove(name).is_some_and(|value| value != true && value != "true") {
+            return Err(ApiError::bad_request(
+                "cannot disable placement rules: delete the rules instead",
+            ));
+        }
+    }
+    let names: Vec<_> = values.keys().filter_map(|name| setting_name(name).ok()).collect();
     settings.change(&Changes::from_json(values)?).await??;
-    success("The config is updated.")
+
+    // The change is committed, so a loss of leadership must not fail the request any more.
+    let mut warnings = pd.scheduler().inspect(|member| member.state().setting_warnings())?;
+    warnings.retain(|(name, _)| names.contains(name));
+    success_with("The config is updated.", warnings.into_iter().map(|(_, text)| text).collect())
 }
 
 /// Parses the values of one section, and gives them their full names.

@@ -220,27 +220,40 @@ pub(crate) fn host(address: &str) -> &str {
 }
 
 impl Scheduler {
-    /// Returns whether the region would lose its quorum if a single machine failed. The smallest
-    /// labelled failure domain counts as a machine too.
-    pub fn has_single_point_of_failure(&self, region: &RegionInfo) -> bool {
+    /// Names a machine or a smallest labelled failure domain, such as `zone a`, whose failure would
+    /// cost the region its quorum.
+    pub fn single_point_of_failure(&self, region: &RegionInfo) -> Option<String> {
         let domains = self.domains();
         let position = |peer: &Peer| domains.position(peer.store_id);
         let levels = domains.labels.len();
-        let fail_together = |pair: [usize; 2]| {
+        let share_machine = |pair: [usize; 2]| {
             let [one, other] = pair.map(|position| domains.locations[position].machine);
-            (one == other && (levels == 0 || domains.has_several_machines))
-                || (levels > 0 && domains.shared_levels(pair) == levels)
+            one == other && (levels == 0 || domains.has_several_machines)
         };
+        let share_domain =
+            |pair| share_machine(pair) || (levels > 0 && domains.shared_levels(pair) == levels);
 
         // A voter on an unregistered store has no known location, so it is left out.
         let mut voters = region.region.peers.clone();
         voters.retain(|peer| peer.role != PeerRole::Learner && position(peer).is_some());
 
-        voters.iter().filter_map(position).any(|failed| {
-            !has_quorum(&voters, &|peer| {
-                position(peer).is_some_and(|at| !fail_together([failed, at]))
+        let find = |fail_together: &dyn Fn([usize; 2]) -> bool| {
+            voters.iter().filter_map(position).find(|&failed| {
+                !has_quorum(&voters, &|peer| {
+                    position(peer).is_some_and(|at| !fail_together([failed, at]))
+                })
             })
-        })
+        };
+        let name = |at, level| {
+            let label = domains.labels.get(level).map_or("machine", String::as_str);
+            Some(format!("{label} {}", domains.name(domains.domain(at, level)?)))
+        };
+
+        if let Some(at) = find(&share_machine) {
+            return name(at, MACHINE);
+        }
+        let at = find(&share_domain)?;
+        (0..levels).rev().chain([MACHINE]).find_map(|level| name(at, level))
     }
 }
 
@@ -302,7 +315,7 @@ mod tests {
                 scheduler.commit(crate::Record::StorePut(store));
                 info.region.peers.push(Peer { id: PeerId(id), store_id: StoreId(id), role });
             }
-            scheduler.has_single_point_of_failure(&info)
+            scheduler.single_point_of_failure(&info).is_some()
         };
 
         assert!(!has_single_point(["a", "b", "c", "c"]), "a and b are a majority of each half");

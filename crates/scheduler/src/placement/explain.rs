@@ -1,10 +1,10 @@
 //! Says whether a region meets its placement rules, and if not, why.
 
-use types::StoreId;
+use types::{KeyRange, Peer, StoreId};
 
 use crate::{
-    RegionInfo, Scheduler, checker, cluster::ClusterView, filter::Readiness, fit::Fit,
-    operator::Plan,
+    PlacementRule, RegionInfo, RuleRole, Scheduler, checker, cluster::ClusterView,
+    filter::Readiness, fit::Fit, operator::Plan,
 };
 
 /// Whether a region meets its placement rules, ordered from best to worst.
@@ -28,6 +28,20 @@ pub struct Misplacement {
     pub reason: String,
 }
 
+/// A rule with the peers of a region that fill its slots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RuleFit {
+    /// The rule's group.
+    pub group: String,
+    /// The rule.
+    pub rule: PlacementRule,
+    /// The peers.
+    pub peers: Vec<Peer>,
+    /// Those of the peers that lack the rule's role.
+    pub wrong_role: Vec<Peer>,
+}
+
 /// The first way in which a region differs from its rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Defect {
@@ -45,6 +59,46 @@ impl Scheduler {
     /// Returns whether the region meets its placement rules, or is on its way there.
     pub fn replication_state(&self, info: &RegionInfo) -> ReplicationState {
         self.misplacement(info).map_or(ReplicationState::Replicated, |found| found.state)
+    }
+
+    /// Returns whether a write to the region's keys in `range` can reach a store that their rules
+    /// exclude. A lost replica does not count.
+    pub fn has_excluded_replica(&self, info: &RegionInfo, range: &KeyRange) -> bool {
+        let health = self.health();
+        let peers = info.region.peers.iter().filter(|peer| !health.is_lost(info, peer));
+        let mut policies = self.policies().within(&info.region.range.intersect(range));
+        policies.any(|policy| peers.clone().any(|peer| policy.rules_of(peer.store_id) == Some(0)))
+    }
+
+    /// Returns the rules at a region's start key with their peers, and the remaining peers.
+    pub fn rule_fits(&self, info: &RegionInfo) -> (Vec<RuleFit>, Vec<Peer>) {
+        let mut fit = self.view().fit(info);
+        if let Some(Peer { store_id, .. }) = info.leader
+            && let Some(pinned) = fit.pinned(store_id, fit.best_role(store_id))
+        {
+            fit = pinned;
+        }
+        let selector_of =
+            |peer: &Peer| Some(&fit.policy.rules[fit.member(peer.store_id)?.rule?].selector);
+
+        // A policy merges and reorders its rules, but rules with equal selectors are interchangeable.
+        let mut orphans = info.region.peers.clone();
+        let mut fits = Vec::new();
+        for (group, rule) in self.rules_at(&info.region.range.start) {
+            let matching = orphans.extract_if(.., |peer| selector_of(peer) == Some(&rule.selector));
+            let peers: Vec<Peer> = matching.take(rule.count as usize).collect();
+            let has_role = |peer: &Peer| {
+                let leads = info.leader.is_some_and(|leader| leader.id == peer.id);
+                match rule.selector.role {
+                    RuleRole::Leader => leads,
+                    RuleRole::Follower if leads => false,
+                    _ => fit.member(peer.store_id).is_some_and(|member| fit.is_placed(member)),
+                }
+            };
+            let wrong_role = peers.iter().copied().filter(|peer| !has_role(peer)).collect();
+            fits.push(RuleFit { group, rule, peers, wrong_role });
+        }
+        (fits, orphans)
     }
 
     /// Returns how the region differs from its placement rules, if it does.

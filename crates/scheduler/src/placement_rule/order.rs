@@ -11,6 +11,9 @@ use types::{Bytes, KeyRange, limits::REPLICAS_MAX};
 use super::{DEFAULT_RULE, DEFAULT_RULE_GROUP, PlacementRule, RuleBundle, RuleRole, Selector};
 use crate::policy::RULES_MAX;
 
+/// The number of overlapping rules that each rule is compared with. Real keys have a few dozen.
+const RIVALS_MAX: usize = 128;
+
 /// The replicas that a key needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Demand<'a> {
@@ -18,20 +21,37 @@ pub(crate) struct Demand<'a> {
     pub(crate) plain: usize,
     /// The other rules with their counts, ordered by role.
     pub(crate) selected: Vec<(&'a Selector, usize)>,
-    /// Whether the counts change with `max-replicas`.
-    pub(crate) includes_default: bool,
+    /// The selector of the rule whose count is `max-replicas`, if that rule applies.
+    pub(crate) default: Option<&'a Selector>,
 }
 
 /// All rules, in the order in which they apply.
 pub(crate) struct Order<'a>(Vec<Ranked<'a>>);
 
 /// A rule's place in that order.
-struct Ranked<'a> {
-    group: &'a str,
-    rule: &'a PlacementRule,
+pub(super) struct Ranked<'a> {
+    pub(super) group: &'a str,
+    pub(super) rule: &'a PlacementRule,
     /// The rank of the first rule of its group.
     group_start: usize,
-    group_overrides: bool,
+    pub(super) group_overrides: bool,
+}
+
+/// A rule, and the rules that cover its whole range.
+pub(super) struct Contest<'a> {
+    pub(super) ranked: &'a Ranked<'a>,
+    /// Whether the rule applies to no key.
+    pub(super) is_disabled: bool,
+    /// The later rules that apply, apart from the allies.
+    pub(super) rivals: Vec<&'a Ranked<'a>>,
+    /// The selectors that apply along with the rule if nothing overrides it, including its own.
+    pub(super) allies: Vec<&'a Selector>,
+}
+
+impl Ranked<'_> {
+    pub(super) fn is_default(&self) -> bool {
+        self.group == DEFAULT_RULE_GROUP && self.rule.id == DEFAULT_RULE
+    }
 }
 
 impl<'a> Order<'a> {
@@ -68,6 +88,49 @@ impl<'a> Order<'a> {
 
     /// Returns the demand of the first key, and each key at which the demand changes.
     pub(crate) fn segments(&self) -> Vec<(Bytes, Demand<'a>)> {
+        let mut segments = Vec::new();
+        if !self.0.iter().any(|ranked| ranked.rule.range.start.is_empty()) {
+            segments.push((Bytes::new(), Demand::default()));
+        }
+        self.sweep(|key, _, active| {
+            let demand = self.demand(active);
+            if segments.last().is_none_or(|(_, last)| *last != demand) {
+                segments.push((key.clone(), demand));
+            }
+        });
+        segments
+    }
+
+    /// Calls `visit` once for each rule.
+    pub(super) fn visit_contests(&'a self, mut visit: impl FnMut(Contest<'a>)) {
+        self.sweep(|_, started, active| {
+            for &rank in started {
+                visit(self.contest(rank, active));
+            }
+        });
+    }
+
+    /// Compares a rule with the rules that are `active` at its start key.
+    fn contest(&'a self, rank: usize, active: &BTreeSet<usize>) -> Contest<'a> {
+        let ranked = &self.0[rank];
+        let others = active.range(ranked.group_start..).rev().take(RIVALS_MAX).copied();
+        let mut covering: BTreeSet<usize> = others.chain([rank]).collect();
+        covering.retain(|&other| self.0[other].rule.range.covers(&ranked.rule.range));
+
+        let mut rivals = self.effective(&covering);
+        let is_disabled = !rivals.iter().any(|&other| std::ptr::eq(other, ranked));
+        rivals.retain(|other| is_disabled || other.group != ranked.group);
+
+        let allies = covering.into_iter().take_while(|&other| {
+            other <= rank || (self.0[other].group == ranked.group && !self.0[other].rule.overrides)
+        });
+        let allies = self.effective(&allies.collect()).iter().map(|it| &it.rule.selector).collect();
+        Contest { ranked, is_disabled, rivals, allies }
+    }
+
+    /// Visits each bound of a rule in key order, with the ranks of the rules that start there and
+    /// of all rules that cover it.
+    fn sweep(&self, mut visit: impl FnMut(&Bytes, &[usize], &BTreeSet<usize>)) {
         let mut edges: Vec<(&Bytes, usize)> = Vec::new();
         for (rank, Ranked { rule, .. }) in self.0.iter().enumerate() {
             let KeyRange { start, end } = &rule.range;
@@ -76,31 +139,26 @@ impl<'a> Order<'a> {
         }
         edges.sort_unstable();
 
-        let mut segments = Vec::new();
-        if edges.first().is_none_or(|(key, _)| !key.is_empty()) {
-            segments.push((Bytes::new(), Demand::default()));
-        }
-
         // A rule becomes active at its start key, and inactive at its end key.
         let mut active = BTreeSet::new();
         for same_key in edges.chunk_by(|left, right| left.0 == right.0) {
+            let mut started = Vec::new();
             for (_, rank) in same_key {
                 if !active.remove(rank) {
                     active.insert(*rank);
+                    started.push(*rank);
                 }
             }
-            let demand = self.demand(&active);
-            if segments.last().is_none_or(|(_, last)| *last != demand) {
-                segments.push((same_key[0].0.clone(), demand));
-            }
+            visit(same_key[0].0, &started, &active);
         }
-        segments
     }
 
     fn demand(&self, active: &BTreeSet<usize>) -> Demand<'a> {
         let mut demand = Demand::default();
-        for &Ranked { group, rule, .. } in self.effective(active) {
-            demand.includes_default |= group == DEFAULT_RULE_GROUP && rule.id == DEFAULT_RULE;
+        for ranked @ &Ranked { rule, .. } in self.effective(active) {
+            if ranked.is_default() {
+                demand.default = Some(&rule.selector);
+            }
             if rule.selector.is_plain() {
                 demand.plain = REPLICAS_MAX.min(demand.plain + rule.count as usize);
             } else {

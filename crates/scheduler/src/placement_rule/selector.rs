@@ -113,6 +113,11 @@ impl LabelConstraint {
         self.key == "engine" && self.op == LabelOp::NotIn && self.values.iter().all(is_tiflash)
     }
 
+    /// Returns whether this is an exclusion that can exclude no store.
+    pub(super) fn lacks_values(&self) -> bool {
+        self.op == LabelOp::NotIn && self.values.is_empty()
+    }
+
     fn matches(&self, store: &Store) -> bool {
         let label = store.label(&self.key);
         let is_listed = self.values.iter().any(|value| Some(value.as_str()) == label);
@@ -134,6 +139,11 @@ impl Selector {
     /// Returns whether the selector asks for voters on any store, like `max-replicas`.
     pub fn is_plain(&self) -> bool {
         *self == Selector::default()
+    }
+
+    /// Returns whether the cluster's isolation level applies.
+    pub(crate) fn inherits_isolation(&self) -> bool {
+        self.location_labels.is_empty() && self.isolation_level.is_none()
     }
 
     /// Returns whether the store meets the constraints.

@@ -7,6 +7,7 @@
 mod keys;
 mod report;
 mod rules;
+pub(super) mod warnings;
 
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -16,7 +17,10 @@ use std::{
 use clap::{ArgGroup, Args, Subcommand};
 use client::Client;
 use serde_json::{Value, json};
-use types::{ApiMode, Code, KeyRange};
+use types::{
+    ApiMode, Code, KeyRange,
+    replicas::{GROUP_PREFIX, group_index},
+};
 
 use self::{
     keys::{KeyArgs, KeyCodec},
@@ -30,9 +34,6 @@ use super::{
     output,
     pd::Method,
 };
-
-/// The prefix of the rule groups that this command owns. It never changes other groups.
-const GROUP_PREFIX: &str = "tinykv:";
 
 const BUNDLES_PATH: &str = "/pd/api/v1/config/placement-rule";
 const PROGRESS_PATH: &str = "/pd/api/v1/regions/placement";
@@ -90,6 +91,8 @@ pub(super) fn run(global: &Global, args: PlacementArgs) -> Result<(), CliError> 
                 let mut notice = PinNotice::deliberate(&client).await?;
                 let groups = set(&client, &codec, keys, rules).await?;
                 notice.check(global, &client).await;
+                warnings::show_matching_stores(global, &client, &groups[0]).await;
+                warnings::warn_about_groups(global, &groups).await;
                 Selection::Groups(groups)
             }
             Some(Action::Remove(keys)) => {
@@ -135,7 +138,8 @@ async fn set(
         bundles.retain(|bundle| bundle.group_id != group_id);
         groups.push(group_id.clone());
         let rules = rules.build(range, &defaults)?;
-        bundles.push(Bundle { group_id, group_index: keys.index(), group_override: true, rules });
+        let group_index = group_index(range, keys.prefix().len());
+        bundles.push(Bundle { group_id, group_index, group_override: true, rules });
     }
 
     // The bounds are valid in one key mode only, so the scheduler pins it along with the change.

@@ -49,7 +49,8 @@ pub(super) struct RegionsArgs {
     store: Option<u64>,
     /// Show only regions in this condition: miss-peer, extra-peer, down-peer, pending-peer,
     /// learner-peer, empty-region, one-machine or misplaced. A one-machine region would lose quorum
-    /// if a single machine failed. A misplaced region is listed with the reason.
+    /// if one machine failed, or one domain of the last location label, such as a zone. The last two
+    /// conditions list each region with the reason.
     #[arg(long, value_name = "CONDITION")]
     check: Option<String>,
     /// Show only hot regions, busiest first, with their read and write traffic per second.
@@ -115,8 +116,8 @@ pub(super) fn run(global: &Global, mut args: RegionsArgs) -> Result<(), CliError
         if let Some(hot) = &hot {
             snapshot.regions.sort_by_key(|info| Reverse(total_load(&hot[&info.region.id.0])));
         }
-        let misplaced = matching_ids.filter(|_| args.check.as_deref() == Some("misplaced"));
-        Ok(show(&snapshot, hot.as_ref(), misplaced.as_ref(), layout, global.output))
+        let reasons = matching_ids.filter(|all| all.values().any(|it| it["reason"].is_string()));
+        Ok(show(&snapshot, hot.as_ref(), reasons.as_ref(), layout, global.output))
     })?;
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
@@ -135,11 +136,11 @@ async fn check(global: &Global, condition: &str) -> Result<RegionsById, CliError
     Ok(regions.filter_map(|region| Some((region["id"].as_u64()?, region.clone()))).collect())
 }
 
-/// Formats the regions. If `traffic` or `misplaced` is given, it must contain all of them.
+/// Formats the regions. If `traffic` or `reasons` is given, it must contain all of them.
 fn show(
     snapshot: &ClusterSnapshot,
     traffic: Option<&RegionsById>,
-    misplaced: Option<&RegionsById>,
+    reasons: Option<&RegionsById>,
     layout: KeyLayout,
     format: Format,
 ) -> String {
@@ -150,7 +151,7 @@ fn show(
         ids.join(",")
     };
     let reason = |info: &RegionInfo| {
-        misplaced.map(|all| all[&info.region.id.0]["reason"].as_str().unwrap_or_default())
+        reasons.map(|all| all[&info.region.id.0]["reason"].as_str().unwrap_or_default())
     };
     let row = |info: &RegionInfo| {
         let state =
@@ -201,7 +202,7 @@ fn show(
                 let rates = ["READS/S", "READ BYTES/S", "WRITES/S", "WRITTEN BYTES/S"];
                 columns.extend(rates.map(|name| (name, Align::Right)));
             }
-            columns.extend(misplaced.map(|_| ("REASON", Align::Left)));
+            columns.extend(reasons.map(|_| ("REASON", Align::Left)));
             table(&columns, snapshot.regions.iter().map(row))
         }
     }

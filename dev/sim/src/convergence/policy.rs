@@ -1,6 +1,6 @@
 //! The meaning of placement rules, decided by exhaustive search without any of the scheduler's code.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use scheduler::{LabelOp, RuleRole, ScheduleConfig, Selector};
 use types::{Peer, PeerRole, StoreId};
@@ -31,6 +31,28 @@ impl Policy<'_> {
             Some(value) if constraint.values.contains(&value) => constraint.op == LabelOp::In,
             Some(_) => matches!(constraint.op, LabelOp::NotIn | LabelOp::Exists),
         })
+    }
+
+    /// Drops the cluster's isolation level from the slots that cannot all get a domain of their own.
+    pub(super) fn exempt_from_isolation(&mut self, is_up: impl Fn(StoreId) -> bool) {
+        let name = self.config.isolation_level.as_deref();
+        let Some(level) = LEVELS.iter().position(|&it| name == Some(it)) else { return };
+        let up: Vec<StoreId> = self.sites.keys().copied().filter(|&store| is_up(store)).collect();
+
+        let mut inheriting = Vec::from_iter(0..self.slots.len());
+        inheriting.retain(|&slot| self.slots[slot].1.location_labels.is_empty());
+        let classes = inheriting.chunk_by(|&one, &other| self.isolation([one, other]).is_some());
+        for slots in classes.collect::<Vec<_>>() {
+            let domains = |&slot: &usize| {
+                let stores = up.iter().filter(|&&store| self.matches(slot, store));
+                stores.map(|store| self.sites[store].domains[level]).collect()
+            };
+            if !has_distinct_choice(&Vec::from_iter(slots.iter().map(domains)), &[]) {
+                for &slot in slots {
+                    self.slots[slot].1.location_labels.clone_from(&self.config.location_labels);
+                }
+            }
+        }
     }
 
     /// Returns the best isolated assignment of `peers`, or `None` if they cannot fill all slots.
@@ -186,4 +208,11 @@ impl Policy<'_> {
 pub(super) fn moved(peers: &[Peer], from: StoreId, to: StoreId) -> Vec<Peer> {
     let store = |peer: &Peer| if peer.store_id == from { to } else { peer.store_id };
     peers.iter().map(|peer| Peer { store_id: store(peer), ..*peer }).collect()
+}
+
+/// Returns whether each set has a value of its own, outside `taken`.
+fn has_distinct_choice(sets: &[BTreeSet<u64>], taken: &[u64]) -> bool {
+    let Some((first, rest)) = sets.split_first() else { return true };
+    let mut free = first.iter().filter(|value| !taken.contains(value));
+    free.any(|&value| has_distinct_choice(rest, &[taken, &[value]].concat()))
 }

@@ -2,7 +2,7 @@
 
 use std::iter;
 
-use scheduler::{PlacementRule, RuleBundle, RuleGroup, RuleRole, Selector};
+use scheduler::{PlacementRule, RuleBundle, RuleGroup, RuleRole, Selector, StoreState};
 use types::{Bytes, KeyRange};
 
 use super::{
@@ -86,7 +86,11 @@ impl Cluster {
         if slots.is_empty() {
             slots = vec![(0, Selector::default()); self.max_replicas];
         }
-        Policy { slots, sites: &self.sites, config: &self.config }
+        let mut policy = Policy { slots, sites: &self.sites, config: &self.config };
+        if !rules.is_empty() {
+            policy.exempt_from_isolation(|store| self.store_state(store) == Some(StoreState::Up));
+        }
+        policy
     }
 
     pub(super) fn spans_rule_bound(&self, range: &KeyRange) -> bool {

@@ -3,8 +3,8 @@
 use std::{fmt::Write as _, time::Duration};
 
 use scheduler::{
-    LabelConstraint, LabelOp, PlacementRule, Record, RuleBundle, RuleGroup, RuleRole, Scheduler,
-    Selector, StoreCheck,
+    LabelConstraint, LabelOp, MetadataChange, PlacementRule, Record, RuleBundle, RuleGroup,
+    RuleRole, Scheduler, Selector, StoreCheck,
 };
 use types::StoreId;
 
@@ -54,6 +54,10 @@ impl Harness {
             writeln!(out, "exposed to {}, avoidable: {}", exposure.domain, exposure.is_avoidable)
                 .unwrap();
         }
+        for warning in self.scheduler.rule_warnings() {
+            let kind = if warning.is_breach { "breach" } else { "warning" };
+            writeln!(out, "{kind}: {}", warning.message).unwrap();
+        }
         out + &format!("unmet rules: {}", report.unmet.len())
     }
 }
@@ -95,4 +99,24 @@ fn exclusive_label_from_an_earlier_release_has_no_effect_until_it_is_assigned_ag
     let _ = scheduler.label_store(StoreId(1), &[label].into()).unwrap();
     assert_eq!(scheduler.unenforced_exclusive_stores(), []);
     assert!(scheduler.has_placement_constraints());
+}
+
+#[test]
+fn keyspace_from_an_earlier_release_ranks_between_the_ranges_and_tables_of_tidb() {
+    let mut harness = Harness::new();
+    harness.put_store(1).unwrap();
+    let mut records = Vec::from_iter(harness.scheduler.snapshot());
+    for (id, index, keys) in
+        [("tinykv:1", 2, "n-q"), ("other", 2, "q-r"), ("meta", 21, "m-t"), ("table", 40, "o-p")]
+    {
+        let group = RuleGroup { index, overrides: true };
+        let rule = PlacementRule { range: parse_range(keys), ..parse_rule("voter 1").unwrap() };
+        let rules = [rule].into();
+        records.push(Record::Metadata(MetadataChange::RuleGroupPut { id: id.into(), group }));
+        records.push(Record::Metadata(MetadataChange::RulesPut { id: id.into(), rules }));
+    }
+
+    let scheduler = Scheduler::recover(records, harness.scheduler.position()).unwrap();
+    let groups = [b"n", b"o", b"q"].map(|key| scheduler.rules_at(key).remove(0).0);
+    assert_eq!(groups, ["tinykv:1", "table", "meta"]);
 }

@@ -67,6 +67,9 @@ async fn rules_that_cannot_be_followed_are_rejected_atomically() {
         ("label_constraints", constraint("zone", "near", "a"), "unknown op"),
         ("label_constraints", constraint("zone", "in", "nowhere"), "store"),
         ("label_constraints", constraint("engine", "in", "tiflash"), "TiFlash"),
+        ("startKey", json!("61"), "unknown field `startKey`"),
+        ("label_constraints", json!([{ "key": "a", "op": "notIn", "value": "b" }]), "`value`"),
+        ("label_constraints", json!([{ "key": "a", "op": "notIn" }]), "has no values"),
         ("count", json!(0), "between 1 and 64"),
         ("end_key", json!("60"), "is not above"),
         ("end_key", json!("6"), "invalid hex key"),
@@ -113,4 +116,29 @@ async fn default_rule_changes_together_with_the_settings() {
     let only_default = json!([{ "group_id": "pd", "rules": [default] }]);
     assert_eq!(post("config/placement-rule", only_default).await, 200);
     assert_eq!(get(&server, "config/rules").await, json!([default]));
+}
+
+#[tokio::test]
+async fn requests_of_pd_ctl_take_effect_or_fail() {
+    let server = cluster_with(ApiMode::V1, |config| config.replication.max_replicas = 1).await;
+    let post = async |path: &str, body: Value| call(&server, "POST", path, body).await.0;
+    assert_eq!(post("config", json!({ "enable-placement-rules": "true" })).await, 200);
+    assert_eq!(post("config", json!({ "enable-placement-rules": "false" })).await, 400);
+    assert_eq!(post("config/rule_group", json!({ "id": "t", "overide": true })).await, 400);
+    assert_eq!(post("config/placement-rule/t", json!({ "rule": [] })).await, 400);
+
+    let batch = json!([
+        { "action": "del", "group_id": "pd", "id": "default" },
+        { "action": "add", "group_id": "pd", "id": "own", "role": "voter", "count": 1,
+          "version": 3, "create_timestamp": 1_700_000_000 },
+    ]);
+    assert_eq!(post("config/rules/batch", batch).await, 200);
+    assert_eq!(post("config", json!({ "max-replicas": 5 })).await, 400);
+    assert_eq!(post("config", json!({ "max-replicas": 1 })).await, 200);
+
+    let region = &get(&server, "regions").await["regions"][0];
+    let rule = get(&server, "config/rule/pd/own").await;
+    let fit = json!({ "rule": rule, "peers": region["peers"], "peers-different-role": [] });
+    let detail = get(&server, &format!("config/rules/region/{}/detail", region["id"])).await;
+    assert_eq!(detail, json!({ "rule-fits": [fit], "orphan-peers": [] }));
 }

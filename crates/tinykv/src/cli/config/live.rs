@@ -13,6 +13,7 @@ use crate::cli::{
     data::block_on,
     output::{self, Align, table},
     pd::{self, Method},
+    placement::warnings::warn_about_settings,
 };
 
 /// How long a change waits for the stores, which poll the scheduler once per second.
@@ -86,6 +87,7 @@ async fn change(global: &Global, values: Map<String, Value>) -> Result<String, C
     let names: Vec<&str> = values.keys().filter_map(|name| setting_name(name).ok()).collect();
     let before = fetch(global).await?;
     pd::request(global, Method::Post(values.into()), "config").await.map_err(explain)?;
+    warn_about_settings(global, &names).await;
 
     let applied = wait_for_stores(global).await;
     let mut after = applied.map_err(|error| error.at("the change is saved, but not confirmed"))?;

@@ -32,17 +32,7 @@ pub(super) struct KeyArgs {
 }
 
 impl KeyArgs {
-    /// Returns the index of the rule group. PD's default rule has 0, and TiDB uses 20 to 120, so a
-    /// table's policy overrides the placement of its keyspace.
-    pub(super) fn index(&self) -> i64 {
-        match self.prefix().len() {
-            0 if self.cluster => 1,
-            0 => 2,
-            length => 1000 + length as i64,
-        }
-    }
-
-    fn prefix(&self) -> Bytes {
+    pub(super) fn prefix(&self) -> Bytes {
         self.prefix.clone().map(|Key(prefix)| prefix).unwrap_or_default()
     }
 

@@ -16,6 +16,7 @@ use super::{
     BUNDLES_PATH, PROGRESS_PATH,
     keys::KeyCodec,
     rules::{Bundle, Rule},
+    warnings::warn_about_groups,
 };
 use crate::cli::{
     CliError, Exit, Format, Global,
@@ -111,6 +112,18 @@ pub(super) async fn print(
     };
 
     io::stdout().lock().write_all(show(&placements, global.output).as_bytes())?;
+
+    // `placement set` has printed its warnings before the wait.
+    if !matches!(selection, Selection::Groups(_)) {
+        let groups: Vec<_> = placements.iter().map(|one| one.group.clone()).collect();
+        warn_about_groups(global, &groups).await;
+    } else if wait.is_some() && placements.iter().any(|one| one.progress.state == State::Overridden)
+    {
+        return Err(CliError::new(Code::InvalidRequest, "the placement has no effect")
+            .with_cause("The placement is stored, but other rule groups override it.")
+            .with_remedy("run `tinykv placement` to list them, and change or remove them")
+            .with_exit(Exit::Unhealthy));
+    }
     if wait.is_some() && !is_met(&placements) {
         return Err(CliError::new(Code::Timeout, "the placement was not met in time")
             .with_cause("The rules remain in effect, and the scheduler keeps working on them.")

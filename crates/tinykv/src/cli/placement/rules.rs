@@ -58,7 +58,7 @@ pub(super) struct Bundle {
 #[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct Rule {
-    id: String,
+    pub(super) id: String,
     index: i64,
     r#override: bool,
     pub(super) start_key: String,

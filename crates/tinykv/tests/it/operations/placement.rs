@@ -1,5 +1,6 @@
 //! Tests `tinykv placement` and the recipes in docs/operating/placement.md.
 
+use client::shell::admin::Method;
 use serde_json::{Value, json};
 use testkit::block_on;
 use tinykv::{ApiMode, Cluster};
@@ -124,4 +125,38 @@ async fn rejected_placements_change_nothing_and_longer_prefixes_win() {
     placement(cluster, "set --prefix a --in zone=*", 0);
     let listed = placement(cluster, "list --prefix abc", 0);
     assert_eq!(Vec::from_iter(listed.iter().map(|one| &one["keys"])), ["prefix ab"]);
+}
+
+#[tokio::test]
+async fn commands_report_placements_that_do_not_work_as_written() {
+    let cluster =
+        Cluster::builder().api(ApiMode::V2).zones(["eu", "eu", "us"]).start().await.unwrap();
+    let expect = |line: &str, expected: i32, text: &str| {
+        let (code, out, stderr) = run(&cluster, &Vec::from_iter(line.split(' ')), b"");
+        let output = out + &stderr;
+        assert!(code == Some(expected) && output.contains(text), "{line}: {code:?}: {output}");
+        output
+    };
+    expect("regions --check one-machine", 0, "if zone eu failed");
+    expect("placement set --cluster --in zone!=US", 0, "no store has the label zone=US");
+    expect("config set max-replicas=2", 0, "max-replicas has no effect,");
+    let output = expect("placement set --keyspace DEFAULT --in zone=eu", 0, "2 matching stores");
+    assert!(!output.contains("warning"), "{output}");
+
+    // TiDB's global policy overrides the cluster's placement, but not that of a keyspace.
+    let admin = cluster.client().await.unwrap().admin();
+    let put_global = async |index: i64, overrides: bool| {
+        let rules = json!([{ "id": "all", "role": "voter", "count": 3 }]);
+        let bundle = json!({ "group_index": index, "group_override": overrides, "rules": rules });
+        let path = "/pd/api/v1/config/placement-rule/TiDB_GLOBAL";
+        admin.request(Method::Post(bundle), path).await.unwrap().to_string()
+    };
+    assert!(!put_global(20, true).await.contains("excludes"));
+    expect("placement list --keyspace DEFAULT", 0, "2 voters zone=eu");
+    expect("placement set --cluster --wait 1m", 8, "has no effect");
+
+    for overrides in [true, false] {
+        assert!(put_global(50, overrides).await.contains("allows stores that it excludes"));
+        expect("status", 8, "allows stores that it excludes");
+    }
 }

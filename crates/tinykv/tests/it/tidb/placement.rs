@@ -1,6 +1,6 @@
 //! Tests that rules with label constraints survive a restore and a standby's promotion.
 
-use backup::{Error, Placement, RestoreOptions, Target, standby::Notice};
+use backup::{Error, OnConflict, Placement, RestoreOptions, Target, standby::Notice};
 use client::{
     Client, Keyspace,
     shell::{admin::Method, policy::PolicyKind},
@@ -86,6 +86,35 @@ async fn restore_checks_rules_and_moves_them_with_their_keys() {
     assert_eq!(group_of(&eu, "x\0\0\x02").await, "shop");
     assert_eq!(group_of(&eu, "x\0\0\0a").await, "prefix");
     assert!(group_of(&eu, "x\0\0\0c").await.starts_with("prefix@"));
+}
+
+#[tokio::test]
+async fn missing_replica_does_not_block_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = local_repository(dir.path());
+    let post = async |client: &Client, path: &str, body| {
+        client.admin().request(Method::Post(body), &format!("/pd/api/v1/{path}")).await.unwrap();
+    };
+    let (_source, source) = start("eu").await;
+    put(&source, &[("a", "1")]).await;
+    pin(&source, "pd", "", "").await;
+    post(&source, "config", json!({ "max-replicas": 3 })).await;
+    take_backup(&source, &repository).await.unwrap();
+
+    let (_target, target) = start("eu").await;
+    let restore = async |on_conflict| {
+        let options = RestoreOptions { on_conflict, ..Default::default() };
+        restore_newest(&target, &repository, options).await.unwrap().warnings.concat()
+    };
+    assert!(restore(OnConflict::Fail).await.contains("can hold only 1"));
+    assert_eq!(contents(&target).await, "a=1");
+    assert_eq!(restore(OnConflict::Keep).await, "");
+
+    // A rule that the cluster already breaks draws only a warning.
+    let stores: Value = target.admin().get("/pd/api/v1/stores").await.unwrap();
+    let path = format!("store/{}/label", stores["stores"][0]["store"]["id"]);
+    post(&target, &path, json!({ "zone": "us" })).await;
+    assert!(restore(OnConflict::Keep).await.contains("outside its placement rules"));
 }
 
 #[tokio::test]
