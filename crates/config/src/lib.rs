@@ -147,6 +147,14 @@ macro_rules! settings {
     };
 }
 
+/// The longest interval between store heartbeats. The scheduler assigns nothing to a store that has
+/// sent no heartbeat for twice as long.
+pub const STORE_HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// The longest interval between region heartbeats. The scheduler distrusts its view of a region that
+/// has sent no heartbeat for three times as long.
+pub const REGION_HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
 settings! {
     /// The node's identity and data directory, and how many servers the process runs.
     node: NodeSettings {
@@ -425,16 +433,20 @@ settings! {
         /// to 10s.
         pd_store_heartbeat_tick_interval "raftstore.pd-store-heartbeat-tick-interval": Duration = Duration::from_secs(10);
         /// How often a region leader sends a region heartbeat to the scheduler if the region has
-        /// not changed.
+        /// not changed. Values above 1m are lowered to 1m.
         pd_heartbeat_tick_interval "raftstore.pd-heartbeat-tick-interval": Duration = Duration::from_secs(60);
-        /// The duration of one Raft tick. Raft heartbeats and election timeouts are counted in
-        /// ticks.
+        /// The unit of `raftstore.raft-heartbeat-ticks` and `raftstore.raft-election-timeout-ticks`.
+        /// A store rounds both durations up to multiples of 100ms. Fault detection does not depend
+        /// on this setting.
         raft_base_tick_interval "raftstore.raft-base-tick-interval": Duration = Duration::from_millis(100);
-        /// The number of Raft ticks between heartbeats from a region leader to its followers.
+        /// The number of Raft ticks between heartbeats from a region leader to its followers. The
+        /// interval is lowered to 400ms, and to half of the shortest election timeout among the
+        /// stores.
         raft_heartbeat_ticks "raftstore.raft-heartbeat-ticks": usize = 2;
         /// The number of Raft ticks that a follower waits without hearing from the leader before it
         /// starts an election. The actual timeout is randomized between this value and twice this
-        /// value. The default is four times `raftstore.raft-heartbeat-ticks`.
+        /// value. The default is four times `raftstore.raft-heartbeat-ticks`. The timeout is at
+        /// least 300ms. Stores may differ, and a leader's lease then follows the shortest timeout.
         raft_election_timeout_ticks "raftstore.raft-election-timeout-ticks": usize = 8;
         /// How often a store checks whether the Raft logs of its regions need compaction.
         raft_log_gc_tick_interval "raftstore.raft-log-gc-tick-interval": Duration = Duration::from_secs(3);

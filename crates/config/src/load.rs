@@ -5,7 +5,7 @@
 //! remaining valid values are still applied. Checks that compare several settings therefore see the
 //! values that the user intended.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use types::{ApiMode, Code};
 
@@ -495,14 +495,17 @@ impl Layers {
             self.origins.insert("storage.api", origin);
         }
 
-        // The scheduler stops assigning leaders and replicas to a store that has sent no heartbeat
-        // for twice this interval.
-        const STORE_HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
-        if raftstore.pd_store_heartbeat_tick_interval > STORE_HEARTBEAT_INTERVAL_MAX {
-            raftstore.pd_store_heartbeat_tick_interval = STORE_HEARTBEAT_INTERVAL_MAX;
+        if raftstore.pd_store_heartbeat_tick_interval > crate::STORE_HEARTBEAT_INTERVAL_MAX {
+            raftstore.pd_store_heartbeat_tick_interval = crate::STORE_HEARTBEAT_INTERVAL_MAX;
             let why = "capped so that the store is not considered disconnected";
             let origin = Origin::Detected(why.to_owned());
             self.origins.insert("raftstore.pd-store-heartbeat-tick-interval", origin);
+        }
+        if raftstore.pd_heartbeat_tick_interval > crate::REGION_HEARTBEAT_INTERVAL_MAX {
+            raftstore.pd_heartbeat_tick_interval = crate::REGION_HEARTBEAT_INTERVAL_MAX;
+            let why = "capped so that the scheduler keeps scheduling idle regions";
+            let origin = Origin::Detected(why.to_owned());
+            self.origins.insert("raftstore.pd-heartbeat-tick-interval", origin);
         }
 
         if !node.zones.is_empty() {

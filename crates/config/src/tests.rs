@@ -326,6 +326,8 @@ fn derives_unset_limits_from_related_settings() {
     assert_eq!(origin, "detected: 1.5 times coprocessor.region-split-size");
     let slow = load(with_file("raftstore.raft-heartbeat-ticks = 10\n")).unwrap();
     assert_eq!(slow.config.raftstore.raft_election_timeout_ticks, 40);
+    let rare = load(with_file("raftstore.pd-heartbeat-tick-interval = \"1h\"\n")).unwrap();
+    assert_eq!(rare.config.raftstore.pd_heartbeat_tick_interval.as_secs(), 60);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Per-node Raft settings. Group membership is not a setting: it is loaded from storage.
 
+use std::num::NonZeroU32;
+
 use crate::error::Error;
 
 /// How a leader confirms its leadership before serving a read.
@@ -13,7 +15,8 @@ pub enum ReadMode {
     /// ticks before it requests a read.
     Lease {
         /// The lease duration in ticks, counted from when the heartbeat round was sent. Must be
-        /// less than `election_ticks`.
+        /// less than the `election_ticks` of every member. With 0, the leader has no lease, but the
+        /// node still keeps its own promises.
         ticks: u32,
         /// The maximum difference in clock rate between any two members, in percent.
         drift_percent: u32,
@@ -30,6 +33,9 @@ pub struct Config {
     pub election_ticks: u32,
     /// The heartbeat interval. Must be less than `election_ticks`.
     pub heartbeat_ticks: u32,
+    /// The duration from which a write counts as slow. The limits for a lagging or hung disk are
+    /// multiples of it. `None` means `election_ticks`.
+    pub slow_write_ticks: Option<NonZeroU32>,
     /// The last index that the driver has durably applied. The node delivers all later committed
     /// entries, even those that it already delivered before a restart.
     pub applied: u64,
@@ -90,6 +96,7 @@ impl Config {
             id,
             election_ticks: 8,
             heartbeat_ticks: 2,
+            slow_write_ticks: None,
             applied: 0,
             first_term: 0,
             max_message_bytes: 1 << 20,
@@ -134,10 +141,7 @@ impl Config {
             rule(self.check_quorum, "lease reads require check_quorum")?;
             // The lease must be shorter than the election timeout. A follower's promise not to vote
             // starts mid-tick, so the promise may expire up to one tick early. See `read.rs`.
-            rule(
-                ticks > 0 && ticks < self.election_ticks,
-                "lease ticks must be greater than 0 and less than election_ticks",
-            )?;
+            rule(ticks < self.election_ticks, "lease ticks must be less than election_ticks")?;
             rule(drift_percent <= 1000, "drift_percent must be at most 1,000")?;
         }
         Ok(())

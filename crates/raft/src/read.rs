@@ -257,6 +257,17 @@ impl<S: Storage, R: Rng> Node<S, R> {
         !has_unapplied_conf_change && leader.removed_at.is_none()
     }
 
+    /// Adapts the heartbeat interval and the lease duration to members with a shorter election
+    /// timeout. The duration also applies to the current lease.
+    ///
+    /// # Panics
+    /// Panics if the resulting [`Config`] is invalid.
+    pub fn set_timing(&mut self, heartbeat_ticks: u32, read_mode: ReadMode) {
+        self.config.heartbeat_ticks = heartbeat_ticks;
+        self.config.read_mode = read_mode;
+        self.config.validate().expect("timing should fit the election timeout");
+    }
+
     /// Returns the current lease, so that other threads can serve local reads.
     ///
     /// Each reader thread must check expiry with its own clock. The lease runs from the start of

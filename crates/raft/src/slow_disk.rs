@@ -26,15 +26,15 @@ const WRITE_SPREAD: u32 = 3;
 /// A leader's disk is the bottleneck if it is this many times slower than its followers' disks.
 const SLOW_FACTOR: u64 = 5;
 
-/// The longest that a leader waits for a write that its followers have, in election timeouts. One
+/// The longest that a leader waits for a write that its followers have, in slow writes. One
 /// follower's stall inflates the latency sample, and a stalled leader may take no further sample.
-const LAG_TIMEOUTS_MAX: u64 = 12;
+const LAG_WRITES_MAX: u64 = 12;
 
 /// The limit on a backoff, in election timeouts. By default, it allows for fsyncs of 6 s.
 const BACKOFF_TIMEOUTS_MAX: u32 = 16;
 
-/// A disk counts as hung if a write is in flight for this many election timeouts.
-const HUNG_TIMEOUTS: u64 = 30;
+/// A disk counts as hung if a write is in flight for as long as this many slow writes.
+const HUNG_WRITES: u64 = 30;
 
 /// Measures how long a quorum without the leader takes to persist an entry, one entry at a time.
 #[derive(Debug, Default)]
@@ -63,7 +63,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if mutant!("election_timeout_is_fixed") {
             return 0;
         }
-        BACKOFF_TIMEOUTS_MAX * self.config.election_ticks
+        BACKOFF_TIMEOUTS_MAX * self.config.election_ticks.max(self.slow_write_ticks())
+    }
+
+    fn slow_write_ticks(&self) -> u32 {
+        self.config.slow_write_ticks.map_or(self.config.election_ticks, u32::from)
     }
 
     /// Returns the age of the oldest in-flight write in ticks, or 0 if there is none.
@@ -72,7 +76,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     fn is_disk_hung(&self) -> bool {
-        self.write_age() > HUNG_TIMEOUTS * u64::from(self.config.election_ticks)
+        self.write_age() > HUNG_WRITES * u64::from(self.slow_write_ticks())
     }
 
     /// Records that a write with `term` in its hard state became durable after `ticks`.
@@ -147,9 +151,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return self.is_quorum(|member| member != self.config.id);
         }
 
-        let timeout = u64::from(self.config.election_ticks);
+        let slow_write = u64::from(self.slow_write_ticks());
+        let timeout = slow_write.min(self.config.election_ticks.into());
         let age_max = SLOW_FACTOR * leader.follower_latency.ticks;
-        self.write_age() > age_max.clamp(timeout, LAG_TIMEOUTS_MAX * timeout)
+        self.write_age() > age_max.clamp(timeout, LAG_WRITES_MAX * slow_write)
             && self.have_followers_persisted(leader, write.last)
     }
 

@@ -163,6 +163,12 @@ pub enum Task {
         /// The key ranges to delete.
         ranges: Vec<KeyRange>,
     },
+    /// Records that the store's promise not to vote has become shorter. This task produces no
+    /// result. If a crash loses the record, the next process only waits longer.
+    ShortenPromise {
+        /// The duration of the promise.
+        ticks: u32,
+    },
 }
 
 /// The result of an applier task.
@@ -387,6 +393,7 @@ impl<M: StateMachine> Applier<M> {
                 results.push(self.apply_create_empty(peer_id, region)?);
             }
             Task::Sweep { ranges } => self.start_sweep(ranges),
+            Task::ShortenPromise { ticks } => state::put_promise_ticks(&mut self.batch, ticks),
         }
         Ok(())
     }

@@ -1,11 +1,25 @@
 //! Raftstore configuration.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
-use raft::Config;
+use raft::{Config, ReadMode};
 use types::{StoreId, limits};
 
 use crate::{split_check::SplitLimits, traffic::LoadLimits};
+
+/// The duration of a store's tick. It is not a setting, because stores compare tick counts with
+/// each other, and because fault timers must not stretch with the election timeout.
+pub const TICK: Duration = Duration::from_millis(100);
+
+/// The shortest election timeout that outlasts one late heartbeat.
+const ELECTION_TICKS_MIN: u32 = 3;
+
+/// The longest election timeout, one hour. A hibernated peer keeps the age of its promise in 16 bits.
+const ELECTION_TICKS_MAX: u32 = 36_000;
+
+/// The longest heartbeat interval. Heartbeats also show that a store is reachable, so two of them
+/// must fit into [`StoreConfig::store_timeout_ticks`].
+const HEARTBEAT_TICKS_MAX: u32 = 4;
 
 /// The configuration of a store and all of its peers.
 #[derive(Clone, Debug)]
@@ -127,11 +141,38 @@ impl StoreConfig {
         self.load_split = splits.load;
     }
 
-    /// Returns the default configuration, which assumes a tick interval of 100 ms.
+    /// Sets the heartbeat interval and the election timeout, which are given as multiples of `unit`.
+    pub fn set_timing(&mut self, unit: Duration, heartbeat: u32, election: u32) {
+        let ticks = |units| StoreConfig::ticks(unit.saturating_mul(units));
+
+        // A promise may end one tick early. With the same settings, a leader of release 0.2.0 relies
+        // on all but one `unit` of it.
+        let promise = ticks(election.saturating_sub(1)).saturating_add(1);
+        let election = ticks(election).max(promise).clamp(ELECTION_TICKS_MIN, ELECTION_TICKS_MAX);
+
+        self.core.election_ticks = election;
+        self.core.heartbeat_ticks =
+            ticks(heartbeat).clamp(1, HEARTBEAT_TICKS_MAX.min(election / 2));
+        self.stale_ticks = 4 * election;
+        if let ReadMode::Lease { ticks, .. } = &mut self.core.read_mode {
+            *ticks = election - 1;
+        }
+    }
+
+    /// Converts a duration to ticks, and rounds up.
+    pub fn ticks(duration: Duration) -> u32 {
+        u32::try_from(duration.as_nanos().div_ceil(TICK.as_nanos())).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the default configuration.
     pub fn new(store_id: StoreId) -> StoreConfig {
         StoreConfig {
             store_id,
-            core: Config { lazy_commit: true, ..Config::new(1) },
+            core: Config {
+                lazy_commit: true,
+                slow_write_ticks: NonZeroU32::new(8),
+                ..Config::new(1)
+            },
             log_gc_ticks: 30,
             log_gc_entries: 73_000,
             log_gc_bytes: 72 << 20,

@@ -188,6 +188,11 @@ pub enum Output<A> {
         /// The new lease.
         lease: Lease,
     },
+    /// Use this duration for the leases and pledges in all later outputs.
+    LeaseDuration {
+        /// The duration, without a margin for clock drift.
+        ticks: u32,
+    },
     /// Extend all [`Lease::Pledged`] leases that rest on these stores.
     PledgesRenewed {
         /// The local tick from which each store's pledges now run.

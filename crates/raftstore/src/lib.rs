@@ -69,7 +69,7 @@ pub mod traffic;
 pub use admin::merge::MergeCommand;
 pub use apply::{Applier, StateMachine};
 pub use command::{AdminCommand, SplitChild};
-pub use config::{SplitConfig, StoreConfig};
+pub use config::{SplitConfig, StoreConfig, TICK};
 pub use error::{Error, Result};
 pub use known_ids::highest_id;
 pub use log_storage::logged_command;

@@ -16,6 +16,9 @@ pub struct StoreMessage {
     pub to: Peer,
     /// The sender's region epoch, or 0/0 if the sender is uninitialized.
     pub epoch: RegionEpoch,
+    /// The number of ticks for which the sender's peers grant no vote after they have heard from a
+    /// leader. The store fills it in when it emits the message. Releases up to 0.2.0 send 0.
+    pub promise_ticks: u32,
     /// The message payload.
     pub body: MessageBody,
 }

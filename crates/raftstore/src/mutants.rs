@@ -13,6 +13,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("follower_read_skips_max_ts", "a transaction commits below the timestamp of a follower read"),
     ("full_follower_accepts_data", "a follower fills its disk to the last byte"),
     ("leader_ignores_disk_stall", "a leader with a stalled disk does not step down"),
+    ("lease_does_not_age_in_hibernation", "a waking leader relies on pledges that have expired"),
+    ("lease_ignores_shorter_promise", "a lease outlasts the election timeout of the followers"),
     ("lease_used_after_expiry", "a paused process serves reads under an expired lease"),
     (
         "log_truncated_before_engine_flush",

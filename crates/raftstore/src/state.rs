@@ -25,8 +25,13 @@ const REGION_STATE: u8 = 1;
 const APPLY_STATE: u8 = 2;
 const SAFE_POINT: u8 = 3;
 pub(crate) const MERGE_STATE: u8 = 4;
-/// A store-wide record. The other kinds from 0x10 to 0x18 belong to `storage`.
+/// Store-wide records. The other kinds from 0x10 to 0x19 belong to `storage`.
 const KEYSPACE_SAFE_POINTS: u8 = 0x14;
+const PROMISE: u8 = 0x1a;
+
+/// The promise of a store without a record of it. A store with the default election timeout thus
+/// needs no write when it starts, which matters on a full disk.
+const UNRECORDED_PROMISE_TICKS: u32 = 8;
 
 /// The initial log index of a new Raft group. Because the index is above 0, a peer that is added
 /// later must start from a snapshot, and thereby learns the membership. The value 5 matches the
@@ -180,6 +185,21 @@ pub fn keyspace_safe_points(snapshot: &dyn Snapshot) -> Result<KeyspaceSafePoint
         reader.finish().map(|()| safe_points)
     })?;
     Ok(found.unwrap_or_default())
+}
+
+/// Writes the duration of the store's promise not to vote to `batch`.
+pub(crate) fn put_promise_ticks(batch: &mut WriteBatch, ticks: u32) {
+    batch.put(ColumnFamily::Meta, meta_key(RegionId(0), PROMISE), record(&ticks.to_be_bytes()));
+}
+
+/// Reads the duration of the longest promise not to vote that may still bind the store.
+pub(crate) fn promise_ticks(snapshot: &dyn Snapshot) -> Result<u32, engine::Error> {
+    let found = read(snapshot, &meta_key(RegionId(0), PROMISE), |bytes| {
+        let mut reader = payload(bytes)?;
+        let ticks = reader.u32()?;
+        reader.finish().map(|()| ticks)
+    })?;
+    Ok(found.unwrap_or(UNRECORDED_PROMISE_TICKS))
 }
 
 fn decode_safe_point(bytes: &[u8]) -> Result<TimeStamp, DecodeError> {

@@ -29,6 +29,7 @@ mod merger;
 mod messages;
 mod open;
 mod prober;
+mod promises;
 mod reads;
 mod region_events;
 mod region_map;
@@ -76,6 +77,7 @@ pub use health::StoreHealth;
 pub(crate) use lifecycle::initial_log;
 pub(crate) use log_hold::LogHold;
 pub use open::bootstrap;
+pub(crate) use promises::PROMISE_TICKS_MAX;
 pub use reads::check_read;
 
 /// An action that must wait until the engine's current contents are durable.
@@ -119,6 +121,7 @@ pub struct Store<A> {
     large_writes: large_writes::LargeWrites,
     statuses: statuses::Statuses,
     echoes: echoes::Echoes,
+    promises: promises::Promises,
     full_followers: full_followers::FullFollowers,
     repairs: repair::Repairs,
     shedding: leader_shedding::LeaderShedding,
@@ -272,6 +275,7 @@ impl<A> Store<A> {
         self.delete_dropped_snapshots();
         self.prober.take_reply(&mut self.cx.out);
         self.atomic_writes.join_replies(&mut self.cx.out);
+        self.promises.announce(&mut self.cx.out);
 
         // One log fsync covers all Readies. At most one engine sync is in progress.
         if must_sync {
@@ -336,6 +340,7 @@ impl<A> Store<A> {
 
     fn tick(&mut self) -> Result<()> {
         self.cx.ticks += 1;
+        self.promises.tick(&mut self.cx);
         self.tick_health();
         self.large_writes.tick(&self.cx);
         self.merger.tick(&mut self.cx, &mut self.hibernator);

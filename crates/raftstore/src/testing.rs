@@ -151,7 +151,8 @@ struct Deferred {
 /// A set of stores connected by a simulated network.
 #[derive(Debug)]
 pub struct Cluster {
-    config: StoreConfig,
+    /// The configuration of the stores that start from now on.
+    pub config: StoreConfig,
     log_options: raft_log::Options,
     rng: Rng,
     /// The running stores.
@@ -320,7 +321,6 @@ impl Cluster {
         .unwrap_or_else(|error| panic!("store {id}: {error}"));
         let applier = Applier::new(Arc::clone(&engine) as Arc<dyn Engine>, KvMachine);
 
-        let lease = Duration::from_millis(TICK) * (self.config.core.election_ticks - 1);
         let node = Node {
             fs,
             engine,
@@ -339,7 +339,7 @@ impl Cluster {
             max_snapshot_jobs: 0,
             checks: VecDeque::new(),
             views: BTreeMap::new(),
-            reader_views: Views::new(self.clock.clone(), lease),
+            reader_views: Views::new(self.clock.clone(), Duration::from_millis(TICK)),
             tick_times: TickTimes::new(self.clock.monotonic()),
             lock_scan_since: None,
             resolved: BTreeMap::new(),
@@ -577,6 +577,7 @@ impl Cluster {
                 node.reader_views.renew(region_id, lease, &node.tick_times);
                 node.views.entry(region_id).and_modify(|view| view.lease = lease);
             }
+            Output::LeaseDuration { ticks } => node.reader_views.set_lease_ticks(ticks),
             Output::PledgesRenewed { ticks } => {
                 node.reader_views.renew_pledges(&ticks, &node.tick_times)
             }

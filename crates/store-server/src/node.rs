@@ -164,7 +164,7 @@ impl StoreNode {
         let key_rotation = data.key_rotation(config);
         let health = Health::new(
             process.clock.monotonic(),
-            config.raftstore.raft_base_tick_interval,
+            raftstore::TICK,
             key_rotation.as_ref().map(KeyRotation::state),
         );
         let context = Context {
@@ -401,7 +401,7 @@ impl Context<'_> {
         } = data;
         let replication = Replication {
             config: settings::store_config(self.config, ident.store_id, log_bytes_max),
-            tick: self.config.raftstore.raft_base_tick_interval,
+            tick: raftstore::TICK,
             log,
             log_writer,
             snapshots: snapshots.clone(),

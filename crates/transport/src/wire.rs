@@ -186,7 +186,7 @@ pub(crate) fn message(bytes: Bytes) -> Result<StoreMessage> {
 }
 
 pub(crate) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
-    let StoreMessage { region_id, from, to, epoch, body } = message;
+    let StoreMessage { region_id, from, to, epoch, promise_ticks, body } = message;
     let body = match body {
         StoreBody::Raft { message, range } => {
             store_message::Body::Raft(raft_to_wire(message, range))
@@ -245,6 +245,7 @@ pub(crate) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
         to_role: to.role.to_byte().into(),
         conf_ver: epoch.conf_ver,
         version: epoch.version,
+        promise_ticks,
         body: Some(body),
     }
 }
@@ -382,6 +383,7 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
         from: peer(message.from_peer, message.from_store, message.from_role)?,
         to: peer(message.to_peer, message.to_store, message.to_role)?,
         epoch: RegionEpoch { conf_ver: message.conf_ver, version: message.version },
+        promise_ticks: message.promise_ticks,
         body,
     })
 }

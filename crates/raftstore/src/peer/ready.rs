@@ -263,7 +263,7 @@ impl Peer {
         let region_id = self.region_id();
         let from = self.member();
         let epoch = self.region.epoch;
-        Output::Send(Box::new(StoreMessage { region_id, from, to, epoch, body }))
+        Output::Send(Box::new(StoreMessage { region_id, from, to, epoch, promise_ticks: 0, body }))
     }
 }
 

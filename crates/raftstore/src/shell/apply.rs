@@ -69,7 +69,8 @@ impl Work {
                 | Task::ForceLeader { .. }
                 | Task::Destroy { .. }
                 | Task::CreateEmpty { .. }
-                | Task::Sweep { .. },
+                | Task::Sweep { .. }
+                | Task::ShortenPromise { .. },
             )
             | Work::Install { .. } => None,
         }

@@ -357,6 +357,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             Output::Lease { region_id, lease } => {
                 self.views.renew(region_id, lease, &self.state.ticks);
             }
+            Output::LeaseDuration { ticks } => self.views.set_lease_ticks(ticks),
             Output::PledgesRenewed { ticks } => self.views.renew_pledges(&ticks, &self.state.ticks),
             Output::PeerStopped { region_id } => {
                 self.traffic.forget(region_id);

@@ -35,7 +35,7 @@ pub type DiskSpaceFn = Arc<dyn Fn() -> DiskSpace + Send + Sync>;
 pub struct Options {
     /// The store's configuration. Its read mode is overridden to use leases.
     pub config: StoreConfig,
-    /// The tick interval.
+    /// The tick interval. All stores of a cluster must use the same one, [`crate::TICK`].
     pub tick: Duration,
     /// Returns the key encoding, which determines the valid split keys.
     pub key_encoding: KeyEncodingFn,
@@ -113,7 +113,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         // A lease must expire before a follower's election timeout, even if their clocks drift.
         let ticks = config.core.election_ticks - 1;
         config.core.read_mode = ReadMode::Lease { ticks, drift_percent: DRIFT_PERCENT };
-        let lease = tick * ticks * (100 - DRIFT_PERCENT) / 100;
+        let tick_min = tick * (100 - DRIFT_PERCENT) / 100;
 
         let group_commit_delay_max = config.group_commit_delay_max;
         let capacity = Capacity::from_config(&config);
@@ -121,7 +121,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let applier = Applier::new(Arc::clone(&engine), machine);
 
         let inbox = Arc::new(Inbox::new(capacity));
-        let views = Arc::new(Views::new(Arc::clone(&clock), lease));
+        let views = Arc::new(Views::new(Arc::clone(&clock), tick_min));
         let log = Arc::new(LogWriter::new(log, log_writer, Arc::clone(&clock)));
         let (jobs, queues) = JobQueues::new();
         let apply = Arc::new(ApplyWorker::new(

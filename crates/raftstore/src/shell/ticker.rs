@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The maximum number of ticks delivered in one batch to catch up. It must be less than the
-/// election timeout.
+/// The maximum number of ticks delivered in one batch to catch up. It is less than the default
+/// election timeout, so that a short pause starts no election.
 const CATCH_UP_TICKS_MAX: u32 = 4;
 
 /// Schedules a store's ticks.

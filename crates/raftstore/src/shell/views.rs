@@ -11,7 +11,7 @@ use std::{
     ops::Bound::{Included, Unbounded},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -30,11 +30,13 @@ use super::{
     listeners::{Listeners, Topic},
     traffic::{LazyCounters, StoreCounters},
 };
-use crate::{Lease, PeerView, Supporters, admin::split::split_successors};
+use crate::{
+    Lease, PeerView, Supporters, admin::split::split_successors, store::PROMISE_TICKS_MAX,
+};
 
 /// The number of recent ticks whose start times are kept. It must exceed the lease duration in
 /// ticks.
-const TICKS: usize = 64;
+const TICKS: usize = (PROMISE_TICKS_MAX as usize).next_power_of_two();
 
 /// The number of removed regions whose key ranges are remembered. It covers the merges that can
 /// complete between a client's last request and the start of a scheduler outage.
@@ -53,7 +55,9 @@ const PLEDGED: u64 = 1;
 pub struct Views {
     pub(super) clock: Arc<dyn Clock>,
     /// The lease duration, measured from the start of the tick in [`Lease::Since`].
-    lease: Duration,
+    lease_ticks: AtomicU32,
+    /// The least time on `clock` that a tick of another store takes.
+    tick_min: Duration,
     stamp: AtomicU64,
     slots: RwLock<Slots>,
     /// The expiry time of each store's pledges.
@@ -112,12 +116,13 @@ pub struct Replica {
 pub struct ReadStamp(u64);
 
 impl Views {
-    /// Creates an empty set of views. `lease` is the lease duration on `clock`, measured from the
-    /// start of the tick in [`Lease::Since`].
-    pub fn new(clock: Arc<dyn Clock>, lease: Duration) -> Views {
+    /// Creates an empty set of views. `tick_min` is the duration of a tick, less the margin for
+    /// clock drift.
+    pub fn new(clock: Arc<dyn Clock>, tick_min: Duration) -> Views {
         Views {
             clock,
-            lease,
+            lease_ticks: AtomicU32::new(0),
+            tick_min,
             stamp: AtomicU64::new(0),
             slots: RwLock::default(),
             pledges: ArcSwap::default(),
@@ -381,6 +386,12 @@ impl Views {
         });
     }
 
+    /// Sets the duration of later leases. Published leases keep their expiry, because the promises
+    /// behind them still hold.
+    pub fn set_lease_ticks(&self, ticks: u32) {
+        self.lease_ticks.store(ticks, Ordering::Relaxed);
+    }
+
     /// Extends the pledges of each store, so that they run from the given tick.
     pub fn renew_pledges(&self, renewed: &[(StoreId, u64)], ticks: &TickTimes) {
         let mut pledges = FxHashMap::clone(&self.pledges.load());
@@ -421,7 +432,8 @@ impl Views {
             Lease::SoleVoter => UNLIMITED,
             Lease::Pledged(_) => PLEDGED,
             Lease::Since(tick) => {
-                ticks.started_at(tick).map_or(0, |started_at| nanos(started_at + self.lease))
+                let duration = self.tick_min * self.lease_ticks.load(Ordering::Relaxed);
+                ticks.started_at(tick).map_or(0, |started_at| nanos(started_at + duration))
             }
         }
     }
@@ -458,7 +470,7 @@ impl Slots {
 
 impl fmt::Debug for Views {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Views").field("lease", &self.lease).finish_non_exhaustive()
+        f.debug_struct("Views").field("lease_ticks", &self.lease_ticks).finish_non_exhaustive()
     }
 }
 

@@ -45,6 +45,7 @@ impl<A> Context<A> {
             from: member(self.config.store_id),
             to: member(store),
             epoch: RegionEpoch::default(),
+            promise_ticks: 0,
             body,
         })));
     }

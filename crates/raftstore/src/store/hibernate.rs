@@ -242,7 +242,8 @@ impl Hibernator {
         let age = peer.node.hibernate();
         let lease_start = if peer.is_leader() {
             self.leases.on_leader_hibernated(region_id);
-            age.and_then(|age| cx.ticks.checked_sub(age + lease_margin(&cx.config)))
+            // The leader has not received the current tick.
+            age.and_then(|age| cx.ticks.checked_sub(age + 1))
         } else {
             self.leases.pledge(leader.store_id, region_id, peer.node.term());
             age.map(|age| cx.ticks.saturating_sub(age))
@@ -319,6 +320,7 @@ impl Hibernator {
                 from: Member { id: to, store_id: cx.config.store_id, ..Member::default() },
                 to: leader,
                 epoch: Default::default(),
+                promise_ticks: 0,
                 body: MessageBody::Wake,
             })));
             return;
@@ -474,15 +476,6 @@ pub(super) fn idle_timeout(config: &StoreConfig, regions: usize) -> u32 {
     u32::try_from(if outlasts_heartbeat { timeout } else { max_ticks.min(1) }).unwrap_or(u32::MAX)
 }
 
-/// Returns the number of ticks by which a hibernating leader must age its lease.
-///
-/// The leader has not received the current tick. A follower of an earlier release also counts its
-/// pending ticks twice, but never votes before the store timeout.
-fn lease_margin(config: &StoreConfig) -> u64 {
-    let excess = u64::from(config.core.election_ticks).saturating_sub(config.store_timeout_ticks);
-    1 + excess.min(PENDING_TICKS_MAX.into())
-}
-
 /// Returns whether a follower is responsive and has acknowledged the leader's whole log.
 fn has_whole_log(config: &StoreConfig, leader: &Peer, follower: &raft::PeerStatus) -> bool {
     follower.kind == ProgressKind::Replicate
@@ -516,6 +509,7 @@ pub(super) fn missed_heartbeat<A>(
         from: Member { id: from, store_id, ..Member::default() },
         to: Member { id: to, ..Member::default() },
         epoch: peer.region.epoch,
+        promise_ticks: 0,
         region_id,
     })
 }

@@ -11,7 +11,10 @@ use types::{Peer as Member, PeerRole, RegionId, StoreId, marks::mutant};
 use super::{DiskSpace, Store, statuses::SETTLE_TICKS};
 use crate::peer::Peer;
 
-/// The maximum number of leader transfers that a store starts per election timeout.
+/// The longest period between two rounds of transfers. A shorter election timeout shortens it.
+const PERIOD_TICKS_MAX: u32 = 8;
+
+/// The maximum number of leader transfers that a store starts per period.
 const TRANSFERS_MAX: usize = 512;
 
 /// How badly a replica would lead. The fields are in order of importance.
@@ -43,7 +46,8 @@ impl<A> Store<A> {
         };
 
         // A transfer ends or times out within one period, or else it is left running.
-        if !self.cx.ticks.is_multiple_of(u64::from(self.cx.config.core.election_ticks)) {
+        let period = self.cx.config.core.election_ticks.min(PERIOD_TICKS_MAX);
+        if !self.cx.ticks.is_multiple_of(period.into()) {
             return;
         }
         let candidates: Vec<RegionId> = if store_impairment == Impairment::default() {

@@ -44,7 +44,8 @@ impl<A> Store<A> {
         if !matches!(message.body, MessageBody::Echo(_) | MessageBody::EchoResponse(_)) {
             self.hibernator.record_contact(from_store, self.cx.ticks);
         }
-        if self.regions.destroying(region_id).is_some() {
+        self.promises.observe(&mut self.cx, message.promise_ticks);
+        if self.regions.destroying(region_id).is_some() || self.promises.forbids(&message.body) {
             return Ok(());
         }
 
@@ -492,5 +493,6 @@ fn removal_notice<A>(message: &StoreMessage, region: &Region) -> Option<Output<A
     let StoreMessage { region_id, from, to, .. } = *message;
     let epoch = region.epoch;
     let body = MessageBody::PeerRemoved { region: region.clone() };
-    Some(Output::Send(Box::new(StoreMessage { region_id, from: to, to: from, epoch, body })))
+    let notice = StoreMessage { region_id, from: to, to: from, epoch, promise_ticks: 0, body };
+    Some(Output::Send(Box::new(notice)))
 }

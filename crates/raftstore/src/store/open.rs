@@ -22,7 +22,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::{Context, Output, Store, initial_log, installs};
+use super::{Context, Output, Store, initial_log, installs, promises::Promises};
 use crate::{
     admin::merge::{put_absorbed, supersedes},
     apply::Task,
@@ -136,7 +136,9 @@ impl<A> Store<A> {
         installs::discard_unreadable(&*engine, &log, snapshots)?;
         remove_absorbed_sources(&*engine, &log, snapshots)?;
 
-        let mut store = Store::new(config, engine, log, rng);
+        let promises = Promises::open(&config, &*engine)?;
+        let mut store = Store::new(config, engine, log, promises, rng);
+        store.promises.update_timing(&mut store.cx);
         store.open_regions(snapshots)?;
         store.delete_unused_snapshots(snapshots);
         store.restore_repairs();
@@ -149,6 +151,7 @@ impl<A> Store<A> {
         config: StoreConfig,
         engine: Arc<dyn Engine>,
         log: RaftLog,
+        promises: Promises,
         mut rng: runtime::Rng,
     ) -> Self {
         let hibernator = super::hibernate::Hibernator::new(rng.u64());
@@ -180,6 +183,7 @@ impl<A> Store<A> {
             backlog: Default::default(),
             statuses: Default::default(),
             echoes: Default::default(),
+            promises,
             full_followers: Default::default(),
             repairs: Default::default(),
             shedding: Default::default(),

@@ -79,7 +79,8 @@ impl<A> Store<A> {
 
     /// Returns whether a region's peer would take part in an election now.
     pub fn may_vote(&self, region: RegionId) -> bool {
-        self.cx.peers.get(&region).is_some_and(|peer| !peer.node.has_promised_not_to_vote())
+        !self.promises.has_inherited()
+            && self.cx.peers.get(&region).is_some_and(|peer| !peer.node.has_promised_not_to_vote())
     }
 
     /// Returns the apply state of a region's peer.

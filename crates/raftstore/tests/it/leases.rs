@@ -167,6 +167,47 @@ impl Scenario {
         }
     }
 
+    fn restart_with_timeout(&mut self, store: StoreId, election_ticks: u32) {
+        self.cluster.config.set_timing(raftstore::TICK, election_ticks / 4, election_ticks);
+        self.cluster.crash(store);
+        self.cluster.start(store);
+    }
+
+    /// Restarts `stores` with another election timeout, and returns the leadership to `self.leader`.
+    fn change_timeout(&mut self, stores: &[StoreId], election_ticks: u32) {
+        for store in stores {
+            self.restart_with_timeout(*store, election_ticks);
+        }
+        self.run(250);
+
+        let (current, _) = self.cluster.leader_of(b"a").unwrap();
+        let to = self.region.peer_on(self.leader).unwrap().id;
+        self.cluster.request(current, &self.region, RequestKind::TransferLeader { to });
+        self.run(30);
+    }
+
+    fn isolate_leader_with_longer_timeout(&mut self) {
+        self.change_timeout(&[self.leader], 50);
+        assert!(self.has_lease());
+        self.cluster.isolated.insert(self.leader);
+        self.run(60);
+    }
+
+    fn restart_followers_with_shorter_timeout(&mut self) {
+        self.change_timeout(&[1, 2, 3, 4].map(StoreId), 50);
+        self.cluster.isolated.insert(self.leader);
+
+        // The second restart must still know the first process's promise.
+        for election_ticks in [8, 3] {
+            for follower in self.followers {
+                self.restart_with_timeout(follower, election_ticks);
+            }
+            self.run(10);
+        }
+        assert!(self.has_lease(), "equal long timeouts should give a long lease");
+        self.run(60);
+    }
+
     fn delay_transfer(&mut self) {
         self.cluster.add_filter(|message, _| is_timeout_now(message));
         let to = self.region.peer_on(self.followers[0]).unwrap().id;
@@ -200,6 +241,8 @@ fn each_rule_is_necessary_and_sufficient() {
         ("lease_does_not_age_in_hibernation", Scenario::wake_isolated_leader),
         ("paused_leader_resumes_lease", Scenario::wake_paused_leader),
         ("pledges_outlast_transfer", Scenario::delay_transfer),
+        ("lease_ignores_shorter_promise", Scenario::isolate_leader_with_longer_timeout),
+        ("restart_forgets_promise", Scenario::restart_followers_with_shorter_timeout),
     ];
     for (mutant, fault) in rules {
         let is_violated = |seed| {
@@ -228,10 +271,7 @@ fn leases_hold_under_random_faults() {
                     cluster.add_filter(move |it, rng| it.from.store_id == store && rng.chance(0.7))
                 }
                 2 => cluster.delays = 1..=rng.range(1..10 * TICK),
-                3 => {
-                    cluster.crash(store);
-                    cluster.start(store);
-                }
+                3 => scenario.restart_with_timeout(store, [3, 8, 8, 20][rng.range(0..4) as usize]),
                 4 => drop(cluster.get(store, region, "a", true)),
                 5 => drop(cluster.put(store, region, "a", "2")),
                 6 => {
@@ -269,22 +309,57 @@ fn lease_has_no_gap_across_writes_and_a_failed_follower() {
 }
 
 #[test]
-fn lease_of_hibernated_leader_expires_beside_older_stores() {
+fn leader_has_no_lease_until_older_stores_are_upgraded() {
     let mut scenario = Scenario::new(1);
-    scenario.cluster.add_filter(|message, _| is_ping(message));
-    for _ in 0..20 {
-        scenario.run(1);
-        for ping in scenario.messages.take().into_iter().filter(is_ping) {
-            let plain = StoreMessage { body: MessageBody::Ping, ..ping };
-            scenario.cluster.input(ping.to.store_id, Input::Message(Box::new(plain)));
+    scenario.messages.take();
+    scenario.cluster.add_filter(|_, _| true);
+    let run_without_promises = |scenario: &mut Scenario, ticks| {
+        for _ in 0..ticks * TICK {
+            scenario.cluster.advance_millisecond();
+            for mut message in scenario.messages.take() {
+                message.promise_ticks = 0;
+                scenario.cluster.input(message.to.store_id, Input::Message(Box::new(message)));
+            }
         }
-    }
+    };
+
+    run_without_promises(&mut scenario, 20);
+    let token = scenario.cluster.get(scenario.leader, &scenario.region, "a", false);
+    run_without_promises(&mut scenario, 1);
+    assert_eq!(scenario.cluster.outcomes[&token], Outcome::Read(Some("1".into())));
     assert!(!scenario.has_lease());
 
-    let token = scenario.cluster.get(scenario.leader, &scenario.region, "a", false);
-    scenario.run(3);
-    assert_eq!(scenario.cluster.outcomes[&token], Outcome::Read(Some("1".into())));
-    assert!(scenario.has_lease(), "the leader should keep the rest of its lease");
+    scenario.cluster.clear_filters();
+    scenario.run(130);
+    assert!(scenario.has_lease());
+}
+
+#[test]
+fn expired_promise_does_not_delay_later_restarts() {
+    let mut scenario = Scenario::new(1);
+    let [follower, _] = scenario.followers;
+    scenario.change_timeout(&[follower], 1_000);
+    scenario.change_timeout(&[follower], 8);
+
+    scenario.cluster.isolated.insert(follower);
+    let unsynced = scenario.cluster.nodes[&follower].engine.unsynced();
+    scenario.cluster.crash_keeping(follower, unsynced);
+    scenario.cluster.start(follower);
+    scenario.run(9);
+    assert!(scenario.cluster.nodes[&follower].store.may_vote(scenario.region.id));
+}
+
+#[test]
+fn leader_with_slow_heartbeats_keeps_followers_with_a_short_timeout() {
+    let mut scenario = Scenario::new(1);
+    let Scenario { leader, followers, .. } = scenario;
+    scenario.cluster.config.hibernate_ticks = 0;
+    scenario.change_timeout(&followers, 3);
+    scenario.change_timeout(&[leader], 100);
+    for tick in 0..100 {
+        scenario.run(1);
+        assert_eq!(scenario.cluster.leader_of(b"a").unwrap().0, leader, "tick {tick}");
+    }
 }
 
 #[test]

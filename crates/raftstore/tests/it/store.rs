@@ -497,7 +497,14 @@ fn inject_heartbeat(cluster: &mut Cluster, region: &Region, to: Peer) {
     let body = raft::MessageBody::Heartbeat { commit: 0, round: 1 };
     let message = raft::Message { from: from.id.0, to: to.id.0, term: 90, body };
     let body = MessageBody::Raft { message, range: region.range.clone() };
-    let message = StoreMessage { region_id: region.id, from, to, epoch: region.epoch, body };
+    let message = StoreMessage {
+        region_id: region.id,
+        from,
+        to,
+        epoch: region.epoch,
+        promise_ticks: 8,
+        body,
+    };
     let store = &mut cluster.nodes.get_mut(&to.store_id).unwrap().store;
     store.step(Input::Message(Box::new(message))).unwrap();
 }

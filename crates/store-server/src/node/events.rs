@@ -218,8 +218,11 @@ fn reporting(
             let storage = storage.clone();
             Box::new(move || storage.seen())
         },
-        tick: config.raftstore.raft_base_tick_interval,
-        store_interval: config.raftstore.pd_store_heartbeat_tick_interval,
+        tick: raftstore::TICK,
+        store_interval: config
+            .raftstore
+            .pd_store_heartbeat_tick_interval
+            .min(config::STORE_HEARTBEAT_INTERVAL_MAX),
         store_report: Box::new(move || reporter.report()),
         resolved_ts: {
             let storage = storage.clone();

@@ -1,6 +1,6 @@
 //! Builds the store's components from the configuration.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use config::{Config, Machine, StartError, bytes};
 use raftstore::{SplitConfig, StoreConfig, split_check::SplitLimits, traffic::LoadLimits};
@@ -34,33 +34,27 @@ pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, Sta
 /// Builds the raftstore configuration.
 pub(super) fn store_config(config: &Config, store_id: StoreId, log_bytes_max: u64) -> StoreConfig {
     let raftstore = &config.raftstore;
-    let tick = raftstore.raft_base_tick_interval;
-    let ticks = |interval| to_ticks(config, interval);
+    let ticks = StoreConfig::ticks;
 
     let mut settings = StoreConfig::new(store_id);
-    settings.core.election_ticks =
-        u32::try_from(raftstore.raft_election_timeout_ticks).unwrap_or(8);
-    settings.core.heartbeat_ticks = u32::try_from(raftstore.raft_heartbeat_ticks).unwrap_or(2);
+    settings.set_timing(
+        raftstore.raft_base_tick_interval,
+        u32::try_from(raftstore.raft_heartbeat_ticks).unwrap_or(u32::MAX),
+        u32::try_from(raftstore.raft_election_timeout_ticks).unwrap_or(u32::MAX),
+    );
 
     settings.group_commit_delay_max = raftstore.group_commit_max_delay;
     settings.log_bytes_max = log_bytes_max;
     settings.log_hold_bytes = raftstore.change_feed_log_size.0;
-    settings.log_hold_ticks = ticks(Duration::from_secs(300)).into();
     settings.log_gc_ticks = ticks(raftstore.raft_log_gc_tick_interval);
     settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.log_gc_retain_entries = raftstore.raft_log_gc_count_limit as u64;
-    settings.report_ticks = ticks(raftstore.pd_heartbeat_tick_interval);
-
-    // The defaults of these two settings assume a tick of 100 ms.
-    let default_tick = Duration::from_millis(100);
-    settings.measure_ticks = ticks(default_tick * settings.measure_ticks);
-    settings.scan_bytes_per_tick =
-        (settings.scan_bytes_per_tick as f64 * tick.div_duration_f64(default_tick)) as u64;
+    settings.report_ticks =
+        ticks(raftstore.pd_heartbeat_tick_interval.min(config::REGION_HEARTBEAT_INTERVAL_MAX));
 
     settings.resolve_ticks = ticks(config.resolved_ts.advance_ts_interval).into();
     settings.probe_ticks = ticks(types::health::PROBE_INTERVAL).into();
     settings.stall_ticks = ticks(types::health::PROGRESS_TIMEOUT).max(1).into();
-    settings.stale_ticks = 4 * settings.core.election_ticks;
     settings.apply_bytes_max = bytes(config.memory.apply_backlog());
     settings.inbox_request_bytes_max = bytes(config.memory.writes());
     settings.inbox_message_bytes_max = bytes(config.memory.messages());
@@ -98,7 +92,7 @@ pub(super) fn sync(
 fn split_config(config: &Config) -> SplitConfig {
     let regions = &config.coprocessor;
     SplitConfig {
-        check_ticks: to_ticks(config, config.raftstore.split_region_check_tick_interval),
+        check_ticks: StoreConfig::ticks(config.raftstore.split_region_check_tick_interval),
         size: SplitLimits {
             max_bytes: regions.region_max_size.0,
             split_bytes: regions.region_split_size.0,
@@ -110,11 +104,6 @@ fn split_config(config: &Config) -> SplitConfig {
             bytes_per_s: config.split.byte_threshold.0,
         },
     }
-}
-
-fn to_ticks(config: &Config, interval: Duration) -> u32 {
-    let tick_ms = config.raftstore.raft_base_tick_interval.as_millis().max(1);
-    u32::try_from(interval.as_millis().div_ceil(tick_ms)).unwrap_or(u32::MAX)
 }
 
 /// Resolves the `auto` values of the lock settings, for a cluster created at `initial_level`.
@@ -147,7 +136,33 @@ fn lock_durability(config: &Config) -> LockDurability {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+
+    #[test]
+    fn base_tick_changes_only_heartbeats_and_elections() {
+        let default = store_config(&Config::default(), StoreId(1), 0);
+        for (tick_ms, heartbeat_ticks, election_ticks) in [
+            (10, 1, 3),
+            (50, 1, 5),
+            (100, 2, 8),
+            (150, 3, 12),
+            (1_000, 4, 80),
+            (u64::MAX, 4, 36_000),
+        ] {
+            let mut config = Config::default();
+            config.raftstore.raft_base_tick_interval = Duration::from_millis(tick_ms);
+            let actual = store_config(&config, StoreId(1), 0);
+            actual.core.validate().unwrap();
+
+            let mut expected = default.clone();
+            expected.core.heartbeat_ticks = heartbeat_ticks;
+            expected.core.election_ticks = election_ticks;
+            expected.stale_ticks = 4 * election_ticks;
+            assert_eq!(format!("{actual:?}"), format!("{expected:?}"));
+        }
+    }
 
     #[test]
     fn lock_settings_override_the_default_of_the_cluster() {

@@ -18,7 +18,14 @@ pub(crate) fn raft(region: u64, to: StoreId, body: MessageBody) -> StoreMessage 
     let (from, to) = (peer(region, SENDER), peer(region, to));
     let message = Message { from: from.id.0, to: to.id.0, term: 1, body };
     let body = StoreBody::Raft { message, range: KeyRange::new("a", "b") };
-    StoreMessage { region_id: RegionId(region), from, to, epoch: RegionEpoch::FIRST, body }
+    StoreMessage {
+        region_id: RegionId(region),
+        from,
+        to,
+        epoch: RegionEpoch::FIRST,
+        promise_ticks: 8,
+        body,
+    }
 }
 
 /// Builds an append with one entry.

@@ -187,12 +187,13 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
         14 => (raft, range()).prop_map(|(message, range)| StoreBody::Raft { message, range }),
     ];
 
-    (any::<u64>(), any_peer(), any_peer(), epoch(), body).prop_map(
-        |(region_id, from, to, epoch, body)| StoreMessage {
+    (any::<u64>(), any_peer(), any_peer(), epoch(), any::<u32>(), body).prop_map(
+        |(region_id, from, to, epoch, promise_ticks, body)| StoreMessage {
             region_id: RegionId(region_id),
             from,
             to,
             epoch,
+            promise_ticks,
             body,
         },
     )
@@ -290,6 +291,7 @@ fn rejects_invalid_messages() {
             from: Peer::default(),
             to: Peer::default(),
             epoch: RegionEpoch::FIRST,
+            promise_ticks: 8,
             body: StoreBody::PeerRemoved {
                 region: Region { peers: vec![Peer::default()], ..Region::default() },
             },

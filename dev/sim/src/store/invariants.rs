@@ -53,6 +53,8 @@ pub(super) struct Checker {
     /// The first violation.
     violation: Option<Violation>,
     leaders: BTreeMap<RegionId, Leaders>,
+    /// The regions and terms of the leaders that the last event has published.
+    pub(super) new_leaders: Vec<(RegionId, u64)>,
     committed: BTreeMap<RegionId, Committed>,
     /// Regions that have permanently lost their quorum and may be recovered by forcing a leader.
     force_leader_allowed: BTreeSet<RegionId>,
@@ -193,6 +195,8 @@ impl Checker {
         if status.role != raft::RoleKind::Leader {
             return;
         }
+        self.new_leaders.push((region, status.term));
+
         let base_index = status.first_index - 1;
         let verdict =
             self.leaders.entry(region).or_default().record_leader(status.id, status.term).and_then(

@@ -22,12 +22,15 @@ use crate::{
     swarm::{SECOND, Swarm},
 };
 
+/// The election timeouts that an operator may give a store when it restarts, in ticks.
+const ELECTION_TICKS: [u32; 5] = [3, 5, 8, 12, 40];
+
 /// The settings of one run. All durations are in microseconds.
 #[derive(Clone, Debug)]
 pub(super) struct Options {
     /// The tick interval, measured by each store's own clock.
     pub(super) tick: u64,
-    /// The store configuration. Each store overrides the store ID.
+    /// The store configuration. Each process varies it in [`Options::store_config`].
     pub(super) store: StoreConfig,
     /// The target number of replicas per region.
     pub(super) replicas: usize,
@@ -127,7 +130,7 @@ pub(super) struct Options {
     pub(super) ends_with_quorum_loss: bool,
     /// Whether the last phase leaves some regions with a single intact replica.
     pub(super) ends_with_corruption: bool,
-    /// How the stores with even and with odd IDs keep pessimistic locks.
+    /// The two ways to keep pessimistic locks from which each process picks one.
     lock_durability: [LockDurability; 2],
     /// The memory for the pessimistic locks of a region. A store has twice as much.
     lock_bytes_max: usize,
@@ -447,13 +450,33 @@ impl Options {
         self.command_padding = 0;
     }
 
-    /// Returns a store's policy for pessimistic locks.
-    pub(super) fn lock_policy(&self, store: StoreId) -> LockPolicy {
-        let durability = self.lock_durability[store.0 as usize % 2];
+    /// Returns the configuration of a starting store. In safety mode, half of the starts change the
+    /// settings that an operator can change. The liveness mode derives its time limits from them.
+    pub(super) fn store_config(&self, store_id: StoreId, rng: &mut Rng) -> StoreConfig {
+        let mut config = StoreConfig { store_id, ..self.store.clone() };
+        if self.sickness.is_some() || rng.chance(0.5) {
+            return config;
+        }
+
+        config.set_timing(raftstore::TICK, *pick(rng, &[1, 2, 10]), *pick(rng, &ELECTION_TICKS));
+        config.group_commit_delay_max = Duration::from_millis(*pick(rng, &[0, 4, 20]));
+        config.report_ticks = rng.range(5..=100) as u32;
+        config.log_gc_ticks = rng.range(1..=20) as u32;
+        config.log_gc_entries *= rng.range(1..=3);
+        config.log_hold_bytes *= rng.range(0..=1);
+        config.split_check_ticks *= rng.range(0..=3) as u32;
+        config.split.max_keys *= rng.range(1..=3);
+        config.resolve_ticks *= rng.range(0..=2);
+        config
+    }
+
+    /// Returns the policy for pessimistic locks of a starting store.
+    pub(super) fn lock_policy(&self, rng: &mut Rng) -> LockPolicy {
+        let durability = *pick(rng, &self.lock_durability);
         LockPolicy::new(durability, self.lock_bytes_max, 2 * self.lock_bytes_max)
     }
 
-    /// Returns the maximum election timeout.
+    /// Returns the maximum election timeout of a store with unchanged settings.
     pub(super) fn election_max(&self) -> u64 {
         2 * u64::from(self.store.core.election_ticks) * self.tick
     }

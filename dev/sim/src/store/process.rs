@@ -20,7 +20,7 @@ use engine::Engine;
 use raft::ReadMode;
 use raft_log::{RaftLog, RaftLogWriter};
 use raftstore::{
-    Applier, Error, Store, StoreConfig,
+    Applier, Error, Store,
     apply::{RangeJob, Task},
     shell::{TickTimes, Views},
     snapshot::Snapshots,
@@ -150,11 +150,13 @@ impl StoreProcess {
                 .with_level(ClusterLevel::new(FeatureLevel::NEWEST))
                 .with_stage_bytes_min(options.stage_bytes_min);
 
-        let config = StoreConfig { store_id, ..options.store.clone() };
-        // Compute the lease duration in the same way as the store's production shell.
-        let lease = match config.core.read_mode {
-            ReadMode::Lease { ticks, drift_percent } => {
-                Duration::from_micros(options.tick) * ticks * (100 - drift_percent) / 100
+        let settings_rng = &mut rng.clone().fork();
+        let config = options.store_config(store_id, settings_rng);
+        let pacing = Pacing::new(config.group_commit_delay_max);
+        // Allow for clock drift in the same way as the store's production shell.
+        let tick_min = match config.core.read_mode {
+            ReadMode::Lease { drift_percent, .. } => {
+                Duration::from_micros(options.tick) * (100 - drift_percent) / 100
             }
             ReadMode::Index => Duration::ZERO,
         };
@@ -162,13 +164,13 @@ impl StoreProcess {
 
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         clock.advance(Duration::from_micros(now));
-        let views = Arc::new(Views::new(Arc::clone(&clock) as Arc<dyn Clock>, lease));
+        let views = Arc::new(Views::new(Arc::clone(&clock) as Arc<dyn Clock>, tick_min));
         let (driven, driver, entries) =
             Driven::new(ApiMode::V1, log.clone(), Arc::clone(&views), FIRST_TOKEN);
         let storage_options = StorageOptions {
             key_mode_pinner: Some(Arc::new(PinKeyMode(options.key_mode()))),
             timestamps: Some(Arc::new(StoreTimestamps(harness.port.clone(), store_id))),
-            locks: options.lock_policy(store_id),
+            locks: options.lock_policy(settings_rng),
         };
         let dyn_clock = Arc::clone(&clock) as Arc<dyn Clock>;
         let storage = open_storage(store_id, &engine, dyn_clock, driven, storage_options);
@@ -205,7 +207,7 @@ impl StoreProcess {
             ticks: 0,
             missed_ticks: 0,
             is_batching: false,
-            pacing: Pacing::new(options.store.group_commit_delay_max),
+            pacing,
             snapshots_in_flight: 0,
             registration,
             health,
@@ -426,6 +428,7 @@ impl StoreProcess {
                 // Views were published above, and log maintenance runs on every tick.
                 Output::View(_)
                 | Output::Lease { .. }
+                | Output::LeaseDuration { .. }
                 | Output::PledgesRenewed { .. }
                 | Output::PeerStopped { .. }
                 | Output::Resolved { .. }
@@ -513,6 +516,7 @@ impl StoreProcess {
                 Output::Lease { region_id, lease } => {
                     self.views.renew(*region_id, *lease, &self.tick_times);
                 }
+                Output::LeaseDuration { ticks } => self.views.set_lease_ticks(*ticks),
                 Output::PledgesRenewed { ticks } => {
                     self.views.renew_pledges(ticks, &self.tick_times)
                 }

@@ -106,6 +106,8 @@ const COMMON_PROBES: &[&str] = &[
     "locks: lock exceeds a memory limit",
     "locks: prewrite amends a lost lock",
     "store: read checks a pledged lease",
+    "store: another store has a shorter election timeout",
+    "store: promise of the previous process expires",
     "store: pledge is forgotten after a lost ping",
     "store: message to a tombstoned peer is rejected",
     "store: leaderless peer checks whether it is stale",

@@ -334,6 +334,7 @@ impl Scenario for Cluster {
         if self.world.harness.checker.merges.take_new_seal() {
             self.interrupt_merge();
         }
+        self.world.check_leases();
         self.txns.run_until_idle(&mut self.world);
         self.world.harness.engine_violations.verdict()?;
         self.world.harness.feed_recorder.verdict()?;

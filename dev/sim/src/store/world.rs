@@ -141,6 +141,20 @@ impl World {
         self.harness.saved_scheduler_disk = Some((copied_at, disks));
     }
 
+    /// Checks that the leases of all earlier leaders ended before each new leader was elected. The
+    /// clients would notice an overlap only if a write and a read of one key fell into it.
+    pub(super) fn check_leases(&mut self) {
+        for (region, term) in std::mem::take(&mut self.harness.checker.new_leaders) {
+            for machine in 0..self.harness.stores.len() {
+                self.with(machine, |process, context| {
+                    if let Process::Store(store) = process {
+                        store.check_lease(region, term, context);
+                    }
+                });
+            }
+        }
+    }
+
     /// Returns the store that is running on `machine`, if any.
     pub(super) fn store(&self, machine: MachineId) -> Option<&StoreProcess> {
         match self.process(machine)? {

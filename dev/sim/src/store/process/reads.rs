@@ -64,6 +64,24 @@ impl StoreProcess {
         }
     }
 
+    /// Checks that no reader could use a lease from before `term`, in which the region has a leader.
+    pub(in crate::store) fn check_lease(
+        &mut self,
+        region: RegionId,
+        term: u64,
+        context: &mut ProcessContext<'_>,
+    ) {
+        self.set_clock(context);
+        let is_stale = self.views.check(region, self.views.read_stamp(), |view, has_lease| {
+            has_lease && view.leader_term.is_some_and(|own| own < term)
+        });
+        if is_stale == Some(true) {
+            let store = self.store_id;
+            let details = format!("store {store} holds a lease of region {region} in term {term}");
+            context.harness.checker.fail("a deposed leader has no lease", details);
+        }
+    }
+
     /// Serves a read from `snapshot` if the lease and the epoch are valid. Returns false if the
     /// read must go through the store core instead.
     fn read_by_lease(
