@@ -174,6 +174,7 @@ impl Health {
             findings.extend(clocks.findings());
         }
         notes.extend(snapshot.faults.eviction_notes());
+        notes.extend_from_slice(&snapshot.faults.mixed_settings);
         notes.extend(crate::encryption::notes(snapshot).into_iter().map(Finding::without_remedy));
         notes.extend(learner_notes(snapshot).map(Finding::without_remedy));
         notes.extend(decommissioning(snapshot, &summary).map(Finding::without_remedy));

@@ -62,6 +62,9 @@ pub struct Faults {
     /// The state of encryption at rest, if any node is encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
+    /// A note for each setting that differs between nodes although it should not.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mixed_settings: Vec<Finding>,
 }
 
 /// The faults of one store.
@@ -72,7 +75,7 @@ pub struct StoreFaults {
     pub faults: Vec<String>,
     /// The median fsync latency, or the age of a hung fsync.
     pub disk_latency_ms: u64,
-    /// The round-trip time to the store's nearest peers, rounded down to Raft ticks.
+    /// The round-trip time to the store's nearest peers, rounded down to 100 ms.
     pub round_trip_ms: u64,
     /// The number of corrupt replicas.
     pub corrupt_replicas: usize,

@@ -268,7 +268,8 @@ fn build_services(
     let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]), readiness);
     let guard = Guard::new(config, &pd.member().client_address);
     let keys = config::KeyWatch::new(config, scheduler.master_key());
-    let members = MembersService::new(local_member.clone(), keys.clone(), process.phase());
+    let base = placement.settings.config().base();
+    let members = MembersService::new(local_member.clone(), keys.clone(), base, process.phase());
     let etcd = EtcdService::new(pd.clone(), process);
     let groups = ResourceGroupService::new(pd.clone(), etcd.clone(), process);
 

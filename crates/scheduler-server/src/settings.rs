@@ -3,9 +3,12 @@
 //! The overrides are part of the replicated state, from which each member applies them. Stores poll
 //! the leader for the overrides, and report the values with which they run.
 
+pub(crate) mod mixes;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use config::{ChangeError, Changes, Config, MAX_REPLICAS, Overrides};
+use health::Finding;
 use proto::internal::{SettingsReport, SyncSettingsResponse};
 use rpc::{
     live_config::{LiveConfig, POLL_INTERVAL},
@@ -34,6 +37,13 @@ pub(crate) struct Settings {
 struct Report {
     polled_at: Instant,
     settings: SettingsReport,
+}
+
+impl Report {
+    /// Returns whether the store is running, and has applied `overrides`.
+    fn is_current(&self, overrides: &BTreeMap<String, String>) -> bool {
+        self.polled_at.elapsed() < REPORT_TIMEOUT && self.settings.overrides == *overrides
+    }
 }
 
 /// The settings of the whole cluster.
@@ -144,9 +154,8 @@ impl Settings {
 
         let reports = self.reports.lock();
         let values = |id| {
-            let Report { polled_at, settings } = reports.get(&id)?;
-            let is_recent = polled_at.elapsed() < REPORT_TIMEOUT;
-            (is_recent && settings.overrides == overrides.0).then(|| settings.values.clone())
+            let report = reports.get(&id).filter(|report| report.is_current(&overrides.0))?;
+            Some(report.settings.values.clone())
         };
         let mut by_store = BTreeMap::new();
         for info in &stores {
@@ -157,6 +166,20 @@ impl Settings {
             overrides,
             stores: by_store,
         })
+    }
+
+    /// Returns a note for each setting that differs between the running stores, or between `members`.
+    pub(crate) fn mixes<'a>(
+        &self,
+        members: impl Iterator<Item = (u64, &'a mixes::Values)>,
+    ) -> Vec<Finding> {
+        let Overrides(overrides) = self.config.overrides();
+        let reports = self.reports.lock();
+        let current = reports.iter().filter(|(_, report)| report.is_current(&overrides));
+
+        let mut notes = mixes::of_stores(current.map(|(id, it)| (id.0, &it.settings.values)));
+        notes.extend(mixes::of_members(members, &overrides));
+        notes
     }
 
     async fn overrides(&self) -> Result<Overrides> {

@@ -14,6 +14,7 @@ use crate::{
     members::join::introduce,
     monitoring::member_disk,
     service::pd::{Member, PdService},
+    settings::{Settings, mixes},
 };
 
 /// How long to wait for another member. Callers detect unreachable members by themselves, and the
@@ -24,8 +25,11 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(600);
 pub(super) async fn list(
     State(pd): State<PdService>,
     Extension(keys): Extension<KeyWatch>,
+    Extension(settings): Extension<Settings>,
 ) -> Result<Json<Faults>, ApiError> {
-    let disks = member_disks(&pd, &keys, &pd.members()?.0).await;
+    let disks = member_disks(&pd, &keys, &settings, &pd.members()?.0).await;
+    let mixed_settings = settings.mixes(disks.iter().map(|(id, member)| (*id, &member.settings)));
+
     let mut scheduler_disk_delay_ms = BTreeMap::new();
     for (id, disk) in disks.iter().filter(|(_, disk)| disk.delay_ms > 0) {
         scheduler_disk_delay_ms.insert(*id, disk.delay_ms);
@@ -60,6 +64,7 @@ pub(super) async fn list(
             regions_without_intact_replica: regions.iter().map(|id| id.0).collect(),
             placement: Placement::of(scheduler)?,
             encryption,
+            mixed_settings,
         };
         Ok(Response { value, after: LogPosition::default() })
     });
@@ -96,7 +101,7 @@ fn encryption(stores: &[StoreInfo], members: &BTreeMap<u64, MemberDisk>) -> Opti
     encryption.is_in_use().then_some(encryption)
 }
 
-/// What a member reports about its disk and its connections.
+/// What a member reports about its disk, its connections and its settings.
 struct MemberDisk {
     /// The duration of a write if the disk is slow or hung, and otherwise 0.
     delay_ms: u64,
@@ -104,12 +109,14 @@ struct MemberDisk {
     is_at_connection_limit: bool,
     is_encrypted: bool,
     keys: Option<NodeKeys>,
+    settings: mixes::Values,
 }
 
 /// Asks each member about its disk. Omits the members that do not respond in time.
 async fn member_disks(
     pd: &PdService,
     watch: &KeyWatch,
+    settings: &Settings,
     members: &[Member],
 ) -> BTreeMap<u64, MemberDisk> {
     let disks = members.iter().map(|member| async {
@@ -120,7 +127,15 @@ async fn member_disks(
             let keys = NodeKeys::new(&watch.master_key(), &watch.listed_keys());
             let is_full = pd.scheduler().is_disk_full();
             let is_at_connection_limit = CONNECTIONS.statistics().is_near_limit();
-            let disk = MemberDisk { delay_ms, is_full, is_at_connection_limit, is_encrypted, keys };
+            let settings = mixes::member_values(settings.config().base());
+            let disk = MemberDisk {
+                delay_ms,
+                is_full,
+                is_at_connection_limit,
+                is_encrypted,
+                keys,
+                settings,
+            };
             return Some((member.id, disk));
         }
 
@@ -132,6 +147,7 @@ async fn member_disks(
             is_at_connection_limit: response.is_at_connection_limit,
             is_encrypted: response.is_encrypted,
             keys: NodeKeys::new(&response.master_key, &response.listed_keys),
+            settings: response.settings,
         };
         (response.member_id == member.id).then_some((member.id, disk))
     });

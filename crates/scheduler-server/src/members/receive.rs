@@ -19,12 +19,14 @@ use types::{Bytes, Code};
 
 use super::{LocalMember, VERSION};
 use crate::service::pd::status;
+use crate::settings::mixes;
 
 /// Handles incoming `Members` RPCs. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct MembersService {
     local_member: LocalMember,
     keys: KeyWatch,
+    settings: mixes::Values,
     phase: watch::Receiver<Phase>,
 }
 
@@ -32,9 +34,10 @@ impl MembersService {
     pub(crate) fn new(
         local_member: LocalMember,
         keys: KeyWatch,
+        config: &config::Config,
         phase: watch::Receiver<Phase>,
     ) -> MembersService {
-        MembersService { local_member, keys, phase }
+        MembersService { local_member, keys, settings: mixes::member_values(config), phase }
     }
 
     /// Validates the hello message that opens a stream. The sender must be a member of this
@@ -195,6 +198,7 @@ impl Members for MembersService {
             is_encrypted: self.local_member.scheduler.is_encrypted(),
             master_key: self.keys.master_key(),
             listed_keys: self.keys.listed_keys(),
+            settings: self.settings.clone(),
             ..IntroduceResponse::default()
         };
         Ok(Response::new(response))

@@ -203,3 +203,35 @@ async fn connected_store_is_not_down_between_heartbeats() {
     let is_healthy = |text: &String| expected.iter().all(|metric| text.contains(metric));
     eventually("the store is up", metrics, is_healthy).await;
 }
+
+#[tokio::test]
+async fn status_reports_mixed_settings_until_they_are_equal() {
+    use testkit::cluster::{Cluster, ClusterLaunch, NodeId};
+
+    let dir = tempfile::tempdir().unwrap();
+    let launch = ClusterLaunch::new(Path::new(TINYKV), dir.path(), &[]);
+    let mut cluster = Cluster::new(ClusterLaunch { schedulers: 3, stores: 2, ..launch }).unwrap();
+    let store = NodeId::Store(2);
+    for (node, name, value) in [
+        (store, "TINYKV_RAFTSTORE__RAFT_ELECTION_TIMEOUT_TICKS", "20"),
+        (NodeId::Scheduler(3), "TINYKV_GC__LIFE_TIME", "1h"),
+    ] {
+        cluster.node_mut(node).environment.extend([(name.into(), value.into())]);
+    }
+    cluster.ignore_disk_usage();
+    cluster.start_and_wait(&cluster.node_ids()).await.unwrap();
+
+    let endpoints = cluster.endpoints();
+    expect(&endpoints, "status", "raft-election-timeout-ticks differs between stores: 20 on store");
+    expect(&endpoints, "status", "gc.life-time differs between schedulers");
+
+    expect(&endpoints, "config set gc.life-time=2h", "");
+    cluster.kill(&[store]).unwrap();
+    cluster.node_mut(store).environment.clear();
+    cluster.start_and_wait(&[store]).await.unwrap();
+    eventually_blocking(
+        "the notes end",
+        || run(&endpoints, "status"),
+        |(code, out, _)| *code == 0 && !out.contains("differs"),
+    );
+}
