@@ -14,8 +14,8 @@ pub(crate) struct Settings {
     pub(crate) dialect: Dialect,
     /// TiDB's statement flags: the statement type, and which errors to downgrade to warnings.
     pub(crate) flags: u64,
-    /// MySQL's `sql_mode` bits, or 0 if the request has none. TiDB never sends them. Its flags tell
-    /// what fails a write, but not whether a zero date is a value, so the store assumes that it is.
+    /// MySQL's `sql_mode` bits, or 0 if the request has none. TiDB never sends them, so its plans
+    /// run in the empty mode, as they do in TiKV.
     pub(crate) sql_mode: u64,
     /// The maximum number of warnings to include in the response.
     pub(crate) warnings: Option<u64>,
@@ -33,7 +33,6 @@ pub(crate) struct Settings {
 /// | Case | TinySQL | TiDB |
 /// |---|---|---|
 /// | truth of a float or string | rounded to an integer first | true unless zero |
-/// | errors that fail a write | as `sql_mode` says | as the statement flags say |
 /// | signedness of integer arithmetic | follows the operands | follows the plan |
 /// | members of `IN` after a match | skipped | evaluated |
 ///
@@ -186,18 +185,13 @@ impl<'a> Context<'a> {
         self.has_flag(IN_INSERT | IN_UPDATE_OR_DELETE)
     }
 
-    /// Returns whether a zero date fails the statement, as it does a write in TiDB's default mode.
-    pub(crate) fn rejects_zero_dates(&self) -> bool {
-        self.is_strict_write() && !self.has_flag(IGNORE_ZERO_IN_DATE)
-    }
-
-    /// Returns whether the statement is a write that fails on an invalid value.
-    pub(crate) fn is_strict_write(&self) -> bool {
-        let is_strict = match self.dialect() {
-            Dialect::TinySql => self.has_mode(STRICT_TRANS_TABLES | STRICT_ALL_TABLES),
-            Dialect::Tidb => !self.has_flag(IGNORE_TRUNCATE | TRUNCATE_AS_WARNING),
-        };
-        self.is_write() && is_strict
+    /// Returns whether an invalid date or a division by zero can fail the statement.
+    ///
+    /// This is never the case for TiDB, although its flags show a strict mode. TiDB may push down
+    /// only a part of a filter, so the store also evaluates rows that the other part excludes. Such
+    /// a write succeeds both on TiKV and without pushdown.
+    fn is_strict_write(&self) -> bool {
+        self.is_write() && self.has_mode(STRICT_TRANS_TABLES | STRICT_ALL_TABLES)
     }
 
     /// Returns whether a computed time is passed on as an integer datum with its `Time::to_bits`.
@@ -315,12 +309,7 @@ impl<'a> Context<'a> {
     /// # Errors
     /// Returns MySQL error 1365 if a write statement in strict mode must fail on division by zero.
     pub(crate) fn divided_by_zero(&mut self) -> Result<()> {
-        let is_ignored = match self.dialect() {
-            Dialect::TinySql => self.is_write() && !self.has_mode(ERROR_FOR_DIVISION_BY_ZERO),
-            // A strict write has this flag only without `ERROR_FOR_DIVISION_BY_ZERO`.
-            Dialect::Tidb => self.is_strict_write() && self.has_flag(DIVISION_BY_ZERO_AS_WARNING),
-        };
-        if is_ignored {
+        if self.is_write() && !self.has_mode(ERROR_FOR_DIVISION_BY_ZERO) {
             return Ok(());
         }
         if self.is_strict_write() && !self.has_flag(DIVISION_BY_ZERO_AS_WARNING) {
@@ -332,7 +321,7 @@ impl<'a> Context<'a> {
     }
 
     /// Handles an invalid date or interval. The MySQL error becomes a warning, unless the request
-    /// is a strict write.
+    /// is a write that sends a strict SQL mode.
     pub(crate) fn invalid_time(&mut self, error: Error) -> Result<()> {
         match error {
             Error::Value { code, message } if !self.is_strict_write() => {

@@ -28,8 +28,6 @@ struct Operand {
     can_fail: bool,
     has_columns: bool,
     is_quotient: bool,
-    /// Whether the operand may return the text of a column.
-    has_stored_text: bool,
 }
 
 /// A function call whose operands are still being compiled.
@@ -55,7 +53,6 @@ struct Call<'p> {
     can_fail: bool,
     has_columns: bool,
     has_quotient: bool,
-    has_stored_text: bool,
     has_null_constant: bool,
     /// The number of operands, from the first one evaluated, at whose NULL TiDB stops evaluating.
     null_stops: usize,
@@ -194,7 +191,6 @@ impl<'p> Program<'p> {
             can_fail: false,
             has_columns,
             is_quotient: false,
-            has_stored_text: has_columns,
         }
     }
 }
@@ -290,7 +286,6 @@ impl<'p> Call<'p> {
             origins: Vec::new(),
             has_columns: false,
             has_quotient: false,
-            has_stored_text: false,
             has_null_constant: false,
             null_stops: 0,
             try_step: None,
@@ -411,13 +406,12 @@ impl<'p> Call<'p> {
     ) -> Result<()> {
         let is_constant = matches!(steps.last(), Some(Step::Constant(_)));
         self.has_null_constant |= matches!(steps.last(), Some(Step::Constant(c)) if c.is_null(0));
-        let Operand { has_columns, is_quotient, has_stored_text, .. } = operand;
+        let Operand { has_columns, is_quotient, .. } = operand;
         let origin = Origin {
             field_type: operand.field_type.clone(),
             is_constant,
             has_columns,
             is_quotient,
-            is_formatted: !has_stored_text && !is_constant,
         };
 
         // Convert the operand to the kind that the function expects.
@@ -489,7 +483,6 @@ impl<'p> Call<'p> {
         self.operands += 1;
         self.has_columns |= has_columns;
         self.has_quotient |= is_quotient;
-        self.has_stored_text |= has_stored_text;
         self.can_fail |= can_fail;
         Ok(())
     }
@@ -579,7 +572,6 @@ impl<'p> Call<'p> {
         let is_quotient = self.signature == ScalarFuncSig::DivideDecimal
             || (self.has_quotient && self.signature != ScalarFuncSig::MultiplyDecimal);
         Ok(Operand {
-            has_stored_text: self.has_stored_text && can_hold_text(result.ty),
             field_type: result,
             can_fail: self.can_fail,
             has_columns: self.has_columns,
@@ -603,12 +595,7 @@ fn compile_leaf<'p>(
 
     let has_columns = matches!(step, Step::Column(_));
     steps.push(step);
-    let has_stored_text = has_columns && can_hold_text(field_type.ty);
-    Ok(Operand { field_type, can_fail: false, has_columns, is_quotient: false, has_stored_text })
-}
-
-fn can_hold_text(ty: Type) -> bool {
-    matches!(ty, Type::Bytes | Type::Json | Type::Enum | Type::Set)
+    Ok(Operand { field_type, can_fail: false, has_columns, is_quotient: false })
 }
 
 /// Compiles a column reference or a constant.

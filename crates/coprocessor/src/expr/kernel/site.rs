@@ -50,9 +50,6 @@ pub(crate) struct Origin {
     pub(crate) has_columns: bool,
     /// Whether a decimal division may have set the operand's scale.
     pub(crate) is_quotient: bool,
-    /// Whether the operand is a call that uses no stored text, so that any text in it is formatted
-    /// from other types or is constant.
-    pub(crate) is_formatted: bool,
 }
 
 impl CallSite {

@@ -66,12 +66,8 @@ fn decimal_as_time(cx: &mut Context<'_>, site: &CallSite, value: Decimal) -> Res
 }
 
 fn string_as_time(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<Option<Time>> {
-    // TiDB sends no SQL mode. Stored text with a zero date suggests a mode that allows it, but text
-    // that the plan has produced from a number or a time does not, so TiDB's default applies.
-    let forbids_zero =
-        cx.has_mode(NO_ZERO_DATE) || site.origins[0].is_formatted || cx.rejects_zero_dates();
     match parse_time(cx, text, kind(site), fsp(site)) {
-        Ok(zero) if zero.is_zero() && forbids_zero => {
+        Ok(zero) if zero.is_zero() && cx.has_mode(NO_ZERO_DATE) => {
             let value = zero.to_string();
             valid(cx, Err(mysql_types::Error::Incorrect { type_name: "datetime", value }))
         }
@@ -82,7 +78,14 @@ fn string_as_time(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<
 fn time_as_time(cx: &mut Context<'_>, site: &CallSite, value: Time) -> Result<Option<Time>> {
     let converted = value.with_kind(kind(site));
     let is_checked = value.kind() != converted.kind() && !value.is_zero();
-    let checked = if is_checked { converted.validate(rules(cx)) } else { Ok(converted) };
+
+    // A day such as February 31 was stored with ALLOW_INVALID_DATES, in which TiDB's cast keeps it.
+    // TiKV keeps it too, unless it has to round the time.
+    let mut rules = rules(cx);
+    rules.allows_invalid_dates |=
+        converted.kind() == TimeKind::Date || fsp(site).digits() > value.fsp().digits();
+
+    let checked = if is_checked { converted.validate(rules) } else { Ok(converted) };
     valid(cx, checked)?.map(|time| round(cx, time, fsp(site))).transpose()
 }
 
@@ -104,8 +107,11 @@ fn json_as_time(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result
             valid(cx, time)?.map(|time| round(cx, time, fsp(site))).transpose()
         }
         JsonValue::String(_) => {
-            let time = parse_time(cx, &unquote(json)?, kind(site), fsp(site));
-            valid(cx, time)
+            // TiKV treats an invalid JSON string as a truncation, which fails a strict write.
+            match parse_time(cx, &unquote(json)?, kind(site), fsp(site)) {
+                Ok(time) => Ok(Some(time)),
+                Err(error) => cx.tolerate(time_error(error)).map(|()| None),
+            }
         }
         _ => truncated_json(cx, &kind(site).name().to_ascii_lowercase(), json).map(|()| None),
     }
@@ -241,8 +247,7 @@ fn unquote(json: Json<'_>) -> Result<std::borrow::Cow<'_, [u8]>> {
 pub(crate) fn rules<'c>(cx: &'c Context<'_>) -> DateRules<'c> {
     DateRules {
         zone: cx.time_zone(),
-        allows_zero_in_date: !cx.rejects_zero_dates()
-            && (cx.has_flag(IGNORE_ZERO_IN_DATE) || !cx.has_mode(NO_ZERO_IN_DATE)),
+        allows_zero_in_date: cx.has_flag(IGNORE_ZERO_IN_DATE) || !cx.has_mode(NO_ZERO_IN_DATE),
         allows_invalid_dates: cx.has_mode(ALLOW_INVALID_DATES),
     }
 }

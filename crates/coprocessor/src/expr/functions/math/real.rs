@@ -40,8 +40,15 @@ pub(super) fn lookup(sig: Sig) -> Option<Kernel> {
     })
 }
 
-fn pow(base: f64, power: f64) -> Result<f64> {
-    finite(base.powf(power), || format!("pow({}, {})", positional(base), positional(power)))
+/// As in TiKV, a power without a real value is NULL. TiDB's error could come from a row that the
+/// rest of the filter excludes.
+fn pow(base: f64, power: f64) -> Result<Option<f64>> {
+    let result = base.powf(power);
+    if result.is_nan() {
+        return Ok(None);
+    }
+
+    finite(result, || format!("pow({}, {})", positional(base), positional(power))).map(Some)
 }
 
 fn exp(x: f64) -> Result<f64> {

@@ -1,7 +1,7 @@
 //! The functions that take dates apart, compare them and build them.
 //!
-//! A date can be zero, or have a zero month or day. A function that needs the calendar returns
-//! NULL for such a date in every SQL mode.
+//! A date can be zero, or have a zero month or day. As in TiKV, a function that needs the
+//! calendar returns NULL for such a date in every SQL mode.
 
 use mysql_types::{Fsp, Time, TimeKind};
 
@@ -9,7 +9,7 @@ use super::calendar::{self, Date, MICROS_PER_DAY, WeekMode};
 use super::interval::{Field, Unit};
 use super::{format, incorrect, null};
 use crate::Result;
-use crate::context::{Context, TRUNCATED, sql_error};
+use crate::context::{Context, sql_error};
 
 const WRONG_ARGUMENTS: i32 = 1210;
 /// The day number of 0001-01-01.
@@ -19,16 +19,14 @@ const END_DAY: i64 = 3_652_500;
 
 pub(super) fn date(cx: &mut Context<'_>, time: Time) -> Result<Option<Time>> {
     if has_zero_in_date(time) {
-        return reject_by_default(cx, time);
+        return reject(cx, time);
     }
     Ok(Some(time.with_kind(TimeKind::Date)))
 }
 
 pub(super) fn month_name(cx: &mut Context<'_>, time: Time) -> Result<Option<&'static str>> {
-    // Only the flags of a strict write can show that the SQL mode allows zero dates.
-    let allows_zero = cx.is_strict_write() && !cx.rejects_zero_dates();
-    if time.is_zero() && !allows_zero {
-        return reject_by_default(cx, time);
+    if time.is_zero() {
+        return reject(cx, time);
     }
     Ok(format::month_name(time.parts().month))
 }
@@ -55,14 +53,16 @@ pub(super) fn date_format(
     time: Time,
     pattern: &[u8],
 ) -> Result<Option<String>> {
-    if pattern == b"0" || !has_zero_in_date(time) {
+    // TiDB takes a zero without a fraction for the number 0, which raises no warning.
+    let is_number = time.is_zero() && (time.fsp() == Fsp::MIN || time.kind() == TimeKind::Date);
+    // Unlike TiKV, TiDB ignores the date if the pattern is "0". Any other zero may come from text,
+    // though, for which both return NULL in the default mode.
+    let ignores_date = pattern == b"0" && (is_number || !time.is_zero());
+
+    if ignores_date || !has_zero_in_date(time) {
         return format::format(cx, time, pattern).map(Some);
     }
-    // TiDB takes a zero without a fraction for the number 0, which raises no warning.
-    if time.is_zero() && (time.fsp() == Fsp::MIN || time.kind() == TimeKind::Date) {
-        return Ok(None);
-    }
-    reject(cx, time)
+    if is_number { Ok(None) } else { reject(cx, time) }
 }
 
 pub(super) fn date_diff(cx: &mut Context<'_>, end: Time, start: Time) -> Result<Option<i64>> {
@@ -155,13 +155,4 @@ pub(super) fn has_zero_in_date(time: Time) -> bool {
 
 pub(super) fn reject<T>(cx: &mut Context<'_>, time: Time) -> Result<Option<T>> {
     null(cx, incorrect("datetime", time))
-}
-
-/// Rejects a date that only some SQL modes forbid. A write in any other mode must not fail.
-fn reject_by_default<T>(cx: &mut Context<'_>, time: Time) -> Result<Option<T>> {
-    if cx.rejects_zero_dates() {
-        return reject(cx, time);
-    }
-    cx.warn(TRUNCATED, format_args!("Incorrect datetime value: '{time}'"));
-    Ok(None)
 }
