@@ -27,7 +27,7 @@ use crate::{Error, Result, Source};
 pub(crate) use aggregate::{Aggregation, Call};
 pub(crate) use key::{KeyColumns, Order};
 pub(crate) use lookup::{LocalRows, TakeLocalRows};
-pub(crate) use row_wise::{Limit, PartitionLimit, Projection, Selection};
+pub(crate) use row_wise::{Limit, LimitWithTies, PartitionLimit, Projection, Selection};
 pub(crate) use scan::{Scan, ScanNeeds};
 pub(crate) use state::{Aggregate, Function as AggregateFunction};
 pub(crate) use top_n::TopN;

@@ -8,7 +8,7 @@ use crate::column::allocated_bytes;
 use crate::context::Context;
 use crate::exec::Executor;
 use crate::exec::groups::Groups;
-use crate::exec::key::KeyColumns;
+use crate::exec::key::{KeyColumns, SortKey};
 use crate::expr::{Program, RowError, Vector};
 use crate::rows::Schema;
 
@@ -62,6 +62,63 @@ impl Executor for Limit {
 
     fn is_done(&self) -> bool {
         self.remaining == 0
+    }
+}
+
+/// A limit that continues for as long as the rows have the key of the last row within the limit.
+///
+/// TiDB uses it to read the first rows of an order from a prefix index. The index does not order
+/// the rows that share a prefix, so TiDB needs all of them.
+#[derive(Debug)]
+pub(crate) struct LimitWithTies<'p> {
+    key: KeyColumns<'p>,
+    remaining: u64,
+    /// The key of the last row within the limit, once `remaining` is 0.
+    last: SortKey,
+    is_done: bool,
+}
+
+impl<'p> LimitWithTies<'p> {
+    pub(crate) fn new(key: KeyColumns<'p>, limit: u64) -> LimitWithTies<'p> {
+        LimitWithTies { key, remaining: limit, last: SortKey::default(), is_done: limit == 0 }
+    }
+}
+
+impl Executor for LimitWithTies<'_> {
+    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError> {
+        if self.remaining > batch.len() as u64 {
+            self.remaining -= batch.len() as u64;
+            return Ok(());
+        }
+
+        self.key.load(batch, cx)?;
+        let columns = self.key.run(batch, cx)?;
+        let mut end = std::mem::take(&mut self.remaining) as usize;
+        if end > 0 {
+            self.key.write_sort_key(&columns, end - 1, &mut self.last, cx)?;
+        }
+
+        let mut next = SortKey::default();
+        while end < batch.len() {
+            self.key.write_sort_key(&columns, end, &mut next, cx)?;
+            if next != self.last {
+                self.is_done = true;
+                break;
+            }
+            end += 1;
+        }
+
+        drop(columns);
+        batch.truncate(end);
+        Ok(())
+    }
+
+    fn is_done(&self) -> bool {
+        self.is_done
+    }
+
+    fn memory(&self) -> usize {
+        self.last.memory()
     }
 }
 

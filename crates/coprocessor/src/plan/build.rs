@@ -13,8 +13,9 @@ use super::scan::ScanSpec;
 use super::wire::Fields;
 use crate::context::Context;
 use crate::exec::{
-    Aggregate, AggregateFunction, Aggregation, Call, Chain, Executor, KeyColumns, Limit, LocalRows,
-    Order, PartitionLimit, Projection, Scan, ScanNeeds, Selection, TakeLocalRows, TopN,
+    Aggregate, AggregateFunction, Aggregation, Call, Chain, Executor, KeyColumns, Limit,
+    LimitWithTies, LocalRows, Order, PartitionLimit, Projection, Scan, ScanNeeds, Selection,
+    TakeLocalRows, TopN,
 };
 use crate::expr::Program;
 use crate::response::{Destination, ResponseBuilder};
@@ -295,15 +296,22 @@ impl<'p> Builder<'p> {
     ) -> Result<Box<dyn Executor + 'p>> {
         let mut limit = 0;
         let mut partition_by = KeyColumns::default();
+        let mut truncate_key = KeyColumns::default();
         while let Some((tag, field)) = fields.next()? {
             match tag {
                 1 => limit = field.number()?,
                 3 => self.by_item(field.bytes()?, &mut partition_by, cx)?,
+                4 => truncate_key.push(self.expression(field.bytes()?, cx)?, Order::Ascending)?,
                 _ => LIMIT.check(tag, field)?,
             }
         }
+
+        // As in TiKV, partitions take precedence over a truncate key.
         if !partition_by.is_empty() {
             return Ok(Box::new(PartitionLimit::new(partition_by, limit)));
+        }
+        if !truncate_key.is_empty() {
+            return Ok(Box::new(LimitWithTies::new(truncate_key, limit)));
         }
         if self.executors.is_empty() {
             self.reads.limit = Some(limit);

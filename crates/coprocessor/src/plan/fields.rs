@@ -110,11 +110,8 @@ pub(super) const AGGREGATION: OtherFields = OtherFields {
 pub(super) const TOP_N: OtherFields =
     OtherFields { message: "TopN", ignored: &[], unsupported: &[(3, "child")] };
 
-pub(super) const LIMIT: OtherFields = OtherFields {
-    message: "Limit",
-    ignored: &[],
-    unsupported: &[(2, "child"), (4, "truncate_key_expr")],
-};
+pub(super) const LIMIT: OtherFields =
+    OtherFields { message: "Limit", ignored: &[], unsupported: &[(2, "child")] };
 
 pub(super) const BY_ITEM: OtherFields =
     OtherFields { message: "ByItem", ignored: &[], unsupported: &[(3, "rpn_expr")] };

@@ -136,6 +136,49 @@ fn partitions_of_a_limit_need_not_be_adjacent() {
     }
 }
 
+/// Returns a plan that limits a scan, with the first column as `Limit.truncate_key_expr`.
+fn limit_with_ties(scan: Executor, limit: u64) -> Vec<u8> {
+    use prost::encoding::{bytes, message, uint64};
+
+    let mut fields = Vec::new();
+    uint64::encode(1, &limit, &mut fields);
+    message::encode(4, &input(0), &mut fields);
+    let mut executor = Executor { limit: None, ..plan::limit(0) }.encode_to_vec();
+    bytes::encode(7, &fields, &mut executor);
+    let mut plan = request(vec![scan], 1).encode_to_vec();
+    bytes::encode(2, &executor, &mut plan);
+    plan
+}
+
+#[test]
+fn limit_with_a_truncate_key_returns_all_ties_of_its_last_row() {
+    // Runs end at each power of two, as batches do. The last runs span several batches.
+    let values: Vec<_> =
+        (1..=5000u64).map(|row| Datum::Int(row.next_power_of_two() as i64)).collect();
+    let entry = |(handle, value): (i64, &Datum<'_>)| {
+        (key::index_key(1, 1, std::slice::from_ref(value), Some(handle)), b"0".to_vec())
+    };
+    let pairs: Vec<_> = (0..).zip(&values).map(entry).collect();
+
+    for (limit, rows) in
+        [(0, 0), (1, 1), (3, 4), (32, 32), (33, 64), (1024, 1024), (2049, 4096), (u64::MAX, 5000)]
+    {
+        let scan = index_scan(vec![column(1, BIGINT), column(-1, BIGINT)]);
+        let response = run(limit_with_ties(scan, limit), &pairs).unwrap();
+        assert_eq!(datums(&response), values[..rows], "limit {limit}");
+    }
+}
+
+#[test]
+fn ties_of_a_limit_follow_the_collation() {
+    const GENERAL_CI: i32 = -45;
+    let values = ["a", "A", "a ", "b", "a"].map(|text| Datum::Bytes(text.as_bytes().into()));
+    let text = ColumnInfo { collation: Some(GENERAL_CI), ..column(1, VARCHAR) };
+
+    let plan = limit_with_ties(plan::table_scan(1, vec![text], false), 1);
+    assert_eq!(datums(&run(plan, &records(&values)).unwrap()), values[..3]);
+}
+
 #[test]
 fn partition_id_comes_from_the_key_or_the_value() {
     let entry = |table, value: i64, suffix: &str, stored: &str| {
