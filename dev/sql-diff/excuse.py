@@ -12,8 +12,9 @@ import re
 from typing import Callable, Container, Iterator, Sequence
 
 import models
-from outcome import Comparison, Excuse, Kind, Message, Outcome, union
-from query import Expr, Query
+from domains import DOMAINS
+from outcome import Comparison, Excuse, Message, Outcome, union
+from query import Expr, Query, passes_guard
 
 Compare = Callable[[Sequence[Query]], Sequence[Comparison]]
 # Groups of comparisons, each of which would prove an excuse.
@@ -43,6 +44,9 @@ _INVALID_TIME = re.compile(
 )
 _NUMBER_PARSER = re.compile(r"strconv\.Atoi|expected integer")
 _TINY_SECONDS = re.compile(r"incorrect time value: '.*:[\d.]+e-\d+'")
+_JSON = re.compile(r"\bj(_b)?\b|JSON")
+_IMAGINARY_POWER = re.compile(r"'pow\(-[\d.]+, -?\d+\.\d")
+_DIVISION_BY_ZERO = 1365
 _OUT_OF_RANGE = 1690
 
 
@@ -80,6 +84,8 @@ def _judge(one: Comparison, rules: dict[Excuse, Rule], compare: Compare) -> set[
     found = one.excuses()
     if found is not None:
         return found
+    if _fails_only_here(one):
+        return None
     for excuse, rule in rules.items():
         others = {other: rules[other] for other in rules if other != excuse}
         for proof in rule(one, compare):
@@ -87,6 +93,38 @@ def _judge(one: Comparison, rules: dict[Excuse, Rule], compare: Compare) -> set[
             if found is not None:
                 return found | {excuse}
     return None
+
+
+def _fails_only_here(one: Comparison) -> bool:
+    """Returns whether the store fails a statement that succeeds on TiKV and without pushdown."""
+    error = one.pushed.error
+    if not error or one.reference.error:
+        return False
+
+    if _INVALID_TIME.search(error.text):
+        # TiKV fails only at an invalid time in a JSON string.
+        return not _JSON.search(one.query.expr.sql())
+    return error.code == _DIVISION_BY_ZERO or bool(_IMAGINARY_POWER.search(error.text))
+
+
+def _excluded_rows(one: Comparison, compare: Compare) -> Proofs:
+    """The store does not receive the guard of a filter, and is right for the filter without it."""
+    query, pushed, _ = one
+    if not query.has_guard():
+        return
+
+    [whole] = compare([query._replace(is_guarded=False)])
+    guarded = {(b"%d" % n,) for n in query.rows if passes_guard(n)}
+    expected = whole.pushed._replace(rows=tuple(r for r in whole.pushed.rows if r in guarded))
+    if Comparison(query, pushed, expected).difference() is None:
+        yield [whole]
+
+    # TiDB can keep other conditions too, which then raise nothing for the excluded rows.
+    if not guarded and not pushed.rows:
+        parts = compare([whole.query._replace(expr=part) for part in _conditions(query.expr)])
+        raised = [message for part in parts for message in part.pushed.messages()]
+        if all(_is_among(message, raised) for message in pushed.messages()):
+            yield parts
 
 
 def _sort_key(one: Comparison, compare: Compare) -> Proofs:
@@ -111,23 +149,28 @@ def _aggregated_values(one: Comparison, compare: Compare) -> Proofs:
 
 def _sql_mode(one: Comparison, compare: Compare) -> Proofs:
     """The store's outcome is right without the SQL modes that are not visible in the plan."""
-    yield from _if_pushed_alike(one, _with_visible_modes(one.query), compare)
+    variant = _with_visible_modes(one.query, is_strict=_is_strict(one.query))
+    return _if_pushed_alike(one, variant, compare)
 
-    # The flags of a read or a lenient write also occur in the default mode, which warns of more.
-    if one.difference() in (Kind.WARNINGS, Kind.WARNING_TEXT):
-        variant = _with_visible_modes(one.query, "ERROR_FOR_DIVISION_BY_ZERO", "NO_ZERO_DATE")
-        yield from _if_pushed_alike(one, variant, compare)
+
+def _stored_invalid_date(one: Comparison, compare: Compare) -> Proofs:
+    """A cast of a time column is NULL only in TiDB, and is right with ALLOW_INVALID_DATES."""
+    for cast in _differing_calls(one, {"cast"}, compare):
+        is_stored = cast.query.expr.columns() & DOMAINS["time"].columns.keys()
+        if is_stored and any(value is None for _, value in cast.reference.rows):
+            variant = cast.query.with_settings(sql_mode="'ALLOW_INVALID_DATES'")
+            lenient, allowed = compare([cast.query.with_settings(sql_mode="''"), variant])
+            if lenient.reference.rows != allowed.reference.rows:
+                yield from _if_pushed_alike(cast, variant, compare)
 
 
 def _is_strict(query: Query) -> bool:
     return bool(re.search("DEFAULT|TRADITIONAL|STRICT", query.settings.sql_mode))
 
 
-def _with_visible_modes(query: Query, *assumed: str) -> Query:
+def _with_visible_modes(query: Query, is_strict: bool) -> Query:
     """Strictness is visible in the flags of a plan, and NO_UNSIGNED_SUBTRACTION in its types."""
-    modes = list(assumed)
-    if _is_strict(query):
-        modes.append("STRICT_ALL_TABLES")
+    modes = ["STRICT_ALL_TABLES"] if is_strict else []
     if "NO_UNSIGNED_SUBTRACTION" in query.settings.sql_mode:
         modes.append("NO_UNSIGNED_SUBTRACTION")
     return query.with_settings(sql_mode=f"'{','.join(modes)}'")
@@ -137,6 +180,24 @@ def _update_as_delete(one: Comparison, compare: Compare) -> Proofs:
     """The store's outcome for an UPDATE is right for a DELETE."""
     if one.query.shape == "update":
         yield from _if_pushed_alike(one, one.query._replace(shape="delete"), compare)
+
+
+def _invalid_time(one: Comparison, compare: Compare) -> Proofs:
+    """TiDB fails a strict write at an invalid time, and the store continues as in a lenient one."""
+    query, pushed, reference = one
+    is_hidden = query.expr.functions() & _HIDING_ERRORS
+    messages = [*reference.messages(), *(pushed.warnings if is_hidden else ())]
+    has_invalid_time = any(_INVALID_TIME.search(message.text) for message in messages)
+    if not (query.is_write() and _is_strict(query) and has_invalid_time):
+        return
+
+    variant = _with_visible_modes(query, is_strict=False)
+    yield from _if_pushed_alike(one, variant, compare)
+
+    # The statement can still fail later, for example at a truncated number.
+    [lenient] = compare([variant])
+    if pushed.error and _is_among(pushed.error, lenient.pushed.warnings):
+        yield [lenient]
 
 
 def _unparsable_time(one: Comparison, compare: Compare) -> Proofs:
@@ -389,11 +450,14 @@ def _if_pushed_alike(one: Comparison, query: Query, compare: Compare) -> Proofs:
 
 
 _RULES: dict[Excuse, Rule] = {
+    Excuse.EXCLUDED_ROWS: _excluded_rows,
     Excuse.SORT_KEY: _sort_key,
     Excuse.MATH_LIBRARY: _math_library,
     Excuse.UNPARSABLE_TIME: _unparsable_time,
     Excuse.LIKE_CHARACTERS: _rewritten(models.match_characters),
     Excuse.SQL_MODE: _sql_mode,
+    Excuse.INVALID_TIME: _invalid_time,
+    Excuse.STORED_INVALID_DATE: _stored_invalid_date,
     Excuse.ZERO_IN_DATE: _rewritten(models.reject_zero_in_date),
     Excuse.SUBSTRING_LENGTH: _rewritten(models.limit_substring_length),
     Excuse.WEEK_FORMAT: _week_format,

@@ -7,7 +7,7 @@ from typing import Sequence
 
 from catalog import AGGREGATES, FORMS, PROJECTED, Form
 from domains import COLUMN_ONLY, COLUMN_TYPES, DOMAINS, GENERAL, NUMBERS, TYPES
-from query import ID_STEP, PLACEHOLDER, Expr, Query, Settings
+from query import FILTERS, ID_STEP, PLACEHOLDER, Expr, Query, Settings
 
 TABLE_ROWS = 200
 # One failing row hides the results of the others, so a query reads only a few.
@@ -18,12 +18,16 @@ QUERIES_PER_SETTINGS = 25
 NULL_SHARE = 0.08
 ILL_TYPED_SHARE = 0.15
 CONSTANT_SHARE = 0.25
+GUARDED_SHARE = 0.4
+# Old schemas build a time from text, as in CONCAT(day, ' ', hour).
+FORMATTED_TIME_SHARE = 0.25
 
 _TIME_ZONES = ["'UTC'", "'+05:45'", "'-12:00'", "'Europe/Berlin'", "'America/New_York'"]
 _SQL_MODES = [
     "DEFAULT",
     "DEFAULT",
     "''",
+    "'STRICT_TRANS_TABLES'",
     "'TRADITIONAL'",
     "'ALLOW_INVALID_DATES'",
     "'STRICT_ALL_TABLES,NO_UNSIGNED_SUBTRACTION'",
@@ -104,7 +108,8 @@ class Generator:
         first = self._random.randrange(TABLE_ROWS - count + 1)
         options = {"aggregate": AGGREGATES, "top-n": ["asc", "desc"]}.get(shape, [""])
         option = self._random.choice(options).upper()
-        return Query(shape, expr, range(first, first + count), settings, option)
+        is_guarded = shape in FILTERS and self._random.random() < GUARDED_SHARE
+        return Query(shape, expr, range(first, first + count), settings, option, is_guarded)
 
     def _call(self, functions: list[list[Form]], generic: str, depth: int) -> Expr:
         """Returns a call with at most `depth` levels of calls below it. `generic` replaces {T}."""
@@ -121,6 +126,8 @@ class Generator:
         choice, chance = self._random.choice, self._random.random
         if domain in COLUMN_ONLY:
             return Expr(choice(list(DOMAINS[domain].columns)))
+        if domain == "time" and chance() < FORMATTED_TIME_SHARE:
+            return Expr("CONCAT({time})", "concat", (Expr(choice(list(DOMAINS[domain].columns))),))
         if domain == "any" or chance() < ILL_TYPED_SHARE:
             domain = choice(GENERAL)
         elif domain == "number":

@@ -35,7 +35,7 @@ def is_math_result(function: str, operands: Sequence[float], result: float | Non
     try:
         expected = MATH[function](*operands)
     except (ValueError, ZeroDivisionError):
-        return result == math.inf if MATH[function] is math.pow else result is None
+        return result is None
     except OverflowError:
         return result == math.inf
 
@@ -46,7 +46,7 @@ def is_math_result(function: str, operands: Sequence[float], result: float | Non
 
 def reject_zero_in_date(call: Expr) -> Expr:
     """Guards a date with DAYOFYEAR, which warns of a zero month or day in every SQL mode."""
-    if call.function not in ("date", "week", "weekofyear"):
+    if call.function not in ("date", "date_format", "monthname", "week", "weekofyear"):
         return call
 
     date, *rest = call.arguments

@@ -34,6 +34,14 @@ _UNCHANGED = {
     "update": "SELECT n FROM {rows} AND n IS NOT NULL",
     "delete": "SELECT n FROM {rows}",
 }
+# The shapes whose expression is a condition.
+FILTERS = {"filter", *_UNCHANGED}
+# TiDB never pushes TRIM down. It evaluates this condition first without pushdown, and last with it.
+_GUARD = "TRIM(n) % 2 = 0"
+
+
+def passes_guard(n: int) -> bool:
+    return n % 2 == 0
 
 
 class Expr(NamedTuple):
@@ -81,6 +89,8 @@ class Query(NamedTuple):
     settings: Settings
     # The aggregate function or the sort direction, if the shape has one.
     option: str = ""
+    # Whether a condition that stays in TiDB precedes the expression, if the shape is a filter.
+    is_guarded: bool = False
 
     def sql(self) -> str:
         return self._format(SHAPES[self.shape])
@@ -92,7 +102,10 @@ class Query(NamedTuple):
     def _format(self, template: str) -> str:
         ids = f"id BETWEEN {self.rows[0] * ID_STEP} AND {self.rows[-1] * ID_STEP + 1}"
         rows = f"t WHERE {ids}"
-        return template.format(expr=self.expr.sql(), ids=ids, rows=rows, option=self.option)
+        expr = self.expr.sql()
+        if self.has_guard():
+            expr = f"{_GUARD} AND {expr}"
+        return template.format(expr=expr, ids=ids, rows=rows, option=self.option)
 
     def values_of(self, expr: Expr) -> Query:
         """Returns the query for the value of an expression in each of the same rows."""
@@ -112,6 +125,9 @@ class Query(NamedTuple):
             return replace(expr._replace(arguments=tuple(map(rebuild, expr.arguments))))
 
         return self._replace(expr=rebuild(self.expr))
+
+    def has_guard(self) -> bool:
+        return self.is_guarded and self.shape in FILTERS
 
     def is_write(self) -> bool:
         return not SHAPES[self.shape].startswith("SELECT")

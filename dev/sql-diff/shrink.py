@@ -48,6 +48,8 @@ def _simpler_queries(query: Query) -> Iterator[Query]:
     for node in sorted(inner, key=lambda node: len(list(node.nodes()))):
         yield query._replace(shape="value", option="", expr=node)
         yield query._replace(expr=node)
+    if query.has_guard():
+        yield query._replace(is_guarded=False)
     rows = query.rows
     if len(rows) > 1:
         yield from (query._replace(rows=range(n, n + 1)) for n in rows)
