@@ -95,6 +95,7 @@ pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) ->
             "/config/replicate",
             get(boxed(settings::replication)).post(boxed(settings::change_replication)),
         )
+        .route("/config/cluster-version", get(boxed(async || Json(TIKV_VERSION))))
         .route("/settings", get(boxed(settings::overview)))
         .route("/admin/log", post(boxed(settings::change_log_level)))
         .route("/feature-level", get(boxed(levels::show)).post(boxed(levels::raise)))

@@ -62,6 +62,12 @@ fn pd_route(uri: &Uri) -> Vec<&str> {
 /// Returns what to do instead of calling one of PD's routes.
 fn alternative(route: &[&str]) -> Option<&'static str> {
     Some(match route {
+        // RESTORE and Lightning's global pause first fail here if they do not identify themselves.
+        ["schedulers", _] => {
+            "the balancers are built in: pause one by setting its schedule limit to 0, use `tinykv \
+             backup` and `tinykv restore` instead of BR, or set Lightning's \
+             tikv-importer.pause-pd-scheduler-scope to \"table\""
+        }
         ["schedulers" | "scheduler-config" | "checker", ..] => {
             "the balancers are built in: move or scatter regions with `tinykv operators`, or pause \
              a balancer by setting its schedule limit to 0"
@@ -82,9 +88,7 @@ fn alternative(route: &[&str]) -> Option<&'static str> {
         }
 
         ["ms", ..] => "there are no microservices; use `tinykv scheduler members`",
-        ["config", "cluster-version"] => {
-            "use `tinykv level` for the cluster's version, and `tinykv backup` instead of BR"
-        }
+        ["config", "cluster-version"] => "use `tinykv level`",
         ["admin", "reset-ts" | "base-alloc-id" | "cluster", ..] => {
             "use `tinykv restore` or `tinykv recover`"
         }

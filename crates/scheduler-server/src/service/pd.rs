@@ -100,6 +100,22 @@ fn reject_br(header: Option<&pdpb::RequestHeader>) -> Result<(), Status> {
     Ok(())
 }
 
+/// Rejects the GC barrier of a BR that [`reject_br`] cannot recognize, as in TiDB 8.5 and older.
+///
+/// The barrier is the first change that a backup makes to the cluster. Its ID is `br-` and a UUID.
+/// A removal succeeds, so that an existing barrier can be cleaned up.
+fn reject_br_barrier(request: &pdpb::UpdateServiceGcSafePointRequest) -> Result<(), Status> {
+    let is_uuid =
+        |text: &[u8]| text.split(|&byte| byte == b'-').map(<[u8]>::len).eq([8, 4, 4, 4, 12]);
+    if request.ttl > 0 && request.service_id.strip_prefix(b"br-").is_some_and(is_uuid) {
+        return Err(Status::unimplemented(unsupported::message(
+            "BR (including BACKUP and RESTORE)",
+            "use `tinykv backup` and `tinykv restore`",
+        )));
+    }
+    Ok(())
+}
+
 impl PdService {
     /// Creates the service of `member`. A new cluster gets `max_replicas` replicas per region.
     pub fn new(

@@ -231,6 +231,7 @@ impl PdService {
         let caller = caller_of(&request);
         let request = request.into_inner();
         self.check_header(&request.header)?;
+        super::reject_br_barrier(&request)?;
 
         let id = &request.service_id[..];
         let at = TimeStamp(request.safe_point);

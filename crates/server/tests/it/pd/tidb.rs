@@ -8,7 +8,7 @@ use server::{Server, config::EngineKind};
 use testkit::http::http;
 use types::ApiMode;
 
-use crate::common::{cluster_with, header, pd};
+use crate::common::{cluster, cluster_with, header, pd};
 
 pub(super) async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
     let path = format!("/pd/api/v1/{path}");
@@ -122,4 +122,41 @@ async fn flashback_can_suspend_and_restore_region_merges() {
     let restore = json!({ LIMIT: saved[LIMIT] });
     assert_eq!(call(&server, "POST", "config/schedule", restore).await.0, 200);
     assert_eq!(get(&server, "config/schedule").await, saved);
+}
+
+/// These requests come from the source of TiDB 6.5 to 8.5 and of their Lightning.
+#[tokio::test]
+async fn released_versions_can_prepare_an_ingest() {
+    let server = cluster(ApiMode::V1).await;
+
+    // Before version 8, an ingest needs a cluster version of 6.1 or later to pause a key range.
+    assert_eq!(get(&server, "config/cluster-version").await, "8.5.0");
+    assert_eq!(get(&server, "version").await["version"], "v8.5.0");
+
+    let store = format!("store/{}", get(&server, "stores").await["stores"][0]["store"]["id"]);
+    for (path, field) in [
+        (&store[..], "/store/version"),
+        (&store[..], "/status/available"),
+        ("status", "/git_hash"),
+        ("config", "/replication/max-replicas"),
+        ("config/replicate", "/max-replicas"),
+        ("config/schedule", "/merge-schedule-limit"),
+        ("min-resolved-ts", "/min_resolved_ts"),
+        ("regions/check/empty-region", "/regions"),
+        ("stats/region?start_key=&end_key=&count", "/count"),
+        ("schedulers", "/0"),
+        ("config/placement-rule", "/0/group_id"),
+    ] {
+        let body = get(&server, path).await;
+        assert!(body.pointer(field).is_some(), "{path} lacks {field}: {body}");
+    }
+    get(&server, "config/rules/group/tiflash").await;
+
+    // Before version 8, the rule that pauses a key range has no index.
+    let mut pause = rule("pause", json!({ "key": "schedule", "value": "deny", "ttl": "5m0s" }));
+    pause.as_object_mut().unwrap().remove("index");
+    assert_eq!(call(&server, "POST", "config/region-label/rule", pause).await.0, 200);
+    assert_eq!(get(&server, "config/region-label/rules").await[0]["id"], "pause");
+    assert_eq!(call(&server, "DELETE", "config/region-label/rule/pause", Value::Null).await.0, 200);
+    assert_eq!(get(&server, "config/region-label/rules").await, json!([]));
 }

@@ -43,7 +43,9 @@ async fn scheduler_routes_name_the_alternative() {
         ("GET /pd/api/v1/stores/limit", 404, "region-schedule-limit"),
         ("GET /pd/api/v1/regions/cpu", 404, "tinykv regions --hot"),
         ("GET /pd/api/v1/operators/records", 404, "tinykv operators show"),
-        ("GET /pd/api/v1/config/cluster-version", 404, "tinykv level"),
+        ("POST /pd/api/v1/config/cluster-version", 405, "tinykv level"),
+        // RESTORE in TiDB 7.5 to 8.5 starts by pausing the balancers.
+        ("POST /pd/api/v1/schedulers/balance-region-scheduler", 400, "tinykv restore"),
         // Any other request gets a general alternative.
         ("GET /pd/api/v1/unknown", 404, "http-api.md"),
         ("PUT /pd/api/v2/unknown", 400, "http-api.md"),
@@ -97,4 +99,32 @@ async fn br_is_rejected_when_it_lists_the_stores() {
     assert!(rejected.message().contains("pause-pd-scheduler-scope"), "{rejected}");
 
     list_as("lightning-local-backend").await.unwrap();
+}
+
+#[tokio::test]
+async fn br_that_does_not_identify_itself_is_rejected_at_its_gc_barrier() {
+    const UUID: &str = "5f13f854-d74a-41f0-9b7a-0ae0156bd76b";
+    let server = cluster(ApiMode::V1).await;
+    let update = async |id: String, ttl| {
+        let request = pdpb::UpdateServiceGcSafePointRequest {
+            header: header(&server),
+            service_id: id.into(),
+            ttl,
+            safe_point: 1 << 62,
+        };
+        pd(&server).await.update_service_gc_safe_point(request).await
+    };
+
+    let rejected = update(format!("br-{UUID}"), 300).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::Unimplemented);
+    assert!(rejected.message().contains("tinykv backup"), "{rejected}");
+
+    update(format!("lightning-{UUID}"), 300).await.unwrap();
+    update("br-reports".into(), 300).await.unwrap();
+    let barriers = super::tidb::get(&server, "gc/safepoint").await.to_string();
+    assert!(barriers.contains("lightning-") && barriers.contains("br-reports"), "{barriers}");
+    assert!(!barriers.contains(&format!("br-{UUID}")), "{barriers}");
+
+    // BR removes its barrier after a failure.
+    update(format!("br-{UUID}"), 0).await.unwrap();
 }
