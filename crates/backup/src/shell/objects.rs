@@ -65,12 +65,7 @@ impl ObjectStorage {
     }
 
     fn storage_error(&self, name: &str, reason: impl ToString) -> Error {
-        let text = reason.to_string();
-        // The error text ends with the server's XML response, after verbose request details. Report
-        // only the `Message` element.
-        let message =
-            text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
-        let reason = message.map_or(&*text, |(message, _)| message).to_owned();
+        let reason = server_message(&reason.to_string()).to_owned();
         Error::Storage { name: format!("{}/{name}", self.name), reason }
     }
 
@@ -102,6 +97,12 @@ impl ObjectStorage {
         let prefix = pin_prefix(name);
         Ok(leases.filter(|lease| lease.starts_with(&prefix)).collect())
     }
+}
+
+/// Shortens an error to the `Message` element of the server's XML response, if it has one.
+pub(super) fn server_message(error: &str) -> &str {
+    let message = error.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
+    message.map_or(error, |(message, _)| message)
 }
 
 /// Returns the names of the objects directly in `dir`. Subdirectories belong to a nested repository,

@@ -1,9 +1,9 @@
 //! Backup storage in Amazon S3 or an S3-compatible service.
 //!
-//! Credentials come only from the standard AWS environment variables. Without credentials,
-//! `object_store` would query the instance metadata service, so both the access key ID and the
-//! secret key are required. The HTTP client also rejects requests to any host other than the
-//! configured endpoint.
+//! The standard AWS environment variables select the endpoint and the [`credentials`]. Each HTTP
+//! client rejects requests to any host other than its own endpoint.
+
+mod credentials;
 
 use std::{sync::Arc, time::Duration};
 
@@ -53,16 +53,14 @@ impl ObjectStorage {
         ObjectStorage::s3_with_client(name, variable, connect)
     }
 
-    /// Like [`ObjectStorage::s3`], but uses `connect` to create the HTTP client for the endpoint.
+    /// Like [`ObjectStorage::s3`], but uses `connect` to create the HTTP client for each endpoint.
     fn s3_with_client(
         name: &str,
         variable: impl Fn(&str) -> Option<String>,
-        connect: impl FnOnce(&str) -> Result<HttpClient, String>,
+        connect: impl Fn(&str) -> Result<HttpClient, String>,
     ) -> Result<ObjectStorage> {
         let failed = |reason: String| Error::Storage { name: name.to_owned(), reason };
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let required =
-            |name: &str| variable(name).ok_or_else(|| failed(format!("{name} is not set")));
         let (bucket, prefix) = name
             .strip_prefix(SCHEME)
             .map(|rest| rest.split_once('/').unwrap_or((rest, "")))
@@ -74,18 +72,15 @@ impl ObjectStorage {
         let endpoint = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
         let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
         let connector = Connector(HttpClient::new(Timeouts(connect(&endpoint).map_err(failed)?)));
+        let credentials = credentials::provider(&variable, &region, &connect).map_err(failed)?;
 
-        let mut builder = AmazonS3Builder::new()
+        let builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(region)
             .with_endpoint(endpoint.trim_end_matches('/'))
-            .with_access_key_id(required("AWS_ACCESS_KEY_ID")?)
-            .with_secret_access_key(required("AWS_SECRET_ACCESS_KEY")?)
+            .with_credentials(credentials)
             .with_disable_bulk_delete(true)
             .with_http_connector(connector);
-        if let Some(token) = variable("AWS_SESSION_TOKEN") {
-            builder = builder.with_token(token);
-        }
         let store = builder.build().map_err(|error| failed(error.to_string()))?;
         Ok(ObjectStorage::new(name.trim_end_matches('/').to_owned(), Arc::new(store), prefix))
     }
@@ -97,7 +92,7 @@ struct Connector(HttpClient);
 
 /// Creates an HTTP client for the URL `endpoint`.
 fn connect(endpoint: &str) -> Result<HttpClient, String> {
-    let invalid = || format!("invalid AWS_ENDPOINT_URL {endpoint}: expected an http or https URL");
+    let invalid = || format!("invalid AWS endpoint {endpoint}: expected an http or https URL");
     let uri: http::Uri = endpoint.parse().map_err(|_| invalid())?;
     let server = uri.authority().ok_or_else(invalid)?.clone();
 

@@ -49,7 +49,8 @@ pub(super) use restore::{RestoreArgs, run as restore};
          prune /mnt/backups --keep 7d   remove backups older than seven days\n  tinykv restore \
          /mnt/backups                  restore the newest backup\n\n\
          All of these commands also accept s3://BUCKET/PREFIX, for S3 or an S3-compatible object \
-         store. They read the credentials from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and \
+         store. They read the credentials from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
+         from the variables for a web identity or for container credentials. They read \
          the location from AWS_REGION and AWS_ENDPOINT_URL.\n\n\
          Transactional data is backed up as a consistent snapshot at a single timestamp. Raw data \
          has no MVCC versions, so each region is captured at a different point in time. Data is \
@@ -371,8 +372,8 @@ impl From<backup::Error> for CliError {
                          the request.",
                     )
                     .with_remedy(
-                        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and \
-                         AWS_REGION or AWS_ENDPOINT_URL; then rerun the command",
+                        "check the bucket, AWS_REGION or AWS_ENDPOINT_URL, and the IAM role or \
+                         AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; then rerun the command",
                     )
             }
             backup::Error::Key { .. } => CliError::new(error.code(), error.to_string())
