@@ -14,11 +14,24 @@ use crate::{BaseInfo, Error, Head, Manifest, Result};
 pub(super) struct Auditor {
     /// A base and its first segment. This is cached because the search downloads segments.
     start: Option<(BaseInfo, u64)>,
+    /// The chunks of the bases from this timestamp on need no check.
+    confirmed_ts: Option<TimeStamp>,
     /// The errors of the corrupt manifests that audits have skipped, for the caller to report.
     pub(super) skipped: Vec<Error>,
 }
 
 impl Auditor {
+    /// Returns an auditor that skips the files which the last audit found for `base` and `head`.
+    /// It also skips the chunks of a newer base, because a backup lists them before it completes.
+    pub(super) fn incremental(&self, base: BaseInfo, head: &Head) -> Auditor {
+        let start = self.start.filter(|(cached, _)| *cached == base);
+        Auditor {
+            start: start.map(|_| (base, head.last.number + 1)),
+            confirmed_ts: Some(base.header.backup_ts),
+            skipped: Vec::new(),
+        }
+    }
+
     /// Returns the log's newest base that ended by `ts`, which is the one that a restore chooses.
     /// All checkpoints from the end of that base on are restorable.
     ///
@@ -46,7 +59,9 @@ impl Auditor {
         head: &Head,
         manifest: &Manifest,
     ) -> Result<()> {
-        repository.check_chunks(manifest).await?;
+        if self.confirmed_ts.is_none_or(|ts| manifest.header.backup_ts < ts) {
+            repository.check_chunks(manifest).await?;
+        }
         let base = BaseInfo::of(manifest);
         if head.written_ts <= base.header.backup_ts {
             return Ok(());

@@ -46,7 +46,8 @@ pub struct FollowOptions {
     pub interval: Duration,
     /// The age of the newest backup at which a new base is taken.
     pub base_interval: Duration,
-    /// How long a stopping backup waits for its last audit.
+    /// How long a stopping backup waits for its last audit. A full audit gets a quarter of this
+    /// time, unless there is no earlier audit to continue.
     pub audit_timeout: Duration,
     /// The options for base backups.
     pub backup: BackupOptions,
@@ -279,12 +280,13 @@ impl Follower<'_> {
             Ok::<_, Error>(())
         };
         let limit = self.options.audit_timeout;
-        let (saved, audited) = tokio::join!(save, timeout(limit, bases.audit()));
+        let audit = bases.audit_before_stop(limit / 4);
+        let (saved, audited) = tokio::join!(save, timeout(limit, audit));
         saved?;
         let Ok(audited) = audited else {
             let reason = format!(
                 "saved the last changes, but could not confirm within {limit:?} that they are \
-                 restorable; run `tinykv backup verify`"
+                 restorable; rerun the backup until `tinykv status` shows its checkpoint"
             );
             return Err(Error::NotRestorable(reason));
         };

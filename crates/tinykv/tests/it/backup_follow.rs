@@ -1,15 +1,19 @@
 //! Tests continuous backups and point-in-time restores of in-process clusters.
 #![cfg(feature = "cli")]
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use backup::{
     Error, FollowOptions, Interval, LocalStorage, Notice, OnConflict, Progress, Repository,
-    RestoreOptions, Target, follow, prune, restore_at,
+    RestoreOptions, Storage, Target, follow, prune, restore_at,
 };
 use client::{Client, Keyspace, Pair, TimeToLive, scheduler::Scheduler};
 use encryption::MasterKeys;
 use eventually::eventually;
+use futures_util::future::BoxFuture;
 use proto::pdpb::UpdateGcSafePointRequest;
 use serde_json::Value;
 use tinykv::{ApiMode, Cf};
@@ -330,4 +334,73 @@ async fn log_is_not_restorable_while_its_audit_hangs() {
     let result = follow(&client, &repository, &options, &drop, stop).await;
     std::fs::remove_file(path).unwrap();
     assert!(result.unwrap_err().to_string().contains("could not confirm"));
+}
+
+/// A storage whose chunk listings never end once it has grown.
+#[derive(Debug)]
+struct GrowingStorage {
+    files: LocalStorage,
+    grown: OnceLock<()>,
+}
+
+type Call<'a, T> = BoxFuture<'a, Result<T, Error>>;
+
+impl Storage for GrowingStorage {
+    fn list<'a>(&'a self, dir: &'a str) -> Call<'a, Vec<String>> {
+        if dir == "pieces" && self.grown.get().is_some() {
+            return Box::pin(std::future::pending());
+        }
+        self.files.list(dir)
+    }
+    fn name(&self) -> String {
+        self.files.name()
+    }
+    fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> Call<'a, ()> {
+        self.files.put(name, bytes)
+    }
+    fn get<'a>(&'a self, name: &'a str) -> Call<'a, Option<types::Bytes>> {
+        self.files.get(name)
+    }
+    fn remove<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
+        self.files.remove(name)
+    }
+    fn lock(&self) -> Call<'_, runtime::fs::FileLock> {
+        self.files.lock()
+    }
+    fn for_log(&self) -> Arc<dyn Storage> {
+        self.files.for_log()
+    }
+    fn pin<'a>(&'a self, name: &'a str) -> Call<'a, backup::Pin> {
+        self.files.pin(name)
+    }
+    fn remove_unless_pinned<'a>(&'a self, name: &'a str) -> Call<'a, bool> {
+        self.files.remove_unless_pinned(name)
+    }
+}
+
+#[tokio::test]
+async fn stop_in_a_large_repository_continues_the_last_audit() {
+    let stop_backup = async |loses_base: bool| {
+        let (_cluster, client) = cluster(ApiMode::V1).await;
+        let dir = tempfile::tempdir().unwrap();
+        let files = LocalStorage::new(dir.path());
+        let storage = Arc::new(GrowingStorage { files, grown: OnceLock::new() });
+        let repository = Repository::new(Arc::clone(&storage) as _);
+
+        let stop = async {
+            saved(&client, &repository).await;
+            let status = async || client.admin().get("/pd/api/v1/backups").await.unwrap();
+            let is_audited = |it: &health::Backups| it.continuous_backups[0].checkpoint_ts > 0;
+            eventually("the first audit", status, is_audited).await;
+            storage.grown.set(()).unwrap();
+            if loses_base {
+                std::fs::remove_dir_all(dir.path().join("backups")).unwrap();
+            }
+        };
+        follow(&client, &repository, &options(), &drop, stop).await
+    };
+
+    let (intact, lost) = tokio::join!(Box::pin(stop_backup(false)), Box::pin(stop_backup(true)));
+    assert_eq!(intact, Ok(()));
+    assert!(matches!(lost, Err(Error::NotRestorable(_))), "{lost:?}");
 }

@@ -53,6 +53,8 @@ pub(super) struct Bases<'a> {
 struct State {
     head: Head,
     coverage: Coverage,
+    /// Continues the last audit, if that audit succeeded.
+    incremental: Option<Auditor>,
     /// Whether the scheduler counts the log as restorable, if known.
     published: Option<bool>,
 }
@@ -70,7 +72,7 @@ impl<'a> Bases<'a> {
     pub(super) fn new(follower: &'a Follower<'a>, head: Head, now: TimeStamp) -> Bases<'a> {
         let downtime = head.written_ts..now;
         let coverage = if head.last.number == 0 { Coverage::Nothing } else { Coverage::Unknown };
-        let state = Mutex::new(State { head, coverage, published: None });
+        let state = Mutex::new(State { head, coverage, incremental: None, published: None });
         Bases { follower, downtime, auditor: Auditor::default().into(), state, lost: Notify::new() }
     }
 
@@ -113,6 +115,9 @@ impl<'a> Bases<'a> {
             (self.follower.report)(Notice::Retrying(error));
         }
 
+        let base = audited.as_ref().ok().copied().flatten();
+        self.state.lock().incremental = base.map(|base| auditor.incremental(base, &head));
+
         let coverage = match &audited {
             // The previous base applies until the checkpoint has passed a new one.
             Ok(Some(base)) => Coverage::Since(self.first_ts().unwrap_or(base.end_ts)),
@@ -133,6 +138,37 @@ impl<'a> Bases<'a> {
             (self.follower.report)(Notice::Unrestorable(cause));
         }
         Ok(None)
+    }
+
+    /// Like [`Bases::audit`], but in a time that does not grow with the repository. If a full audit
+    /// takes longer than `full_time`, checks only the files that are newer than the last audit.
+    pub(super) async fn audit_before_stop(&self, full_time: Duration) -> Result<Option<BaseInfo>> {
+        let fallback = async {
+            sleep(full_time).await;
+            loop {
+                if let Some(auditor) = self.state.lock().incremental.take() {
+                    return auditor;
+                }
+                sleep(self.follower.poll_interval()).await;
+            }
+        };
+        let mut auditor = tokio::select! {
+            audited = self.audit() => return audited,
+            auditor = fallback => auditor,
+        };
+
+        let head = self.state.lock().head.clone();
+        let cause = match auditor.base(self.follower.backups, &head, TimeStamp::MAX).await {
+            Ok(None) => format!("log {} has no base", head.header.name()),
+            Err(error @ Error::Corrupt { .. }) => error.to_string(),
+            audited => return audited,
+        };
+
+        // Fail at once, because an older audit may still be running, and would report success.
+        self.state.lock().coverage = Coverage::Nothing;
+        self.publish(&head).await?;
+        let reason = format!("stopped, but the last changes cannot be restored: {cause}");
+        Err(Error::NotRestorable(reason))
     }
 
     /// Audits the log regularly, also during a base backup.

@@ -16,6 +16,7 @@ use crate::{
     log::{Change, Record},
     prune, rebuild_heads,
     shell::{
+        audit::Auditor,
         cursors::{CursorFiles, SavedFeed},
         replay::Replay,
     },
@@ -306,6 +307,22 @@ async fn restore_of_a_pruned_log_lists_no_segment() {
     let started = tokio::time::Instant::now();
     assert_eq!(fixture.replay(8).await.unwrap(), "78");
     assert_eq!(started.elapsed().as_secs(), 2);
+}
+
+#[tokio::test]
+async fn incremental_audit_checks_only_newer_segments() {
+    let fixture = Fixture::new().await;
+    let repository = &fixture.repository;
+    let head = repository.head(&fixture.log()).await.unwrap();
+    let earlier = Head { last: Position { number: 6, ..head.last }, ..head.clone() };
+    let mut full = Auditor::default();
+    let base = full.base(repository, &earlier, TimeStamp::MAX).await.unwrap().unwrap();
+
+    for (lost, passes) in [(6, true), (7, false)] {
+        repository.remove_segment(&fixture.log(), lost).await.unwrap();
+        let result = full.incremental(base, &earlier).base(repository, &head, TimeStamp::MAX).await;
+        assert_eq!(result.ok(), passes.then_some(Some(base)));
+    }
 }
 
 #[tokio::test]
