@@ -1,6 +1,8 @@
 # Prometheus alert rules for tinykv. The scrape job names must contain "tinykv".
 # Clusters must differ in the label job, namespace or cluster. Every rule keeps these labels.
 # The schedulers of one cluster must share them.
+# Only the scheduler leader exports the cluster's metrics, so they end at each failover. Rules that
+# wait for an hour or more use max_over_time, so that the gap does not restart the wait.
 # See docs/operating/monitoring.md for how to respond to each alert.
 groups:
   - name: tinykv
@@ -15,6 +17,22 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations: { summary: "Cannot scrape {{ $labels.instance }}" }
+      - alert: TinykvTargetsMissing
+        # Service discovery drops a pod that has no address, so `up` ends instead of becoming 0.
+        expr: max by (job, namespace, cluster) (max_over_time(up{job=~".*tinykv.*"}[1d])) unless on (job, namespace, cluster) up
+        for: 2m
+        labels: { severity: critical }
+        annotations: { summary: "The job {{ $labels.job }} has lost all its targets" }
+      - alert: TinykvSchedulerMemberDown
+        expr: max by (job, namespace, cluster, address, member) (tinykv_scheduler_member_last_contact_seconds) > 20
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "Scheduler {{ $labels.member }} at {{ $labels.address }} does not respond to the leader" }
+      - alert: TinykvSchedulerUnreachable
+        expr: sum by (job, namespace, cluster) (tinykv_store_condition{condition="scheduler_unreachable"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations: { summary: "{{ $value }} stores cannot reach a scheduler leader" }
       - alert: TinykvStoreSilent
         expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_silence_seconds) > 60
         labels: { severity: critical }
@@ -57,7 +75,7 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} cannot reach another running node" }
       - alert: TinykvLeadersEvicted
-        expr: max by (job, namespace, cluster, address, store) (tinykv_scheduler_store_fault{fault=~"evicted|evicted_manually"}) > 0
+        expr: max by (job, namespace, cluster, address, store) (max_over_time(tinykv_scheduler_store_fault{fault=~"evicted|evicted_manually"}[5m])) > 0
         for: 1h
         labels: { severity: warning }
         annotations: { summary: "Store {{ $labels.store }} at {{ $labels.address }} has had its leaders evicted for an hour" }
@@ -107,7 +125,7 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "{{ $value }} regions would lose quorum if one zone or machine failed" }
       - alert: TinykvStoreDoesNotLeave
-        expr: max by (job, namespace, cluster) (pd_cluster_status{type="store_offline_count"}) > 0
+        expr: max by (job, namespace, cluster) (max_over_time(pd_cluster_status{type="store_offline_count"}[5m])) > 0
         for: 1d
         labels: { severity: warning }
         annotations: { summary: "{{ $value }} stores are still being decommissioned after a day" }
@@ -133,6 +151,17 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations: { summary: "Schedulers are running, but none is the leader" }
+      - alert: TinykvGcStuck
+        expr: max by (job, namespace, cluster, keyspace, problem) (tinykv_gc_problem{problem=~"failing|blocked"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "GC is {{ $labels.problem }}{{ with $labels.keyspace }} in keyspace {{ . }}{{ end }}" }
+      - alert: TinykvGcOff
+        # A job with a long life time keeps the safe point old, but each of its rounds lowers the age.
+        expr: max by (job, namespace, cluster, keyspace) (tinykv_gc_problem{problem="off"}) > 0 unless on (job, namespace, cluster, keyspace) resets(tinykv_gc_safe_point_age_seconds{type="gc"}[2d]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations: { summary: "No collector removes old MVCC versions{{ with $labels.keyspace }} in keyspace {{ . }}{{ end }}" }
       - alert: TinykvBackupsStopped
         # The metric is 0 until the first backup. The 1h range covers gaps during scheduler failover.
         expr: time() - (max by (job, namespace, cluster) (max_over_time(tinykv_backup_last_success_timestamp_seconds[1h])) > 0) > 30 * 3600
@@ -149,7 +178,7 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "The standby is {{ $value | humanizeDuration }} behind its primary" }
       - alert: TinykvStandbyNotReady
-        expr: max by (job, namespace, cluster) (tinykv_standby) == 1 and max by (job, namespace, cluster) (tinykv_standby_checkpoint_timestamp_seconds) == 0
+        expr: max by (job, namespace, cluster) (max_over_time(tinykv_standby[5m])) == 1 and max by (job, namespace, cluster) (max_over_time(tinykv_standby_checkpoint_timestamp_seconds[5m])) == 0
         for: 6h
         labels: { severity: warning }
         annotations: { summary: "The standby has not finished restoring its base backup" }

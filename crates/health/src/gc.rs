@@ -21,6 +21,13 @@ const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
 /// allows for a daily job that keeps one day of versions.
 const ABANDONED_AFTER_SECONDS: u64 = 3 * 24 * 3600;
 
+/// The life time of another collector is unknown, so it counts as blocked by a barrier of this age.
+/// TiDB and TiCDC also allow their transactions and barriers one day.
+const BLOCKED_AFTER_SECONDS: u64 = 24 * 3600;
+
+/// A backup keeps its barrier for up to two days, so that the next backup can be incremental.
+const BACKUP_BARRIER_SECONDS: u64 = 2 * 24 * 3600;
+
 /// With this many unfinished rounds, at least one has failed. A single one may still be running.
 const FAILING_ROUNDS_MIN: u64 = 2;
 
@@ -120,10 +127,36 @@ pub enum Holder<'a> {
 /// A reason why old versions are not being removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advice {
+    /// The kind of reason.
+    pub problem: GcProblem,
     /// The reason.
     pub finding: String,
     /// What the operator can do.
     pub remedy: &'static str,
+}
+
+/// The kinds of [`Advice`], most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum GcProblem {
+    /// Rounds start, but do not finish.
+    Failing,
+    /// A barrier or a transaction holds the safe points far back.
+    Blocked,
+    /// No collector advances the safe points.
+    Off,
+    /// The barrier of a recent backup holds the safe points back. This needs no alert.
+    AwaitingBackup,
+}
+
+impl GcProblem {
+    /// All problems, each with its name in metrics.
+    pub const ALL: [(GcProblem, &str); 4] = [
+        (GcProblem::Failing, "failing"),
+        (GcProblem::Blocked, "blocked"),
+        (GcProblem::Off, "off"),
+        (GcProblem::AwaitingBackup, "awaiting_backup"),
+    ];
 }
 
 impl GcState {
@@ -188,6 +221,14 @@ impl GcState {
     /// Returns what keeps the safe point of the keyspace `name` below `target`, if anything does.
     pub fn keyspace_holder_below(&self, name: &str, target: TimeStamp) -> Option<Holder<'_>> {
         let keyspace = self.keyspaces.iter().find(|found| found.name.as_deref() == Some(name))?;
+        self.holder_in(keyspace, target)
+    }
+
+    fn holder_in<'a>(
+        &'a self,
+        keyspace: &'a KeyspaceState,
+        target: TimeStamp,
+    ) -> Option<Holder<'a>> {
         let is_global =
             |barrier: &&Barrier| BarrierName::parse(barrier.name.as_bytes()).is_global();
         let barriers = keyspace.barriers.iter().chain(self.barriers.iter().filter(is_global));
@@ -203,11 +244,9 @@ impl GcState {
         self.now_ms.saturating_sub(TimeStamp(safe_point).physical_ms()) / 1000
     }
 
-    /// Returns true if neither the scheduler nor any client advances the GC safe point.
+    /// Returns true if nothing advances the GC safe point of the cluster, or of some keyspace.
     pub fn has_no_collector(&self) -> bool {
-        (self.life_time_ms.is_none() || self.used_by_tidb)
-            && self.other_collector_seconds_ago.is_none()
-            && self.age_seconds(self.gc_safe_point) > ABANDONED_AFTER_SECONDS
+        self.all_advice().any(|advice| advice.problem == GcProblem::Off)
     }
 
     /// Describes the rounds that keep failing, of the cluster or else of a keyspace.
@@ -215,58 +254,104 @@ impl GcState {
         if self.unfinished_rounds >= FAILING_ROUNDS_MIN {
             return Some(format!("the last {} rounds have not finished", self.unfinished_rounds));
         }
-
-        let is_failing =
-            |keyspace: &&KeyspaceState| keyspace.unfinished_rounds >= FAILING_ROUNDS_MIN;
-        let KeyspaceState { id, unfinished_rounds, .. } = self.keyspaces.iter().find(is_failing)?;
-        Some(format!("the last {unfinished_rounds} rounds of keyspace {id} have not finished"))
+        self.keyspaces.iter().find_map(KeyspaceState::failing_rounds)
     }
 
-    /// Returns the reason why old versions accumulate, if they do. `has_much_txn_data` says whether
-    /// the cluster has enough transactional data for a missing collector to matter.
+    /// Returns the most urgent reason why old versions accumulate, if they do. `has_much_txn_data`
+    /// says whether the cluster has enough transactional data for a missing collector to matter.
     pub fn advice(&self, has_much_txn_data: bool) -> Option<Advice> {
+        let matters = |advice: &Advice| has_much_txn_data || advice.problem != GcProblem::Off;
+        self.all_advice().filter(matters).min_by_key(|advice| advice.problem)
+    }
+
+    fn all_advice(&self) -> impl Iterator<Item = Advice> {
+        let of_keyspaces = self.keyspaces.iter().filter_map(|it| self.keyspace_advice(it));
+        self.cluster_advice().into_iter().chain(of_keyspaces)
+    }
+
+    /// Diagnoses the cluster's own safe points, regardless of the amount of data.
+    pub fn cluster_advice(&self) -> Option<Advice> {
         if let Some(error) = self.last_round.as_ref().and_then(|round| round.error.as_ref()) {
             return Some(Advice {
+                problem: GcProblem::Failing,
                 finding: format!("garbage collection is stuck: {ROUND_FAILED}{error}"),
                 remedy: "fix the cause; the scheduler retries by itself",
             });
         }
-        if let Some(rounds) = self.failing_rounds() {
-            return Some(Advice {
-                finding: format!("garbage collection keeps failing: {rounds}"),
-                remedy: "see the collector's log for the cause; TiDB logs it as \"gc worker\"",
-            });
+        if self.unfinished_rounds >= FAILING_ROUNDS_MIN {
+            return self.failing_rounds().map(Advice::failing);
         }
 
-        if self.has_no_collector() {
-            return has_much_txn_data.then(|| Advice {
-                finding: "garbage collection is off, so old versions of transactional keys \
-                          accumulate"
-                    .to_owned(),
-                remedy: if self.used_by_tidb {
-                    "keep a TiDB server running, with tidb_gc_enable on"
-                } else {
-                    "set gc.life-time on the schedulers, for example to 24h"
-                },
-            });
+        let is_automatic = self.life_time_ms.is_some() && !self.used_by_tidb;
+        if is_automatic && self.last_round.as_ref().is_some_and(|round| round.skipped.is_none()) {
+            // A nightly backup routinely holds a life time of one day back by a little.
+            return Some(self.holder(2)?.advice("stuck behind gc.life-time"));
         }
-
-        if self.last_round.as_ref().is_none_or(|round| round.skipped.is_some()) {
+        let has_other_collector = self.other_collector_seconds_ago.is_some();
+        if is_automatic && !has_other_collector {
             return None;
         }
 
-        // A nightly backup routinely holds a life time of one day back by a little.
-        let holder = self.holder(2)?;
-        Some(Advice {
-            finding: format!(
-                "garbage collection is stuck behind gc.life-time: the safe point is held back by {}",
-                holder.describe()
-            ),
-            remedy: match holder {
-                Holder::Barrier(_) => "if it is not needed, run `tinykv barriers remove NAME`",
-                Holder::Transaction(_) => "end the transaction, or stop its client",
+        let reached = self.holder_below(TimeStamp(self.txn_safe_point.saturating_add(1)));
+        let has_run = has_other_collector || self.gc_safe_point > 0;
+        if let Some(holder) = reached.filter(|holder| has_run && holder.is_overdue()) {
+            return Some(holder.advice("stuck"));
+        }
+
+        let is_abandoned = self.age_seconds(self.gc_safe_point) > ABANDONED_AFTER_SECONDS;
+        (is_abandoned && !has_other_collector).then(|| Advice {
+            problem: GcProblem::Off,
+            finding: "garbage collection is off, so old versions of transactional keys accumulate"
+                .to_owned(),
+            remedy: if self.used_by_tidb {
+                "keep a TiDB server running, with tidb_gc_enable on"
+            } else {
+                "set gc.life-time on the schedulers, for example to 24h"
             },
         })
+    }
+
+    /// Diagnoses the safe points of a keyspace, regardless of the amount of data.
+    pub fn keyspace_advice(&self, keyspace: &KeyspaceState) -> Option<Advice> {
+        if let Some(rounds) = keyspace.failing_rounds() {
+            return Some(Advice::failing(rounds));
+        }
+
+        let name = keyspace.label();
+        let reached =
+            self.holder_in(keyspace, TimeStamp(keyspace.txn_safe_point.saturating_add(1)));
+        if let Some(holder) = reached.filter(|holder| holder.is_overdue()) {
+            return Some(holder.advice(&format!("stuck in keyspace {name}")));
+        }
+
+        (self.age_seconds(keyspace.gc_safe_point) > ABANDONED_AFTER_SECONDS).then(|| Advice {
+            problem: GcProblem::Off,
+            finding: format!("garbage collection in keyspace {name} is off, or days behind"),
+            remedy: "run its collector regularly, such as `tinykv gc --keyspace NAME --life-time 24h`",
+        })
+    }
+}
+
+impl KeyspaceState {
+    /// Returns the name, or the ID if the name is unknown.
+    pub fn label(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.id.to_string())
+    }
+
+    fn failing_rounds(&self) -> Option<String> {
+        let KeyspaceState { id, unfinished_rounds: rounds, .. } = *self;
+        (rounds >= FAILING_ROUNDS_MIN)
+            .then(|| format!("the last {rounds} rounds of keyspace {id} have not finished"))
+    }
+}
+
+impl Advice {
+    fn failing(rounds: String) -> Advice {
+        Advice {
+            problem: GcProblem::Failing,
+            finding: format!("garbage collection keeps failing: {rounds}"),
+            remedy: "see the collector's log for the cause; TiDB logs it as \"gc worker\"",
+        }
     }
 }
 
@@ -300,6 +385,34 @@ impl<'a> Holder<'a> {
         };
         let Barrier { name, age_seconds, .. } = self.barrier();
         format!("{kind} {} ({} old)", escape(name.as_bytes()), format::age(*age_seconds))
+    }
+
+    fn is_recent_backup(self) -> bool {
+        let Barrier { name, age_seconds, .. } = self.barrier();
+        matches!(BarrierName::parse(name.as_bytes()), BarrierName::Backup(_))
+            && *age_seconds <= BACKUP_BARRIER_SECONDS
+    }
+
+    fn is_overdue(self) -> bool {
+        self.barrier().age_seconds > BLOCKED_AFTER_SECONDS && !self.is_recent_backup()
+    }
+
+    fn advice(self, state: &str) -> Advice {
+        let holder = self.describe();
+        Advice {
+            problem: if self.is_recent_backup() {
+                GcProblem::AwaitingBackup
+            } else {
+                GcProblem::Blocked
+            },
+            finding: format!(
+                "garbage collection is {state}: the safe point is held back by {holder}"
+            ),
+            remedy: match self {
+                Holder::Barrier(_) => "if it is not needed, run `tinykv barriers remove NAME`",
+                Holder::Transaction(_) => "end the transaction, or stop its client",
+            },
+        }
     }
 }
 
@@ -341,7 +454,42 @@ fn to_barriers(list: Vec<ServiceSafePoint>, now_ms: u64) -> Vec<Barrier> {
 mod tests {
     use serde_json::json;
 
-    use super::fixture::{DAY, NOW, ago, barrier, collecting, parse};
+    use super::{
+        GcProblem::*,
+        fixture::{DAY, NOW, ago, barrier, collecting, parse},
+    };
+
+    #[test]
+    fn tidb_and_keyspaces_get_the_same_diagnosis() {
+        for (name, barrier_age, safe_point_age, expected) in [
+            ("export", 30 * DAY, 30 * DAY, Some(Blocked)),
+            ("export", 3600, 3600, None),
+            ("export", DAY + 600, 2 * DAY, None),
+            ("export", 4 * DAY, 5 * DAY, Some(Off)),
+            ("tinykv-backup-1", DAY + 600, DAY + 600, None),
+            ("tinykv-backup-1", 3 * DAY, 3 * DAY, Some(Blocked)),
+        ] {
+            let scope = json!({
+                "id": 7,
+                "used_by_tidb": true,
+                "service_gc_safe_points": barrier(name, barrier_age),
+                "min_service_gc_safe_point": ago(safe_point_age),
+                "gc_safe_point": ago(safe_point_age),
+            });
+            for changes in [json!({ "keyspaces": [scope] }), scope] {
+                let advice = collecting(changes.clone()).advice(true);
+                assert_eq!(advice.map(|advice| advice.problem), expected, "{changes}");
+            }
+        }
+    }
+
+    #[test]
+    fn nightly_backup_with_a_short_life_time_is_routine() {
+        let barriers = barrier("tinykv-backup-1", DAY);
+        let state =
+            collecting(json!({ "life_time_ms": 600_000, "service_gc_safe_points": barriers }));
+        assert_eq!(state.advice(true).unwrap().problem, AwaitingBackup);
+    }
 
     #[test]
     fn missing_collector_matters_only_with_data() {

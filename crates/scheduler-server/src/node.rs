@@ -263,7 +263,8 @@ fn build_services(
     let recovery = QuorumRecovery::new(scheduler.clone(), process);
     tasks.spawn(recovery.clone().run(process.clone()).boxed());
 
-    let cluster = ClusterMetrics::new(scheduler.clone(), process.clock.monotonic());
+    let cluster =
+        ClusterMetrics::new(scheduler.clone(), collector.clone(), process.clock.monotonic());
     let readiness = Arc::new(members::Readiness::new(local_member.clone()));
     let probes = Probes::new(process, Metrics::new(vec![Box::new(cluster)]), readiness);
     let guard = Guard::new(config, &pd.member().client_address);

@@ -14,19 +14,22 @@ use scheduler::{
 };
 use scheduler_group::SchedulerHandle;
 use types::{
-    KeyRange, Peer, PeerRole, ReplicaOverrides, StoreId, health::ProblemKind,
-    limits::REGION_WEIGHT_MIN,
+    KeyRange, Peer, PeerRole, ReplicaOverrides, StoreId,
+    health::ProblemKind,
+    limits::{REGION_WEIGHT_MIN, SCHEDULER_TICK},
 };
 
 use super::store_states::{Liveness, store_liveness};
+use crate::gc;
 
 /// Number of regions scanned per batch.
-const SCAN_BATCH_SIZE: usize = 1024;
+pub(super) const SCAN_BATCH_SIZE: usize = 1024;
 
 /// Collects the scheduler's metrics.
 #[derive(Debug)]
 pub(crate) struct ClusterMetrics {
     scheduler: SchedulerHandle,
+    gc: gc::Collector,
     /// The monotonic time at which the scheduler started. For a store that has not sent a heartbeat
     /// yet, the heartbeat age is measured from this time.
     started_at: Duration,
@@ -68,13 +71,17 @@ struct StoreSummary {
 }
 
 impl ClusterMetrics {
-    pub(crate) fn new(scheduler: SchedulerHandle, started_at: Duration) -> ClusterMetrics {
-        ClusterMetrics { scheduler, started_at }
+    pub(crate) fn new(
+        scheduler: SchedulerHandle,
+        gc: gc::Collector,
+        started_at: Duration,
+    ) -> ClusterMetrics {
+        ClusterMetrics { scheduler, gc, started_at }
     }
 
     /// Runs `call` on the scheduler core without waiting for durability, so the result is available
     /// immediately. Returns `None` if the call fails.
-    fn query<T>(
+    pub(super) fn query<T>(
         &self,
         call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<T>,
     ) -> Option<T> {
@@ -123,6 +130,26 @@ impl ClusterMetrics {
             )?;
         }
         Ok(())
+    }
+
+    /// Encodes the leader's view of the members, which includes those that Prometheus cannot find.
+    fn encode_contacts(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let group =
+            self.scheduler.inspect(|core| (core.raft_status(), core.state().members().clone()));
+        // The `stop_on_failure` task reports the error.
+        let Ok((raft, members)) = group else { return Ok(()) };
+
+        let ages = raft.peers.iter().map(|peer| {
+            let address = members.get(&peer.id).map(|it| it.address.clone()).unwrap_or_default();
+            let labels = vec![("address", address), ("member", peer.id.to_string())];
+            (labels, peer.ticks_since_contact as f64 * SCHEDULER_TICK.as_secs_f64())
+        });
+        gauges(
+            encoder,
+            "tinykv_scheduler_member_last_contact_seconds",
+            "Time since each scheduler member last responded to this leader",
+            ages,
+        )
     }
 
     /// Encodes the progress of continuous backups and of a standby.
@@ -379,7 +406,9 @@ fn type_label(name: &str) -> Vec<(&'static str, String)> {
 impl Collector for ClusterMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         self.encode_member(&mut encoder)?;
+        self.encode_contacts(&mut encoder)?;
         self.encode_checkpoints(&mut encoder)?;
+        super::gc::encode(self, &self.gc, &mut encoder)?;
         let result = self.query(|scheduler, now| {
             let stores = scheduler.all_stores(StoreFilter::All)?.value;
             let replicas = scheduler.cluster_config()?.value.max_peer_count;

@@ -2,7 +2,10 @@
 //! collection.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
-use eventually::eventually_blocking;
+use std::time::Duration;
+
+use client::{Security, shell::http};
+use eventually::{eventually, eventually_blocking};
 use proto::pdpb::{self, pd_client::PdClient};
 use serde_json::Value;
 use testkit::{
@@ -77,4 +80,44 @@ async fn status_reports_the_failing_rounds_of_another_collector() {
     let request = pdpb::AdvanceGcSafePointRequest { header, target: 20, keyspace_scope: None };
     pd.advance_gc_safe_point(request).await.unwrap();
     assert!(!run(&["status"]).contains("failing"));
+}
+
+/// Waits until the scheduler's metrics have a series that contains `text`, with a positive value.
+async fn wait_for_series(cluster: &tinykv::Cluster, text: &str) {
+    let address = &cluster.endpoints()[0];
+    let timeout = Duration::from_secs(120);
+    let metrics = async || {
+        http::send(&Security::default(), address, "GET /metrics", "", timeout).await.unwrap().body
+    };
+    let is_set = |line: &str| line.contains(text) && !line.ends_with(" 0.0");
+    eventually(text, metrics, |metrics| metrics.lines().any(is_set)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_show_that_gc_is_off_or_blocked() {
+    let builder =
+        tinykv::Cluster::builder().configure(|config| config.storage.api = tinykv::ApiMode::V2);
+    let cluster = builder.start().await.unwrap();
+    let client = cluster.client().await.unwrap();
+    let mut rng = runtime::Rng::new(1);
+    for key in 0..24 {
+        let value: Vec<u8> = (0..1 << 16).flat_map(|_| rng.u64().to_be_bytes()).collect();
+        let mut txn = client.txn().begin().await.unwrap();
+        txn.put(key.to_string(), value).await.unwrap();
+        txn.commit().await.unwrap();
+    }
+    wait_for_series(&cluster, r#"tinykv_gc_problem{keyspace="",problem="off"}"#).await;
+
+    let mut pd = PdClient::new(wire::dial_lazy(&cluster.endpoints()[0]));
+    for (service, safe_point) in [("old-export", 10), ("gc_worker", 20)] {
+        let request = pdpb::UpdateServiceGcSafePointRequest {
+            header: wire::header(client.cluster_id().0),
+            service_id: service.into(),
+            ttl: i64::MAX,
+            safe_point,
+        };
+        pd.update_service_gc_safe_point(request).await.unwrap();
+    }
+    wait_for_series(&cluster, r#"tinykv_gc_problem{keyspace="",problem="blocked"}"#).await;
+    wait_for_series(&cluster, r#"safe_point_age_seconds{keyspace="",type="txn"}"#).await;
 }
