@@ -20,6 +20,9 @@ pub struct StopVerdict {
     pub nodes: Vec<String>,
     /// The first reasons why the nodes must keep running.
     pub reasons: Vec<String>,
+    /// A stable code for each of the `reasons`. Empty if the scheduler runs release 0.2.0.
+    #[serde(default)]
+    pub codes: Vec<String>,
 }
 
 /// The response to `GET /pd/api/v1/gc/safepoint`.

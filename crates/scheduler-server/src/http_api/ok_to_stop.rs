@@ -33,7 +33,7 @@ use tokio::{
 use tonic::transport::Channel;
 use types::{KeyRange, Region, health::STALL_THRESHOLD, parse::address::Address};
 
-use self::evidence::Evidence;
+use self::evidence::{Evidence, Reason, ReasonCode, StoreFailure};
 use super::{ApiError, call_core};
 use crate::{
     members::{MESSAGE_BYTES_MAX, join::introduce},
@@ -106,7 +106,9 @@ pub(super) async fn check(
     let ok = reasons.is_empty();
     let nodes = stopping_stores.into_values().chain(stopping_members.into_values()).collect();
     let status = if ok { StatusCode::OK } else { StatusCode::CONFLICT };
-    Ok((status, Json(StopVerdict { ok, nodes, reasons })))
+    let (codes, reasons) =
+        reasons.into_iter().map(|it| (it.code.name().to_owned(), it.text)).unzip();
+    Ok((status, Json(StopVerdict { ok, nodes, reasons, codes })))
 }
 
 /// Returns whether `address` has this host. A DNS name also matches its first label.
@@ -118,12 +120,13 @@ fn is_on_host(address: &str, host: &str) -> bool {
     })
 }
 
-/// Returns why regions need the `stopping` stores. Ends at the first page that has a reason.
+/// Returns why regions need the `stopping` stores. Ends at the first page that has a reason,
+/// unless that reason is only the version of a store.
 async fn check_regions(
     pd: &PdService,
     stores: &[Store],
     stopping: Vec<u64>,
-) -> Result<Vec<String>, ApiError> {
+) -> Result<Vec<Reason>, ApiError> {
     let mut evidence = Evidence::new(stopping.clone());
     let mut request =
         CheckStopRequest { cluster_id: pd.cluster_id().0, stopping, ..Default::default() };
@@ -134,13 +137,14 @@ async fn check_regions(
         request.links.push(metapb::Store { id: store.id.0, address, ..Default::default() });
     }
 
+    let mut unsupported = Vec::new();
     let mut page_started = Instant::now();
     loop {
         let rest = KeyRange { start: request.start_key.clone(), ..KeyRange::all() };
         let page =
             call_core(pd, |scheduler, _| scheduler.scan_regions(&rest, PAGE_REGIONS)).await?;
         let page: Vec<Region> = page.iter().map(|info| info.region.clone()).collect();
-        let Some(last) = page.last() else { return Ok(vec![evidence::GAP.to_owned()]) };
+        let Some(last) = page.last() else { return Ok(vec![Reason::gap()]) };
         request.end_key = last.range.end.clone();
 
         let calls = channels.iter().map(|(&store_id, channel)| {
@@ -154,34 +158,42 @@ async fn check_regions(
         request.links.clear();
         channels.retain(|store, _| !evidence.has_failed(*store));
 
-        if reasons.is_empty() && !request.end_key.is_empty() {
-            request.start_key = request.end_key.clone();
-            page_started = Instant::now();
-        } else if reasons.is_empty() || page_started.elapsed() > RETRY_TIME {
-            return Ok(reasons);
-        } else {
+        if reasons.iter().any(|reason| reason.code != ReasonCode::Unsupported) {
+            if page_started.elapsed() > RETRY_TIME {
+                return Ok(reasons);
+            }
             sleep(RETRY_INTERVAL).await;
+            continue;
         }
+
+        // A caller may excuse old stores, so they must not hide a problem on a later page.
+        if unsupported.is_empty() {
+            unsupported = reasons;
+        }
+        if request.end_key.is_empty() {
+            return Ok(unsupported);
+        }
+        request.start_key = request.end_key.clone();
+        page_started = Instant::now();
     }
 }
 
 async fn ask_store(
     channel: Result<Channel, String>,
     request: CheckStopRequest,
-) -> Result<CheckStopResponse, String> {
-    let mut client = VerifyClient::new(channel?).max_decoding_message_size(MESSAGE_BYTES_MAX);
+) -> Result<CheckStopResponse, StoreFailure> {
+    let channel = channel.map_err(StoreFailure::Other)?;
+    let mut client = VerifyClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match timeout(STORE_TIMEOUT, client.check_stop(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-            Err("its version is too old for this check, so use `tinykv probe` instead".to_owned())
-        }
-        Ok(Err(status)) => Err(dial::reason(&status)),
-        Err(_) => Err("it does not respond".to_owned()),
+        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(StoreFailure::TooOld),
+        Ok(Err(status)) => Err(StoreFailure::Other(dial::reason(&status))),
+        Err(_) => Err(StoreFailure::Other("it does not respond".to_owned())),
     }
 }
 
 /// Returns why the scheduler's Raft group needs the `stopping` members.
-async fn check_members(pd: &PdService, stopping: Vec<u64>) -> Result<Option<String>, ApiError> {
+async fn check_members(pd: &PdService, stopping: Vec<u64>) -> Result<Option<Reason>, ApiError> {
     let (voters, raft) =
         pd.scheduler().inspect(|core| (core.voters().len(), core.raft_status()))?;
     let mut remaining = pd.members()?.0;
@@ -200,8 +212,8 @@ async fn check_members(pd: &PdService, stopping: Vec<u64>) -> Result<Option<Stri
     let problems: Vec<String> = join_all(checks).await.into_iter().flatten().collect();
 
     let live = remaining.len() - problems.len();
-    Ok((live <= voters / 2)
-        .then(|| format!("the scheduler would have no quorum{}", problems.concat())))
+    let text = format!("the scheduler would have no quorum{}", problems.concat());
+    Ok((live <= voters / 2).then_some(Reason { code: ReasonCode::SchedulerQuorum, text }))
 }
 
 /// Waits until `member` has applied what the leader had committed, and checks that it is ready.

@@ -9,18 +9,72 @@ use proto::internal::CheckStopResponse;
 use rpc::convert;
 use types::{Peer, PeerRole, Region, RegionEpoch, RegionId};
 
-pub(super) const GAP: &str = "the scheduler does not know all regions yet";
-
 /// The number of regions that a verdict explains. The others usually have the same cause.
 const REASONS_MAX: usize = 5;
+
+/// A reason why nodes must keep running.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Reason {
+    pub(super) code: ReasonCode,
+    pub(super) text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReasonCode {
+    RegionQuorum,
+    SchedulerQuorum,
+    UnknownRegions,
+    StoreFailed,
+    /// A region's only problem is that its quorum needs stores which predate the check.
+    Unsupported,
+}
+
+/// Why a store has given no evidence.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum StoreFailure {
+    TooOld,
+    Other(String),
+}
+
+impl Reason {
+    pub(super) fn gap() -> Reason {
+        let text = "the scheduler does not know all regions yet".to_owned();
+        Reason { code: ReasonCode::UnknownRegions, text }
+    }
+}
+
+impl ReasonCode {
+    /// Returns the code in JSON, on which scripts such as the Helm chart's updater branch.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            ReasonCode::RegionQuorum => "region_quorum",
+            ReasonCode::SchedulerQuorum => "scheduler_quorum",
+            ReasonCode::UnknownRegions => "unknown_regions",
+            ReasonCode::StoreFailed => "store_failed",
+            ReasonCode::Unsupported => "unsupported",
+        }
+    }
+}
+
+impl StoreFailure {
+    fn text(&self) -> &str {
+        match self {
+            // The updater of chart 0.2.0 matches "too old".
+            StoreFailure::TooOld => {
+                "its version is too old for this check, so use `tinykv probe` instead"
+            }
+            StoreFailure::Other(text) => text,
+        }
+    }
+}
 
 /// What one check has learned from the stores.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     stopping: Vec<u64>,
-    failed_stores: BTreeMap<u64, String>,
+    failed_stores: BTreeMap<u64, StoreFailure>,
     /// Set if a store fails after earlier pages have relied on it.
-    late_failure: Option<String>,
+    late_failure: Option<Reason>,
     broken_links: BTreeSet<(u64, u64)>,
     /// The problem, if any, that each store reports for each of its replicas in the current page.
     replicas: BTreeMap<(u64, RegionId, RegionEpoch), Option<String>>,
@@ -40,8 +94,8 @@ impl Evidence {
         &mut self,
         start: &[u8],
         page: Vec<Region>,
-        responses: Vec<(u64, Result<CheckStopResponse, String>)>,
-    ) -> Vec<String> {
+        responses: Vec<(u64, Result<CheckStopResponse, StoreFailure>)>,
+    ) -> Vec<Reason> {
         let has_gap = page.first().is_none_or(|first| first.range.start[..] > *start)
             || page.windows(2).any(|pair| pair[0].range.end != pair[1].range.start);
 
@@ -50,7 +104,8 @@ impl Evidence {
         for (store, response) in responses {
             let response = response.unwrap_or_else(|problem| {
                 if !start.is_empty() && !self.stopping.contains(&store) {
-                    self.late_failure = Some(format!("store {store}: {problem}"));
+                    let text = format!("store {store}: {}", problem.text());
+                    self.late_failure = Some(Reason { code: ReasonCode::StoreFailed, text });
                 }
                 self.failed_stores.insert(store, problem);
                 CheckStopResponse::default()
@@ -67,12 +122,16 @@ impl Evidence {
         regions.sort_by_key(|region| (region.id, std::cmp::Reverse(region.epoch)));
         regions.dedup_by_key(|region| region.id);
 
-        let reasons = regions.iter().filter_map(|region| self.check(region)).take(REASONS_MAX);
-        reasons.chain(has_gap.then(|| GAP.to_owned())).chain(self.late_failure.clone()).collect()
+        let mut reasons: Vec<Reason> = regions.iter().filter_map(|it| self.check(it)).collect();
+        reasons.sort_by_key(|reason| reason.code == ReasonCode::Unsupported);
+        reasons.truncate(REASONS_MAX);
+        reasons.extend(has_gap.then(Reason::gap));
+        reasons.extend(self.late_failure.clone());
+        reasons
     }
 
     /// Returns why `region` needs the stopping stores.
-    fn check(&self, region: &Region) -> Option<String> {
+    fn check(&self, region: &Region) -> Option<Reason> {
         let is_stopping = |peer: &Peer| self.stopping.contains(&peer.store_id.0);
         if !region.peers.iter().any(is_stopping) {
             return None;
@@ -81,7 +140,8 @@ impl Evidence {
         let mut live = Vec::new();
         let mut details = String::new();
         let voters = region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        for peer in voters.filter(|peer| !is_stopping(peer)) {
+        let mut remaining = voters.filter(|peer| !is_stopping(peer));
+        for peer in remaining.clone() {
             let store = peer.store_id.0;
             let problem = match self.replicas.get(&(store, region.id, region.epoch)) {
                 Some(None) => {
@@ -92,7 +152,7 @@ impl Evidence {
                 None => self
                     .failed_stores
                     .get(&store)
-                    .map_or("its replica is catching up", String::as_str),
+                    .map_or("its replica is catching up", StoreFailure::text),
             };
             details += &format!("; store {store}: {problem}");
         }
@@ -108,8 +168,17 @@ impl Evidence {
         if details.is_empty() {
             details += "; too few of its voters are on other stores";
         }
-        let has_quorum = region.has_quorum(|peer| live.contains(&peer.store_id.0));
-        (!has_quorum).then(|| format!("region {} would have no quorum{details}", region.id))
+        let is_live = |peer: &Peer| live.contains(&peer.store_id.0);
+        if region.has_quorum(is_live) {
+            return None;
+        }
+
+        let is_old =
+            |peer: &Peer| self.failed_stores.get(&peer.store_id.0) == Some(&StoreFailure::TooOld);
+        let is_unsupported = remaining.all(|peer| is_live(peer) || is_old(peer))
+            && region.has_quorum(|peer| !is_stopping(peer));
+        let code = if is_unsupported { ReasonCode::Unsupported } else { ReasonCode::RegionQuorum };
+        Some(Reason { code, text: format!("region {} would have no quorum{details}", region.id) })
     }
 }
 
@@ -134,6 +203,21 @@ mod tests {
             (*store, Ok(CheckStopResponse { replicas, ..Default::default() }))
         });
         Evidence::new(vec![store]).judge(b"", vec![listed.clone()], responses.collect()).is_empty()
+    }
+
+    #[test]
+    fn old_store_hides_no_other_problem() {
+        let first_code = |page: Vec<Region>| {
+            let responses = (1..=3).map(|store| (store, Err(StoreFailure::TooOld)));
+            Evidence::new(vec![1]).judge(b"", page, responses.collect())[0].code.name()
+        };
+        let of_size = |id, size| Region { id: RegionId(id), ..region(1, &vec![Voter; size]) };
+
+        assert_eq!(first_code(vec![of_size(1, 2)]), "region_quorum", "too few voters");
+        let mut page: Vec<Region> = (1..9).map(|id| of_size(id, 3)).collect();
+        assert_eq!(first_code(page.clone()), "unsupported");
+        page.push(of_size(9, 4));
+        assert_eq!(first_code(page), "region_quorum", "store 4 has confirmed nothing");
     }
 
     #[test]
