@@ -20,7 +20,7 @@ settings: {}
 podLabels: {}
 extraEnv: []
 
-# The service account of those pods, for example for a cloud's access to S3. They get no API token.
+# The service account of those pods, for example for access to S3 on EKS. They get no API token.
 serviceAccount:
   create: false
   # Defaults to the release's name if `create` is true.

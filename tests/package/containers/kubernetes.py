@@ -63,6 +63,8 @@ class Pod:
 
     def run_container(self, spec: Manifest, volumes: dict[str, Path]) -> int:
         mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in spec["volumeMounts"]}
+        if spec["image"] == "tinykv:previous":
+            mounts["/opt"] = engine.SCRATCH / "previous"
         container = Container(self.name, self.environment(spec), mounts)
         write_files("exec", {self.name: f'{shlex.join(container.launcher())} "$@"'})
         if self.name in self.kubelet.isolation_s:
@@ -186,7 +188,9 @@ class Kubelet:
                 if (container := pod.container)
             ]
             history.append([(ip, f"{pod}.{service}") for ip, pod, service in endpoints])
-            engine.set_hosts(history[0] + [(ip, service) for ip, _, service in endpoints])
+            services = [(ip, service) for ip, _, service in endpoints]
+            services.append((control_plane.HOST, "kubernetes.default.svc.cluster.local"))
+            engine.set_hosts(history[0] + services)
             time.sleep(1)
 
 

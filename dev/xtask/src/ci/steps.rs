@@ -130,6 +130,7 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("clippy", "cargo clippy, warnings are errors", 6, checks::clippy).in_background(),
     Step::always("release", "release build of tinykv", 11, checks::release),
     Step::always("package", "build, install and smoke-test the packages", 4, smoke_test::run),
+    Step::always("deploy", "the alert rules and the chart's scripts", 1, smoke_test::deploy),
     Step::always("node", "the Node.js example", 1, browser::example),
     Step::long("chaos-cluster", "all fault types against a real cluster", 3, |root| {
         let stores = faults::cluster(root, Harness::Debug, faults::CLUSTER_KILLS_MIN)?;

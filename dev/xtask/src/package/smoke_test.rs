@@ -98,11 +98,24 @@ fn with_wheel(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
 fn with_pytest(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
     let python = venv(dir, &format!("{PYTEST} {TIKV_PYTHON}"))?;
     install(&python, wheel)?;
-    let mut pytest = with_timeout(3 * TIMEOUT, &python);
+    pytest(root, &python, &["tests/package", "examples/test_failover.py"])
+}
+
+/// Runs the `deploy` CI step, which needs promtool and jq.
+pub(crate) fn deploy(root: &Path) -> anyhow::Result<Executed> {
+    capture(with_timeout(TIMEOUT, "promtool").arg("--version"))
+        .context("cannot run promtool; install Prometheus")?;
+    let python = venv(&cache("package")?, PYTEST)?;
+    Ok(Executed::new(pytest(root, &python, &["tests/deploy"])?, "alert and chart script tests"))
+}
+
+/// Runs the tests in `paths`, and returns their number.
+fn pytest(root: &Path, python: &Path, paths: &[&str]) -> anyhow::Result<u64> {
+    let mut pytest = with_timeout(3 * TIMEOUT, python);
     pytest.env("PYTHONPATH", root.join("tests/clients"));
     pytest.current_dir(root).env("PYTHONDONTWRITEBYTECODE", "1");
     pytest.args(["-m", "pytest", "--quiet", "--strict-markers", "-p", "no:cacheprovider"]);
-    let output = stream(pytest.args(["tests/package", "examples/test_failover.py"]))?;
+    let output = stream(pytest.args(paths))?;
     let summary = output.lines().last().filter(|line| !line.contains("skipped"));
     let summary = summary.and_then(|line| line.split_once(" passed"));
     summary.and_then(|(count, _)| count.parse().ok()).context("pytest did not pass every test")

@@ -10,12 +10,40 @@ list_addresses() {
   esac
 }
 
+resolves() {
+  getent hosts "$1" >/dev/null
+}
+
+# Prints the number of pods behind a Service. Fails if the resolver does not work.
+count_pods() {
+  local records
+
+  # getent reports a failed query like an empty Service. Repeat the query, and check each time
+  # that a Service with a virtual IP address resolves.
+  for _ in 1 2 3; do
+    if records=$(getent hosts "$1"); then
+      wc -l <<<"$records"
+      return
+    fi
+    resolves "$NAME.$DOMAIN" || resolves "kubernetes.default.svc.${DOMAIN#*.svc.}" || return
+  done
+  echo 0
+}
+
 check() {
-  local role=$1 kept=$2 service="$NAME-$1.$DOMAIN" addresses address pod
+  local role=$1 kept=$2 service="$NAME-$1.$DOMAIN" addresses address pod others
 
   # An upgrade must be able to repair a cluster that is down, as long as it deletes no pods.
   if ! addresses=$(list_addresses "$role"); then
-    (($(getent hosts "$service" | wc -l) <= $(wc -w <<<"$kept"))) && return
+    if ! others=$(count_pods "$service"); then
+      echo "cannot check the $role pods: neither the cluster nor DNS responds; repair DNS, and retry"
+      exit 1
+    fi
+    # A pending pod has no address, so it must not make up for a running pod that would be deleted.
+    for pod in $kept; do
+      if resolves "$pod.$service"; then others=$((others - 1)); fi
+    done
+    ((others <= 0)) && return
     echo "cannot delete a $role pod while the cluster does not respond"
     exit 1
   fi
