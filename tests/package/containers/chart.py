@@ -1,10 +1,12 @@
 """Runs the Helm chart through its life cycle, under load. See engine.py for how to run it.
 
-Usage: chart.py BINARY [--tls --ipv6]
+Usage: chart.py BINARY [--tls --ipv6 | --from COMMIT OLD_BINARY]
 
 The plaintext run covers scaling, rollbacks and the manual's procedures. With --tls, the cluster has
 roles, encryption and zones, and the load uses transactions. Needs helm, kubectl, etcd,
 kube-apiserver, kube-controller-manager, curl and jq.
+
+With --from, the run only upgrades from an earlier release's chart and binary.
 """
 
 from __future__ import annotations
@@ -142,8 +144,8 @@ def wait_for_log(component: str, text: str) -> None:
     eventually(f"the {component} logs {text!r}", has_text)
 
 
-def install(values: list[str]) -> None:
-    options = f"packaging/helm/tinykv --set {','.join(values)}"
+def install(values: list[str], source: str = ".") -> None:
+    options = f"{source}/packaging/helm/tinykv --set {','.join(values)}"
     shell(f"helm lint --strict {options}; helm install tinykv {options} --create-namespace {WAIT}")
 
 
@@ -177,6 +179,20 @@ def check_update(kubelet: Kubelet, load: Load, checks: Checks) -> None:
 
     checks.equal("adding schedulers replaces all pods", upgrade(kubelet, "scheduler.replicas=5"), 8)
     load.check(checks, "scaling to five schedulers")
+
+
+def check_release_upgrade(
+    kubelet: Kubelet, app: Container, checks: Checks, commit: str, binary: str
+) -> None:
+    shell(f"git -C {SOURCE} archive --prefix=previous/ {commit} packaging/helm | tar -x")
+    shutil.copy(binary, SCRATCH / "previous/tinykv")
+    install(["image.repository=tinykv", "image.tag=previous"], source="previous")
+
+    load = Load(app, "--raw")
+    checks.equal("the upgrade replaces all pods", upgrade(kubelet, "image.tag=next"), 6)
+    load.check(checks, "the upgrade")
+    load.stop()
+    check_keys(app, "--raw", load, checks, "the upgrade")
 
 
 def check_stalled_rollback(kubelet: Kubelet, load: Load, checks: Checks) -> None:
@@ -279,8 +295,13 @@ def main(binary: str, *options: str) -> None:
         control_plane.start()
         kubelet = Kubelet()
         app = create_app(has_tls)
-        install(values)
+        if "--from" in options:
+            check_release_upgrade(kubelet, app, checks, *options[1:])
+            assert not errors, errors
+            checks.done()
+            return
 
+        install(values)
         load = Load(app, mode)
         load.check(checks, "the installation")
         if has_tls:

@@ -8,7 +8,7 @@ use anyhow::Context;
 use super::smoke_test::passed;
 use crate::{
     clients::venv,
-    programs::{self, Engine},
+    programs::{self, Engine, PREVIOUS_RELEASE},
     run::{Executed, cache, capture, with_timeout},
 };
 
@@ -23,8 +23,12 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     capture(unshare().arg("true")).context("cannot create namespaces without root")?;
 
     let binary = programs::build_tinykv(root, Engine::Default)?;
+    let previous = programs::release(root, PREVIOUS_RELEASE)?;
+    let previous = previous.context("this clone lacks the previous release; fetch its history")?;
+    let upgrade = ["--from", PREVIOUS_RELEASE, &previous.to_string_lossy()];
     let checks = script(root, "docker.py", &binary, &["--compose"])?
         + script(root, "chart.py", &binary, &[])?
+        + script(root, "chart.py", &binary, &upgrade)?
         + script(root, "chart.py", &binary, &["--tls", "--ipv6"])?;
     Ok(Executed::new(checks, "container checks"))
 }
