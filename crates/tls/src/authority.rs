@@ -42,7 +42,7 @@ const CA: &str = "ca";
 pub enum Purpose {
     /// Client authentication only.
     Client,
-    /// Both client and server authentication.
+    /// Both client and server authentication, for a node or a TiDB server.
     Node,
 }
 

@@ -21,7 +21,7 @@ use tls::{
 use super::{
     CliError, Format, Global,
     data::{Key, parse_key},
-    output::escape,
+    output::{escape, warn},
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -82,7 +82,8 @@ enum CertCommand {
         #[arg(long, value_name = "KEY", value_parser = parse_key)]
         prefix: Option<Key>,
         /// Host name, IPv4 address or IPv6 address at which the node is reached, without a port.
-        /// May be repeated. Node certificates always include the loopback addresses.
+        /// May be repeated. Node certificates always include the loopback addresses. With the role
+        /// admin, lets the certificate also serve at this host, as TiDB requires.
         #[arg(long = "host", value_name = "HOST", value_delimiter = ',')]
         hosts: Vec<String>,
         /// Validity period of the certificate, in days.
@@ -119,11 +120,17 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
                 check_prefix(prefix, role)?;
             }
 
+            // Clients have no roles file, so they trust any server certificate for its hosts. Only
+            // a role that already has all data may serve, and only at the hosts that were named.
             let purpose = match role {
                 Role::Peer => Purpose::Node,
+                Role::Admin if !hosts.is_empty() => Purpose::Node,
                 Role::Read | Role::Write | Role::Admin => Purpose::Client,
             };
-            if purpose == Purpose::Node {
+            if purpose == Purpose::Client && !hosts.is_empty() {
+                warn(global, "this certificate cannot serve at --host: use the role admin or peer");
+            }
+            if role == Role::Peer {
                 hosts.extend(LOOPBACK_HOSTS.map(str::to_owned));
             }
             let spec = CertificateSpec { name, hosts, purpose, valid: validity(days) };

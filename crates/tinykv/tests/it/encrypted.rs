@@ -190,6 +190,33 @@ fn log_status_and_doctor_warn_about_expiry_and_roles() {
     assert!(run(&format!("status {connect}")).1.contains(expected[0]));
 }
 
+#[test]
+fn only_an_admin_certificate_with_a_host_can_serve_like_tidb() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |line: &str| output(TINYKV, dir.path(), &Vec::from_iter(line.split(' ')));
+    assert_eq!(run("cert ca --dir .").0, 0);
+    assert_eq!(run("cert issue --dir . --name app --role admin").0, 0);
+
+    for (options, can_serve) in [
+        ("admin --host 127.0.0.1", true),
+        ("admin --host 127.0.0.2", false),
+        ("admin", false),
+        ("write --host 127.0.0.1", false),
+    ] {
+        assert_eq!(run(&format!("cert issue --dir . --name server --role {options}")).0, 0);
+        let start = "start --roles scheduler --memory --scheduler-addr 127.0.0.1:0 --ca ca.pem \
+                     --cert server.pem --key server-key.pem";
+        let (_server, ready) =
+            Running::start(TINYKV, dir.path(), &Vec::from_iter(start.split(' ')));
+
+        let endpoint = ready["scheduler"].as_str().unwrap();
+        let (code, _, error) =
+            run(&format!("scheduler -e {endpoint} --ca ca.pem --cert app.pem --key app-key.pem"));
+        assert_eq!(code == 0, can_serve, "{options}: {error}");
+        assert_eq!(error.contains("TK2012"), !can_serve, "{options}: {error}");
+    }
+}
+
 const NODES: usize = 3;
 
 /// Starts a scheduler member that also runs a store, without waiting for it.
