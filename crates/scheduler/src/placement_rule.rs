@@ -228,11 +228,9 @@ impl Scheduler {
             })?;
         }
 
-        // The other checks serve restores, which must accept what an earlier release has stored.
+        // The other checks serve restores, whose rules may name a zone that has been lost.
         if matches!(check, StoreCheck::AnyMatch | StoreCheck::Satisfiable) {
             self.check_values_given(&changed)?;
-        }
-        if check != StoreCheck::Skip {
             self.check_stores_match(&changed)?;
         }
         if matches!(check, StoreCheck::Satisfiable | StoreCheck::Contained) {
