@@ -33,6 +33,11 @@ pub trait Fs: fmt::Debug + Send + Sync {
         (0, 0)
     }
 
+    /// Returns the free bytes of the disk that holds `path` which ordinary users cannot allocate.
+    fn root_only_bytes(&self, _path: &Path) -> u64 {
+        0
+    }
+
     /// Returns true if `path` exists.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
@@ -118,6 +123,12 @@ pub trait File: fmt::Debug + Send + Sync {
     /// Truncates the file to `len`, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
+    /// Gives the first `len` bytes disk blocks of their own, so that an overwrite needs no space.
+    /// Keeps the contents, and extends a shorter file with zeros. May fail with `Unsupported`.
+    fn allocate(&self, _len: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Blocks until all earlier writes are durable (`fdatasync`).
     ///
     /// After an error, none of those writes can be assumed durable. The call must not be retried,
@@ -133,6 +144,13 @@ pub trait File: fmt::Debug + Send + Sync {
 
     /// Advises the OS to drop the file's clean pages from the page cache, starting at `offset`.
     fn evict_from(&self, _offset: u64) {}
+}
+
+/// Extends a file that holds disk space from `start` to `end` bytes, or as far as the space allows.
+///
+/// Allocating is better than writing, because XFS shares only written blocks with a copy.
+pub fn extend_reserve(file: &dyn File, start: u64, end: u64) -> io::Result<()> {
+    file.allocate(end).or_else(|_| write_zeros(file, start, end))
 }
 
 /// Fills a range of `file`. Merely extending the file would leave a hole that takes no space.

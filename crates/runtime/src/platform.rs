@@ -14,11 +14,13 @@ use std::{ffi::CStr, fs, time::Duration};
 use linux as os;
 #[cfg(target_vendor = "apple")]
 use macos as os;
+pub(crate) use os::{
+    allocate, disk_space, evict_from, root_only_bytes, since_boot, sync_data, sync_dir,
+};
 pub use os::{
     cgroup_memory_limit, disable_huge_pages, is_in_memory, max_open_files, physical_memory,
     resident_bytes, start_writeback,
 };
-pub(crate) use os::{disk_space, evict_from, since_boot, sync_data, sync_dir};
 use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
     time::{ClockId, clock_gettime},

@@ -68,6 +68,10 @@ impl Fs for Retrying<dyn Fs> {
         (capacity, available + self.supplier.spare_bytes())
     }
 
+    fn root_only_bytes(&self, path: &Path) -> u64 {
+        self.inner.root_only_bytes(path)
+    }
+
     fn exists(&self, path: &Path) -> io::Result<bool> {
         self.inner.exists(path)
     }
@@ -128,6 +132,10 @@ impl File for Retrying<dyn File> {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.inner.set_len(len)
+    }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.inner.allocate(len)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -322,8 +322,14 @@ impl Storage {
         let replayed = format::replay(&bytes, &log_path, &keyring, &mut snapshot)?;
         let log = fs.open(&log_path).map_err(|error| io_error("open", &log_path, error))?;
         let truncated_bytes = bytes.len() as u64 - replayed.len;
-        make_durable(&*log, reserve.as_ref().and_then(Reserve::log_range), &bytes, &replayed)
-            .map_err(|error| io_error("sync", &log_path, error))?;
+        let reserved = reserve.as_ref().and_then(Reserve::log_range);
+        let has_unused_reserve = reserve.is_some() && reserved.is_none();
+        let must_relocate = match make_durable(&*log, reserved, &bytes, &replayed) {
+            Ok(()) => false,
+            // Even an overwrite needs space if a copy shares the log's blocks.
+            Err(error) if disk::is_disk_full(&error) && has_unused_reserve => true,
+            Err(error) => return Err(io_error("sync", &log_path, error)),
+        };
         remove_leftovers(&*fs, dir, &log_path)?;
 
         let Replayed { len, position, writes, hard_state, entries, .. } = replayed;
@@ -346,6 +352,10 @@ impl Storage {
             leave_backoff: 0,
             poisoned: None,
         };
+
+        if must_relocate {
+            storage.relocate(&[])?;
+        }
 
         let raft_state = Write { hard_state, entries };
         if has_stale_key {
@@ -448,6 +458,10 @@ impl Storage {
         self.check_poison()?;
         if mutant!("full_scheduler_has_no_reserve") {
             return Ok(());
+        }
+
+        if let Some(reserve) = &self.reserve {
+            reserve.reallocate();
         }
 
         // The two extra steps, 1 MiB by default, let the state grow while the disk is full.

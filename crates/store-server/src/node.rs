@@ -1,7 +1,7 @@
 //! Store startup and shutdown. Startup opens the data directory, registers with the scheduler,
 //! starts the raftstore and then starts the services.
 
-mod data;
+pub(crate) mod data;
 pub(crate) mod disk;
 mod engine_failure;
 mod events;
@@ -145,8 +145,7 @@ impl StoreNode {
             let acceptor = process.acceptor().with_links(links.clone()).with_windows(windows);
             tasks.spawn(listen::serve(listener, Protocol::Http2, gate.clone(), acceptor));
         }
-        let registration =
-            Registrar::register(&scheduler, &meta, &data.engine, &data.log, &cluster, start_nonce);
+        let registration = Registrar::register(&scheduler, &meta, &data, &cluster, start_nonce);
         let registrar = tokio::select! {
             registrar = registration => registrar?,
             never = make_space_to_register(config, &data) => match never {},

@@ -9,7 +9,8 @@ use std::{
 };
 
 use rustix::{
-    fs::{Advice, FsWord, fadvise, statfs, statvfs},
+    fs::{Advice, FallocateFlags, FsWord, fadvise, fallocate, statfs, statvfs},
+    io::Errno,
     process::{Resource, getrlimit},
     time::ClockId,
 };
@@ -54,6 +55,28 @@ pub(crate) fn evict_from(file: &File, offset: u64) {
 pub(crate) fn disk_space(path: &Path) -> io::Result<(u64, u64)> {
     let disk = statvfs(path)?;
     Ok((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
+}
+
+/// Returns the free bytes that ext4 withholds from ordinary users, or 0 if they are unknown.
+pub(crate) fn root_only_bytes(path: &Path) -> u64 {
+    const EXT4: FsWord = 0xEF53;
+    if !statfs(path).is_ok_and(|stat| stat.f_type == EXT4) {
+        return 0;
+    }
+    statvfs(path).map_or(0, |disk| disk.f_bfree.saturating_sub(disk.f_bavail) * disk.f_frsize)
+}
+
+/// Fills the holes in the first `len` bytes of a file, and copies the blocks that a reflink shares.
+pub(crate) fn allocate(file: &File, len: u64) -> io::Result<()> {
+    if len == 0 {
+        return Ok(());
+    }
+    fallocate(file, FallocateFlags::empty(), 0, len)?;
+    match fallocate(file, FallocateFlags::UNSHARE_RANGE, 0, len) {
+        // Most file systems cannot share blocks.
+        Err(Errno::OPNOTSUPP) => Ok(()),
+        result => Ok(result?),
+    }
 }
 
 /// Returns whether `path` is on tmpfs.

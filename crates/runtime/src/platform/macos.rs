@@ -62,6 +62,16 @@ pub(crate) fn disk_space(path: &Path) -> io::Result<(u64, u64)> {
     Ok((disk.f_blocks * block_size, disk.f_bavail * block_size))
 }
 
+/// Returns 0, because APFS reserves no blocks for root.
+pub(crate) fn root_only_bytes(_path: &Path) -> u64 {
+    0
+}
+
+/// Fails, because APFS needs new blocks for every overwrite.
+pub(crate) fn allocate(_file: &File, _len: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Returns whether `path` is on tmpfs.
 pub fn is_in_memory(path: &Path) -> bool {
     statfs(path).is_ok_and(|stat| stat.f_fstypename.map(i8::cast_unsigned).starts_with(b"tmpfs\0"))

@@ -47,6 +47,10 @@ impl Fs for RealFs {
         disk_space(path)
     }
 
+    fn root_only_bytes(&self, path: &Path) -> u64 {
+        platform::root_only_bytes(or_current_dir(path))
+    }
+
     fn exists(&self, path: &Path) -> io::Result<bool> {
         path.try_exists()
     }
@@ -150,6 +154,10 @@ impl File for RealFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.0.set_len(len)
+    }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        platform::allocate(&self.0, len)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -7,13 +7,14 @@
 //! Each snapshot goes to the unused slot, and writing that slot's header activates it.
 
 use std::{
+    io::ErrorKind,
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use disk::{Error, Result};
-use runtime::{File, Fs, fs::write_zeros};
+use runtime::{File, Fs, fs::extend_reserve};
 use types::codec::{self, Reader, Writer};
 
 use super::{Contents, io_error};
@@ -61,13 +62,24 @@ impl Reserve {
         }
         let len = || self.file.len().map_err(|error| io_error("stat", &self.path, error));
         let end = 2 * (PAGE_BYTES + bytes.next_multiple_of(PAGE_BYTES));
-        let written = write_zeros(&*self.file, len()?, end);
+        let written = extend_reserve(&*self.file, len()?, end);
         let grown = slot_bytes(len()?);
         if grown > self.slot_bytes {
             self.file.sync().map_err(|error| io_error("sync", &self.path, error))?;
             self.slot_bytes = grown;
         }
         written.map_err(|error| Error::io("write", &self.path, error))
+    }
+
+    /// Takes back the blocks that a copy of the directory shares, or that a sparse copy lacks.
+    /// A copy can be taken at any time, and this does no disk I/O unless blocks are missing.
+    pub(super) fn reallocate(&self) {
+        if self.slot_bytes > 0
+            && let Err(error) = self.file.allocate(self.start(2))
+            && error.kind() != ErrorKind::Unsupported
+        {
+            tracing::debug!(path = %self.path.display(), %error, "cannot reallocate the reserve");
+        }
     }
 
     /// Returns the part of the file that the log may use, if a slot is active.

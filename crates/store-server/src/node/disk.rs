@@ -6,6 +6,9 @@
 //! The program that has filled the disk would also take the space that the store releases. Released
 //! space therefore stays in the reserve file and counts as free. The file shrinks only when one of
 //! the store's writes fails, and grows again when the store deletes a file.
+//!
+//! ext4 reserves blocks for root. Once root has used them, freed blocks refill root's share first,
+//! and the store gets none. The store then keeps its reserve, and only overwrites existing blocks.
 
 use std::{
     io,
@@ -18,7 +21,7 @@ use engine::Engine;
 use raftstore::store::DiskSpace;
 use runtime::{
     Clock, Fs,
-    fs::{File, write_zeros},
+    fs::{File, extend_reserve, write_zeros},
     retry_fs::{Retrying, Supplier},
 };
 use store_control::{Reserve, SpaceLimits};
@@ -38,6 +41,9 @@ const SUPPLY_EXTRA_BYTES: u64 = 16 << 10;
 
 /// The most space that is taken back at once, because the thread that deleted a file has to wait.
 const REFILL_BYTES_MAX: u64 = 16 << 20;
+
+/// The space that a release trial risks. It far exceeds the few blocks that metadata takes or frees.
+const TRIAL_BYTES: u64 = 256 << 10;
 
 /// The size of a latency probe's write, which is one page.
 const PROBE_BYTES: usize = 4096;
@@ -60,10 +66,42 @@ struct State {
     /// The released space that is still in the file, or `None` if the file shrinks at once.
     held_bytes: Option<u64>,
     is_log_waiting: bool,
+    /// The size of root's share, if this process has seen the disk with free space.
+    root_share_bytes: Option<u64>,
+    /// The last release trial, while the disk is full.
+    trial: Option<Trial>,
     /// The start of the probe in flight.
     probing_since: Option<Duration>,
     /// The latency of a probe that has not been collected yet.
     probe_latency: Option<Duration>,
+}
+
+/// The result of releasing a little of the reserve and allocating that space again.
+#[derive(Clone, Copy, Debug)]
+struct Trial {
+    recipient: Recipient,
+    /// The free part of root's share afterwards.
+    root_only_bytes: u64,
+}
+
+/// The recipient of the space that the store releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Recipient {
+    Store,
+    /// Another program was faster, or the reserve is empty. The next release may succeed.
+    Unknown,
+    RootShare,
+}
+
+impl State {
+    /// Returns whether root's share would absorb all the space that the store can release.
+    fn is_release_futile(&self) -> bool {
+        let Some(Trial { recipient: Recipient::RootShare, root_only_bytes }) = self.trial else {
+            return false;
+        };
+        let releasable = self.held_bytes.unwrap_or(self.reserve.released_bytes);
+        self.root_share_bytes.is_none_or(|share| root_only_bytes + releasable <= share)
+    }
 }
 
 impl Disk {
@@ -87,8 +125,14 @@ impl Disk {
         if !self.fs.exists(&self.dir.join(RESERVE_FILE))? {
             return Ok(());
         }
+        self.try_release()?;
         let (_, available) = self.fs.space(&self.dir);
         self.resize_reserve(Reserve::at_start(self.reserve_file()?.len()?, available))
+    }
+
+    /// Returns false if the disk is full, and releasing reserved space has not helped.
+    pub(crate) fn can_allocate(&self) -> bool {
+        self.state.lock().trial.is_none_or(|trial| trial.recipient == Recipient::Store)
     }
 
     /// Releases more space for a start that waits for it. Returns false if the reserve is empty.
@@ -108,6 +152,7 @@ impl Disk {
     /// Releases, restores or grows the reserve, depending on the free space.
     pub(crate) fn adjust_reserve(&self, engine: &dyn Engine) -> io::Result<()> {
         self.on_space_freed();
+        self.try_release()?;
         let (capacity, available) = self.usable_space();
         if capacity == 0 {
             return Ok(());
@@ -185,7 +230,55 @@ impl Disk {
 
     fn usable_space(&self) -> (u64, u64) {
         let (capacity, available) = self.fs.space(&self.dir);
-        (capacity, available + self.spare_bytes())
+        // Held space counts even if a release is futile: deletions fit in the preallocated Raft log.
+        (capacity, available + self.state.lock().held_bytes.unwrap_or(0))
+    }
+
+    /// Finds out where released space goes, if the disk is full. This takes a trial, because
+    /// `statfs` shows an exhausted share of root just like a disk that has no such share.
+    fn try_release(&self) -> io::Result<()> {
+        let (capacity, available) = self.fs.space(&self.dir);
+        if capacity == 0 || available >= TRIAL_BYTES {
+            let share = self.fs.root_only_bytes(&self.dir);
+            let mut state = self.state.lock();
+            state.root_share_bytes = state.root_share_bytes.max(Some(share));
+            state.trial = None;
+            return Ok(());
+        }
+
+        self.with_file(|file, len| {
+            let before = self.fs.root_only_bytes(&self.dir);
+            let is_current = |last: Trial| match last.recipient {
+                Recipient::RootShare => before < last.root_only_bytes + TRIAL_BYTES,
+                _ => before.abs_diff(last.root_only_bytes) < TRIAL_BYTES,
+            };
+            if before == 0 || self.state.lock().trial.is_some_and(is_current) {
+                return Ok(());
+            }
+
+            // ext4 frees the blocks only when its journal commits.
+            let start = len.saturating_sub(TRIAL_BYTES);
+            file.set_len(start)?;
+            file.sync()?;
+            let refilled = write_zeros(file, start, start + TRIAL_BYTES);
+            let root_only_bytes = self.fs.root_only_bytes(&self.dir);
+            let recipient = match refilled {
+                Err(error) if !engine::is_disk_full(&error) => return Err(error),
+                _ if file.len()? > start => Recipient::Store,
+                _ if root_only_bytes > before + TRIAL_BYTES / 2 => Recipient::RootShare,
+                _ => Recipient::Unknown,
+            };
+
+            if recipient == Recipient::RootShare {
+                tracing::warn!(
+                    path = %self.dir.display(),
+                    remedy = "delete other files; `tune2fs -m 0 DEVICE` prevents this",
+                    "disk full, and freed space goes to the blocks that ext4 reserves for root"
+                );
+            }
+            self.state.lock().trial = Some(Trial { recipient, root_only_bytes });
+            Ok(())
+        })
     }
 
     /// Runs `resize` with the reserve file and its size, and then updates the held space.
@@ -209,8 +302,12 @@ impl Disk {
 
         if next.bytes < bytes {
             // Account for the space first, so that it is never mistaken for space for new data.
-            self.state.lock().reserve = next;
-            if next.released_bytes == 0 || self.state.lock().held_bytes.is_none() {
+            let mut state = self.state.lock();
+            state.reserve = next;
+            let must_hold = state.held_bytes.is_some() || state.is_release_futile();
+            drop(state);
+
+            if next.released_bytes == 0 || !must_hold {
                 file.set_len(next.bytes)?;
             }
             if next.released_bytes > 0 {
@@ -219,7 +316,8 @@ impl Disk {
             return Ok(());
         }
 
-        if let Err(error) = write_zeros(file, bytes, next.bytes) {
+        // At a start, this also repairs a file that is sparse or shares its blocks with a copy.
+        if let Err(error) = extend_reserve(file, bytes, next.bytes) {
             file.set_len(bytes)?;
             return Err(error);
         }
@@ -257,6 +355,10 @@ impl Supplier for Disk {
         if !engine::is_disk_full(error) || self.spare_bytes() == 0 {
             return false;
         }
+        if let Err(error) = self.try_release() {
+            tracing::warn!(%error, "failed to release reserved disk space");
+        }
+
         let shrunk = self.with_file(|file, len| {
             file.set_len(len.saturating_sub(self.spare_bytes().min(bytes + SUPPLY_EXTRA_BYTES)))
         });
@@ -264,7 +366,8 @@ impl Supplier for Disk {
     }
 
     fn spare_bytes(&self) -> u64 {
-        self.state.lock().held_bytes.unwrap_or(0)
+        let state = self.state.lock();
+        if state.is_release_futile() { 0 } else { state.held_bytes.unwrap_or(0) }
     }
 
     fn on_space_freed(&self) {
@@ -357,6 +460,16 @@ mod tests {
             store_fs.replace(Path::new("/MANIFEST"), &[1; 1000]).unwrap();
         }
         assert_eq!(fs.used_bytes(), 48 * MIB);
+    }
+
+    #[test]
+    fn reserve_is_released_only_if_it_can_refill_the_share_of_root() {
+        let is_futile = [None, Some(100 * MIB), Some(50 * MIB)].map(|root_share_bytes| {
+            let trial = Some(Trial { recipient: Recipient::RootShare, root_only_bytes: 16 * MIB });
+            State { trial, root_share_bytes, held_bytes: Some(40 * MIB), ..State::default() }
+                .is_release_futile()
+        });
+        assert_eq!(is_futile, [true, true, false]);
     }
 
     #[test]

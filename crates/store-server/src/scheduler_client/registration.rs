@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 use types::{ApiMode, ClusterId, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch, StoreId};
 
 use super::{ClusterState, Result, SchedulerClient, StoreMeta, TIMEOUT, store_to_proto};
-use crate::start_error;
+use crate::{node::data::StoreData, start_error};
 
 /// The maximum number of registration attempts while the scheduler cannot reach the store's host
 /// name, and the delay between attempts. The attempts are limited because the host name may be
@@ -64,11 +64,11 @@ impl Registrar {
     pub(crate) async fn register(
         scheduler: &SchedulerClient,
         store: &StoreMeta,
-        engine: &Arc<dyn Engine>,
-        log: &RaftLog,
+        data: &StoreData,
         cluster: &ClusterState,
         start_nonce: u64,
     ) -> Result<Registrar, StartError> {
+        let StoreData { engine, log, disk, .. } = data;
         let mut registrar = Registrar {
             scheduler: scheduler.clone(),
             engine: Arc::clone(engine),
@@ -85,7 +85,14 @@ impl Registrar {
             registrar.state.state().is_some_and(|registration| registration.confirmed.is_some());
         let first_regions =
             if was_registered { Vec::new() } else { initial_regions(&**engine, log)? };
-        registrar.begin_incarnation().await?;
+
+        // A new incarnation needs disk blocks. Without them, continue the last one, as a store that
+        // kept running would. The scheduler still rejects older copies and a second process.
+        if disk.as_ref().is_some_and(|disk| !disk.can_allocate()) {
+            tracing::warn!("disk full, starting without a new incarnation");
+        } else {
+            registrar.begin_incarnation().await?;
+        }
 
         // Retry DNS failures, because a new machine's DNS record may appear only after the store
         // has started.

@@ -18,8 +18,8 @@ use health::{
     certificates::{Reports, Warning},
 };
 use runtime::{
-    Clock,
-    real::{RealClock, disk_space},
+    Clock, Fs as _,
+    real::{RealClock, RealFs, disk_space},
 };
 use serde::Serialize;
 use server::{
@@ -238,6 +238,7 @@ fn probe_disk(data: &Path) -> Vec<Finding> {
     let (capacity, available) = disk_space(data);
     let mut findings = vec![check_free_space(data, capacity, available)];
     let dir = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+    findings.extend(check_root_share(RealFs.root_only_bytes(dir), available));
     findings.push(match measure_fsync_latencies(dir) {
         Ok(latencies) => check_fsync_latency(median(latencies)),
         Err(error) => Finding::failed(
@@ -265,6 +266,22 @@ fn check_free_space(data: &Path, capacity: u64, available: u64) -> Finding {
     } else {
         Finding::passed("disk", summary)
     }
+}
+
+/// Advises against ext4's reserved blocks. They are the default, so the check still passes.
+fn check_root_share(root_only_bytes: u64, available: u64) -> Option<Finding> {
+    // Even without a share for root, ext4 withholds up to 4,096 blocks for its own metadata.
+    const METADATA_BYTES_MAX: u64 = 16 << 20;
+    let summary = if root_only_bytes > METADATA_BYTES_MAX {
+        format!("ext4 reserves {} for root", output::bytes(root_only_bytes))
+    } else if root_only_bytes > 0 && available == 0 {
+        "root may have used the blocks that ext4 reserves for it".to_owned()
+    } else {
+        return None;
+    };
+    let remedy = "on a data disk, run `tune2fs -m 0 DEVICE`, so that a store can free space after \
+                  a file of root has filled the disk";
+    Some(Finding { remedy: Some(remedy.to_owned()), ..Finding::passed("disk", summary) })
 }
 
 fn check_fsync_latency(median: Duration) -> Finding {
