@@ -1,4 +1,4 @@
-//! An ext4 file system on a loop device, used to simulate power loss.
+//! An ext4 or XFS file system on a loop device, used to simulate power loss and a full disk.
 //!
 //! A power cut uses ext4's shutdown ioctl, `EXT4_IOC_SHUTDOWN`, without a journal flush.
 //! `xfs_io -x -c shutdown` issues this ioctl. Every later access fails with an I/O error, and only
@@ -19,7 +19,9 @@ use anyhow::{Context, bail, ensure};
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// The required programs and the Debian packages that provide them.
-const PROGRAMS: [(&str, &str); 5] = [
+const PROGRAMS: [(&str, &str); 7] = [
+    ("setpriv", "util-linux"),
+    ("mkfs.xfs", "xfsprogs"),
     ("mkfs.ext4", "e2fsprogs"),
     ("losetup", "mount"),
     ("mount", "mount"),
@@ -52,9 +54,19 @@ pub fn check_supported() -> Result<(), String> {
     // A container may block mounts or the shutdown ioctl, so try both on a small disk.
     let probe = || -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
-        LoopDisk::create(dir.path(), 16)?.cut_power()
+        LoopDisk::create(dir.path(), FileSystem::Ext4, 16)?.cut_power()
     };
     probe().map_err(|error| format!("loop disks are not permitted on this machine: {error:#}"))
+}
+
+/// The file system of a loop disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum FileSystem {
+    /// ext4, with 5% of its blocks reserved for root.
+    Ext4,
+    /// XFS with reflinks. Needs at least 300 MiB.
+    Xfs,
 }
 
 /// A mounted loop disk. Dropping this value unmounts the file system and detaches the device, but
@@ -71,18 +83,20 @@ impl LoopDisk {
     ///
     /// # Errors
     /// Returns an error with the tool's stderr if formatting, attaching or mounting fails.
-    pub fn create(dir: &Path, mib: u64) -> anyhow::Result<LoopDisk> {
+    pub fn create(dir: &Path, file_system: FileSystem, mib: u64) -> anyhow::Result<LoopDisk> {
         let image = dir.join("disk.img");
         let file = fs::File::create(&image)?;
         file.set_len(mib << 20)?;
         drop(file);
 
-        // Disable reserved blocks and lazy initialisation, so that free space is exact and there
-        // are no background writes.
-        run(
-            &["mkfs.ext4", "-q", "-F", "-m", "0", "-E", "lazy_itable_init=0,lazy_journal_init=0"],
-            &[&image],
-        )?;
+        let mkfs: &[&str] = match file_system {
+            // Lazy initialisation would cause background writes.
+            FileSystem::Ext4 => {
+                &["mkfs.ext4", "-qF", "-m", "5", "-E", "lazy_itable_init=0,lazy_journal_init=0"]
+            }
+            FileSystem::Xfs => &["mkfs.xfs", "-qf", "-m", "reflink=1"],
+        };
+        run(mkfs, &[&image])?;
 
         let mount = dir.join("disk");
         fs::create_dir_all(&mount)?;
@@ -109,9 +123,7 @@ impl LoopDisk {
     /// # Errors
     /// Returns an error if the ioctl fails or the mount point is not on this disk's loop device.
     pub fn cut_power(&self) -> anyhow::Result<()> {
-        let mounted = fs::metadata(&self.mount)?.dev();
-        let device = fs::metadata(&self.device)?.rdev();
-        ensure!(mounted == device, "{} is not on {}", self.mount.display(), self.device.display());
+        self.check_mounted()?;
         run(&["xfs_io", "-x", "-c", "shutdown"], &[&self.mount])?;
         Ok(())
     }
@@ -135,8 +147,15 @@ impl LoopDisk {
         Ok(stats.f_bavail * stats.f_frsize)
     }
 
+    fn check_mounted(&self) -> anyhow::Result<()> {
+        let mounted = fs::metadata(&self.mount)?.dev();
+        let device = fs::metadata(&self.device)?.rdev();
+        ensure!(mounted == device, "{} is not on {}", self.mount.display(), self.device.display());
+        Ok(())
+    }
+
     fn mount_device(&mut self) -> anyhow::Result<()> {
-        run(&["mount", "-t", "ext4"], &[&self.device, &self.mount])?;
+        run(&["mount"], &[&self.device, &self.mount])?;
         self.mounted = true;
         Ok(())
     }
@@ -158,12 +177,22 @@ impl Drop for LoopDisk {
 /// # Errors
 /// Returns any I/O error other than `ENOSPC`.
 pub fn fill(disk: &LoopDisk, path: &Path, remaining: u64) -> anyhow::Result<()> {
+    extend_while(path, |step| Ok(remaining + step <= disk.free_bytes()?))
+}
+
+/// Like [`fill`], but takes every block, including those that are reserved for root.
+pub(crate) fn exhaust(disk: &LoopDisk, path: &Path) -> anyhow::Result<()> {
+    disk.check_mounted()?;
+    extend_while(path, |_| Ok(true))
+}
+
+fn extend_while(path: &Path, may_take: impl Fn(u64) -> anyhow::Result<bool>) -> anyhow::Result<()> {
     let file = fs::File::options().create(true).append(true).open(path)?;
     let mut allocated = file.metadata()?.len();
     // Allocate in decreasing steps and tolerate `ENOSPC`, because a file cannot use all of the
     // reported free space.
     for step in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
-        while remaining + step <= disk.free_bytes()? {
+        while may_take(step)? {
             match fallocate(&file, FallocateFlags::empty(), allocated, step) {
                 Ok(()) => allocated += step,
                 Err(rustix::io::Errno::NOSPC) => break,
@@ -203,7 +232,7 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let mut disk = LoopDisk::create(dir.path(), 32).unwrap();
+        let mut disk = LoopDisk::create(dir.path(), FileSystem::Ext4, 32).unwrap();
         let synced = disk.path().join("synced");
         let mut file = File::create(&synced).unwrap();
         file.write_all(&[1; 4096]).unwrap();

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs::File, path::PathBuf};
 use anyhow::Context;
 use testkit::cluster::{Cluster, NodeId};
 
-use crate::disk::{LoopDisk, check_supported, fill};
+use crate::disk::{FileSystem, LoopDisk, check_supported, exhaust, fill};
 
 /// The free space left on a nearly full disk. It is too little for the store to accept writes, but
 /// enough for a clean shutdown.
@@ -17,17 +17,23 @@ pub struct Disks(BTreeMap<NodeId, LoopDisk>);
 
 impl Disks {
     /// Creates a sparse disk of `mib` MiB for each store, and moves the store's data directory onto
-    /// that disk. Must be called before any store starts.
+    /// that disk. The stores will run unprivileged. Must be called before any store starts.
     ///
     /// # Errors
     /// Returns the reason if this machine cannot create loop disks.
-    pub fn create(cluster: &mut Cluster, mib: u64) -> Result<Disks, String> {
+    pub fn create(
+        cluster: &mut Cluster,
+        file_system: FileSystem,
+        mib: u64,
+    ) -> Result<Disks, String> {
         check_supported()?;
         let mut disks = BTreeMap::new();
         for node_id in cluster.stores() {
             let dir = cluster.dir().join(node_id.to_string());
-            let disk = LoopDisk::create(&dir, mib).map_err(|error| format!("{error:#}"))?;
+            let disk =
+                LoopDisk::create(&dir, file_system, mib).map_err(|error| format!("{error:#}"))?;
             cluster.node_mut(node_id).data = disk.path().join("data");
+            cluster.node_mut(node_id).is_unprivileged = true;
             disks.insert(node_id, disk);
         }
         Ok(Disks(disks))
@@ -66,6 +72,15 @@ impl Disks {
     pub fn leave_free(&mut self, node_id: NodeId, free_bytes: u64) -> anyhow::Result<()> {
         let filler = self.filler(node_id)?;
         fill(self.disk(node_id)?, &filler, free_bytes)
+    }
+
+    /// Fills a store's disk as a log file of root would, including the blocks reserved for root.
+    ///
+    /// # Errors
+    /// Returns any I/O error other than `ENOSPC`.
+    pub fn exhaust(&mut self, node_id: NodeId) -> anyhow::Result<()> {
+        let filler = self.filler(node_id)?;
+        exhaust(self.disk(node_id)?, &filler)
     }
 
     /// Removes the filler file and fsyncs the directory, so that a later power cut cannot bring the

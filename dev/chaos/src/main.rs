@@ -16,6 +16,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use chaos::{
+    disk::FileSystem,
     drills,
     load::Profile,
     nemesis::{Nemesis, Scenario},
@@ -56,6 +57,9 @@ struct Cli {
     /// The value of storage.engine [default: tinykv's default].
     #[arg(long, value_name = "NAME")]
     engine: Option<String>,
+    /// The file system for disk faults.
+    #[arg(long, value_enum, default_value_t = FileSystem::Ext4, conflicts_with_all = ["throughput", "drills"])]
+    file_system: FileSystem,
     /// The number of store kills. Other faults are injected in proportion to this number.
     #[arg(long, default_value_t = 30, value_name = "N")]
     kills: u32,
@@ -249,6 +253,7 @@ fn main() -> anyhow::Result<ExitCode> {
         binary,
         dir,
         mode: options.mode()?,
+        file_system: options.file_system,
         profile: Profile::MODERATE.scaled(options.load),
         limit: options.minutes.map(|minutes| Duration::from_secs(60 * minutes)),
         seed: options.seed,

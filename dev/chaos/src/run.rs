@@ -36,6 +36,7 @@ use crate::{
     },
     dial::Dialer,
     direct::{Direct, RAW, ReadAs, Readers, Regions},
+    disk::FileSystem,
     disks::Disks,
     emptied, fsync_delay,
     health::{HealthWatch, Outage},
@@ -97,6 +98,8 @@ pub struct Options {
     pub dir: PathBuf,
     /// The topology and the faults to inject.
     pub mode: Mode,
+    /// The file system of the loop disks.
+    pub file_system: FileSystem,
     /// The time limit, after which no new nemesis starts.
     pub limit: Option<Duration>,
     /// The request rate of a cluster's workloads.
@@ -366,7 +369,7 @@ impl Run {
         if needs.is_empty() {
             return None;
         }
-        let disks = Disks::create(cluster, self.options.disk_mib());
+        let disks = Disks::create(cluster, self.options.file_system, self.options.disk_mib());
         if let Err(reason) = &disks {
             self.report.skipped = needs.iter().map(|name| format!("{name}: {reason}")).collect();
             self.plan.retain(|nemesis| !nemesis.needs_disks());

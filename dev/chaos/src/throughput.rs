@@ -16,6 +16,7 @@ use crate::{
     connect::{STORES, retry, wait_for_replication, workload_dialer},
     dial::Tinykv,
     direct::Regions,
+    disk::FileSystem,
     disks::Disks,
     fsync_delay::{self, Files},
     sick::{NEARLY_FULL_BYTES, REACTION_TIMEOUT},
@@ -91,7 +92,8 @@ pub async fn measure(
             fsync_delay::install(&mut cluster)?;
         }
         Fault::Full => {
-            disks = Some(Disks::create(&mut cluster, DISK_MIB).map_err(|reason| anyhow!(reason))?);
+            let created = Disks::create(&mut cluster, FileSystem::Ext4, DISK_MIB);
+            disks = Some(created.map_err(|reason| anyhow!(reason))?);
         }
     }
     start(&mut cluster).await?;

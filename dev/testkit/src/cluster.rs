@@ -16,7 +16,7 @@ use anyhow::{Context, bail, ensure};
 
 use crate::{
     address::{unique_loopback_host, unused_address},
-    command::tinykv_command,
+    command::{tinykv_command, unprivileged_command},
     process::{Process, log_tail},
 };
 
@@ -129,6 +129,8 @@ pub struct Node {
     pub status_addr: String,
     /// Additional environment variables for the next start.
     pub environment: Vec<(&'static str, PathBuf)>,
+    /// Whether the next start drops from root to an ordinary user, like the packaged service.
+    pub is_unprivileged: bool,
     log: PathBuf,
     ready_file: PathBuf,
     process: Option<Process>,
@@ -182,6 +184,7 @@ impl Cluster {
                 advertised,
                 status_addr,
                 environment: Vec::new(),
+                is_unprivileged: false,
                 version,
                 data: node_dir.join("data"),
                 is_member: node_id != NodeId::Store(launch.stores + 1),
@@ -268,7 +271,11 @@ impl Cluster {
             _ => &self.launch.binary,
         };
 
-        let mut command = tinykv_command(binary);
+        let mut command = if node.is_unprivileged {
+            unprivileged_command(binary)
+        } else {
+            tinykv_command(binary)
+        };
         command.envs(node.environment.clone());
         command.arg(if self.is_one_store() { "dev" } else { "start" });
         command.arg("--data").arg(&node.data).arg("--ready-file").arg(&node.ready_file).args(flags);

@@ -103,6 +103,16 @@ pub fn tinykv_command(binary: &Path) -> Command {
     command
 }
 
+/// Like [`tinykv_command`], but drops from root to an ordinary user, who cannot allocate the disk
+/// blocks that are reserved for root. The process still bypasses file permissions, because the
+/// binary and the test's directories may be private to root.
+pub fn unprivileged_command(binary: &Path) -> Command {
+    let mut command = tinykv_command(Path::new("setpriv"));
+    command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]);
+    command.args(["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]).arg(binary);
+    command
+}
+
 /// Like [`tinykv_command`], but runs in `dir`, with piped output and the default log level.
 pub fn command(program: &str, dir: &Path) -> Command {
     let mut command = tinykv_command(Path::new(program));

@@ -36,7 +36,7 @@ impl Scenario {
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The fields that xtask reads from the `chaos` report after a single-store run.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 struct StoreReport {
     rounds_executed: u64,
     acknowledged_writes: u64,
@@ -52,19 +52,37 @@ pub(crate) fn store(
     harness: Harness,
     rounds: u64,
 ) -> anyhow::Result<Executed> {
-    let rounds = u32::try_from(rounds)?;
-    let name = format!("{}-{}", scenario.name(), engine.name());
-    let mut arguments =
-        vec![format!("--one-store={}", scenario.name()), format!("--rounds={rounds}")];
-    if engine == Engine::RocksDb {
-        arguments.push("--engine=rocksdb".to_owned());
-    }
+    let file_systems: &[&str] =
+        if scenario == Scenario::DiskFull { &["ext4", "xfs"] } else { &["ext4"] };
+    let rounds = u32::try_from(rounds.div_ceil(file_systems.len() as u64))?;
     let limit = ROUND_TIMEOUT * rounds.max(5);
-    let report: StoreReport = chaos(root, engine, harness, &name, &arguments, limit)?;
+
+    let mut total = StoreReport::default();
+    for file_system in file_systems {
+        let mut name = format!("{}-{}", scenario.name(), engine.name());
+        if file_systems.len() > 1 {
+            name += &format!("-{file_system}");
+        }
+        let mut arguments = vec![
+            format!("--one-store={}", scenario.name()),
+            format!("--rounds={rounds}"),
+            format!("--file-system={file_system}"),
+        ];
+        if engine == Engine::RocksDb {
+            arguments.push("--engine=rocksdb".to_owned());
+        }
+
+        let report: StoreReport = chaos(root, engine, harness, &name, &arguments, limit)?;
+        total.rounds_executed += report.rounds_executed;
+        total.acknowledged_writes += report.acknowledged_writes;
+        total.lost += report.lost;
+        total.skipped.extend(report.skipped);
+    }
+
     let description =
-        format!("rounds, {} writes acknowledged, {} lost", report.acknowledged_writes, report.lost);
-    let skipped = report.skipped.into_iter().next();
-    Ok(Executed { skipped, ..Executed::new(report.rounds_executed, description) })
+        format!("rounds, {} writes acknowledged, {} lost", total.acknowledged_writes, total.lost);
+    let skipped = total.skipped.into_iter().next();
+    Ok(Executed { skipped, ..Executed::new(total.rounds_executed, description) })
 }
 
 /// The fields that xtask reads from the `chaos` report after a cluster run.

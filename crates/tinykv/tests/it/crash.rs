@@ -23,6 +23,7 @@ async fn run(scenario: Scenario, rounds: u32, settings: &[&str]) -> (TempDir, Re
         seed: 7,
         settings: settings.iter().map(ToString::to_string).collect(),
         older: None,
+        file_system: chaos::disk::FileSystem::Ext4,
         profile: chaos::load::Profile::MODERATE,
     };
     (dir, chaos::run::run(options, |_, _| {}).await)

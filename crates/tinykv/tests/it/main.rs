@@ -23,6 +23,7 @@ mod encrypted;
 mod exchange;
 mod faults;
 mod former_names;
+mod full_disk;
 mod gc;
 mod key_mode;
 mod keyspaces;

@@ -11,12 +11,12 @@ use std::{
     time::Duration,
 };
 
-use chaos::disk::{LoopDisk, fill};
+use chaos::disk::{FileSystem, LoopDisk, fill};
 use client::shell::http;
 use serde_json::Value;
 use testkit::{
     block_on,
-    command::{command, run, shell},
+    command::{command, run, shell, unprivileged_command},
     process::Process,
 };
 
@@ -82,9 +82,9 @@ impl Site {
         self.wait_until_replicated(3);
     }
 
-    /// Puts the node's directory on a new loop disk of `mib` MiB.
+    /// Puts the node's directory on a new loop disk of `mib` MiB. Later nodes run unprivileged.
     pub(super) fn put_on_small_disk(&mut self, node: &str, mib: u64) -> &LoopDisk {
-        let disk = LoopDisk::create(&self.dir("disks"), mib).unwrap();
+        let disk = LoopDisk::create(&self.dir("disks"), FileSystem::Ext4, mib).unwrap();
         std::os::unix::fs::symlink(disk.path(), self.root.path().join(node)).unwrap();
         self.disk.insert(disk)
     }
@@ -126,6 +126,10 @@ impl Site {
         let text = self.map_addresses(text);
         let words = text.strip_prefix("tinykv ").unwrap().split_whitespace();
         let mut process = command(TINYKV, &self.dir(node));
+        if self.disk.is_some() {
+            process = unprivileged_command(Path::new(TINYKV));
+            process.current_dir(self.dir(node));
+        }
         process.args(words).args(FAST_HEARTBEATS);
 
         // Bind the status server to the node's own address, because the default port on 127.0.0.1
