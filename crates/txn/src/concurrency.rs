@@ -18,6 +18,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use types::{Bytes, KeyRange, TimeStamp, key::successor, marks::mutant, sync::Mutex};
 
 use crate::{
+    Isolation,
     error::KeyError,
     latches::Latches,
     layout::Key,
@@ -75,9 +76,9 @@ impl Concurrency {
     /// Checks whether `read` may read the user key `key`. Returns a [`KeyError`] if an in-memory
     /// lock blocks the read.
     pub fn check_key(&self, key: &Bytes, read: &Read<'_>) -> Result<(), KeyError> {
-        self.check_ingests(read, |ingested| ingested.contains(key))?;
-
         let shared = self.shared.lock();
+        shared.check_ingests(read, |ingested| ingested.contains(key))?;
+
         if shared.locks.is_empty() {
             return Ok(());
         }
@@ -96,11 +97,13 @@ impl Concurrency {
     /// Like [`check_range`](Concurrency::check_range), but for several ranges. Iterates over the
     /// locks rather than the ranges, because there may be thousands of ranges.
     pub fn check_ranges(&self, ranges: &[KeyRange], read: &Read<'_>) -> Result<(), KeyError> {
-        self.check_ingests(read, |ingested| ranges.iter().any(|range| range.overlaps(ingested)))?;
-
-        if self.is_empty() {
+        let shared = self.shared.lock();
+        shared
+            .check_ingests(read, |ingested| ranges.iter().any(|range| range.overlaps(ingested)))?;
+        if shared.locks.is_empty() {
             return Ok(());
         }
+        drop(shared);
 
         // Sorted, disjoint ranges allow a narrower scan and a binary search for each lock.
         let precedes =
@@ -126,26 +129,6 @@ impl Concurrency {
         for (key, lock) in shared.in_range(&bounding_range) {
             if is_inside(key.user()) {
                 check_memory_lock(key, lock, read)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns a `Locked` error if `read` must see an ingest that is not yet applied. `is_read` says
-    /// whether the read accesses a range. The error names a key that the ingest has latched.
-    fn check_ingests(
-        &self,
-        read: &Read<'_>,
-        is_read: impl Fn(&KeyRange) -> bool,
-    ) -> Result<(), KeyError> {
-        if !read.ignores_later_ingests {
-            return Ok(());
-        }
-
-        for PendingIngest { range, lock_ts, ingest_ts } in self.shared.lock().ingests.values() {
-            if *ingest_ts <= read.version && is_read(range) {
-                let lock = Lock::new(LockKind::Put, range.start.clone(), *lock_ts, 0);
-                return Err(KeyError::locked(lock.into_info(range.start.clone())));
             }
         }
         Ok(())
@@ -255,6 +238,28 @@ impl Concurrency {
 }
 
 impl Shared {
+    /// Returns a `Locked` error if `read` must see an ingest that is not yet applied. `is_read` says
+    /// whether the read accesses a range. The error names a key that the ingest has latched.
+    fn check_ingests(
+        &self,
+        read: &Read<'_>,
+        is_read: impl Fn(&KeyRange) -> bool,
+    ) -> Result<(), KeyError> {
+        // A watch that starts at a snapshot's timestamp delivers only the later ingests.
+        let is_snapshot = read.isolation == Isolation::Snapshot && read.version != TimeStamp::MAX;
+        if !is_snapshot && !read.ignores_later_ingests {
+            return Ok(());
+        }
+
+        for PendingIngest { range, lock_ts, ingest_ts } in self.ingests.values() {
+            if *ingest_ts <= read.version && is_read(range) {
+                let lock = Lock::new(LockKind::Put, range.start.clone(), *lock_ts, 0);
+                return Err(KeyError::locked(lock.into_info(range.start.clone())));
+            }
+        }
+        Ok(())
+    }
+
     fn in_range(&self, range: &KeyRange) -> impl Iterator<Item = (&Key, &Lock)> {
         let stored = crate::layout::stored_range(range);
         let range = range.clone();
