@@ -186,7 +186,11 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("etcdserverpb.Cluster", Read, "MemberList"),
     ("etcdserverpb.Maintenance", Read, "Alarm Status"),
     ("grpc.health.v1.Health", Read, "Check Watch"),
-    ("tinykv.internal.Placement", Read, "GetClusterState GetFeatureLevels HoldVersions"),
+    (
+        "tinykv.internal.Placement",
+        Read,
+        "GetClusterState GetFeatureLevels HoldVersions ListDeletions",
+    ),
     (
         "tinykv.internal.Placement",
         Admin,
@@ -197,7 +201,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
         Peer,
         "ChooseApiMode LatchKeyMode ReportSeen Join Stay SyncSafePoints SyncSettings RecordDeletion",
     ),
-    ("tinykv.internal.Placement", Write, "UpdateHistory ListDeletions"),
+    ("tinykv.internal.Placement", Write, "UpdateHistory"),
     ("tinykv.internal.Presence", Read, "WhoIsThere"),
     ("tinykv.internal.Members", Read, "Introduce"),
     ("tinykv.internal.Members", Admin, "Remove Transfer"),

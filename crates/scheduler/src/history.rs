@@ -9,14 +9,16 @@
 mod deletions;
 
 use types::{
-    KeyRange, TimeStamp,
+    FeatureLevel, KeyRange, TimeStamp,
     codec::{DecodeError, Reader, Writer},
     hex,
 };
 
-use crate::{Error, Response, Result, Scheduler};
+use crate::{Error, Record, Response, Result, Scheduler, metadata::MetadataChange};
 
 const PATH: &str = "/tinykv/history/";
+/// The item with the timestamp of the last gap in the history of all keys.
+const GAP: &str = "/tinykv/history-gap";
 
 /// These limits leave most of the global configuration to clients. Ranges consist of whole
 /// keyspaces, whose prefixes have four bytes.
@@ -50,6 +52,34 @@ impl Scheduler {
             }
         }
         Ok(self.metadata_response(highest))
+    }
+
+    /// Returns the timestamp after which only the recorded deletions have erased versions in `range`,
+    /// or `None` if the feature level is too low to record them.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if a record cannot be decoded.
+    pub fn intact_since(&self, range: &KeyRange) -> Result<Response<Option<TimeStamp>>> {
+        let mut ts = self.history(range)?.value.start_ts;
+        if let Some(value) = self.global_config().value.get(GAP) {
+            ts = ts.max(TimeStamp(Reader::new(value).u64().map_err(undecodable)?));
+        }
+        Ok(self.metadata_response((self.level() >= FeatureLevel::SCHEDULER_METADATA).then_some(ts)))
+    }
+
+    /// Records that versions or the records of deletions may have been lost, so that resumed watches
+    /// reset. It allocates no timestamp, because the TSO may be waiting for lost stores.
+    pub fn record_history_gap(&mut self) -> Response<()> {
+        self.record_history_gap_at(TimeStamp(self.oracle.last_timestamp().0.saturating_add(1)));
+        self.metadata_response(())
+    }
+
+    pub(crate) fn record_history_gap_at(&mut self, ts: TimeStamp) {
+        if self.level() >= FeatureLevel::SCHEDULER_METADATA {
+            let key = GAP.to_owned();
+            let value = Writer::new().u64(ts.0).finish().into();
+            self.commit(Record::Metadata(MetadataChange::ConfigPut { key, value }));
+        }
     }
 
     /// Records a restore of `range`. The start of its history never moves back.
@@ -88,5 +118,5 @@ fn decode(value: &[u8]) -> std::result::Result<(KeyRange, History), DecodeError>
 }
 
 fn undecodable(error: DecodeError) -> Error {
-    Error::invalid(format!("cannot decode the record of a restore: {error}"))
+    Error::invalid(format!("cannot decode the record of a restore or history gap: {error}"))
 }

@@ -269,6 +269,8 @@ impl Scheduler {
     fn set_recovery_outcome(&mut self, was_behind: bool, unreported: Vec<StoreId>) {
         if was_behind {
             self.etcd.mark_stale();
+            // The log may lack range deletions too. Readers wait until this record is durable.
+            let _ = self.record_history_gap();
         }
         let next_id = self.ids.next();
         let last_timestamp = self.oracle.last_timestamp();

@@ -199,6 +199,8 @@ impl Scheduler {
         }
 
         if self.cluster.key_mode.is_some() {
+            // Raw deletions leave no versions. The response waits for both records.
+            let _ = self.record_history_gap();
             self.commit(Record::KeyModeReleased);
         }
         Ok(self.cluster_response(()))

@@ -83,7 +83,7 @@ impl Client {
     /// Returns the range and the end of each range deletion that may have run after `since`.
     #[doc(hidden)]
     pub async fn range_deletions(&self, since: TimeStamp) -> Result<Vec<(KeyRange, TimeStamp)>> {
-        let request = ListDeletionsRequest { cluster_id: 0, since: since.0 };
+        let request = ListDeletionsRequest { since: since.0, ..Default::default() };
         let deletions = match self.inner.scheduler.list_deletions(request).await {
             // An older cluster records none, and must still be backed up before its upgrade.
             Err(error) if error.code() == Code::Unsupported => Vec::new(),

@@ -232,10 +232,17 @@ impl QuorumRecovery {
         // between stores can be missing from every report. Its key range then looks like a gap.
         // Fill a gap with an empty region only if the same gap is seen in two consecutive rounds.
         let mut previous_gaps = Vec::new();
+        let mut is_recorded = false;
         loop {
             let Assessment { plan, unreachable, .. } = self.assess(&[]).await?;
             if plan.is_complete() {
                 return Ok(());
+            }
+
+            // A resumed watch must find the record before it can read a region that has lost writes.
+            if !is_recorded {
+                self.scheduler.run(|scheduler, _| Ok(scheduler.record_history_gap())).await?;
+                is_recorded = true;
             }
 
             let mut stage =

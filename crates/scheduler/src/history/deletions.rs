@@ -1,4 +1,4 @@
-//! Records the recent range deletions, which erase MVCC history that a backup may not have read.
+//! Records the recent range deletions, which erase MVCC history that a backup or a watch needs.
 //!
 //! The scheduler keeps these records so that they outlive splits, merges and lost stores. A record
 //! may overstate its range and its end, but is never dropped.

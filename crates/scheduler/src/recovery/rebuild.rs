@@ -154,6 +154,7 @@ impl Rebuilt {
         let end = seen.id.saturating_add(1 + limits::IDS_SKIPPED);
         scheduler.commit(Record::IdWindow { end });
         scheduler.commit(Record::TsoWindow { end_ms });
+        scheduler.record_history_gap_at(TimeStamp::compose(end_ms, 0));
         if seen.safe_point > TimeStamp::ZERO {
             scheduler.commit(Record::GcSafePoint(seen.safe_point));
         }
@@ -292,7 +293,9 @@ mod tests {
         assert_eq!(scheduler.level(), FeatureLevel::NEWEST);
         assert!(scheduler.etcd_revision() >= 1_000_000_000, "lost revisions should be skipped");
         assert!(scheduler.alloc_id(1).unwrap().value.first > 900 + limits::IDS_SKIPPED);
-        assert!(scheduler.tso(NOW, 1).unwrap().value > TimeStamp::compose(5_000_000, 3));
+        let intact_since = scheduler.intact_since(&KeyRange::all()).unwrap().value.unwrap();
+        assert!(intact_since > TimeStamp::compose(5_000_000, 3));
+        assert!(scheduler.tso(NOW, 1).unwrap().value >= intact_since);
         assert_eq!(scheduler.gc_safe_point().unwrap().value, TimeStamp(77));
         assert_eq!(scheduler.key_mode().unwrap().value, Some(KeyMode::Txn));
         assert_eq!(scheduler.cluster_config().unwrap().value, config);

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use scheduler::{Error, Now, RegionInfo, Response, Result, Scheduler, Store, StoreState};
+use scheduler::{Error, Now, Record, RegionInfo, Response, Result, Scheduler, Store, StoreState};
 use types::{
-    ApiMode, ClusterId, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
-    Seen, StoreId, TimeStamp, limits,
+    ApiMode, ClusterId, FeatureLevel, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region,
+    RegionEpoch, RegionId, Seen, StoreId, TimeStamp, limits,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -98,6 +98,27 @@ fn recovery_times_out_on_unreachable_stores() {
     send_seen(&mut scheduler, later(60), 3, Seen { id: 7_000_000, ..Seen::default() });
     assert_eq!(next_id(&mut scheduler), Some(8_000_000));
     assert!(scheduler.take_recovery_outcome().unwrap().was_behind);
+}
+
+#[test]
+fn only_a_stale_log_leaves_a_gap_in_the_history() {
+    for timestamp in [TimeStamp::ZERO, TimeStamp::compose(99 * HOUR_MS, 0)] {
+        let (old, now) = restarted(1);
+        let mut records = old.snapshot();
+        records.push(Record::LevelRaised(FeatureLevel::NEWEST));
+        let mut scheduler = Scheduler::recover(records, old.position()).unwrap();
+        scheduler.start_id_tso_recovery(now);
+        send_seen(
+            &mut scheduler,
+            now,
+            1,
+            Seen { timestamp, timestamp_bound: timestamp, ..Seen::default() },
+        );
+
+        let intact_since = scheduler.intact_since(&KeyRange::all()).unwrap().value.unwrap();
+        assert_eq!(intact_since > timestamp, timestamp > TimeStamp::ZERO);
+        assert!(scheduler.tso(now, 1).unwrap().value >= intact_since);
+    }
 }
 
 #[test]

@@ -55,15 +55,33 @@ impl PlacementService {
         &self,
         request: Request<ListDeletionsRequest>,
     ) -> Result<ListDeletionsResponse, Status> {
-        let ListDeletionsRequest { cluster_id, since } = unscoped(request)?;
+        let ListDeletionsRequest { cluster_id, since, start_key, end_key } =
+            request.get_ref().clone();
+        if let Some(caller) = request.extensions().get::<Caller>()
+            && let Some(scope) = caller.scope()
+            && !scope.contains_range(&start_key, &end_key)
+        {
+            return Err(caller.reject_out_of_scope(&scope));
+        }
         self.pd.check_cluster(cluster_id)?;
 
+        let range = KeyRange::new(start_key, end_key);
         let found = self.scheduler.run(|core, _| core.deletions(TimeStamp(since))).await;
         let mut deletions = Vec::new();
-        for (range, TimeStamp(end_ts)) in found.map_err(status)? {
-            deletions.push(RangeDeletion { start_key: range.start, end_key: range.end, end_ts });
+        for (deleted, TimeStamp(end_ts)) in found.map_err(status)? {
+            if deleted.overlaps(&range) {
+                let KeyRange { start, end } = deleted.intersect(&range);
+                deletions.push(RangeDeletion { start_key: start, end_key: end, end_ts });
+            }
         }
-        Ok(ListDeletionsResponse { deletions })
+
+        let intact_since =
+            self.scheduler.run(|core, _| core.intact_since(&range)).await.map_err(status)?;
+        Ok(ListDeletionsResponse {
+            deletions,
+            intact_since: intact_since.unwrap_or_default().0,
+            is_unrecorded: intact_since.is_none(),
+        })
     }
 }
 
