@@ -2,6 +2,7 @@
 //
 //     node examples/node/config.js 127.0.0.1:2379
 
+import { Buffer } from "node:buffer";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -51,7 +52,10 @@ async function* watch(prefix, since) {
     try {
       const query = new URLSearchParams({ prefix, since, mode: "txn" });
       const response = await fetch(`${API}/watch?${query}`);
-      if (response.status === 503) continue;
+      if (response.status === 503) {
+        console.error(`reconnecting: ${await response.text()}`);
+        continue;
+      }
       if (!response.ok || !response.body) throw new Error(await response.text());
 
       let rest = "";
@@ -64,7 +68,8 @@ async function* watch(prefix, since) {
 
           const event = { ...JSON.parse(data), type };
           since = event.token ?? since;
-          yield event;
+          if (type === "error") console.error(`reconnecting: ${data}`);
+          else yield event;
         }
       }
     } catch (error) {
@@ -72,6 +77,27 @@ async function* watch(prefix, since) {
       if (!(error instanceof TypeError)) throw error;
       console.error(`reconnecting: ${error.message}`);
     }
+  }
+}
+
+/**
+ * Applies an event to a copy of the watched keys.
+ * @param {Map<string, string>} values
+ * @param {Record<string, string>} event
+ */
+function apply(values, event) {
+  if (event.type === "put") values.set(event.key, event.value);
+  if (event.type === "delete") values.delete(event.key);
+  if (event.type !== "reset") return;
+
+  // Keys are ordered by their bytes, and a bound need not be valid UTF-8.
+  const [start, end] = ["start", "end"].map((name) =>
+    name in event ? Buffer.from(event[name]) : Buffer.from(event[`${name}_base64`], "base64"),
+  );
+  for (const key of values.keys()) {
+    const bytes = Buffer.from(key);
+    const isBeforeEnd = end.length === 0 || bytes.compare(end) < 0;
+    if (bytes.compare(start) >= 0 && isBeforeEnd) values.delete(key);
   }
 }
 
@@ -84,6 +110,7 @@ const swap = await post("cas", { key: "config/colour", expected: "red", value: "
 if (!swap.body.swapped) throw new Error("another program has changed the colour");
 
 for await (const event of watch("config/", since)) {
-  if (event.type === "put") console.log("changed to", event.value);
+  apply(values, event);
   if (event.type === "checkpoint" && BigInt(event.ts) >= BigInt(swap.ts)) break;
 }
+console.log("changed to", values.get("config/colour"));

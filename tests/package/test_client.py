@@ -233,6 +233,22 @@ def test_watch_resumes_after_an_outage_and_from_a_token(
     assert [it for it in events if not isinstance(it, Checkpoint)] == [Delete(b"a", txn.commit_ts)]
 
 
+def test_watch_token_resumes_before_the_first_checkpoint(client):
+    def resumed_keys(watch):
+        events = client.watch(since=watch.token, once=True)
+        return [event.key for event in events if isinstance(event, Put)]
+
+    put(client, "a", "1")
+    with client.watch() as unread:
+        put(client, "b", "1")
+    assert resumed_keys(unread) == [b"b"]
+
+    with client.watch(snapshot=True) as snapshot:
+        for kind in (tinykv.Reset, Put):
+            assert isinstance(snapshot.poll(30), kind)
+            assert resumed_keys(snapshot) == [b"a", b"b"]
+
+
 def test_raw_watch_starts_with_a_snapshot(client):
     client.raw.put("a", "1")
     events = list(client.raw.watch(snapshot=True, once=True))

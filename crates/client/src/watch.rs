@@ -8,6 +8,8 @@
 //! current state. It can skip intermediate values and repeat values.
 
 #[cfg(feature = "grpc")]
+pub(crate) mod erasures;
+#[cfg(feature = "grpc")]
 pub(crate) mod sequencer;
 #[cfg(test)]
 #[cfg(feature = "grpc")]
@@ -90,8 +92,8 @@ pub enum WatchEvent {
 
 /// The position of a checkpoint. Store it as a string, and pass it to [`WatchStart::After`].
 ///
-/// A token includes a digest of the watched keys, so a resumed watch detects a range deletion that
-/// it has missed. A plain timestamp is also a token, but has no digest.
+/// A plain timestamp is also a token. A resumed watch starts with a reset if the history of its keys
+/// may have been rewritten since the token, for example by a range deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResumeToken {
     pub(crate) ts: TimeStamp,
@@ -120,6 +122,12 @@ impl WatchOptions {
 }
 
 impl ResumeToken {
+    /// The position inside a snapshot, from which a watch takes a new snapshot. No keys have this
+    /// digest at timestamp zero, so an older version responds with a reset or an error.
+    #[cfg(feature = "grpc")]
+    pub(crate) const SNAPSHOT: ResumeToken =
+        ResumeToken { ts: TimeStamp::ZERO, digest: Some(Digest(u128::MAX)) };
+
     /// Creates a token for a part of a watched range.
     #[doc(hidden)]
     pub fn new(ts: TimeStamp, digest: Option<Digest>) -> ResumeToken {

@@ -156,7 +156,10 @@ async fn start(
     let (source, own) = Box::pin(api.cluster.run(&context, deadline, attempt)).await?;
 
     let once = options.once;
-    let (sink, body) = Sink::new(context, options.range);
+    let (mut sink, body) = Sink::new(context, options.range);
+    if let WatchStart::After(token) = options.start {
+        sink.start_at(token);
+    }
     let closed = sink.closed();
     let draining = until_draining(api.phase.clone());
     let mut watcher = Watcher { source, sink };

@@ -143,9 +143,11 @@ impl Connection {
         raw: bool,
     ) -> PyResult<Call> {
         let options = watch::options(range, since, snapshot, once, raw)?;
-        self.call(
-            |cluster| async move { Ok(Watch::new(cluster.client().await?.watch(options).await?)) },
-        )
+        self.call(|cluster| async move {
+            let watch = cluster.client().await?.watch(options).await?;
+            let token = watch.token().to_string();
+            Ok((Watch::new(watch), token))
+        })
     }
 
     fn reader(&self) -> PyResult<Reader> {

@@ -73,7 +73,7 @@ class AsyncClient:
         """
         token = None if since is None else str(since)
         call = self._session.native.watch((start, end, prefix), token, snapshot, once, raw=False)
-        return AsyncWatch(await run(call), token)
+        return AsyncWatch(*await run(call))
 
     async def close(self) -> None:
         """Waits briefly until finished transactions have released their locks, and disconnects."""
@@ -179,7 +179,7 @@ class AsyncRawKeys(_Reads):
     ) -> AsyncWatch:
         """Follows raw keys. They have no history, so the watch can skip intermediate values."""
         call = self._session.native.watch((start, end, prefix), None, snapshot, once, raw=True)
-        return AsyncWatch(await run(call), None)
+        return AsyncWatch(*await run(call))
 
 
 class AsyncSnapshot(_Reads):
@@ -244,9 +244,9 @@ class AsyncTransaction(_Reads):
 
 
 class AsyncWatch(AsyncIterator[Event]):
-    """An iterator of events, which waits out outages. `token` is that of the last checkpoint."""
+    """An iterator of events, which waits out outages. `token` resumes it at any point."""
 
-    def __init__(self, native: _native.Watch, token: str | None) -> None:
+    def __init__(self, native: _native.Watch, token: str) -> None:
         self._native = native
         self.token = token
 

@@ -73,7 +73,7 @@ class Client:
         """
         token = None if since is None else str(since)
         call = self._session.native.watch((start, end, prefix), token, snapshot, once, raw=False)
-        return Watch(call.wait(), token)
+        return Watch(*call.wait())
 
     def close(self) -> None:
         """Waits briefly until finished transactions have released their locks, and disconnects."""
@@ -176,7 +176,7 @@ class RawKeys(_Reads):
     ) -> Watch:
         """Follows raw keys. They have no history, so the watch can skip intermediate values."""
         call = self._session.native.watch((start, end, prefix), None, snapshot, once, raw=True)
-        return Watch(call.wait(), None)
+        return Watch(*call.wait())
 
 
 class Snapshot(_Reads):
@@ -241,9 +241,9 @@ class Transaction(_Reads):
 
 
 class Watch(Iterator[Event]):
-    """An iterator of events, which waits out outages. `token` is that of the last checkpoint."""
+    """An iterator of events, which waits out outages. `token` resumes it at any point."""
 
-    def __init__(self, native: _native.Watch, token: str | None) -> None:
+    def __init__(self, native: _native.Watch, token: str) -> None:
         self._native = native
         self.token = token
 

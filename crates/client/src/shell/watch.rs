@@ -1,23 +1,26 @@
 //! Drives a watch: chooses the key mode, polls the change feed, and spills or rewinds large windows.
 
+mod query;
 mod spill;
 
 use std::{io, time::Duration};
 
 use futures_util::future::BoxFuture;
+use proto::internal::ListDeletionsRequest;
 use tokio::{
     task::{JoinHandle, spawn_blocking},
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, sleep_until, timeout_at},
 };
-use types::{ApiMode, Cf, Code, KeyMode, TimeStamp};
+use types::{ApiMode, Cf, Code, KeyMode, KeyRange, TimeStamp};
 
-use self::spill::Spill;
+use self::{query::Query, spill::Spill};
 use super::{Changes, Client};
 use crate::{
     Error, Result,
     changes::{Change, Cursor, Event, FeedOptions, Start},
     watch::{
-        WatchEvent, WatchOptions, WatchStart,
+        ResumeToken, WatchEvent, WatchOptions, WatchStart,
+        erasures::{Erasures, Records},
         sequencer::{Action, Sequencer},
     },
 };
@@ -48,6 +51,7 @@ pub struct Watch {
     /// `None` until the first write has pinned the cluster's key mode.
     key_mode: Option<KeyMode>,
     key_mode_check_at: Instant,
+    key_mode_query: Query<Option<KeyMode>>,
     /// `None` before the first poll and after a rewind.
     feed: Option<Changes>,
     /// The feed's cursors at its last checkpoint.
@@ -55,6 +59,14 @@ pub struct Watch {
     overflow: Overflow,
     /// The checkpoint that follows the spilled changes.
     held_checkpoint: Option<Event>,
+    /// The checkpoint that waits for the records of range deletions.
+    unchecked: Option<ResumeToken>,
+    records_query: Query<Records>,
+    erasures: Erasures,
+    scanned_pages: u64,
+    /// The start of the wait for the feed. It outlives a cancelled call, so that a consumer with
+    /// short timeouts also learns of an outage.
+    waiting_since: Option<Instant>,
 }
 
 /// The part of the current window that is on disk. Tasks do the I/O, so that [`Watch::next`] neither
@@ -104,9 +116,12 @@ impl Client {
     /// # Errors
     /// Returns an error if the range is empty, if the start is in the future, or for any of the
     /// reasons of [`Watch::next`].
-    pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
+    pub async fn watch(&self, mut options: WatchOptions) -> Result<Watch> {
         if options.range.is_empty() {
             return Err(Error::refused(Code::InvalidRequest, "cannot watch an empty key range"));
+        }
+        if options.start == WatchStart::After(ResumeToken::SNAPSHOT) {
+            options.start = WatchStart::Snapshot;
         }
         self.wait_for_scope(self.inner.call.timeout).await?;
 
@@ -118,16 +133,31 @@ impl Client {
             return Err(Error::refused(Code::InvalidRequest, message));
         }
 
+        // Without a key mode there is no scan to check. Dropping the digest causes the reset.
+        let key_mode = self.watched_key_mode(&options).await?;
+        if let (None, WatchStart::After(token)) = (key_mode, options.start) {
+            let records = Box::pin(self.clone().deletion_records(options.range.clone(), token.ts));
+            if records.await?.invalidate(token) {
+                options.start = WatchStart::After(token.ts.into());
+            }
+        }
+
         let mut watch = Watch {
             client: self.clone(),
             sequencer: Sequencer::new(&options, now),
             opened_ts: now,
-            key_mode: self.watched_key_mode(&options).await?,
+            key_mode,
             key_mode_check_at: Instant::now() + POLL_INTERVAL,
+            key_mode_query: Query::default(),
             feed: None,
             cursors: None,
             overflow: Overflow::None,
             held_checkpoint: None,
+            unchecked: None,
+            records_query: Query::default(),
+            erasures: Erasures::default(),
+            scanned_pages: 0,
+            waiting_since: None,
             options,
         };
         match watch.key_mode {
@@ -160,6 +190,35 @@ impl Client {
             Ok(key_mode)
         })
     }
+
+    /// Reads the records of the deletions in the transactional keys `range` after `since`.
+    async fn deletion_records(self, range: KeyRange, since: TimeStamp) -> Result<Records> {
+        let layout = self.txn_layout();
+        let watched = layout.request_range(range.clone());
+        let KeyRange { start: start_key, end: end_key } = watched.clone();
+        let request = ListDeletionsRequest { cluster_id: 0, since: since.0, start_key, end_key };
+        let response = match self.inner.scheduler.list_deletions(request).await {
+            // An older scheduler has no records, or shows them only to writers without a prefix.
+            Err(error) if matches!(error.code(), Code::Unsupported | Code::RoleMissing) => {
+                tracing::debug!(%error, "cannot list the range deletions for a watch");
+                return Ok(Records::default());
+            }
+            response => response?,
+        };
+
+        let mut deletions = Vec::new();
+        for deletion in response.deletions {
+            let deleted = KeyRange::new(deletion.start_key, deletion.end_key);
+            if deleted.overlaps(&watched) {
+                // A bound outside the keyspace has no user key, and becomes unbounded.
+                let bound = |key| layout.user_key(key).unwrap_or_default();
+                let keys = KeyRange::new(bound(&deleted.start), bound(&deleted.end));
+                deletions.push((keys.intersect(&range), TimeStamp(deletion.end_ts)));
+            }
+        }
+        let intact_since = (!response.is_unrecorded).then_some(TimeStamp(response.intact_since));
+        Ok(Records { deletions, intact_since })
+    }
 }
 
 impl Watch {
@@ -185,6 +244,12 @@ impl Watch {
         self.sequencer.pop()
     }
 
+    /// Returns the token from which another watch continues without a gap. It is that of the last
+    /// returned checkpoint, or else the start of this watch. An unfinished snapshot starts again.
+    pub fn token(&self) -> ResumeToken {
+        self.sequencer.token()
+    }
+
     /// Returns the watched key mode, or `None` while the cluster has no key mode.
     pub fn key_mode(&self) -> Option<KeyMode> {
         self.key_mode
@@ -194,7 +259,7 @@ impl Watch {
     /// scan does not reveal versions that were written and erased within its window.
     #[doc(hidden)]
     pub fn take_scanned_pages(&mut self) -> u64 {
-        self.feed.as_mut().map_or(0, Changes::take_scanned_pages)
+        std::mem::take(&mut self.scanned_pages)
     }
 
     /// Polls until a store has accepted the watch, and the watch can miss no later write.
@@ -213,6 +278,10 @@ impl Watch {
 
     async fn poll(&mut self) -> Result<()> {
         let Some(key_mode) = self.key_mode else { return self.poll_key_mode().await };
+        if let Some(checkpoint) = self.unchecked {
+            return self.check_erasures(checkpoint).await;
+        }
+
         match &mut self.overflow {
             Overflow::Written(_) if self.held_checkpoint.is_some() => self.overflow.merge(),
             Overflow::None | Overflow::Written(_) => self.poll_feed(key_mode).await?,
@@ -255,6 +324,14 @@ impl Watch {
     }
 
     fn on_event(&mut self, key_mode: KeyMode, event: Event) {
+        // A reset in a sorted window is not delivered, but rewinds the feed.
+        if let Event::Reset { range, .. } = &event
+            && self.follows_checkpoint(key_mode)
+            && self.sequencer.sorted_since(key_mode).is_none()
+        {
+            self.erasures.on_reset(range.clone());
+        }
+
         match self.sequencer.on_event(key_mode, event) {
             Action::Continue => {}
             Action::Save => self.cursors = self.feed.as_ref().map(Changes::cursors),
@@ -268,23 +345,81 @@ impl Watch {
         self.held_checkpoint = None;
     }
 
-    /// Checks whether the key mode has been pinned. Reports a failure only after the client's
-    /// timeout, so that the consumer does not notice a scheduler failover.
-    fn poll_key_mode(&mut self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            let started = Instant::now();
-            loop {
-                sleep_until(self.key_mode_check_at).await;
-                self.key_mode_check_at = Instant::now() + POLL_INTERVAL;
+    /// Returns whether the consumer is owed every version in the current window.
+    fn follows_checkpoint(&self, key_mode: KeyMode) -> bool {
+        key_mode == KeyMode::Txn && matches!(self.sequencer.position(), WatchStart::After(_))
+    }
 
-                let result = self.client.watched_key_mode(&self.options).await;
-                let has_time = started.elapsed() < self.client.inner.call.timeout;
-                if !(has_time && result.as_ref().is_err_and(Error::is_retryable)) {
-                    self.key_mode = result?;
-                    return Ok(());
-                }
+    /// Returns whether the current window must pass [`Watch::check_erasures`].
+    fn needs_check(&self, key_mode: KeyMode) -> bool {
+        self.erasures.needs_check()
+            && match self.cursors {
+                None => !self.erasures.has_reset(&self.options.range),
+                // An unsorted window is already delivered, so the next window gets its check.
+                Some(_) => self.sequencer.sorted_since(key_mode).is_some(),
             }
-        })
+    }
+
+    /// Completes the window up to `checkpoint`, or replaces it with resets.
+    async fn check_erasures(&mut self, checkpoint: ResumeToken) -> Result<()> {
+        let WatchStart::After(since) = self.sequencer.position() else {
+            unreachable!("a checked window should follow a checkpoint");
+        };
+        let range = self.options.range.clone();
+        let list = move |client: Client| client.deletion_records(range.clone(), since.ts);
+        let records = self.records_query.run(&self.client, list).await?;
+        self.unchecked = None;
+
+        let ResumeToken { ts, digest } = checkpoint;
+        let resets = if self.cursors.is_none() && records.invalidate(since) {
+            self.cursors = Some(vec![Cursor::after_reset(self.options.range.clone(), since.ts)]);
+            vec![self.options.range.clone()]
+        } else {
+            self.erasures.check(records, self.cursors.as_deref_mut().unwrap_or_default(), ts)
+        };
+        if resets.is_empty() {
+            self.on_checkpoint(KeyMode::Txn, Event::Checkpoint { ts, digest });
+            return Ok(());
+        }
+
+        self.rewind();
+        for range in resets {
+            self.erasures.on_reset(range.clone());
+            self.sequencer.reset(range, TimeStamp(since.ts.0 + 1));
+        }
+        Ok(())
+    }
+
+    /// Passes a checkpoint to the sequencer, or holds it until the spilled changes are merged.
+    fn on_checkpoint(&mut self, key_mode: KeyMode, checkpoint: Event) {
+        if matches!(self.overflow, Overflow::Written(_)) {
+            self.held_checkpoint = Some(checkpoint);
+            self.spill();
+        } else {
+            self.on_event(key_mode, checkpoint);
+        }
+    }
+
+    fn spill(&mut self) {
+        let run = self.sequencer.take_run();
+        if !run.is_empty() {
+            self.overflow.write(run);
+        }
+    }
+
+    /// Checks whether the key mode has been pinned.
+    async fn poll_key_mode(&mut self) -> Result<()> {
+        sleep_until(self.key_mode_check_at).await;
+
+        let options = self.options.clone();
+        let read = move |client: Client| {
+            let options = options.clone();
+            async move { client.watched_key_mode(&options).await }
+        };
+        let result = self.key_mode_query.run(&self.client, read).await;
+        self.key_mode_check_at = Instant::now() + POLL_INTERVAL;
+        self.key_mode = result?;
+        Ok(())
     }
 
     /// Passes one batch of the feed to the sequencer.
@@ -302,7 +437,13 @@ impl Watch {
             // A timeout without an error means that the feed is scanning a large range.
             let after = self.client.inner.call.timeout;
             let events = loop {
-                if let Ok(events) = timeout(after, feed.next()).await {
+                let started = *self.waiting_since.get_or_insert_with(Instant::now);
+                let result = match started.checked_add(after) {
+                    Some(deadline) => timeout_at(deadline, feed.next()).await,
+                    None => Ok(feed.next().await),
+                };
+                self.waiting_since = None;
+                if let Ok(events) = result {
                     break events?;
                 }
                 if let Some(error) = feed.last_error() {
@@ -311,21 +452,24 @@ impl Watch {
                 }
             };
 
+            let scanned_pages = feed.take_scanned_pages();
+            self.scanned_pages += scanned_pages;
+            if scanned_pages > 0 && self.follows_checkpoint(key_mode) {
+                self.erasures.on_scan();
+            }
+
             for event in events {
-                match (&event, &self.overflow) {
+                match event {
                     _ if self.feed.is_none() => break,
-                    (Event::Checkpoint { .. }, Overflow::Written(_)) => {
-                        self.held_checkpoint = Some(event)
+                    Event::Checkpoint { ts, digest } if self.needs_check(key_mode) => {
+                        self.unchecked = Some(ResumeToken { ts, digest });
                     }
+                    Event::Checkpoint { .. } => self.on_checkpoint(key_mode, event),
                     _ => self.on_event(key_mode, event),
                 }
             }
-
-            if self.sequencer.is_full() || self.held_checkpoint.is_some() {
-                let run = self.sequencer.take_run();
-                if !run.is_empty() {
-                    self.overflow.write(run);
-                }
+            if self.sequencer.is_full() && self.unchecked.is_none() {
+                self.spill();
             }
             Ok(())
         })

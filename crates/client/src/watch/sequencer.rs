@@ -5,7 +5,7 @@
 //! window on disk. If that fails, it rewinds the feed to the last checkpoint and reads a shorter
 //! window. A window of a single timestamp bypasses the buffer, so it can have any size.
 //!
-//! Invariant: a window is rewound only if none of its events was delivered.
+//! Invariant: a window is rewound only if none of its events was delivered, or a reset voids them.
 
 use std::{collections::VecDeque, mem};
 
@@ -42,6 +42,13 @@ pub(crate) struct Sequencer {
     buffer_bytes: usize,
     buffer_bytes_max: usize,
     ready: VecDeque<WatchEvent>,
+    /// The position that covers all events that the consumer has not taken.
+    token: ResumeToken,
+    /// Whether the current window has a reset of transactional keys.
+    has_reset: bool,
+    /// The checkpoint that ends a reset, until the next event. It precedes the deletion, so a
+    /// consumer that resumed from it would get the reset again. It only separates two resets.
+    omitted: Option<ResumeToken>,
     /// The timestamp of the last delivered event, if that event was a checkpoint.
     idle_since: Option<TimeStamp>,
     /// Whether the consumer is known to hold no keys, so that it needs no reset.
@@ -65,6 +72,13 @@ impl Sequencer {
             buffer_bytes: 0,
             buffer_bytes_max: options.buffer_bytes,
             ready: VecDeque::new(),
+            token: match options.start {
+                WatchStart::Now => now.into(),
+                WatchStart::Snapshot => ResumeToken::SNAPSHOT,
+                WatchStart::After(token) => token,
+            },
+            has_reset: false,
+            omitted: None,
             idle_since: None,
             is_consumer_empty: false,
             has_ended: false,
@@ -88,7 +102,16 @@ impl Sequencer {
 
     /// Returns the next event. The driver must take all events before it polls the feed again.
     pub(crate) fn pop(&mut self) -> Option<WatchEvent> {
-        self.ready.pop_front()
+        let event = self.ready.pop_front()?;
+        if let WatchEvent::Checkpoint(token) = event {
+            self.token = token;
+        }
+        Some(event)
+    }
+
+    /// Returns the position from which another watch delivers all events that were not taken.
+    pub(crate) fn token(&self) -> ResumeToken {
+        self.token
     }
 
     /// Starts the watch on a cluster that had no key mode, and thus no keys, at `now`.
@@ -126,18 +149,27 @@ impl Sequencer {
                 self.shorten(ts);
                 return Action::Rewind;
             }
-            (Event::Reset { range, ts }, None) if key_mode == KeyMode::Txn => {
-                self.until_max = ts;
-                self.deliver(WatchEvent::Reset(range));
-            }
+            (Event::Reset { range, ts }, None) if key_mode == KeyMode::Txn => self.reset(range, ts),
             (Event::Reset { .. }, None) if self.is_consumer_empty => {}
             (Event::Reset { range, .. }, None) => self.deliver(WatchEvent::Reset(range)),
         }
         Action::Continue
     }
 
+    /// Delivers a reset of transactional keys, and limits the window to its timestamp. If the window
+    /// was longer, the driver must rewind the feed.
+    pub(crate) fn reset(&mut self, range: KeyRange, ts: TimeStamp) {
+        self.until_max = ts;
+        self.buffer = Vec::new();
+        self.buffer_bytes = 0;
+        self.has_reset = self.position != WatchStart::Snapshot;
+
+        self.ready.extend(self.omitted.map(WatchEvent::Checkpoint));
+        self.deliver(WatchEvent::Reset(range));
+    }
+
     /// Returns the start of the current window, if that window must be sorted.
-    fn sorted_since(&self, key_mode: KeyMode) -> Option<TimeStamp> {
+    pub(crate) fn sorted_since(&self, key_mode: KeyMode) -> Option<TimeStamp> {
         let WatchStart::After(token) = self.position else { return None };
         (key_mode == KeyMode::Txn && self.until_max.0 > token.ts.0 + 1).then_some(token.ts)
     }
@@ -168,6 +200,9 @@ impl Sequencer {
         if token.ts >= self.until_max {
             self.until_max = self.next_until_max(token.ts);
         }
+        if self.position == WatchStart::Now {
+            self.token = token;
+        }
         self.position = WatchStart::After(token);
         self.has_ended = token.ts >= self.end_ts;
 
@@ -178,7 +213,8 @@ impl Sequencer {
         let is_due = self
             .idle_since
             .is_none_or(|last| token.ts.physical_ms() >= last.physical_ms() + IDLE_CHECKPOINT_MS);
-        if is_due || self.has_ended {
+        self.omitted = mem::take(&mut self.has_reset).then_some(token);
+        if (is_due && self.omitted.is_none()) || self.has_ended {
             self.ready.push_back(WatchEvent::Checkpoint(token));
             self.idle_since = Some(token.ts);
         }
@@ -211,6 +247,7 @@ impl Sequencer {
 
     fn deliver(&mut self, event: WatchEvent) {
         self.idle_since = None;
+        self.omitted = None;
         self.is_consumer_empty = false;
         self.ready.push_back(event);
     }

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, iter};
 use proptest::prelude::*;
 
 use super::{
+    erasures::{Erasures, Records},
     sequencer::{Action, Sequencer},
     *,
 };
-use crate::changes::{Change, Event};
+use crate::changes::{Change, Cursor, Event};
 
 /// Committed versions as (key, commit timestamp), in the order of a scan.
 type History = BTreeSet<(u16, u64)>;
@@ -123,8 +124,40 @@ fn reset_voids_buffered_changes_and_bypasses_the_buffer() {
 
     let events = pass(&mut sequencer, KeyMode::Txn, [reset(11), change(2, 11)]);
     assert!(matches!(events[..], [WatchEvent::Reset(_), WatchEvent::Delete { .. }]));
-    assert_eq!(pass(&mut sequencer, KeyMode::Txn, [checkpoint(11)]).len(), 1);
+    assert_eq!(pass(&mut sequencer, KeyMode::Txn, [checkpoint(11)]), []);
     assert_eq!(sequencer.until_max(), TimeStamp::MAX);
+    assert_eq!(sequencer.token().ts, TimeStamp(10));
+
+    // The checkpoint of a reset appears only before another reset.
+    sequencer.reset(KeyRange::all(), TimeStamp(12));
+    let at = |ts| WatchEvent::Checkpoint(TimeStamp(ts).into());
+    let events = pass(&mut sequencer, KeyMode::Txn, [checkpoint(12), checkpoint(20)]);
+    assert_eq!(events, [at(11), WatchEvent::Reset(KeyRange::all()), at(20)]);
+}
+
+#[test]
+fn each_deletion_resets_its_regions_once_it_has_ended() {
+    let regions = [("a", "b"), ("b", "c"), ("c", "")].map(|(start, end)| KeyRange::new(start, end));
+    let mut cursors = regions.clone().map(|range| Cursor::after_reset(range, TimeStamp(1)));
+    let mut check = |erasures: &mut Erasures, end_ts, until| {
+        let deletions = vec![(KeyRange::new("a1", "b5"), TimeStamp(end_ts))];
+        erasures.check(Records { deletions, intact_since: None }, &mut cursors, TimeStamp(until))
+    };
+
+    let mut erasures = Erasures::default();
+    erasures.on_reset(KeyRange::new("a2", "a3"));
+    assert!(check(&mut erasures, 99, 10).is_empty() && erasures.needs_check());
+    assert_eq!(check(&mut erasures, 15, 20), regions[1..2]);
+
+    erasures.on_reset(regions[1].clone());
+    assert!(check(&mut erasures, 15, 20).is_empty() && !erasures.needs_check());
+    assert_eq!(check(&mut erasures, 25, 30), [KeyRange::new("a", "c")]);
+}
+
+#[test]
+fn only_a_digest_can_replace_missing_records() {
+    assert!(Records::default().invalidate(TimeStamp(5).into()));
+    assert!(!Records::default().invalidate(ResumeToken::new(TimeStamp(5), Some(Digest(1)))));
 }
 
 #[test]

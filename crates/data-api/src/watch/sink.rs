@@ -6,6 +6,7 @@
 use std::{io, mem, pin::pin, sync::Arc, time::Duration};
 
 use axum::body::Body;
+use client::ResumeToken;
 use http::StatusCode;
 use rpc::{auth::RECHECK_INTERVAL, net::web_guard::Problem};
 use tokio::{
@@ -68,6 +69,15 @@ impl Sink {
             sent_at: Instant::now(),
         };
         (sink, Body::from_stream(ReceiverStream::new(chunks)))
+    }
+
+    /// Sends the ID of a resumed stream, and must precede all other writes. Each stream starts with
+    /// an empty ID, which any event or comment would make the client's position. The line becomes
+    /// part of the next event, because some clients report a separate one as an empty message.
+    pub(super) fn start_at(&mut self, token: ResumeToken) {
+        let window = Arc::clone(&self.window).try_acquire_owned();
+        self.buffer = format!("id: {token}\n").into_bytes();
+        self.send(window.expect("nothing should have been sent"));
     }
 
     /// Returns a future that completes when the client has disconnected.

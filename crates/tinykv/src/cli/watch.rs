@@ -100,7 +100,7 @@ impl WatchArgs {
 struct Printer<'a> {
     global: &'a Global,
     args: &'a WatchArgs,
-    /// The last checkpoint whose events have all been written.
+    /// The last checkpoint whose events have all been written, or else the start of the watch.
     checkpoint: Option<ResumeToken>,
 }
 
@@ -108,6 +108,7 @@ impl Printer<'_> {
     async fn follow(&mut self) -> Result<(), CliError> {
         let client = self.args.scope.connect(self.global).await?;
         let mut watch = client.watch(self.args.options()).await.map_err(explain)?;
+        self.checkpoint = Some(watch.token());
         if self.global.output == Format::Table && !self.args.once {
             let keys = match watch.key_mode() {
                 Some(KeyMode::Raw) => "raw keys",
@@ -132,11 +133,7 @@ impl Printer<'_> {
     /// Writes `first` and a batch of the events that are ready.
     async fn print(&mut self, first: WatchEvent, watch: &mut Watch) -> io::Result<()> {
         let mut text = String::new();
-        let mut checkpoint = self.checkpoint;
         for event in iter::once(first).chain(iter::from_fn(|| watch.try_next())) {
-            if let WatchEvent::Checkpoint(token) = event {
-                checkpoint = Some(token);
-            }
             text.extend(self.line(&event).map(|line| line + "\n"));
             if text.len() >= BATCH_BYTES {
                 break;
@@ -145,7 +142,7 @@ impl Printer<'_> {
 
         // Another thread writes, so that Ctrl-C also works while the pipe is full.
         tokio::task::spawn_blocking(move || io::stdout().write_all(text.as_bytes())).await??;
-        self.checkpoint = checkpoint;
+        self.checkpoint = Some(watch.token());
         Ok(())
     }
 

@@ -6,7 +6,9 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use backup::{LocalStorage, Repository};
 use chaos::direct::{Regions, TXN, region_key};
-use client::{Client, Options, Pair, RegionInfo, shell::http};
+use client::{
+    Client, Options, Pair, RegionInfo, WatchEvent, WatchOptions, WatchStart, shell::http,
+};
 use eventually::eventually;
 use serde_json::json;
 use testkit::{
@@ -14,7 +16,7 @@ use testkit::{
     cluster::{Addresses, Cluster, ClusterLaunch},
     network::Network,
 };
-use types::{KeyRange, TimeStamp};
+use types::{KeyMode, KeyRange, TimeStamp};
 
 use crate::processes::TINYKV;
 
@@ -196,6 +198,13 @@ async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
     assert_eq!(cluster.accounts(None).await, recovered, "opposite transfers should cancel out");
     // Older versions are intact.
     assert_eq!(cluster.accounts(Some(backup_ts)).await, backed_up);
+
+    // A watcher from before the recovery may hold a lost write.
+    let mut options = WatchOptions::prefix("");
+    options.key_mode = Some(KeyMode::Txn);
+    options.start = WatchStart::After(backup_ts.into());
+    let first = cluster.client.watch(options).await.unwrap().next().await.unwrap();
+    assert_eq!(first, Some(WatchEvent::Reset(KeyRange::all())));
 }
 
 #[tokio::test]

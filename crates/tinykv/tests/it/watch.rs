@@ -2,6 +2,7 @@
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 mod cli;
+mod gaps;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -98,6 +99,16 @@ async fn commit(client: &Client, keys: &[&str], value: Option<&str>) -> Vec<Vers
 
     let commit_ts = eventually("the transaction commits", attempt, is_final).await.unwrap();
     keys.into_iter().map(|key| (commit_ts, key, value.clone())).collect()
+}
+
+async fn destroy(cluster: &Cluster, start: &'static str, end: &'static str) {
+    let request = UnsafeDestroyRangeRequest {
+        start_key: start.into(),
+        end_key: end.into(),
+        ..Default::default()
+    };
+    let mut store = TikvClient::new(wire::dial_lazy(&cluster.stores()[0]));
+    assert_eq!(store.unsafe_destroy_range(request).await.unwrap().into_inner().error, "");
 }
 
 async fn merge(cluster: &Cluster, left: Key, right: Key) {
@@ -206,13 +217,7 @@ async fn small_buffer_delivers_a_backlog_a_large_transaction_and_a_reset() {
     assert!(mirror.versions == history && mirror.resets == 0);
 
     // Both the running watch and a resumed one notice a range deletion, which leaves no versions.
-    let request = UnsafeDestroyRangeRequest {
-        start_key: "w/0".into(),
-        end_key: "w/a".into(),
-        ..Default::default()
-    };
-    let mut store = TikvClient::new(wire::dial_lazy(&cluster.stores()[0]));
-    assert_eq!(store.unsafe_destroy_range(request).await.unwrap().into_inner().error, "");
+    destroy(&cluster, "w/0", "w/a").await;
 
     for mut watch in [watch, open(WatchStart::After(end)).await] {
         let mut copy = Mirror { pairs: mirror.pairs.clone(), ..Mirror::default() };

@@ -1,8 +1,12 @@
 //! Tests of the change feed with a caller that may only read a prefix.
 
-use client::changes::Start;
+use client::{WatchEvent, WatchOptions, WatchStart, changes::Start};
 use eventually::{WithDeadline, eventually};
-use proto::internal::{ChangesRequest, FeedCheck, FeedPoll, change_feed_client::ChangeFeedClient};
+use proto::{
+    internal::{ChangesRequest, FeedCheck, FeedPoll, change_feed_client::ChangeFeedClient},
+    kvrpcpb::DeleteRangeRequest,
+    tikvpb::tikv_client::TikvClient,
+};
 use testkit::wire;
 use types::{Code, KeyMode, KeyRange, TimeStamp};
 
@@ -57,4 +61,29 @@ async fn limited_reader_follows_its_prefix_and_learns_no_other_key() {
     let prefix = options(KeyMode::Txn, KeyRange::new("orders/", "orders0"));
     let start = Start::After { ts: TimeStamp(start_version), digest: None };
     assert_eq!(Consumer::start(&client, prefix, start).await.catch_up().await, "orders/1=new");
+
+    // A watch reads the records of the deletions under its prefix, and no others.
+    let mut watch = WatchOptions::prefix("orders/");
+    watch.key_mode = Some(KeyMode::Txn);
+    watch.start = WatchStart::After(TimeStamp(start_version).into());
+    for (start, end, is_reset) in
+        [("payments/1", "payments/2", false), ("orders/1", "orders/2", true)]
+    {
+        let (context, address) = rig.route(&rig.key(start)).await;
+        let delete = DeleteRangeRequest {
+            context: Some(context),
+            start_key: rig.key(start),
+            end_key: rig.key(end),
+            notify_only: false,
+        };
+        let deleted = TikvClient::new(rig.channel("write", &address)).kv_delete_range(delete).await;
+        assert_eq!(deleted.unwrap().into_inner(), Default::default());
+
+        let first = client.watch(watch.clone()).await.unwrap().next().await.unwrap();
+        assert_eq!(matches!(first, Some(WatchEvent::Reset(_))), is_reset, "{first:?}");
+    }
+    assert_eq!(
+        client.range_deletions(TimeStamp::ZERO).await.unwrap_err().code(),
+        Code::RoleMissing
+    );
 }

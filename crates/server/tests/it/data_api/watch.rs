@@ -43,6 +43,12 @@ impl Events {
         let stream: Box<dyn AsyncRead + Unpin> = Box::new(stream);
         let mut events = Events(BufReader::new(stream).lines());
         assert_eq!(events.paragraph().with_deadline().await.unwrap()[0], "HTTP/1.0 200 OK");
+
+        // A standard client would otherwise lose its position at the first event.
+        if !id.is_empty() {
+            let first = events.0.next_line().with_deadline().await.unwrap();
+            assert_eq!(first, Some(format!("id: {id}")));
+        }
         events
     }
 
