@@ -202,13 +202,19 @@ pub(super) fn remove_a_store(section: &Section, site: &mut Site) {
     assert!(rejected.err.contains("TK3009"), "{rejected:?}");
 }
 
-pub(super) fn replace_lost_disk(_: &Section, site: &mut Site) {
-    let old = site.store_id(3);
-    site.lose("store-3");
-    site.start_store(3);
-    assert_ne!(site.store_id(3), old);
-    site.wait_until("the old store is removed", |site| site.api("stores")["count"] == 3);
-    site.wait_until_replicated(3);
+pub(super) fn replace_lost_disk(section: &Section, site: &mut Site) {
+    for confirmation in [None, Some(section.command("tinykv stores remove"))] {
+        let old = site.store_id(3);
+        site.lose("store-3");
+        if let Some(command) = confirmation {
+            site.ok(&command.replace("ID", &old));
+        }
+
+        site.start_store(3);
+        assert_ne!(site.store_id(3), old);
+        site.wait_until("the old store is removed", |site| site.api("stores")["count"] == 3);
+        site.wait_until_replicated(3);
+    }
 }
 
 pub(super) fn restored_and_copied_data(_: &Section, site: &mut Site) {
