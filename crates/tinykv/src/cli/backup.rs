@@ -29,7 +29,7 @@ use serde_json::json;
 use types::{ClusterId, Code, parse::ByteSize};
 
 use super::{
-    CliError, Format, Global,
+    CliError, Exit, Format, Global,
     data::{block_on, connect},
     output::{self, count},
     term::Term,
@@ -399,7 +399,8 @@ impl From<backup::Error> for CliError {
                 .with_remedy(
                     "add or label stores and rerun the command, or add --skip-placement to omit \
                      the rules, or --force-placement to accept unmet rules",
-                ),
+                )
+                .with_exit(Exit::Refused),
             backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
                 .with_cause(
                     "The backup contains keys for which this cluster has no matching keyspace.",
