@@ -216,7 +216,7 @@ async fn status_reports_mixed_settings_until_they_are_equal() {
         (store, "TINYKV_RAFTSTORE__RAFT_ELECTION_TIMEOUT_TICKS", "20"),
         (NodeId::Scheduler(3), "TINYKV_GC__LIFE_TIME", "1h"),
     ] {
-        cluster.node_mut(node).environment.extend([(name.into(), value.into())]);
+        cluster.node_mut(node).environment.extend([(name, value.into())]);
     }
     cluster.ignore_disk_usage();
     cluster.start_and_wait(&cluster.node_ids()).await.unwrap();
