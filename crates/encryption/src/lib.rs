@@ -18,6 +18,7 @@ mod error;
 mod key_set;
 mod keyring;
 mod master;
+mod spill;
 #[cfg(feature = "testing")]
 pub mod testing;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub use error::{Error, Result};
 pub use key_set::KeySet;
 pub use keyring::{ENCRYPTED, KeyId, Keyring, OVERHEAD_BYTES};
 pub use master::{KEY_FILE_BYTES_MAX, MasterKeys};
+pub use spill::{SpillBlock, SpillFile};
 
 /// A 256-bit key, which is erased from memory when it is dropped.
 type Secret = zeroize::Zeroizing<[u8; 32]>;

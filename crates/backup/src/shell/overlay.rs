@@ -2,19 +2,12 @@
 //!
 //! Records collect in a buffer that keeps the last change of each key. A full buffer becomes a
 //! *run* of sorted blocks in a temporary file. Only the key ranges of the blocks stay in memory.
-//! The file has no name, so it disappears even if the process is killed. It is encrypted with a key
-//! that exists only in memory.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
-    mem,
-};
+use std::{collections::BTreeMap, io, mem};
 
 use client::ExpiringPair;
-use encryption::{Context, FileKind, Keyring};
-use tempfile::SpooledTempFile;
-use types::{Bytes, KeyRange, key::RangeSet, sync::Mutex};
+use encryption::{SpillBlock, SpillFile};
+use types::{Bytes, KeyRange, key::RangeSet};
 
 use crate::{
     Error, KeySet, Result,
@@ -38,8 +31,7 @@ pub(super) struct Overlay {
     buffer_bytes_max: usize,
     /// The runs, oldest first.
     runs: Vec<Run>,
-    file: Mutex<SpooledTempFile>,
-    keyring: Keyring,
+    file: SpillFile,
 }
 
 /// The latest changes of one key set. The resets apply before the records.
@@ -63,20 +55,17 @@ struct Block {
     last_key: Bytes,
     /// The memory use of the decoded records.
     bytes: usize,
-    offset: u64,
-    len: usize,
+    location: SpillBlock,
 }
 
 impl Overlay {
     pub(super) fn new(buffer_bytes_max: usize) -> Overlay {
-        let file = Mutex::new(SpooledTempFile::new(buffer_bytes_max / 4));
         Overlay {
             buffer: BTreeMap::new(),
             buffer_bytes: 0,
             buffer_bytes_max,
             runs: Vec::new(),
-            file,
-            keyring: Keyring::ephemeral(),
+            file: SpillFile::new(&std::env::temp_dir(), buffer_bytes_max / 4),
         }
     }
 
@@ -192,26 +181,14 @@ impl Overlay {
         }
         let (Some(first), Some(last)) = (taken.first(), taken.last()) else { return Ok(None) };
 
-        let mut file = self.file.lock();
-        let offset = file.seek(SeekFrom::End(0))?;
-        let encoded = self.keyring.encrypt(context(offset), &encode_records(&taken));
-        file.write_all(&encoded)?;
-
+        let location = self.file.append(&encode_records(&taken))?;
         let first_key = first.key().clone();
         let last_key = last.key().clone();
-        Ok(Some(Block { first_key, last_key, bytes, offset, len: encoded.len() }))
+        Ok(Some(Block { first_key, last_key, bytes, location }))
     }
 
     fn read_block(&self, block: &Block) -> io::Result<Vec<Record>> {
-        let mut encoded = vec![0; block.len];
-        let mut file = self.file.lock();
-        file.seek(SeekFrom::Start(block.offset))?;
-        file.read_exact(&mut encoded)?;
-        drop(file);
-
-        let payload = self.keyring.decrypt(context(block.offset), encoded);
-        let payload = payload.map_err(|_| io::Error::other("a block is damaged"))?;
-        decode_records(&payload).map_err(io::Error::other)
+        decode_records(&self.file.read(block.location)?).map_err(io::Error::other)
     }
 }
 
@@ -229,10 +206,6 @@ fn remove_range<V>(map: &mut BTreeMap<Bytes, V>, range: &KeyRange) {
     for key in keys {
         map.remove(&key);
     }
-}
-
-fn context(offset: u64) -> Context {
-    Context::numbered(FileKind::Temporary, [offset])
 }
 
 fn file_error(error: io::Error) -> Error {

@@ -91,7 +91,7 @@ impl Overflow {
         let task = spawn_blocking(move || {
             let mut spill = match previous {
                 Overflow::Written(spill) => spill,
-                _ => Box::new(Spill::create()?),
+                _ => Box::new(Spill::new()),
             };
             spill.write(&run).map(|()| spill)
         });

@@ -127,7 +127,7 @@ impl ImportService {
         if !view.is_some_and(|view| view.is_leader()) {
             return Ok(None);
         }
-        self.uploads.start().await.map(Some)
+        self.uploads.start().map(Some)
     }
 
     async fn check_leader(&self, context: &RequestContext) -> Result<(), Error> {

@@ -1,19 +1,11 @@
 //! An external merge sort for the changes of a window that exceeds a watch's buffer.
 //!
 //! Sorted runs are appended to an unnamed temporary file in blocks. The merge loads a block when
-//! its first change is due, so it holds about one block per run. The blocks are encrypted with a
-//! key that never leaves memory, because the cluster may be encrypted at rest. All methods block.
+//! its first change is due, so it holds about one block per run. All methods block.
 
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
-};
+use std::{collections::BTreeMap, io};
 
-use ring::{
-    aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
-    rand::{self, SystemRandom},
-};
+use encryption::{SpillBlock, SpillFile};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use types::{
     Bytes, TimeStamp,
@@ -30,8 +22,7 @@ static QUOTA_MIB: Semaphore = Semaphore::const_new(4096);
 /// The spilled changes of one window of transactional keys.
 #[derive(Debug)]
 pub(super) struct Spill {
-    file: File,
-    key: LessSafeKey,
+    file: SpillFile,
     /// The loaded changes, and the other blocks under their first change.
     queue: BTreeMap<(TimeStamp, Bytes), Item>,
     quota: Vec<SemaphorePermit<'static>>,
@@ -40,20 +31,13 @@ pub(super) struct Spill {
 #[derive(Debug)]
 enum Item {
     Change(Box<Change>),
-    Block { offset: u64, len: usize },
+    Block(SpillBlock),
 }
 
 impl Spill {
-    pub(super) fn create() -> io::Result<Spill> {
-        let key = rand::generate::<[u8; 32]>(&SystemRandom::new())
-            .and_then(|key| UnboundKey::new(&AES_256_GCM, &key.expose()))
-            .map_err(|_| io::Error::other("cannot generate a key"))?;
-        Ok(Spill {
-            file: tempfile::tempfile()?,
-            key: LessSafeKey::new(key),
-            queue: BTreeMap::new(),
-            quota: Vec::new(),
-        })
+    pub(super) fn new() -> Spill {
+        let file = SpillFile::new(&std::env::temp_dir(), 0);
+        Spill { file, queue: BTreeMap::new(), quota: Vec::new() }
     }
 
     /// Appends a run, which must be sorted by timestamp and key.
@@ -75,13 +59,7 @@ impl Spill {
                 encode(change, &mut writer);
             }
 
-            let mut block = writer.finish();
-            let offset = self.file.seek(SeekFrom::End(0))?;
-            self.key
-                .seal_in_place_append_tag(nonce(offset), Aad::empty(), &mut block)
-                .map_err(|_| io::Error::other("cannot encrypt a block"))?;
-            self.file.write_all(&block)?;
-            self.queue.insert(position, Item::Block { offset, len: block.len() });
+            self.queue.insert(position, Item::Block(self.file.append(&writer.finish())?));
         }
         Ok(())
     }
@@ -94,7 +72,7 @@ impl Spill {
             && let Some((_, item)) = self.queue.pop_first()
         {
             match item {
-                Item::Block { offset, len } => self.load(offset, len)?,
+                Item::Block(block) => self.load(block)?,
                 Item::Change(change) => {
                     bytes += change.size();
                     changes.push(*change);
@@ -104,26 +82,15 @@ impl Spill {
         Ok(changes)
     }
 
-    fn load(&mut self, offset: u64, len: usize) -> io::Result<()> {
-        let mut block = vec![0; len];
-        self.file.seek(SeekFrom::Start(offset))?;
-        self.file.read_exact(&mut block)?;
-        let plaintext = self.key.open_in_place(nonce(offset), Aad::empty(), &mut block);
-
-        let mut reader =
-            Reader::new(plaintext.map_err(|_| io::Error::other("a block is corrupt"))?);
+    fn load(&mut self, block: SpillBlock) -> io::Result<()> {
+        let data = self.file.read(block)?;
+        let mut reader = Reader::new(&data);
         while reader.remaining() > 0 {
             let change = decode(&mut reader).map_err(io::Error::other)?;
             self.queue.insert((change.ts, change.key.clone()), Item::Change(Box::new(change)));
         }
         Ok(())
     }
-}
-
-fn nonce(offset: u64) -> Nonce {
-    let mut nonce = [0; 12];
-    nonce[4..].copy_from_slice(&offset.to_be_bytes());
-    Nonce::assume_unique_for_key(nonce)
 }
 
 fn encode(change: &Change, writer: &mut Writer) {

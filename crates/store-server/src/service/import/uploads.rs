@@ -2,12 +2,10 @@
 //!
 //! An upload is not durable. The files have no name, so a crash leaves nothing behind. If an upload
 //! is missing, the ingest fails and the client uploads the pairs again.
-//!
-//! Each file is encrypted with a key that exists only in memory. The encryption also detects damage.
 
-use std::{collections::HashMap, fs::File, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
+use std::{collections::HashMap, io, path::PathBuf, sync::Arc};
 
-use encryption::{Context, FileKind, Keyring};
+use encryption::{SpillBlock, SpillFile};
 use prost::Message;
 use proto::import_sstpb::{Pair, WriteBatch, pair::Op};
 use storage::Error;
@@ -40,9 +38,8 @@ pub(super) struct Uploads {
 /// The pairs of one `Write` stream, divided into chunks.
 #[derive(Debug)]
 pub(super) struct Upload {
-    file: Arc<File>,
-    keyring: Keyring,
-    chunks: Vec<ChunkLocation>,
+    file: Arc<SpillFile>,
+    chunks: Vec<SpillBlock>,
     /// The pairs that have not been written to the file yet, and their estimated size.
     pending: WriteBatch,
     pending_bytes: usize,
@@ -50,12 +47,6 @@ pub(super) struct Upload {
     /// The number of chunks that have been ingested.
     pub(super) ingested: usize,
     _permit: OwnedSemaphorePermit,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct ChunkLocation {
-    offset: u64,
-    len: usize,
 }
 
 impl Uploads {
@@ -69,13 +60,11 @@ impl Uploads {
     }
 
     /// Starts an empty upload.
-    pub(super) async fn start(&self) -> Result<Upload, Error> {
+    pub(super) fn start(&self) -> Result<Upload, Error> {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let permit = permit.map_err(|_| busy(format!("{UPLOADS_MAX} uploads are in progress")))?;
-        let dir = self.dir.clone();
         Ok(Upload {
-            file: Arc::new(blocking(move || tempfile::tempfile_in(dir)).await?),
-            keyring: Keyring::ephemeral(),
+            file: Arc::new(SpillFile::new(&self.dir, 0)),
             chunks: Vec::new(),
             pending: WriteBatch::default(),
             pending_bytes: 0,
@@ -160,17 +149,16 @@ impl Upload {
         // Release the receive buffer that the key is a slice of.
         self.last_key = Bytes::copy_from_slice(&self.last_key);
 
-        let offset = self.chunks.last().map_or(0, |last| last.offset + last.len as u64);
+        let offset = self.chunks.last().map_or(0, SpillBlock::end);
         // Count every chunk as full, so that tiny chunks cannot grow the list without bound.
         if (offset + data.len() as u64).max(self.chunks_bytes()) > UPLOAD_BYTES_MAX {
             let limit = UPLOAD_BYTES_MAX >> 20;
             return Err(invalid(format!("the upload exceeds {limit} MiB; send smaller uploads")));
         }
 
-        self.chunks.push(ChunkLocation { offset, len: data.len() + encryption::OVERHEAD_BYTES });
         let file = Arc::clone(&self.file);
-        let keyring = self.keyring.clone();
-        blocking(move || file.write_all_at(&keyring.encrypt(context(offset), &data), offset)).await
+        self.chunks.push(blocking(move || file.append(&data)).await?);
+        Ok(())
     }
 
     fn chunks_bytes(&self) -> u64 {
@@ -179,24 +167,16 @@ impl Upload {
 
     /// Reads the first chunk that has not been ingested.
     pub(super) async fn next_chunk(&self) -> Result<Option<WriteBatch>, Error> {
-        let Some(&ChunkLocation { offset, len }) = self.chunks.get(self.ingested) else {
+        let Some(&chunk) = self.chunks.get(self.ingested) else {
             return Ok(None);
         };
         let file = Arc::clone(&self.file);
-        let keyring = self.keyring.clone();
         blocking(move || {
-            let mut data = vec![0; len];
-            file.read_exact_at(&mut data, offset)?;
-            let data = keyring.decrypt(context(offset), data);
-            let data = data.map_err(|_| io::Error::other("checksum mismatch"))?;
+            let data = file.read(chunk)?;
             WriteBatch::decode(Bytes::from(data)).map(Some).map_err(io::Error::other)
         })
         .await
     }
-}
-
-fn context(offset: u64) -> Context {
-    Context::numbered(FileKind::Temporary, [offset])
 }
 
 async fn blocking<T: Send + 'static>(
@@ -230,7 +210,7 @@ mod tests {
 
     #[tokio::test]
     async fn chunks_are_bounded_and_keep_their_timestamps() {
-        let mut upload = Uploads::new(None).start().await.unwrap();
+        let mut upload = Uploads::new(None).start().unwrap();
         upload.append(batch(5, 0..3, 300 << 10)).await.unwrap();
         upload.append(batch(5, 3..4, 1)).await.unwrap();
         upload.append(batch(6, 4..6, 1)).await.unwrap();
@@ -244,42 +224,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn file_reveals_no_keys() {
-        let mut upload = Uploads::new(None).start().await.unwrap();
-        let pairs = vec![Pair { key: "CANARY".into(), value: "CANARY".into(), op: 0 }];
-        upload.append(WriteBatch { commit_ts: 5, pairs }).await.unwrap();
-        upload.flush().await.unwrap();
-
-        let mut stored = vec![0; upload.chunks[0].len];
-        upload.file.read_exact_at(&mut stored, 0).unwrap();
-        assert!(!stored.windows(6).any(|bytes| bytes == b"CANARY"));
-        assert_eq!(upload.next_chunk().await.unwrap().unwrap().pairs[0].key, "CANARY");
-    }
-
-    #[tokio::test]
-    async fn every_damaged_byte_of_a_chunk_is_detected() {
-        let mut upload = Uploads::new(None).start().await.unwrap();
-        upload.append(batch(5, 0..3, 4)).await.unwrap();
-        upload.flush().await.unwrap();
-        let mut stored = vec![0; upload.chunks[0].len];
-        upload.file.read_exact_at(&mut stored, 0).unwrap();
-
-        for (offset, byte) in (0..).zip(stored) {
-            upload.file.write_all_at(&[!byte], offset).unwrap();
-            let error = upload.next_chunk().await.unwrap_err();
-            assert!(error.to_string().contains("checksum mismatch"), "{error}");
-            upload.file.write_all_at(&[byte], offset).unwrap();
-        }
-        upload.next_chunk().await.unwrap();
-    }
-
-    #[tokio::test]
     async fn abandoned_uploads_expire_and_free_their_slots() {
         let uploads = Uploads::new(None);
         for id in 0..UPLOADS_MAX {
-            uploads.keep(id.to_string().into(), uploads.start().await.unwrap());
+            uploads.keep(id.to_string().into(), uploads.start().unwrap());
         }
-        let error = uploads.start().await.unwrap_err();
+        let error = uploads.start().unwrap_err();
         assert!(matches!(error, Error::Region(RegionError::ServerIsBusy { .. })), "{error}");
         tokio::time::pause();
         tokio::time::sleep(2 * UPLOAD_TIMEOUT).await;
