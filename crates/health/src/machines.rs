@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::RegionInfo;
-use types::{Peer, StoreId, region::has_quorum};
+use types::{
+    StoreId,
+    region::{critical_domains, tolerates_one_failure},
+};
 
 use crate::{Finding, Placement, format::count};
 
@@ -40,31 +43,16 @@ impl Machines {
     /// Returns false for single-machine clusters and for regions with at most two voters, old or
     /// new, because no placement can avoid the risk in those cases.
     pub(crate) fn check_region(&mut self, info: &RegionInfo) -> bool {
-        if self.count <= 1 {
+        let peers = &info.region.peers;
+        if self.count <= 1 || !tolerates_one_failure(peers) {
             return false;
         }
 
-        let host_of = |peer: &Peer| self.hosts.get(&peer.store_id);
-        let used: Vec<_> = info.region.peers.iter().filter_map(host_of).collect();
-        let shares_host = (1..used.len()).any(|nth| used[..nth].contains(&used[nth]));
-        if !shares_host {
-            return false;
+        let critical = critical_domains(peers, |store| self.hosts.get(&store));
+        for &host in &critical {
+            *self.at_risk.entry(host.clone()).or_default() += 1;
         }
-
-        let mut peers = info.region.peers.clone();
-        peers.retain(|peer| host_of(peer).is_some());
-        if peers.iter().any(|lost| !has_quorum(&peers, &|peer| peer.store_id != lost.store_id)) {
-            return false;
-        }
-
-        let mut hosts = peers.iter().filter_map(host_of);
-        let Some(host) =
-            hosts.find(|lost| !has_quorum(&peers, &|peer| host_of(peer) != Some(*lost)))
-        else {
-            return false;
-        };
-        *self.at_risk.entry(host.clone()).or_default() += 1;
-        true
+        !critical.is_empty()
     }
 
     /// Returns one finding for each machine whose failure would make regions unavailable, and

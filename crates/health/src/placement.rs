@@ -84,18 +84,12 @@ impl Placement {
     }
 
     fn add_exposures(&mut self, exposures: &[Exposure]) {
-        for Exposure { label, domain, regions, is_avoidable, .. } in exposures {
+        for Exposure { label, domain, regions, is_avoidable, repeats_machine, .. } in exposures {
             let Some(label) = label else {
                 self.exposed_machines.extend(is_avoidable.then(|| domain.clone()));
                 continue;
             };
-
-            // By convention, the label `host` names a machine, which has its own finding.
-            let is_same_machine = |other: &Exposure| {
-                other.label.is_none()
-                    && (other.regions, other.is_avoidable) == (*regions, *is_avoidable)
-            };
-            if label == "host" && exposures.iter().any(is_same_machine) {
+            if *repeats_machine {
                 continue;
             }
 

@@ -115,6 +115,31 @@ pub fn has_quorum(peers: &[Peer], is_live: &dyn Fn(&Peer) -> bool) -> bool {
     })
 }
 
+/// Returns the failure domains whose loss would cost `peers` their quorum, each once. A store
+/// without a domain is assumed to survive.
+pub fn critical_domains<D: Copy + PartialEq>(
+    peers: &[Peer],
+    domain_of: impl Fn(StoreId) -> Option<D>,
+) -> Vec<D> {
+    let locate = |peer: &Peer| Some((peer.store_id, domain_of(peer.store_id)?));
+    let located: Vec<(StoreId, D)> = peers.iter().filter_map(locate).collect();
+
+    let mut critical = Vec::new();
+    for &(_, lost) in &located {
+        let survives = |peer: &Peer| !located.contains(&(peer.store_id, lost));
+        if !has_quorum(peers, &survives) && !critical.contains(&lost) {
+            critical.push(lost);
+        }
+    }
+    critical
+}
+
+/// Returns whether `peers` keep their quorum without any one of them. If not, they have too few
+/// voters for any placement to avoid [`critical_domains`].
+pub fn tolerates_one_failure(peers: &[Peer]) -> bool {
+    peers.iter().all(|lost| has_quorum(peers, &|peer| peer.store_id != lost.store_id))
+}
+
 #[cfg(test)]
 mod tests {
     use super::{PeerRole::*, *};
@@ -126,6 +151,30 @@ mod tests {
             region.peers.push(Peer { id: PeerId(id), store_id: StoreId(id), role });
         }
         region.has_quorum(|peer| live.contains(&peer.store_id.0))
+    }
+
+    #[test]
+    fn domain_is_critical_if_either_majority_needs_it() {
+        let joint = [Voter, Voter, DemotingVoter, IncomingVoter];
+        for (roles, domains, expected) in [
+            ([Voter, Voter, Voter, Learner], "abca", ""),
+            ([Voter, Voter, Voter, Learner], "aab?", "a"),
+            ([Voter; 4], "aabb", "ab"),
+            ([Voter; 4], "ab??", ""),
+            (joint, "abcc", ""),
+            (joint, "abab", "ab"),
+        ] {
+            let peer = |(id, role)| Peer { id: PeerId(id), store_id: StoreId(id), role };
+            let peers: Vec<Peer> = (0..).zip(roles).map(peer).collect();
+            let domain_of =
+                |id: StoreId| domains.chars().nth(id.0 as usize).filter(|it| *it != '?');
+            assert_eq!(
+                String::from_iter(critical_domains(&peers, domain_of)),
+                expected,
+                "{domains}"
+            );
+            assert!(tolerates_one_failure(&peers) && !tolerates_one_failure(&peers[..2]));
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{Peer, PeerRole, StoreId, region::has_quorum};
+use types::{StoreId, region::critical_domains};
 
 use super::{RegionInfo, Store, StoreState};
 use crate::Scheduler;
@@ -224,42 +224,34 @@ impl Scheduler {
     /// cost the region its quorum.
     pub fn single_point_of_failure(&self, region: &RegionInfo) -> Option<String> {
         let domains = self.domains();
-        let position = |peer: &Peer| domains.position(peer.store_id);
-        let levels = domains.labels.len();
-        let share_machine = |pair: [usize; 2]| {
-            let [one, other] = pair.map(|position| domains.locations[position].machine);
-            one == other && (levels == 0 || domains.has_several_machines)
-        };
-        let share_domain =
-            |pair| share_machine(pair) || (levels > 0 && domains.shared_levels(pair) == levels);
-
-        // A voter on an unregistered store has no known location, so it is left out.
-        let mut voters = region.region.peers.clone();
-        voters.retain(|peer| peer.role != PeerRole::Learner && position(peer).is_some());
-
-        let find = |fail_together: &dyn Fn([usize; 2]) -> bool| {
-            voters.iter().filter_map(position).find(|&failed| {
-                !has_quorum(&voters, &|peer| {
-                    position(peer).is_some_and(|at| !fail_together([failed, at]))
-                })
-            })
-        };
+        let peers = &region.region.peers;
         let name = |at, level| {
             let label = domains.labels.get(level).map_or("machine", String::as_str);
             Some(format!("{label} {}", domains.name(domains.domain(at, level)?)))
         };
 
-        if let Some(at) = find(&share_machine) {
+        // Returns the position of a store in a critical domain.
+        let find = |domain_at: &dyn Fn(usize) -> usize| {
+            let critical = critical_domains(peers, |store| domains.position(store).map(domain_at));
+            let mut positions = peers.iter().filter_map(|peer| domains.position(peer.store_id));
+            positions.find(|at| critical.contains(&domain_at(*at)))
+        };
+
+        // Labels on a single machine simulate failure domains, so the machine does not count.
+        if (domains.labels.is_empty() || domains.has_several_machines)
+            && let Some(at) = find(&|at| domains.locations[at].machine)
+        {
             return name(at, MACHINE);
         }
-        let at = find(&share_domain)?;
-        (0..levels).rev().chain([MACHINE]).find_map(|level| name(at, level))
+        let last = domains.labels.len().checked_sub(1)?;
+        let at = find(&|at| domains.path(at, last))?;
+        (0..=last).rev().chain([MACHINE]).find_map(|level| name(at, level))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use types::{ApiMode, ClusterId, PeerId};
+    use types::{ApiMode, ClusterId, Peer, PeerId, PeerRole};
 
     use super::*;
 

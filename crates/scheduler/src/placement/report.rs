@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use types::{Peer, PeerRole, RegionId, StoreId};
+use types::{
+    RegionId, StoreId,
+    region::{critical_domains, tolerates_one_failure},
+};
 
 use super::explain::Defect;
 use crate::{
     RegionInfo, RuleRole, Scheduler,
-    cluster::{ClusterView, Domains},
+    cluster::{ClusterView, Domains, MACHINE},
     fit::Fit,
     operator::Plan,
     policy::Policy,
@@ -54,6 +57,8 @@ pub struct Exposure {
     pub regions: u64,
     /// Whether a safe placement exists, or the isolation level demands one.
     pub is_avoidable: bool,
+    /// Whether the report also lists a machine that holds the same replicas.
+    pub repeats_machine: bool,
 }
 
 /// The counts of a round that is still running.
@@ -101,31 +106,29 @@ impl Census {
             policy.survivable.get_or_init(|| survivable_levels(policy, domains, &view.policies.up));
 
         let peers = &region.region.peers;
-        let is_voter =
-            |peer: &&Peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter);
-        let voters: Vec<usize> = peers
-            .iter()
-            .filter(is_voter)
-            .filter_map(|peer| domains.position(peer.store_id))
-            .collect();
-
-        // With fewer than three voters, a region depends on every one of its stores.
-        let tolerated = voters.len().saturating_sub(1) / 2;
-        if tolerated == 0 {
+        if levels.is_empty() || !tolerates_one_failure(peers) {
             return;
         }
 
+        let locate = |store, level| domains.domain(domains.position(store)?, level);
+        let critical = |level| critical_domains(peers, |store| locate(store, level));
+        let replicas = |level, domain| {
+            peers.iter().filter(move |peer| locate(peer.store_id, level) == Some(domain))
+        };
         for (&level, &is_avoidable) in levels {
-            let located = voters.iter().filter_map(|&position| domains.domain(position, level));
-            for (index, domain) in located.clone().enumerate() {
-                // Count each domain once, at the first voter that it has too many.
-                if located.clone().take(index).filter(|&other| other == domain).count() == tolerated
-                {
-                    let label = domains.labels.get(level).cloned();
-                    let domain = domains.name(domain).to_owned();
-                    let exposure = Exposure { label, domain, regions: 0, is_avoidable };
-                    *self.exposures.entry(exposure).or_default() += 1;
-                }
+            for domain in critical(level) {
+                let is_same = |machine| replicas(MACHINE, machine).eq(replicas(level, domain));
+                let exposure = Exposure {
+                    label: domains.labels.get(level).cloned(),
+                    domain: domains.name(domain).to_owned(),
+                    regions: 0,
+                    is_avoidable,
+                    // By convention, only the label `host` names a machine.
+                    repeats_machine: domains.level("host") == Some(level)
+                        && levels.get(&MACHINE) == Some(&is_avoidable)
+                        && critical(MACHINE).into_iter().any(is_same),
+                };
+                *self.exposures.entry(exposure).or_default() += 1;
             }
         }
     }
