@@ -105,6 +105,8 @@ struct Core {
     /// The temporary disk space that a compaction of the current version can need.
     headroom: AtomicU64,
     _lock: FileLock,
+    /// Fields are dropped in order, so this one must follow the lock.
+    _close_signal: Option<std::sync::mpsc::Sender<()>>,
 }
 
 impl Core {

@@ -46,7 +46,7 @@ impl Environment {
 
 /// Engine options. The memory engine ignores all options except `row_cache_bytes`. The defaults
 /// suit a small machine that is shared with other workloads.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Options {
     /// The capacity of the block cache.
     pub cache_bytes: u64,
@@ -81,6 +81,9 @@ pub struct Options {
     /// The keys that encrypt the files. Only the default engine supports encryption. With a key, it
     /// switches to [`Format::Compressed`], and rewrites the files that do not have the newest key.
     pub keyring: Keyring,
+    /// A sender that the engine drops once it has unlocked its directory. That happens when the last
+    /// handle, snapshot or iterator is dropped, on whichever thread holds it.
+    pub close_signal: Option<std::sync::mpsc::Sender<()>>,
 }
 
 impl Default for Options {
@@ -99,6 +102,7 @@ impl Default for Options {
             format: Format::NEWEST,
             sst_bytes_per_second: 64 << 20,
             keyring: Keyring::default(),
+            close_signal: None,
         }
     }
 }

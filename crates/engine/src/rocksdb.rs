@@ -111,6 +111,8 @@ struct Core {
     cache: Cache,
     space_limit: SpaceLimit,
     poison: Arc<Poison>,
+    /// Fields are dropped in order, so this one must follow the database.
+    _close_signal: Option<std::sync::mpsc::Sender<()>>,
 }
 
 /// A snapshot of the database.
@@ -503,6 +505,7 @@ impl Core {
             cache,
             space_limit,
             poison,
+            _close_signal: options.close_signal.clone(),
         })
     }
 

@@ -87,7 +87,8 @@ pub struct StoreNode {
     transport: Arc<StoreTransport>,
     leader_transfer: LeaderTransfer,
     /// Holds the data directory lock. `None` for an in-memory store.
-    _data_dir: Option<Arc<DataDir>>,
+    data_dir: Option<Arc<DataDir>>,
+    engine_closed: data::EngineClosed,
 }
 
 impl StoreNode {
@@ -206,7 +207,8 @@ impl StoreNode {
             engine_upgrade::start(dir, &data.engine, &level, process, tasks).await?;
             tasks.spawn(boxed(engine_failure::watch(Arc::clone(&data.engine), process.clone())));
         }
-        let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
+        let engine_closed = data.engine_closed.clone();
+        let (storage, data_dir) = context.open_storage(data, &transport, &events).await?;
         let mut unfinished = UnfinishedStart(Some(storage.clone()));
         context.pin_configured_key_mode(&storage).await?;
 
@@ -240,7 +242,8 @@ impl StoreNode {
             reads,
             transport,
             leader_transfer,
-            _data_dir,
+            data_dir,
+            engine_closed,
         })
     }
 
@@ -277,10 +280,17 @@ impl StoreNode {
         self.transport.stop();
     }
 
-    /// Responds to pending requests and stops the store. Blocks until the store has stopped.
-    pub fn stop(self) {
+    /// Responds to pending requests and stops the store. Blocks until its directory can be opened
+    /// again. The caller must first drop its own handles to the storage layer.
+    pub fn stop(mut self) {
         self.reads.stop();
         self.storage.shutdown();
+
+        // The directory stays locked while a job may still write to it.
+        let _lock = self.data_dir.take();
+        let engine_closed = self.engine_closed.clone();
+        drop(self);
+        engine_closed.wait();
     }
 }
 

@@ -146,6 +146,7 @@ impl Core {
             tables: ArcSwap::default(),
             headroom: AtomicU64::new(0),
             _lock: lock,
+            _close_signal: options.close_signal.clone(),
         };
         core.publish(version);
         if is_encrypted {

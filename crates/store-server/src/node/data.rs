@@ -2,7 +2,7 @@
 
 use std::{
     path::Path,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, mpsc},
     time::Duration,
 };
 
@@ -19,7 +19,9 @@ use raftstore::snapshot::Snapshots;
 use rpc::process::{Process, blocking};
 use runtime::{Fs, real::RealFs, sim::SimFs};
 use storage::{StoreIdent, identity};
-use types::{Code, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
+use types::{
+    Code, FeatureLevel, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, sync::Mutex,
+};
 
 use super::{
     disk::{self, Disk},
@@ -30,6 +32,9 @@ use crate::{
     start_error,
     workers::{engine_upgrade, key_rotation::KeyRotation},
 };
+
+/// How long a stopping store waits for its jobs. A job on a hung disk must not block the shutdown.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The data of an in-memory store. A store that starts on the same value again finds its identity,
 /// its engine and its Raft log, as it would in a data directory. Clones share the data.
@@ -44,6 +49,7 @@ pub struct StoreMemory {
 pub(crate) struct StoreData {
     pub(crate) ident: StoreIdent,
     pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) engine_closed: EngineClosed,
     pub(crate) log: RaftLog,
     pub(crate) log_writer: RaftLogWriter,
     pub(crate) snapshots: Snapshots,
@@ -55,6 +61,20 @@ pub(crate) struct StoreData {
     keys: Option<Arc<DirKeys>>,
     /// The size limit of the Raft log.
     pub(crate) log_bytes_max: u64,
+}
+
+/// Tells when a store's engine has closed.
+#[derive(Clone, Debug)]
+pub(crate) struct EngineClosed(Arc<Mutex<mpsc::Receiver<()>>>);
+
+impl EngineClosed {
+    /// Blocks until the last job that uses the engine has ended, such as a snapshot scan. Waiting for
+    /// the engine itself covers every kind of thread and task.
+    pub(crate) fn wait(&self) {
+        if self.0.lock().recv_timeout(JOIN_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
+            tracing::warn!("a background job still uses the engine of the stopped store");
+        }
+    }
 }
 
 impl StoreData {
@@ -73,7 +93,9 @@ impl StoreData {
     ) -> Result<StoreData, StartError> {
         let path = config::store_dir(&config.node.data_dir, nth);
         let disk = Arc::new(Disk::new(process.fs.clone(), path.clone()));
-        let opened = open_engine(config, process, scheduler, cluster, memory, &disk).await?;
+        let (close_signal, closed) = mpsc::channel();
+        let opened =
+            open_engine(config, process, scheduler, cluster, memory, &disk, close_signal).await?;
         let (engine, ident, persistent) = opened;
         let (dir, keys) = persistent.unzip();
         let keys = keys.filter(|keys| keys.keyring().is_enabled()).map(Arc::new);
@@ -115,7 +137,18 @@ impl StoreData {
 
         let dir = dir.map(Arc::new);
         let disk = is_persistent.then_some(disk);
-        Ok(StoreData { ident, engine, log, log_writer, snapshots, dir, disk, keys, log_bytes_max })
+        Ok(StoreData {
+            ident,
+            engine,
+            engine_closed: EngineClosed(Arc::new(Mutex::new(closed))),
+            log,
+            log_writer,
+            snapshots,
+            dir,
+            disk,
+            keys,
+            log_bytes_max,
+        })
     }
 
     /// Returns the task that completes a key rotation, if the store is encrypted.
@@ -211,6 +244,7 @@ async fn open_engine(
     cluster: &ClusterState,
     memory: &StoreMemory,
     disk: &Arc<Disk>,
+    close_signal: mpsc::Sender<()>,
 ) -> Result<(Arc<dyn Engine>, StoreIdent, Option<(DataDir, DirKeys)>), StartError> {
     let path = disk.dir.clone();
     let kind = match config.storage.engine {
@@ -221,7 +255,11 @@ async fn open_engine(
     let capacity = if kind == Kind::Memory { 0 } else { disk::space(&path).0 };
     let has_level = cluster.level > FeatureLevel::FIRST || scheduler.is_bootstrapped().await?;
     let format = engine_upgrade::initial_format(has_level.then_some(cluster.level));
-    let options = engine::Options { format, ..engine_options(config, capacity) };
+    let options = engine::Options {
+        format,
+        close_signal: Some(close_signal),
+        ..engine_options(config, capacity)
+    };
 
     if kind == Kind::Memory {
         let empty = engine::open(kind, &path, &options)?;
@@ -253,7 +291,7 @@ async fn open_engine(
 
         let keys = locked.open_keys()?;
         let options = engine::Options { keyring: keys.keyring().clone(), ..options };
-        let engine = once_unlocked(|| engine::open_on(&engine_fs, kind, &engine_path, &options))?;
+        let engine = engine::open_on(&engine_fs, kind, &engine_path, &options)?;
         Ok::<_, StartError>((locked, keys, engine))
     })
     .await?;
@@ -290,20 +328,6 @@ async fn open_engine(
         return Err(StartError::new(Code::Corrupt, message));
     };
     Ok((engine, found.ident, Some((dir, keys))))
-}
-
-/// Opens an engine, and waits up to ten seconds for its lock. The caller has locked the data
-/// directory, so no other store runs there. But a store that has just stopped in this process may
-/// have left a blocking job behind, such as a snapshot scan, which keeps the engine open.
-fn once_unlocked<T>(open: impl Fn() -> engine::Result<T>) -> engine::Result<T> {
-    for _ in 0..200 {
-        match open() {
-            #[expect(clippy::disallowed_methods, reason = "no event announces a free file lock")]
-            Err(engine::Error::Locked { .. }) => std::thread::sleep(Duration::from_millis(50)),
-            result => return result,
-        }
-    }
-    open()
 }
 
 /// Allocates an identity for a new store and persists the identity in the empty engine. The
