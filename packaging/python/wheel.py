@@ -8,16 +8,17 @@ PLATFORM is what the binary needs, as Python calls it, such as manylinux_2_17_x8
 import base64
 import hashlib
 import sys
+import tomllib
 import zipfile
 from pathlib import Path
 
 METADATA = """\
 Metadata-Version: 2.1
-Name: tinykv
-Version: {version}
-Summary: A TiKV-compatible key-value store, with a client and clusters for tests
-License: Apache-2.0
-Requires-Python: >=3.8
+Name: {project[name]}
+Version: {project[version]}
+Summary: {project[description]}
+License: {project[license]}
+Requires-Python: {project[requires-python]}
 Description-Content-Type: text/plain
 
 {description}"""
@@ -34,6 +35,13 @@ Tag: py3-none-{platform}
 
 
 def main(binary, native, version, platform, folder, *licences):
+    project = tomllib.loads((Path(__file__).resolve().parents[2] / "pyproject.toml").read_text())["project"]
+    if project["version"] != version:
+        sys.exit(f"pyproject.toml has the version {project['version']}, but the binary has {version}")
+    entry_points = ""
+    for group, entries in project["entry-points"].items():
+        entry_points += f"[{group}]\n" + "".join(f"{name} = {target}\n" for name, target in entries.items())
+
     package = Path(__file__).parent / "tinykv"
     source = (package / "__init__.py").read_text()
     info = f"tinykv-{version}.dist-info"
@@ -42,10 +50,10 @@ def main(binary, native, version, platform, folder, *licences):
         "tinykv/py.typed": b"",
         "tinykv/_native.abi3.so": Path(native).read_bytes(),
         f"tinykv-{version}.data/scripts/tinykv": Path(binary).read_bytes(),
-        f"{info}/METADATA": METADATA.format(version=version, description=source.split('"""')[1]).encode(),
+        f"{info}/METADATA": METADATA.format(project=project, description=source.split('"""')[1]).encode(),
         **{f"{info}/licenses/{Path(path).name}": Path(path).read_bytes() for path in licences},
         f"{info}/WHEEL": WHEEL.format(platform=platform).encode(),
-        f"{info}/entry_points.txt": b"[pytest11]\ntinykv = tinykv.pytest_plugin\n",
+        f"{info}/entry_points.txt": entry_points.encode(),
     }
     record = ""
     for name, content in files.items():
