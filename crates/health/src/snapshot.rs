@@ -15,7 +15,10 @@ use client::{
 use futures_util::future::LocalBoxFuture;
 use runtime::{Clock as _, real::RealClock};
 use serde_json::Value;
-use types::{ApiMode, KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp, parse};
+use types::{
+    ApiMode, KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, TimeStamp,
+    health::DISCONNECT_TIME, parse,
+};
 
 use crate::{
     Backups, Faults, ImpairedStores, RegionSummary, ReportedProblem, Summarizer,
@@ -27,9 +30,6 @@ use crate::{
 
 /// The number of regions to fetch from the scheduler per request.
 const REGIONS_PAGE: usize = 1024;
-
-/// A store counts as disconnected once it has missed three heartbeats, which are sent every 10 s.
-const DISCONNECTED_AFTER_MS: u64 = 30_000;
 
 /// A store that uses less disk space than this holds too few old versions to warn about.
 pub const NEARLY_EMPTY_BYTES: u64 = 8 << 20;
@@ -310,7 +310,7 @@ impl ClusterSnapshot {
 
     /// Returns whether the store's heartbeat is overdue.
     pub(crate) fn is_disconnected(&self, store: &StoreInfo) -> bool {
-        self.heartbeat_age_ms(store).is_some_and(|age| age >= DISCONNECTED_AFTER_MS)
+        self.heartbeat_age_ms(store).is_some_and(|age| Duration::from_millis(age) > DISCONNECT_TIME)
     }
 
     /// Returns the stores that are neither tombstones nor disconnected.
@@ -455,7 +455,7 @@ async fn replica_overrides(admin: &AdminClient) -> Result<Option<ReplicaOverride
             who: "the scheduler".to_owned(),
             what: "the start key of a placement rule is not hexadecimal".to_owned(),
         })?;
-        segments.push(ReplicaSegment { start: start.into(), ruled: count, adds_default: false });
+        segments.push(ReplicaSegment { start: start.into(), replicas: count });
     }
     Ok(Some(ReplicaOverrides(segments.into())))
 }

@@ -170,7 +170,9 @@ impl StoreConfig {
             store_id,
             core: Config {
                 lazy_commit: true,
-                slow_write_ticks: NonZeroU32::new(8),
+                slow_write_ticks: NonZeroU32::new(StoreConfig::ticks(
+                    types::health::SLOW_RAFT_WRITE,
+                )),
                 ..Config::new(1)
             },
             log_gc_ticks: 30,

@@ -129,7 +129,7 @@ impl Default for ScheduleConfig {
     fn default() -> ScheduleConfig {
         ScheduleConfig {
             max_store_down_time: Duration::from_secs(30 * 60),
-            store_disconnect_time: Duration::from_secs(20),
+            store_disconnect_time: types::health::DISCONNECT_TIME,
             region_heartbeat_timeout: Duration::from_secs(3 * 60),
             prepare_timeout: Duration::from_secs(5 * 60),
             leader_schedule_limit: 4,

@@ -38,7 +38,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use types::{
-    ApiMode, Region, Seen, StoreId, TimeStamp,
+    ApiMode, FeatureLevel, Region, Seen, StoreId, TimeStamp,
     limits::{ID_RECOVERY_TIMEOUT, IDS_SKIPPED, TS_AHEAD_MAX, TSO_WINDOW},
     marks::mutant,
     timestamp::LOGICAL_BITS,
@@ -290,7 +290,7 @@ impl Scheduler {
         let is_log_stale = self.is_recovering() && seen.timestamp > self.oracle.last_timestamp();
         if is_log_stale
             && self.cluster.key_mode.is_some_and(|pinned| pinned != mode)
-            && self.level() >= crate::key_mode::RELEASE_SINCE
+            && self.level() >= FeatureLevel::KEY_MODE_RELEASE
             && !self.id_tso_recovery.is_key_mode_replaced
         {
             self.id_tso_recovery.is_key_mode_replaced = true;

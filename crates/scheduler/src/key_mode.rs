@@ -25,9 +25,6 @@ use types::{
 
 use crate::{Change, Error, Now, Record, Response, Result, Scheduler};
 
-/// The level that adds [`Record::KeyModeReleased`].
-pub(crate) const RELEASE_SINCE: FeatureLevel = FeatureLevel(6);
-
 /// The lifetime of an attempt, which covers its three steps.
 const ATTEMPT_TIMEOUT: Duration = ReleaseStep::TIMEOUT.saturating_mul(4);
 
@@ -118,9 +115,10 @@ impl Scheduler {
 
         let is_released = self.cluster.key_mode.is_none() && !self.has_raw_bounds();
         let level = self.level();
-        if !is_released && level < RELEASE_SINCE {
+        let needed = FeatureLevel::KEY_MODE_RELEASE;
+        if !is_released && level < needed {
             return Err(Error::invalid(format!(
-                "releasing the key mode needs feature level {RELEASE_SINCE}, but the cluster is at \
+                "releasing the key mode needs feature level {needed}, but the cluster is at \
                  level {level}; upgrade all nodes, then run `tinykv level raise`"
             )));
         }

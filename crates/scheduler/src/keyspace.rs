@@ -53,11 +53,6 @@ pub struct Keyspace {
     pub config: BTreeMap<String, String>,
 }
 
-impl Keyspace {
-    /// The feature level required to create keyspaces other than DEFAULT.
-    pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(3);
-}
-
 /// All keyspaces, indexed by ID and by name.
 #[derive(Debug)]
 pub(crate) struct Keyspaces {
@@ -132,11 +127,11 @@ impl Scheduler {
         }
 
         let level = self.level();
-        if level < Keyspace::RECORDED_SINCE {
+        if level < FeatureLevel::KEYSPACES {
             return Err(Error::invalid(format!(
                 "cannot create keyspace {name}: feature level {} is required but the cluster is \
                  at level {level}; upgrade all nodes, then run `tinykv level raise`",
-                Keyspace::RECORDED_SINCE,
+                FeatureLevel::KEYSPACES,
             )));
         }
 
@@ -173,7 +168,7 @@ impl Scheduler {
     /// then discard the scheduler.
     pub fn restore_keyspace(&mut self, now: Now, keyspace: Keyspace) -> Result<()> {
         let Keyspace { id, name, state, config, .. } = keyspace;
-        self.restore_level(now, Keyspace::RECORDED_SINCE);
+        self.restore_level(now, FeatureLevel::KEYSPACES);
         if has_entry(&config, KEYSPACE_LEVEL_GC) {
             // A new keyspace would inherit the cluster's safe point, and GC would remove versions
             // that this keyspace still needs. The stores report its real safe point.
@@ -349,14 +344,14 @@ mod tests {
         assert!(error.to_string().contains("`tinykv level raise`"), "{error}");
         assert_eq!(scheduler.position(), position);
         assert_eq!(scheduler.keyspace("DEFAULT").unwrap().value.id, 0);
-        scheduler.advance_level(Keyspace::RECORDED_SINCE);
+        scheduler.advance_level(FeatureLevel::KEYSPACES);
         assert_eq!(create(&mut scheduler, "a", None).unwrap(), 1);
     }
 
     #[test]
     fn names_and_ids_stay_unique_across_restart() {
         let mut scheduler = cluster();
-        scheduler.advance_level(Keyspace::RECORDED_SINCE);
+        scheduler.advance_level(FeatureLevel::KEYSPACES);
         assert_eq!(create(&mut scheduler, "a", None).unwrap(), 1);
         assert_eq!(create(&mut scheduler, "b", Some(ID_MAX)).unwrap(), ID_MAX);
         assert_eq!(
@@ -394,7 +389,7 @@ mod tests {
     #[test]
     fn invalid_keyspace_requests_are_rejected() {
         let mut scheduler = cluster();
-        scheduler.advance_level(Keyspace::RECORDED_SINCE);
+        scheduler.advance_level(FeatureLevel::KEYSPACES);
 
         let long = "x".repeat(NAME_BYTES_MAX + 1);
         for (name, id) in

@@ -9,9 +9,6 @@ use types::{FeatureLevel, StoreId};
 
 use crate::{Error, Now, Record, Response, Result, Scheduler, StoreState};
 
-/// The level that adds [`Record::InitialLevel`].
-const INITIAL_LEVEL_SINCE: FeatureLevel = FeatureLevel(6);
-
 /// The cluster's feature level and the level that each store supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Levels {
@@ -36,7 +33,7 @@ impl Scheduler {
     /// Sets the feature level of a new cluster.
     pub(crate) fn set_initial_level(&mut self, level: FeatureLevel) {
         self.advance_level(level);
-        if self.level() >= INITIAL_LEVEL_SINCE {
+        if self.level() >= FeatureLevel::INITIAL_LEVEL {
             self.commit(Record::InitialLevel(self.level()));
         }
     }

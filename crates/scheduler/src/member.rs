@@ -1,8 +1,6 @@
 //! The members of the scheduler group, as the log records them. The crate `scheduler-group` decides
 //! which members join and leave.
 
-use types::FeatureLevel;
-
 use crate::{Response, Scheduler, setting_key::SettingKey};
 
 /// The identity and address of a scheduler member.
@@ -14,11 +12,6 @@ pub struct Member {
     pub name: String,
     /// The `host:port` address that clients and other members connect to.
     pub address: String,
-}
-
-impl Member {
-    /// The feature level required to run more than one scheduler member.
-    pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(3);
 }
 
 impl Scheduler {

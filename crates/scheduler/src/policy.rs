@@ -147,7 +147,7 @@ impl Scheduler {
             });
             if by_segment.last() != Some(&id) {
                 by_segment.push(id);
-                segments.push(ReplicaSegment { start, ruled: all[id].voters, adds_default: false });
+                segments.push(ReplicaSegment { start, replicas: all[id].voters });
             }
         }
 

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use types::{
     PeerRole, RegionId, StoreId,
-    health::{Problem, ProblemKind},
+    health::{HARMFUL_FSYNC, Problem, ProblemKind},
     marks::mutant,
 };
 
@@ -16,9 +16,6 @@ use crate::{Now, Scheduler, StoreState};
 /// The age at which a store's report proves nothing. Stores report every 10 s, and need up to 12 s
 /// to notice a stalled region, so none stays hidden for more than 30 s.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(18);
-
-/// The median fsync latency that is a problem even if no other store is faster.
-const SLOW_LATENCY: Duration = Duration::from_millis(500);
 
 impl Scheduler {
     /// Returns the problems of each store, and those of the whole cluster.
@@ -29,7 +26,7 @@ impl Scheduler {
         }
 
         // A disk that is also slow relative to the others has a fault instead.
-        let slow = SLOW_LATENCY..self.health().slow_latency();
+        let slow = HARMFUL_FSYNC..self.health().slow_latency();
         for (&id, known) in &self.cluster.stores {
             if known.store.state == StoreState::Tombstone {
                 continue;

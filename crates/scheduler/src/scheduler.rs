@@ -28,7 +28,7 @@ use crate::{
     policy::{Policies, affects_policies},
     safe_point::{SafePoints, ServiceEntry},
     setting_key::SettingKey,
-    tso::{self, Correction, Oracle},
+    tso::{self, Oracle},
     windows::Windows,
 };
 
@@ -289,7 +289,7 @@ impl Scheduler {
         if let Some(end_ms) = self.oracle.next_window(now) {
             self.commit(Record::TsoWindow { end_ms });
         }
-        if self.cluster.level >= Correction::RECORDED_SINCE
+        if self.cluster.level >= FeatureLevel::CLOCK_CORRECTION
             && let Some(correction) = self.oracle.next_correction(now)
         {
             self.commit(Record::ClockCorrected(correction));

@@ -23,7 +23,7 @@
 use std::{ops::Range, time::Duration};
 
 use types::{
-    FeatureLevel, TimeStamp,
+    TimeStamp,
     limits::{TSO_AHEAD_MAX, TSO_COUNT_MAX, TSO_WINDOW},
     marks::mutant,
     timestamp::{LOGICAL_BITS, LOGICAL_END},
@@ -97,11 +97,6 @@ pub struct Correction {
     pub time_ms: u64,
     /// The wall-clock time at the same instant, in Unix milliseconds.
     pub clock_ms: u64,
-}
-
-impl Correction {
-    /// The feature level required to persist clock corrections.
-    pub(crate) const RECORDED_SINCE: FeatureLevel = FeatureLevel(2);
 }
 
 /// The reason why a timestamp allocation failed.

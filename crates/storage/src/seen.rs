@@ -30,10 +30,6 @@ const SEEN_TIMESTAMP: u8 = 0x13;
 /// The key kind of the extended bound.
 const EXTENDED_BOUND: u8 = 0x19;
 
-/// An engine sync takes about ten fsyncs, and may queue behind another. From this fsync latency on,
-/// requests would have to wait for the next persisted timestamp.
-pub(crate) const SLOW_FSYNC: Duration = Duration::from_millis(300);
-
 /// The distance of the extended bound. It covers two such syncs at fsyncs of 6 s.
 const EXTENSION_MS: u64 = 300_000;
 

@@ -7,7 +7,7 @@ use raftstore::{StoreHealth, store::DiskSpace};
 use types::health::network::RoundTrips;
 use types::{
     DiskLevel, HealthReport,
-    health::{PROGRESS_TIMEOUT, Problem, ProblemKind, STALL_THRESHOLD},
+    health::{PROGRESS_TIMEOUT, Problem, ProblemKind, SLOW_FSYNC, STALL_THRESHOLD},
 };
 
 /// The disk latency is the median of the samples in this period.
@@ -15,9 +15,6 @@ const LATENCY_WINDOW: Duration = Duration::from_secs(10);
 
 /// The number of samples below which a single slow fsync could decide the median.
 const LATENCY_SAMPLES_MIN: usize = 3;
-
-/// A disk is slow from this latency until it is twice as fast. A hard disk takes about 10 ms.
-const SLOW_LATENCY: Duration = Duration::from_millis(100);
 
 /// A store is cut off after this time without a scheduler response. It covers several elections.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(15);
@@ -257,7 +254,7 @@ impl HealthMonitor {
     /// Adds a sample to the window, and returns the disk latency.
     fn update_latency(&mut self, now: Duration, sample: &Sample) -> Duration {
         // A very slow disk finishes no fsync between two samples.
-        let in_flight = (sample.fsync_age >= SLOW_LATENCY).then_some(sample.fsync_age);
+        let in_flight = (sample.fsync_age >= SLOW_FSYNC).then_some(sample.fsync_age);
         self.latencies.extend(sample.fsync_latency.or(in_flight).map(|latency| (now, latency)));
         self.latencies.retain(|(at, _)| *at + LATENCY_WINDOW > now);
 
@@ -277,8 +274,8 @@ impl HealthMonitor {
         match condition {
             Condition::DiskLow => report.disk == DiskLevel::Low,
             Condition::DiskFull => report.disk == DiskLevel::Full,
-            Condition::DiskSlow if self.has(condition) => report.disk_latency >= SLOW_LATENCY / 2,
-            Condition::DiskSlow => report.disk_latency >= SLOW_LATENCY,
+            Condition::DiskSlow if self.has(condition) => report.disk_latency >= SLOW_FSYNC / 2,
+            Condition::DiskSlow => report.disk_latency >= SLOW_FSYNC,
             Condition::DiskHung => report.is_disk_hung(),
             Condition::Stalled => report.is_stalled(),
             Condition::Backlogged => report.is_backlogged,

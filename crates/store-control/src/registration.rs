@@ -65,7 +65,7 @@ impl Registration {
     /// Returns an error if writing to the engine fails. The state is unchanged in that case.
     pub fn begin_incarnation(&mut self, engine: &dyn Engine, number: u64) -> Result<(), Error> {
         let level = self.level.get();
-        if level >= RegistrationState::SINCE {
+        if level >= FeatureLevel::INCARNATIONS {
             let mut state = RegistrationState { level, ..self.state.clone().unwrap_or_default() };
             state.propose(number);
             identity::save_registration_state(engine, &state)?;
@@ -81,7 +81,7 @@ impl Registration {
     /// Returns an error if writing to the engine fails. The state is unchanged in that case.
     pub fn save_level(&mut self, engine: &dyn Engine) -> Result<(), Error> {
         let level = self.level.get();
-        assert!(level >= RegistrationState::SINCE, "a raised level should be above the first");
+        assert!(level >= FeatureLevel::INCARNATIONS, "a raised level should be above the first");
         let state = RegistrationState { level, ..self.state.clone().unwrap_or_default() };
         identity::save_registration_state(engine, &state)?;
         self.state = Some(state);

@@ -1,4 +1,8 @@
-//! The health that a store reports to the scheduler in each store heartbeat.
+//! The health that a store reports to the scheduler in each store heartbeat, and the thresholds at
+//! which a disk or a store counts as faulty.
+//!
+//! The thresholds for disks are in ascending order. They differ because their reactions differ in
+//! cost: moving leaders is cheap, but an alarm or a silent replica needs stronger evidence.
 
 pub mod network;
 
@@ -6,9 +10,36 @@ use std::time::Duration;
 
 use crate::{RegionId, StoreId};
 
-/// A disk counts as hung once an fsync has been in flight for this long. The engine and the applier
+/// A store's disk is slow from this median fsync latency. The store loses its leaders if the other
+/// stores are much faster. A loaded hard disk takes about 30 ms.
+pub const SLOW_FSYNC: Duration = Duration::from_millis(100);
+
+/// A scheduler's disk is slow if all its writes take this long. It has no other disks to compare
+/// with, so it leaves a wider margin than a store.
+pub const SLOW_SCHEDULER_WRITE: Duration = Duration::from_millis(200);
+
+/// From this fsync latency, a store persists a wider bound on the timestamps that it has seen. An
+/// engine sync takes about ten fsyncs, so requests would otherwise wait for the next bound.
+pub const WIDE_BOUND_FSYNC: Duration = Duration::from_millis(300);
+
+/// This fsync latency is a problem even if no other store is faster. A leader transfer pauses its
+/// region for several fsyncs, so balancing also stops. Clients are told that the store is slow.
+pub const HARMFUL_FSYNC: Duration = Duration::from_millis(500);
+
+/// A leader whose write takes this long may step down for faster followers, because an election
+/// takes about as long. After 30 times as long (24 s), a follower stops responding to heartbeats.
+pub const SLOW_RAFT_WRITE: Duration = Duration::from_millis(800);
+
+/// A disk is reported as hung once an fsync has been in flight for this long. The engine and the applier
 /// count as stalled after the same time. A busy cloud disk can take a second or two.
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
+
+/// A node stops counting on a write that has been in flight for this long. The cluster must keep
+/// working if all fsyncs take 6 s, so this exceeds [`STALL_THRESHOLD`].
+pub const HUNG_WRITE: Duration = Duration::from_secs(10);
+
+/// A store is disconnected after this time without a heartbeat. As in PD, that is two heartbeats.
+pub const DISCONNECT_TIME: Duration = Duration::from_secs(20);
 
 /// An election, a proposal or a probe is a [`Problem`] once it has taken this long. That covers
 /// several election timeouts.

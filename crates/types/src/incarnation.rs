@@ -62,9 +62,6 @@ pub enum Verdict {
 }
 
 impl RegistrationState {
-    /// The feature level from which stores persist this state.
-    pub const SINCE: FeatureLevel = FeatureLevel(2);
-
     /// Proposes a new incarnation with the given random `number`. The incarnation takes effect once
     /// it is durable and the scheduler has confirmed it.
     pub fn propose(&mut self, number: u64) {

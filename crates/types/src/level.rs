@@ -35,6 +35,21 @@ impl FeatureLevel {
     /// level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
+    /// The level from which stores persist their registration state.
+    pub const INCARNATIONS: FeatureLevel = FeatureLevel(2);
+
+    /// The level from which stores persist the timestamps that they have seen.
+    pub const SEEN_TIMESTAMPS: FeatureLevel = FeatureLevel(2);
+
+    /// The level from which the scheduler persists clock corrections.
+    pub const CLOCK_CORRECTION: FeatureLevel = FeatureLevel(2);
+
+    /// The level that allows more than one scheduler member.
+    pub const SCHEDULER_MEMBERS: FeatureLevel = FeatureLevel(3);
+
+    /// The level that allows keyspaces other than DEFAULT.
+    pub const KEYSPACES: FeatureLevel = FeatureLevel(3);
+
     /// The level from which the default engine has its own manifest.
     pub const ENGINE_MANIFEST: FeatureLevel = FeatureLevel(4);
 
@@ -62,6 +77,18 @@ impl FeatureLevel {
 
     /// The level that adds the state of a standby, and the write fence in stores.
     pub const STANDBY: FeatureLevel = FeatureLevel(6);
+
+    /// The level of the first release with the change feed.
+    pub const CHANGE_FEED: FeatureLevel = FeatureLevel(6);
+
+    /// The level from which the scheduler records the level at which its cluster was created.
+    pub const INITIAL_LEVEL: FeatureLevel = FeatureLevel(6);
+
+    /// A cluster that is created at this level or above keeps pessimistic locks in memory by default.
+    pub const IN_MEMORY_LOCKS: FeatureLevel = FeatureLevel(6);
+
+    /// The level at which the key mode of an emptied cluster can be released.
+    pub const KEY_MODE_RELEASE: FeatureLevel = FeatureLevel(6);
 
     /// The level that adds label constraints, roles and isolation to placement rules.
     pub const PLACEMENT_RULES: FeatureLevel = FeatureLevel(7);

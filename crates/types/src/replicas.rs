@@ -32,9 +32,7 @@ pub struct ReplicaSegment {
     /// The first key, encoded like a region boundary. The segment ends where the next one starts.
     pub start: Bytes,
     /// The number of replicas that placement rules ask for.
-    pub ruled: usize,
-    /// Whether the cluster's `max-replicas` is added to that number.
-    pub adds_default: bool,
+    pub replicas: usize,
 }
 
 /// The effect of all placement rules, as segments in key order. Keys before the first segment have
@@ -42,21 +40,14 @@ pub struct ReplicaSegment {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaOverrides(pub Arc<[ReplicaSegment]>);
 
-impl ReplicaSegment {
-    /// Returns the number of replicas in a cluster whose `max-replicas` is `default`.
-    pub fn replicas(&self, default: usize) -> usize {
-        self.ruled.saturating_add(if self.adds_default { default } else { 0 })
-    }
-}
-
 impl ReplicaOverrides {
     /// Returns the number of replicas that a region needs. If the region spans several segments,
     /// the highest number applies.
     pub fn replicas(&self, range: &KeyRange, default: usize) -> usize {
         let (before, after) = self.split_at(&range.start);
-        let first = before.last().map_or(default, |segment| segment.replicas(default));
+        let first = before.last().map_or(default, |segment| segment.replicas);
         let inside = after.iter().take_while(|segment| range.contains(&segment.start));
-        inside.map(|segment| segment.replicas(default)).fold(first, usize::max)
+        inside.map(|segment| segment.replicas).fold(first, usize::max)
     }
 
     /// Returns the starts of the segments that begin inside `range`, after its first key.

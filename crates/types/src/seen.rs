@@ -1,7 +1,7 @@
 //! High-water marks of the IDs and timestamps that a store has seen. The scheduler must never
 //! allocate at or below these marks, even after the scheduler loses data.
 
-use crate::{FeatureLevel, KeyMode, TimeStamp};
+use crate::{KeyMode, TimeStamp};
 
 /// The highest IDs and timestamps that a store has seen, together with the store's GC safe point
 /// and key mode.
@@ -24,9 +24,6 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// The feature level from which stores persist the timestamps that they have seen.
-    pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(2);
-
     /// Combines the high-water marks of two stores.
     #[must_use]
     pub fn and(self, other: Seen) -> Seen {

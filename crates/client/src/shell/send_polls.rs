@@ -21,9 +21,6 @@ use crate::{
     request::{Failure, StoreError, Target},
 };
 
-/// The feature level of the first release with the change feed.
-const FEED_LEVEL: FeatureLevel = FeatureLevel(6);
-
 impl Client {
     pub(super) async fn send_polls(
         &self,
@@ -145,7 +142,7 @@ impl Client {
 
 /// Returns whether `store` runs a release without the change feed.
 fn predates_feed(levels: &FeatureLevels, store: StoreId) -> bool {
-    levels.stores.iter().any(|found| found.id == store && found.knows < FEED_LEVEL)
+    levels.stores.iter().any(|found| found.id == store && found.knows < FeatureLevel::CHANGE_FEED)
 }
 
 fn outcome(outcome: FeedOutcome, poll: &Poll) -> Result<Outcome, StoreError> {

@@ -16,7 +16,7 @@ use crate::command::Payload;
 const UNSYNCED_TICKS_MAX: u64 = 5;
 
 /// The number of ticks without a completed fsync after which the log counts as hung.
-const HUNG_TICKS: u64 = 100;
+const HUNG_TICKS: u64 = (types::health::HUNG_WRITE.as_millis() / crate::TICK.as_millis()) as u64;
 
 /// A store without space still accepts writes of this fraction (1/n) of a log segment. A region
 /// that needs this store for a quorum can then commit the writes that were in flight.

@@ -23,6 +23,7 @@
 use raft::{ConfChange, ConfChangeKind, ConfChangeSingle, PeerStatus, ProgressKind, ProposeError};
 use scheduler::{Error, Member, Now, Record, Response, Result};
 use types::{
+    FeatureLevel,
     limits::SCHEDULER_ELECTION_TICKS,
     marks::{mutant, sometimes},
 };
@@ -104,16 +105,16 @@ impl Replicated {
     /// Prepares for adding a member by checking the feature level and converting a standalone log
     /// to the group format.
     fn prepare_group(&mut self) -> Result<()> {
-        if self.scheduler.level() < Member::RECORDED_SINCE {
+        if self.scheduler.level() < FeatureLevel::SCHEDULER_MEMBERS {
             if self.scheduler.is_bootstrapped().value {
                 return Err(Error::invalid(format!(
                     "cannot add a scheduler member: feature level {} is required but the cluster \
                      is at level {}; upgrade all nodes, then run `tinykv level raise`",
-                    Member::RECORDED_SINCE,
+                    FeatureLevel::SCHEDULER_MEMBERS,
                     self.scheduler.level()
                 )));
             }
-            self.scheduler.advance_level(Member::RECORDED_SINCE);
+            self.scheduler.advance_level(FeatureLevel::SCHEDULER_MEMBERS);
             self.drain_outbox();
         }
         if self.is_standalone {

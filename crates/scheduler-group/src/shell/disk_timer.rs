@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-/// A write that is in flight for this long means that the disk hangs.
-const HUNG_AFTER: Duration = Duration::from_secs(10);
+use types::health::{HUNG_WRITE, SLOW_SCHEDULER_WRITE};
 
-/// The disk is slow once every write has taken `SLOW_WRITE` for `SLOW_AFTER`, over at least
+/// The disk is slow once every write has taken `SLOW_SCHEDULER_WRITE` for `SLOW_AFTER`, over at least
 /// `SLOW_WRITES_MIN` writes. A loaded machine has single slow writes.
-const SLOW_WRITE: Duration = Duration::from_millis(200);
 const SLOW_AFTER: Duration = Duration::from_secs(30);
 const SLOW_WRITES_MIN: u32 = 5;
 
@@ -36,8 +34,11 @@ impl DiskTimer {
     pub(super) fn finish(&mut self, now: Duration) {
         self.last_duration = now.saturating_sub(self.in_flight_since.take().unwrap_or(now));
         self.last_end = now;
-        self.slow_writes =
-            if self.last_duration >= SLOW_WRITE { self.slow_writes.saturating_add(1) } else { 0 };
+        self.slow_writes = if self.last_duration >= SLOW_SCHEDULER_WRITE {
+            self.slow_writes.saturating_add(1)
+        } else {
+            0
+        };
     }
 
     /// Returns how long a write takes, if the disk is slow or hung.
@@ -46,7 +47,7 @@ impl DiskTimer {
         let is_slow = self.slow_writes >= SLOW_WRITES_MIN
             && self.last_end >= self.slow_since + SLOW_AFTER
             && now < self.last_end + EXPIRY;
-        if age >= HUNG_AFTER { Some(age) } else { is_slow.then_some(self.last_duration) }
+        if age >= HUNG_WRITE { Some(age) } else { is_slow.then_some(self.last_duration) }
     }
 }
 

@@ -225,12 +225,12 @@ async fn replica_counts(State(pd): State<PdService>) -> ApiResult {
     let read = call_core(&pd, |scheduler, _| {
         let default = scheduler.cluster_config()?;
         let after = default.after.max(scheduler.rule_bundles().after);
-        Ok(Response { value: (scheduler.replica_overrides().clone(), default.value), after })
+        Ok(Response { value: scheduler.replica_overrides().clone(), after })
     });
-    let (overrides, config) = read.await?;
-    let segments = overrides.0.iter().map(|segment| {
-        let count = segment.replicas(config.max_peer_count as usize);
-        ReplicaCount { start_key: hex::lower(&segment.start), count }
+    let overrides = read.await?;
+    let segments = overrides.0.iter().map(|segment| ReplicaCount {
+        start_key: hex::lower(&segment.start),
+        count: segment.replicas,
     });
     respond(&segments.collect::<Vec<_>>())
 }

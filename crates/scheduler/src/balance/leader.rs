@@ -14,19 +14,16 @@
 //! tolerance is 1 for a target that has just recovered, so that it gets its leaders back even in a
 //! small cluster.
 
-use std::{cmp::Reverse, time::Duration};
+use std::cmp::Reverse;
 
 use runtime::Rng;
-use types::{PeerRole, StoreId, marks::mutant};
+use types::{PeerRole, StoreId, health::HARMFUL_FSYNC, marks::mutant};
 
 use super::{hot::keeps_traffic_balanced, plan, sample_regions};
 use crate::{
     cluster::{ClusterView, Liveness, RegionInfo, StoreRole},
     operator::{Change, Plan},
 };
-
-/// A transfer pauses its region for several fsyncs. From this latency, balance is not worth that.
-const DISK_LATENCY_MAX: Duration = Duration::from_millis(500);
 
 /// Returns a leader transfer that improves the balance, if one is found among the sampled regions.
 pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
@@ -99,7 +96,7 @@ fn transfer(
     let may_move = view.is_balanceable(region)
         && !region.is_joint()
         && voters.all(|peer| view.health.is_healthy(region, peer))
-        && view.health.report(target).is_none_or(|it| it.disk_latency < DISK_LATENCY_MAX)
+        && view.health.report(target).is_none_or(|it| it.disk_latency < HARMFUL_FSYNC)
         && !view.has_operator(region.region.id)
         && view.filter_leader_target(target).is_none()
         && view.may_lead(region, target);

@@ -7,13 +7,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use types::{HealthReport, RegionId, StoreId, marks::mutant};
+use types::{HealthReport, RegionId, StoreId, health::SLOW_FSYNC, marks::mutant};
 
 use super::{Health, KnownStore, Liveness, StoreState};
 
-/// A disk is slow if its median fsync takes this long, and [`SLOW_FACTOR`] times as long as that of
-/// the median store. A loaded hard disk takes about 30 ms.
-const SLOW_LATENCY: Duration = Duration::from_millis(100);
+/// A disk is slow only if its median fsync takes this many times as long as that of the median store.
 const SLOW_FACTOR: u32 = 5;
 
 /// An abnormal state of a running store.
@@ -183,7 +181,7 @@ impl<'a> Health<'a> {
         // Of two stores, the faster one counts as the median.
         let middle = if latencies.len() == 2 { 0 } else { latencies.len() / 2 };
         let median = latencies.get(middle).unwrap_or(&Duration::MAX);
-        median.saturating_mul(SLOW_FACTOR).max(SLOW_LATENCY)
+        median.saturating_mul(SLOW_FACTOR).max(SLOW_FSYNC)
     }
 
     /// Returns whether the store's last heartbeat shows it much farther from its peers than the

@@ -64,7 +64,7 @@ impl Model {
     fn new(seed: u64) -> Model {
         Model {
             rng: Rng::new(seed),
-            scheduler: raw_cluster(RELEASE_SINCE),
+            scheduler: raw_cluster(FeatureLevel::KEY_MODE_RELEASE),
             stores: BTreeMap::new(),
             regions: Default::default(),
             attempts: Vec::new(),
@@ -196,7 +196,7 @@ fn new_store_or_new_term_cancels_the_attempt() {
     let changes: [fn(&mut Scheduler); 2] =
         [Scheduler::become_leader, |scheduler| scheduler.commit(Record::StorePut(store(3)))];
     for change in changes {
-        let mut scheduler = raw_cluster(RELEASE_SINCE);
+        let mut scheduler = raw_cluster(FeatureLevel::KEY_MODE_RELEASE);
         let mut release = scheduler.start_key_mode_release(NOW, 1).unwrap().value;
         while release.step().is_some() {
             release.on_completed(StoreId(1), vec![KeyRange::all()]);
@@ -212,7 +212,7 @@ fn new_store_or_new_term_cancels_the_attempt() {
 fn log_from_before_a_release_adopts_the_mode_of_the_stores() {
     let newer = TimeStamp::compose(1_000_000, 0);
     for (timestamp, expected) in [(newer, KeyMode::Txn), (TimeStamp::ZERO, KeyMode::Raw)] {
-        let mut scheduler = restart(&raw_cluster(RELEASE_SINCE));
+        let mut scheduler = restart(&raw_cluster(FeatureLevel::KEY_MODE_RELEASE));
         scheduler.start_id_tso_recovery(NOW);
         let seen = Seen { timestamp, key_mode: Some(KeyMode::Txn), ..Seen::default() };
         let _ = scheduler.report_seen(NOW, StoreId(1), seen).unwrap();

@@ -34,7 +34,7 @@ impl Storage {
     /// scheduler loses its state, the persisted timestamp keeps new transactions from committing
     /// below reads that were already served.
     ///
-    /// Once the cluster has reached feature level [`Seen::RECORDED_SINCE`], call this method every
+    /// From [`types::FeatureLevel::SEEN_TIMESTAMPS`], call this method every
     /// [`PERSIST_INTERVAL`](crate::PERSIST_INTERVAL) with the result of
     /// [`ts_to_resolve`](Storage::ts_to_resolve). The method fsyncs the engine on the calling
     /// thread.
@@ -67,6 +67,6 @@ impl Storage {
     /// Reports the current fsync latency, which decides how far ahead timestamps are reserved.
     pub fn set_fsync_latency(&self, latency: Duration) {
         let limit = &self.inner().executor().ts_limit;
-        limit.is_disk_slow.store(latency >= seen::SLOW_FSYNC, Ordering::Relaxed);
+        limit.is_disk_slow.store(latency >= types::health::WIDE_BOUND_FSYNC, Ordering::Relaxed);
     }
 }

@@ -23,8 +23,9 @@ use types::{Histogram, sync::Mutex};
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The first bucket of the fsync latency histogram that counts as slow. The bucket's lower bound is
-/// about 500 ms.
-const FIRST_SLOW_BUCKET: usize = 20;
+/// about [`types::health::HARMFUL_FSYNC`].
+const FIRST_SLOW_BUCKET: usize =
+    types::health::HARMFUL_FSYNC.as_micros().next_power_of_two().ilog2() as usize + 1;
 
 /// The lowest score (healthy) and the highest score (slowest).
 const SCORES: (u64, u64) = (1, 100);

@@ -16,9 +16,6 @@ use crate::{
     scheduler_client::settings::SettingsSync,
 };
 
-/// A cluster that is created at this level or above keeps pessimistic locks in memory by default.
-const IN_MEMORY_LOCKS_SINCE: FeatureLevel = FeatureLevel(6);
-
 /// Starts the read pool, which runs long reads.
 pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, StartError> {
     let clock = process.clock.clone();
@@ -110,7 +107,8 @@ fn split_config(config: &Config) -> SplitConfig {
 pub(super) fn with_lock_defaults(config: &Config, initial_level: FeatureLevel) -> Config {
     let mut config = config.clone();
     let storage = &mut config.storage;
-    let in_memory = *storage.locks_in_memory.get_or_insert(initial_level >= IN_MEMORY_LOCKS_SINCE);
+    let in_memory =
+        *storage.locks_in_memory.get_or_insert(initial_level >= FeatureLevel::IN_MEMORY_LOCKS);
     storage.locks_pipelined.get_or_insert(in_memory);
     config
 }

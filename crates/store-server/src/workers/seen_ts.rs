@@ -7,7 +7,7 @@ use rpc::{
     timer,
 };
 use storage::Storage;
-use types::{ClusterLevel, Seen};
+use types::{ClusterLevel, FeatureLevel};
 
 use crate::start_error;
 
@@ -19,7 +19,7 @@ pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process)
             _ = tick.tick() => {}
             () = listen::until_draining(process.phase()) => return,
         }
-        if level.get() < Seen::RECORDED_SINCE || !storage.has_transactions() {
+        if level.get() < FeatureLevel::SEEN_TIMESTAMPS || !storage.has_transactions() {
             continue;
         }
 

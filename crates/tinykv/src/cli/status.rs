@@ -41,7 +41,7 @@ use super::{
         evicted           the scheduler keeps leaders off the store\n  \
         busy              shutting down\n  \
         unreachable       this machine cannot connect to the store\n  \
-        disconnected      the scheduler has received no heartbeat for 30 s\n  \
+        disconnected      the scheduler has received no heartbeat for 20 s\n  \
         down              no heartbeat for longer than schedule.max-store-down-time\n  \
         decommissioning   its replicas are moving to other stores (PD's Offline state)\n  \
         tombstone         removed permanently\n\n\
