@@ -51,8 +51,9 @@ pub enum RequestKind {
         is_urgent: bool,
     },
     /// Applies commands to several regions, so that a crash keeps all or none of them
-    /// (`store/atomic_writes.rs`). This store must be the only voter of each region. The request's
-    /// own region and epoch are ignored. The response is that of the last applied command.
+    /// (`store/write/atomic_writes.rs`). This store must be the only voter of each region. The
+    /// request's own region and epoch are ignored. The response is that of the last applied
+    /// command.
     AtomicWrite {
         /// The commands, with one part per region. The caller must have checked their keys against
         /// the region.

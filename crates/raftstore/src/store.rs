@@ -8,44 +8,33 @@
 //! The store itself routes inputs (`messages.rs`, `requests.rs`) and creates and destroys peers
 //! (`open.rs`, `lifecycle.rs`). Every other job belongs to a component. Each component has private
 //! state and borrows the shared `Context`.
+//!
+//! | directory | topic |
+//! |---|---|
+//! | `write/` | write scheduling and flow control |
+//! | `read/` | follower reads and resolved timestamps |
+//! | `log/` | truncation of the shared Raft log |
+//! | `snapshot/` | outgoing and incoming region snapshots |
+//! | `placement/` | region heartbeats, splits, merges and the leader drain |
+//! | `liveness/` | failure detection, hibernation and leases |
+//! | `health/` | detection and repair of this store's own faults |
 
-mod apply_queue;
-mod atomic_writes;
-mod backlog;
 mod context;
-mod drain;
-mod echoes;
-mod full_followers;
 mod health;
-mod hibernate;
-mod installs;
-mod large_writes;
-mod leader_shedding;
-mod leases;
 mod lifecycle;
-mod log_gc;
-mod log_hold;
-mod merger;
+mod liveness;
+mod log;
 mod messages;
 mod open;
-mod prober;
-mod promises;
-mod reads;
+mod placement;
+mod read;
 mod region_events;
 mod region_map;
-mod removal_guard;
-mod repair;
-mod reports;
 mod requests;
-mod resolved;
-mod scan_queue;
-mod snapshots;
-mod split_checker;
+mod snapshot;
 mod status;
-mod statuses;
-mod truncations;
-mod watchdog;
 mod worklist;
+mod write;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -55,7 +44,17 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use self::{region_map::RegionMap, truncations::Truncations, worklist::Worklist};
+use self::{
+    health::{leader_shedding, prober, repair, watchdog},
+    liveness::{echoes, hibernate, promises, statuses},
+    log::{gc::LogGc, truncations::Truncations},
+    placement::{drain, merger, reports, split_checker},
+    read::{checks::FollowerReads, resolved},
+    region_map::RegionMap,
+    snapshot::sends::SnapshotScheduler,
+    worklist::Worklist,
+    write::{apply_queue, atomic_writes, backlog, full_followers, large_writes},
+};
 use crate::{
     admin::{compact_log, force_leader::PendingForceLeader},
     apply::{Applied, Effect},
@@ -75,10 +74,10 @@ pub use crate::{
 pub(crate) use context::Context;
 pub use health::StoreHealth;
 pub(crate) use lifecycle::initial_log;
-pub(crate) use log_hold::LogHold;
+pub(crate) use liveness::promises::PROMISE_TICKS_MAX;
+pub(crate) use log::hold::LogHold;
 pub use open::bootstrap;
-pub(crate) use promises::PROMISE_TICKS_MAX;
-pub use reads::check_read;
+pub use read::checks::check_read;
 
 /// An action that must wait until the engine's current contents are durable.
 #[derive(Debug)]
@@ -114,7 +113,7 @@ pub struct Store<A> {
     /// Actions that wait for the engine sync in progress.
     syncing: Option<Vec<AfterSync>>,
     truncations: Truncations,
-    log_gc: log_gc::LogGc,
+    log_gc: LogGc,
     disk_space: DiskSpace,
     apply_queue: apply_queue::ApplyQueue,
     backlog: backlog::Backlog,
@@ -129,13 +128,13 @@ pub struct Store<A> {
     reporter: reports::Reporter,
     split_checker: split_checker::SplitChecker,
     merger: merger::Merger,
-    snapshots: snapshots::SnapshotScheduler,
+    snapshots: SnapshotScheduler,
     /// The snapshots that have arrived since the last [`Store::handle_ready`].
     arrived_snapshots: Vec<Descriptor>,
     resolver: resolved::Resolver,
     watchdog: watchdog::Watchdog,
     prober: prober::Prober,
-    follower_reads: reads::FollowerReads,
+    follower_reads: FollowerReads,
     atomic_writes: atomic_writes::AtomicWrites<A>,
     /// The leader drain. It is `None` until the store starts shutting down.
     drain: Option<drain::LeaderDrain>,

@@ -2,7 +2,7 @@
 //! durable in its engine.
 //!
 //! The command limits the log of one region, even if a follower is down. Each store also truncates
-//! logs locally, to limit the log of all regions together (`store/log_gc.rs`).
+//! logs locally, to limit the log of all regions together (`store/log/gc.rs`).
 
 use raft_log::RaftLog;
 

@@ -16,7 +16,7 @@
 //! source's whole log. `Commit` therefore changes only metadata, and no entries move between the
 //! two Raft groups. The source's log decides the outcome: `Seal` and `Decline` apply only at the
 //! source epoch that `Begin` names, so the first of the two wins. The target follows that decision
-//! and never cancels on a timeout. `store/merger.rs` proposes the entries.
+//! and never cancels on a timeout. `store/placement/merger.rs` proposes the entries.
 //!
 //! docs/internals/walkthroughs/region-merge.md lists the invariants.
 

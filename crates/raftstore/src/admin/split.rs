@@ -1,7 +1,8 @@
 //! Split: divides a region at one or more keys. The parent keeps its ID and the keys before the
 //! first split key.
 //!
-//! `store/split_checker.rs` decides when to split, and the scheduler allocates the new IDs.
+//! `store/placement/split_checker.rs` decides when to split, and the scheduler allocates the new
+//! IDs.
 
 use std::{collections::VecDeque, sync::Arc};
 

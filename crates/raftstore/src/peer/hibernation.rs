@@ -1,4 +1,4 @@
-//! The hibernation state of one peer. `store/hibernate.rs` describes the protocol.
+//! The hibernation state of one peer. `store/liveness/hibernate.rs` describes the protocol.
 
 use std::mem;
 

@@ -3,7 +3,7 @@
 //! A *check* is cheap, because it trusts the engine's size estimate for a large region. That
 //! estimate includes deleted and overwritten data until a compaction removes the data, and it has
 //! no key count. A *scan* reads the whole region and is exact. Growth triggers a check. Deletions
-//! and estimated results trigger a scan, which `store/scan_queue.rs` rate-limits.
+//! and estimated results trigger a scan, which `store/placement/scan_queue.rs` rate-limits.
 //! A restart triggers no scan of a large region, and neither do a few puts.
 //!
 //! Followers count their changes too, so a size stays usable across leader changes.

@@ -1,4 +1,16 @@
 //! Summarizes a store's health for its driver and for the other stores, and admits writes by it.
+//!
+//! - `watchdog.rs` finds the replicas that make no progress.
+//! - `prober.rs` tests leaders that no client uses.
+//! - `leader_shedding.rs` moves leaders away from an impaired store or replica.
+//! - `repair.rs` rebuilds corrupt replicas.
+//! - `removal_guard.rs` protects the last intact replica of a region.
+
+pub(super) mod leader_shedding;
+pub(super) mod prober;
+mod removal_guard;
+pub(super) mod repair;
+pub(super) mod watchdog;
 
 use types::{RegionError, RegionId, StoreId, health::Problem};
 
@@ -6,7 +18,7 @@ use super::{DiskSpace, Store};
 use crate::message::StoreStatus;
 
 /// The maximum number of corrupt regions that a store lists.
-pub(super) const LISTED_REGIONS_MAX: usize = 256;
+const LISTED_REGIONS_MAX: usize = 256;
 
 /// Leaders start to reject new data when the applier is this many ticks behind. The share of
 /// rejected writes then grows, so that clients back off gradually.

@@ -17,7 +17,7 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::{Output, Store, hibernate};
+use super::{Output, Store, liveness::hibernate};
 use crate::{
     RegionEvent, RegionEventKind,
     admin::merge::supersedes,

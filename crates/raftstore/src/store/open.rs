@@ -22,7 +22,11 @@ use types::{
     marks::{mutant, sometimes},
 };
 
-use super::{Context, Output, Store, initial_log, installs, promises::Promises};
+use super::{
+    Context, Output, Store, initial_log,
+    liveness::{hibernate::Hibernator, promises::Promises},
+    snapshot::installs,
+};
 use crate::{
     admin::merge::{put_absorbed, supersedes},
     apply::Task,
@@ -154,7 +158,7 @@ impl<A> Store<A> {
         promises: Promises,
         mut rng: runtime::Rng,
     ) -> Self {
-        let hibernator = super::hibernate::Hibernator::new(rng.u64());
+        let hibernator = Hibernator::new(rng.u64());
         Store {
             cx: Context {
                 config,

@@ -2,7 +2,7 @@
 
 use types::{Region, RegionError, RegionId};
 
-use super::{Output, Store, atomic_writes::Waiting};
+use super::{Output, Store, write::atomic_writes::Waiting};
 use crate::{
     admin::split::split_successors,
     error::Result,

@@ -1,0 +1,11 @@
+//! Limits the size of the Raft log that all regions share.
+//!
+//! - `gc.rs` picks the regions whose entries keep old segments from being freed.
+//! - `hold.rs` keeps the newest segments for change feeds.
+//! - `truncations.rs` delays each truncation until the engine has made the entries durable.
+//!
+//! The first two are policy. Durability depends on the last, because the log is the engine's WAL.
+
+pub(super) mod gc;
+pub(super) mod hold;
+pub(super) mod truncations;
