@@ -46,7 +46,7 @@ use types::{
 
 use self::{
     health::{leader_shedding, prober, repair, watchdog},
-    liveness::{echoes, hibernate, promises, statuses},
+    liveness::{hibernate, promises},
     log::{gc::LogGc, truncations::Truncations},
     placement::{drain, merger, reports, split_checker},
     read::{checks::FollowerReads, resolved},
@@ -60,7 +60,7 @@ use crate::{
     apply::{Applied, Effect},
     error::Result,
     merge_state::{MergePoint, MergeState},
-    message::StoreMessage,
+    message::{StoreMessage, StoreStatus},
     region_event::RegionEvent,
     snapshot::Descriptor,
     state::ApplyState,
@@ -118,8 +118,8 @@ pub struct Store<A> {
     apply_queue: apply_queue::ApplyQueue,
     backlog: backlog::Backlog,
     large_writes: large_writes::LargeWrites,
-    statuses: statuses::Statuses,
-    echoes: echoes::Echoes,
+    /// The status that this store last published.
+    local_status: StoreStatus,
     promises: promises::Promises,
     full_followers: full_followers::FullFollowers,
     repairs: repair::Repairs,
@@ -247,7 +247,7 @@ impl<A> Store<A> {
         self.follower_reads.poll(&mut self.cx);
         self.advance_large_writes()?;
         self.advance_atomic_writes()?;
-        self.merger.advance(&mut self.cx, &self.hibernator, &mut self.after_sync);
+        self.merger.advance(&mut self.cx, &mut self.after_sync);
 
         // Completing a Ready can produce another one, so repeat until no peer has any.
         let mut must_sync = false;
@@ -297,7 +297,7 @@ impl<A> Store<A> {
         let mut batch = LogBatch::new();
         let mut persisting = Vec::new();
         for &region_id in dirty {
-            self.full_followers.update(&mut self.cx, &self.statuses, region_id);
+            self.full_followers.update(&mut self.cx, region_id);
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
             self.apply_queue.admit(&self.cx.config, peer);
 
@@ -361,8 +361,10 @@ impl<A> Store<A> {
         for region_id in due.pending_hibernation {
             self.hibernator.try_hibernate(cx, region_id);
         }
-        self.hibernator.tick(cx, &self.regions);
+        self.send_renewals();
+        self.hibernator.tick(&mut self.cx, &self.regions);
 
+        let cx = &mut self.cx;
         self.resolver.tick(cx, self.reporter.led_regions().next().is_some());
         if let Some(drain) = &mut self.drain {
             drain.tick(cx, &mut self.hibernator);
@@ -385,7 +387,7 @@ impl<A> Store<A> {
         let cx = &mut self.cx;
         cx.peer_ticks = cx.ticks;
         let mut due = DuePeers::default();
-        let status = self.statuses.local();
+        let status = &self.local_status;
         let is_store_impaired = status.avoids_leaders || status.disk_space < DiskSpace::Sufficient;
         let is_gc_tick = cx.ticks.is_multiple_of(u64::from(cx.config.log_gc_ticks.max(1)));
         let idle_timeout = hibernate::idle_timeout(&cx.config, cx.peers.len());
@@ -404,7 +406,7 @@ impl<A> Store<A> {
                 continue;
             }
 
-            self.hibernator.observe_followers(&cx.config, cx.ticks, peer);
+            cx.links.observe_followers(&cx.config, cx.ticks, peer);
             peer.hibernation.tick();
 
             peer.leaderless_ticks = if peer.is_leader() { 0 } else { peer.leaderless_ticks + 1 };
@@ -427,7 +429,7 @@ impl<A> Store<A> {
 
             // Do not tick a leader that is about to hibernate, so that it sends no more Raft
             // heartbeats.
-            if self.hibernator.is_idle(&cx.config, cx.ticks, idle_timeout, peer)
+            if hibernate::is_idle(&cx.config, &cx.links, cx.ticks, idle_timeout, peer)
                 && !self.merger.involves(region_id)
             {
                 due.idle_leaders.push(region_id);

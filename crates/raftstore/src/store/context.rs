@@ -7,7 +7,7 @@ use raft_log::RaftLog;
 use rustc_hash::FxHashMap;
 use types::{Peer as Member, RegionEpoch, RegionId, StoreId};
 
-use super::worklist::Worklist;
+use super::{liveness::links::Links, worklist::Worklist};
 use crate::{
     config::StoreConfig,
     events::Output,
@@ -22,6 +22,8 @@ pub(crate) struct Context<A> {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) log: RaftLog,
     pub(super) log_hold: super::LogHold,
+    /// The state of the other stores. It is shared, because many components consult it.
+    pub(super) links: Links,
     /// The peers, by region ID. They are boxed because a peer takes more than a kilobyte and the
     /// map has spare slots.
     pub(crate) peers: FxHashMap<RegionId, Box<Peer>>,

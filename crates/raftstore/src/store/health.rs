@@ -62,14 +62,15 @@ impl<A> Store<A> {
         problems.extend(self.prober.problem(&self.cx));
         problems.extend(self.resolver.problem(&self.cx));
 
+        let partners = self.hibernator.partner_stores();
         StoreHealth {
             ticks: self.cx.ticks,
             problems,
-            corrupt_regions: self.statuses.local().corrupt_regions.clone(),
+            corrupt_regions: self.local_status.corrupt_regions.clone(),
             corrupt_count: self.repairs.corrupt.len(),
             rebuilt_replicas: self.repairs.rebuilt,
-            unreachable_stores: self.hibernator.down_stores(&self.cx.config, self.cx.ticks),
-            round_trip_ticks: self.echoes.round_trips(),
+            unreachable_stores: self.cx.links.down_stores(&self.cx.config, self.cx.ticks, partners),
+            round_trip_ticks: self.cx.links.round_trips(),
             log_bytes: self.cx.log.statistics().disk_bytes,
             apply_backlog_bytes: self.apply_queue.bytes() as u64,
             apply_stalled_ticks: self.apply_queue.delay(self.cx.ticks),
@@ -84,9 +85,9 @@ impl<A> Store<A> {
         self.tick_repairs();
         self.publish_status();
 
-        self.echoes.tick(&mut self.cx, &self.hibernator);
-        self.statuses.tick(&self.cx, &self.hibernator);
-        self.full_followers.tick(&mut self.cx, &self.statuses);
+        self.send_echoes();
+        self.cx.links.tick(&self.cx.config, self.cx.ticks);
+        self.full_followers.tick(&mut self.cx);
         self.shed_leaders();
 
         self.watchdog.tick(&mut self.cx);
@@ -103,7 +104,7 @@ impl<A> Store<A> {
             avoids_leaders: self.shedding.is_requested || is_backlogged || is_applier_behind,
             corrupt_regions: corrupt.take(LISTED_REGIONS_MAX).collect(),
         };
-        self.statuses.publish(&mut self.cx, &self.hibernator, status);
+        self.send_status(status);
     }
 
     /// Checks that a leader and a quorum of its followers have room for a request that needs the
@@ -139,6 +140,6 @@ impl<A> Store<A> {
             return Err(leader.busy("the storage engine cannot keep up with writes"));
         }
 
-        self.full_followers.admit(&self.cx, &self.statuses, leader, required)
+        self.full_followers.admit(&self.cx, leader, required)
     }
 }

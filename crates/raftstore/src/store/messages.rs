@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use raft::{Message, MessageBody as RaftBody};
 use types::{
-    KeyRange, Peer as Member, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
+    KeyRange, Peer as Member, PeerId, PeerRole, Region, RegionEpoch, RegionId,
     marks::{mutant, sometimes},
 };
 
@@ -42,7 +42,7 @@ impl<A> Store<A> {
         }
         // Echoes are rarer than the store timeout, so they would make a store's reachability flap.
         if !matches!(message.body, MessageBody::Echo(_) | MessageBody::EchoResponse(_)) {
-            self.hibernator.record_contact(from_store, self.cx.ticks);
+            self.cx.links.record_contact(from_store, self.cx.ticks);
         }
         self.promises.observe(&mut self.cx, message.promise_ticks);
         if self.regions.destroying(region_id).is_some() || self.promises.forbids(&message.body) {
@@ -64,12 +64,14 @@ impl<A> Store<A> {
                 self.hibernator.leases.on_ping(self.cx.ticks, from_store, renewal);
                 self.on_ping(from_store);
             }
-            MessageBody::Status(status) => self.statuses.receive(from_store, status, self.cx.ticks),
+            MessageBody::Status(status) => {
+                self.cx.links.record_status(from_store, status, self.cx.ticks);
+            }
             MessageBody::Echo(sent) => {
                 self.cx.send_to_store(from_store, MessageBody::EchoResponse(sent));
             }
             MessageBody::EchoResponse(sent) => {
-                self.echoes.on_response(from_store, sent, self.cx.ticks);
+                self.cx.links.record_echo(from_store, sent, self.cx.ticks);
             }
             MessageBody::Hibernate { regions } => {
                 for notice in regions {
@@ -113,14 +115,6 @@ impl<A> Store<A> {
             }
         }
         Ok(())
-    }
-
-    fn on_ping(&mut self, from: StoreId) {
-        // The sender may wait for this store to return, although it has no peer here yet.
-        if !self.hibernator.is_partner(from) {
-            let status = self.statuses.local().clone();
-            self.cx.send_to_store(from, MessageBody::Status(status));
-        }
     }
 
     /// Routes a Raft message to its peer, after creating or replacing the peer if necessary.

@@ -120,7 +120,7 @@ impl<A> Store<A> {
             RequestKind::ConfChange { changes } => {
                 let timeout = u64::from(self.cx.config.core.election_ticks);
                 let is_reachable =
-                    |store| self.hibernator.is_reachable(&self.cx.config, self.cx.ticks, store);
+                    |store| self.cx.links.is_reachable(&self.cx.config, self.cx.ticks, store);
                 peer.propose_conf_change(epoch, &changes, timeout, is_reachable, token)
             }
             RequestKind::TransferLeader { to } => {

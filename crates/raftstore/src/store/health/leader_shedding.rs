@@ -10,7 +10,7 @@ use types::{Peer as Member, PeerRole, RegionId, StoreId, marks::mutant};
 
 use crate::{
     peer::Peer,
-    store::{DiskSpace, Store, liveness::statuses::SETTLE_TICKS},
+    store::{DiskSpace, Store, liveness::links::SETTLE_TICKS},
 };
 
 /// The longest period between two rounds of transfers. A shorter election timeout shortens it.
@@ -40,7 +40,7 @@ impl<A> Store<A> {
     /// Starts transfers for the leaders that another replica should take over. Called on each tick.
     pub(super) fn shed_leaders(&mut self) {
         let ticks = &mut self.shedding.avoiding_ticks;
-        *ticks = if self.statuses.local().avoids_leaders { *ticks + 1 } else { 0 };
+        *ticks = if self.local_status.avoids_leaders { *ticks + 1 } else { 0 };
         let store_impairment = Impairment {
             is_corrupt: false,
             disk_space: Reverse(self.disk_space),
@@ -111,18 +111,18 @@ impl<A> Store<A> {
             && !progress.needs_snapshot
             && progress.matched + 1 >= leader.node.first_index()
             && leader.is_responsive(config, member.id.0)
-            && self.hibernator.is_reachable(config, self.cx.ticks, member.store_id);
+            && self.cx.links.is_reachable(config, self.cx.ticks, member.store_id);
         if !can_lead {
             return None;
         }
 
-        let Some(status) = self.statuses.get(member.store_id) else {
+        let Some(status) = self.cx.links.status(member.store_id) else {
             return Some(Impairment::default());
         };
         Some(Impairment {
             is_corrupt: status.corrupt_regions.contains(&leader.region_id()),
             disk_space: Reverse(status.disk_space),
-            avoids_leaders: self.statuses.avoids_leaders(member.store_id, self.cx.ticks),
+            avoids_leaders: self.cx.links.avoids_leaders(member.store_id, self.cx.ticks),
         })
     }
 }

@@ -120,7 +120,7 @@ impl<A> Store<A> {
         let must_propose = self.prober.started.is_multiple_of(PROBES_PER_ENTRY)
             && peer.region.peers.len() > 1
             && self.disk_space == DiskSpace::Sufficient
-            && self.statuses.all_have_capacity();
+            && self.cx.links.all_have_capacity();
         match probe.step {
             Step::Read => {
                 if peer.read(peer.region.epoch.version, TOKEN, false).is_ok() {

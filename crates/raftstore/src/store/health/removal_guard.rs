@@ -89,10 +89,11 @@ impl<A> Store<A> {
             return if is_corrupt { Integrity::Corrupt } else { Integrity::Intact };
         }
 
-        let listed = self.statuses.get(store).map_or(&[][..], |status| &status.corrupt_regions[..]);
+        let listed =
+            self.cx.links.status(store).map_or(&[][..], |status| &status.corrupt_regions[..]);
         if listed.contains(&region.id) || listed.len() >= LISTED_REGIONS_MAX {
             Integrity::Corrupt
-        } else if self.hibernator.is_reachable(&self.cx.config, self.cx.ticks, store) {
+        } else if self.cx.links.is_reachable(&self.cx.config, self.cx.ticks, store) {
             Integrity::Intact
         } else {
             Integrity::Unknown

@@ -217,7 +217,7 @@ impl<A> Store<A> {
         let Some(leader) = peer.find(peer.node.role().leader) else { return false };
         let is_alive = peer.hibernation.is_hibernated()
             || peer.leaderless_ticks < self.cx.config.core.election_ticks;
-        let status = self.statuses.get(leader.store_id);
+        let status = self.cx.links.status(leader.store_id);
         let is_corrupt = status.is_some_and(|it| it.corrupt_regions.contains(&peer.region_id()));
         !peer.is_leader() && is_alive && !is_corrupt
     }

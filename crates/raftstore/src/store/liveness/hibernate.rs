@@ -23,7 +23,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use raft::{Message, MessageBody as RaftBody, ProgressKind, RoleKind};
 use types::{Bytes, Peer as Member, RegionId, StoreId, marks::mutant};
 
-use super::leases::Leases;
+use super::{
+    leases::Leases,
+    links::{Links, other_stores},
+};
 use crate::{
     config::StoreConfig,
     message::{HibernateNotice, MessageBody, StoreMessage},
@@ -46,8 +49,7 @@ const SHRINK_TICKS: u64 = 50;
 /// The maximum number of leaders that wake per tick for a store that has returned.
 const RETURN_WAKES_MAX: usize = 256;
 
-/// Manages hibernation for a store, and tracks the liveness of other stores. Each peer holds its
-/// own hibernation state.
+/// Manages hibernation for a store. Each peer holds its own hibernation state.
 #[derive(Debug)]
 pub(crate) struct Hibernator {
     pub(crate) leases: Leases,
@@ -55,12 +57,8 @@ pub(crate) struct Hibernator {
     by_leader: BTreeMap<StoreId, usize>,
     /// The number of hibernated regions shared with each other store.
     partners: BTreeMap<StoreId, usize>,
-    /// The tick of the last message from each store.
-    last_contact: BTreeMap<StoreId, u64>,
     /// The regions whose leader hibernated without its member on a store, by that store.
     absent: BTreeMap<StoreId, BTreeSet<RegionId>>,
-    /// The last tick at which an awake leader had a down member on each store.
-    seen_down: BTreeMap<StoreId, u64>,
     /// The start key of the last region that `wake_unconfirmed` checked.
     scan_cursor: Option<Bytes>,
     /// Recently woken regions that still hold their buffers, each with the tick of its next shrink
@@ -75,9 +73,7 @@ impl Hibernator {
             leases: Leases::new(random),
             by_leader: BTreeMap::new(),
             partners: BTreeMap::new(),
-            last_contact: BTreeMap::new(),
             absent: BTreeMap::new(),
-            seen_down: BTreeMap::new(),
             scan_cursor: None,
             shrink_checks: VecDeque::new(),
         }
@@ -88,109 +84,33 @@ impl Hibernator {
         self.by_leader.values().sum()
     }
 
-    /// Records that a message from `store` arrived at the tick `now`.
-    pub(crate) fn record_contact(&mut self, store: StoreId, now: u64) {
-        self.last_contact.insert(store, now);
-    }
-
-    pub(crate) fn ticks_since_contact(&self, store: StoreId, now: u64) -> u64 {
-        self.last_contact.get(&store).map_or(u64::MAX, |last_contact| now - last_contact)
-    }
-
-    /// Returns whether `store` has sent a message within the store timeout.
-    pub(crate) fn is_reachable(&self, config: &StoreConfig, now: u64, store: StoreId) -> bool {
-        self.ticks_since_contact(store, now) < config.store_timeout_ticks
-    }
-
-    /// Returns whether the stores of all other members of the peer's region are reachable.
-    pub(crate) fn are_all_reachable(&self, config: &StoreConfig, now: u64, peer: &Peer) -> bool {
-        other_stores(peer, config.store_id).all(|store| self.is_reachable(config, now, store))
-    }
-
-    /// Returns the stores that share a hibernated region with this store, but have stopped pinging.
-    pub(crate) fn unreachable_partners(
-        &self,
-        config: &StoreConfig,
-        now: u64,
-    ) -> impl Iterator<Item = StoreId> {
-        self.partners.keys().copied().filter(move |store| !self.is_reachable(config, now, *store))
-    }
-
     /// Returns whether this store pings `store`, because they share a hibernated region.
-    pub(crate) fn is_partner(&self, store: StoreId) -> bool {
+    pub(super) fn is_partner(&self, store: StoreId) -> bool {
         self.partners.contains_key(&store)
     }
 
     /// Returns the stores that share a hibernated region with this store.
-    pub(super) fn partner_stores(&self) -> impl Iterator<Item = StoreId> {
+    pub(crate) fn partner_stores(&self) -> impl Iterator<Item = StoreId> {
         self.partners.keys().copied()
     }
 
-    /// Returns the stores that have sent a message since the tick `since`.
-    pub(super) fn contacts_since(&self, since: u64) -> impl Iterator<Item = StoreId> {
-        self.last_contact.iter().filter(move |(_, at)| **at >= since).map(|(store, _)| *store)
-    }
-
-    /// Records the stores on which a follower of an awake leader is down.
-    pub(crate) fn observe_followers(&mut self, config: &StoreConfig, now: u64, peer: &Peer) {
-        let down = peer.node.peers().filter(|it| it.ticks_since_contact >= config.down_ticks);
-        for member in down.filter_map(|follower| peer.find(follower.id)) {
-            self.seen_down.insert(member.store_id, now);
-        }
-    }
-
-    /// Returns the stores that should be sending messages to this store, and have stopped.
-    pub(crate) fn down_stores(&self, config: &StoreConfig, now: u64) -> Vec<StoreId> {
-        let awaited = self.seen_down.iter().filter(|(_, at)| **at == now).map(|(store, _)| store);
-        let mut expected: BTreeSet<StoreId> = BTreeSet::new();
-        expected.extend(awaited.chain(self.partners.keys()));
-
-        let is_down = |store: &StoreId| self.ticks_since_contact(*store, now) >= config.down_ticks;
-        expected.into_iter().filter(is_down).collect()
-    }
-
-    /// Returns whether a peer is a leader that has been idle for `timeout` ticks. A quorum must have
-    /// the whole log, and the stores of all other members must be down.
-    pub(crate) fn is_idle(
-        &self,
-        config: &StoreConfig,
+    fn add(
+        &mut self,
+        links: &mut Links,
+        leader: StoreId,
+        others: impl Iterator<Item = StoreId>,
         now: u64,
-        timeout: u32,
-        peer: &Peer,
-    ) -> bool {
-        if timeout == 0
-            || peer.hibernation.idle_ticks() < timeout
-            || !peer.is_leader()
-            || !peer.is_quiescent()
-        {
-            return false;
-        }
-
-        let is_present = |id: u64| {
-            let is_reachable = |member: Member| self.is_reachable(config, now, member.store_id);
-            id == peer.id.0 || peer.find(id).is_some_and(is_reachable)
-        };
-        let is_settled = |member: raft::PeerStatus| {
-            // The scheduler must first learn that the member is down.
-            if !is_present(member.id) {
-                return member.ticks_since_contact >= config.down_ticks;
-            }
-            has_whole_log(config, peer, &member)
-        };
-        let mut followers = peer.node.peers().filter(|member| member.id != peer.id.0);
-        followers.all(is_settled) && peer.node.is_quorum(is_present)
-    }
-
-    fn add(&mut self, leader: StoreId, others: impl Iterator<Item = StoreId>, now: u64) {
+    ) {
         *self.by_leader.entry(leader).or_default() += 1;
         for store in others {
             let shared = self.partners.entry(store).or_default();
             *shared += 1;
 
             // A new partner is only now hibernating the region and has not sent a ping yet, so
-            // restart the timeout for that store.
+            // restart the timeout for that store. Skip an absent store, which would otherwise seem
+            // to have returned.
             if *shared == 1 && !self.absent.contains_key(&store) {
-                self.last_contact.insert(store, now);
+                links.record_contact(store, now);
             }
         }
     }
@@ -258,7 +178,7 @@ impl Hibernator {
         }
 
         let others = other_stores(peer, cx.config.store_id);
-        self.add(leader.store_id, others, cx.ticks);
+        self.add(&mut cx.links, leader.store_id, others, cx.ticks);
     }
 
     /// Frees the buffers of peers that have stayed hibernated since their last check. A peer that
@@ -284,6 +204,8 @@ impl Hibernator {
         let mut notices = BTreeMap::<StoreId, Vec<HibernateNotice>>::new();
         for region_id in idle {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
+            assert!(peer.is_leader(), "only the leader may hibernate region {region_id}");
+
             let term = peer.node.term();
             let index = peer.node.last_index();
             for to in peer.region.peers.iter().filter(|member| member.id != peer.id) {
@@ -352,17 +274,8 @@ impl Hibernator {
         }
     }
 
-    /// Pings the stores that share a hibernated region with this store. Wakes every follower whose
-    /// leader is on an unreachable store.
+    /// Wakes the peers that a failed or returned store affects, and frees unused buffers.
     pub(crate) fn tick<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
-        if cx.ticks.is_multiple_of(cx.config.ping_ticks.max(1)) {
-            let stores: BTreeSet<StoreId> =
-                self.partner_stores().chain(self.leases.outdated_stores()).collect();
-            for store in stores {
-                let renewal = self.leases.next_ping(store, cx.ticks);
-                cx.send_to_store(store, MessageBody::Renew(renewal));
-            }
-        }
         self.leases.tick(cx.ticks);
 
         self.wake_followers_of_unreachable(cx);
@@ -377,7 +290,7 @@ impl Hibernator {
     fn wake_leaders_without_quorum<A>(&mut self, cx: &mut Context<A>) {
         // A leader hibernates with a reachable quorum, so one scan per lost store is enough.
         let timeout = cx.config.down_ticks.max(cx.config.store_timeout_ticks);
-        let silence = |store: StoreId| self.ticks_since_contact(store, cx.ticks);
+        let silence = |store: StoreId| cx.links.ticks_since_contact(store, cx.ticks);
         let has_lost_store = self.partners.keys().any(|store| silence(*store) == timeout);
         if !has_lost_store || mutant!("deaf_leader_stays_hibernated") {
             return;
@@ -403,7 +316,7 @@ impl Hibernator {
         let returned = self
             .absent
             .iter()
-            .filter(|(store, _)| self.is_reachable(&cx.config, cx.ticks, **store));
+            .filter(|(store, _)| cx.links.is_reachable(&cx.config, cx.ticks, **store));
         let due: Vec<RegionId> =
             returned.flat_map(|(_, regions)| regions).copied().take(RETURN_WAKES_MAX).collect();
         for region_id in due {
@@ -414,7 +327,7 @@ impl Hibernator {
     /// Wakes the hibernated followers whose leader's store has stopped pinging.
     fn wake_followers_of_unreachable<A>(&mut self, cx: &mut Context<A>) {
         let is_unreachable = |store: &StoreId| {
-            *store != cx.config.store_id && !self.is_reachable(&cx.config, cx.ticks, *store)
+            *store != cx.config.store_id && !cx.links.is_reachable(&cx.config, cx.ticks, *store)
         };
         let unreachable: Vec<StoreId> =
             self.by_leader.keys().copied().filter(is_unreachable).collect();
@@ -466,6 +379,38 @@ impl Hibernator {
     }
 }
 
+/// Returns whether a peer is a leader that has been idle for `timeout` ticks. A quorum must have
+/// the whole log, and the stores of all other members must be down.
+pub(crate) fn is_idle(
+    config: &StoreConfig,
+    links: &Links,
+    now: u64,
+    timeout: u32,
+    peer: &Peer,
+) -> bool {
+    if timeout == 0
+        || peer.hibernation.idle_ticks() < timeout
+        || !peer.is_leader()
+        || !peer.is_quiescent()
+    {
+        return false;
+    }
+
+    let is_present = |id: u64| {
+        let is_reachable = |member: Member| links.is_reachable(config, now, member.store_id);
+        id == peer.id.0 || peer.find(id).is_some_and(is_reachable)
+    };
+    let is_settled = |member: raft::PeerStatus| {
+        // The scheduler must first learn that the member is down.
+        if !is_present(member.id) {
+            return member.ticks_since_contact >= config.down_ticks;
+        }
+        has_whole_log(config, peer, &member)
+    };
+    let mut followers = peer.node.peers().filter(|member| member.id != peer.id.0);
+    followers.all(is_settled) && peer.node.is_quorum(is_present)
+}
+
 /// Returns the number of idle ticks after which a region hibernates, given the store's number
 /// of regions. 0 means never.
 pub(crate) fn idle_timeout(config: &StoreConfig, regions: usize) -> u32 {
@@ -514,12 +459,6 @@ pub(crate) fn missed_heartbeat<A>(
         promise_ticks: 0,
         region_id,
     })
-}
-
-/// Returns the stores of the region's other members.
-fn other_stores(peer: &Peer, local_store: StoreId) -> impl Iterator<Item = StoreId> {
-    let stores = peer.region.peers.iter().map(|member| member.store_id);
-    stores.filter(move |store| *store != local_store)
 }
 
 fn decrement(counts: &mut BTreeMap<StoreId, usize>, store: StoreId) {

@@ -159,7 +159,10 @@ impl LogGc {
     fn update_lagging<A>(&mut self, cx: &Context<A>, hibernator: &Hibernator) {
         let config = &cx.config;
         let now = cx.ticks;
-        self.lagging.extend(hibernator.unreachable_partners(config, now).map(|store| (store, now)));
+        let partners = hibernator.partner_stores();
+        let unreachable = partners.filter(|store| !cx.links.is_reachable(config, now, *store));
+        self.lagging.extend(unreachable.map(|store| (store, now)));
+
         // A store that has caught up with this store's leaders may still lag behind other leaders,
         // so an observation outlasts the next check.
         let ttl = u64::from(config.log_gc_ticks) + config.log_idle_ticks;

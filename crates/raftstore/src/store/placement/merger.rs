@@ -243,19 +243,14 @@ impl Merger {
     }
 
     /// Takes the next step of every merge that can make progress.
-    pub(crate) fn advance<A>(
-        &mut self,
-        cx: &mut Context<A>,
-        hibernator: &Hibernator,
-        after_sync: &mut Vec<AfterSync>,
-    ) {
+    pub(crate) fn advance<A>(&mut self, cx: &mut Context<A>, after_sync: &mut Vec<AfterSync>) {
         if self.pending.is_empty() && self.pauses.is_empty() {
             return;
         }
 
         self.start_pauses(cx);
         for source in self.pauses.keys().copied().collect::<Vec<_>>() {
-            self.advance_pause(cx, hibernator, source);
+            self.advance_pause(cx, source);
         }
         self.sync_for_checks(cx, after_sync);
         for id in self.merges().map(|(id, _)| id).collect::<Vec<_>>() {
@@ -304,7 +299,7 @@ impl Merger {
 
     /// Proposes `Seal` or `Decline` if the outcome is known, and requests the missing
     /// acknowledgements otherwise.
-    fn advance_pause<A>(&mut self, cx: &mut Context<A>, hibernator: &Hibernator, source: RegionId) {
+    fn advance_pause<A>(&mut self, cx: &mut Context<A>, source: RegionId) {
         let Some(pause) = self.pauses.get_mut(&source) else { return };
         let Some(peer) = cx.peers.get_mut(&source) else { return };
         if pause.decision.is_some() {
@@ -317,7 +312,7 @@ impl Merger {
         let must_decline = self.pending.contains_key(&source)
             || peer.node.last_index() != point.last
             || cx.ticks >= pause.since + cx.config.merge_pause_ticks
-            || !hibernator.are_all_reachable(&cx.config, cx.ticks, peer);
+            || !cx.links.are_all_reachable(&cx.config, cx.ticks, peer);
         let needed = if mutant!("merge_needs_only_a_quorum") {
             peer.region.peers.len() / 2 + 1
         } else {

@@ -20,7 +20,7 @@ const SCAN_COST_MIN: u64 = 64 << 10;
 
 /// The regions that wait for a scan. A region may stay queued after its scan is no longer needed.
 #[derive(Debug, Default)]
-pub(crate) struct ScanQueue {
+pub(super) struct ScanQueue {
     /// The urgent regions, ordered by the bit length of their expected size. Rounding the size
     /// bounds the number of entries per region.
     urgent: BTreeSet<(u32, RegionId)>,
@@ -39,7 +39,7 @@ struct Lane {
 }
 
 impl ScanQueue {
-    pub(crate) fn push(&mut self, region_id: RegionId, urgency: Urgency, expected_bytes: u64) {
+    pub(super) fn push(&mut self, region_id: RegionId, urgency: Urgency, expected_bytes: u64) {
         self.all.insert(region_id);
         if urgency == Urgency::High {
             self.urgent.insert((u64::BITS - expected_bytes.leading_zeros(), region_id));
@@ -47,7 +47,7 @@ impl ScanQueue {
     }
 
     /// Pays off one tick's worth of each lane's debt.
-    pub(crate) fn tick(&mut self, bytes_per_tick: u64) {
+    pub(super) fn tick(&mut self, bytes_per_tick: u64) {
         self.fast.debt = self.fast.debt.saturating_sub(bytes_per_tick);
         self.slow.debt = self.slow.debt.saturating_sub(bytes_per_tick / SLOW_DIVISOR);
     }

@@ -19,7 +19,7 @@ use types::{PeerRole, RegionError, RegionId, marks::mutant};
 use crate::{
     config::StoreConfig,
     peer::Peer,
-    store::{Context, DiskSpace, liveness::statuses::Statuses, log::gc::BUSY_SEGMENTS},
+    store::{Context, DiskSpace, liveness::links::Links, log::gc::BUSY_SEGMENTS},
 };
 
 /// A log suffix or a region is negligible if it is smaller than this fraction (1/n) of a log
@@ -56,20 +56,19 @@ impl FullFollowers {
     pub(crate) fn admit<A>(
         &mut self,
         cx: &Context<A>,
-        statuses: &Statuses,
         leader: &Peer,
         required: DiskSpace,
     ) -> Result<(), RegionError> {
-        if !has_full_follower(statuses, leader) {
+        if !has_full_follower(&cx.links, leader) {
             return Ok(());
         }
 
         let mut voters = leader.region.peers.iter().filter(|it| it.role != PeerRole::Learner);
-        if let Some(full) = voters.find(|voter| statuses.capacity(voter.store_id) < required)
-            && !has_quorum(&cx.config, statuses, leader, |_, capacity| capacity >= required)
+        if let Some(full) = voters.find(|voter| cx.links.capacity(voter.store_id) < required)
+            && !has_quorum(&cx.config, &cx.links, leader, |_, capacity| capacity >= required)
         {
             let store = full.store_id;
-            if statuses.get(store).is_some_and(|status| status.disk_space < required) {
+            if cx.links.status(store).is_some_and(|status| status.disk_space < required) {
                 return Err(RegionError::DiskFull { store, region: leader.region_id() });
             }
             return Err(leader.busy(&format!("store {store} has a Raft log backlog")));
@@ -85,12 +84,12 @@ impl FullFollowers {
     }
 
     /// Suspends or resumes replication to each follower. Called before each Ready of a region.
-    pub(crate) fn update<A>(&mut self, cx: &mut Context<A>, statuses: &Statuses, id: RegionId) {
-        if self.regions.is_empty() && statuses.all_have_capacity() {
+    pub(crate) fn update<A>(&mut self, cx: &mut Context<A>, id: RegionId) {
+        if self.regions.is_empty() && cx.links.all_have_capacity() {
             return;
         }
         let Some(peer) = cx.peers.get_mut(&id) else { return };
-        if !peer.is_leader() || !has_full_follower(statuses, peer) {
+        if !peer.is_leader() || !has_full_follower(&cx.links, peer) {
             if self.regions.remove(&id).is_some() {
                 resume_all(peer);
             }
@@ -101,12 +100,12 @@ impl FullFollowers {
         let mut low_on_space = Vec::new();
         for follower in peer.node.peers().collect::<Vec<_>>() {
             let Some(member) = peer.find(follower.id) else { continue };
-            let capacity = statuses.capacity(member.store_id);
+            let capacity = cx.links.capacity(member.store_id);
             let is_suspended = writes.exceed(capacity, &follower)
-                && is_dispensable(&cx.config, &cx.log, statuses, peer, &follower, capacity);
+                && is_dispensable(&cx.config, &cx.log, &cx.links, peer, &follower, capacity);
             peer.node.suspend_replication(follower.id, is_suspended);
 
-            let status = statuses.get(member.store_id);
+            let status = cx.links.status(member.store_id);
             if is_suspended && status.is_some_and(|it| it.disk_space < DiskSpace::Sufficient) {
                 low_on_space.push(follower.id);
             }
@@ -126,8 +125,8 @@ impl FullFollowers {
     }
 
     /// Resumes all replication once every store has room.
-    pub(crate) fn tick<A>(&mut self, cx: &mut Context<A>, statuses: &Statuses) {
-        if !statuses.all_have_capacity() {
+    pub(crate) fn tick<A>(&mut self, cx: &mut Context<A>) {
+        if !cx.links.all_have_capacity() {
             return;
         }
         for region_id in std::mem::take(&mut self.regions).into_keys() {
@@ -192,9 +191,9 @@ fn negligible_bytes(log: &RaftLog) -> u64 {
     u64::from(log.options().segment_bytes) / NEGLIGIBLE_DIVISOR
 }
 
-fn has_full_follower(statuses: &Statuses, leader: &Peer) -> bool {
+fn has_full_follower(links: &Links, leader: &Peer) -> bool {
     let mut members = leader.region.peers.iter();
-    members.any(|member| statuses.capacity(member.store_id) < DiskSpace::Sufficient)
+    members.any(|member| links.capacity(member.store_id) < DiskSpace::Sufficient)
         && !mutant!("full_follower_accepts_data")
 }
 
@@ -202,7 +201,7 @@ fn has_full_follower(statuses: &Statuses, leader: &Peer) -> bool {
 fn is_dispensable(
     config: &StoreConfig,
     log: &RaftLog,
-    statuses: &Statuses,
+    links: &Links,
     leader: &Peer,
     follower: &PeerStatus,
     capacity: DiskSpace,
@@ -210,7 +209,7 @@ fn is_dispensable(
     // A follower that is far behind leaves the quorum to others that have just as little room.
     let is_far_behind = follower.next < leader.node.first_index()
         || log.is_old_entry(leader.region_id().0, follower.next, BUSY_SEGMENTS);
-    has_quorum(config, statuses, leader, |other, other_capacity| {
+    has_quorum(config, links, leader, |other, other_capacity| {
         let is_ahead = is_far_behind && other.matched > follower.matched;
         other_capacity > capacity || (other_capacity == capacity && is_ahead)
     })
@@ -219,7 +218,7 @@ fn is_dispensable(
 /// Returns whether a quorum can acknowledge entries now, and passes `accepts` with its capacity.
 fn has_quorum(
     config: &StoreConfig,
-    statuses: &Statuses,
+    links: &Links,
     leader: &Peer,
     accepts: impl Fn(&PeerStatus, DiskSpace) -> bool,
 ) -> bool {
@@ -231,7 +230,7 @@ fn has_quorum(
         let can_append = !progress.needs_snapshot && progress.next >= first_index;
         can_append
             && leader.is_responsive(config, id)
-            && accepts(&progress, statuses.capacity(member.store_id))
+            && accepts(&progress, links.capacity(member.store_id))
     })
 }
 
