@@ -8,17 +8,12 @@
 //! This file only validates. Accepted updates become records, which `scheduler.rs` applies to the
 //! state. Scheduling decisions are made in `checker/` and `balance/`, based on a [`ClusterView`].
 
-mod budget;
-mod faults;
-mod health;
 mod history;
-mod location;
+mod level;
 mod region_multiset;
 mod region_tree;
-mod space;
-mod store;
+mod split;
 mod traffic;
-mod view;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,24 +25,18 @@ use types::{
     StoreId, TimeStamp, key, marks::mutant,
 };
 
-pub use budget::STEP_BUDGET;
-pub(crate) use budget::{Budget, OPERATOR_COST};
-pub use faults::Fault;
-pub(crate) use faults::Symptoms;
-pub(crate) use health::{Health, Liveness, is_pending};
+use crate::{
+    Error, Now, Result, ScheduleConfig, SplitThresholds, Store, StoreInfo, StoreState, StoreStats,
+    rules::RegionLabels,
+    stores::{EvictionProgress, Evictions, Health, Symptoms, TokenPoll},
+};
 pub(crate) use history::History;
-pub(crate) use location::{Domains, LABELS_MAX, MACHINE, Overlap, host};
+pub use level::Levels;
 pub use region_tree::{RegionInfo, StoreRegions};
 pub(crate) use region_tree::{RegionTree, StoreRole, is_joint};
-pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};
+pub use split::SplitIds;
 pub use traffic::{Direction, HotRegion, Rate, Traffic};
 pub(crate) use traffic::{HOT, Heat, Meters};
-pub(crate) use view::{Batch, ClusterView, Load};
-
-use crate::{
-    Error, Now, Result, ScheduleConfig, SplitThresholds,
-    eviction::{EvictionProgress, Evictions},
-};
 
 /// Cluster-wide settings that clients can read and change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +75,7 @@ pub(crate) struct Cluster {
     pub(crate) regions: RegionTree,
     pub(crate) meters: Meters,
     pub(crate) history: History,
-    pub(crate) labels: crate::region_label::RegionLabels,
+    pub(crate) labels: RegionLabels,
     /// The time of the first tick after startup. Not persisted.
     pub(crate) started_at: Option<Duration>,
 }
@@ -123,7 +112,7 @@ pub(crate) struct KnownStore {
     /// Since when the store has been at its limit of pending peers.
     pub(crate) pending_since: Option<Duration>,
     /// The store's last poll for the fencing token of a standby.
-    pub(crate) token_poll: Option<crate::standby::TokenPoll>,
+    pub(crate) token_poll: Option<TokenPoll>,
 }
 
 /// Whether the address in a store's registration has been verified.

@@ -10,7 +10,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use types::{Bytes, FeatureLevel, KeyRange, Peer, Region, RegionId, StoreId};
 
-use crate::{Member, OperatorInfo, Record, Scheduler, Store, StoreState, setting_key::SettingKey};
+use crate::{Member, OperatorInfo, Record, Scheduler, Store, StoreState, extension::SettingKey};
 
 /// The number of queued events at which region and operator events are dropped. Other events are
 /// dropped at twice this number. The shell takes the events every second.

@@ -24,7 +24,7 @@
 //!
 //! The log may have been restored from an old backup. After a start from disk, ID and timestamp
 //! allocation therefore waits until the stores have reported the highest values they have seen (see
-//! `id_tso_recovery.rs`).
+//! `time/recovery.rs`).
 //!
 //! Short-lived heartbeat data (sizes, traffic, heartbeat times) is not persisted.
 //!
@@ -40,7 +40,7 @@
 //!                     └───────────────────────────────────────────────┘
 //! ```
 //!
-//! [`Scheduler::tick`] drives this loop (see `placement.rs`). An operator's current step is sent in
+//! [`Scheduler::tick`] drives this loop (see `schedule.rs`). An operator's current step is sent in
 //! the region heartbeat response. If no heartbeat arrives, the step is pushed to the leader again.
 //! Operators are not persisted. After a restart, the checkers detect any half-finished change.
 //!
@@ -52,95 +52,58 @@
 //! replicates them. It also has the I/O driver (the shell).
 #![forbid(unsafe_code)]
 
-mod balance;
-mod checker;
-mod clocks;
 mod cluster;
-mod config;
 mod error;
 pub mod etcd;
 mod events;
-mod eviction;
-mod filter;
-mod fit;
-mod gc_state;
-mod history;
-mod id_alloc;
-mod id_tso_recovery;
-mod join;
+mod extension;
+mod gc;
 mod key_mode;
-mod keyspace;
-mod last_backup;
-mod level;
 mod member;
-mod merge;
 mod metadata;
 #[cfg(feature = "mutants")]
 mod mutants;
-mod operator;
-mod placement;
-mod placement_rule;
-mod policy;
-mod problems;
 mod record;
 pub mod recovery;
-mod region_label;
-mod safe_point;
-mod scatter;
+mod rules;
+mod schedule;
 mod scheduler;
-mod setting_key;
-mod split;
-mod standby;
-mod store_health;
-mod store_labels;
-mod store_lifecycle;
+mod stores;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod tso;
-mod windows;
+mod time;
 
 use std::time::Duration;
 
-pub use checker::merge::is_merge_barrier;
-pub use clocks::ClockSource;
+pub use types::KeyspaceState;
+
 pub use cluster::{
-    ClusterConfig, Direction, Fault, HotRegion, Rate, RegionInfo, STEP_BUDGET, Store, StoreFilter,
-    StoreInfo, StoreRegions, StoreState, StoreStats, Traffic,
+    ClusterConfig, Direction, HotRegion, Levels, Rate, RegionInfo, SplitIds, StoreRegions, Traffic,
 };
-pub use config::{ChangeStyle, ScheduleConfig, SplitThresholds};
 pub use error::{Error, Result};
 pub use events::{Event, Events};
-pub use filter::FilterReason;
-pub use gc_state::{BarrierScope, GcState, KeyspaceGc, SafePointAdvance, TimeStep};
-pub use history::History;
-pub use id_alloc::IdBatch;
-pub use id_tso_recovery::RecoveryOutcome;
-pub use join::{JoinOutcome, JoinRequest, ProbeResult, Responder};
+pub use gc::{BarrierScope, GcState, KeyspaceGc, SafePointAdvance, ServiceSafePoint, TimeStep};
 pub use key_mode::{KeyModeRelease, ReleaseStep};
-pub use keyspace::Keyspace;
-pub use level::Levels;
 pub use member::Member;
-pub use metadata::MetadataChange;
+pub use metadata::{History, Keyspace, MetadataChange};
 #[cfg(feature = "mutants")]
 pub use mutants::{CLOCK_MUTANTS, MUTANTS, MUTANTS_WITH_STORES};
-pub use operator::{
-    Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
-};
-pub use placement::{
-    Exposure, Misplacement, PlacementReport, ReplicationState, RuleFit, UnmetRule,
-};
-pub use placement_rule::{
-    DEFAULT_RULE, DEFAULT_RULE_GROUP, LabelConstraint, LabelOp, PlacementRule, RuleBundle,
-    RuleGroup, RuleRole, RuleWarning, Selector, StoreCheck,
-};
 pub use record::Record;
-pub use region_label::{Label, LabelRule, LabelTtl};
-pub use safe_point::ServiceSafePoint;
+pub use rules::{
+    DEFAULT_RULE, DEFAULT_RULE_GROUP, Label, LabelConstraint, LabelOp, LabelRule, LabelTtl,
+    PlacementRule, RuleBundle, RuleGroup, RuleRole, RuleWarning, Selector, StoreCheck,
+};
+pub use schedule::{
+    Change, ChangeStyle, DispatchedStep, Exposure, FilterReason, Instruction, Misplacement,
+    OperatorInfo, PeerChange, PeerChangeKind, PlacementReport, ReplicationState, RuleFit,
+    STEP_BUDGET, ScheduleConfig, SplitThresholds, Status, Step, UnmetRule, is_merge_barrier,
+};
 pub use scheduler::{Scheduler, StateCopy};
-pub use split::SplitIds;
-pub use standby::STANDBY_LEASE;
-pub use tso::Correction;
-pub use types::KeyspaceState;
+pub use stores::{
+    Fault, JoinOutcome, JoinRequest, ProbeResult, Responder, STANDBY_LEASE, Store, StoreFilter,
+    StoreInfo, StoreState, StoreStats,
+};
+pub use time::{ClockSource, Correction, IdBatch, RecoveryOutcome};
 
 /// The current time, as passed to a core by its caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The members of the scheduler group, as the log records them. The crate `scheduler-group` decides
 //! which members join and leave.
 
-use crate::{Response, Scheduler, setting_key::SettingKey};
+use crate::{Response, Scheduler, extension::SettingKey};
 
 /// The identity and address of a scheduler member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

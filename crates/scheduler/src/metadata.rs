@@ -1,7 +1,11 @@
 //! Small values that the scheduler stores for clients: the external timestamp, the global
-//! configuration and the [placement rules](crate::placement_rule).
+//! configuration and the [placement rules](crate::rules).
 //!
 //! Writing any of them requires [`FeatureLevel::SCHEDULER_METADATA`]. Reading works at every level.
+
+mod deletions;
+mod keyspace;
+mod restores;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,9 +16,12 @@ use types::{
 };
 
 use crate::{
-    Error, Now, PlacementRule, Record, Response, Result, RuleGroup, Scheduler,
-    placement_rule::{PlacementRules, Selector, decode_override, needs_selectors},
+    Error, Now, PlacementRule, Record, Response, Result, RuleGroup, Scheduler, Selector,
+    rules::{PlacementRules, decode_override, needs_selectors},
 };
+pub use keyspace::Keyspace;
+pub(crate) use keyspace::Keyspaces;
+pub use restores::History;
 
 /// The limits of the global configuration. TiDB stores a few short items. All items together fit
 /// in one gRPC response of the default size, 4 MiB.

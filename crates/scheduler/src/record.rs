@@ -12,10 +12,8 @@ use types::{
 };
 
 use crate::{
-    Keyspace, KeyspaceGc, KeyspaceState, LabelRule, Member, MetadataChange,
-    cluster::{ClusterConfig, Store},
-    etcd,
-    tso::Correction,
+    Correction, Keyspace, KeyspaceGc, KeyspaceState, LabelRule, Member, MetadataChange, Store,
+    cluster::ClusterConfig, etcd,
 };
 
 /// A single change to the scheduler's persistent state.
@@ -362,7 +360,7 @@ mod tests {
     use super::*;
     use crate::{
         Label, LabelConstraint, LabelOp, LabelTtl, PlacementRule, RuleGroup, RuleRole, Selector,
-        cluster::StoreState,
+        StoreState,
     };
 
     const PEER: Peer = Peer { id: PeerId(3), store_id: StoreId(1), role: PeerRole::Learner };

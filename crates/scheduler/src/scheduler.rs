@@ -16,20 +16,15 @@ use types::{
 use crate::{
     ClusterConfig, DispatchedStep, Error, IdBatch, LogPosition, Member, Now, Record, RegionInfo,
     Response, Result, Store, StoreFilter, StoreInfo,
-    clocks::Clocks,
     cluster::{AddressClaim, Cluster, KnownStore, RegionUpdate},
     etcd::Etcd,
-    id_alloc::{self, IdAllocator},
-    id_tso_recovery::IdTsoRecovery,
+    extension::SettingKey,
+    gc::{SafePoints, ServiceEntry},
     key_mode::ReleaseAttempt,
-    keyspace::Keyspaces,
-    metadata::Metadata,
-    placement::Placement,
-    policy::{Policies, affects_policies},
-    safe_point::{SafePoints, ServiceEntry},
-    setting_key::SettingKey,
-    tso::{self, Oracle},
-    windows::Windows,
+    metadata::{Keyspaces, Metadata},
+    rules::{Policies, affects_policies},
+    schedule::Placement,
+    time::{Clocks, IdAllocator, IdTsoRecovery, Oracle, Windows, id_alloc, tso},
 };
 
 /// The scheduler's state machine.

@@ -9,10 +9,8 @@ use types::{FeatureLevel, Peer, PeerId, PeerRole, RegionId, StoreId};
 use crate::{
     FilterReason, Instruction, OperatorInfo, PeerChange, PeerChangeKind, RegionInfo, Scheduler,
     Status,
-    balance::{balance_leader, balance_region},
-    checker,
-    cluster::{Load, is_joint},
-    operator::{Draft, Operator, build, peer_moves},
+    cluster::is_joint,
+    schedule::{Draft, Load, Operator, balance_leader, balance_region, build, checker, peer_moves},
 };
 
 /// The scheduling decision to run.

@@ -14,8 +14,8 @@ use std::{
 
 use types::{KeyRange, RegionEpoch, RegionId, StoreId};
 
-use super::{RegionInfo, StoreStats};
-use crate::Scheduler;
+use super::RegionInfo;
+use crate::{Scheduler, StoreStats};
 
 /// The time over which rates are averaged. Busy regions report every 10 seconds, so the latest
 /// heartbeat has two thirds of the weight.

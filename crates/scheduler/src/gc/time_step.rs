@@ -1,0 +1,115 @@
+//! Keeps forward steps of TSO time from shortening the GC life time.
+//!
+//! Every collector subtracts its life time from a timestamp to get its target. After a step, that
+//! target is too high, because the skipped time has never elapsed. The scheduler persists the steps
+//! and lowers each target by those that lie after it. This needs no knowledge of the life time, so
+//! it also covers TiDB and the collectors of keyspaces.
+//!
+//! The steps are stored as a setting, which older versions replicate and ignore.
+
+use std::time::Duration;
+
+use types::{Bytes, TimeStamp, limits::TSO_WINDOW, marks::mutant};
+
+use super::safe_point::NEVER;
+use crate::{
+    Now, Record, Scheduler, ServiceSafePoint,
+    extension::SettingKey,
+    time::{CLOCK_TOLERANCE, millis},
+};
+
+/// The number of steps that are stored separately. The setting then takes less than 1 KiB.
+const STEPS_MAX: usize = 32;
+
+/// The name under which a collector sees that steps hold it back.
+const BLOCKER: &[u8] = b"tinykv-clock-step";
+
+/// A forward step of TSO time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TimeStep {
+    /// The TSO time after the step, in Unix milliseconds.
+    pub end_ms: u64,
+    /// The size of the step.
+    pub skipped_ms: u64,
+}
+
+impl Scheduler {
+    /// Returns the recorded steps, oldest first.
+    pub fn time_steps(&self) -> Vec<TimeStep> {
+        let text = self.settings().get(&SettingKey::TimeSteps.to_string());
+        let steps = text.map_or("", String::as_str).split(',').filter_map(|step| {
+            let (end_ms, skipped_ms) = step.split_once(':')?;
+            Some(TimeStep { end_ms: end_ms.parse().ok()?, skipped_ms: skipped_ms.parse().ok()? })
+        });
+        steps.collect()
+    }
+
+    /// Steps TSO time forward to the reference clock. GC barriers keep their remaining TTLs.
+    pub(crate) fn step_tso_time(&mut self, now: Now) {
+        let old_seconds = self.expire_service_safe_points(now);
+        let barriers: Vec<_> = self.safe_points.barriers(old_seconds).collect();
+
+        self.record_time_step(self.oracle.reached(now), self.oracle.reference(now));
+        self.oracle.step(now);
+        self.safe_points.reset_clock();
+
+        let new_seconds = self.ttl_clock_seconds(now);
+        for ServiceSafePoint { service, safe_point, ttl_seconds } in barriers {
+            let expires_at = new_seconds.saturating_add_signed(ttl_seconds).min(NEVER);
+            self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at });
+        }
+    }
+
+    /// Persists that TSO time skips from `start` to `end`. The caller must do this before it
+    /// allocates a timestamp at `end`. A `start` of zero means that no timestamp exists yet.
+    pub(crate) fn record_time_step(&mut self, start: Duration, end: Duration) {
+        let mut steps = self.time_steps();
+        // An earlier leader may have recorded a part of this step.
+        let start_ms = steps.last().map_or(0, |step| step.end_ms).max(millis(start));
+        let end_ms = millis(end);
+        let skipped_ms = end_ms.saturating_sub(start_ms);
+        if start.is_zero() || skipped_ms <= millis(CLOCK_TOLERANCE) {
+            return;
+        }
+
+        let keyspaces = self.safe_points.keyspaces().values().map(|own| own.gc);
+        let collected = keyspaces.fold(self.safe_points.gc(), TimeStamp::min);
+        steps.retain(|step| step.end_ms > collected.physical_ms());
+        steps.push(TimeStep { end_ms, skipped_ms });
+
+        // Merging a step into its successor can only lower a target.
+        if steps.len() > STEPS_MAX
+            && let Some(smallest) = (0..STEPS_MAX).min_by_key(|&index| steps[index].skipped_ms)
+        {
+            let merged = steps.remove(smallest);
+            steps[smallest].skipped_ms += merged.skipped_ms;
+        }
+
+        let steps = steps.iter().map(|step| format!("{}:{}", step.end_ms, step.skipped_ms));
+        let _ = self.put_setting(SettingKey::TimeSteps, steps.collect::<Vec<_>>().join(","));
+
+        // Without a window, a restart could resume before the step, and GC would wait for its end.
+        let end_ms = millis(end + TSO_WINDOW);
+        if end_ms > self.oracle.window_end_ms() {
+            self.commit(Record::TsoWindow { end_ms });
+        }
+    }
+
+    /// Returns a barrier at the timestamp that is as old in elapsed time as `target` appears to be.
+    /// Returns `None` if there is no step after `target`.
+    pub(super) fn time_step_barrier(&self, target: TimeStamp) -> Option<ServiceSafePoint> {
+        let mut allowed_ms = target.physical_ms();
+        for step in self.time_steps().iter().rev() {
+            if allowed_ms < step.end_ms && !mutant!("gc_counts_skipped_time") {
+                allowed_ms = allowed_ms.saturating_sub(step.skipped_ms);
+            }
+        }
+
+        (allowed_ms < target.physical_ms()).then(|| ServiceSafePoint {
+            service: Bytes::from_static(BLOCKER),
+            safe_point: TimeStamp::compose(allowed_ms, 0),
+            ttl_seconds: i64::MAX,
+        })
+    }
+}

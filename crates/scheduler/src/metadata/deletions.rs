@@ -1,0 +1,89 @@
+//! Records the recent range deletions, which erase MVCC history that a backup or a watch needs.
+//!
+//! The scheduler keeps these records so that they outlive splits, merges and lost stores. A record
+//! may overstate its range and its end, but is never dropped.
+
+use types::{
+    FeatureLevel, KeyRange, TimeStamp,
+    codec::{DecodeError, Reader, Writer},
+    key::prefix_end,
+};
+
+use super::MetadataChange;
+use crate::{Error, Record, Response, Result, Scheduler};
+
+const PATH: &str = "/tinykv/deletions/";
+/// The item that covers all evicted records.
+const EVICTED: &str = "/tinykv/deletions/evicted";
+
+/// The records take at most 46 KiB. They are exempt from the limits of the global configuration,
+/// so that a full configuration cannot block deletions.
+const RECORDS_MAX: usize = 256;
+const BOUND_BYTES_MAX: usize = 64;
+
+/// A deleted range, and a timestamp by which the deletion has ended.
+type Deletion = (KeyRange, TimeStamp);
+
+impl Scheduler {
+    /// Returns the deletions that may have run after `since`.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if a record cannot be decoded.
+    pub fn deletions(&self, since: TimeStamp) -> Result<Response<Vec<Deletion>>> {
+        let all = self.stored_deletions()?.into_iter().map(|(_, deletion)| deletion);
+        Ok(self.metadata_response(all.filter(|(_, end_ts)| *end_ts > since).collect()))
+    }
+
+    /// Adds or replaces the record of the deletion that started at `start_ts`.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if a record cannot be decoded.
+    pub fn record_deletion(
+        &mut self,
+        start_ts: TimeStamp,
+        deletion: &Deletion,
+    ) -> Result<Response<()>> {
+        if self.level() < FeatureLevel::SCHEDULER_METADATA || deletion.0.is_empty() {
+            return Ok(self.metadata_response(()));
+        }
+        self.put_deletion(format!("{PATH}{}", start_ts.0), deletion);
+
+        let (evicted, records): (Vec<_>, Vec<_>) =
+            self.stored_deletions()?.into_iter().partition(|(key, _)| key == EVICTED);
+        if records.len() > RECORDS_MAX
+            && let Some((key, oldest)) = records.into_iter().min_by_key(|(_, (_, end_ts))| *end_ts)
+        {
+            let merged = evicted.into_iter().map(|(_, deletion)| deletion).fold(oldest, merge);
+            self.put_deletion(EVICTED.to_owned(), &merged);
+            self.commit(Record::Metadata(MetadataChange::ConfigRemoved { key }));
+        }
+        Ok(self.metadata_response(()))
+    }
+
+    fn stored_deletions(&self) -> Result<Vec<(String, Deletion)>> {
+        let corrupt = |error| Error::invalid(format!("cannot decode a range deletion: {error}"));
+        let items = self.global_config().value.iter().filter(|(key, _)| key.starts_with(PATH));
+        items.map(|(key, value)| Ok((key.clone(), decode(value).map_err(corrupt)?))).collect()
+    }
+
+    fn put_deletion(&mut self, key: String, (KeyRange { start, end }, end_ts): &Deletion) {
+        let start = start.get(..BOUND_BYTES_MAX).unwrap_or(start);
+        let end = if end.len() > BOUND_BYTES_MAX {
+            prefix_end(&end[..BOUND_BYTES_MAX])
+        } else {
+            end.to_vec()
+        };
+        let value = Writer::new().bytes(start).bytes(&end).u64(end_ts.0).finish().into();
+        self.commit(Record::Metadata(MetadataChange::ConfigPut { key, value }));
+    }
+}
+
+fn merge((a, a_ts): Deletion, (b, b_ts): Deletion) -> Deletion {
+    let end = std::cmp::max_by_key(a.end, b.end, |end| (end.is_empty(), end.clone()));
+    (KeyRange::new(a.start.min(b.start), end), a_ts.max(b_ts))
+}
+
+fn decode(value: &[u8]) -> std::result::Result<Deletion, DecodeError> {
+    let mut reader = Reader::new(value);
+    Ok((KeyRange::new(reader.owned()?, reader.owned()?), TimeStamp(reader.u64()?)))
+}

@@ -1,0 +1,192 @@
+//! The hot-region balancer, which spreads traffic across stores. It transfers the leaders of
+//! read-hot regions and moves the peers of write-hot regions.
+//!
+//! Balancing starts if the heat of two stores differs by more than twice the heat of a region.
+//! Every move narrows the gap between its two stores, so no region is moved back. The leader and
+//! region balancers never widen such a gap ([`keeps_traffic_balanced`]), so they do not undo moves
+//! either.
+
+use std::cmp::Reverse;
+
+use types::{RegionId, StoreId, marks::mutant};
+
+use super::region::is_leader_at_snapshot_limit;
+use crate::{
+    Direction, RegionInfo,
+    cluster::HOT,
+    schedule::{
+        operator::{Cause, Change, Plan, Priority, next_leader},
+        view::ClusterView,
+    },
+};
+
+/// The number of consecutive hot measurements before a region is moved. A short burst is not worth
+/// a move, and the first measurement includes the time before the traffic began.
+const DEGREE_MIN: u32 = 2;
+
+/// A gap of up to one in this many parts of the source's heat may be measurement noise.
+const NOISE_SHARE: i64 = 5;
+
+/// The maximum number of hot peers that one run tries to move in each direction.
+const CANDIDATES_MAX: usize = 256;
+
+/// Returns a move that improves the balance of traffic, if one is found.
+pub(crate) fn balance(view: &ClusterView<'_>) -> Option<Plan> {
+    // Writes come first, because a peer move may also move the leader and its reads.
+    let mut moves = Vec::new();
+    for direction in [Direction::Write, Direction::Read] {
+        moves.extend(candidates(view, direction).into_iter().map(|peer| (direction, peer)));
+    }
+    view.budget.charge(2 * moves.len());
+    view.budget.search(moves.len(), |index| {
+        let (direction, (source, id)) = moves[index];
+        plan_move(view, id, source, direction)
+    })
+}
+
+/// Returns a plan that takes a region's traffic in one direction off store `source`, if possible.
+fn plan_move(
+    view: &ClusterView<'_>,
+    id: RegionId,
+    source: StoreId,
+    direction: Direction,
+) -> Option<Plan> {
+    let region = view.regions.get(id)?;
+    if !view.is_balanceable(region)
+        || !view.is_stable(region, &view.fit(region), StoreId::default())
+    {
+        return None;
+    }
+
+    let (desc, change) = match direction {
+        Direction::Read => ("transfer-hot-read-leader", transfer(view, region, source)?),
+        Direction::Write => ("move-hot-write-peer", move_peer(view, region, source)?),
+    };
+    Some(Plan { region: id, desc, cause: Cause::Hot, priority: Priority::Normal, change })
+}
+
+/// Returns whether another balancer may make a change without working against this balancer.
+pub(super) fn keeps_traffic_balanced(
+    view: &ClusterView<'_>,
+    region: &RegionInfo,
+    change: &Change,
+) -> bool {
+    if view.config.hot_region_schedule_limit == 0 {
+        return true;
+    }
+    if view.history.is_resting(region.region.id, view.health.now) {
+        return false;
+    }
+
+    let heat = view.meters.heat(region.region.id);
+    let is_harmless = |direction: Direction, from: StoreId, to: StoreId| {
+        // If the gap equalled the region's heat, the move would only swap the loads. The margin
+        // keeps noise from deciding that case.
+        let gap = load(view, from, direction) - load(view, to, direction);
+        heat.of(direction) < HOT
+            || gap >= heat.of(direction) / 4 * 5
+            || mutant!("balancers_ignore_traffic")
+    };
+
+    match *change {
+        Change::TransferLeader { to } => {
+            region.leader.is_none_or(|from| is_harmless(Direction::Read, from.store_id, to))
+        }
+        Change::Replace { from, to } => {
+            let next_leader = || next_leader(view, region, from, to).unwrap_or(to);
+            is_harmless(Direction::Write, from, to)
+                && (!region.is_led_by(from) || is_harmless(Direction::Read, from, next_leader()))
+        }
+        _ => true,
+    }
+}
+
+/// Returns the hot regions that may be worth moving, each with the store to relieve. The hottest
+/// stores come first, and within a store the hottest regions.
+fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<(StoreId, RegionId)> {
+    let load = |store| load(view, store, direction);
+    let targets = view.stores().filter(|&store| view.filter_leader_target(store).is_none());
+    let Some(coldest) = targets.map(load).min() else { return Vec::new() };
+
+    // Skip the scan if no store could shed even a barely hot region.
+    if !view.stores().any(|store| is_worth_moving(view, HOT, load(store), coldest)) {
+        return Vec::new();
+    }
+
+    let mut candidates = Vec::new();
+    for (id, meter) in view.meters.hot(direction) {
+        let heat = meter.heat.of(direction);
+        for &source in meter.stores(direction) {
+            if is_worth_moving(view, heat, load(source), coldest)
+                && meter.degree(direction) >= DEGREE_MIN
+                && !view.has_operator(id)
+                && !view.history.is_resting(id, view.health.now)
+            {
+                candidates.push((Reverse(load(source)), Reverse(heat), source, id));
+            }
+        }
+    }
+
+    if candidates.len() > CANDIDATES_MAX {
+        candidates.select_nth_unstable(CANDIDATES_MAX);
+        candidates.truncate(CANDIDATES_MAX);
+    }
+    candidates.sort_unstable();
+    candidates.into_iter().map(|(_, _, source, id)| (source, id)).collect()
+}
+
+fn transfer(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<Change> {
+    let targets = region.voter_stores().filter(|&store| {
+        store != source
+            && view.filter_leader_target(store).is_none()
+            && view.may_lead(region, store)
+    });
+    let to = coldest_target(view, region, source, targets, Direction::Read)?;
+    region.is_led_by(source).then_some(Change::TransferLeader { to })
+}
+
+fn move_peer(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<Change> {
+    if view.filter_peer_source(source).is_some() || is_leader_at_snapshot_limit(view, region) {
+        return None;
+    }
+
+    let fit = view.fit(region);
+    fit.role(source)?;
+    let targets = view.targets().filter(|&to| {
+        view.has_spare_room(to, region) && view.can_replace(region, &fit, source, to)
+    });
+    let to = coldest_target(view, region, source, targets, Direction::Write)?;
+    Some(Change::Replace { from: source, to })
+}
+
+/// Returns the coldest of `targets`, if moving the region there from `source` is worth it.
+fn coldest_target(
+    view: &ClusterView<'_>,
+    region: &RegionInfo,
+    source: StoreId,
+    targets: impl Iterator<Item = StoreId>,
+    direction: Direction,
+) -> Option<StoreId> {
+    let load = |store| load(view, store, direction);
+    let target = targets.min_by_key(|&store| load(store))?;
+    let heat = view.meters.heat(region.region.id).of(direction);
+    is_worth_moving(view, heat, load(source), load(target)).then_some(target)
+}
+
+fn is_worth_moving(view: &ClusterView<'_>, heat: i64, source: i64, target: i64) -> bool {
+    let gap = source - target;
+    if mutant!("hot_balance_without_tolerance") {
+        return gap > 0;
+    }
+
+    let gap_min = (2 * heat).max(source / NOISE_SHARE);
+    // Once regions are moving, also close the gaps that are just below the threshold. Noise would
+    // push those gaps over the threshold one by one, long after the load has changed.
+    let is_settling = view.history.is_settling(view.health.now);
+    let threshold = if is_settling { gap_min / 4 * 3 } else { gap_min };
+    gap > threshold
+}
+
+fn load(view: &ClusterView<'_>, store: StoreId, direction: Direction) -> i64 {
+    view.load(store).heat.of(direction)
+}

@@ -1,0 +1,333 @@
+//! Leader eviction, which keeps leaders off a store while its replicas stay in place.
+//!
+//! An administrator can evict any store. The scheduler evicts a sick store (`stores/faults.rs`) if
+//! a majority of the stores is well. That eviction ends once the store has been well for a
+//! *probation* time. A store may be sick only while it leads, so each relapse extends the
+//! probation. Afterwards, the leader balancer gives the store its share of the leaders back. A store
+//! that is far from the others is evicted in the same way.
+//!
+//! Both kinds of eviction are persisted as settings, so they survive a scheduler failover. Older
+//! versions ignore these settings.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
+
+use types::{RegionId, StoreId, marks::mutant};
+
+use super::health::Health;
+use crate::{
+    Change, Now, Response, Result, Scheduler, Step, StoreState,
+    cluster::StoreRole,
+    extension::SettingKey,
+    schedule::{Cause, Class, ClusterView, Plan, Priority},
+};
+
+/// Each relapse multiplies the probation by four, up to this limit.
+const PROBATION_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// An eviction is a relapse if the previous one ended less than this long ago.
+const RELAPSE_TIME: Duration = Duration::from_secs(30 * 60);
+
+/// For how long the leader balancer ignores its tolerance in favour of a recovered store.
+const RETURN_TIME: Duration = Duration::from_secs(2 * 60);
+
+/// A new scheduler leader treats a store with a shorter uptime as restarted. A rolling restart also
+/// replaces the scheduler leader, which forgets the stores that wait for their leaders.
+const RECENT_START: Duration = Duration::from_secs(5 * 60);
+
+/// The number of leaders that are checked per evicted store and tick.
+const LEADERS_PER_TICK: usize = 64;
+
+/// The evicted stores, as parsed from the settings.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Evictions {
+    pub(crate) manual: BTreeSet<StoreId>,
+    /// The automatically evicted stores, each with its probation.
+    pub(crate) automatic: BTreeMap<StoreId, Duration>,
+}
+
+impl Evictions {
+    /// Applies a changed setting. Ignores the settings of other modules.
+    pub(crate) fn apply_setting(&mut self, key: SettingKey<'_>, value: &str) {
+        let parse_store = |text: &str| text.parse().ok().map(StoreId);
+        let parse_entry = |text: &str| {
+            let (store, seconds) = text.split_once(':')?;
+            Some((parse_store(store)?, Duration::from_secs(seconds.parse().ok()?)))
+        };
+
+        let items = value.split(',');
+        match key {
+            SettingKey::ManualEvictions => {
+                self.manual.clear();
+                self.manual.extend(items.filter_map(parse_store));
+            }
+            SettingKey::AutomaticEvictions => {
+                self.automatic.clear();
+                self.automatic.extend(items.filter_map(parse_entry));
+            }
+            _ => {}
+        }
+    }
+
+    fn contains(&self, id: StoreId) -> bool {
+        self.manual.contains(&id) || self.automatic.contains_key(&id)
+    }
+}
+
+/// A store's progress through eviction and recovery. It is not persisted, so a new scheduler leader
+/// restarts the probation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct EvictionProgress {
+    /// Whether the last heartbeat response told the store that it is evicted.
+    is_notified: bool,
+    /// Since when all heartbeats have arrived in time and shown the store as well.
+    well_since: Option<Duration>,
+    /// The end and the probation of the last automatic eviction.
+    last_eviction: Option<(Duration, Duration)>,
+    /// Whether the store had leaders when it was last fit to lead, and was meant to keep some.
+    had_leaders: bool,
+    /// The period in which the store gets its leaders back.
+    returning: Range<Duration>,
+    /// Until when placement rules send no leaders to the store, because it was just absent or sick.
+    probation_end: Duration,
+}
+
+impl Health<'_> {
+    /// Returns whether the store is evicted, or has not heard yet that its eviction has ended. In
+    /// both cases, it would give away any leader that it received.
+    pub(crate) fn is_evicted(&self, id: StoreId) -> bool {
+        self.evictions.contains(id)
+            || self.store(id).is_some_and(|known| known.eviction.is_notified)
+    }
+
+    /// Returns whether the store should lead only regions that no other store can lead.
+    pub(crate) fn is_unfit_to_lead(&self, id: StoreId) -> bool {
+        self.is_evicted(id) || self.is_full(id) || self.is_impaired(id)
+    }
+
+    /// Returns whether the store has recovered and is getting its leaders back.
+    pub(crate) fn is_returning(&self, id: StoreId) -> bool {
+        self.store(id).is_some_and(|known| known.eviction.returning.contains(&self.now))
+    }
+
+    /// Returns whether the store has not been back and healthy for `eviction_probation` yet.
+    pub(crate) fn is_on_probation(&self, id: StoreId) -> bool {
+        self.store(id).is_some_and(|known| self.now < known.eviction.probation_end)
+    }
+
+    /// Returns whether a majority of the serving stores is well and could take over leaders.
+    fn can_evict_another(&self) -> bool {
+        let slow_latency = self.slow_latency();
+        let can_take_over = |id: &StoreId| {
+            // A distant site must not prevent the eviction of a sick store for good.
+            self.is_well(*id, slow_latency)
+                && (!self.evictions.automatic.contains_key(id) || self.stays_far(*id))
+        };
+        2 * self.serving_stores().filter(can_take_over).count() > self.serving_stores().count()
+    }
+}
+
+impl Scheduler {
+    /// Keeps leaders off a store until [`allow_leaders`](Scheduler::allow_leaders) is called. A
+    /// region stays led by the store if no other store can lead it.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
+    /// store is unknown or removed.
+    pub fn evict_leaders(&mut self, id: StoreId) -> Result<Response<()>> {
+        self.cluster.check_reporting_store(id)?;
+        let mut stores = self.manually_evicted_stores().value;
+        stores.insert(id);
+        self.placement.withdraw_transfers_to(id);
+        Ok(self.put_manual_evictions(&stores))
+    }
+
+    /// Ends the manual eviction of a store. Returns whether there was one.
+    pub fn allow_leaders(&mut self, id: StoreId) -> Response<bool> {
+        let mut stores = self.manually_evicted_stores().value;
+        if !stores.remove(&id) {
+            return self.cluster_response(false);
+        }
+
+        // The eviction may have been too short for any heartbeat to see it.
+        let now = self.health().now;
+        if let Some(known) = self.cluster.stores.get_mut(&id) {
+            known.eviction.returning = now..now + RETURN_TIME;
+        }
+        Response { value: true, after: self.put_manual_evictions(&stores).after }
+    }
+
+    /// Returns the stores that an administrator has evicted, except those that were removed since.
+    pub fn manually_evicted_stores(&self) -> Response<BTreeSet<StoreId>> {
+        let mut stores = self.cluster.evictions.manual.clone();
+        stores.retain(|&id| !self.is_store_removed(id));
+        self.cluster_response(stores)
+    }
+
+    /// Returns whether a store is evicted. The response to its heartbeat must pass this on.
+    pub fn is_evicted(&self, id: StoreId) -> bool {
+        self.cluster.evictions.contains(id)
+    }
+
+    /// Starts or ends the automatic eviction of a store whose heartbeat has just been recorded.
+    pub(crate) fn review_eviction(&mut self, id: StoreId, now: Duration) {
+        let health = self.health();
+        let Some(known) = health.store(id) else { return };
+        let mut progress = known.eviction.clone();
+        let is_well = health.is_well(id, health.slow_latency()) && !health.is_far(id);
+        let is_unfit = health.is_sick(id) || health.stays_far(id);
+        progress.well_since = is_well.then(|| progress.well_since.unwrap_or(now));
+
+        let is_enabled = health.config.enable_evict_slow_store;
+        if let Some(&probation) = health.evictions.automatic.get(&id) {
+            let has_recovered = progress.well_since.is_some_and(|since| now >= since + probation);
+            if has_recovered || !is_enabled || health.are_most_stores_sick() {
+                progress.last_eviction = Some((now, probation));
+                self.put_automatic_eviction(id, None);
+            }
+        } else if is_enabled && !is_well && is_unfit && health.can_evict_another() {
+            let relapse = progress.last_eviction.filter(|(end, _)| now < *end + RELAPSE_TIME);
+            let first = health.config.eviction_probation;
+            let probation = relapse.map_or(first, |(_, last)| PROBATION_MAX.min(4 * last));
+            self.put_automatic_eviction(id, Some(probation));
+        }
+
+        if progress.is_notified && !self.is_evicted(id) {
+            progress.returning = now..now + RETURN_TIME;
+        }
+        progress.is_notified = self.is_evicted(id);
+        if let Some(known) = self.cluster.stores.get_mut(&id) {
+            known.eviction = progress;
+        }
+    }
+
+    /// Reviews the time since a store's previous heartbeat, before the new one is recorded. A store
+    /// gives its leaders away by itself when it stops, is full or cannot reach the scheduler. It
+    /// gets them back like an evicted store.
+    pub(crate) fn review_absence(&mut self, id: StoreId, start_time: u32, now: Now) {
+        let uptime_s = (now.wall_ms / 1000).saturating_sub(start_time.into());
+        // A new store has at most the first region.
+        let has_rejoined =
+            uptime_s < RECENT_START.as_secs() && self.cluster.regions.store_counts(id).regions > 1;
+        let probation_end = now.monotonic + self.schedule_config().eviction_probation;
+        let was_absent = self.health().is_heartbeat_overdue(id);
+        let was_full = self.health().is_full(id);
+        let was_impaired = self.health().is_impaired(id);
+        let has_leaders = self.cluster.regions.store_counts(id).leaders > 0;
+        // Computing the loads visits every operator, and each takes at most one leader.
+        let operators = self.placement.operators().running().len() as u64;
+        let keeps_leaders = self.cluster.regions.store_counts(id).leaders > operators
+            || (has_leaders && self.view().load(id).leaders > 0);
+        let Some(known) = self.cluster.stores.get_mut(&id) else { return };
+        let has_restarted = known.stats.as_ref().is_none_or(|old| old.start_time != start_time);
+
+        let progress = &mut known.eviction;
+        if was_absent || has_restarted {
+            progress.well_since = None;
+        }
+        if was_absent || was_full || was_impaired {
+            progress.probation_end = probation_end;
+        }
+        if has_restarted && (known.stats.is_some() || has_rejoined) {
+            progress.probation_end = probation_end;
+            progress.returning = probation_end..probation_end + RETURN_TIME;
+        }
+        if has_restarted || !(was_absent || was_full) {
+            progress.had_leaders = has_leaders && keeps_leaders;
+        } else if progress.had_leaders && !has_leaders {
+            progress.returning = probation_end..probation_end + RETURN_TIME;
+        }
+    }
+
+    /// Reviews the steps of a new operator. If they take the last leader from a store that is fit to
+    /// lead, that store has no leaders to get back after it misses a few heartbeats.
+    pub(crate) fn review_transfers(&mut self, plan: &Plan, steps: &[Step]) {
+        // Returning stores must not undo an administrator's choice of a leader.
+        if plan.cause == Cause::Admin && matches!(plan.change, Change::TransferLeader { .. }) {
+            for known in self.cluster.stores.values_mut() {
+                known.eviction.returning = Range::default();
+            }
+        }
+
+        for step in steps {
+            if let Step::TransferLeader { from, .. } = *step
+                && !self.health().is_unfit_to_lead(from)
+                && self.view().load(from).leaders == 1
+                && let Some(known) = self.cluster.stores.get_mut(&from)
+            {
+                known.eviction.had_leaders = false;
+            }
+        }
+    }
+
+    /// Starts leader transfers away from the evicted stores.
+    pub(crate) fn transfer_evicted_leaders(&mut self) {
+        let Evictions { manual, automatic } = &self.cluster.evictions;
+        let stores: Vec<StoreId> = manual.iter().chain(automatic.keys()).copied().collect();
+        if stores.is_empty() || mutant!("evicted_store_keeps_its_leaders") {
+            return;
+        }
+
+        // Rotate through the leaders, so that those that cannot move do not hold up the others.
+        // More than four stores, such as a whole zone, share the work of four.
+        let count = (4 * LEADERS_PER_TICK).div_ceil(stores.len().max(4));
+        let cursor = self.placement.next_eviction_batch(count);
+        let view = self.view();
+        let mut movable = Vec::new();
+        for store in stores {
+            let led = view.regions.on_store(store, StoreRole::Leader);
+            let (before, after) = led.split_at(cursor % led.len().max(1));
+            let batch = after.iter().chain(before).take(count).copied();
+            movable.extend(batch.filter(|&region| plan_transfer(&view, region).is_some()));
+        }
+
+        // Plan again, because each transfer changes which store has the fewest leaders.
+        for region in movable {
+            if !self.may_schedule(Class::Evict) {
+                break;
+            }
+            if let Some(plan) = plan_transfer(&self.view(), region) {
+                self.start_operator(&plan);
+            }
+        }
+    }
+
+    fn put_manual_evictions(&mut self, stores: &BTreeSet<StoreId>) -> Response<()> {
+        let items: Vec<String> = stores.iter().map(StoreId::to_string).collect();
+        self.put_setting(SettingKey::ManualEvictions, items.join(","))
+    }
+
+    /// Starts an automatic eviction with the given probation, or ends it.
+    fn put_automatic_eviction(&mut self, id: StoreId, probation: Option<Duration>) {
+        let mut stores = self.cluster.evictions.automatic.clone();
+        stores.retain(|&other, _| other != id && !self.is_store_removed(other));
+        stores.extend(probation.map(|probation| (id, probation)));
+
+        let items: Vec<String> =
+            stores.iter().map(|(id, probation)| format!("{id}:{}", probation.as_secs())).collect();
+        // The heartbeat response waits for this record.
+        let _ = self.put_setting(SettingKey::AutomaticEvictions, items.join(","));
+    }
+
+    fn is_store_removed(&self, id: StoreId) -> bool {
+        self.health().state(id) == Some(StoreState::Tombstone)
+    }
+}
+
+/// Plans to transfer a region's leader, if another store is fit to lead it.
+fn plan_transfer(view: &ClusterView<'_>, id: RegionId) -> Option<Plan> {
+    let region = view.regions.get(id)?;
+    let priority = Priority::High;
+    if region.is_joint() || !view.is_schedulable(region) || !view.operators.can_start(id, priority)
+    {
+        return None;
+    }
+
+    let to = view.best_leader(region, region.leader?.store_id)?;
+    let change = Change::TransferLeader { to };
+    let plan = Plan { region: id, desc: "evict-leader", cause: Cause::Evict, priority, change };
+    view.filter_leader_target(to).is_none().then_some(plan)
+}

@@ -1,0 +1,308 @@
+//! ID and TSO recovery: after a restart, the scheduler checks its log against the stores before it
+//! allocates IDs or timestamps.
+//!
+//! The log normally gives an upper bound on all allocated IDs and timestamps. If the log was
+//! restored from an old backup, however, the stores have seen higher values. After a start from
+//! disk, allocation therefore waits until every store has reported its high-water marks ([`Seen`]),
+//! or until [`ID_RECOVERY_TIMEOUT`] has elapsed. All other requests are served immediately.
+//!
+//! There are three outcomes:
+//!
+//! - The log covers everything the stores have seen. The log is current, and allocation resumes
+//!   after the ID and TSO windows in the log.
+//! - A store has seen a value that the log does not cover, so the log is stale. IDs resume
+//!   [`IDS_SKIPPED`] above the highest reported ID, and timestamps resume [`TS_AHEAD_MAX`] above
+//!   the highest reported timestamp. These margins allow for values that are in flight or known
+//!   only to clients.
+//! - Some stores did not report in time. IDs resume [`IDS_SKIPPED`] above the highest ID known from
+//!   the log or any store.
+//!
+//! Timestamps follow the clocks, so they are usually safe even without recovery. They can repeat
+//! only when the TSO is ahead of the clocks. A store can lose track of its latest timestamps in a
+//! power failure, and then knows only an upper bound ([`Seen::timestamp_bound`]). That bound is up
+//! to a minute too high. If the TSO is ahead, timestamps resume above the bound or above the highest
+//! time that the clocks allow, whichever is lower.
+//!
+//! Suppose that a backup was taken before the clock was set back. Recovery detects the stale log if
+//! a store has persisted a higher timestamp since the backup was taken. If no store has done so,
+//! the backup cannot be distinguished from a current log.
+//!
+//! Stores that run the first release of tinykv cannot report high-water marks. The IDs in their
+//! region heartbeats are used instead, even after recovery has finished. A late report from a store
+//! that was unreachable is also applied after recovery has finished.
+//!
+//! The GC safe point and the key mode are also recovered from the stores, because the stores' data
+//! depends on them. The safe points of keyspaces are recovered
+//! whenever a store polls them (see `gc/keyspace.rs`).
+
+use std::{collections::BTreeSet, time::Duration};
+
+use types::{
+    ApiMode, FeatureLevel, Region, Seen, StoreId, TimeStamp,
+    limits::{ID_RECOVERY_TIMEOUT, IDS_SKIPPED, TS_AHEAD_MAX, TSO_WINDOW},
+    marks::mutant,
+    timestamp::LOGICAL_BITS,
+};
+
+use super::{id_alloc, tso};
+use crate::{Error, LogPosition, Now, Record, Response, Result, Scheduler, StoreState};
+
+/// How long a new leader that is unsure of the time waits for the stores' clocks. Stores reconnect
+/// within two seconds.
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The state of ID and TSO recovery.
+#[derive(Debug, Default)]
+pub(crate) struct IdTsoRecovery {
+    phase: Phase,
+    /// Whether a store's key mode has replaced that of a stale log.
+    is_key_mode_replaced: bool,
+    /// The stores that have reported their high-water marks.
+    reported: BTreeSet<StoreId>,
+    /// The highest values reported by any store so far.
+    seen: Seen,
+    outcome: Option<RecoveryOutcome>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// No recovery is needed, because the stores cannot have seen any ID or timestamp that is
+    /// unknown to this scheduler.
+    #[default]
+    NotNeeded,
+    /// Allocation is blocked until all stores have reported or this deadline passes.
+    Waiting(Duration),
+    /// The log is current, but allocation is blocked until the time is known, all stores have
+    /// reported or this deadline passes.
+    WaitingForClocks(Duration),
+    /// Allocation has resumed. Late reports are still applied.
+    Finished,
+}
+
+/// The outcome of ID and TSO recovery, for logging.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryOutcome {
+    /// Whether the log was stale, i.e. the stores had seen values that the log does not cover.
+    pub was_behind: bool,
+    /// The stores that did not report before the deadline.
+    pub unreported: Vec<StoreId>,
+    /// The ID at which allocation resumes.
+    pub next_id: u64,
+    /// Timestamp allocation resumes after this timestamp.
+    pub last_timestamp: TimeStamp,
+}
+
+impl Scheduler {
+    /// Starts recovery, blocking ID and timestamp allocation until the stores have reported. Must
+    /// be called after loading a scheduler from disk and before serving requests. Does not block if
+    /// no stores are registered.
+    pub fn start_id_tso_recovery(&mut self, now: Now) {
+        // A new cluster has never allocated anything, so there is nothing to recover.
+        let is_new = !self.cluster.bootstrapped && self.ids.next() == 1;
+        if is_new || mutant!("restore_skips_id_recovery") {
+            return;
+        }
+        self.id_tso_recovery.phase = Phase::Waiting(now.monotonic + ID_RECOVERY_TIMEOUT);
+        self.maybe_finish_recovery(now);
+    }
+
+    /// Blocks allocation briefly if this scheduler needs the stores' clocks to know the time. A new
+    /// leader calls this instead of starting recovery if its log is known to be current.
+    pub fn wait_for_clocks(&mut self, now: Now) {
+        if !self.knows_the_time(now) && !self.unreported_stores().is_empty() {
+            self.id_tso_recovery.phase = Phase::WaitingForClocks(now.monotonic + CLOCK_TIMEOUT);
+        }
+    }
+
+    /// Takes the recovery outcome. Returns `None` if there has been no new outcome since the last
+    /// call.
+    pub fn take_recovery_outcome(&mut self) -> Option<RecoveryOutcome> {
+        self.id_tso_recovery.outcome.take()
+    }
+
+    /// Handles a store's high-water marks. A store reports them whenever it reconnects to the
+    /// scheduler, and need not be registered to do so.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if the reported ID or timestamp is implausibly high.
+    pub fn report_seen(&mut self, now: Now, store: StoreId, seen: Seen) -> Result<Response<()>> {
+        // The safe point is itself an allocated timestamp.
+        let timestamp = seen.timestamp.max(seen.safe_point);
+        let seen = Seen { timestamp, timestamp_bound: seen.timestamp_bound.max(timestamp), ..seen };
+        if seen.id > id_alloc::RECOVERED_ID_MAX
+            || !self.oracle.can_resume_after(seen.timestamp_bound)
+        {
+            return Err(Error::invalid(format!(
+                "store {store} reported id {} and timestamp {}: at least one is too high to \
+                 resume allocation from",
+                seen.id, seen.timestamp_bound
+            )));
+        }
+
+        self.recover_key_mode(store, seen);
+        self.id_tso_recovery.reported.insert(store);
+        self.id_tso_recovery.seen = self.id_tso_recovery.seen.and(seen);
+        self.recover_safe_point(seen.safe_point);
+
+        match self.id_tso_recovery.phase {
+            Phase::Waiting(_) | Phase::WaitingForClocks(_) => self.maybe_finish_recovery(now),
+            Phase::Finished => self.catch_up(now, Vec::new()),
+            Phase::NotNeeded => {}
+        }
+        Ok(Response { value: (), after: LogPosition::default() })
+    }
+
+    /// Treats the region, peer and store IDs in a region heartbeat as allocated.
+    pub(crate) fn observe_region_ids(&mut self, region: &Region) {
+        if self.id_tso_recovery.phase == Phase::NotNeeded {
+            return;
+        }
+        let peer_ids = region.peers.iter().map(|peer| peer.id.0.max(peer.store_id.0));
+        let highest = peer_ids.fold(region.id.0, u64::max);
+        if highest <= id_alloc::RECOVERED_ID_MAX && self.id_tso_recovery.seen.id < highest {
+            self.id_tso_recovery.seen.id = highest;
+            if self.id_tso_recovery.phase == Phase::Finished && self.ids.next() <= highest {
+                self.skip_ids();
+                self.set_recovery_outcome(true, Vec::new());
+            }
+        }
+    }
+
+    /// Returns `Recovering` while the stores may still report IDs or timestamps that the log does
+    /// not cover.
+    pub fn check_recovered(&self) -> Result<()> {
+        match self.id_tso_recovery.phase {
+            Phase::Waiting(_) | Phase::WaitingForClocks(_) => {
+                Err(Error::Recovering { retry_after: LogPosition(self.position().0 + 1) })
+            }
+            Phase::NotNeeded | Phase::Finished => Ok(()),
+        }
+    }
+
+    /// Returns whether recovery is in progress, so that no IDs or timestamps are allocated.
+    pub fn is_recovering(&self) -> bool {
+        self.check_recovered().is_err()
+    }
+
+    /// Finishes recovery if all stores have reported or the deadline has passed.
+    pub(crate) fn maybe_finish_recovery(&mut self, now: Now) {
+        let phase = self.id_tso_recovery.phase;
+        let (Phase::Waiting(deadline) | Phase::WaitingForClocks(deadline)) = phase else { return };
+        let is_log_current = matches!(phase, Phase::WaitingForClocks(_));
+        let unreported = self.unreported_stores();
+        let has_enough = unreported.is_empty() || (is_log_current && self.knows_the_time(now));
+        if !has_enough && now.monotonic < deadline {
+            return;
+        }
+
+        self.review_clocks(now);
+        if is_log_current {
+            self.id_tso_recovery.phase = Phase::NotNeeded;
+        } else {
+            self.id_tso_recovery.phase = Phase::Finished;
+            self.catch_up(now, unreported);
+            self.skip_unconfirmed_timestamps(now);
+        }
+
+        // Requests that were blocked by recovery wait for the next log record. Write one so
+        // that they retry.
+        let end = self.ids.next().saturating_add(types::limits::ID_WINDOW);
+        self.commit(Record::IdWindow { end });
+    }
+
+    fn unreported_stores(&self) -> Vec<StoreId> {
+        let stores = self.cluster.stores.values().map(|known| &known.store);
+        let expected = stores.filter(|store| store.state != StoreState::Tombstone);
+        let reported = &self.id_tso_recovery.reported;
+        expected.map(|store| store.id).filter(|id| !reported.contains(id)).collect()
+    }
+
+    /// Skips the timestamps that stores may have seen and forgotten, unless the clocks have passed
+    /// the log.
+    fn skip_unconfirmed_timestamps(&mut self, now: Now) {
+        let bound = self.id_tso_recovery.seen.timestamp_bound;
+        let last = self.oracle.last_timestamp();
+        if last >= bound || last.physical_ms() < tso::millis(self.oracle.reference(now)) {
+            return;
+        }
+
+        // Clients may hold timestamps up to one window beyond what any store has seen.
+        let mut ts = add_duration(bound, TSO_WINDOW);
+        if let Some(limit_ms) = self.oracle.limit_by_clock(now).map(tso::millis)
+            && limit_ms < ts.physical_ms()
+        {
+            ts = TimeStamp::compose(limit_ms, 1);
+        }
+        self.resume_timestamps_after(now, ts);
+    }
+
+    /// Advances the ID allocator and the TSO past the reported values, if necessary.
+    fn catch_up(&mut self, now: Now, unreported: Vec<StoreId>) {
+        let seen = self.id_tso_recovery.seen;
+        let was_behind =
+            self.ids.next() <= seen.id || self.oracle.last_timestamp() < seen.timestamp;
+        if was_behind || !unreported.is_empty() {
+            self.skip_ids();
+        }
+        if was_behind {
+            self.resume_timestamps_after(now, add_duration(seen.timestamp_bound, TS_AHEAD_MAX));
+        }
+        if was_behind || !unreported.is_empty() {
+            self.set_recovery_outcome(was_behind, unreported);
+        }
+    }
+
+    fn resume_timestamps_after(&mut self, now: Now, ts: TimeStamp) {
+        if !mutant!("tso_recovery_is_skipped") {
+            let start = self.oracle.reached(now);
+            self.oracle.skip_past(ts);
+            self.record_time_step(start, self.oracle.reached(now));
+        }
+    }
+
+    fn skip_ids(&mut self) {
+        let highest = self.ids.next().max(self.id_tso_recovery.seen.id);
+        self.ids.skip_to(highest.saturating_add(IDS_SKIPPED));
+    }
+
+    fn set_recovery_outcome(&mut self, was_behind: bool, unreported: Vec<StoreId>) {
+        if was_behind {
+            self.etcd.mark_stale();
+            // The log may lack range deletions too. Readers wait until this record is durable.
+            let _ = self.record_history_gap();
+        }
+        let next_id = self.ids.next();
+        let last_timestamp = self.oracle.last_timestamp();
+        self.id_tso_recovery.outcome =
+            Some(RecoveryOutcome { was_behind, unreported, next_id, last_timestamp });
+    }
+
+    /// Adopts a store's key mode if the log has none, or if the log predates a release.
+    fn recover_key_mode(&mut self, store: StoreId, seen: Seen) {
+        let Some(mode) = seen.key_mode else { return };
+        // A removed store takes no part in a release, so its copy may be stale.
+        let is_removed = self.health().state(store) == Some(StoreState::Tombstone);
+        if self.api_mode() != ApiMode::V1 || !self.cluster.bootstrapped || is_removed {
+            return;
+        }
+
+        let is_log_stale = self.is_recovering() && seen.timestamp > self.oracle.last_timestamp();
+        if is_log_stale
+            && self.cluster.key_mode.is_some_and(|pinned| pinned != mode)
+            && self.level() >= FeatureLevel::KEY_MODE_RELEASE
+            && !self.id_tso_recovery.is_key_mode_replaced
+        {
+            self.id_tso_recovery.is_key_mode_replaced = true;
+            self.commit(Record::KeyModeReleased);
+        }
+        if self.cluster.key_mode.is_none() {
+            self.commit(Record::KeyModePinned(mode));
+        }
+    }
+}
+
+/// Returns `ts` advanced by the given duration.
+fn add_duration(ts: TimeStamp, duration: Duration) -> TimeStamp {
+    let duration = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    TimeStamp(ts.0.saturating_add(duration << LOGICAL_BITS))
+}
