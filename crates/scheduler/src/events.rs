@@ -10,7 +10,15 @@ use std::{collections::VecDeque, time::Duration};
 
 use types::{Bytes, FeatureLevel, KeyRange, Peer, Region, RegionId, StoreId};
 
-use crate::{Member, OperatorInfo, Record, Scheduler, Store, StoreState, extension::SettingKey};
+use crate::{
+    Member, OperatorInfo, Record, Scheduler, Store, StoreState,
+    extension::Extension,
+    gc::TimeSteps,
+    stores::{
+        eviction::{AutomaticEvictions, ManualEvictions},
+        labels::ExclusiveStoreIds,
+    },
+};
 
 /// The number of queued events at which region and operator events are dropped. Other events are
 /// dropped at twice this number. The shell takes the events every second.
@@ -171,15 +179,11 @@ impl Scheduler {
         let events = match record {
             Record::RegionPut { region, leader } => self.region_events(region, *leader),
             Record::StorePut(store) => self.store_events(store),
-            Record::SettingPut { name, value } => match SettingKey::parse(name) {
+            Record::SettingPut { name, value } => match name.as_str() {
                 // Evictions are reported with the other faults of their stores.
-                SettingKey::ManualEvictions | SettingKey::AutomaticEvictions => return,
-                SettingKey::TimeSteps | SettingKey::ExclusiveStores => return,
-                SettingKey::StoreLabels(_)
-                | SettingKey::LeaderPriorities
-                | SettingKey::Config(_) => {
-                    vec![setting(name, value.clone())]
-                }
+                ManualEvictions::NAME | AutomaticEvictions::NAME => return,
+                TimeSteps::NAME | ExclusiveStoreIds::NAME => return,
+                _ => vec![setting(name, value.clone())],
             },
             // The bootstrap sets both before any region has sent a heartbeat.
             Record::ConfigPut(_) | Record::LevelRaised(_)

@@ -1,90 +1,189 @@
-//! The names of the persisted settings.
+//! Typed access to state that is stored in the settings or the global configuration.
 //!
-//! Most settings override the configuration, and the server interprets those. Evictions and
-//! assigned store labels are stored as settings too, because older versions replicate and ignore a
-//! setting that they do not know.
+//! An older version cannot read a log with a new record kind, so a new kind needs a feature level
+//! and prevents a rollback. That version does replicate and keep a setting or a configuration item
+//! that it does not know. State that it may safely ignore is therefore stored as such an entry.
 //!
-//! Names are stored on disk, so they must not change. New state belongs in a log record of its own.
+//! Each component defines its own extensions. Their names and encodings are on disk, and must not
+//! change. The tests of this module pin them all.
 
-use std::fmt;
+use std::{collections::BTreeMap, convert::Infallible, fmt::Display, str::FromStr};
 
-use types::StoreId;
+use types::Bytes;
 
-const MANUAL_EVICTIONS: &str = "evict-leader-stores";
-const AUTOMATIC_EVICTIONS: &str = "evict-slow-stores";
-const EXCLUSIVE_STORES: &str = "exclusive-stores";
-const TIME_STEPS: &str = "tso-steps";
-const LEADER_PRIORITIES: &str = "leader-priorities";
-const STORE_LABELS_PREFIX: &str = "store-labels-";
+use crate::{MetadataChange, Record};
 
-/// The parsed name of a persisted setting.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SettingKey<'a> {
-    /// The manually evicted stores, as in `1,4`.
-    ManualEvictions,
-    /// The automatically evicted stores, each with its probation in seconds, as in `1:30,4:120`.
-    AutomaticEvictions,
-    /// The labels that were assigned to a store, as in `zone=a,rack=2`.
-    StoreLabels(StoreId),
-    /// The stores whose exclusive labels are enforced, as in `1,4`.
-    ExclusiveStores,
-    /// The forward steps of TSO time, each as its end and its size in milliseconds.
-    TimeSteps,
-    /// The scheduler members that have a leader priority, as in `1:5,4001:-1`.
-    LeaderPriorities,
-    /// A configuration setting that was changed at run time.
-    Config(&'a str),
-}
+/// The persisted settings, by name. The server interprets those that are not extensions.
+pub(crate) type Settings = BTreeMap<String, String>;
 
-impl<'a> SettingKey<'a> {
-    pub(crate) fn parse(name: &'a str) -> SettingKey<'a> {
-        match name {
-            MANUAL_EVICTIONS => SettingKey::ManualEvictions,
-            AUTOMATIC_EVICTIONS => SettingKey::AutomaticEvictions,
-            EXCLUSIVE_STORES => SettingKey::ExclusiveStores,
-            LEADER_PRIORITIES => SettingKey::LeaderPriorities,
-            TIME_STEPS => SettingKey::TimeSteps,
-            _ => match name.strip_prefix(STORE_LABELS_PREFIX).map(str::parse) {
-                Some(Ok(id)) => SettingKey::StoreLabels(StoreId(id)),
-                _ => SettingKey::Config(name),
-            },
-        }
+/// The key of a typed entry in the settings or the global configuration.
+pub(crate) trait Extension {
+    /// The stored key, or the common prefix if the extension has many entries.
+    const NAME: &'static str;
+
+    /// The stored form, which selects the table.
+    type Stored: Stored;
+    type Value;
+    /// Settings skip unreadable list items, so they cannot fail. A skipped record of lost history
+    /// would hide that loss, so configuration items return an error.
+    type Error;
+
+    fn encode(value: &Self::Value) -> Self::Stored;
+
+    fn decode(stored: &Self::Stored) -> Result<Self::Value, Self::Error>;
+
+    /// Returns the stored key, which must start with [`NAME`](Extension::NAME).
+    fn key(&self) -> String {
+        Self::NAME.to_owned()
+    }
+
+    /// Returns the entry's value, or the default if there is no entry.
+    fn get(&self, table: &BTreeMap<String, Self::Stored>) -> Self::Value
+    where
+        Self: Extension<Error = Infallible, Value: Default>,
+    {
+        let Ok(value) = self.try_get(table);
+        value.unwrap_or_default()
+    }
+
+    /// Returns the entry's value, or `None` if there is no entry.
+    fn try_get(
+        &self,
+        table: &BTreeMap<String, Self::Stored>,
+    ) -> Result<Option<Self::Value>, Self::Error> {
+        table.get(&self.key()).map(Self::decode).transpose()
+    }
+
+    /// Returns all entries of this extension, ordered by their stored keys.
+    fn scan(
+        table: &BTreeMap<String, Self::Stored>,
+    ) -> impl Iterator<Item = Result<(&String, Self::Value), Self::Error>> {
+        let entries = table.iter().filter(|(key, _)| key.starts_with(Self::NAME));
+        entries.map(|(key, stored)| Ok((key, Self::decode(stored)?)))
+    }
+
+    /// Returns the record that sets the entry.
+    #[must_use = "the entry changes only when the record is committed"]
+    fn put(&self, value: &Self::Value) -> Record {
+        let key = self.key();
+        assert!(key.starts_with(Self::NAME), "key {key} is outside its extension");
+        Self::encode(value).into_record(key)
     }
 }
 
-/// Prints the name as it is stored.
-impl fmt::Display for SettingKey<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            SettingKey::ManualEvictions => f.write_str(MANUAL_EVICTIONS),
-            SettingKey::AutomaticEvictions => f.write_str(AUTOMATIC_EVICTIONS),
-            SettingKey::StoreLabels(id) => write!(f, "{STORE_LABELS_PREFIX}{id}"),
-            SettingKey::ExclusiveStores => f.write_str(EXCLUSIVE_STORES),
-            SettingKey::LeaderPriorities => f.write_str(LEADER_PRIORITIES),
-            SettingKey::TimeSteps => f.write_str(TIME_STEPS),
-            SettingKey::Config(name) => f.write_str(name),
-        }
+/// The value type of a table that can hold extensions.
+pub(crate) trait Stored {
+    fn into_record(self, key: String) -> Record;
+}
+
+/// A setting, which can be written at every feature level.
+impl Stored for String {
+    fn into_record(self, name: String) -> Record {
+        Record::SettingPut { name, value: self }
     }
+}
+
+/// An item of the global configuration, which needs [`types::FeatureLevel::SCHEDULER_METADATA`].
+impl Stored for Bytes {
+    fn into_record(self, key: String) -> Record {
+        assert!(key.starts_with("/tinykv/"), "PD's clients could overwrite the item {key}");
+        Record::Metadata(MetadataChange::ConfigPut { key, value: self })
+    }
+}
+
+/// Encodes a list, as in `1,4`.
+pub(crate) fn encode_list(items: impl IntoIterator<Item = impl Display>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the readable items of a list.
+pub(crate) fn decode_list<T: FromStr>(text: &str) -> impl Iterator<Item = T> {
+    text.split(',').filter_map(|item| item.parse().ok())
+}
+
+/// Returns the readable items of a list of pairs, as in `1:30,4:120`.
+pub(crate) fn decode_pairs<K: FromStr, V: FromStr>(
+    text: &str,
+    separator: char,
+) -> impl Iterator<Item = (K, V)> {
+    text.split(',').filter_map(move |item| {
+        let (key, value) = item.split_once(separator)?;
+        Some((key.parse().ok()?, value.parse().ok()?))
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::{fmt::Debug, time::Duration};
+
+    use types::{KeyRange, StoreId, TimeStamp, codec::Writer};
+
     use super::*;
+    use crate::{
+        History, TimeStep,
+        gc::TimeSteps,
+        member::LeaderPriorities,
+        metadata::{
+            deletions::DeletedRange,
+            restores::{HistoryGap, RestoredRange},
+        },
+        stores::{
+            eviction::{AutomaticEvictions, ManualEvictions},
+            labels::{AssignedLabels, ExclusiveStoreIds},
+        },
+    };
+
+    /// Checks both directions of an entry's encoding.
+    fn check<E>(entry: E, value: E::Value, key: &str, stored: impl Into<E::Stored> + Clone)
+    where
+        E: Extension<Value: PartialEq + Debug, Error: Debug>,
+    {
+        assert_eq!(entry.put(&value), stored.clone().into().into_record(key.into()));
+        let table = BTreeMap::from([(key.to_owned(), stored.into())]);
+        assert_eq!(entry.try_get(&table).unwrap(), Some(value));
+    }
 
     #[test]
-    fn stored_names_are_stable() {
-        for (stored, key) in [
-            ("evict-leader-stores", SettingKey::ManualEvictions),
-            ("evict-slow-stores", SettingKey::AutomaticEvictions),
-            ("exclusive-stores", SettingKey::ExclusiveStores),
-            ("leader-priorities", SettingKey::LeaderPriorities),
-            ("tso-steps", SettingKey::TimeSteps),
-            ("store-labels-7", SettingKey::StoreLabels(StoreId(7))),
-            ("store-labels-x", SettingKey::Config("store-labels-x")),
-            ("location-labels", SettingKey::Config("location-labels")),
+    fn settings_keep_their_stored_form() {
+        let stores = [StoreId(1), StoreId(4)];
+        let probations = stores.map(|id| (id, Duration::from_secs(30 * id.0)));
+        let labels = vec![("zone".into(), "a".into()), ("rack".into(), "2".into())];
+
+        check(ManualEvictions, stores.into(), "evict-leader-stores", "1,4");
+        check(ManualEvictions, [].into(), "evict-leader-stores", "");
+        check(AutomaticEvictions, probations.into(), "evict-slow-stores", "1:30,4:120");
+        check(ExclusiveStoreIds, stores.into(), "exclusive-stores", "1,4");
+        check(AssignedLabels(StoreId(7)), labels, "store-labels-7", "zone=a,rack=2");
+        check(TimeSteps, vec![TimeStep { end_ms: 900, skipped_ms: 50 }], "tso-steps", "900:50");
+        check(LeaderPriorities, vec![(4001, -1), (1, 5)], "leader-priorities", "4001:-1,1:5");
+    }
+
+    #[test]
+    fn configuration_items_keep_their_stored_form() {
+        let range = KeyRange::new("a", "z");
+        let ts = TimeStamp(7);
+        check(HistoryGap, ts, "/tinykv/history-gap", Writer::new().u64(7).finish());
+
+        let history = History { source_ts: TimeStamp(5), start_ts: ts };
+        let stored = Writer::new().bytes(b"a").bytes(b"z").u64(5).u64(7).finish();
+        check(RestoredRange(&range), (range.clone(), history), "/tinykv/history/61-7a", stored);
+
+        for (entry, key) in [
+            (DeletedRange::StartedAt(TimeStamp(3)), "/tinykv/deletions/3"),
+            (DeletedRange::Evicted, "/tinykv/deletions/evicted"),
         ] {
-            assert_eq!(SettingKey::parse(stored), key);
-            assert_eq!(key.to_string(), stored);
+            let stored = Writer::new().bytes(b"a").bytes(b"z").u64(7).finish();
+            check(entry, (range.clone(), ts), key, stored);
         }
+    }
+
+    #[test]
+    fn only_settings_skip_unreadable_values() {
+        let settings = Settings::from([(LeaderPriorities.key(), "1:x,2:5,3".into())]);
+        assert_eq!(LeaderPriorities.get(&settings), [(2, 5)]);
+
+        let config = BTreeMap::from([(HistoryGap.key(), Bytes::from_static(b"short"))]);
+        assert!(HistoryGap.try_get(&config).is_err());
+        assert_eq!(RestoredRange::scan(&config).count(), 0);
     }
 }

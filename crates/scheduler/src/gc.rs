@@ -32,6 +32,7 @@ use safe_point::NEVER;
 pub use safe_point::ServiceSafePoint;
 pub(crate) use safe_point::{SafePoints, ServiceEntry};
 pub use time_step::TimeStep;
+pub(crate) use time_step::TimeSteps;
 
 /// How long another collector is remembered. TiDB runs a round every ten minutes by default.
 const OTHER_COLLECTOR_TTL_SECONDS: i64 = 3600;

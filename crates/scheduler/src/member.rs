@@ -1,7 +1,12 @@
 //! The members of the scheduler group, as the log records them. The crate `scheduler-group` decides
 //! which members join and leave.
 
-use crate::{Response, Scheduler, extension::SettingKey};
+use std::convert::Infallible;
+
+use crate::{
+    Response, Scheduler,
+    extension::{Extension, decode_pairs, encode_list},
+};
 
 /// The identity and address of a scheduler member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,25 +19,37 @@ pub struct Member {
     pub address: String,
 }
 
+/// The members that have a leader priority, as in `1:5,4001:-1`.
+pub(crate) struct LeaderPriorities;
+
+impl Extension for LeaderPriorities {
+    const NAME: &'static str = "leader-priorities";
+    type Stored = String;
+    type Value = Vec<(u64, i32)>;
+    type Error = Infallible;
+
+    fn encode(members: &Self::Value) -> String {
+        encode_list(members.iter().map(|(id, priority)| format!("{id}:{priority}")))
+    }
+
+    fn decode(text: &String) -> Result<Self::Value, Infallible> {
+        Ok(decode_pairs(text, ':').collect())
+    }
+}
+
 impl Scheduler {
     /// Returns a member's leader priority, which is 0 unless it was set.
     pub fn leader_priority(&self, member: u64) -> i32 {
-        self.leader_priorities().find(|(id, _)| *id == member).map_or(0, |(_, priority)| priority)
+        let mut priorities = LeaderPriorities.get(self.settings()).into_iter();
+        priorities.find(|(id, _)| *id == member).map_or(0, |(_, priority)| priority)
     }
 
     /// Sets a member's leader priority, and forgets the priorities of removed members.
     pub fn set_leader_priority(&mut self, member: u64, priority: i32) -> Response<()> {
-        let is_kept = |(id, _): &(u64, i32)| *id != member && !self.is_member_removed(*id);
-        let entries = self.leader_priorities().filter(is_kept).chain([(member, priority)]);
-        let items: Vec<String> = entries.map(|(id, priority)| format!("{id}:{priority}")).collect();
-        self.put_setting(SettingKey::LeaderPriorities, items.join(","))
-    }
-
-    fn leader_priorities(&self) -> impl Iterator<Item = (u64, i32)> {
-        let text = self.settings().get(&SettingKey::LeaderPriorities.to_string());
-        text.map_or("", String::as_str).split(',').filter_map(|item| {
-            let (id, priority) = item.split_once(':')?;
-            Some((id.parse().ok()?, priority.parse().ok()?))
-        })
+        let mut priorities = LeaderPriorities.get(self.settings());
+        priorities.retain(|(id, _)| *id != member && !self.is_member_removed(*id));
+        priorities.push((member, priority));
+        self.commit(LeaderPriorities.put(&priorities));
+        self.cluster_response(())
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! Writing any of them requires [`FeatureLevel::SCHEDULER_METADATA`]. Reading works at every level.
 
-mod deletions;
+pub(crate) mod deletions;
 mod keyspace;
-mod restores;
+pub(crate) mod restores;
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -18,7 +18,6 @@ use crate::{
     Response, Result, Store, StoreFilter, StoreInfo,
     cluster::{AddressClaim, Cluster, KnownStore, RegionUpdate},
     etcd::Etcd,
-    extension::SettingKey,
     gc::{SafePoints, ServiceEntry},
     key_mode::ReleaseAttempt,
     metadata::{Keyspaces, Metadata},
@@ -49,7 +48,7 @@ pub struct Scheduler {
     pub(crate) keyspaces: Keyspaces,
     pub(crate) etcd: Etcd,
     pub(crate) metadata: Metadata,
-    settings: BTreeMap<String, String>,
+    settings: crate::extension::Settings,
     /// The members of the scheduler group. Empty if the scheduler has always run standalone.
     members: BTreeMap<u64, Member>,
     /// The IDs of removed members.
@@ -583,7 +582,7 @@ impl Scheduler {
     }
 
     /// Returns the scheduling settings that were changed at runtime, by name. The core interprets
-    /// only evictions and store labels. After a restart, the caller parses the others and applies
+    /// only its own extensions. After a restart, the caller parses the others and applies
     /// them with [`set_schedule_config`](Scheduler::set_schedule_config).
     pub fn settings(&self) -> &BTreeMap<String, String> {
         &self.settings
@@ -593,16 +592,9 @@ impl Scheduler {
     /// setting names.
     pub fn put_settings(&mut self, settings: BTreeMap<String, String>) -> Response<()> {
         for (name, value) in settings {
-            if self.settings.get(&name) != Some(&value) {
-                self.commit(Record::SettingPut { name, value });
-            }
+            self.commit(Record::SettingPut { name, value });
         }
         self.cluster_response(())
-    }
-
-    /// Persists one of the settings that the core itself interprets.
-    pub(crate) fn put_setting(&mut self, key: SettingKey<'_>, value: String) -> Response<()> {
-        self.put_settings([(key.to_string(), value)].into())
     }
 
     /// Returns the key mode (raw or transactional) pinned by the first write. Returns `None` before
@@ -693,8 +685,14 @@ impl Scheduler {
         self.commit(record);
     }
 
-    /// Applies a record and queues it in the outbox to be written to the log.
+    /// Applies a record and queues it in the outbox to be written to the log. Skips a setting
+    /// that already has its value.
     pub(crate) fn commit(&mut self, record: Record) {
+        if let Record::SettingPut { name, value } = &record
+            && self.settings.get(name) == Some(value)
+        {
+            return;
+        }
         if let Record::StorePut(store) = &record {
             self.review_exclusive_labels(store);
         }
@@ -783,7 +781,7 @@ impl Scheduler {
             // Cluster-wide settings and store incarnations.
             Record::ConfigPut(config) => self.cluster.config = *config,
             Record::SettingPut { name, value } => {
-                self.cluster.evictions.apply_setting(SettingKey::parse(name), value);
+                self.cluster.evictions.apply_setting(name, value);
                 self.settings.insert(name.clone(), value.clone());
             }
             Record::LevelRaised(level) if *level <= self.cluster.level => {

@@ -1,11 +1,11 @@
 //! The stores and their health.
 
-mod eviction;
+pub(crate) mod eviction;
 mod faults;
 mod health;
 mod heartbeat;
 mod join;
-mod labels;
+pub(crate) mod labels;
 mod lifecycle;
 mod problems;
 mod standby;

@@ -7,14 +7,14 @@
 //!
 //! The steps are stored as a setting, which older versions replicate and ignore.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use types::{Bytes, TimeStamp, limits::TSO_WINDOW, marks::mutant};
 
 use super::safe_point::NEVER;
 use crate::{
     Now, Record, Scheduler, ServiceSafePoint,
-    extension::SettingKey,
+    extension::{Extension, decode_pairs, encode_list},
     time::{CLOCK_TOLERANCE, millis},
 };
 
@@ -34,15 +34,29 @@ pub struct TimeStep {
     pub skipped_ms: u64,
 }
 
+/// The recorded steps, oldest first, each as its end and its size.
+pub(crate) struct TimeSteps;
+
+impl Extension for TimeSteps {
+    const NAME: &'static str = "tso-steps";
+    type Stored = String;
+    type Value = Vec<TimeStep>;
+    type Error = Infallible;
+
+    fn encode(steps: &Self::Value) -> String {
+        encode_list(steps.iter().map(|step| format!("{}:{}", step.end_ms, step.skipped_ms)))
+    }
+
+    fn decode(text: &String) -> Result<Self::Value, Infallible> {
+        let steps = decode_pairs(text, ':');
+        Ok(steps.map(|(end_ms, skipped_ms)| TimeStep { end_ms, skipped_ms }).collect())
+    }
+}
+
 impl Scheduler {
     /// Returns the recorded steps, oldest first.
     pub fn time_steps(&self) -> Vec<TimeStep> {
-        let text = self.settings().get(&SettingKey::TimeSteps.to_string());
-        let steps = text.map_or("", String::as_str).split(',').filter_map(|step| {
-            let (end_ms, skipped_ms) = step.split_once(':')?;
-            Some(TimeStep { end_ms: end_ms.parse().ok()?, skipped_ms: skipped_ms.parse().ok()? })
-        });
-        steps.collect()
+        TimeSteps.get(self.settings())
     }
 
     /// Steps TSO time forward to the reference clock. GC barriers keep their remaining TTLs.
@@ -86,8 +100,7 @@ impl Scheduler {
             steps[smallest].skipped_ms += merged.skipped_ms;
         }
 
-        let steps = steps.iter().map(|step| format!("{}:{}", step.end_ms, step.skipped_ms));
-        let _ = self.put_setting(SettingKey::TimeSteps, steps.collect::<Vec<_>>().join(","));
+        self.commit(TimeSteps.put(&steps));
 
         // Without a window, a restart could resume before the step, and GC would wait for its end.
         let end_ms = millis(end + TSO_WINDOW);

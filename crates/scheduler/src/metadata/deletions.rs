@@ -4,17 +4,13 @@
 //! may overstate its range and its end, but is never dropped.
 
 use types::{
-    FeatureLevel, KeyRange, TimeStamp,
+    Bytes, FeatureLevel, KeyRange, TimeStamp,
     codec::{DecodeError, Reader, Writer},
     key::prefix_end,
 };
 
 use super::MetadataChange;
-use crate::{Error, Record, Response, Result, Scheduler};
-
-const PATH: &str = "/tinykv/deletions/";
-/// The item that covers all evicted records.
-const EVICTED: &str = "/tinykv/deletions/evicted";
+use crate::{Error, Record, Response, Result, Scheduler, extension::Extension};
 
 /// The records take at most 46 KiB. They are exempt from the limits of the global configuration,
 /// so that a full configuration cannot block deletions.
@@ -22,7 +18,43 @@ const RECORDS_MAX: usize = 256;
 const BOUND_BYTES_MAX: usize = 64;
 
 /// A deleted range, and a timestamp by which the deletion has ended.
-type Deletion = (KeyRange, TimeStamp);
+pub(crate) type Deletion = (KeyRange, TimeStamp);
+
+/// The record of a deletion. The encoding widens a range with long bounds.
+pub(crate) enum DeletedRange {
+    StartedAt(TimeStamp),
+    /// The item that covers all evicted records.
+    Evicted,
+}
+
+impl Extension for DeletedRange {
+    const NAME: &'static str = "/tinykv/deletions/";
+    type Stored = Bytes;
+    type Value = Deletion;
+    type Error = DecodeError;
+
+    fn encode((KeyRange { start, end }, end_ts): &Self::Value) -> Bytes {
+        let start = start.get(..BOUND_BYTES_MAX).unwrap_or(start);
+        let end = if end.len() > BOUND_BYTES_MAX {
+            prefix_end(&end[..BOUND_BYTES_MAX])
+        } else {
+            end.to_vec()
+        };
+        Writer::new().bytes(start).bytes(&end).u64(end_ts.0).finish().into()
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Self::Value, DecodeError> {
+        let mut reader = Reader::new(bytes);
+        Ok((KeyRange::new(reader.owned()?, reader.owned()?), TimeStamp(reader.u64()?)))
+    }
+
+    fn key(&self) -> String {
+        match self {
+            DeletedRange::StartedAt(ts) => format!("{}{}", Self::NAME, ts.0),
+            DeletedRange::Evicted => format!("{}evicted", Self::NAME),
+        }
+    }
+}
 
 impl Scheduler {
     /// Returns the deletions that may have run after `since`.
@@ -46,44 +78,29 @@ impl Scheduler {
         if self.level() < FeatureLevel::SCHEDULER_METADATA || deletion.0.is_empty() {
             return Ok(self.metadata_response(()));
         }
-        self.put_deletion(format!("{PATH}{}", start_ts.0), deletion);
+        self.commit(DeletedRange::StartedAt(start_ts).put(deletion));
 
+        let evicted_key = DeletedRange::Evicted.key();
         let (evicted, records): (Vec<_>, Vec<_>) =
-            self.stored_deletions()?.into_iter().partition(|(key, _)| key == EVICTED);
+            self.stored_deletions()?.into_iter().partition(|(key, _)| **key == evicted_key);
         if records.len() > RECORDS_MAX
             && let Some((key, oldest)) = records.into_iter().min_by_key(|(_, (_, end_ts))| *end_ts)
         {
+            let key = key.clone();
             let merged = evicted.into_iter().map(|(_, deletion)| deletion).fold(oldest, merge);
-            self.put_deletion(EVICTED.to_owned(), &merged);
+            self.commit(DeletedRange::Evicted.put(&merged));
             self.commit(Record::Metadata(MetadataChange::ConfigRemoved { key }));
         }
         Ok(self.metadata_response(()))
     }
 
-    fn stored_deletions(&self) -> Result<Vec<(String, Deletion)>> {
+    fn stored_deletions(&self) -> Result<Vec<(&String, Deletion)>> {
         let corrupt = |error| Error::invalid(format!("cannot decode a range deletion: {error}"));
-        let items = self.global_config().value.iter().filter(|(key, _)| key.starts_with(PATH));
-        items.map(|(key, value)| Ok((key.clone(), decode(value).map_err(corrupt)?))).collect()
-    }
-
-    fn put_deletion(&mut self, key: String, (KeyRange { start, end }, end_ts): &Deletion) {
-        let start = start.get(..BOUND_BYTES_MAX).unwrap_or(start);
-        let end = if end.len() > BOUND_BYTES_MAX {
-            prefix_end(&end[..BOUND_BYTES_MAX])
-        } else {
-            end.to_vec()
-        };
-        let value = Writer::new().bytes(start).bytes(&end).u64(end_ts.0).finish().into();
-        self.commit(Record::Metadata(MetadataChange::ConfigPut { key, value }));
+        DeletedRange::scan(self.global_config().value).map(|entry| entry.map_err(corrupt)).collect()
     }
 }
 
 fn merge((a, a_ts): Deletion, (b, b_ts): Deletion) -> Deletion {
     let end = std::cmp::max_by_key(a.end, b.end, |end| (end.is_empty(), end.clone()));
     (KeyRange::new(a.start.min(b.start), end), a_ts.max(b_ts))
-}
-
-fn decode(value: &[u8]) -> std::result::Result<Deletion, DecodeError> {
-    let mut reader = Reader::new(value);
-    Ok((KeyRange::new(reader.owned()?, reader.owned()?), TimeStamp(reader.u64()?)))
 }

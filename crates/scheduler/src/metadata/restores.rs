@@ -7,17 +7,12 @@
 //! Older versions therefore replicate and keep it, and it needs no new feature level.
 
 use types::{
-    FeatureLevel, KeyRange, TimeStamp,
+    Bytes, FeatureLevel, KeyRange, TimeStamp,
     codec::{DecodeError, Reader, Writer},
     hex,
 };
 
-use super::MetadataChange;
-use crate::{Error, Record, Response, Result, Scheduler};
-
-const PATH: &str = "/tinykv/history/";
-/// The item with the timestamp of the last gap in the history of all keys.
-const GAP: &str = "/tinykv/history-gap";
+use crate::{Error, Response, Result, Scheduler, extension::Extension};
 
 /// These limits leave most of the global configuration to clients. Ranges consist of whole
 /// keyspaces, whose prefixes have four bytes.
@@ -33,6 +28,51 @@ pub struct History {
     pub start_ts: TimeStamp,
 }
 
+/// The history of one restored range.
+pub(crate) struct RestoredRange<'a>(pub(crate) &'a KeyRange);
+
+impl Extension for RestoredRange<'_> {
+    const NAME: &'static str = "/tinykv/history/";
+    type Stored = Bytes;
+    type Value = (KeyRange, History);
+    type Error = DecodeError;
+
+    fn encode((range, history): &Self::Value) -> Bytes {
+        let mut out = Writer::new();
+        out.bytes(&range.start).bytes(&range.end).u64(history.source_ts.0).u64(history.start_ts.0);
+        out.finish().into()
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Self::Value, DecodeError> {
+        let mut reader = Reader::new(bytes);
+        let range = KeyRange::new(reader.owned()?, reader.owned()?);
+        let source_ts = TimeStamp(reader.u64()?);
+        Ok((range, History { source_ts, start_ts: TimeStamp(reader.u64()?) }))
+    }
+
+    fn key(&self) -> String {
+        format!("{}{}-{}", Self::NAME, hex::lower(&self.0.start), hex::lower(&self.0.end))
+    }
+}
+
+/// The timestamp of the last gap in the history of all keys.
+pub(crate) struct HistoryGap;
+
+impl Extension for HistoryGap {
+    const NAME: &'static str = "/tinykv/history-gap";
+    type Stored = Bytes;
+    type Value = TimeStamp;
+    type Error = DecodeError;
+
+    fn encode(ts: &Self::Value) -> Bytes {
+        Writer::new().u64(ts.0).finish().into()
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Self::Value, DecodeError> {
+        Reader::new(bytes).u64().map(TimeStamp)
+    }
+}
+
 impl Scheduler {
     /// Returns the highest timestamps that are recorded for any part of `range`.
     ///
@@ -40,11 +80,8 @@ impl Scheduler {
     /// Returns `Invalid` if a record cannot be decoded.
     pub fn history(&self, range: &KeyRange) -> Result<Response<History>> {
         let mut highest = History::default();
-        for (key, value) in self.global_config().value {
-            if !key.starts_with(PATH) {
-                continue;
-            }
-            let (restored, history) = decode(value).map_err(undecodable)?;
+        for entry in RestoredRange::scan(self.global_config().value) {
+            let (_, (restored, history)) = entry.map_err(undecodable)?;
             if restored.overlaps(range) {
                 highest.source_ts = highest.source_ts.max(history.source_ts);
                 highest.start_ts = highest.start_ts.max(history.start_ts);
@@ -60,8 +97,8 @@ impl Scheduler {
     /// Returns `Invalid` if a record cannot be decoded.
     pub fn intact_since(&self, range: &KeyRange) -> Result<Response<Option<TimeStamp>>> {
         let mut ts = self.history(range)?.value.start_ts;
-        if let Some(value) = self.global_config().value.get(GAP) {
-            ts = ts.max(TimeStamp(Reader::new(value).u64().map_err(undecodable)?));
+        if let Some(gap) = HistoryGap.try_get(self.global_config().value).map_err(undecodable)? {
+            ts = ts.max(gap);
         }
         Ok(self.metadata_response((self.level() >= FeatureLevel::SCHEDULER_METADATA).then_some(ts)))
     }
@@ -75,9 +112,7 @@ impl Scheduler {
 
     pub(crate) fn record_history_gap_at(&mut self, ts: TimeStamp) {
         if self.level() >= FeatureLevel::SCHEDULER_METADATA {
-            let key = GAP.to_owned();
-            let value = Writer::new().u64(ts.0).finish().into();
-            self.commit(Record::Metadata(MetadataChange::ConfigPut { key, value }));
+            self.commit(HistoryGap.put(&ts));
         }
     }
 
@@ -96,24 +131,17 @@ impl Scheduler {
         }
 
         let config = self.global_config().value;
-        let key = format!("{PATH}{}-{}", hex::lower(&range.start), hex::lower(&range.end));
-        if let Some(value) = config.get(&key) {
-            let (_, earlier) = decode(value).map_err(undecodable)?;
+        let entry = RestoredRange(range);
+        if let Some((_, earlier)) = entry.try_get(config).map_err(undecodable)? {
             history.start_ts = history.start_ts.max(earlier.start_ts);
-        } else if config.keys().filter(|key| key.starts_with(PATH)).count() >= RANGES_MAX {
+        } else if RestoredRange::scan(config).count() >= RANGES_MAX {
             return Err(Error::invalid(format!("cannot record over {RANGES_MAX} restored ranges")));
         }
 
-        let mut out = Writer::new();
-        out.bytes(&range.start).bytes(&range.end).u64(history.source_ts.0).u64(history.start_ts.0);
-        self.change_global_config([(key, Some(out.finish().into()))].into())
+        // Unlike a gap or a deletion, a restore can be rejected, so the quota applies to it.
+        let value = RestoredRange::encode(&(range.clone(), history));
+        self.change_global_config([(entry.key(), Some(value))].into())
     }
-}
-
-fn decode(value: &[u8]) -> std::result::Result<(KeyRange, History), DecodeError> {
-    let mut reader = Reader::new(value);
-    let range = KeyRange::new(reader.owned()?, reader.owned()?);
-    Ok((range, History { source_ts: TimeStamp(reader.u64()?), start_ts: TimeStamp(reader.u64()?) }))
 }
 
 fn undecodable(error: DecodeError) -> Error {

@@ -20,7 +20,9 @@ use super::{
 };
 use crate::{
     MetadataChange, Record, RegionInfo, RuleBundle, RuleRole, RuleWarning, Scheduler, Selector,
-    Store, StoreCheck, StoreState, extension::SettingKey, stores::ExclusiveStores,
+    Store, StoreCheck, StoreState,
+    extension::Extension,
+    stores::{ExclusiveStores, labels::ExclusiveStoreIds},
 };
 
 /// A set of a policy's rules, with one bit per rule.
@@ -171,7 +173,7 @@ pub(crate) fn affects_policies(record: &Record) -> bool {
         Record::Metadata(MetadataChange::RulesPut { .. } | MetadataChange::RuleGroupPut { .. }) => {
             true
         }
-        Record::SettingPut { name, .. } => SettingKey::parse(name) == SettingKey::ExclusiveStores,
+        Record::SettingPut { name, .. } => name == ExclusiveStoreIds::NAME,
         _ => false,
     }
 }

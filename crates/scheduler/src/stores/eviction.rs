@@ -11,6 +11,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
     ops::Range,
     time::Duration,
 };
@@ -21,7 +22,7 @@ use super::health::Health;
 use crate::{
     Change, Now, Response, Result, Scheduler, Step, StoreState,
     cluster::StoreRole,
-    extension::SettingKey,
+    extension::{Extension, decode_list, decode_pairs, encode_list},
     schedule::{Cause, Class, ClusterView, Plan, Priority},
 };
 
@@ -41,6 +42,43 @@ const RECENT_START: Duration = Duration::from_secs(5 * 60);
 /// The number of leaders that are checked per evicted store and tick.
 const LEADERS_PER_TICK: usize = 64;
 
+/// The manually evicted stores, as in `1,4`.
+pub(crate) struct ManualEvictions;
+
+impl Extension for ManualEvictions {
+    const NAME: &'static str = "evict-leader-stores";
+    type Stored = String;
+    type Value = BTreeSet<StoreId>;
+    type Error = Infallible;
+
+    fn encode(stores: &Self::Value) -> String {
+        encode_list(stores)
+    }
+
+    fn decode(text: &String) -> Result<Self::Value, Infallible> {
+        Ok(decode_list(text).map(StoreId).collect())
+    }
+}
+
+/// The automatically evicted stores, each with its probation in seconds, as in `1:30,4:120`.
+pub(crate) struct AutomaticEvictions;
+
+impl Extension for AutomaticEvictions {
+    const NAME: &'static str = "evict-slow-stores";
+    type Stored = String;
+    type Value = BTreeMap<StoreId, Duration>;
+    type Error = Infallible;
+
+    fn encode(stores: &Self::Value) -> String {
+        encode_list(stores.iter().map(|(id, probation)| format!("{id}:{}", probation.as_secs())))
+    }
+
+    fn decode(text: &String) -> Result<Self::Value, Infallible> {
+        let stores = decode_pairs(text, ':');
+        Ok(stores.map(|(id, seconds)| (StoreId(id), Duration::from_secs(seconds))).collect())
+    }
+}
+
 /// The evicted stores, as parsed from the settings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Evictions {
@@ -51,23 +89,10 @@ pub(crate) struct Evictions {
 
 impl Evictions {
     /// Applies a changed setting. Ignores the settings of other modules.
-    pub(crate) fn apply_setting(&mut self, key: SettingKey<'_>, value: &str) {
-        let parse_store = |text: &str| text.parse().ok().map(StoreId);
-        let parse_entry = |text: &str| {
-            let (store, seconds) = text.split_once(':')?;
-            Some((parse_store(store)?, Duration::from_secs(seconds.parse().ok()?)))
-        };
-
-        let items = value.split(',');
-        match key {
-            SettingKey::ManualEvictions => {
-                self.manual.clear();
-                self.manual.extend(items.filter_map(parse_store));
-            }
-            SettingKey::AutomaticEvictions => {
-                self.automatic.clear();
-                self.automatic.extend(items.filter_map(parse_entry));
-            }
+    pub(crate) fn apply_setting(&mut self, name: &str, value: &String) {
+        match name {
+            ManualEvictions::NAME => Ok(self.manual) = ManualEvictions::decode(value),
+            AutomaticEvictions::NAME => Ok(self.automatic) = AutomaticEvictions::decode(value),
             _ => {}
         }
     }
@@ -142,7 +167,8 @@ impl Scheduler {
         let mut stores = self.manually_evicted_stores().value;
         stores.insert(id);
         self.placement.withdraw_transfers_to(id);
-        Ok(self.put_manual_evictions(&stores))
+        self.commit(ManualEvictions.put(&stores));
+        Ok(self.cluster_response(()))
     }
 
     /// Ends the manual eviction of a store. Returns whether there was one.
@@ -157,7 +183,8 @@ impl Scheduler {
         if let Some(known) = self.cluster.stores.get_mut(&id) {
             known.eviction.returning = now..now + RETURN_TIME;
         }
-        Response { value: true, after: self.put_manual_evictions(&stores).after }
+        self.commit(ManualEvictions.put(&stores));
+        self.cluster_response(true)
     }
 
     /// Returns the stores that an administrator has evicted, except those that were removed since.
@@ -295,21 +322,13 @@ impl Scheduler {
         }
     }
 
-    fn put_manual_evictions(&mut self, stores: &BTreeSet<StoreId>) -> Response<()> {
-        let items: Vec<String> = stores.iter().map(StoreId::to_string).collect();
-        self.put_setting(SettingKey::ManualEvictions, items.join(","))
-    }
-
     /// Starts an automatic eviction with the given probation, or ends it.
     fn put_automatic_eviction(&mut self, id: StoreId, probation: Option<Duration>) {
         let mut stores = self.cluster.evictions.automatic.clone();
         stores.retain(|&other, _| other != id && !self.is_store_removed(other));
         stores.extend(probation.map(|probation| (id, probation)));
 
-        let items: Vec<String> =
-            stores.iter().map(|(id, probation)| format!("{id}:{}", probation.as_secs())).collect();
-        // The heartbeat response waits for this record.
-        let _ = self.put_setting(SettingKey::AutomaticEvictions, items.join(","));
+        self.commit(AutomaticEvictions.put(&stores));
     }
 
     fn is_store_removed(&self, id: StoreId) -> bool {

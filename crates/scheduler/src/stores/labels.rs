@@ -7,16 +7,62 @@
 //! releases ignored these labels, and an upgrade must not drain a store. A setting therefore lists
 //! the stores that have gained such a label since, and only those are exclusive.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+};
 
 use types::StoreId;
 
-use crate::{Error, Record, Response, Result, Scheduler, Selector, Store, extension::SettingKey};
+use crate::{
+    Error, Record, Response, Result, Scheduler, Selector, Store,
+    extension::{Extension, decode_list, decode_pairs, encode_list},
+};
 
 /// The maximum size of a store's assigned labels. It fits dozens of labels of a typical length.
 const ASSIGNED_BYTES_MAX: usize = 4096;
 
 type Labels = Vec<(String, String)>;
+
+/// The labels that were assigned to a store, as in `zone=a,rack=2`.
+pub(crate) struct AssignedLabels(pub(crate) StoreId);
+
+impl Extension for AssignedLabels {
+    const NAME: &'static str = "store-labels-";
+    type Stored = String;
+    type Value = Labels;
+    type Error = Infallible;
+
+    fn encode(labels: &Self::Value) -> String {
+        encode_list(labels.iter().map(|(key, value)| format!("{key}={value}")))
+    }
+
+    fn decode(text: &String) -> Result<Self::Value, Infallible> {
+        Ok(decode_pairs(text, '=').collect())
+    }
+
+    fn key(&self) -> String {
+        format!("{}{}", Self::NAME, self.0)
+    }
+}
+
+/// The stored form of [`ExclusiveStores`], as in `1,4`.
+pub(crate) struct ExclusiveStoreIds;
+
+impl Extension for ExclusiveStoreIds {
+    const NAME: &'static str = "exclusive-stores";
+    type Stored = String;
+    type Value = BTreeSet<StoreId>;
+    type Error = Infallible;
+
+    fn encode(stores: &Self::Value) -> String {
+        encode_list(stores)
+    }
+
+    fn decode(text: &String) -> Result<Self::Value, Infallible> {
+        Ok(decode_list(text).map(StoreId).collect())
+    }
+}
 
 /// The stores whose exclusive labels are enforced.
 #[derive(Debug)]
@@ -53,7 +99,7 @@ impl Scheduler {
         changes: &BTreeMap<String, String>,
     ) -> Result<Response<()>> {
         let mut store = self.cluster.check_reporting_store(id)?.store.clone();
-        let mut assigned = self.assigned_labels(id);
+        let mut assigned = AssignedLabels(id).get(self.settings());
         for (key, value) in changes {
             check_label(key, value)?;
             set_label(&mut store.labels, key, value);
@@ -71,13 +117,13 @@ impl Scheduler {
             self.make_exclusive(id);
         }
         self.commit(Record::StorePut(store));
-        let pairs: Vec<_> = assigned.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        Ok(self.put_setting(SettingKey::StoreLabels(id), pairs.join(",")))
+        self.commit(AssignedLabels(id).put(&assigned));
+        Ok(self.cluster_response(()))
     }
 
     /// Adds the assigned labels to the metadata that a store has reported.
     pub(crate) fn with_assigned_labels(&self, mut store: Store) -> Store {
-        for (key, value) in self.assigned_labels(store.id) {
+        for (key, value) in AssignedLabels(store.id).get(self.settings()) {
             set_label(&mut store.labels, &key, &value);
         }
         store
@@ -92,9 +138,7 @@ impl Scheduler {
     }
 
     pub(crate) fn exclusive_stores(&self) -> ExclusiveStores {
-        let list = self.settings().get(&SettingKey::ExclusiveStores.to_string());
-        let items = list.into_iter().flat_map(|list| list.split(','));
-        ExclusiveStores(items.filter_map(|id| id.parse().ok().map(StoreId)).collect())
+        ExclusiveStores(ExclusiveStoreIds.get(self.settings()))
     }
 
     /// Makes a store exclusive if its new metadata adds an exclusive label.
@@ -110,17 +154,7 @@ impl Scheduler {
         stores.retain(|store| self.cluster.stores.contains_key(store));
         stores.insert(id);
 
-        let items: Vec<String> = stores.iter().map(StoreId::to_string).collect();
-        // The response waits for the store's own record, which follows.
-        let _ = self.put_setting(SettingKey::ExclusiveStores, items.join(","));
-    }
-
-    fn assigned_labels(&self, id: StoreId) -> Labels {
-        let Some(text) = self.settings().get(&SettingKey::StoreLabels(id).to_string()) else {
-            return Labels::new();
-        };
-        let pairs = text.split(',').filter_map(|pair| pair.split_once('='));
-        pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+        self.commit(ExclusiveStoreIds.put(&stores));
     }
 }
 
