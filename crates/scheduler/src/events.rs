@@ -11,10 +11,13 @@ use std::{collections::VecDeque, time::Duration};
 use types::{Bytes, FeatureLevel, KeyRange, Peer, Region, RegionId, StoreId};
 
 use crate::{
-    Member, OperatorInfo, Record, Scheduler, Store, StoreState,
+    Member, OperatorInfo, Record, Store, StoreState,
+    cluster::Cluster,
     extension::Extension,
     gc::TimeSteps,
+    member::Members,
     stores::{
+        Stores,
         eviction::{AutomaticEvictions, ManualEvictions},
         labels::ExclusiveStoreIds,
     },
@@ -138,47 +141,51 @@ impl Recorder {
             unlogged.push(now, Event::Operator(info()), QUEUED_MAX);
         }
     }
-}
 
-impl Scheduler {
     /// Starts recording events.
-    pub fn record_events(&mut self) {
-        self.placement.recorder().is_enabled = true;
+    pub(crate) fn record_events(&mut self) {
+        self.is_enabled = true;
     }
 
     /// Takes the events that were recorded since the previous call.
-    pub fn take_events(&mut self) -> Events {
-        std::mem::take(&mut self.placement.recorder().queue)
+    pub(crate) fn take_events(&mut self) -> Events {
+        std::mem::take(&mut self.queue)
     }
 
     /// Starts queuing operator events for the shell's log.
-    pub fn enable_operator_log(&mut self) {
-        self.placement.recorder().unlogged.get_or_insert_default();
+    pub(crate) fn enable_operator_log(&mut self) {
+        self.unlogged.get_or_insert_default();
     }
 
     /// Takes the operator events that were queued for the log since the previous call.
-    pub fn take_unlogged_events(&mut self) -> Events {
-        let unlogged = self.placement.recorder().unlogged.as_mut();
+    pub(crate) fn take_unlogged_events(&mut self) -> Events {
+        let unlogged = self.unlogged.as_mut();
         unlogged.map(std::mem::take).unwrap_or_default()
     }
 
     /// Takes over the events of a deposed leader's state, so that its reload does not lose them.
-    pub fn inherit_events(&mut self, deposed: Scheduler) {
-        let Recorder { queue, unlogged, .. } = deposed.placement.abandon();
-        self.placement.recorder().queue = queue;
-        self.placement.recorder().unlogged = unlogged;
+    pub(crate) fn inherit_events(&mut self, deposed: Recorder) {
+        self.queue = deposed.queue;
+        self.unlogged = deposed.unlogged;
     }
 
     /// Records the events that `record` causes. The caller must not have applied the record yet.
-    pub(crate) fn observe_record(&mut self, record: &Record) {
-        if !self.placement.recorder().is_enabled {
+    pub(crate) fn observe_record(
+        &mut self,
+        cluster: &Cluster,
+        stores: &Stores,
+        members: &Members,
+        record: &Record,
+        now: Duration,
+    ) {
+        if !self.is_enabled {
             return;
         }
 
         let setting = |name: &str, value| Event::Setting { name: name.to_owned(), value };
         let events = match record {
-            Record::RegionPut { region, leader } => self.region_events(region, *leader),
-            Record::StorePut(store) => self.store_events(store),
+            Record::RegionPut { region, leader } => self.region_events(cluster, region, *leader),
+            Record::StorePut(store) => store_events(stores, store),
             Record::SettingPut { name, value } => match name.as_str() {
                 // Evictions are reported with the other faults of their stores.
                 ManualEvictions::NAME | AutomaticEvictions::NAME => return,
@@ -186,9 +193,7 @@ impl Scheduler {
                 _ => vec![setting(name, value.clone())],
             },
             // The bootstrap sets both before any region has sent a heartbeat.
-            Record::ConfigPut(_) | Record::LevelRaised(_)
-                if self.cluster.regions.reported() == 0 =>
-            {
+            Record::ConfigPut(_) | Record::LevelRaised(_) if cluster.regions.reported() == 0 => {
                 return;
             }
             Record::ConfigPut(config) => {
@@ -197,48 +202,37 @@ impl Scheduler {
             Record::LevelRaised(level) => {
                 vec![Event::LevelRaised(*level)]
             }
-            Record::MemberPut(member) if !self.members().contains_key(&member.id) => {
+            Record::MemberPut(member) if !members.all().contains_key(&member.id) => {
                 vec![Event::MemberAdded(member.clone())]
             }
-            Record::MemberRemoved { id } if self.members().contains_key(id) => {
+            Record::MemberRemoved { id } if members.all().contains_key(id) => {
                 vec![Event::MemberRemoved(*id)]
             }
             _ => return,
         };
 
-        let now = self.placement.now();
         for event in events {
-            self.placement.recorder().record(now, || event);
+            self.record(now, || event);
         }
     }
 
-    fn store_events(&self, store: &Store) -> Vec<Event> {
-        let id = store.id;
-        let address = store.address.clone();
-        let Some(known) = self.cluster.stores.get(&id).map(|known| &known.store) else {
-            return vec![Event::StoreJoined(id, address)];
-        };
-
-        let mut events = Vec::new();
-        if known.start_timestamp != store.start_timestamp {
-            events.push(Event::StoreRestarted(id, address));
-        }
-        if known.state != store.state {
-            events.push(Event::StoreState(id, store.state));
-        }
-        events
-    }
-
-    fn region_events(&mut self, region: &Region, leader: Option<Peer>) -> Vec<Event> {
+    fn region_events(
+        &mut self,
+        cluster: &Cluster,
+        region: &Region,
+        leader: Option<Peer>,
+    ) -> Vec<Event> {
         let mut events = Vec::new();
         let range = &region.range;
-        let known = self.cluster.regions.get(region.id).cloned();
+        let known = cluster.regions.get(region.id).cloned();
         if known.as_ref().is_none_or(|known| known.region.range != *range) {
-            let overlapping = self.cluster.regions.overlapping(range).map(|other| &other.region);
+            let overlapping = cluster.regions.overlapping(range).map(|other| &other.region);
             let absorbed = overlapping
                 .filter(|other| other.id != region.id && range.start < other.range.start);
             events.extend(absorbed.map(|right| Event::Merged { left: region.id, right: right.id }));
-            events.extend([&range.start, &range.end].into_iter().filter_map(|key| self.split(key)));
+            events.extend(
+                [&range.start, &range.end].into_iter().filter_map(|key| self.split(cluster, key)),
+            );
         }
 
         if let (Some(known), Some(to)) = (known, leader.map(|leader| leader.store_id))
@@ -251,13 +245,13 @@ impl Scheduler {
     }
 
     /// Returns a split event if `key` is a new boundary inside a known region.
-    fn split(&mut self, key: &Bytes) -> Option<Event> {
-        let regions = &self.cluster.regions;
+    fn split(&mut self, cluster: &Cluster, key: &Bytes) -> Option<Event> {
+        let regions = &cluster.regions;
         if key.is_empty() || regions.is_boundary(key) {
             return None;
         }
 
-        let parents = &mut self.placement.recorder().parents;
+        let parents = &mut self.parents;
         if let Some(parent) = regions.find(key) {
             parents.truncate(PARENTS_MAX - 1);
             parents.push_front((parent.region.id, parent.region.range.clone()));
@@ -268,12 +262,29 @@ impl Scheduler {
     }
 }
 
+fn store_events(stores: &Stores, store: &Store) -> Vec<Event> {
+    let id = store.id;
+    let address = store.address.clone();
+    let Some(known) = stores.all().get(&id).map(|known| &known.store) else {
+        return vec![Event::StoreJoined(id, address)];
+    };
+
+    let mut events = Vec::new();
+    if known.start_timestamp != store.start_timestamp {
+        events.push(Event::StoreRestarted(id, address));
+    }
+    if known.state != store.state {
+        events.push(Event::StoreState(id, store.state));
+    }
+    events
+}
+
 #[cfg(test)]
 mod tests {
     use types::{ApiMode, ClusterId, PeerId, RegionEpoch};
 
     use super::*;
-    use crate::{Change, RegionInfo, Status};
+    use crate::{Change, RegionInfo, Scheduler, Status};
 
     fn region(id: u64, start: &str, end: &str, version: u64) -> Region {
         let peer = |store| Peer {

@@ -1,12 +1,12 @@
-//! PD's GC state API: the txn safe point, the GC safe point and GC barriers.
+//! The GC component, which serves PD's txn safe point, GC safe point and GC barriers.
 //!
 //! The GC worker first advances the *txn safe point* as far as the barriers allow. It then resolves
 //! the locks left below that point, and finally advances the *GC safe point* to match.
 //!
-//! *Barriers* are stored as service safe points (see `gc/safe_point.rs`). The txn safe point is stored
-//! as the service safe point named `gc_worker`, and older clients advance it under that name. A
-//! request to set a service safe point below the txn safe point is ignored, so the txn safe point
-//! is always the lowest one.
+//! *Barriers* are stored as service safe points (see `gc/safe_point.rs`). The txn safe point is
+//! stored as the service safe point named `gc_worker`, and older clients advance it under that
+//! name. A request to set a service safe point below the txn safe point is ignored, so the txn safe
+//! point is always the lowest one.
 //!
 //! Two more kinds of entry are stored as service safe points, so that older members replicate and
 //! expire them. A *client barrier* protects the open transactions of one tinykv client. The *other
@@ -24,18 +24,21 @@ mod time_step;
 
 use std::time::Duration;
 
+use etcd_state::Etcd;
 use types::{Bytes, TimeStamp, barrier::BarrierName, limits::SERVICE_ID_BYTES_MAX};
 
-use crate::{Error, Now, Record, Response, Result, Scheduler};
+use crate::{Error, Now, Record, Result, extension::Settings};
+pub(crate) use client_barrier::CLIENT_BARRIER_TTL_SECONDS;
 pub use keyspace::{BarrierScope, KeyspaceGc};
-use safe_point::NEVER;
+use last_backup::backup_record;
 pub use safe_point::ServiceSafePoint;
-pub(crate) use safe_point::{SafePoints, ServiceEntry};
+use safe_point::{NEVER, SafePoints, ServiceEntry};
 pub use time_step::TimeStep;
 pub(crate) use time_step::TimeSteps;
+use time_step::time_step_barrier;
 
 /// How long another collector is remembered. TiDB runs a round every ten minutes by default.
-const OTHER_COLLECTOR_TTL_SECONDS: i64 = 3600;
+pub(crate) const OTHER_COLLECTOR_TTL_SECONDS: i64 = 3600;
 
 /// The current safe points and GC barriers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,289 +75,185 @@ impl GcState {
     }
 }
 
-impl Scheduler {
-    /// Records that a collector other than tinykv's own has tried to advance a safe point. Records
-    /// nothing before bootstrap, or if the limit of service safe points is reached.
-    pub fn record_other_collector(&mut self, now: Now) {
-        let id = BarrierName::OtherCollector.to_bytes();
-        let ttl_seconds = OTHER_COLLECTOR_TTL_SECONDS;
-        let _ = self.update_service_safe_point(now, &id, ttl_seconds, TimeStamp::MAX);
+/// The safe points and barriers of the cluster and its keyspaces.
+///
+/// A request changes nothing here. It returns records, which come back through [`Gc::apply`].
+#[derive(Debug, Default)]
+pub(crate) struct Gc {
+    safe_points: SafePoints,
+}
+
+/// The inputs that decide, together with the barriers, how far a safe point may advance.
+#[derive(Clone, Copy)]
+pub(crate) struct Blockers<'a> {
+    /// The time of the TTL clock.
+    pub(crate) now_seconds: u64,
+    /// Holds the open transactions of TiDB.
+    pub(crate) etcd: &'a Etcd,
+    /// Holds the steps of TSO time.
+    pub(crate) settings: &'a Settings,
+}
+
+impl Gc {
+    /// Applies a record about safe points. Rejects one that a correct scheduler would never write.
+    pub(crate) fn apply(&mut self, record: &Record) -> Result<(), String> {
+        match record {
+            Record::GcSafePoint(safe_point) => self.safe_points.set_gc(*safe_point)?,
+            Record::KeyspaceGc { id, state } => self.safe_points.set_keyspace(*id, *state)?,
+            Record::ServiceSafePointPut { service, safe_point, expires_at } => {
+                let entry = ServiceEntry { safe_point: *safe_point, expires_at: *expires_at };
+                self.safe_points.set_service(service, entry);
+            }
+            Record::ServiceSafePointRemoved { service } => {
+                self.safe_points.remove_service(service)?;
+            }
+            _ => unreachable!("the record belongs to another component"),
+        }
+        Ok(())
     }
 
-    /// Returns the number of consecutive GC rounds that have advanced the txn safe point of
-    /// `keyspace`, or of the cluster, but not the GC safe point. The last one may still be running.
-    /// This is the only sign that the rounds of another collector fail.
-    pub fn unfinished_gc_rounds(&self, keyspace: Option<u32>) -> u64 {
-        self.safe_points.unfinished_rounds(keyspace)
+    pub(crate) fn safe_points(&self) -> &SafePoints {
+        &self.safe_points
+    }
+
+    /// Returns the time of the TTL clock in Unix seconds. The first call starts it at `start_ms`.
+    pub(crate) fn clock_seconds(&mut self, now: Duration, start_ms: u64) -> u64 {
+        self.safe_points.clock_seconds(now, start_ms)
+    }
+
+    /// Makes the TTL clock start again, because TSO time has jumped.
+    pub(crate) fn reset_clock(&mut self) {
+        self.safe_points.reset_clock();
     }
 
     /// Returns the cluster's safe points, and the barriers of all scopes.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn gc_state(&mut self, now: Now) -> Result<Response<GcState>> {
-        self.cluster.check_bootstrapped()?;
-        let now_seconds = self.ttl_clock_seconds(now);
-        let value = GcState {
+    pub(crate) fn state(&self, now_seconds: u64) -> GcState {
+        GcState {
             keyspace: None,
             txn_safe_point: self.safe_points.txn(now_seconds),
             gc_safe_point: self.safe_points.gc(),
             barriers: self.safe_points.barriers(now_seconds).collect(),
-        };
-        Ok(Response { value, after: self.depends_on.safe_points })
+        }
     }
 
-    /// Advances the txn safe point to `target`, or to the lowest barrier if that is lower.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `target` is below the current
-    /// txn safe point.
-    pub fn advance_txn_safe_point(
-        &mut self,
-        now: Now,
+    /// Validates `target`, and returns the blocker, if any, and the record of the advance.
+    pub(crate) fn advance_txn_safe_point(
+        &self,
+        blockers: Blockers<'_>,
         target: TimeStamp,
-    ) -> Result<Response<SafePointAdvance>> {
-        self.cluster.check_bootstrapped()?;
-        let now_seconds = self.expire_service_safe_points(now);
-        let old = self.safe_points.txn(now_seconds);
-        check_txn_target(old, target)?;
-        let blocker = self.raise_txn_safe_point(now_seconds, target);
-        let value = SafePointAdvance { old, new: self.safe_points.txn(now_seconds), blocker };
-        Ok(Response { value, after: self.depends_on.safe_points })
+    ) -> Result<(Option<ServiceSafePoint>, Option<Record>)> {
+        check_txn_target(self.safe_points.txn(blockers.now_seconds), target)?;
+        Ok(self.raise_txn_safe_point(blockers, target))
     }
 
-    /// Advances the GC safe point to `target`, which must not exceed the txn safe point.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `target` is below the GC safe
-    /// point or above the txn safe point.
-    pub fn advance_gc_safe_point(
-        &mut self,
-        now: Now,
+    /// Evaluates a call of [`crate::Scheduler::advance_gc_safe_point`].
+    pub(crate) fn advance_gc_safe_point(
+        &self,
+        now_seconds: u64,
         target: TimeStamp,
-    ) -> Result<Response<SafePointAdvance>> {
-        self.cluster.check_bootstrapped()?;
-        let now_seconds = self.ttl_clock_seconds(now);
+    ) -> Result<(SafePointAdvance, Option<Record>)> {
         let old = self.safe_points.gc();
         let txn = self.safe_points.txn(now_seconds);
         check_gc_target(old, txn, target)?;
-        if target > old {
-            self.commit(Record::GcSafePoint(target));
-        }
-        let value = SafePointAdvance { old, new: target, blocker: None };
-        Ok(Response { value, after: self.depends_on.safe_points })
+        let record = (target > old).then_some(Record::GcSafePoint(target));
+        Ok((SafePointAdvance { old, new: target, blocker: None }, record))
     }
 
-    /// Advances the GC safe point to `target`, or to the lowest barrier if that is lower, and
-    /// returns the resulting GC safe point. A target below the current value is ignored. This API
-    /// serves older clients that do not support the txn safe point.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn update_gc_safe_point(
-        &mut self,
-        now: Now,
+    /// Evaluates a call of [`crate::Scheduler::update_gc_safe_point`].
+    pub(crate) fn update_gc_safe_point(
+        &self,
+        blockers: Blockers<'_>,
         target: TimeStamp,
-    ) -> Result<Response<TimeStamp>> {
-        self.cluster.check_bootstrapped()?;
-        let now_seconds = self.ttl_clock_seconds(now);
-
-        let blocker = self.find_blocker(now_seconds, None, target);
+    ) -> Option<Record> {
+        let blocker = self.find_blocker(blockers, None, target);
         // A TiDB server may report a transaction that the txn safe point has already passed.
-        let txn = self.safe_points.txn(now_seconds);
+        let txn = self.safe_points.txn(blockers.now_seconds);
         let allowed = blocker.map_or(target, |blocker| blocker.safe_point.max(txn).min(target));
-        if self.safe_points.gc() < allowed {
-            self.commit(Record::GcSafePoint(allowed));
-        }
-        self.gc_safe_point()
+        (self.safe_points.gc() < allowed).then_some(Record::GcSafePoint(allowed))
     }
 
-    /// Creates or updates a barrier at `barrier_ts` that expires after `ttl_seconds`, and returns
-    /// the barrier.
-    ///
-    /// # Errors
-    /// Returns the same errors as `update_service_safe_point`. Also returns `Invalid` if `id` is
-    /// reserved, the TTL is not positive, or the txn safe point is already past `barrier_ts`.
-    pub fn put_gc_barrier(
-        &mut self,
+    /// Returns the record that sets a service safe point, or removes it if `expires_at` is `None`.
+    /// The caller must first retire the expired entries, which would count against the limit.
+    pub(crate) fn update_service(
+        &self,
+        blockers: Blockers<'_>,
         now: Now,
         id: &[u8],
-        ttl_seconds: i64,
-        barrier_ts: TimeStamp,
-    ) -> Result<Response<ServiceSafePoint>> {
-        check_barrier_id(id)?;
-        if ttl_seconds <= 0 {
-            return Err(Error::invalid(format!(
-                "invalid GC barrier TTL {ttl_seconds}: must be at least 1 second"
-            )));
-        }
-
-        let lowest = self.update_service_safe_point(now, id, ttl_seconds, barrier_ts)?;
-        let txn = lowest.value.safe_point;
-        if barrier_ts < txn {
-            return Err(Error::invalid(format!(
-                "cannot set a GC barrier at {barrier_ts}: the txn safe point is already at {txn}"
-            )));
-        }
-        let value =
-            ServiceSafePoint { service: id.to_vec().into(), safe_point: barrier_ts, ttl_seconds };
-        Ok(Response { value, after: lowest.after })
-    }
-
-    /// Removes a barrier and returns it, or returns `None` if no barrier has this ID.
-    ///
-    /// # Errors
-    /// Returns the same errors as `update_service_safe_point`, and `Invalid` if `id` is reserved.
-    pub fn remove_gc_barrier(
-        &mut self,
-        now: Now,
-        id: &[u8],
-    ) -> Result<Response<Option<ServiceSafePoint>>> {
-        check_barrier_id(id)?;
-        let now_seconds = self.ttl_clock_seconds(now);
-        let removed = self.safe_points.barriers(now_seconds).find(|barrier| barrier.service == id);
-        let after = self.update_service_safe_point(now, id, 0, TimeStamp::ZERO)?.after;
-        Ok(Response { value: removed, after })
-    }
-
-    /// Returns the GC safe point. MVCC versions that are not visible at or after it may be deleted.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn gc_safe_point(&self) -> Result<Response<TimeStamp>> {
-        self.cluster.check_bootstrapped()?;
-        Ok(Response { value: self.safe_points.gc(), after: self.depends_on.safe_points })
-    }
-
-    /// Sets a service safe point, which keeps GC from advancing past `safe_point` for
-    /// `ttl_seconds`. A TTL of zero or less removes the service safe point. A safe point below the
-    /// current minimum is ignored. The entry for `gc_worker` is the txn safe point.
-    ///
-    /// Returns the minimum service safe point after the update. If the minimum is above
-    /// `safe_point`, the update was ignored. The minimum is taken in the service's
-    /// [`BarrierScope`].
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Busy` if there are too many service safe
-    /// points. Returns `Invalid` if the service ID is empty or too long. Also returns `Invalid` if
-    /// the service is `gc_worker` and `ttl_seconds` is not `i64::MAX`, because that entry must
-    /// never expire or be removed.
-    pub fn update_service_safe_point(
-        &mut self,
-        now: Now,
-        service: &[u8],
-        ttl_seconds: i64,
         safe_point: TimeStamp,
-    ) -> Result<Response<ServiceSafePoint>> {
-        self.cluster.check_bootstrapped()?;
-        if service.is_empty() || service.len() > SERVICE_ID_BYTES_MAX {
-            return Err(Error::invalid(format!(
-                "invalid service id: must be 1 to {SERVICE_ID_BYTES_MAX} bytes long"
-            )));
+        expires_at: Option<u64>,
+    ) -> Result<Option<Record>> {
+        match BarrierName::parse(id) {
+            BarrierName::LastBackup => return Ok(expires_at.map(|_| backup_record(now))),
+            BarrierName::GcWorker => {
+                assert_eq!(expires_at, Some(NEVER), "the txn safe point must not expire");
+                return Ok(self.raise_txn_safe_point(blockers, safe_point).1);
+            }
+            _ => {}
         }
 
-        let name = BarrierName::parse(service);
-        let ttl = u64::try_from(ttl_seconds).unwrap_or(0);
-        let expires_at = self.ttl_clock_seconds(now).saturating_add(ttl).min(NEVER);
-        if name == BarrierName::GcWorker && expires_at < NEVER {
-            return Err(Error::invalid(
-                "the service safe point of gc_worker cannot expire or be removed",
-            ));
+        let stored = self.safe_points.service(id);
+        let service = Bytes::copy_from_slice(id);
+        let Some(expires_at) = expires_at else {
+            return Ok(stored.map(|_| Record::ServiceSafePointRemoved { service }));
+        };
+        if safe_point < self.safe_points.lowest_for(id, blockers.now_seconds).safe_point {
+            return Ok(None);
+        }
+        if stored.is_none() && self.safe_points.is_full() {
+            return Err(Error::Busy { reason: "too many service safe points" });
         }
 
-        let now_seconds = self.expire_service_safe_points(now);
-        let stored = self.safe_points.service(service);
-        let id = service;
-        let service = Bytes::copy_from_slice(service);
-        if name == BarrierName::LastBackup {
-            if ttl > 0 {
-                self.record_backup(now);
-            }
-        } else if ttl == 0 {
-            if stored.is_some() {
-                self.commit(Record::ServiceSafePointRemoved { service });
-            }
-        } else if name == BarrierName::GcWorker {
-            self.raise_txn_safe_point(now_seconds, safe_point);
-        } else if safe_point >= self.safe_points.lowest_for(id, now_seconds).safe_point {
-            if stored.is_none() && self.safe_points.is_full() {
-                return Err(Error::Busy { reason: "too many service safe points" });
-            }
-            if stored != Some(ServiceEntry { safe_point, expires_at }) {
-                self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at });
-            }
-        }
-
-        Ok(Response {
-            value: self.safe_points.lowest_for(id, now_seconds),
-            after: self.depends_on.safe_points,
-        })
-    }
-
-    /// Returns the current time of the clock that expires service safe points, in Unix seconds.
-    /// This clock starts at the TSO time after each restart or step, and then follows the monotonic
-    /// clock, so wall clock jumps do not affect TTLs.
-    pub(crate) fn ttl_clock_seconds(&mut self, now: Now) -> u64 {
-        let oracle_ms = self.oracle.time_ms(now);
-        self.safe_points.clock_seconds(now.monotonic, oracle_ms)
+        let has_changed = stored != Some(ServiceEntry { safe_point, expires_at });
+        Ok(has_changed.then_some(Record::ServiceSafePointPut { service, safe_point, expires_at }))
     }
 
     /// Raises the GC safe point to the value that a store reported. That store may already have
     /// deleted older versions, so clients must not read below this safe point.
-    pub(crate) fn recover_safe_point(&mut self, safe_point: TimeStamp) {
-        if safe_point <= self.safe_points.gc() || !self.cluster.bootstrapped {
-            return;
+    pub(crate) fn recover_safe_point(&self, safe_point: TimeStamp) -> Vec<Record> {
+        if safe_point <= self.safe_points.gc() {
+            return Vec::new();
         }
-        self.commit(Record::GcSafePoint(safe_point));
+
+        let mut records = vec![Record::GcSafePoint(safe_point)];
         let service = BarrierName::GcWorker.to_bytes();
         let entry = self.safe_points.service(&service);
         if entry.is_none_or(|entry| entry.safe_point < safe_point) {
-            self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
+            records.push(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
         }
+        records
     }
 
     /// Advances the txn safe point towards `target`, never moving it backwards. If a barrier keeps
     /// the safe point from reaching `target`, returns that barrier.
     fn raise_txn_safe_point(
-        &mut self,
-        now_seconds: u64,
+        &self,
+        blockers: Blockers<'_>,
         target: TimeStamp,
-    ) -> Option<ServiceSafePoint> {
-        let blocker = self.find_blocker(now_seconds, None, target);
+    ) -> (Option<ServiceSafePoint>, Option<Record>) {
+        let blocker = self.find_blocker(blockers, None, target);
         let allowed = blocker.as_ref().map_or(target, |barrier| barrier.safe_point);
-        let safe_point = allowed.max(self.safe_points.txn(now_seconds));
+        let safe_point = allowed.max(self.safe_points.txn(blockers.now_seconds));
         let service = BarrierName::GcWorker.to_bytes();
         let entry = ServiceEntry { safe_point, expires_at: NEVER };
-        if self.safe_points.service(&service) != Some(entry) {
-            self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
-        }
-        blocker
+        let has_changed = self.safe_points.service(&service) != Some(entry);
+        let record = Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER };
+        (blocker, has_changed.then_some(record))
     }
 
     /// Returns the lowest barrier or open TiDB transaction of a keyspace with its own safe points,
     /// or of the cluster, if it is below `target`.
     fn find_blocker(
         &self,
-        now_seconds: u64,
+        blockers: Blockers<'_>,
         keyspace: Option<u32>,
         target: TimeStamp,
     ) -> Option<ServiceSafePoint> {
-        let barriers = self.safe_points.barriers(now_seconds);
+        let barriers = self.safe_points.barriers(blockers.now_seconds);
         let barriers = barriers
-            .filter(|barrier| self.barrier_scope(&barrier.service).includes(keyspace))
-            .chain(self.time_step_barrier(target))
-            .chain(self.tidb_transactions().remove(&keyspace).unwrap_or_default());
+            .filter(|barrier| self.safe_points.scope_of(&barrier.service).includes(keyspace))
+            .chain(time_step_barrier(blockers.settings, target))
+            .chain(self.tidb_transactions(blockers.etcd).remove(&keyspace).unwrap_or_default());
         barriers.min_by_key(|barrier| barrier.safe_point).filter(|low| low.safe_point < target)
-    }
-
-    /// Deletes expired service safe points, so that a backward clock jump cannot revive them.
-    /// Returns the current time in Unix seconds.
-    pub(crate) fn expire_service_safe_points(&mut self, now: Now) -> u64 {
-        let now_seconds = self.ttl_clock_seconds(now);
-        for record in self.safe_points.expiry_records(now_seconds) {
-            self.commit(record);
-        }
-        now_seconds
     }
 }
 
@@ -379,10 +278,36 @@ fn check_gc_target(old: TimeStamp, txn: TimeStamp, target: TimeStamp) -> Result<
 
 /// Rejects the two reserved barrier IDs. `gc_worker` holds the txn safe point, and
 /// `tinykv-last-backup` holds the time of the last backup.
-fn check_barrier_id(id: &[u8]) -> Result<()> {
+pub(crate) fn check_barrier_id(id: &[u8]) -> Result<()> {
     let name = BarrierName::parse(id);
     if matches!(name, BarrierName::GcWorker | BarrierName::LastBackup) {
         return Err(Error::invalid(format!("GC barrier id {name} is reserved")));
     }
     Ok(())
+}
+
+pub(crate) fn check_service_id(service: &[u8]) -> Result<()> {
+    if service.is_empty() || service.len() > SERVICE_ID_BYTES_MAX {
+        return Err(Error::invalid(format!(
+            "invalid service id: must be 1 to {SERVICE_ID_BYTES_MAX} bytes long"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns when a service safe point expires, or `None` if its TTL asks for its removal.
+pub(crate) fn service_expiry(
+    service: &[u8],
+    ttl_seconds: i64,
+    now_seconds: u64,
+) -> Result<Option<u64>> {
+    let name = BarrierName::parse(service);
+    let ttl = u64::try_from(ttl_seconds).unwrap_or(0);
+    let expires_at = now_seconds.saturating_add(ttl).min(NEVER);
+    if name == BarrierName::GcWorker && expires_at < NEVER {
+        return Err(Error::invalid(
+            "the service safe point of gc_worker cannot expire or be removed",
+        ));
+    }
+    Ok((ttl > 0).then_some(expires_at))
 }

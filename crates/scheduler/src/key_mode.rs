@@ -23,13 +23,10 @@ use types::{
     marks::mutant,
 };
 
-use crate::{Change, Error, Now, Record, Response, Result, Scheduler};
+use crate::{Error, Now, Result, cluster::Cluster, rules::Rules, stores::Stores};
 
 /// The lifetime of an attempt, which covers its three steps.
 const ATTEMPT_TIMEOUT: Duration = ReleaseStep::TIMEOUT.saturating_mul(4);
-
-/// The number of raw boundaries that one attempt tries to remove. Each merge may move replicas.
-const MERGES_MAX: usize = 64;
 
 /// A request that every store must complete before the next step starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +57,7 @@ pub struct KeyModeRelease {
 
 /// The scheduler's record of the running attempt.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReleaseAttempt {
+struct ReleaseAttempt {
     id: u64,
     deadline: Duration,
 }
@@ -94,27 +91,34 @@ impl KeyModeRelease {
         };
     }
 
+    /// Returns whether a store has a raw region boundary, which it may not have reported yet.
+    pub(crate) fn has_raw_bounds(&self) -> bool {
+        self.empty_ranges.iter().any(|range| is_raw_bound(&range.start))
+    }
+
     fn covers_all_keys(&self) -> bool {
         let covered: RangeSet = self.empty_ranges.iter().cloned().collect();
         covered.first_gap(&KeyRange::default()).is_none()
     }
 }
 
-impl Scheduler {
+/// The running attempt to release the key mode, if any. It is not persisted.
+#[derive(Debug, Default)]
+pub(crate) struct Releaser {
+    attempt: Option<ReleaseAttempt>,
+}
+
+impl Cluster {
     /// Returns whether the next write may choose either key mode.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the API mode or the feature
-    /// level rules out a release.
-    pub fn is_key_mode_released(&self) -> Result<Response<bool>> {
-        self.cluster.check_bootstrapped()?;
-        if self.api_mode() != ApiMode::V1 {
-            let api_mode = self.api_mode();
+    pub(crate) fn is_key_mode_released(&self, rules: &Rules) -> Result<bool> {
+        self.check_bootstrapped()?;
+        if self.api_mode != ApiMode::V1 {
+            let api_mode = self.api_mode;
             return Err(Error::invalid(format!("API mode {api_mode} has no key mode to release")));
         }
 
-        let is_released = self.cluster.key_mode.is_none() && !self.has_raw_bounds();
-        let level = self.level();
+        let is_released = self.key_mode.is_none() && !self.has_raw_bounds();
+        let level = self.level;
         let needed = FeatureLevel::KEY_MODE_RELEASE;
         if !is_released && level < needed {
             return Err(Error::invalid(format!(
@@ -124,7 +128,7 @@ impl Scheduler {
         }
 
         // The bounds of a rule are encoded for the current mode.
-        let mut rules = self.rule_bundles().value.values().flat_map(|bundle| bundle.rules.iter());
+        let mut rules = rules.bundles().values().flat_map(|bundle| bundle.rules.iter());
         if !is_released
             && rules.any(|rule| !rule.selector.is_plain() && rule.range != KeyRange::default())
         {
@@ -133,99 +137,69 @@ impl Scheduler {
                  them with `tinykv placement remove`",
             ));
         }
-        Ok(self.cluster_response(is_released))
+        Ok(is_released)
     }
 
-    /// Returns whether an attempt is running. A store must not cache a mode that it reads now.
-    pub fn is_releasing_key_mode(&self, now: Now) -> bool {
-        self.key_mode_release.is_some_and(|attempt| now.monotonic < attempt.deadline)
+    fn store_addresses(&self, stores: &Stores) -> Result<BTreeMap<StoreId, String>> {
+        let stores = self.levels(stores)?.stores;
+        Ok(stores.into_iter().map(|(id, address, _)| (id, address)).collect())
+    }
+}
+
+impl Releaser {
+    /// Returns whether an attempt is running.
+    pub(crate) fn is_running(&self, now: Now) -> bool {
+        self.attempt.is_some_and(|attempt| now.monotonic < attempt.deadline)
     }
 
-    /// Starts an attempt, and cancels any other. `id` must differ from that of earlier attempts.
-    ///
-    /// # Errors
-    /// Returns the errors of [`is_key_mode_released`](Scheduler::is_key_mode_released).
-    pub fn start_key_mode_release(
+    /// Starts an attempt, and cancels any other.
+    pub(crate) fn start(
         &mut self,
+        cluster: &Cluster,
+        stores: &Stores,
         now: Now,
         id: u64,
-    ) -> Result<Response<KeyModeRelease>> {
-        let after = self.is_key_mode_released()?.after;
-        let stores = self.store_addresses()?;
+    ) -> Result<KeyModeRelease> {
+        let stores = cluster.store_addresses(stores)?;
         if stores.is_empty() {
             return Err(Error::invalid("the cluster has no stores"));
         }
 
         let deadline = now.monotonic + ATTEMPT_TIMEOUT;
-        self.key_mode_release = Some(ReleaseAttempt { id, deadline });
-        let value = KeyModeRelease {
+        self.attempt = Some(ReleaseAttempt { id, deadline });
+        Ok(KeyModeRelease {
             id,
             stores,
             step: Some(ReleaseStep::Precheck),
             completed: BTreeSet::new(),
             empty_ranges: Vec::new(),
-        };
-        Ok(Response { value, after })
+        })
     }
 
-    /// Ends an attempt, and releases the key mode if that is safe. If only raw region boundaries
-    /// prevent the release, starts the merges that remove them.
-    ///
-    /// # Errors
-    /// Returns the reason if the mode was not released. A later attempt may succeed.
-    pub fn finish_key_mode_release(
+    /// Ends an attempt, and checks that it has proved the cluster empty.
+    pub(crate) fn finish(
         &mut self,
+        cluster: &Cluster,
+        stores: &Stores,
         now: Now,
         release: &KeyModeRelease,
-    ) -> Result<Response<()>> {
-        let attempt = self.key_mode_release.take_if(|attempt| attempt.id == release.id);
+    ) -> Result<()> {
+        let attempt = self.attempt.take_if(|attempt| attempt.id == release.id);
         if attempt.is_none_or(|attempt| now.monotonic >= attempt.deadline) {
             return Err(Error::Busy { reason: "a write or a failover interrupted the release" });
         }
-        if release.step.is_some() || release.stores != self.store_addresses()? {
+        if release.step.is_some() || release.stores != cluster.store_addresses(stores)? {
             return Err(Error::Busy { reason: "a store has not confirmed the release" });
         }
         if !release.covers_all_keys() && !mutant!("key_mode_release_skips_leaderless_regions") {
             return Err(Error::Busy { reason: "a region has no leader" });
         }
 
-        // The stores may know of a split that they have not reported yet.
-        let has_raw_bounds = release.empty_ranges.iter().any(|range| is_raw_bound(&range.start));
-        if has_raw_bounds || self.has_raw_bounds() {
-            self.merge_raw_bounds()?;
-            return Err(Error::Busy { reason: "regions with raw boundaries are being merged" });
-        }
-
-        if self.cluster.key_mode.is_some() {
-            // Raw deletions leave no versions. The response waits for both records.
-            let _ = self.record_history_gap();
-            self.commit(Record::KeyModeReleased);
-        }
-        Ok(self.cluster_response(()))
+        Ok(())
     }
 
-    fn store_addresses(&self) -> Result<BTreeMap<StoreId, String>> {
-        let stores = self.levels()?.value.stores;
-        Ok(stores.into_iter().map(|(id, address, _)| (id, address)).collect())
-    }
-
-    /// Starts merges across raw boundaries. A region takes part in one merge at a time, so some
-    /// requests fail. Returns the first failure.
-    fn merge_raw_bounds(&mut self) -> Result<()> {
-        let regions = || self.cluster.regions.iter().map(|info| &info.region);
-        let pairs: Vec<_> = regions()
-            .zip(regions().skip(1))
-            .filter(|(_, right)| is_raw_bound(&right.range.start))
-            .map(|(left, right)| (right.id, left.id))
-            .take(MERGES_MAX)
-            .collect();
-
-        let mut result = Ok(());
-        for (source, target) in pairs {
-            let started = self.add_operator(source, Change::Merge { target });
-            result = result.and(started.map(drop));
-        }
-        result
+    pub(crate) fn cancel(&mut self) {
+        self.attempt = None;
     }
 }
 

@@ -1,6 +1,22 @@
 //! The scheduler, tinykv's equivalent of TiKV's PD. It tracks stores and regions, allocates IDs and
 //! timestamps, stores the GC safe points, and schedules replicas and leaders.
 //!
+//! # Components
+//!
+//! [`Scheduler`] is a facade over components with private state. Each validates its requests and
+//! returns records, and the facade commits them.
+//!
+//! | Module | State |
+//! |---|---|
+//! | `time` | IDs, timestamps, clocks and their recovery |
+//! | `gc` | Safe points and barriers |
+//! | `stores` | Registrations, health and evictions |
+//! | `rules` | Placement rules, region label rules and the compiled policies |
+//! | `schedule` | Operators, and the progress of the checkers and balancers |
+//!
+//! They share the regions and modes in `cluster`. State that must not prevent a rollback is stored
+//! through `extension`.
+//!
 //! # Durability
 //!
 //! The persistent state is the result of applying a sequence of [`Record`]s to an empty state. A

@@ -1,11 +1,14 @@
 //! The members of the scheduler group, as the log records them. The crate `scheduler-group` decides
 //! which members join and leave.
 
-use std::convert::Infallible;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+};
 
 use crate::{
-    Response, Scheduler,
-    extension::{Extension, decode_pairs, encode_list},
+    Record,
+    extension::{Extension, Settings, decode_pairs, encode_list},
 };
 
 /// The identity and address of a scheduler member.
@@ -37,19 +40,49 @@ impl Extension for LeaderPriorities {
     }
 }
 
-impl Scheduler {
-    /// Returns a member's leader priority, which is 0 unless it was set.
-    pub fn leader_priority(&self, member: u64) -> i32 {
-        let mut priorities = LeaderPriorities.get(self.settings()).into_iter();
-        priorities.find(|(id, _)| *id == member).map_or(0, |(_, priority)| priority)
+/// The current and former members. Empty if the scheduler has always run standalone.
+#[derive(Debug, Default)]
+pub(crate) struct Members {
+    current: BTreeMap<u64, Member>,
+    removed: BTreeSet<u64>,
+}
+
+impl Members {
+    pub(crate) fn put(&mut self, member: &Member) {
+        self.current.insert(member.id, member.clone());
     }
 
-    /// Sets a member's leader priority, and forgets the priorities of removed members.
-    pub fn set_leader_priority(&mut self, member: u64, priority: i32) -> Response<()> {
-        let mut priorities = LeaderPriorities.get(self.settings());
-        priorities.retain(|(id, _)| *id != member && !self.is_member_removed(*id));
+    pub(crate) fn remove(&mut self, id: u64) {
+        self.current.remove(&id);
+        self.removed.insert(id);
+    }
+
+    /// Returns the records that reproduce the members.
+    pub(crate) fn snapshot(&self) -> impl Iterator<Item = Record> {
+        let removed = self.removed.iter().map(|&id| Record::MemberRemoved { id });
+        self.current.values().cloned().map(Record::MemberPut).chain(removed)
+    }
+
+    /// Returns the members of the scheduler group by ID.
+    pub(crate) fn all(&self) -> &BTreeMap<u64, Member> {
+        &self.current
+    }
+
+    /// Returns whether a member has been removed from the scheduler group, or is being removed.
+    pub(crate) fn is_removed(&self, id: u64) -> bool {
+        self.removed.contains(&id)
+    }
+
+    /// Evaluates a call of [`crate::Scheduler::set_leader_priority`].
+    pub(crate) fn set_leader_priority(
+        &self,
+        settings: &Settings,
+        member: u64,
+        priority: i32,
+    ) -> Record {
+        let mut priorities = LeaderPriorities.get(settings);
+        priorities.retain(|(id, _)| *id != member && !self.is_removed(*id));
         priorities.push((member, priority));
-        self.commit(LeaderPriorities.put(&priorities));
-        self.cluster_response(())
+        LeaderPriorities.put(&priorities)
     }
 }

@@ -1,7 +1,7 @@
 //! Small values that the scheduler stores for clients: the external timestamp, the global
-//! configuration and the [placement rules](crate::rules).
+//! configuration and the standby state. Submodules hold keyspaces and the records of lost history.
 //!
-//! Writing any of them requires [`FeatureLevel::SCHEDULER_METADATA`]. Reading works at every level.
+//! Writing a value requires [`FeatureLevel::SCHEDULER_METADATA`]. Reading works at every level.
 
 pub(crate) mod deletions;
 mod keyspace;
@@ -16,8 +16,9 @@ use types::{
 };
 
 use crate::{
-    Error, Now, PlacementRule, Record, Response, Result, RuleGroup, Scheduler, Selector,
-    rules::{PlacementRules, decode_override, needs_selectors},
+    Error, PlacementRule, Record, Result, RuleGroup, Selector,
+    cluster::Cluster,
+    rules::{Rules, decode_override, needs_selectors},
 };
 pub use keyspace::Keyspace;
 pub(crate) use keyspace::Keyspaces;
@@ -68,27 +69,46 @@ pub enum MetadataChange {
 pub(crate) struct Metadata {
     external_ts: TimeStamp,
     config: BTreeMap<String, Bytes>,
-    pub(crate) rules: PlacementRules,
-    pub(crate) standby: Standby,
+    standby: Standby,
 }
 
-impl Scheduler {
-    /// Returns the external timestamp, or zero if it was never set.
-    pub fn external_ts(&self) -> Response<TimeStamp> {
-        self.metadata_response(self.metadata.external_ts)
+impl Metadata {
+    pub(crate) fn apply(&mut self, change: &MetadataChange) {
+        match change.clone() {
+            MetadataChange::ExternalTs(ts) => self.external_ts = ts,
+            MetadataChange::Standby(state) => self.standby = state,
+            MetadataChange::ConfigPut { key, value } => {
+                self.config.insert(key, value);
+            }
+            MetadataChange::ConfigRemoved { key } => {
+                self.config.remove(&key);
+            }
+            MetadataChange::RuleGroupPut { .. } | MetadataChange::RulesPut { .. } => {
+                unreachable!("the record belongs to another component")
+            }
+        }
     }
 
-    /// Sets the external timestamp. A replication tool uses it to tell readers up to which
-    /// timestamp the data is consistent.
-    ///
-    /// # Errors
-    /// Returns the errors of [`tso`](Scheduler::tso), and `NotBootstrapped` before bootstrap.
-    /// Returns `Invalid` if `ts` is in the future or not above the stored value, or if the feature
-    /// level is too low.
-    pub fn set_external_ts(&mut self, now: Now, ts: TimeStamp) -> Result<Response<()>> {
-        self.check_metadata_level("set the external timestamp")?;
-        let stored = self.metadata.external_ts;
-        let current = self.tso(now, 1)?.value;
+    /// Returns the changes that reproduce this state and the placement rules, which share a record
+    /// kind.
+    pub(crate) fn snapshot(&self, rules: &Rules) -> impl Iterator<Item = MetadataChange> {
+        let ts = Some(self.external_ts).filter(|ts| *ts > TimeStamp::ZERO);
+        let config = self.config.clone().into_iter();
+        ts.map(MetadataChange::ExternalTs)
+            .into_iter()
+            .chain(config.map(|(key, value)| MetadataChange::ConfigPut { key, value }))
+            .chain(rules.snapshot())
+            .chain((self.standby.revision > 0).then_some(MetadataChange::Standby(self.standby)))
+    }
+
+    /// Returns the external timestamp, or zero if it was never set.
+    pub(crate) fn external_ts(&self) -> TimeStamp {
+        self.external_ts
+    }
+
+    /// Evaluates a call of [`crate::Scheduler::set_external_ts`].
+    pub(crate) fn set_external_ts(&self, current: TimeStamp, ts: TimeStamp) -> Result<Record> {
+        let stored = self.external_ts;
 
         // Clients match on the first half of both messages.
         if current < ts {
@@ -103,28 +123,24 @@ impl Scheduler {
             )));
         }
 
-        self.commit(Record::Metadata(MetadataChange::ExternalTs(ts)));
-        Ok(self.metadata_response(()))
+        Ok(Record::Metadata(MetadataChange::ExternalTs(ts)))
     }
 
     /// Returns the items of the global configuration, by full path.
-    pub fn global_config(&self) -> Response<&BTreeMap<String, Bytes>> {
-        self.metadata_response(&self.metadata.config)
+    pub(crate) fn global_config(&self) -> &BTreeMap<String, Bytes> {
+        &self.config
     }
 
-    /// Atomically sets items of the global configuration. A value of `None` deletes the item.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the configuration would become
-    /// too large or the feature level is too low.
-    pub fn change_global_config(
-        &mut self,
+    /// Evaluates a call of [`crate::Scheduler::change_global_config`].
+    pub(crate) fn change_global_config(
+        &self,
+        cluster: &Cluster,
         changes: BTreeMap<String, Option<Bytes>>,
-    ) -> Result<Response<()>> {
-        self.check_metadata_level("store global configuration")?;
+    ) -> Result<Vec<Record>> {
+        cluster.check_metadata_level("store global configuration")?;
 
         // Check the size that the configuration would have after the changes.
-        let kept = self.metadata.config.iter().filter(|(key, _)| !changes.contains_key(*key));
+        let kept = self.config.iter().filter(|(key, _)| !changes.contains_key(*key));
         let added = changes.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
         let mut items = 0;
         let mut bytes = 0;
@@ -139,11 +155,12 @@ impl Scheduler {
             )));
         }
 
+        let mut records = Vec::new();
         for (key, value) in changes {
-            if self.metadata.config.get(&key) == value.as_ref() {
+            if self.config.get(&key) == value.as_ref() {
                 continue;
             }
-            self.commit(Record::Metadata(match value {
+            records.push(Record::Metadata(match value {
                 // The copy keeps a small value from retaining its request's buffer.
                 Some(value) => {
                     MetadataChange::ConfigPut { key, value: Bytes::copy_from_slice(&value) }
@@ -151,62 +168,23 @@ impl Scheduler {
                 None => MetadataChange::ConfigRemoved { key },
             }));
         }
-        Ok(self.metadata_response(()))
+        Ok(records)
     }
 
-    /// Rejects `action` unless the cluster may write the records of
-    /// [`FeatureLevel::SCHEDULER_METADATA`].
-    pub(crate) fn check_metadata_level(&self, action: &str) -> Result<()> {
-        self.check_level(action, FeatureLevel::SCHEDULER_METADATA)
+    /// Returns the cluster's standby state.
+    pub(crate) fn standby(&self) -> Standby {
+        self.standby
     }
 
-    /// Rejects `action` unless the cluster has reached the feature level `needed`.
-    pub(crate) fn check_level(&self, action: &str, needed: FeatureLevel) -> Result<()> {
-        self.cluster.check_bootstrapped()?;
-        let level = self.level();
-        if level < needed {
-            return Err(Error::invalid(format!(
-                "cannot {action}: feature level {needed} is required but the cluster is at level \
-                 {level}; upgrade all nodes, then run `tinykv level raise`"
-            )));
-        }
-        Ok(())
-    }
-
-    pub(crate) fn metadata_response<T>(&self, value: T) -> Response<T> {
-        Response { value, after: self.depends_on.metadata }
-    }
-}
-
-impl Metadata {
-    pub(crate) fn apply(&mut self, change: &MetadataChange) {
-        match change.clone() {
-            MetadataChange::ExternalTs(ts) => self.external_ts = ts,
-            MetadataChange::Standby(state) => self.standby = state,
-            MetadataChange::ConfigPut { key, value } => {
-                self.config.insert(key, value);
-            }
-            MetadataChange::ConfigRemoved { key } => {
-                self.config.remove(&key);
-            }
-            MetadataChange::RuleGroupPut { id, group } => {
-                self.rules.update(&id, |bundle| bundle.group = group);
-            }
-            MetadataChange::RulesPut { id, rules } => {
-                self.rules.update(&id, |bundle| bundle.rules = rules);
-            }
-        }
-    }
-
-    /// Returns the changes that reproduce this state.
-    pub(crate) fn snapshot(&self) -> impl Iterator<Item = MetadataChange> {
-        let ts = Some(self.external_ts).filter(|ts| *ts > TimeStamp::ZERO);
-        let config = self.config.clone().into_iter();
-        ts.map(MetadataChange::ExternalTs)
-            .into_iter()
-            .chain(config.map(|(key, value)| MetadataChange::ConfigPut { key, value }))
-            .chain(self.rules.snapshot())
-            .chain((self.standby.revision > 0).then_some(MetadataChange::Standby(self.standby)))
+    /// Evaluates a call of [`crate::Scheduler::update_standby`].
+    pub(crate) fn update_standby(
+        &self,
+        cluster: &Cluster,
+        state: Standby,
+    ) -> Result<Option<Record>> {
+        cluster.check_level("make the cluster a standby", FeatureLevel::STANDBY)?;
+        let is_next = state.revision == self.standby.revision + 1;
+        Ok(is_next.then_some(Record::Metadata(MetadataChange::Standby(state))))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Stores and validates PD's placement rules, which say where the replicas of a key range live.
+//! The rules component: PD's placement rules, which say where the replicas of a key range live, and
+//! the region label rules.
 //!
 //! Rules belong to groups. The cluster's `max-replicas` is the count of the rule `pd/default`. That
 //! rule is implied as long as its group has no stored rules, so that clusters without rules store
@@ -12,6 +13,7 @@ mod review;
 mod selector;
 
 use std::{
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
@@ -24,14 +26,22 @@ use types::{
     replicas::upgrade_group_index,
 };
 
-use crate::{ClusterConfig, Error, MetadataChange, Record, Response, Result, Scheduler};
+use crate::{
+    ClusterConfig, Error, MetadataChange, Record, Result,
+    cluster::Cluster,
+    extension::Settings,
+    stores::{Health, labels::ExclusiveStores},
+};
 pub(crate) use location::{Domains, MACHINE, Overlap, host};
-pub(crate) use order::Order;
-pub(crate) use policy::{Policies, Policy, RULES_MAX, Rule, RuleSet, affects_policies};
+use order::Order;
+pub(crate) use policy::{Policies, Policy, RULES_MAX, RuleSet, affects_policies};
 pub(crate) use region_label::RegionLabels;
 pub use region_label::{Label, LabelRule, LabelTtl};
 pub use review::RuleWarning;
 pub use selector::{LabelConstraint, LabelOp, RuleRole, Selector};
+
+#[cfg(test)]
+pub(crate) use policy::Rule;
 
 /// The group of the rule that holds the cluster's `max-replicas`.
 pub const DEFAULT_RULE_GROUP: &str = "pd";
@@ -86,7 +96,7 @@ pub enum StoreCheck {
     Contained,
 }
 
-type Bundles = BTreeMap<String, RuleBundle>;
+pub(crate) type Bundles = BTreeMap<String, RuleBundle>;
 
 /// A group with its rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,21 +107,29 @@ pub struct RuleBundle {
     pub rules: Arc<[PlacementRule]>,
 }
 
-/// All bundles that have rules or settings, by group ID.
+/// The stored rules.
 #[derive(Debug, Default)]
-pub(crate) struct PlacementRules {
-    bundles: BTreeMap<String, RuleBundle>,
+pub(crate) struct Rules {
+    /// All bundles that have rules or settings, by group ID.
+    bundles: Bundles,
+    labels: RegionLabels,
+    /// Computed on first use after a change, so that replaying a log takes linear time.
+    policies: OnceCell<Policies>,
 }
 
-impl Scheduler {
-    /// Returns the bundles that have rules or settings, by group ID.
-    pub fn rule_bundles(&self) -> Response<&BTreeMap<String, RuleBundle>> {
-        self.metadata_response(&self.metadata.rules.bundles)
-    }
+/// The rules, with the stores and settings that give them their meaning.
+#[derive(Clone, Copy)]
+pub(crate) struct RuleView<'a> {
+    pub(crate) rules: &'a Rules,
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) health: Health<'a>,
+    pub(crate) settings: &'a Settings,
+}
 
+impl RuleView<'_> {
     /// Returns a group's bundle, including the implied default rule.
-    pub fn rule_bundle(&self, id: &str) -> RuleBundle {
-        let bundles = &self.metadata.rules.bundles;
+    pub(crate) fn rule_bundle(&self, id: &str) -> RuleBundle {
+        let bundles = &self.rules.bundles;
         if id == DEFAULT_RULE_GROUP {
             return default_bundle(bundles, self.cluster.config.max_peer_count);
         }
@@ -119,34 +137,16 @@ impl Scheduler {
     }
 
     /// Returns the rules that apply to `key`, with their groups.
-    pub fn rules_at(&self, key: &[u8]) -> Vec<(String, PlacementRule)> {
-        Order::new(&self.metadata.rules.bundles, &self.rule_bundle(DEFAULT_RULE_GROUP))
-            .rules_at(key)
+    pub(crate) fn rules_at(&self, key: &[u8]) -> Vec<(String, PlacementRule)> {
+        Order::new(&self.rules.bundles, &self.rule_bundle(DEFAULT_RULE_GROUP)).rules_at(key)
     }
 
-    /// Atomically replaces bundles. A default bundle deletes its group. A request that changes
-    /// nothing succeeds at every feature level.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap. Returns `Invalid` if a bundle is invalid, the
-    /// rules conflict or exceed their limits, no store matches a rule, or the feature level is too
-    /// low.
-    pub fn put_rule_bundles(&mut self, bundles: Bundles) -> Result<Response<()>> {
-        self.put_checked_rule_bundles(bundles, StoreCheck::AnyMatch)
-    }
-
-    /// Like [`Self::put_rule_bundles`], with another requirement for the stores.
-    ///
-    /// # Errors
-    /// Returns the same errors.
-    pub fn put_checked_rule_bundles(
-        &mut self,
-        bundles: Bundles,
-        check: StoreCheck,
-    ) -> Result<Response<()>> {
+    /// Evaluates a call of [`crate::Scheduler::put_checked_rule_bundles`].
+    pub(crate) fn put_bundles(&self, bundles: Bundles, check: StoreCheck) -> Result<Vec<Record>> {
         let (changed, max_peer_count) = self.prepare_bundles(bundles, check)?;
+        let mut records = Vec::new();
         if max_peer_count != self.cluster.config.max_peer_count {
-            self.commit(Record::ConfigPut(ClusterConfig { max_peer_count }));
+            records.push(Record::ConfigPut(ClusterConfig { max_peer_count }));
         }
 
         for (id, mut bundle) in changed {
@@ -155,27 +155,21 @@ impl Scheduler {
             }
 
             let RuleBundle { group, rules } = bundle;
-            let old = self.metadata.rules.bundles.get(&id).cloned().unwrap_or_default();
+            let old = self.rules.bundles.get(&id).cloned().unwrap_or_default();
             if old.group != group {
-                self.commit(Record::Metadata(MetadataChange::RuleGroupPut {
-                    id: id.clone(),
-                    group,
-                }));
+                records
+                    .push(Record::Metadata(MetadataChange::RuleGroupPut { id: id.clone(), group }));
             }
             if old.rules != rules {
-                self.commit(Record::Metadata(MetadataChange::RulesPut { id, rules }));
+                records.push(Record::Metadata(MetadataChange::RulesPut { id, rules }));
             }
         }
 
-        self.cancel_forbidden_operators();
-        Ok(Response { value: (), after: self.depends_on.metadata.max(self.depends_on.cluster) })
+        Ok(records)
     }
 
     /// Checks bundles without storing them.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Self::put_rule_bundles`].
-    pub fn check_rule_bundles(&self, bundles: Bundles, check: StoreCheck) -> Result<()> {
+    pub(crate) fn check_rule_bundles(&self, bundles: Bundles, check: StoreCheck) -> Result<()> {
         self.prepare_bundles(bundles, check).map(drop)
     }
 
@@ -200,11 +194,11 @@ impl Scheduler {
                 continue;
             }
 
-            self.check_metadata_level("change placement rules")?;
+            self.cluster.check_metadata_level("change placement rules")?;
             if needs_selectors(&id, &bundle.rules) {
                 let action =
                     "set placement rules with constraints, roles or isolation, or in group pd";
-                self.check_level(action, FeatureLevel::PLACEMENT_RULES)?;
+                self.cluster.check_level(action, FeatureLevel::PLACEMENT_RULES)?;
             }
             if id == DEFAULT_RULE_GROUP
                 && let Some(rule) = bundle.rules.iter().find(|rule| rule.id == DEFAULT_RULE)
@@ -217,7 +211,7 @@ impl Scheduler {
             return Ok((changed, max_replicas));
         }
 
-        let mut all = self.metadata.rules.bundles.clone();
+        let mut all = self.rules.bundles.clone();
         all.extend(changed.clone());
         check_limits(all.iter().filter(|(_, bundle)| **bundle != RuleBundle::default()))?;
         for (start, demand) in Order::new(&all, &default_bundle(&all, max_replicas)).segments() {
@@ -271,17 +265,17 @@ impl Scheduler {
     /// Checks that a store matches each new constraint. TiDB posts a table's old rules again with
     /// each change, and the loss of their stores must not block that.
     fn check_stores_match(&self, changed: &Bundles) -> Result<()> {
-        let exclusive = self.exclusive_stores();
+        let exclusive = ExclusiveStores::load(self.settings);
         for (group, bundle) in changed {
             let old = self.rule_bundle(group);
             let mut known: BTreeSet<&Selector> =
                 old.rules.iter().map(|rule| &rule.selector).collect();
 
             for PlacementRule { id, selector, .. } in bundle.rules.iter() {
-                let accepts = |id| exclusive.admits(selector, &self.cluster.stores[&id].store);
+                let accepts = |id| exclusive.admits(selector, &self.health.stores[&id].store);
                 if !selector.constraints.is_empty()
                     && known.insert(selector)
-                    && !self.health().up_stores().any(accepts)
+                    && !self.health.up_stores().any(accepts)
                 {
                     // Users search for PD's wording of this error.
                     return Err(Error::invalid(format!(
@@ -323,7 +317,7 @@ impl Scheduler {
                 "the group has two rules with that id".into()
             } else if !(1..=REPLICAS_MAX).contains(&(*count as usize)) {
                 format!("the count must be between 1 and {REPLICAS_MAX}")
-            } else if let Err(error) = self.check_split_keys(bounds) {
+            } else if let Err(error) = self.cluster.check_split_keys(bounds) {
                 error.to_string()
             } else if range.is_empty() {
                 let start = key::display(&range.start);
@@ -340,7 +334,7 @@ impl Scheduler {
         rules.sort_by(|left, right| (left.index, &left.id).cmp(&(right.index, &right.id)));
 
         // The older record has no constraints, and the cluster has no TiFlash stores to exclude.
-        if self.level() < FeatureLevel::PLACEMENT_RULES {
+        if self.cluster.level < FeatureLevel::PLACEMENT_RULES {
             for rule in rules {
                 rule.selector.constraints.retain(|constraint| !constraint.only_excludes_tiflash());
             }
@@ -359,9 +353,44 @@ impl RuleBundle {
     }
 }
 
-impl PlacementRules {
+impl Rules {
+    /// Applies a record about placement rules or label rules.
+    pub(crate) fn apply(&mut self, record: &Record) {
+        match record {
+            Record::Metadata(MetadataChange::RuleGroupPut { id, group }) => {
+                self.update(id, |bundle| bundle.group = *group);
+            }
+            Record::Metadata(MetadataChange::RulesPut { id, rules }) => {
+                self.update(id, |bundle| bundle.rules = Arc::clone(rules));
+            }
+            Record::LabelRulePut(rule) => self.labels.put(rule),
+            Record::LabelRuleRemoved { id } => self.labels.remove(id),
+            _ => unreachable!("the record belongs to another component"),
+        }
+    }
+
+    pub(crate) fn bundles(&self) -> &Bundles {
+        &self.bundles
+    }
+
+    pub(crate) fn labels(&self) -> &RegionLabels {
+        &self.labels
+    }
+
+    /// Drops the compiled policies, because one of their inputs has changed.
+    pub(crate) fn invalidate(&mut self) {
+        self.policies.take();
+    }
+
+    /// Returns the compiled policies. The result borrows only the rules, so that the scheduling
+    /// loop can hold it while it updates the other components.
+    pub(crate) fn policies(&self, view: RuleView<'_>) -> &Policies {
+        self.policies
+            .get_or_init(|| view.compile(&self.bundles, view.cluster.config.max_peer_count))
+    }
+
     /// Changes one bundle, and removes it if that leaves the default.
-    pub(crate) fn update(&mut self, id: &str, change: impl FnOnce(&mut RuleBundle)) {
+    fn update(&mut self, id: &str, change: impl FnOnce(&mut RuleBundle)) {
         let mut bundle = self.bundles.remove(id).unwrap_or_default();
         change(&mut bundle);
         bundle.upgrade_index(id);

@@ -1,4 +1,4 @@
-//! The scheduling loop, equivalent to PD's coordinator.
+//! The scheduling component. Its loop is equivalent to PD's coordinator.
 //!
 //! Every [`PATROL_INTERVAL`](types::limits::PATROL_INTERVAL), a tick updates the running operators, checks
 //! the next batch of regions for repairs and merges, runs the balancers, and turns empty offline
@@ -12,6 +12,8 @@ mod balance;
 mod budget;
 pub(crate) mod checker;
 mod config;
+mod decommission;
+mod evict;
 mod explain;
 mod filter;
 mod fit;
@@ -26,14 +28,16 @@ mod space;
 mod state;
 mod view;
 
-use std::{cell::OnceCell, time::Duration};
+use std::cell::OnceCell;
 
-use runtime::Rng;
 use types::{PeerId, RegionId, marks::mutant};
 
 use crate::{
-    Error, LogPosition, Record, Response, Result, Scheduler, Store, StoreState,
-    cluster::KnownStore, stores::Health,
+    Error, LogPosition, Record, Response, Result,
+    cluster::Cluster,
+    rules::{Policies, RegionLabels},
+    stores::{Health, Stores},
+    time::IdDraft,
 };
 use balance::balance_hot;
 pub(crate) use balance::{balance_leader, balance_region};
@@ -42,72 +46,73 @@ pub use checker::merge::is_merge_barrier;
 pub use config::{ChangeStyle, ScheduleConfig, SplitThresholds};
 pub use explain::{Misplacement, ReplicationState, RuleFit};
 pub use filter::FilterReason;
-pub(crate) use operator::{Cause, Class, Draft, Operator, Plan, Priority, build, peer_moves};
+use operator::{Cause, Class, Plan, Priority};
 pub use operator::{
     Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };
+pub(crate) use operator::{Draft, Operator, build};
 pub use report::{Exposure, PlacementReport, UnmetRule};
 use state::Balancer;
-pub(crate) use state::Placement;
-pub(crate) use view::{ClusterView, Load};
+pub(crate) use state::Schedule;
+pub(crate) use view::ClusterView;
+
+#[cfg(feature = "testing")]
+pub(crate) use {operator::peer_moves, view::Load};
 
 /// The number of running operators above which computing the store loads is a step of its own.
 const MANY_OPERATORS: usize = 256;
 
-impl Scheduler {
-    /// Replaces the scheduling configuration.
-    pub fn set_schedule_config(&mut self, config: ScheduleConfig) {
-        self.placement.set_config(config);
-        self.policies.take();
-    }
+/// One run of the scheduling loop, or one request that may start operators.
+///
+/// Each new operator changes the view for the next decision, so a run cannot be planned first and
+/// executed later. It therefore updates in-memory state directly, but no persistent state.
+pub(crate) struct Coordinator<'a> {
+    pub(crate) state: &'a mut Schedule,
+    pub(crate) cluster: &'a mut Cluster,
+    pub(crate) stores: &'a mut Stores,
+    pub(crate) policies: &'a Policies,
+    pub(crate) labels: &'a RegionLabels,
+    /// The source of new peer IDs.
+    pub(crate) ids: &'a mut IdDraft,
+}
 
-    /// Returns the scheduling configuration.
-    pub fn schedule_config(&self) -> &ScheduleConfig {
-        self.placement.config()
-    }
+impl Coordinator<'_> {
+    /// Runs one iteration of the scheduling loop. Returns the records of new tombstones.
+    pub(crate) fn tick(&mut self) -> Vec<Record> {
+        assert!(self.cluster.bootstrapped, "there is nothing to schedule before the bootstrap");
+        let now = self.state.now();
 
-    /// Sets the random number generator used to break ties. The default generator is seeded with
-    /// the cluster ID.
-    pub fn set_rng(&mut self, rng: Rng) {
-        self.placement.set_rng(rng);
-    }
+        self.cluster.meters.on_tick(now);
+        self.cluster.history.on_tick(self.state.config(), now);
+        self.state.tick_operators(self.cluster, self.stores);
 
-    /// Takes the queued operator steps, which are pushed to region leaders instead of being sent in
-    /// heartbeat responses. The caller must call this after each [`tick`](Scheduler::tick) and send
-    /// each step to the leader's store. A failed delivery is harmless, because unfinished steps are
-    /// sent again.
-    pub fn take_dispatched_steps(&mut self) -> Response<Vec<DispatchedStep>> {
-        self.placement.take_steps()
-    }
+        self.state.batch.loads = Some(OnceCell::new());
+        // The loads visit every operator, which would use up the first step that needs them.
+        if self.state.operators().running().len() > MANY_OPERATORS {
+            self.step(|this| this.view().stores().count());
+        }
+        self.step(Self::transfer_evicted_leaders);
 
-    /// Returns the region's running operator, or else an operator that finished within the last
-    /// [`OPERATOR_RECORD_TTL`](types::limits::OPERATOR_RECORD_TTL).
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `OperatorNotFound` if there is no such
-    /// operator.
-    pub fn operator(&self, region: RegionId) -> Result<Response<OperatorInfo>> {
-        self.cluster.check_bootstrapped()?;
-        let info = self.placement.operators().info(region);
-        let value = info.ok_or(Error::OperatorNotFound { region })?;
-        Ok(Response { value, after: LogPosition::default() })
-    }
-
-    /// Returns all running operators, ordered by region ID.
-    pub fn operators(&self) -> Response<Vec<OperatorInfo>> {
-        let running = self.placement.operators().running();
-        let value = running.filter_map(|operator| self.placement.operators().info(operator.region));
-        Response { value: value.collect(), after: LogPosition::default() }
+        let mut records = Vec::new();
+        if self.state.is_prepared(self.cluster, self.stores) {
+            self.patrol();
+            self.step(Self::schedule_merges);
+            self.balance();
+            if self.state.start_bury_check() {
+                records = self.view().bury_empty_stores();
+            }
+        }
+        self.state.batch.loads = None;
+        records
     }
 
     /// Adds an admin operator for a region, replacing any lower-priority operator that is running
-    /// on the region. A merge does the same on its other region.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `KeyTooLarge` if a split key is too large.
-    /// Returns `Invalid` if the region does not exist, the change cannot be applied or breaks a
-    /// placement rule, or the region already has an operator of equal or higher priority.
-    pub fn add_operator(&mut self, region: RegionId, change: Change) -> Result<Response<()>> {
+    /// on the region.
+    pub(crate) fn add_operator(
+        &mut self,
+        region: RegionId,
+        change: Change,
+    ) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         let Some(info) = self.cluster.regions.get(region) else {
             return Err(Error::invalid(format!("region {region} not found")));
@@ -115,7 +120,7 @@ impl Scheduler {
 
         let mut held = vec![region];
         match &change {
-            Change::Split { keys } => self.check_split_keys(keys)?,
+            Change::Split { keys } => self.cluster.check_split_keys(keys)?,
             Change::Merge { target } => {
                 self.check_merge_request(info, *target)?;
                 held.push(*target);
@@ -133,7 +138,7 @@ impl Scheduler {
         let cause = Cause::Admin;
         let priority = Priority::High;
         let plan = Plan { region, desc, cause, priority, change };
-        let is_busy = |region: &RegionId| !self.placement.operators().can_start(*region, priority);
+        let is_busy = |region: &RegionId| !self.state.operators().can_start(*region, priority);
         if let Some(region) = held.into_iter().find(is_busy) {
             return Err(Error::invalid(format!(
                 "cannot add operator {desc}: region {region} already has an operator of equal or \
@@ -149,7 +154,7 @@ impl Scheduler {
 
         // The first step is checked immediately, so the operator may already be cancelled, for
         // example because the target store does not exist.
-        match self.placement.operators().info(region).map(|info| info.status) {
+        match self.state.operators().info(region).map(|info| info.status) {
             Some(Status::Canceled(reason)) => {
                 Err(Error::invalid(format!("operator for region {region} was cancelled: {reason}")))
             }
@@ -157,100 +162,38 @@ impl Scheduler {
         }
     }
 
-    /// Cancels the region's running operator. Finished steps are not rolled back. The checkers
-    /// clean up any intermediate state.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `OperatorNotFound` if the region has no
-    /// running operator.
-    pub fn cancel_operator(&mut self, region: RegionId) -> Result<Response<()>> {
-        self.cluster.check_bootstrapped()?;
-        if self.placement.cancel_operator(region, "requested by an administrator") {
-            Ok(Response { value: (), after: LogPosition::default() })
-        } else {
-            Err(Error::OperatorNotFound { region })
-        }
+    fn health(&self) -> Health<'_> {
+        self.stores.health(self.state.store_context(self.cluster))
     }
 
-    pub(crate) fn health(&self) -> Health<'_> {
-        self.placement.health(&self.cluster)
-    }
-
-    pub(crate) fn view(&self) -> ClusterView<'_> {
-        ClusterView::new(
-            &self.cluster,
-            self.policies(),
-            self.placement.operators(),
-            self.health(),
-            &self.placement.batch,
-        )
-    }
-
-    /// Sets the current time for scheduling. The first call also starts the liveness timeouts of
-    /// all stores and regions that are already known.
-    pub(crate) fn set_placement_time(&mut self, now: Duration) {
-        self.placement.set_now(now);
-        if self.cluster.started_at.is_none() {
-            self.cluster.started_at = Some(now);
-            self.cluster.regions.init_heartbeat_times(now);
-        }
-        for known in self.cluster.stores.values_mut() {
-            known.last_seen.get_or_insert(now);
-        }
-    }
-
-    /// Runs one iteration of the scheduling loop, if one is due.
-    pub(crate) fn tick_placement(&mut self, now: Duration) {
-        self.set_placement_time(now);
-        if !self.cluster.bootstrapped || !self.placement.start_patrol() {
-            return;
-        }
-
-        self.cluster.meters.on_tick(now);
-        self.cluster.history.on_tick(self.placement.config(), now);
-        self.placement.tick_operators(&self.cluster);
-
-        self.placement.batch.loads = Some(OnceCell::new());
-        // The loads visit every operator, which would use up the first step that needs them.
-        if self.placement.operators().running().len() > MANY_OPERATORS {
-            self.step(|scheduler| scheduler.view().stores().count());
-        }
-        self.step(Scheduler::transfer_evicted_leaders);
-        if self.placement.is_prepared(&self.cluster) {
-            self.patrol();
-            self.step(Scheduler::schedule_merges);
-            self.balance();
-            if self.placement.start_bury_check() {
-                self.bury_empty_stores();
-            }
-        }
-        self.placement.batch.loads = None;
+    fn view(&self) -> ClusterView<'_> {
+        ClusterView::new(self.cluster, self.stores, self.policies, self.labels, self.state)
     }
 
     /// Runs a scheduling step with its own budget, so that no step starves another.
-    fn step<T>(&mut self, run: impl FnOnce(&mut Scheduler) -> T) -> T {
-        self.placement.batch.budget.start_step();
+    fn step<T>(&mut self, run: impl FnOnce(&mut Self) -> T) -> T {
+        self.state.batch.budget.start_step();
         let result = run(self);
-        self.placement.batch.budget.end_step();
+        self.state.batch.budget.end_step();
         result
     }
 
     /// Returns whether the running step may try to start another operator of `class`.
-    pub(crate) fn may_schedule(&self, class: Class) -> bool {
-        !self.placement.batch.budget.is_spent() && self.has_capacity_for(class)
+    fn may_schedule(&self, class: Class) -> bool {
+        !self.state.batch.budget.is_spent() && self.has_capacity_for(class)
     }
 
     fn balance(&mut self) {
         let regions = &self.cluster.regions;
         // Wait until all regions have sent a heartbeat. A region's size is unknown before its first
         // heartbeat, so its stores would appear emptier than they are.
-        if regions.reported() < regions.len() && !self.placement.prepare_timed_out(&self.cluster) {
+        if regions.reported() < regions.len() && !self.state.prepare_timed_out(self.cluster) {
             return;
         }
 
         for balancer in Balancer::ALL {
-            if self.placement.is_balancer_due(balancer) {
-                self.step(|scheduler| scheduler.run_balancer(balancer));
+            if self.state.is_balancer_due(balancer) {
+                self.step(|this| this.run_balancer(balancer));
             }
         }
     }
@@ -258,17 +201,17 @@ impl Scheduler {
     /// Runs a balancer and starts operators for the moves it finds.
     fn run_balancer(&mut self, balancer: Balancer) {
         let mut started = 0;
-        let moves_max = balancer.moves_per_tick(self.placement.config());
-        self.placement.batch.budget.cursor.set(self.placement.balancer_cursors[balancer as usize]);
+        let moves_max = balancer.moves_per_tick(self.state.config());
+        self.state.batch.budget.cursor.set(self.state.balancer_cursors[balancer as usize]);
         while started < moves_max && self.may_schedule(balancer.class()) {
-            // The view borrows the whole scheduler, so the balancer draws from a copy.
-            let mut rng = self.placement.rng().clone();
+            // The view borrows the whole state, so the balancer draws from a copy.
+            let mut rng = self.state.rng().clone();
             let plan = match balancer {
                 Balancer::Leader => balance_leader(&self.view(), &mut rng),
                 Balancer::Region => balance_region(&self.view(), &mut rng),
                 Balancer::Hot => balance_hot(&self.view()),
             };
-            self.placement.set_rng(rng);
+            self.state.set_rng(rng);
 
             match plan {
                 Some(plan) if self.start_operator(&plan) => started += 1,
@@ -277,21 +220,21 @@ impl Scheduler {
         }
 
         // An unfinished search is no reason to back off.
-        let cursor = self.placement.batch.budget.cursor.take();
-        self.placement.balancer_cursors[balancer as usize] = cursor;
+        let cursor = self.state.batch.budget.cursor.take();
+        self.state.balancer_cursors[balancer as usize] = cursor;
         if started > 0 || cursor == 0 {
-            self.placement.on_balancer_run(balancer, started);
+            self.state.on_balancer_run(balancer, started);
         }
     }
 
-    pub(crate) fn has_capacity_for(&self, class: Class) -> bool {
-        self.placement.operators().has_capacity_for(class, self.placement.config())
+    fn has_capacity_for(&self, class: Class) -> bool {
+        self.state.operators().has_capacity_for(class, self.state.config())
     }
 
     /// Builds an operator from a plan and starts it. Returns whether it was started.
-    pub(crate) fn start_operator(&mut self, plan: &Plan) -> bool {
+    fn start_operator(&mut self, plan: &Plan) -> bool {
         let Some(region) = self.cluster.regions.get(plan.region).cloned() else { return false };
-        if !self.placement.operators().can_start(plan.region, plan.priority) {
+        if !self.state.operators().can_start(plan.region, plan.priority) {
             return false;
         }
 
@@ -300,7 +243,7 @@ impl Scheduler {
         let mut depends_on = LogPosition::default();
         let new_peers = plan.new_stores(&region, &self.cluster.regions).len();
         if let Ok(count @ 1..) = u32::try_from(new_peers) {
-            let Ok(Response { value, after }) = self.alloc_id(count) else { return false };
+            let Ok(Response { value, after }) = self.ids.allocate(count) else { return false };
             new_peer_id = PeerId(value.first);
             depends_on = after;
         }
@@ -311,7 +254,7 @@ impl Scheduler {
         self.review_transfers(plan, &steps);
 
         // The other region of a merge gets an operator that has only the final merge step.
-        let now = self.placement.now();
+        let now = self.state.now();
         let mut started = Vec::new();
         if let Change::Merge { target } = plan.change
             && let Some(other) = self.cluster.regions.get(target)
@@ -325,30 +268,8 @@ impl Scheduler {
         if plan.cause == Cause::Hot {
             self.cluster.history.on_hot_move(plan.region, now);
         }
-        self.placement.start_operators(started, &self.cluster);
+        self.state.start_operators(started, self.cluster, self.stores);
         true
-    }
-
-    /// Turns offline stores that have no peers left into tombstones.
-    fn bury_empty_stores(&mut self) {
-        let view = self.view();
-        let empty_stores: Vec<Store> = self
-            .cluster
-            .stores
-            .values()
-            .filter(|known| known.store.state == StoreState::Offline)
-            .filter(|known| is_empty(&view, known) || mutant!("store_with_peers_becomes_tombstone"))
-            .map(|known| known.store.clone())
-            .collect();
-
-        // If the region tree has gaps, an offline store may hold a region that has not been
-        // reported yet.
-        if empty_stores.is_empty() || !self.cluster.regions.is_complete() {
-            return;
-        }
-        for store in empty_stores {
-            self.commit(Record::StorePut(Store { state: StoreState::Tombstone, ..store }));
-        }
     }
 }
 
@@ -369,23 +290,14 @@ fn admin_operator_name(change: &Change) -> &'static str {
     }
 }
 
-/// Returns whether a store has no peers and no operator is adding a peer to it. The store's own
-/// heartbeat must also report zero regions, unless the store is disconnected.
-fn is_empty(view: &ClusterView<'_>, known: &KnownStore) -> bool {
-    let id = known.store.id;
-    let reports_empty = known.stats.as_ref().is_some_and(|stats| stats.region_count == 0);
-    view.regions.store_counts(id).regions == 0
-        && view.load(id).adding == 0
-        && !view.operators.may_have_added_peer(id, view.health.now)
-        && (reports_empty || view.health.is_heartbeat_overdue(id))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use types::{ApiMode, ClusterId, KeyRange, Peer, PeerRole, Region, RegionEpoch, StoreId};
 
     use super::*;
-    use crate::{Now, RegionInfo, StoreStats};
+    use crate::{Now, RegionInfo, Scheduler, Store, StoreStats};
 
     #[test]
     fn patrol_finds_missing_replica_among_many_regions() {

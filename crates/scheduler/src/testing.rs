@@ -77,12 +77,12 @@ pub fn set_level(scheduler: &mut Scheduler, level: FeatureLevel) {
 
 /// Returns the most store comparisons that any scheduling step has made.
 pub fn largest_step(scheduler: &Scheduler) -> usize {
-    scheduler.placement.batch.budget.peak
+    scheduler.schedule().largest_step()
 }
 
 /// Calls `observer` at the start and at the end of each scheduling step.
 pub fn observe_steps(scheduler: &mut Scheduler, observer: fn()) {
-    scheduler.placement.batch.budget.observer = Some(observer);
+    scheduler.schedule_mut().observe_steps(observer);
 }
 
 /// Sets the scheduling time without running a tick.

@@ -7,7 +7,8 @@
 
 use types::{FeatureLevel, StoreId};
 
-use crate::{Error, Now, Record, Response, Result, Scheduler, StoreState};
+use super::Cluster;
+use crate::{Error, Result, StoreState, stores::Stores};
 
 /// The cluster's feature level and the level that each store supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,49 +19,21 @@ pub struct Levels {
     pub stores: Vec<(StoreId, String, FeatureLevel)>,
 }
 
-impl Scheduler {
-    /// Returns the cluster's feature level.
-    pub fn level(&self) -> FeatureLevel {
-        self.cluster.level
-    }
-
-    /// Returns the feature level at which the cluster was created, or `None` if that level is below
-    /// 6. Stores use it to choose defaults that an upgrade must not change.
-    pub fn initial_level(&self) -> Option<FeatureLevel> {
-        self.cluster.initial_level
-    }
-
-    /// Sets the feature level of a new cluster.
-    pub(crate) fn set_initial_level(&mut self, level: FeatureLevel) {
-        self.advance_level(level);
-        if self.level() >= FeatureLevel::INITIAL_LEVEL {
-            self.commit(Record::InitialLevel(self.level()));
-        }
-    }
-
+impl Cluster {
     /// Returns the cluster's feature level and the level that each store supports.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn levels(&self) -> Result<Response<Levels>> {
-        self.cluster.check_bootstrapped()?;
-        let stores = self.cluster.stores.values();
+    pub(crate) fn levels(&self, stores: &Stores) -> Result<Levels> {
+        self.check_bootstrapped()?;
+        let stores = stores.all().values();
         let stores = stores.filter(|known| known.store.state != StoreState::Tombstone);
         let stores = stores.map(|known| {
-            (known.store.id, known.store.address.clone(), known.supported_level.max(self.level()))
+            (known.store.id, known.store.address.clone(), known.supported_level.max(self.level))
         });
-        let levels = Levels { cluster: self.cluster.level, stores: stores.collect() };
-        Ok(self.cluster_response(levels))
+        Ok(Levels { cluster: self.level, stores: stores.collect() })
     }
 
-    /// Irreversibly raises the cluster's feature level. Does nothing if the cluster is already at
-    /// or above `level`.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, `LevelNotSupported` if any store does not
-    /// support `level`, and `Invalid` if this scheduler does not support `level`.
-    pub fn raise_level(&mut self, level: FeatureLevel) -> Result<Response<()>> {
-        let stores = self.levels()?.value.stores;
+    /// Checks that this scheduler and all stores support `level`.
+    pub(crate) fn check_raise(&self, stores: &Stores, level: FeatureLevel) -> Result<()> {
+        let stores = self.levels(stores)?.stores;
         if level > FeatureLevel::NEWEST {
             let newest = FeatureLevel::NEWEST;
             let detail = format!(
@@ -73,34 +46,11 @@ impl Scheduler {
         let too_old = stores.into_iter().filter(|(_, _, supported_level)| *supported_level < level);
         let too_old: Vec<(StoreId, String)> =
             too_old.map(|(id, address, _)| (id, address)).collect();
-        if self.cluster.level < level && !too_old.is_empty() {
+        if self.level < level && !too_old.is_empty() {
             return Err(Error::LevelNotSupported { level, stores: too_old });
         }
 
-        self.advance_level(level);
-        Ok(self.cluster_response(()))
-    }
-
-    /// Raises the cluster's feature level without checking that the stores support it. The level is
-    /// capped at the highest one that this scheduler supports, and is never lowered.
-    pub fn advance_level(&mut self, level: FeatureLevel) {
-        let level = level.min(FeatureLevel::NEWEST);
-        if self.cluster.level < level {
-            self.commit(Record::LevelRaised(level));
-        }
-    }
-
-    /// Raises a rebuilt scheduler to a level that the lost scheduler is known to have reached.
-    pub fn restore_level(&mut self, now: Now, level: FeatureLevel) {
-        let had_etcd = self.level() >= FeatureLevel::SCHEDULER_METADATA;
-        self.advance_level(level);
-
-        // Clients may still hold etcd revisions of the lost scheduler, which must not be reused.
-        if !had_etcd && self.level() >= FeatureLevel::SCHEDULER_METADATA {
-            self.etcd.mark_stale();
-            let skip = self.etcd.take_skip(now.wall_ms).expect("the state was just marked stale");
-            self.commit(Record::Etcd(skip));
-        }
+        Ok(())
     }
 
     /// Rejects a store that does not support the cluster's feature level.
@@ -109,11 +59,30 @@ impl Scheduler {
         id: StoreId,
         supported_level: FeatureLevel,
     ) -> Result<()> {
-        let level = self.cluster.level;
+        let level = self.level;
         if supported_level < level {
             Err(Error::StoreTooOld { id, supported_level, level })
         } else {
             Ok(())
         }
+    }
+
+    /// Rejects `action` unless the cluster may write the records of
+    /// [`FeatureLevel::SCHEDULER_METADATA`].
+    pub(crate) fn check_metadata_level(&self, action: &str) -> Result<()> {
+        self.check_level(action, FeatureLevel::SCHEDULER_METADATA)
+    }
+
+    /// Rejects `action` unless the cluster has reached the feature level `needed`.
+    pub(crate) fn check_level(&self, action: &str, needed: FeatureLevel) -> Result<()> {
+        self.check_bootstrapped()?;
+        let level = self.level;
+        if level < needed {
+            return Err(Error::invalid(format!(
+                "cannot {action}: feature level {needed} is required but the cluster is at level \
+                 {level}; upgrade all nodes, then run `tinykv level raise`"
+            )));
+        }
+        Ok(())
     }
 }

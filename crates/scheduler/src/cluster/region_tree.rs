@@ -183,6 +183,12 @@ struct StoreIndex {
 }
 
 impl RegionTree {
+    /// Returns the regions that have a peer on a store.
+    pub(crate) fn regions_on(&self, id: StoreId) -> impl Iterator<Item = &RegionInfo> {
+        let roles = [StoreRole::Leader, StoreRole::Follower, StoreRole::Learner].into_iter();
+        roles.flat_map(move |role| self.on_store(id, role)).filter_map(|id| Some(&**self.get(*id)?))
+    }
+
     /// Returns the region with the given ID.
     pub(crate) fn get(&self, id: RegionId) -> Option<&Arc<RegionInfo>> {
         self.cached(id).map(|cached| &cached.info)

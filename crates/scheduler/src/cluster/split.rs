@@ -3,8 +3,8 @@
 
 use types::{ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionId, key, limits};
 
-use super::{RegionUpdate, is_stale_epoch};
-use crate::{Error, Record, RegionInfo, Response, Result, Scheduler, key_mode::is_raw_bound};
+use super::{Cluster, is_stale_epoch};
+use crate::{Error, RegionInfo, Result, key_mode::is_raw_bound};
 
 /// The IDs allocated for one new region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,36 +15,14 @@ pub struct SplitIds {
     pub peers: Vec<PeerId>,
 }
 
-impl Scheduler {
-    /// Allocates the IDs for one new region to be split off `region`.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`ask_batch_split`](Scheduler::ask_batch_split).
-    pub fn ask_split(&mut self, region: &Region) -> Result<Response<SplitIds>> {
-        let Response { mut value, after } = self.ask_batch_split(region, 1)?;
-        Ok(Response {
-            value: value.pop().expect("ids for exactly one region were requested"),
-            after,
-        })
-    }
-
-    /// Allocates the IDs for `count` new regions to be split off `region`. The region's leader may
-    /// still decide not to split. Unused IDs are never reallocated.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `StaleRegion` if the scheduler has a newer
-    /// epoch for the region. Returns `Invalid` if no known region has the same start key, or
-    /// `count` is 0 or too large. Returns `Recovering` or `Exhausted` if ID allocation fails.
-    pub fn ask_batch_split(
-        &mut self,
-        region: &Region,
-        count: u32,
-    ) -> Result<Response<Vec<SplitIds>>> {
-        self.cluster.check_bootstrapped()?;
+impl Cluster {
+    /// Validates a request for `count` new regions, and returns the number of IDs that they need.
+    pub(crate) fn check_split(&self, region: &Region, count: u32) -> Result<u32> {
+        self.check_bootstrapped()?;
 
         // Look the region up by start key, as PD does. After a split, the range may be cached under
         // a different region ID.
-        let known = self.cluster.regions.find(&region.range.start);
+        let known = self.regions.find(&region.range.start);
         let Some(known) = known.filter(|known| known.region.range.start == region.range.start)
         else {
             let start = key::display(&region.range.start);
@@ -74,30 +52,16 @@ impl Scheduler {
             )));
         };
 
-        let Response { value: batch, after } = self.alloc_id(ids)?;
-        let mut ids = batch.first..=batch.last;
-        let mut id = || ids.next().expect("the id batch should cover all new regions and peers");
-        let value = (0..count)
-            .map(|_| SplitIds {
-                region: RegionId(id()),
-                peers: region.peers.iter().map(|_| PeerId(id())).collect(),
-            })
-            .collect();
-        Ok(Response { value, after })
+        Ok(ids)
     }
 
-    /// Checks that `keys` are valid region boundaries. The keys must be given in their stored
-    /// encoding.
-    ///
-    /// # Errors
-    /// Returns `KeyTooLarge` if a key exceeds the key size limit. Stores reject requests that
-    /// contain an oversized key, so a scan could never continue into a region that starts at that
-    /// key. Returns `Invalid` for a raw key in a cluster that uses encoded keys, because clients
-    /// could not decode the boundary.
-    pub fn check_split_keys<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> Result<()> {
+    /// Checks that `keys` are valid region boundaries.
+    pub(crate) fn check_split_keys<'a>(
+        &self,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Result<()> {
         // Until the first write pins the key mode, a v1 cluster may use either raw or encoded keys.
-        let is_encoded =
-            self.api_mode() == ApiMode::V2 || self.cluster.key_mode == Some(KeyMode::Txn);
+        let is_encoded = self.api_mode == ApiMode::V2 || self.key_mode == Some(KeyMode::Txn);
         let max = limits::KEY_BYTES_MAX;
 
         for key in keys {
@@ -117,28 +81,14 @@ impl Scheduler {
     }
 
     /// Returns whether any region starts at a key that is not a valid encoded transactional key.
-    pub fn has_raw_bounds(&self) -> bool {
-        let mut starts = self.cluster.regions.iter().map(|info| &info.region.range.start);
+    pub(crate) fn has_raw_bounds(&self) -> bool {
+        let mut starts = self.regions.iter().map(|info| &info.region.range.start);
         starts.any(|start| is_raw_bound(start))
     }
 
-    /// Records that a region was split in two.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`report_batch_split`](Scheduler::report_batch_split).
-    pub fn report_split(&mut self, left: Region, right: Region) -> Result<Response<()>> {
-        self.report_batch_split(vec![left, right])
-    }
-
-    /// Records that a region was split into `regions`, given in key order. Newer cached regions are
-    /// left unchanged. The response is held until the new regions are durable. Once a store has the
-    /// response, it can safely tell clients to look the new regions up in the scheduler.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `regions` is empty or not
-    /// contiguous.
-    pub fn report_batch_split(&mut self, regions: Vec<Region>) -> Result<Response<()>> {
-        self.cluster.check_bootstrapped()?;
+    /// Validates a split report, and estimates the leader and the size of each part.
+    pub(crate) fn split_parts(&self, regions: Vec<Region>) -> Result<Vec<RegionInfo>> {
+        self.check_bootstrapped()?;
         let adjacent = |pair: &[Region]| {
             let KeyRange { start, .. } = &pair[1].range;
             !start.is_empty() && pair[0].range.end == start
@@ -152,7 +102,7 @@ impl Scheduler {
 
         // Until the new regions send heartbeats, assume that they share the parent's size equally
         // and that their leaders are on the same store as the parent's leader.
-        let parent = self.cluster.regions.find(&regions[0].range.start).cloned();
+        let parent = self.regions.find(&regions[0].range.start).cloned();
         let share = |statistic: fn(&RegionInfo) -> u64| {
             parent.as_deref().map_or(0, statistic)
                 / u64::try_from(regions.len()).unwrap_or(u64::MAX)
@@ -162,40 +112,22 @@ impl Scheduler {
         let leader_store =
             parent.as_ref().and_then(|info| info.leader).map(|leader| leader.store_id);
 
+        let mut parts = Vec::new();
         for region in regions {
             let leader: Option<Peer> = match region.peers[..] {
                 // A single peer must be the leader.
                 [only] => Some(only),
                 _ => leader_store.and_then(|store| region.peer_on(store).copied()),
             };
-            let info = RegionInfo {
+            parts.push(RegionInfo {
                 region,
                 leader,
                 approximate_size,
                 approximate_keys,
                 ..RegionInfo::default()
-            };
-
-            match self.cluster.check_region_heartbeat(&info) {
-                Ok(RegionUpdate::Region) => {
-                    self.cluster.observe_split(&info.region, self.placement.now());
-                    let region = info.region.clone();
-                    self.commit(Record::RegionPut { region, leader });
-                    // Cache the region without a heartbeat time, so that it is not scheduled until
-                    // a heartbeat reports the health of its peers. `dispatch_step` ends any
-                    // operator that was running on the region before the split.
-                    let id = info.region.id;
-                    self.cluster.regions.put(info, None);
-                    let _ = self.placement.dispatch_step(id, &self.cluster);
-                }
-                // A heartbeat from this region arrived before the split report. Keep the
-                // heartbeat's data, because it is more complete.
-                Ok(_) | Err(Error::StaleRegion { .. }) => {}
-                Err(error) => return Err(error),
-            }
+            });
         }
-
-        Ok(Response { value: (), after: self.depends_on.regions })
+        Ok(parts)
     }
 }
 
@@ -212,6 +144,7 @@ mod tests {
     use types::ClusterId;
 
     use super::*;
+    use crate::Scheduler;
 
     #[test]
     fn split_keys_must_be_encoded_and_within_size_limit() {

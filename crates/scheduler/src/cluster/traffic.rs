@@ -14,8 +14,8 @@ use std::{
 
 use types::{KeyRange, RegionEpoch, RegionId, StoreId};
 
-use super::RegionInfo;
-use crate::{Scheduler, StoreStats};
+use super::{Cluster, RegionInfo};
+use crate::StoreStats;
 
 /// The time over which rates are averaged. Busy regions report every 10 seconds, so the latest
 /// heartbeat has two thirds of the weight.
@@ -418,38 +418,33 @@ impl Meters {
     }
 }
 
-impl Scheduler {
-    /// Returns a region's current traffic. The rates of an idle or unknown region are zero.
-    pub fn region_traffic(&self, region: RegionId) -> Traffic {
-        self.cluster.meters.traffic(region)
-    }
-
-    /// Returns up to `limit` regions that have traffic, in order of ID from `first`. Idle regions
-    /// cost nothing. Omits a region that a recent split has left empty, because its traffic belongs
-    /// to the keys that it has lost. Each region comes with the range in which its traffic occurred.
-    pub fn active_regions(
+impl Cluster {
+    /// Returns up to `limit` regions that have traffic, in order of ID from `first`.
+    pub(crate) fn active_regions(
         &self,
+        now: Duration,
         first: RegionId,
         limit: usize,
     ) -> Vec<(RegionId, KeyRange, Traffic)> {
-        let active = self.cluster.meters.regions.range(first..).filter_map(|(id, region)| {
-            Some((self.cluster.regions.get(*id)?, region.meter.traffic))
-        });
+        let active = self
+            .meters
+            .regions
+            .range(first..)
+            .filter_map(|(id, region)| Some((self.regions.get(*id)?, region.meter.traffic)));
         let has_inherited = |info: &RegionInfo| {
-            let split_at = self.cluster.history.split_at(info.region.id);
+            let split_at = self.history.split_at(info.region.id);
             // Stores report an empty region as one byte.
-            info.approximate_size == 1
-                && split_at.is_some_and(|at| self.placement.now() < at + INHERITED_TIME)
+            info.approximate_size == 1 && split_at.is_some_and(|at| now < at + INHERITED_TIME)
         };
         let active = active.filter(|(info, _)| !has_inherited(info)).take(limit);
-        active.map(|(info, rate)| (info.region.id, self.measured_range(info), rate)).collect()
+        active.map(|(info, rate)| (info.region.id, self.measured_range(now, info), rate)).collect()
     }
 
     /// Returns a region's range. Just after a split, that includes the children without traffic.
-    fn measured_range(&self, info: &RegionInfo) -> KeyRange {
+    fn measured_range(&self, now: Duration, info: &RegionInfo) -> KeyRange {
         let has_just_split = |id| {
-            let split_at = self.cluster.history.split_at(id);
-            split_at.is_some_and(|at| self.placement.now() < at + SPLIT_SAMPLE_TIME)
+            let split_at = self.history.split_at(id);
+            split_at.is_some_and(|at| now < at + SPLIT_SAMPLE_TIME)
         };
         let mut range = info.region.range.clone();
         let is_original = info.region.epoch.version == RegionEpoch::FIRST.version;
@@ -458,12 +453,9 @@ impl Scheduler {
         }
 
         let rest = KeyRange::new(range.end.clone(), "");
-        for next in self.cluster.regions.overlapping(&rest).take(CHILDREN_MAX) {
+        for next in self.regions.overlapping(&rest).take(CHILDREN_MAX) {
             let id = next.region.id;
-            if id < info.region.id
-                || !has_just_split(id)
-                || self.cluster.meters.regions.contains_key(&id)
-            {
+            if id < info.region.id || !has_just_split(id) || self.meters.regions.contains_key(&id) {
                 break;
             }
             range.end = next.region.range.end.clone();
@@ -472,17 +464,17 @@ impl Scheduler {
     }
 
     /// Returns a store's current traffic, based on the totals in its heartbeats.
-    pub fn store_traffic(&self, store: StoreId) -> Traffic {
-        self.cluster.meters.stores.get(&store).map(|meter| meter.traffic).unwrap_or_default()
+    pub(crate) fn store_traffic(&self, store: StoreId) -> Traffic {
+        self.meters.stores.get(&store).map(|meter| meter.traffic).unwrap_or_default()
     }
 
     /// Returns the regions that are hot in the given direction, ordered by ID.
-    pub fn hot_regions(&self, direction: Direction) -> Vec<HotRegion> {
+    pub(crate) fn hot_regions(&self, direction: Direction) -> Vec<HotRegion> {
         let hot_region = |(id, region): (RegionId, &RegionMeter)| {
-            let info = self.cluster.regions.get(id)?.clone();
+            let info = self.regions.get(id)?.clone();
             let rate = region.meter.traffic.rate(direction);
             Some(HotRegion { info, rate, degree: region.degree(direction) })
         };
-        self.cluster.meters.hot(direction).filter_map(hot_region).collect()
+        self.meters.hot(direction).filter_map(hot_region).collect()
     }
 }

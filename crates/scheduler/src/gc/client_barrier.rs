@@ -11,58 +11,50 @@ use types::{
     limits::{SERVICE_ID_BYTES_MAX, SERVICE_SAFE_POINTS_MAX},
 };
 
-use crate::{Now, Response, Result, Scheduler};
+use super::Gc;
+use crate::ServiceSafePoint;
 
 /// The number of clients that get a barrier of their own. Further clients share barriers, which
 /// leaves most service safe points for backups and other services.
 const OWN_BARRIERS_MAX: usize = SERVICE_SAFE_POINTS_MAX / 4;
 
-impl Scheduler {
-    /// The TTL of a client barrier. It is longer than a scheduler election.
-    pub const CLIENT_BARRIER_TTL_SECONDS: u64 = 15;
+/// The TTL of a client barrier. It is longer than a scheduler election.
+pub(crate) const CLIENT_BARRIER_TTL_SECONDS: u64 = 15;
 
-    /// Sets the barrier of a client so that it protects `oldest_ts`, or removes the barrier if
-    /// `oldest_ts` is `None`. `client` holds the client's certificate name and its random ID.
-    ///
-    /// Returns the lowest timestamp that can still be protected, which is limited by the txn safe
-    /// point and by `age_max`. The barrier is never set below that timestamp.
-    ///
-    /// # Errors
-    /// Returns the same errors as `update_service_safe_point`.
-    pub fn set_client_barrier(
-        &mut self,
-        now: Now,
+impl Gc {
+    /// Returns the update of a client's barrier, and the lowest timestamp that can be protected.
+    pub(crate) fn client_barrier(
+        &self,
+        now_seconds: u64,
         client: (&str, u64),
         oldest_ts: Option<TimeStamp>,
         age_max: Duration,
-    ) -> Result<Response<TimeStamp>> {
-        let now_seconds = self.expire_service_safe_points(now);
+    ) -> (ServiceSafePoint, TimeStamp) {
         let oldest_allowed_ms = now_seconds.saturating_sub(age_max.as_secs()) * 1000;
         let protectable_min =
             self.safe_points.txn(now_seconds).max(TimeStamp::compose(oldest_allowed_ms, 0));
 
-        let mut id = barrier_id(client);
+        let mut service = barrier_id(client);
         let Some(oldest_ts) = oldest_ts else {
-            let after = self.update_service_safe_point(now, &id, 0, TimeStamp::ZERO)?.after;
-            return Ok(Response { value: protectable_min, after });
+            let removal = ServiceSafePoint { service, safe_point: TimeStamp::ZERO, ttl_seconds: 0 };
+            return (removal, protectable_min);
         };
 
         // A store of release 0.1.0 rejects a transaction that starts exactly at the safe point.
         let mut barrier_ts = TimeStamp(oldest_ts.0.saturating_sub(1)).max(protectable_min);
-        if self.safe_points.service(&id).is_none()
+        if self.safe_points.service(&service).is_none()
             && self.safe_points.client_barrier_count() >= OWN_BARRIERS_MAX
         {
             // A shared barrier only moves backwards, so each period uses a new one.
-            let period = now_seconds / Self::CLIENT_BARRIER_TTL_SECONDS;
-            id = BarrierName::Client(format!("shared-{period}").as_bytes()).to_bytes();
-            if let Some(shared) = self.safe_points.service(&id) {
+            let period = now_seconds / CLIENT_BARRIER_TTL_SECONDS;
+            service = BarrierName::Client(format!("shared-{period}").as_bytes()).to_bytes();
+            if let Some(shared) = self.safe_points.service(&service) {
                 barrier_ts = barrier_ts.min(shared.safe_point);
             }
         }
 
-        let ttl_seconds = Self::CLIENT_BARRIER_TTL_SECONDS.cast_signed();
-        let after = self.update_service_safe_point(now, &id, ttl_seconds, barrier_ts)?.after;
-        Ok(Response { value: protectable_min, after })
+        let ttl_seconds = CLIENT_BARRIER_TTL_SECONDS.cast_signed();
+        (ServiceSafePoint { service, safe_point: barrier_ts, ttl_seconds }, protectable_min)
     }
 }
 
@@ -81,7 +73,7 @@ mod tests {
     use types::{ApiMode, ClusterId, StoreId};
 
     use super::*;
-    use crate::Store;
+    use crate::{Now, Scheduler, Store};
 
     const START_SECONDS: u64 = 1_763_800_000;
 

@@ -9,13 +9,15 @@
 //! if the scheduler was rebuilt and has recovered them from the stores.
 
 use types::{
-    FeatureLevel, TimeStamp,
+    TimeStamp,
     barrier::BarrierName,
     safe_points::{KEYSPACES_MAX, KeyspaceSafePoints, SafePoints},
 };
 
-use super::{GcState, SafePointAdvance, check_barrier_id, check_gc_target, check_txn_target};
-use crate::{Error, Now, Record, Response, Result, Scheduler};
+use super::{
+    Blockers, Gc, GcState, SafePointAdvance, check_barrier_id, check_gc_target, check_txn_target,
+};
+use crate::{Error, Keyspace, Record, Result, cluster::Cluster};
 
 /// The safe points of one keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,34 +54,21 @@ impl BarrierScope {
     }
 }
 
-impl Scheduler {
-    /// Returns the scope of the barrier with the ID `service`.
-    pub fn barrier_scope(&self, service: &[u8]) -> BarrierScope {
-        self.safe_points.scope_of(service)
-    }
-
-    /// Returns the ID under which the barrier `name` of `keyspace` is stored. A keyspace without
-    /// its own safe points shares the cluster's barriers.
-    ///
-    /// # Errors
-    /// Returns `Invalid` if the name is empty or reserved.
-    pub fn barrier_id(&self, keyspace: Option<u32>, name: &str) -> Result<Response<String>> {
+impl Gc {
+    /// Returns the ID under which the barrier `name` of `keyspace` is stored.
+    pub(crate) fn barrier_id(&self, keyspace: Option<u32>, name: &str) -> Result<String> {
         check_barrier_id(name.as_bytes())?;
         let value = match self.safe_points.own(keyspace) {
             Some(_) if name.is_empty() => return Err(Error::invalid("GC barrier id is empty")),
             Some(id) => BarrierName::Keyspace { id, name: name.as_bytes() }.to_string(),
             None => name.to_owned(),
         };
-        Ok(self.gc_response(value))
+        Ok(value)
     }
 
-    /// Returns the GC state that applies to `keyspace`: its own, or else the cluster's. Unlike
-    /// [`gc_state`](Scheduler::gc_state), lists only the barriers that hold this state back.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn gc_state_of(&mut self, now: Now, keyspace: Option<u32>) -> Result<Response<GcState>> {
-        let mut state = self.gc_state(now)?.value;
+    /// Returns the GC state that applies to `keyspace`: its own, or else the cluster's.
+    pub(crate) fn state_of(&self, now_seconds: u64, keyspace: Option<u32>) -> GcState {
+        let mut state = self.state(now_seconds);
         state.keyspace = self.safe_points.own(keyspace);
         if let Some(id) = state.keyspace {
             let own = self.safe_points.keyspaces()[&id];
@@ -87,17 +76,15 @@ impl Scheduler {
             state.gc_safe_point = own.gc;
         }
         let keyspace = state.keyspace;
-        state.barriers.retain(|barrier| self.barrier_scope(&barrier.service).includes(keyspace));
-        Ok(self.gc_response(state))
+        state
+            .barriers
+            .retain(|barrier| self.safe_points.scope_of(&barrier.service).includes(keyspace));
+        state
     }
 
-    /// Returns the cluster's GC state, followed by those of the keyspaces that have their own. The
-    /// state of a keyspace lists only the keyspace's own barriers.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn all_gc_states(&mut self, now: Now) -> Result<Response<Vec<GcState>>> {
-        let mut cluster = self.gc_state(now)?.value;
+    /// Returns the cluster's GC state, followed by those of the keyspaces that have their own.
+    pub(crate) fn all_states(&self, now_seconds: u64) -> Vec<GcState> {
+        let mut cluster = self.state(now_seconds);
         let barriers = std::mem::take(&mut cluster.barriers);
         let keyspaces = self.safe_points.keyspaces().iter().map(|(&id, own)| GcState {
             keyspace: Some(id),
@@ -108,85 +95,79 @@ impl Scheduler {
         let mut states: Vec<GcState> = [cluster].into_iter().chain(keyspaces).collect();
 
         for barrier in barriers {
-            let at = match self.barrier_scope(&barrier.service) {
+            let at = match self.safe_points.scope_of(&barrier.service) {
                 BarrierScope::Keyspace(id) => states.partition_point(|s| s.keyspace < Some(id)),
                 BarrierScope::Cluster | BarrierScope::Global => 0,
             };
             states[at].barriers.push(barrier);
         }
-        Ok(self.gc_response(states))
+        states
     }
 
-    /// Returns a keyspace's own safe points, or `None` if the cluster's apply to it. Followers may
-    /// call this too.
-    pub fn keyspace_gc(&self, id: u32) -> Response<Option<KeyspaceGc>> {
-        self.gc_response(self.safe_points.keyspaces().get(&id).copied())
+    /// Checks that a keyspace has a txn safe point which may advance to `target`.
+    pub(crate) fn check_keyspace_txn_target(&self, id: u32, target: TimeStamp) -> Result<()> {
+        check_txn_target(self.own_gc(id)?.txn, target)
     }
 
-    /// Like [`advance_txn_safe_point`](Scheduler::advance_txn_safe_point), for one keyspace.
-    ///
-    /// # Errors
-    /// Also returns `Invalid` if the keyspace does not have its own safe points.
-    pub fn advance_keyspace_txn_safe_point(
-        &mut self,
-        now: Now,
+    /// Evaluates a call of [`crate::Scheduler::advance_keyspace_txn_safe_point`].
+    pub(crate) fn advance_keyspace_txn_safe_point(
+        &self,
+        blockers: Blockers<'_>,
         id: u32,
         target: TimeStamp,
-    ) -> Result<Response<SafePointAdvance>> {
+    ) -> Result<(SafePointAdvance, Option<Record>)> {
         let old = self.own_gc(id)?;
-        check_txn_target(old.txn, target)?;
-        let now_seconds = self.expire_service_safe_points(now);
-        let blocker = self.find_blocker(now_seconds, Some(id), target);
+        assert!(target >= old.txn, "the caller must check the target");
+        let blocker = self.find_blocker(blockers, Some(id), target);
         let txn = blocker.as_ref().map_or(target, |blocker| blocker.safe_point).max(old.txn);
-        self.put_keyspace_gc(id, KeyspaceGc { txn, ..old });
-        Ok(self.gc_response(SafePointAdvance { old: old.txn, new: txn, blocker }))
+        let record = self.put_keyspace_gc(id, KeyspaceGc { txn, ..old });
+        Ok((SafePointAdvance { old: old.txn, new: txn, blocker }, record))
     }
 
-    /// Like [`advance_gc_safe_point`](Scheduler::advance_gc_safe_point), for one keyspace.
-    ///
-    /// # Errors
-    /// Also returns `Invalid` if the keyspace does not have its own safe points.
-    pub fn advance_keyspace_gc_safe_point(
-        &mut self,
+    /// Evaluates a call of [`crate::Scheduler::advance_keyspace_gc_safe_point`].
+    pub(crate) fn advance_keyspace_gc_safe_point(
+        &self,
         id: u32,
         target: TimeStamp,
-    ) -> Result<Response<SafePointAdvance>> {
+    ) -> Result<(SafePointAdvance, Option<Record>)> {
         let old = self.own_gc(id)?;
         check_gc_target(old.gc, old.txn, target)?;
-        self.put_keyspace_gc(id, KeyspaceGc { gc: target, ..old });
-        Ok(self.gc_response(SafePointAdvance { old: old.gc, new: target, blocker: None }))
+        let record = self.put_keyspace_gc(id, KeyspaceGc { gc: target, ..old });
+        Ok((SafePointAdvance { old: old.gc, new: target, blocker: None }, record))
     }
 
-    /// Returns all GC safe points for a store. First recovers the safe points in `known` that this
-    /// scheduler has lost, because the store may already have collected up to them.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn sync_safe_points(&mut self, known: &KeyspaceSafePoints) -> Result<Response<SafePoints>> {
-        self.cluster.check_bootstrapped()?;
-        // A restored scheduler may still be at a lower level. The store reports again later.
-        if self.level() >= FeatureLevel::SCHEDULER_METADATA {
-            for (id, gc) in known.iter().take(KEYSPACES_MAX) {
-                let old = self.safe_points.keyspaces().get(&id).copied();
-                if old.is_none_or(|old| old.applied() < gc) {
-                    let old = old.unwrap_or_default();
-                    self.put_keyspace_gc(id, KeyspaceGc { txn: old.txn.max(gc), gc, ..old });
-                }
+    /// Returns the records that raise the safe points of keyspaces to those that a store knows.
+    pub(crate) fn recover_keyspaces(&self, known: &KeyspaceSafePoints) -> Vec<Record> {
+        let mut records = Vec::new();
+        for (id, gc) in known.iter().take(KEYSPACES_MAX) {
+            let old = self.safe_points.keyspaces().get(&id).copied();
+            if old.is_none_or(|old| old.applied() < gc) {
+                let old = old.unwrap_or_default();
+                let state = KeyspaceGc { txn: old.txn.max(gc), gc, ..old };
+                records.push(Record::KeyspaceGc { id, state });
             }
         }
-
-        let keyspaces = self.safe_points.keyspaces().iter().map(|(id, own)| (*id, own.applied()));
-        let value = SafePoints { cluster: self.safe_points.gc(), keyspaces: keyspaces.collect() };
-        Ok(self.gc_response(value))
+        records
     }
 
-    /// Gives the new keyspace `id` its own safe points if `is_own` is set. Changes nothing if it
-    /// returns an error.
-    pub(crate) fn start_keyspace_gc(&mut self, id: u32, is_own: bool) -> Result<()> {
+    /// Returns the GC safe points that stores apply.
+    pub(crate) fn applied_safe_points(&self) -> SafePoints {
+        let keyspaces = self.safe_points.keyspaces().iter().map(|(id, own)| (*id, own.applied()));
+        SafePoints { cluster: self.safe_points.gc(), keyspaces: keyspaces.collect() }
+    }
+
+    /// Returns the record that gives a new keyspace its own safe points, if it asks for them.
+    pub(crate) fn start_keyspace_gc(
+        &self,
+        cluster: &Cluster,
+        keyspace: &Keyspace,
+    ) -> Result<Option<Record>> {
+        let id = keyspace.id;
+        let is_own = keyspace.has_own_gc();
         let keyspaces = self.safe_points.keyspaces();
         let has_safe_points = keyspaces.contains_key(&id);
         if is_own == has_safe_points {
-            return Ok(());
+            return Ok(None);
         }
         if has_safe_points {
             return Err(Error::invalid(format!(
@@ -195,7 +176,7 @@ impl Scheduler {
             )));
         }
 
-        self.check_metadata_level("enable keyspace-level GC")?;
+        cluster.check_metadata_level("enable keyspace-level GC")?;
         if keyspaces.len() >= KEYSPACES_MAX {
             return Err(Error::invalid(format!(
                 "cannot enable keyspace-level GC: the limit is {KEYSPACES_MAX} keyspaces"
@@ -203,12 +184,10 @@ impl Scheduler {
         }
 
         let inherited = self.safe_points.gc();
-        self.put_keyspace_gc(id, KeyspaceGc { inherited, ..KeyspaceGc::default() });
-        Ok(())
+        Ok(self.put_keyspace_gc(id, KeyspaceGc { inherited, ..KeyspaceGc::default() }))
     }
 
     fn own_gc(&self, id: u32) -> Result<KeyspaceGc> {
-        self.cluster.check_bootstrapped()?;
         self.safe_points.keyspaces().get(&id).copied().ok_or_else(|| {
             Error::invalid(format!(
                 "keyspace {id} does not support keyspace-level GC: it was not created with \
@@ -217,14 +196,9 @@ impl Scheduler {
         })
     }
 
-    fn put_keyspace_gc(&mut self, id: u32, state: KeyspaceGc) {
-        if self.safe_points.keyspaces().get(&id) != Some(&state) {
-            self.commit(Record::KeyspaceGc { id, state });
-        }
-    }
-
-    fn gc_response<T>(&self, value: T) -> Response<T> {
-        Response { value, after: self.depends_on.safe_points }
+    fn put_keyspace_gc(&self, id: u32, state: KeyspaceGc) -> Option<Record> {
+        let has_changed = self.safe_points.keyspaces().get(&id) != Some(&state);
+        has_changed.then_some(Record::KeyspaceGc { id, state })
     }
 }
 

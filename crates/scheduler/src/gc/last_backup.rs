@@ -10,38 +10,35 @@
 //! A continuous backup keeps its GC barrier at its last checkpoint. When that barrier expires, it
 //! is stored in the same way until an operator removes it, so that the alert keeps firing.
 
-use types::{Bytes, TimeStamp, barrier::BarrierName};
+use types::{TimeStamp, barrier::BarrierName};
 
-use crate::{Now, Record, Scheduler};
+use super::Gc;
+use crate::{Now, Record};
 
-impl Scheduler {
+impl Gc {
     /// Returns when the last backup completed, in milliseconds since the Unix epoch, or `None` if
     /// no backup was reported.
-    pub fn last_backup_ms(&self) -> Option<u64> {
+    pub(crate) fn last_backup_ms(&self) -> Option<u64> {
         let entry = self.safe_points.service(&BarrierName::LastBackup.to_bytes())?;
         Some(entry.safe_point.physical_ms())
     }
+}
 
-    /// Returns the barrier ID and the last checkpoint of each continuous backup, running or not.
-    pub fn backup_checkpoints(&self) -> impl Iterator<Item = (&Bytes, TimeStamp)> {
-        self.safe_points.backup_checkpoints()
-    }
-
-    pub(crate) fn record_backup(&mut self, now: Now) {
-        let service = BarrierName::LastBackup.to_bytes();
-        let safe_point = TimeStamp::compose(now.wall_ms, 0);
-        self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: 0 });
-    }
+/// Returns the record of a backup that has just completed.
+pub(super) fn backup_record(now: Now) -> Record {
+    let service = BarrierName::LastBackup.to_bytes();
+    let safe_point = TimeStamp::compose(now.wall_ms, 0);
+    Record::ServiceSafePointPut { service, safe_point, expires_at: 0 }
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use types::{ApiMode, ClusterId, StoreId};
+    use types::{ApiMode, Bytes, ClusterId, StoreId};
 
     use super::*;
-    use crate::Store;
+    use crate::{Scheduler, Store};
 
     #[test]
     fn checkpoint_of_a_dead_backup_outlives_its_barrier() {

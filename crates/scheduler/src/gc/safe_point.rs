@@ -83,7 +83,7 @@ impl ServiceSafePoint {
 
 impl SafePoints {
     /// Sets the cluster's GC safe point, which finishes a GC round.
-    pub(crate) fn set_gc(&mut self, safe_point: TimeStamp) -> Result<(), String> {
+    pub(super) fn set_gc(&mut self, safe_point: TimeStamp) -> Result<(), String> {
         if safe_point <= self.gc {
             return Err("GC safe point did not advance".into());
         }
@@ -93,7 +93,7 @@ impl SafePoints {
     }
 
     /// Sets a service safe point. Raising that of the GC worker starts a GC round.
-    pub(crate) fn set_service(&mut self, service: &Bytes, entry: ServiceEntry) {
+    pub(super) fn set_service(&mut self, service: &Bytes, entry: ServiceEntry) {
         let old = self.services.insert(service.clone(), entry);
         let has_advanced = old.is_some_and(|old| entry.safe_point > old.safe_point.max(self.gc));
         if BarrierName::parse(service) == BarrierName::GcWorker && has_advanced {
@@ -102,7 +102,7 @@ impl SafePoints {
     }
 
     /// Removes a service safe point other than that of the GC worker.
-    pub(crate) fn remove_service(&mut self, service: &[u8]) -> Result<(), String> {
+    pub(super) fn remove_service(&mut self, service: &[u8]) -> Result<(), String> {
         if BarrierName::parse(service) == BarrierName::GcWorker {
             return Err("the service safe point of gc_worker was removed".into());
         }
@@ -111,7 +111,7 @@ impl SafePoints {
     }
 
     /// Sets the safe points of a keyspace. Neither may decrease.
-    pub(crate) fn set_keyspace(&mut self, id: u32, state: KeyspaceGc) -> Result<(), String> {
+    pub(super) fn set_keyspace(&mut self, id: u32, state: KeyspaceGc) -> Result<(), String> {
         let old = self.keyspaces.get(&id).copied().unwrap_or_default();
         if state.txn < old.txn.max(state.gc) || state.gc < old.gc {
             return Err(format!("the safe points of keyspace {id} are out of order"));
@@ -197,14 +197,14 @@ impl SafePoints {
 
     /// Returns the time of the TTL clock in Unix seconds. The first call starts the clock at
     /// `start_ms`, and it then follows the monotonic time `now`.
-    pub(crate) fn clock_seconds(&mut self, now: Duration, start_ms: u64) -> u64 {
+    pub(super) fn clock_seconds(&mut self, now: Duration, start_ms: u64) -> u64 {
         let (since, origin_ms) = *self.ttl_origin.get_or_insert((now, start_ms));
         let elapsed_ms = now.saturating_sub(since).as_millis();
         origin_ms.saturating_add(u64::try_from(elapsed_ms).unwrap_or(u64::MAX)) / 1000
     }
 
     /// Makes the next call of `clock_seconds` start the TTL clock again.
-    pub(crate) fn reset_clock(&mut self) {
+    pub(super) fn reset_clock(&mut self) {
         self.ttl_origin = None;
     }
 

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use etcd_state::Etcd;
 use types::{TimeStamp, barrier::BarrierName};
 
-use crate::{Response, Scheduler, ServiceSafePoint};
+use super::Gc;
+use crate::ServiceSafePoint;
 
 const KEYSPACE_PREFIX: &[u8] = b"/keyspaces/tidb/";
 
@@ -19,23 +21,20 @@ const MIN_START_TS: &[u8] = b"/tidb/server/minstartts/";
 /// The second covers running servers after the scheduler was rebuilt.
 const SIGNS_OF_TIDB: [&[u8]; 2] = [b"/tidb/ddl/global_schema_version", b"/tidb/server/info/"];
 
-impl Scheduler {
+impl Gc {
     /// Returns whether TiDB has data under the cluster's safe points, even if no server is running.
-    /// Only TiDB knows which versions of that data it still needs.
-    pub fn is_used_by_tidb(&self) -> Response<bool> {
-        let mut keys = SIGNS_OF_TIDB.iter().flat_map(|prefix| self.tidb_keys(prefix));
-        let value = keys.any(|(keyspace, ..)| keyspace.is_none());
-        Response { value, after: self.depends_on.etcd }
+    pub(crate) fn is_used_by_tidb(&self, etcd: &Etcd) -> bool {
+        let mut keys = SIGNS_OF_TIDB.iter().flat_map(|prefix| self.tidb_keys(etcd, prefix));
+        keys.any(|(keyspace, ..)| keyspace.is_none())
     }
 
-    /// Returns a barrier for the oldest open transaction of each TiDB server. The barriers are
-    /// grouped by keyspace. `None` holds those that apply to the cluster's safe points.
-    ///
-    /// A value of zero means that the server has no transaction. An unreadable value blocks GC,
-    /// because the server may have transactions of any age.
-    pub fn tidb_transactions(&self) -> BTreeMap<Option<u32>, Vec<ServiceSafePoint>> {
+    /// Returns a barrier for the oldest open transaction of each TiDB server.
+    pub(crate) fn tidb_transactions(
+        &self,
+        etcd: &Etcd,
+    ) -> BTreeMap<Option<u32>, Vec<ServiceSafePoint>> {
         let mut barriers = BTreeMap::<_, Vec<_>>::new();
-        for (keyspace, server, value) in self.tidb_keys(MIN_START_TS) {
+        for (keyspace, server, value) in self.tidb_keys(etcd, MIN_START_TS) {
             let safe_point = match parse_decimal(value) {
                 Some(0) => continue,
                 parsed => TimeStamp(parsed.unwrap_or(0)),
@@ -49,15 +48,16 @@ impl Scheduler {
 
     /// Returns TiDB's keys that start with `prefix`, in all keyspaces. An item holds the keyspace
     /// if it has its own safe points, the rest of the key, and the value.
-    fn tidb_keys(
+    fn tidb_keys<'a>(
         &self,
+        etcd: &'a Etcd,
         prefix: &'static [u8],
-    ) -> impl Iterator<Item = (Option<u32>, &[u8], &[u8])> {
-        let prefixed = self.etcd.with_prefix(KEYSPACE_PREFIX).filter_map(|(key, value)| {
+    ) -> impl Iterator<Item = (Option<u32>, &'a [u8], &'a [u8])> {
+        let prefixed = etcd.with_prefix(KEYSPACE_PREFIX).filter_map(|(key, value)| {
             let (id, key) = split_keyspace(&key[KEYSPACE_PREFIX.len()..])?;
             Some((self.safe_points.own(Some(id)), key, value))
         });
-        let keys = self.etcd.with_prefix(prefix).map(|(key, value)| (None, key, value));
+        let keys = etcd.with_prefix(prefix).map(|(key, value)| (None, key, value));
         keys.chain(prefixed)
             .filter_map(move |(id, key, value)| Some((id, key.strip_prefix(prefix)?, value)))
     }

@@ -9,12 +9,12 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use types::{Bytes, TimeStamp, limits::TSO_WINDOW, marks::mutant};
+use types::{Bytes, TimeStamp, marks::mutant};
 
-use super::safe_point::NEVER;
+use super::{Gc, safe_point::NEVER};
 use crate::{
-    Now, Record, Scheduler, ServiceSafePoint,
-    extension::{Extension, decode_pairs, encode_list},
+    Record, ServiceSafePoint,
+    extension::{Extension, Settings, decode_pairs, encode_list},
     time::{CLOCK_TOLERANCE, millis},
 };
 
@@ -53,38 +53,22 @@ impl Extension for TimeSteps {
     }
 }
 
-impl Scheduler {
-    /// Returns the recorded steps, oldest first.
-    pub fn time_steps(&self) -> Vec<TimeStep> {
-        TimeSteps.get(self.settings())
-    }
-
-    /// Steps TSO time forward to the reference clock. GC barriers keep their remaining TTLs.
-    pub(crate) fn step_tso_time(&mut self, now: Now) {
-        let old_seconds = self.expire_service_safe_points(now);
-        let barriers: Vec<_> = self.safe_points.barriers(old_seconds).collect();
-
-        self.record_time_step(self.oracle.reached(now), self.oracle.reference(now));
-        self.oracle.step(now);
-        self.safe_points.reset_clock();
-
-        let new_seconds = self.ttl_clock_seconds(now);
-        for ServiceSafePoint { service, safe_point, ttl_seconds } in barriers {
-            let expires_at = new_seconds.saturating_add_signed(ttl_seconds).min(NEVER);
-            self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at });
-        }
-    }
-
-    /// Persists that TSO time skips from `start` to `end`. The caller must do this before it
-    /// allocates a timestamp at `end`. A `start` of zero means that no timestamp exists yet.
-    pub(crate) fn record_time_step(&mut self, start: Duration, end: Duration) {
-        let mut steps = self.time_steps();
+impl Gc {
+    /// Returns the record of a step from `start` to `end`, unless the step is negligible. A `start`
+    /// of zero means that no timestamp exists yet.
+    pub(crate) fn add_time_step(
+        &self,
+        settings: &Settings,
+        start: Duration,
+        end: Duration,
+    ) -> Option<Record> {
+        let mut steps = TimeSteps.get(settings);
         // An earlier leader may have recorded a part of this step.
         let start_ms = steps.last().map_or(0, |step| step.end_ms).max(millis(start));
         let end_ms = millis(end);
         let skipped_ms = end_ms.saturating_sub(start_ms);
         if start.is_zero() || skipped_ms <= millis(CLOCK_TOLERANCE) {
-            return;
+            return None;
         }
 
         let keyspaces = self.safe_points.keyspaces().values().map(|own| own.gc);
@@ -100,29 +84,35 @@ impl Scheduler {
             steps[smallest].skipped_ms += merged.skipped_ms;
         }
 
-        self.commit(TimeSteps.put(&steps));
+        Some(TimeSteps.put(&steps))
+    }
 
-        // Without a window, a restart could resume before the step, and GC would wait for its end.
-        let end_ms = millis(end + TSO_WINDOW);
-        if end_ms > self.oracle.window_end_ms() {
-            self.commit(Record::TsoWindow { end_ms });
+    /// Returns the records that preserve the TTLs of the barriers across a jump of the TTL clock.
+    pub(crate) fn shift_barriers(&self, old_seconds: u64, new_seconds: u64) -> Vec<Record> {
+        let shift = |ServiceSafePoint { service, safe_point, ttl_seconds }| {
+            let expires_at = new_seconds.saturating_add_signed(ttl_seconds).min(NEVER);
+            Record::ServiceSafePointPut { service, safe_point, expires_at }
+        };
+        self.safe_points.barriers(old_seconds).map(shift).collect()
+    }
+}
+
+/// Returns a barrier at the timestamp that is as old in elapsed time as `target` appears to be.
+/// Returns `None` if there is no step after `target`.
+pub(super) fn time_step_barrier(
+    settings: &Settings,
+    target: TimeStamp,
+) -> Option<ServiceSafePoint> {
+    let mut allowed_ms = target.physical_ms();
+    for step in TimeSteps.get(settings).iter().rev() {
+        if allowed_ms < step.end_ms && !mutant!("gc_counts_skipped_time") {
+            allowed_ms = allowed_ms.saturating_sub(step.skipped_ms);
         }
     }
 
-    /// Returns a barrier at the timestamp that is as old in elapsed time as `target` appears to be.
-    /// Returns `None` if there is no step after `target`.
-    pub(super) fn time_step_barrier(&self, target: TimeStamp) -> Option<ServiceSafePoint> {
-        let mut allowed_ms = target.physical_ms();
-        for step in self.time_steps().iter().rev() {
-            if allowed_ms < step.end_ms && !mutant!("gc_counts_skipped_time") {
-                allowed_ms = allowed_ms.saturating_sub(step.skipped_ms);
-            }
-        }
-
-        (allowed_ms < target.physical_ms()).then(|| ServiceSafePoint {
-            service: Bytes::from_static(BLOCKER),
-            safe_point: TimeStamp::compose(allowed_ms, 0),
-            ttl_seconds: i64::MAX,
-        })
-    }
+    (allowed_ms < target.physical_ms()).then(|| ServiceSafePoint {
+        service: Bytes::from_static(BLOCKER),
+        safe_point: TimeStamp::compose(allowed_ms, 0),
+        ttl_seconds: i64::MAX,
+    })
 }

@@ -4,7 +4,7 @@ use runtime::Rng;
 use types::{ClusterId, KeyMode, Seen, TimeStamp, marks::set_mutant};
 
 use super::*;
-use crate::Store;
+use crate::{Record, Scheduler, Store};
 
 const STORES: u64 = 2;
 const NOW: Now = Now { monotonic: Duration::ZERO, wall_ms: 1 };
@@ -86,7 +86,7 @@ impl Model {
             }
             0..4 => store.response = Some(self.scheduler.pin_key_mode(mode).unwrap().value),
             4..8 if !self.scheduler.is_releasing_key_mode(self.now) => {
-                store.response = self.scheduler.cluster.key_mode;
+                store.response = self.scheduler.key_mode().unwrap().value;
             }
             8..18 => store.cached = store.cached.or(store.response.take()),
             18..28 => region.logged = store.write.take().or(region.logged),
@@ -117,7 +117,7 @@ impl Model {
             return;
         }
 
-        let was_pinned = self.scheduler.cluster.key_mode.is_some();
+        let was_pinned = self.scheduler.key_mode().unwrap().value.is_some();
         if self.scheduler.finish_key_mode_release(self.now, &attempt).is_ok() && was_pinned {
             self.releases += 1;
         }
@@ -150,7 +150,10 @@ impl Model {
         let copies =
             stores.flat_map(|store| [store.cached, store.persisted, store.response, store.write]);
         let data = self.regions.iter().flat_map(|region| [region.logged, region.data]);
-        copies.chain(data).flatten().all(|mode| Some(mode) == self.scheduler.cluster.key_mode)
+        copies
+            .chain(data)
+            .flatten()
+            .all(|mode| Some(mode) == self.scheduler.key_mode().unwrap().value)
     }
 }
 
@@ -216,6 +219,6 @@ fn log_from_before_a_release_adopts_the_mode_of_the_stores() {
         scheduler.start_id_tso_recovery(NOW);
         let seen = Seen { timestamp, key_mode: Some(KeyMode::Txn), ..Seen::default() };
         let _ = scheduler.report_seen(NOW, StoreId(1), seen).unwrap();
-        assert_eq!(scheduler.cluster.key_mode, Some(expected));
+        assert_eq!(scheduler.key_mode().unwrap().value, Some(expected));
     }
 }

@@ -4,13 +4,13 @@
 //! may overstate its range and its end, but is never dropped.
 
 use types::{
-    Bytes, FeatureLevel, KeyRange, TimeStamp,
+    Bytes, KeyRange, TimeStamp,
     codec::{DecodeError, Reader, Writer},
     key::prefix_end,
 };
 
-use super::MetadataChange;
-use crate::{Error, Record, Response, Result, Scheduler, extension::Extension};
+use super::{Metadata, MetadataChange};
+use crate::{Error, Record, Result, extension::Extension};
 
 /// The records take at most 46 KiB. They are exempt from the limits of the global configuration,
 /// so that a full configuration cannot block deletions.
@@ -56,30 +56,15 @@ impl Extension for DeletedRange {
     }
 }
 
-impl Scheduler {
+impl Metadata {
     /// Returns the deletions that may have run after `since`.
-    ///
-    /// # Errors
-    /// Returns `Invalid` if a record cannot be decoded.
-    pub fn deletions(&self, since: TimeStamp) -> Result<Response<Vec<Deletion>>> {
+    pub(crate) fn deletions(&self, since: TimeStamp) -> Result<Vec<Deletion>> {
         let all = self.stored_deletions()?.into_iter().map(|(_, deletion)| deletion);
-        Ok(self.metadata_response(all.filter(|(_, end_ts)| *end_ts > since).collect()))
+        Ok(all.filter(|(_, end_ts)| *end_ts > since).collect())
     }
 
-    /// Adds or replaces the record of the deletion that started at `start_ts`.
-    ///
-    /// # Errors
-    /// Returns `Invalid` if a record cannot be decoded.
-    pub fn record_deletion(
-        &mut self,
-        start_ts: TimeStamp,
-        deletion: &Deletion,
-    ) -> Result<Response<()>> {
-        if self.level() < FeatureLevel::SCHEDULER_METADATA || deletion.0.is_empty() {
-            return Ok(self.metadata_response(()));
-        }
-        self.commit(DeletedRange::StartedAt(start_ts).put(deletion));
-
+    /// If there are too many deletions, returns the records that evict the oldest one.
+    pub(crate) fn evict_deletion(&self) -> Result<Vec<Record>> {
         let evicted_key = DeletedRange::Evicted.key();
         let (evicted, records): (Vec<_>, Vec<_>) =
             self.stored_deletions()?.into_iter().partition(|(key, _)| **key == evicted_key);
@@ -88,15 +73,15 @@ impl Scheduler {
         {
             let key = key.clone();
             let merged = evicted.into_iter().map(|(_, deletion)| deletion).fold(oldest, merge);
-            self.commit(DeletedRange::Evicted.put(&merged));
-            self.commit(Record::Metadata(MetadataChange::ConfigRemoved { key }));
+            let removal = Record::Metadata(MetadataChange::ConfigRemoved { key });
+            return Ok(vec![DeletedRange::Evicted.put(&merged), removal]);
         }
-        Ok(self.metadata_response(()))
+        Ok(Vec::new())
     }
 
     fn stored_deletions(&self) -> Result<Vec<(&String, Deletion)>> {
         let corrupt = |error| Error::invalid(format!("cannot decode a range deletion: {error}"));
-        DeletedRange::scan(self.global_config().value).map(|entry| entry.map_err(corrupt)).collect()
+        DeletedRange::scan(&self.config).map(|entry| entry.map_err(corrupt)).collect()
     }
 }
 

@@ -14,7 +14,7 @@ use types::{
     limits::{KEYSPACE_CONFIG_BYTES_MAX, KEYSPACES_MAX},
 };
 
-use crate::{Error, KeyspaceGc, Now, Record, Response, Result, Scheduler};
+use crate::{Error, KeyspaceGc, Now, Record, Result, cluster::Cluster, gc::Gc};
 
 /// The name of keyspace 0.
 const DEFAULT: &str = "DEFAULT";
@@ -51,6 +51,13 @@ pub struct Keyspace {
     pub state_changed_at: u64,
     /// Client-defined configuration. The scheduler interprets only `gc_management_type`.
     pub config: BTreeMap<String, String>,
+}
+
+impl Keyspace {
+    /// Returns whether the config asks for keyspace-level GC.
+    pub(crate) fn has_own_gc(&self) -> bool {
+        has_entry(&self.config, KEYSPACE_LEVEL_GC)
+    }
 }
 
 /// All keyspaces, indexed by ID and by name.
@@ -101,23 +108,18 @@ impl Keyspaces {
         }
         (1..ID_MAX).find(|id| !self.by_id.contains_key(id) && !with_gc.contains_key(id))
     }
-}
 
-impl Scheduler {
-    /// Creates a keyspace with the given ID, or with the next available ID.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, `KeyspaceExists` if the name or ID is taken, and
-    /// `Exhausted` if the keyspace limit is reached. Returns `Invalid` if the name, ID or config is
-    /// invalid, or the cluster's feature level is too low.
-    pub fn create_keyspace(
-        &mut self,
+    /// Validates a request for a new keyspace, and chooses its ID.
+    pub(crate) fn prepare(
+        &self,
+        cluster: &Cluster,
+        gc: &Gc,
         now: Now,
         name: &str,
         id: Option<u32>,
         mut config: BTreeMap<String, String>,
-    ) -> Result<Response<Arc<Keyspace>>> {
-        self.cluster.check_bootstrapped()?;
+    ) -> Result<Keyspace> {
+        cluster.check_bootstrapped()?;
         check_name(name)?;
         if let Some(id) = id.filter(|id| !(1..=ID_MAX).contains(id)) {
             // The error starts with the same words as PD's.
@@ -126,7 +128,7 @@ impl Scheduler {
             )));
         }
 
-        let level = self.level();
+        let level = cluster.level;
         if level < FeatureLevel::KEYSPACES {
             return Err(Error::invalid(format!(
                 "cannot create keyspace {name}: feature level {} is required but the cluster is \
@@ -137,86 +139,51 @@ impl Scheduler {
 
         config.retain(|name, _| !IGNORED_CONFIG_KEYS.contains(&name.as_str()));
         check_config(&config)?;
-        let known = &self.keyspaces;
-        if known.id_by_name.contains_key(name) || id.is_some_and(|id| known.by_id.contains_key(&id))
-        {
+        if self.id_by_name.contains_key(name) || id.is_some_and(|id| self.by_id.contains_key(&id)) {
             return Err(Error::KeyspaceExists);
         }
-        if known.by_id.len() >= KEYSPACES_MAX {
+        if self.by_id.len() >= KEYSPACES_MAX {
             return Err(Error::Exhausted { what: "keyspaces" });
         }
-        let id = id.or_else(|| known.next_id(self.safe_points.keyspaces()));
+        let id = id.or_else(|| self.next_id(gc.safe_points().keyspaces()));
         let id = id.ok_or(Error::Exhausted { what: "keyspaces" })?;
 
-        self.start_keyspace_gc(id, has_entry(&config, KEYSPACE_LEVEL_GC))?;
         let seconds = now.wall_ms / 1000;
-        self.commit(Record::KeyspacePut(Keyspace {
+        Ok(Keyspace {
             id,
             name: name.to_owned(),
             state: KeyspaceState::Enabled,
             created_at: seconds,
             state_changed_at: seconds,
             config,
-        }));
-        self.keyspace_by_id(id)
-    }
-
-    /// Adds a keyspace from the cluster's backup to a rebuilt scheduler.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`create_keyspace`](Scheduler::create_keyspace). The caller must
-    /// then discard the scheduler.
-    pub fn restore_keyspace(&mut self, now: Now, keyspace: Keyspace) -> Result<()> {
-        let Keyspace { id, name, state, config, .. } = keyspace;
-        self.restore_level(now, FeatureLevel::KEYSPACES);
-        if has_entry(&config, KEYSPACE_LEVEL_GC) {
-            // A new keyspace would inherit the cluster's safe point, and GC would remove versions
-            // that this keyspace still needs. The stores report its real safe point.
-            self.restore_level(now, FeatureLevel::SCHEDULER_METADATA);
-            self.commit(Record::KeyspaceGc { id, state: KeyspaceGc::default() });
-        }
-
-        let created = self.create_keyspace(now, &name, Some(id), config)?.value;
-        self.commit(Record::KeyspacePut(Keyspace { state, ..(*created).clone() }));
-        Ok(())
+        })
     }
 
     /// Returns the keyspace with the given name.
-    ///
-    /// # Errors
-    /// Returns `KeyspaceNotFound` if it does not exist.
-    pub fn keyspace(&self, name: &str) -> Result<Response<Arc<Keyspace>>> {
-        self.keyspace_by_id(*self.keyspaces.id_by_name.get(name).ok_or(Error::KeyspaceNotFound)?)
+    pub(crate) fn by_name(&self, name: &str) -> Result<Arc<Keyspace>> {
+        self.by_id(*self.id_by_name.get(name).ok_or(Error::KeyspaceNotFound)?)
     }
 
     /// Returns the keyspace with the given ID.
-    ///
-    /// # Errors
-    /// Returns `KeyspaceNotFound` if it does not exist.
-    pub fn keyspace_by_id(&self, id: u32) -> Result<Response<Arc<Keyspace>>> {
-        let found = self.keyspaces.by_id.get(&id).ok_or(Error::KeyspaceNotFound)?;
-        Ok(self.cluster_response(Arc::clone(found)))
+    pub(crate) fn by_id(&self, id: u32) -> Result<Arc<Keyspace>> {
+        let found = self.by_id.get(&id).ok_or(Error::KeyspaceNotFound)?;
+        Ok(Arc::clone(found))
     }
 
-    /// Returns up to `limit` keyspaces in ID order, starting at ID `from`. A limit of 0 means no
-    /// limit.
-    pub fn all_keyspaces(&self, from: u32, limit: usize) -> Response<Vec<Arc<Keyspace>>> {
+    /// Returns up to `limit` keyspaces in ID order, starting at ID `from`.
+    pub(crate) fn list(&self, from: u32, limit: usize) -> Vec<Arc<Keyspace>> {
         let limit = if limit == 0 { usize::MAX } else { limit };
-        let found = self.keyspaces.by_id.range(from..).take(limit);
-        self.cluster_response(found.map(|(_, keyspace)| Arc::clone(keyspace)).collect())
+        let found = self.by_id.range(from..).take(limit);
+        found.map(|(_, keyspace)| Arc::clone(keyspace)).collect()
     }
 
-    /// Sets entries of a keyspace's config, and removes the entries whose value is `None`.
-    ///
-    /// # Errors
-    /// Returns `KeyspaceNotFound` if the keyspace does not exist. Returns `Invalid` if the keyspace
-    /// is DEFAULT or archived, or if the new config is invalid or selects another kind of GC.
-    pub fn update_keyspace_config(
-        &mut self,
+    /// Evaluates a call of [`crate::Scheduler::update_keyspace_config`].
+    pub(crate) fn update_config(
+        &self,
         name: &str,
         changes: BTreeMap<String, Option<String>>,
-    ) -> Result<Response<Arc<Keyspace>>> {
-        let known = self.keyspace(name)?.value;
+    ) -> Result<Record> {
+        let known = self.by_name(name)?;
         let rejected = |reason| {
             Error::invalid(format!("cannot change the config of keyspace {name}: {reason}"))
         };
@@ -240,30 +207,25 @@ impl Scheduler {
         }
         check_config(&config)?;
 
-        self.commit(Record::KeyspacePut(Keyspace { config, ..(*known).clone() }));
-        self.keyspace(name)
+        Ok(Record::KeyspacePut(Keyspace { config, ..(*known).clone() }))
     }
 
-    /// Changes the lifecycle state of a keyspace.
-    ///
-    /// # Errors
-    /// Returns `KeyspaceNotFound` if the keyspace does not exist. Returns `Invalid`, with PD's
-    /// error text, if the keyspace is DEFAULT or the state transition is not allowed.
-    pub fn set_keyspace_state(
-        &mut self,
+    /// Evaluates a call of [`crate::Scheduler::set_keyspace_state`].
+    pub(crate) fn set_state(
+        &self,
         now: Now,
         id: u32,
         state: KeyspaceState,
-    ) -> Result<Response<Arc<Keyspace>>> {
-        let known = self.keyspace_by_id(id)?;
-        if known.value.state == state {
-            return Ok(known);
+    ) -> Result<Option<Record>> {
+        let known = self.by_id(id)?;
+        if known.state == state {
+            return Ok(None);
         }
         if id == 0 {
             return Err(Error::invalid("cannot modify default keyspace's state"));
         }
-        if !known.value.state.may_become(state) {
-            let old = known.value.state.name();
+        if !known.state.may_become(state) {
+            let old = known.state.name();
             let new = state.name();
             return Err(Error::invalid(format!(
                 "cannot change keyspace state from {old} to {new}"
@@ -271,9 +233,8 @@ impl Scheduler {
         }
 
         let state_changed_at = now.wall_ms / 1000;
-        let changed = Keyspace { state, state_changed_at, ..(*known.value).clone() };
-        self.commit(Record::KeyspacePut(changed));
-        self.keyspace_by_id(id)
+        let changed = Keyspace { state, state_changed_at, ..(*known).clone() };
+        Ok(Some(Record::KeyspacePut(changed)))
     }
 }
 
@@ -315,7 +276,7 @@ mod tests {
     use types::{ApiMode, ClusterId};
 
     use super::*;
-    use crate::Store;
+    use crate::{Scheduler, Store};
 
     const NOW: Now = Now { monotonic: std::time::Duration::ZERO, wall_ms: 7000 };
 

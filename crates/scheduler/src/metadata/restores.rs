@@ -12,7 +12,8 @@ use types::{
     hex,
 };
 
-use crate::{Error, Response, Result, Scheduler, extension::Extension};
+use super::Metadata;
+use crate::{Error, Record, Result, cluster::Cluster, extension::Extension};
 
 /// These limits leave most of the global configuration to clients. Ranges consist of whole
 /// keyspaces, whose prefixes have four bytes.
@@ -73,64 +74,47 @@ impl Extension for HistoryGap {
     }
 }
 
-impl Scheduler {
+impl Metadata {
     /// Returns the highest timestamps that are recorded for any part of `range`.
-    ///
-    /// # Errors
-    /// Returns `Invalid` if a record cannot be decoded.
-    pub fn history(&self, range: &KeyRange) -> Result<Response<History>> {
+    pub(crate) fn history(&self, range: &KeyRange) -> Result<History> {
         let mut highest = History::default();
-        for entry in RestoredRange::scan(self.global_config().value) {
+        for entry in RestoredRange::scan(&self.config) {
             let (_, (restored, history)) = entry.map_err(undecodable)?;
             if restored.overlaps(range) {
                 highest.source_ts = highest.source_ts.max(history.source_ts);
                 highest.start_ts = highest.start_ts.max(history.start_ts);
             }
         }
-        Ok(self.metadata_response(highest))
+        Ok(highest)
     }
 
     /// Returns the timestamp after which only the recorded deletions have erased versions in `range`,
     /// or `None` if the feature level is too low to record them.
-    ///
-    /// # Errors
-    /// Returns `Invalid` if a record cannot be decoded.
-    pub fn intact_since(&self, range: &KeyRange) -> Result<Response<Option<TimeStamp>>> {
-        let mut ts = self.history(range)?.value.start_ts;
-        if let Some(gap) = HistoryGap.try_get(self.global_config().value).map_err(undecodable)? {
+    pub(crate) fn intact_since(
+        &self,
+        cluster: &Cluster,
+        range: &KeyRange,
+    ) -> Result<Option<TimeStamp>> {
+        let mut ts = self.history(range)?.start_ts;
+        if let Some(gap) = HistoryGap.try_get(&self.config).map_err(undecodable)? {
             ts = ts.max(gap);
         }
-        Ok(self.metadata_response((self.level() >= FeatureLevel::SCHEDULER_METADATA).then_some(ts)))
+        Ok((cluster.level >= FeatureLevel::SCHEDULER_METADATA).then_some(ts))
     }
 
-    /// Records that versions or the records of deletions may have been lost, so that resumed watches
-    /// reset. It allocates no timestamp, because the TSO may be waiting for lost stores.
-    pub fn record_history_gap(&mut self) -> Response<()> {
-        self.record_history_gap_at(TimeStamp(self.oracle.last_timestamp().0.saturating_add(1)));
-        self.metadata_response(())
-    }
-
-    pub(crate) fn record_history_gap_at(&mut self, ts: TimeStamp) {
-        if self.level() >= FeatureLevel::SCHEDULER_METADATA {
-            self.commit(HistoryGap.put(&ts));
-        }
-    }
-
-    /// Records a restore of `range`. The start of its history never moves back.
-    ///
-    /// # Errors
-    /// Returns `Invalid` if the feature level is too low, or a limit is exceeded.
-    pub fn record_restore(
-        &mut self,
+    /// Evaluates a call of [`crate::Scheduler::record_restore`].
+    pub(crate) fn record_restore(
+        &self,
+        cluster: &Cluster,
         range: &KeyRange,
         mut history: History,
-    ) -> Result<Response<()>> {
-        self.check_metadata_level("record the restore")?;
+    ) -> Result<Vec<Record>> {
+        cluster.check_metadata_level("record the restore")?;
         if range.start.len().max(range.end.len()) > BOUND_BYTES_MAX {
             return Err(Error::invalid("cannot record the restore of a part of a keyspace"));
         }
 
-        let config = self.global_config().value;
+        let config = &self.config;
         let entry = RestoredRange(range);
         if let Some((_, earlier)) = entry.try_get(config).map_err(undecodable)? {
             history.start_ts = history.start_ts.max(earlier.start_ts);
@@ -140,7 +124,7 @@ impl Scheduler {
 
         // Unlike a gap or a deletion, a restore can be rejected, so the quota applies to it.
         let value = RestoredRange::encode(&(range.clone(), history));
-        self.change_global_config([(entry.key(), Some(value))].into())
+        self.change_global_config(cluster, [(entry.key(), Some(value))].into())
     }
 }
 

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::{StoreId, region::critical_domains};
 
-use crate::{RegionInfo, Scheduler, Store, StoreState};
+use super::RuleView;
+use crate::{RegionInfo, Store, StoreState};
 
 /// The number of location labels that count. Real topologies have up to five.
 pub(crate) const LABELS_MAX: usize = 15;
@@ -218,11 +219,11 @@ pub(crate) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-impl Scheduler {
+impl RuleView<'_> {
     /// Names a machine or a smallest labelled failure domain, such as `zone a`, whose failure would
     /// cost the region its quorum.
-    pub fn single_point_of_failure(&self, region: &RegionInfo) -> Option<String> {
-        let domains = self.domains();
+    pub(crate) fn single_point_of_failure(&self, region: &RegionInfo) -> Option<String> {
+        let domains = self.policies().domains();
         let peers = &region.region.peers;
         let name = |at, level| {
             let label = domains.labels.get(level).map_or("machine", String::as_str);
@@ -253,6 +254,7 @@ mod tests {
     use types::{ApiMode, ClusterId, Peer, PeerId, PeerRole};
 
     use super::*;
+    use crate::Scheduler;
 
     fn store(address: &str, labels: &[(&str, &str)]) -> Store {
         let labels = labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();

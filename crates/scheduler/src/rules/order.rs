@@ -259,7 +259,7 @@ mod tests {
             }
 
             let scheduler = Scheduler::new(ClusterId(1), ApiMode::V1);
-            let overrides = scheduler.compile(&bundles, DEFAULT as u32).overrides;
+            let overrides = scheduler.rule_view().compile(&bundles, DEFAULT as u32).overrides;
             for (start, end) in (0..8).flat_map(|start| (0..8).map(move |end| (start, end))) {
                 let range = KeyRange::new(bound(start), bound(end));
                 let keys = (0..8).map(bound).filter(|key| range.contains(key));

@@ -14,13 +14,13 @@ use std::{
 use types::{KeyRange, ReplicaOverrides, ReplicaSegment, StoreId, marks::mutant};
 
 use super::{
-    default_bundle,
+    RuleView, default_bundle,
     location::Domains,
     order::{Demand, Order},
 };
 use crate::{
-    MetadataChange, Record, RegionInfo, RuleBundle, RuleRole, RuleWarning, Scheduler, Selector,
-    Store, StoreCheck, StoreState,
+    MetadataChange, Record, RuleBundle, RuleRole, RuleWarning, Selector, Store, StoreCheck,
+    StoreState,
     extension::Extension,
     stores::{ExclusiveStores, labels::ExclusiveStoreIds},
 };
@@ -44,7 +44,7 @@ pub(crate) struct Policies {
     pub(crate) labels: BTreeSet<String>,
     /// The positions of the stores that are up.
     pub(crate) up: Vec<usize>,
-    /// The result of [`Scheduler::rule_warnings`].
+    /// The result of [`crate::Scheduler::rule_warnings`].
     pub(crate) warnings: OnceCell<Vec<RuleWarning>>,
 }
 
@@ -80,37 +80,15 @@ pub(crate) struct Rule {
     pub(crate) required: Option<usize>,
 }
 
-impl Scheduler {
-    /// Returns the keys at which the placement rules change, with the number of voters.
-    pub fn replica_overrides(&self) -> &ReplicaOverrides {
-        &self.policies().overrides
-    }
-
-    /// Returns the number of voters that a region should have.
-    pub fn desired_replicas(&self, info: &RegionInfo) -> usize {
-        self.policies().of(&info.region.range).voters
-    }
-
-    /// Returns the number of learners that a region should have.
-    pub fn desired_learners(&self, info: &RegionInfo) -> usize {
-        self.policies().of(&info.region.range).learners
-    }
-
+impl<'a> RuleView<'a> {
     /// Returns whether any label affects the placement.
-    pub fn has_placement_constraints(&self) -> bool {
+    pub(crate) fn has_placement_constraints(&self) -> bool {
         let policies = self.policies();
         !policies.labels.is_empty() || policies.all.iter().any(|policy| !policy.is_plain)
     }
 
-    pub(crate) fn policies(&self) -> &Policies {
-        let compile =
-            || self.compile(self.rule_bundles().value, self.cluster.config.max_peer_count);
-        self.policies.get_or_init(compile)
-    }
-
-    /// Returns the failure domains under the cluster's location labels.
-    pub(crate) fn domains(&self) -> &Domains {
-        &self.policies().all[0].domains
+    pub(crate) fn policies(&self) -> &'a Policies {
+        self.rules.policies(*self)
     }
 
     /// Compiles `bundles` for the current stores.
@@ -119,12 +97,12 @@ impl Scheduler {
         bundles: &BTreeMap<String, RuleBundle>,
         max_replicas: u32,
     ) -> Policies {
-        let config = self.schedule_config();
-        let stores: Vec<_> = self.cluster.stores.values().map(|known| &known.store).collect();
+        let config = self.health.config;
+        let stores: Vec<_> = self.health.stores.values().map(|known| &known.store).collect();
         let mut compiler = Compiler {
             up: (0..stores.len()).filter(|&at| stores[at].state == StoreState::Up).collect(),
             stores,
-            exclusive: self.exclusive_stores(),
+            exclusive: ExclusiveStores::load(self.settings),
             max_replicas: max_replicas as usize,
             labels: &config.location_labels,
             level: config
@@ -179,6 +157,11 @@ pub(crate) fn affects_policies(record: &Record) -> bool {
 }
 
 impl Policies {
+    /// Returns the failure domains under the cluster's location labels.
+    pub(crate) fn domains(&self) -> &Domains {
+        &self.all[0].domains
+    }
+
     /// Returns a region's policy. Until a region with several policies is split, the one with the
     /// most voters applies.
     pub(crate) fn of(&self, range: &KeyRange) -> &Policy {

@@ -17,7 +17,7 @@ use std::{
 
 use types::KeyRange;
 
-use crate::{Error, Now, Record, Response, Result, Scheduler};
+use crate::{Error, Record, Result};
 use denied::DeniedRanges;
 pub use rule::{Label, LabelRule, LabelTtl};
 
@@ -84,79 +84,59 @@ impl RegionLabels {
             }
         })
     }
-}
 
-impl Scheduler {
-    /// Returns all label rules, ordered by ID.
-    pub fn label_rules(&self) -> Response<Vec<Arc<LabelRule>>> {
-        self.metadata_response(self.cluster.labels.rules().cloned().collect())
+    /// Returns the rules with the given IDs, ordered by ID.
+    pub(crate) fn by_id(&self, ids: &BTreeSet<String>) -> Vec<Arc<LabelRule>> {
+        let found = ids.iter().filter_map(|id| self.rules.get(id));
+        found.cloned().collect()
     }
 
-    /// Returns the rules with the given IDs, ordered by ID. Unknown IDs are skipped.
-    pub fn label_rules_by_id(&self, ids: &BTreeSet<String>) -> Response<Vec<Arc<LabelRule>>> {
-        let found = ids.iter().filter_map(|id| self.cluster.labels.rules.get(id));
-        self.metadata_response(found.cloned().collect())
-    }
-
-    /// Atomically deletes the rules `deletes` and then stores the rules `sets`. A TTL without a
-    /// start time starts now. Deleting an unknown rule succeeds at every feature level.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap. Returns `Invalid` if a rule is invalid, the
-    /// rules would exceed their limits, or the feature level is too low.
-    pub fn patch_label_rules(
-        &mut self,
-        now: Now,
-        sets: Vec<LabelRule>,
+    /// Returns the records that delete `deletes`, and then store the prepared rules `added`.
+    pub(crate) fn patch(
+        &self,
+        added: BTreeMap<String, LabelRule>,
         deletes: BTreeSet<String>,
-    ) -> Result<Response<()>> {
-        self.cluster.check_bootstrapped()?;
-
-        // Validate the whole patch before committing any of it.
-        let mut added = BTreeMap::new();
-        for mut rule in sets {
-            self.check_metadata_level("set a region label rule")?;
-            rule.prepare(self.ttl_clock_seconds(now))?;
-            added.insert(rule.id.clone(), rule);
-        }
+    ) -> Result<Vec<Record>> {
         if !added.is_empty() {
             let is_kept = |id| !deletes.contains(id) && !added.contains_key(id);
-            let kept = self.cluster.labels.rules().filter(|rule| is_kept(&rule.id));
+            let kept = self.rules().filter(|rule| is_kept(&rule.id));
             check_limits(kept.map(|rule| &**rule).chain(added.values()))?;
         }
 
+        let mut records = Vec::new();
         for id in deletes {
-            if self.cluster.labels.rules.contains_key(&id) && !added.contains_key(&id) {
-                self.commit(Record::LabelRuleRemoved { id });
+            if self.rules.contains_key(&id) && !added.contains_key(&id) {
+                records.push(Record::LabelRuleRemoved { id });
             }
         }
         for (id, rule) in added {
-            if self.cluster.labels.rules.get(&id).is_none_or(|stored| **stored != rule) {
-                self.commit(Record::LabelRulePut(rule));
+            if self.rules.get(&id).is_none_or(|stored| **stored != rule) {
+                records.push(Record::LabelRulePut(rule));
             }
         }
-        Ok(self.metadata_response(()))
+        Ok(records)
+    }
+
+    /// Returns the earliest expiry time of any label, in Unix seconds.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        self.summary().next_expiry
     }
 
     /// Removes expired labels, and the rules that have no labels left.
-    pub(crate) fn expire_labels(&mut self, now: Now) {
-        let Some(next_expiry) = self.cluster.labels.summary().next_expiry else { return };
-        let now_seconds = self.ttl_clock_seconds(now);
-        if now_seconds <= next_expiry {
-            return;
-        }
-
+    pub(crate) fn expire(&self, now_seconds: u64) -> Vec<Record> {
         let is_expired = |label: &Label| label.is_expired(now_seconds);
-        let rules = self.cluster.labels.rules().filter(|rule| rule.labels.iter().any(is_expired));
+        let rules = self.rules().filter(|rule| rule.labels.iter().any(is_expired));
         let changed: Vec<LabelRule> = rules.map(|rule| LabelRule::clone(rule)).collect();
+        let mut records = Vec::new();
         for mut rule in changed {
             rule.labels.retain(|label| !is_expired(label));
-            self.commit(if rule.labels.is_empty() {
+            records.push(if rule.labels.is_empty() {
                 Record::LabelRuleRemoved { id: rule.id }
             } else {
                 Record::LabelRulePut(rule)
             });
         }
+        records
     }
 }
 

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{KeyRange, StoreId, replicas::GROUP_PREFIX};
 
 use super::{
-    DEFAULT_RULE_GROUP,
+    DEFAULT_RULE_GROUP, RuleView,
     order::{Contest, Order, Ranked},
     policy::Policy,
     selector::Selector,
 };
-use crate::Scheduler;
+use crate::stores::labels::ExclusiveStores;
 
 /// The number of labels or stores that a warning lists.
 const LISTED_MAX: usize = 8;
@@ -36,7 +36,7 @@ pub struct RuleWarning {
 
 /// The state of one pass over all rules.
 struct Review<'a> {
-    scheduler: &'a Scheduler,
+    view: RuleView<'a>,
     labels: Labels<'a>,
     /// The stores of each selector. Thousands of TiDB's rules share a few selectors.
     matching: BTreeMap<&'a Selector, Vec<StoreId>>,
@@ -46,14 +46,14 @@ struct Review<'a> {
 /// The label values of the stores that are up, by lowercase key.
 struct Labels<'a>(BTreeMap<String, BTreeSet<&'a str>>);
 
-impl Scheduler {
+impl<'a> RuleView<'a> {
     /// Returns the warnings about the stored rules, with the breaches first.
-    pub fn rule_warnings(&self) -> &[RuleWarning] {
+    pub(crate) fn rule_warnings(&self) -> &'a [RuleWarning] {
         self.policies().warnings.get_or_init(|| {
             let default = self.rule_bundle(DEFAULT_RULE_GROUP);
-            let order = Order::new(self.rule_bundles().value, &default);
+            let order = Order::new(&self.rules.bundles, &default);
             let mut review = Review {
-                scheduler: self,
+                view: *self,
                 labels: Labels::of(self),
                 matching: BTreeMap::new(),
                 warnings: BTreeSet::new(),
@@ -74,7 +74,7 @@ impl Scheduler {
 
     /// Returns the full names of the replication settings that placement rules override, each with
     /// a warning.
-    pub fn setting_warnings(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn setting_warnings(&self) -> Vec<(&'static str, String)> {
         let policies = self.policies().within(&KeyRange::all());
         let mut warnings = Vec::new();
         let mut check = |name, applies: fn(&Policy) -> bool| {
@@ -100,20 +100,28 @@ impl Scheduler {
     }
 
     /// Returns a warning for each of the cluster's location labels that no store has.
-    pub fn location_label_warnings(&self) -> Vec<String> {
+    pub(crate) fn location_label_warnings(&self) -> Vec<String> {
         let labels = Labels::of(self);
-        self.schedule_config()
-            .location_labels
-            .iter()
-            .filter_map(|key| labels.check(key, &[]))
-            .collect()
+        self.health.config.location_labels.iter().filter_map(|key| labels.check(key, &[])).collect()
     }
 
     /// Returns the stores that may hold the replicas of a rule, including those that are down.
-    pub fn matching_stores(&self, selector: &Selector) -> Vec<StoreId> {
-        let exclusive = self.exclusive_stores();
-        let admits = |id: &StoreId| exclusive.admits(selector, &self.cluster.stores[id].store);
-        self.health().up_stores().filter(admits).collect()
+    pub(crate) fn matching_stores(&self, selector: &Selector) -> Vec<StoreId> {
+        let exclusive = ExclusiveStores::load(self.settings);
+        let admits = |id: &StoreId| exclusive.admits(selector, &self.health.stores[id].store);
+        self.health.up_stores().filter(admits).collect()
+    }
+
+    /// Returns the location labels that some stores lack, each with those stores.
+    pub(crate) fn missing_labels(&self) -> Vec<(String, Vec<StoreId>)> {
+        let health = self.health;
+        let mut missing = Vec::new();
+        for label in &self.policies().labels {
+            let lacks = |id: &StoreId| self.health.stores[id].store.label(label).is_none();
+            missing.push((label.clone(), health.up_stores().filter(lacks).collect::<Vec<_>>()));
+        }
+        missing.retain(|(_, stores)| !stores.is_empty());
+        missing
     }
 }
 
@@ -188,8 +196,8 @@ impl<'a> Review<'a> {
 
     /// Warns if the rule is exempt from the cluster's isolation level.
     fn check_isolation(&mut self, ranked: &Ranked<'_>) {
-        let Some(level) = &self.scheduler.schedule_config().isolation_level else { return };
-        let policy = self.scheduler.policies().of(&KeyRange::point(&ranked.rule.range.start));
+        let Some(level) = &self.view.health.config.isolation_level else { return };
+        let policy = self.view.policies().of(&KeyRange::point(&ranked.rule.range.start));
         let mut rules = policy.rules.iter().enumerate();
         if !ranked.is_default()
             && rules.any(|(at, it)| {
@@ -213,15 +221,15 @@ impl<'a> Review<'a> {
 
     /// Returns the matching stores, ordered by ID.
     fn stores(&mut self, selector: &'a Selector) -> &[StoreId] {
-        self.matching.entry(selector).or_insert_with(|| self.scheduler.matching_stores(selector))
+        self.matching.entry(selector).or_insert_with(|| self.view.matching_stores(selector))
     }
 }
 
-impl Labels<'_> {
-    fn of(scheduler: &Scheduler) -> Labels<'_> {
+impl<'a> Labels<'a> {
+    fn of(view: &RuleView<'a>) -> Labels<'a> {
         let mut labels = BTreeMap::<_, BTreeSet<_>>::new();
-        for id in scheduler.health().up_stores() {
-            let own = scheduler.cluster.stores[&id].store.labels.iter();
+        for id in view.health.up_stores() {
+            let own = view.health.stores[&id].store.labels.iter();
             for (key, value) in own.filter(|(_, value)| !value.is_empty()) {
                 labels.entry(key.to_ascii_lowercase()).or_default().insert(value.as_str());
             }

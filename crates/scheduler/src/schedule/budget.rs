@@ -29,6 +29,7 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn start_step(&mut self) {
+        assert!(self.spent.get().is_none(), "a nested step would reset the budget");
         self.observer.inspect(|observe| observe());
         self.spent.set(Some(0));
     }

@@ -3,7 +3,7 @@
 use types::{KeyRange, Peer, StoreId};
 
 use super::{checker, filter::Readiness, fit::Fit, operator::Plan, view::ClusterView};
-use crate::{PlacementRule, RegionInfo, RuleRole, Scheduler};
+use crate::{PlacementRule, RegionInfo, RuleRole, rules::RuleView};
 
 /// Whether a region meets its placement rules, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,24 +53,23 @@ pub(super) enum Defect {
     Leader,
 }
 
-impl Scheduler {
-    /// Returns whether the region meets its placement rules, or is on its way there.
-    pub fn replication_state(&self, info: &RegionInfo) -> ReplicationState {
-        self.misplacement(info).map_or(ReplicationState::Replicated, |found| found.state)
-    }
-
+impl ClusterView<'_> {
     /// Returns whether a write to the region's keys in `range` can reach a store that their rules
-    /// exclude. A lost replica does not count.
-    pub fn has_excluded_replica(&self, info: &RegionInfo, range: &KeyRange) -> bool {
-        let health = self.health();
+    /// exclude.
+    pub(crate) fn has_excluded_replica(&self, info: &RegionInfo, range: &KeyRange) -> bool {
+        let health = self.health;
         let peers = info.region.peers.iter().filter(|peer| !health.is_lost(info, peer));
-        let mut policies = self.policies().within(&info.region.range.intersect(range));
+        let mut policies = self.policies.within(&info.region.range.intersect(range));
         policies.any(|policy| peers.clone().any(|peer| policy.rules_of(peer.store_id) == Some(0)))
     }
 
     /// Returns the rules at a region's start key with their peers, and the remaining peers.
-    pub fn rule_fits(&self, info: &RegionInfo) -> (Vec<RuleFit>, Vec<Peer>) {
-        let mut fit = self.view().fit(info);
+    pub(crate) fn rule_fits(
+        &self,
+        rules: RuleView<'_>,
+        info: &RegionInfo,
+    ) -> (Vec<RuleFit>, Vec<Peer>) {
+        let mut fit = self.fit(info);
         if let Some(Peer { store_id, .. }) = info.leader
             && let Some(pinned) = fit.pinned(store_id, fit.best_role(store_id))
         {
@@ -82,7 +81,7 @@ impl Scheduler {
         // A policy merges and reorders its rules, but rules with equal selectors are interchangeable.
         let mut orphans = info.region.peers.clone();
         let mut fits = Vec::new();
-        for (group, rule) in self.rules_at(&info.region.range.start) {
+        for (group, rule) in rules.rules_at(&info.region.range.start) {
             let matching = orphans.extract_if(.., |peer| selector_of(peer) == Some(&rule.selector));
             let peers: Vec<Peer> = matching.take(rule.count as usize).collect();
             let has_role = |peer: &Peer| {
@@ -100,21 +99,19 @@ impl Scheduler {
     }
 
     /// Returns how the region differs from its placement rules, if it does.
-    pub fn misplacement(&self, info: &RegionInfo) -> Option<Misplacement> {
-        let view = self.view();
-        let fit = view.fit(info);
-        let defect = Defect::find(&view, info, &fit)?;
+    pub(crate) fn misplacement(&self, info: &RegionInfo) -> Option<Misplacement> {
+        let fit = self.fit(info);
+        let defect = Defect::find(self, info, &fit)?;
 
         let id = info.region.id;
-        let repair = || checker::plan_repair(&view, info, &fit);
-        let is_stuck = !view.has_operator(id)
-            && (!view.is_schedulable(info)
-                || defect.is_stuck(&view, info, &fit, repair().as_ref()));
+        let repair = || checker::plan_repair(self, info, &fit);
+        let is_stuck = !self.has_operator(id)
+            && (!self.is_schedulable(info) || defect.is_stuck(self, info, &fit, repair().as_ref()));
 
         Some(if is_stuck {
             Misplacement {
                 state: ReplicationState::Pending,
-                reason: defect.explain(&view, info, &fit),
+                reason: defect.explain(self, info, &fit),
             }
         } else {
             Misplacement { state: ReplicationState::InProgress, reason: defect.describe(&fit) }

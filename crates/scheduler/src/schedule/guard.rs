@@ -2,10 +2,10 @@
 
 use types::{KeyRange, Peer, PeerRole, RegionId, StoreId};
 
-use super::{operator::Operator, view::ClusterView};
-use crate::{Change, RegionInfo, Scheduler};
+use super::{Coordinator, operator::Operator, view::ClusterView};
+use crate::{Change, RegionInfo};
 
-impl Scheduler {
+impl Coordinator<'_> {
     /// Cancels the operators that a change of rules or labels has outdated.
     pub(crate) fn cancel_forbidden_operators(&mut self) {
         let regions = &self.cluster.regions;
@@ -21,9 +21,9 @@ impl Scheduler {
                     .is_some_and(|other| check_merge(&view, region, other).is_err())
         };
 
-        let forbidden = self.placement.operators().running().filter(is_forbidden);
+        let forbidden = self.state.operators().running().filter(is_forbidden);
         for region in forbidden.map(|operator| operator.region).collect::<Vec<_>>() {
-            self.placement.cancel_operator(region, "the placement rules or store labels changed");
+            self.state.cancel_operator(region, "the placement rules or store labels changed");
         }
     }
 }

@@ -3,12 +3,11 @@
 use types::{Bytes, RegionId, limits};
 
 use super::{
-    checker,
+    Coordinator, checker,
     operator::Class,
     queue::{Queue, Urgency},
     report::{Census, PlacementReport},
 };
-use crate::Scheduler;
 
 /// The number of regions in a list that may fail to start before a tick gives up on that list.
 const FAILED_STARTS_MAX: usize = 16;
@@ -34,20 +33,20 @@ enum Attempt {
     Obsolete,
 }
 
-impl Scheduler {
+impl Coordinator<'_> {
     /// Returns the number of regions that a scan checks per tick.
-    pub(crate) fn patrol_batch_size(&self) -> usize {
+    pub(super) fn patrol_batch_size(&self) -> usize {
         (self.cluster.regions.len() / limits::PATROL_STEPS)
             .clamp(limits::PATROL_REGIONS, limits::PATROL_REGIONS_MAX)
     }
 
     /// Checks the next batch of regions, and starts the most urgent repairs.
     pub(super) fn patrol(&mut self) {
-        let mut patrol = std::mem::take(&mut self.placement.patrol);
-        let ready = self.step(|scheduler| scheduler.check_batch(&mut patrol));
-        self.step(|scheduler| scheduler.start_repairs(&mut patrol.repairs, ready));
-        self.step(|scheduler| scheduler.return_leaders(&mut patrol.leaders));
-        self.placement.patrol = patrol;
+        let mut patrol = std::mem::take(&mut self.state.patrol);
+        let ready = self.step(|this| this.check_batch(&mut patrol));
+        self.step(|this| this.start_repairs(&mut patrol.repairs, ready));
+        self.step(|this| this.return_leaders(&mut patrol.leaders));
+        self.state.patrol = patrol;
     }
 
     /// Queues the repairs of the next batch. Returns those whose target store is ready.
@@ -106,7 +105,7 @@ impl Scheduler {
         let mut has_started = false;
         for _ in 0..self.patrol_batch_size() {
             // A front that starts nothing leaves half of the budget to the others.
-            let is_stuck = !has_started && self.placement.batch.budget.is_half_spent();
+            let is_stuck = !has_started && self.state.batch.budget.is_half_spent();
             if is_stuck || waiting.len() == FAILED_STARTS_MAX || !self.may_schedule(Class::Repair) {
                 break;
             }

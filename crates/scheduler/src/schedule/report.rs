@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use types::{
-    RegionId, StoreId,
+    RegionId,
     region::{critical_domains, tolerates_one_failure},
 };
 
 use super::{explain::Defect, fit::Fit, operator::Plan, view::ClusterView};
 use crate::{
-    RegionInfo, RuleRole, Scheduler,
+    RegionInfo, RuleRole,
     rules::{Domains, MACHINE, Policy},
 };
 
@@ -65,25 +65,6 @@ pub(super) struct Census {
     /// The unmet rules, by policy and defect.
     unmet: BTreeMap<(usize, Defect), UnmetRule>,
     moving: u64,
-}
-
-impl Scheduler {
-    /// Returns the findings of the last complete patrol, or `None` before the first.
-    pub fn placement_report(&self) -> Option<&PlacementReport> {
-        self.placement.patrol.report.as_ref()
-    }
-
-    /// Returns the location labels that some stores lack, each with those stores.
-    pub fn missing_labels(&self) -> Vec<(String, Vec<StoreId>)> {
-        let health = self.health();
-        let mut missing = Vec::new();
-        for label in &self.policies().labels {
-            let lacks = |id: &StoreId| self.cluster.stores[id].store.label(label).is_none();
-            missing.push((label.clone(), health.up_stores().filter(lacks).collect::<Vec<_>>()));
-        }
-        missing.retain(|(_, stores)| !stores.is_empty());
-        missing
-    }
 }
 
 impl Census {

@@ -14,10 +14,11 @@ use std::{
 use types::{PeerRole, RegionId, StoreId, marks::mutant};
 
 use super::{
+    Coordinator,
     operator::{Cause, Class, Plan, Priority, can_relocate_safely},
     view::ClusterView,
 };
-use crate::{Change, Error, LogPosition, RegionInfo, Response, Result, RuleRole, Scheduler};
+use crate::{Change, Error, LogPosition, RegionInfo, Response, Result, RuleRole};
 
 /// The maximum number of groups. Beyond this, the least recently used group is dropped.
 const GROUPS_MAX: usize = 1024;
@@ -56,22 +57,18 @@ impl Groups {
     }
 }
 
-impl Scheduler {
+impl Coordinator<'_> {
     /// Starts a `scatter-region` operator that moves a region to the stores that `group` has used
-    /// least. Starts no operator if the region is already there or is already being scattered.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the region does not exist.
-    /// Returns `Busy` if the region cannot be moved yet or too many regions are being scattered.
-    pub fn scatter_region(&mut self, id: RegionId, group: &str) -> Result<Response<()>> {
+    /// least.
+    pub(crate) fn scatter_region(&mut self, id: RegionId, group: &str) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         let Some(region) = self.cluster.regions.get(id).cloned() else {
             return Err(Error::invalid(format!("region {id} not found")));
         };
 
         let done = Ok(Response { value: (), after: LogPosition::default() });
-        let running = self.placement.operators().get(id).map(|operator| operator.cause);
-        let counts = self.placement.scatter_group(group).clone();
+        let running = self.state.operators().get(id).map(|operator| operator.cause);
+        let counts = self.state.scatter_group(group).clone();
         let view = self.view();
         if running == Some(Cause::Scatter) || view.stores().count() < 2 {
             return done;
@@ -118,7 +115,7 @@ impl Scheduler {
 
         // Count the placement even if the region stays, so that later regions go elsewhere.
         if !mutant!("scatter_ignores_earlier_placements") {
-            let counts = self.placement.scatter_group(group);
+            let counts = self.state.scatter_group(group);
             for store in stores {
                 *counts.peers.entry(store).or_default() += 1;
             }

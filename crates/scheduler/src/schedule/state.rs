@@ -1,7 +1,6 @@
 //! The state of the scheduling loop: its operators, its timers and the cursors of its scans.
 //!
-//! The methods here read the cluster, but never change it or write to the log. `schedule.rs` does
-//! both.
+//! The methods here read the cluster, but never change it or write to the log.
 
 use std::time::Duration;
 
@@ -16,10 +15,10 @@ use super::{
     view::Batch,
 };
 use crate::{
-    DispatchedStep, LogPosition, Response, ScheduleConfig, StoreState,
-    cluster::{Cluster, KnownStore},
+    DispatchedStep, LogPosition, PlacementReport, Response, ScheduleConfig, StoreState,
+    cluster::Cluster,
     events::Recorder,
-    stores::Health,
+    stores::{KnownStore, StoreContext, Stores},
 };
 
 /// How often to check for offline stores that are empty and can be *buried*, which is PD's term for
@@ -28,11 +27,11 @@ const BURY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// In-memory scheduling state that is kept between ticks. It is not persisted.
 #[derive(Debug)]
-pub(crate) struct Placement {
+pub(crate) struct Schedule {
     config: ScheduleConfig,
     rng: Rng,
     operators: Operators,
-    pub(crate) batch: Batch,
+    pub(super) batch: Batch,
     /// The index at which the search of each [`Balancer`] resumes.
     pub(super) balancer_cursors: [usize; Balancer::ALL.len()],
     /// The time of the last tick. It also serves as the arrival time of region heartbeats.
@@ -104,9 +103,9 @@ impl Backoff {
     }
 }
 
-impl Placement {
-    pub(crate) fn new(rng: Rng) -> Placement {
-        Placement {
+impl Schedule {
+    pub(crate) fn new(rng: Rng) -> Schedule {
+        Schedule {
             config: ScheduleConfig::default(),
             rng,
             operators: Operators::default(),
@@ -122,6 +121,26 @@ impl Placement {
             scatter_groups: scatter::Groups::default(),
             backoffs: Default::default(),
         }
+    }
+
+    /// Returns the inputs for judging stores at the time of the last tick.
+    pub(crate) fn store_context<'a>(&'a self, cluster: &'a Cluster) -> StoreContext<'a> {
+        StoreContext { cluster, config: &self.config, now: self.now }
+    }
+
+    /// Returns the findings of the last complete patrol.
+    pub(crate) fn report(&self) -> Option<&PlacementReport> {
+        self.patrol.report.as_ref()
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn largest_step(&self) -> usize {
+        self.batch.budget.peak
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn observe_steps(&mut self, observer: fn()) {
+        self.batch.budget.observer = Some(observer);
     }
 
     pub(crate) fn now(&self) -> Duration {
@@ -151,32 +170,32 @@ impl Placement {
         self.operators.withdraw_transfers_to(store);
     }
 
-    pub(crate) fn merge_cursor(&self) -> &Bytes {
+    pub(super) fn merge_cursor(&self) -> &Bytes {
         &self.merge_cursor
     }
 
     /// Makes the next scan for merges start at `key`, or else at the first region.
-    pub(crate) fn resume_merges_at(&mut self, key: Option<Bytes>) {
+    pub(super) fn resume_merges_at(&mut self, key: Option<Bytes>) {
         self.merge_cursor = key.unwrap_or_default();
     }
 
     /// Returns the position of the next `count` leaders to check on each evicted store.
-    pub(crate) fn next_eviction_batch(&mut self, count: usize) -> usize {
+    pub(super) fn next_eviction_batch(&mut self, count: usize) -> usize {
         let first = self.eviction_cursor;
         self.eviction_cursor = first.wrapping_add(count);
         first
     }
 
     /// Returns where the earlier regions of a scatter group were placed.
-    pub(crate) fn scatter_group(&mut self, name: &str) -> &mut scatter::Group {
+    pub(super) fn scatter_group(&mut self, name: &str) -> &mut scatter::Group {
         self.scatter_groups.get(name, self.now)
     }
 
-    pub(super) fn config(&self) -> &ScheduleConfig {
+    pub(crate) fn config(&self) -> &ScheduleConfig {
         &self.config
     }
 
-    pub(super) fn set_config(&mut self, config: ScheduleConfig) {
+    pub(crate) fn set_config(&mut self, config: ScheduleConfig) {
         self.config = config;
     }
 
@@ -184,20 +203,21 @@ impl Placement {
         &self.rng
     }
 
-    pub(super) fn set_rng(&mut self, rng: Rng) {
+    pub(crate) fn set_rng(&mut self, rng: Rng) {
         self.rng = rng;
     }
 
-    pub(super) fn set_now(&mut self, now: Duration) {
+    pub(crate) fn set_now(&mut self, now: Duration) {
         self.now = now;
     }
 
-    pub(super) fn health<'a>(&'a self, cluster: &'a Cluster) -> Health<'a> {
-        cluster.health(&self.config, self.now)
-    }
-
-    pub(super) fn start_operators(&mut self, operators: Vec<Operator>, cluster: &Cluster) {
-        let health = cluster.health(&self.config, self.now);
+    pub(super) fn start_operators(
+        &mut self,
+        operators: Vec<Operator>,
+        cluster: &Cluster,
+        stores: &Stores,
+    ) {
+        let health = stores.health(StoreContext { cluster, config: &self.config, now: self.now });
         let ids: Vec<RegionId> = operators.iter().map(|operator| operator.region).collect();
 
         // The influence of a replaced operator cannot be subtracted.
@@ -213,13 +233,13 @@ impl Placement {
         }
     }
 
-    pub(super) fn tick_operators(&mut self, cluster: &Cluster) {
-        let health = cluster.health(&self.config, self.now);
+    pub(super) fn tick_operators(&mut self, cluster: &Cluster, stores: &Stores) {
+        let health = stores.health(StoreContext { cluster, config: &self.config, now: self.now });
         self.operators.on_tick(&cluster.regions, &health, self.now);
     }
 
     /// Cancels the region's running operator. Returns whether there was one.
-    pub(super) fn cancel_operator(&mut self, region: RegionId, reason: &'static str) -> bool {
+    pub(crate) fn cancel_operator(&mut self, region: RegionId, reason: &'static str) -> bool {
         self.operators.cancel(region, reason, self.now)
     }
 
@@ -229,22 +249,23 @@ impl Placement {
         &mut self,
         region: RegionId,
         cluster: &Cluster,
+        stores: &Stores,
     ) -> Option<(DispatchedStep, LogPosition)> {
         // Fast path: most regions have no operator.
         self.operators.get(region)?;
-        let health = cluster.health(&self.config, self.now);
+        let health = stores.health(StoreContext { cluster, config: &self.config, now: self.now });
         let regions = &cluster.regions;
         self.operators.on_heartbeat(regions.get(region)?, regions, &health, self.now)
     }
 
     /// Takes the steps that must be pushed to region leaders.
-    pub(super) fn take_steps(&mut self) -> Response<Vec<DispatchedStep>> {
+    pub(crate) fn take_steps(&mut self) -> Response<Vec<DispatchedStep>> {
         let outbox = self.operators.take_steps();
         Response { value: outbox.steps.into_values().collect(), after: outbox.after }
     }
 
     /// Returns whether a patrol is due, and if so schedules the next one.
-    pub(super) fn start_patrol(&mut self) -> bool {
+    pub(crate) fn start_patrol(&mut self) -> bool {
         let is_due = self.now >= self.next_patrol;
         if is_due {
             self.next_patrol = self.now + limits::PATROL_INTERVAL;
@@ -280,7 +301,7 @@ impl Placement {
     /// Returns whether scheduling can start. At least 80% of the regions must have sent a
     /// heartbeat, both overall and on each store that is up. After `prepare_timeout`, scheduling
     /// starts regardless.
-    pub(super) fn is_prepared(&mut self, cluster: &Cluster) -> bool {
+    pub(super) fn is_prepared(&mut self, cluster: &Cluster, stores: &Stores) -> bool {
         if self.is_prepared {
             return true;
         }
@@ -295,7 +316,7 @@ impl Placement {
         let is_prepared = self.prepare_timed_out(cluster)
             || (regions.reported() > 0
                 && is_enough(regions.reported() as u64, regions.len() as u64)
-                && cluster.stores.iter().all(store_is_prepared));
+                && stores.all().iter().all(store_is_prepared));
         self.is_prepared = is_prepared;
         is_prepared
     }

@@ -21,12 +21,13 @@ use super::{
     fit::Fit,
     operator::{Operator, Operators},
     space::Disks,
+    state::Schedule,
 };
 use crate::{
     RegionInfo, ScheduleConfig, StoreState,
     cluster::{Cluster, Heat, History, Meters, RegionTree},
     rules::{Policies, Policy, RegionLabels},
-    stores::{Health, Liveness, is_pending},
+    stores::{Health, Liveness, Stores, is_pending},
 };
 
 /// A read-only view of the cluster for making scheduling decisions.
@@ -93,11 +94,13 @@ pub(crate) struct Load {
 impl<'a> ClusterView<'a> {
     pub(crate) fn new(
         cluster: &'a Cluster,
+        stores: &'a Stores,
         policies: &'a Policies,
-        operators: &'a Operators,
-        health: Health<'a>,
-        batch: &'a Batch,
+        labels: &'a RegionLabels,
+        schedule: &'a Schedule,
     ) -> ClusterView<'a> {
+        let health = stores.health(schedule.store_context(cluster));
+        let batch = &schedule.batch;
         ClusterView {
             health,
             regions: &cluster.regions,
@@ -107,8 +110,8 @@ impl<'a> ClusterView<'a> {
             started_at: health.started_at,
             meters: &cluster.meters,
             history: &cluster.history,
-            labels: &cluster.labels,
-            operators,
+            labels,
+            operators: schedule.operators(),
             budget: &batch.budget,
             shared_loads: batch.loads.as_ref(),
             loads: OnceCell::new(),
@@ -161,6 +164,14 @@ impl<'a> ClusterView<'a> {
     /// Returns the load of `store` after all running operators have finished.
     pub(crate) fn load(&self, store: StoreId) -> Load {
         self.loads().get(&store).copied().unwrap_or_default()
+    }
+
+    /// Returns whether `store` has a leader now, and after all running operators have finished.
+    pub(crate) fn keeps_leaders(&self, store: StoreId) -> bool {
+        let leaders = self.regions.store_counts(store).leaders;
+        // Computing the loads visits every operator, and each takes at most one leader.
+        leaders > self.operators.running().len() as u64
+            || (leaders > 0 && self.load(store).leaders > 0)
     }
 
     /// Returns the stores that can receive a new peer now or later, emptiest first.

@@ -16,14 +16,13 @@ use std::{
     time::Duration,
 };
 
-use types::{RegionId, StoreId, marks::mutant};
+use types::StoreId;
 
-use super::health::Health;
+use super::{StoreContext, Stores, health::Health};
 use crate::{
-    Change, Now, Response, Result, Scheduler, Step, StoreState,
-    cluster::StoreRole,
+    Now, Record, Result,
+    cluster::Cluster,
     extension::{Extension, decode_list, decode_pairs, encode_list},
-    schedule::{Cause, Class, ClusterView, Plan, Priority},
 };
 
 /// Each relapse multiplies the probation by four, up to this limit.
@@ -38,9 +37,6 @@ const RETURN_TIME: Duration = Duration::from_secs(2 * 60);
 /// A new scheduler leader treats a store with a shorter uptime as restarted. A rolling restart also
 /// replaces the scheduler leader, which forgets the stores that wait for their leaders.
 const RECENT_START: Duration = Duration::from_secs(5 * 60);
-
-/// The number of leaders that are checked per evicted store and tick.
-const LEADERS_PER_TICK: usize = 64;
 
 /// The manually evicted stores, as in `1,4`.
 pub(crate) struct ManualEvictions;
@@ -155,100 +151,107 @@ impl Health<'_> {
     }
 }
 
-impl Scheduler {
-    /// Keeps leaders off a store until [`allow_leaders`](Scheduler::allow_leaders) is called. A
-    /// region stays led by the store if no other store can lead it.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
-    /// store is unknown or removed.
-    pub fn evict_leaders(&mut self, id: StoreId) -> Result<Response<()>> {
-        self.cluster.check_reporting_store(id)?;
-        let mut stores = self.manually_evicted_stores().value;
+impl Stores {
+    /// Evaluates a call of [`crate::Scheduler::evict_leaders`].
+    pub(crate) fn evict_leaders(&self, cluster: &Cluster, id: StoreId) -> Result<Record> {
+        self.check_reporting(cluster, id)?;
+        let mut stores = self.manually_evicted_stores();
         stores.insert(id);
-        self.placement.withdraw_transfers_to(id);
-        self.commit(ManualEvictions.put(&stores));
-        Ok(self.cluster_response(()))
+        Ok(ManualEvictions.put(&stores))
     }
 
-    /// Ends the manual eviction of a store. Returns whether there was one.
-    pub fn allow_leaders(&mut self, id: StoreId) -> Response<bool> {
-        let mut stores = self.manually_evicted_stores().value;
+    /// Evaluates a call of [`crate::Scheduler::allow_leaders`].
+    pub(crate) fn allow_leaders(&mut self, id: StoreId, now: Duration) -> Option<Record> {
+        let mut stores = self.manually_evicted_stores();
         if !stores.remove(&id) {
-            return self.cluster_response(false);
+            return None;
         }
 
         // The eviction may have been too short for any heartbeat to see it.
-        let now = self.health().now;
-        if let Some(known) = self.cluster.stores.get_mut(&id) {
+        if let Some(known) = self.known.get_mut(&id) {
             known.eviction.returning = now..now + RETURN_TIME;
         }
-        self.commit(ManualEvictions.put(&stores));
-        self.cluster_response(true)
+        Some(ManualEvictions.put(&stores))
     }
 
     /// Returns the stores that an administrator has evicted, except those that were removed since.
-    pub fn manually_evicted_stores(&self) -> Response<BTreeSet<StoreId>> {
-        let mut stores = self.cluster.evictions.manual.clone();
-        stores.retain(|&id| !self.is_store_removed(id));
-        self.cluster_response(stores)
+    pub(crate) fn manually_evicted_stores(&self) -> BTreeSet<StoreId> {
+        let mut stores = self.evictions.manual.clone();
+        stores.retain(|&id| !self.is_removed(id));
+        stores
     }
 
-    /// Returns whether a store is evicted. The response to its heartbeat must pass this on.
-    pub fn is_evicted(&self, id: StoreId) -> bool {
-        self.cluster.evictions.contains(id)
+    /// Returns whether a store is evicted.
+    pub(crate) fn is_evicted(&self, id: StoreId) -> bool {
+        self.evictions.contains(id)
     }
 
     /// Starts or ends the automatic eviction of a store whose heartbeat has just been recorded.
-    pub(crate) fn review_eviction(&mut self, id: StoreId, now: Duration) {
-        let health = self.health();
-        let Some(known) = health.store(id) else { return };
-        let mut progress = known.eviction.clone();
+    pub(super) fn review_eviction(
+        &mut self,
+        context: StoreContext<'_>,
+        id: StoreId,
+        now: Duration,
+    ) -> Option<Record> {
+        let health = self.health(context);
+        let mut progress = self.known[&id].eviction.clone();
         let is_well = health.is_well(id, health.slow_latency()) && !health.is_far(id);
         let is_unfit = health.is_sick(id) || health.stays_far(id);
         progress.well_since = is_well.then(|| progress.well_since.unwrap_or(now));
 
+        let mut record = None;
         let is_enabled = health.config.enable_evict_slow_store;
         if let Some(&probation) = health.evictions.automatic.get(&id) {
             let has_recovered = progress.well_since.is_some_and(|since| now >= since + probation);
             if has_recovered || !is_enabled || health.are_most_stores_sick() {
                 progress.last_eviction = Some((now, probation));
-                self.put_automatic_eviction(id, None);
+                record = Some(self.put_automatic_eviction(id, None));
             }
         } else if is_enabled && !is_well && is_unfit && health.can_evict_another() {
             let relapse = progress.last_eviction.filter(|(end, _)| now < *end + RELAPSE_TIME);
             let first = health.config.eviction_probation;
             let probation = relapse.map_or(first, |(_, last)| PROBATION_MAX.min(4 * last));
-            self.put_automatic_eviction(id, Some(probation));
+            record = Some(self.put_automatic_eviction(id, Some(probation)));
         }
 
-        if progress.is_notified && !self.is_evicted(id) {
+        self.registered(id).eviction = progress;
+        record
+    }
+
+    /// Notes that a heartbeat response tells the store whether it is evicted. The caller must have
+    /// committed the heartbeat's record.
+    pub(crate) fn notify_eviction(&mut self, id: StoreId, now: Duration) {
+        let is_evicted = self.is_evicted(id);
+        let progress = &mut self.registered(id).eviction;
+        if progress.is_notified && !is_evicted {
             progress.returning = now..now + RETURN_TIME;
         }
-        progress.is_notified = self.is_evicted(id);
-        if let Some(known) = self.cluster.stores.get_mut(&id) {
-            known.eviction = progress;
-        }
+        progress.is_notified = is_evicted;
     }
 
     /// Reviews the time since a store's previous heartbeat, before the new one is recorded. A store
     /// gives its leaders away by itself when it stops, is full or cannot reach the scheduler. It
-    /// gets them back like an evicted store.
-    pub(crate) fn review_absence(&mut self, id: StoreId, start_time: u32, now: Now) {
+    /// gets them back like an evicted store. `keeps_leaders` says whether the running operators
+    /// leave it a leader.
+    pub(crate) fn review_absence(
+        &mut self,
+        context: StoreContext<'_>,
+        id: StoreId,
+        start_time: u32,
+        now: Now,
+        keeps_leaders: bool,
+    ) {
         let uptime_s = (now.wall_ms / 1000).saturating_sub(start_time.into());
         // A new store has at most the first region.
-        let has_rejoined =
-            uptime_s < RECENT_START.as_secs() && self.cluster.regions.store_counts(id).regions > 1;
-        let probation_end = now.monotonic + self.schedule_config().eviction_probation;
-        let was_absent = self.health().is_heartbeat_overdue(id);
-        let was_full = self.health().is_full(id);
-        let was_impaired = self.health().is_impaired(id);
-        let has_leaders = self.cluster.regions.store_counts(id).leaders > 0;
-        // Computing the loads visits every operator, and each takes at most one leader.
-        let operators = self.placement.operators().running().len() as u64;
-        let keeps_leaders = self.cluster.regions.store_counts(id).leaders > operators
-            || (has_leaders && self.view().load(id).leaders > 0);
-        let Some(known) = self.cluster.stores.get_mut(&id) else { return };
+        let has_rejoined = uptime_s < RECENT_START.as_secs()
+            && context.cluster.regions.store_counts(id).regions > 1;
+        let probation_end = now.monotonic + context.config.eviction_probation;
+        let health = self.health(context);
+        let was_absent = health.is_heartbeat_overdue(id);
+        let was_full = health.is_full(id);
+        let was_impaired = health.is_impaired(id);
+        let has_leaders = context.cluster.regions.store_counts(id).leaders > 0;
+        let known = self.registered(id);
         let has_restarted = known.stats.as_ref().is_none_or(|old| old.start_time != start_time);
 
         let progress = &mut known.eviction;
@@ -269,84 +272,26 @@ impl Scheduler {
         }
     }
 
-    /// Reviews the steps of a new operator. If they take the last leader from a store that is fit to
-    /// lead, that store has no leaders to get back after it misses a few heartbeats.
-    pub(crate) fn review_transfers(&mut self, plan: &Plan, steps: &[Step]) {
-        // Returning stores must not undo an administrator's choice of a leader.
-        if plan.cause == Cause::Admin && matches!(plan.change, Change::TransferLeader { .. }) {
-            for known in self.cluster.stores.values_mut() {
-                known.eviction.returning = Range::default();
-            }
-        }
-
-        for step in steps {
-            if let Step::TransferLeader { from, .. } = *step
-                && !self.health().is_unfit_to_lead(from)
-                && self.view().load(from).leaders == 1
-                && let Some(known) = self.cluster.stores.get_mut(&from)
-            {
-                known.eviction.had_leaders = false;
-            }
+    /// Stops giving leaders back to recovered stores.
+    pub(crate) fn cancel_returns(&mut self) {
+        for known in self.known.values_mut() {
+            known.eviction.returning = Range::default();
         }
     }
 
-    /// Starts leader transfers away from the evicted stores.
-    pub(crate) fn transfer_evicted_leaders(&mut self) {
-        let Evictions { manual, automatic } = &self.cluster.evictions;
-        let stores: Vec<StoreId> = manual.iter().chain(automatic.keys()).copied().collect();
-        if stores.is_empty() || mutant!("evicted_store_keeps_its_leaders") {
-            return;
-        }
-
-        // Rotate through the leaders, so that those that cannot move do not hold up the others.
-        // More than four stores, such as a whole zone, share the work of four.
-        let count = (4 * LEADERS_PER_TICK).div_ceil(stores.len().max(4));
-        let cursor = self.placement.next_eviction_batch(count);
-        let view = self.view();
-        let mut movable = Vec::new();
-        for store in stores {
-            let led = view.regions.on_store(store, StoreRole::Leader);
-            let (before, after) = led.split_at(cursor % led.len().max(1));
-            let batch = after.iter().chain(before).take(count).copied();
-            movable.extend(batch.filter(|&region| plan_transfer(&view, region).is_some()));
-        }
-
-        // Plan again, because each transfer changes which store has the fewest leaders.
-        for region in movable {
-            if !self.may_schedule(Class::Evict) {
-                break;
-            }
-            if let Some(plan) = plan_transfer(&self.view(), region) {
-                self.start_operator(&plan);
-            }
+    /// Notes that a store is meant to lose its last leader.
+    pub(crate) fn forget_leaders(&mut self, id: StoreId) {
+        if let Some(known) = self.known.get_mut(&id) {
+            known.eviction.had_leaders = false;
         }
     }
 
     /// Starts an automatic eviction with the given probation, or ends it.
-    fn put_automatic_eviction(&mut self, id: StoreId, probation: Option<Duration>) {
-        let mut stores = self.cluster.evictions.automatic.clone();
-        stores.retain(|&other, _| other != id && !self.is_store_removed(other));
+    fn put_automatic_eviction(&self, id: StoreId, probation: Option<Duration>) -> Record {
+        let mut stores = self.evictions.automatic.clone();
+        stores.retain(|&other, _| other != id && !self.is_removed(other));
         stores.extend(probation.map(|probation| (id, probation)));
 
-        self.commit(AutomaticEvictions.put(&stores));
+        AutomaticEvictions.put(&stores)
     }
-
-    fn is_store_removed(&self, id: StoreId) -> bool {
-        self.health().state(id) == Some(StoreState::Tombstone)
-    }
-}
-
-/// Plans to transfer a region's leader, if another store is fit to lead it.
-fn plan_transfer(view: &ClusterView<'_>, id: RegionId) -> Option<Plan> {
-    let region = view.regions.get(id)?;
-    let priority = Priority::High;
-    if region.is_joint() || !view.is_schedulable(region) || !view.operators.can_start(id, priority)
-    {
-        return None;
-    }
-
-    let to = view.best_leader(region, region.leader?.store_id)?;
-    let change = Change::TransferLeader { to };
-    let plan = Plan { region: id, desc: "evict-leader", cause: Cause::Evict, priority, change };
-    view.filter_leader_target(to).is_none().then_some(plan)
 }

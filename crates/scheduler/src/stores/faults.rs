@@ -10,10 +10,10 @@ use std::{collections::BTreeMap, time::Duration};
 use types::{HealthReport, RegionId, StoreId, health::SLOW_FSYNC, marks::mutant};
 
 use super::{
+    KnownStore,
     health::{Health, Liveness},
     store::StoreState,
 };
-use crate::cluster::KnownStore;
 
 /// A disk is slow only if its median fsync takes this many times as long as that of the median store.
 const SLOW_FACTOR: u32 = 5;

@@ -18,8 +18,8 @@ use types::{
     region::has_quorum,
 };
 
-use super::{eviction::Evictions, faults::reports_corrupt, store::StoreState};
-use crate::{RegionInfo, ScheduleConfig, cluster::KnownStore};
+use super::{KnownStore, eviction::Evictions, faults::reports_corrupt, store::StoreState};
+use crate::{RegionInfo, ScheduleConfig};
 
 /// A store's liveness, derived from its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,10 +1,11 @@
 //! Store registration. A store registers at every start, before it serves requests, and renews the
 //! registration while it runs.
 //!
-//! PD's calls ([`Scheduler::bootstrap`], [`Scheduler::put_store`]) carry only the store's metadata.
-//! tinykv stores also report their supported feature level and the incarnation of their data
-//! directory ([`types::incarnation`]). Before registering a store, the caller probes the store's
-//! address and passes in the [`ProbeResult`]. With this information, the scheduler verifies that:
+//! PD's calls ([`crate::Scheduler::bootstrap`], [`crate::Scheduler::put_store`]) carry only the
+//! store's metadata. tinykv stores also report their supported feature level and the incarnation of
+//! their data directory ([`types::incarnation`]). Before registering a store, the caller probes the
+//! store's address and passes in the [`ProbeResult`]. With this information, the scheduler verifies
+//! that:
 //!
 //! - The store is reachable at its advertised address.
 //! - Any other store registered at that address no longer runs there. If the joining store has a
@@ -19,13 +20,14 @@
 use std::collections::BTreeSet;
 
 use types::{
-    ApiMode, FeatureLevel, Incarnation, Peer, PeerRole, Region, RegistrationState, StoreId,
-    incarnation::Verdict, marks::mutant,
+    FeatureLevel, Peer, PeerRole, Region, RegistrationState, StoreId, incarnation::Verdict,
+    marks::mutant,
 };
 
+use super::{StoreContext, Stores};
 use crate::{
-    ClusterConfig, Error, Record, Response, Result, Scheduler, Store, StoreState,
-    cluster::AddressClaim,
+    Error, Record, Result, Store, StoreState,
+    cluster::{Cluster, RegionTree, check_store_id},
 };
 
 /// A store's registration request.
@@ -76,56 +78,34 @@ pub enum JoinOutcome {
     MustDiscardRegions,
 }
 
-impl Scheduler {
-    /// Returns whether the API mode can still be chosen, i.e. the cluster is not bootstrapped and
-    /// has the default mode.
-    pub fn can_choose_api_mode(&self) -> bool {
-        !self.cluster.bootstrapped && self.api_mode() == ApiMode::V1
-    }
+/// Whether the address in a store's registration has been verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AddressClaim {
+    /// The store responded to a probe at the address, so no other store is running there.
+    Verified,
+    /// The address has not been verified by a probe.
+    Unverified,
+}
 
-    /// Returns the API mode in a response that must not be sent until the mode is durable.
-    pub fn api_mode_response(&self) -> Response<ApiMode> {
-        self.cluster_response(self.api_mode())
-    }
-
-    /// Sets the API mode to `requested`, unless the mode is already fixed or another store has
-    /// chosen it first. Returns the cluster's API mode.
-    pub fn choose_api_mode(&mut self, requested: ApiMode) -> Response<ApiMode> {
-        if self.can_choose_api_mode() && !self.cluster.is_v1_reserved {
-            match requested {
-                ApiMode::V1 => self.cluster.is_v1_reserved = true,
-                other => self.commit(Record::ApiModeChosen(other)),
-            }
-        }
-        self.api_mode_response()
-    }
-
-    /// Registers a store or updates its metadata. The first store bootstraps the cluster, using
-    /// `config` and the highest feature level that the store supports.
-    ///
-    /// # Errors
-    /// Returns `StoreTombstone` if the store was removed, and `StoreTooOld` or `SchedulerTooOld` on
-    /// a feature level mismatch. Returns `DuplicateStore` if the store is already running,
-    /// `OutdatedData` if its data directory is stale, `StoreUnreachable` if the probe failed, and
-    /// `Invalid` if the request is malformed. Returns `LastReplica` if the store is empty and would
-    /// replace the only copy of a region.
-    pub fn join(
-        &mut self,
-        request: JoinRequest,
-        config: ClusterConfig,
-    ) -> Result<Response<JoinOutcome>> {
+impl Stores {
+    /// Verifies a store's identity and address. Returns `None` if the store must first discard its
+    /// initial regions.
+    pub(crate) fn check_join(
+        &self,
+        cluster: &Cluster,
+        request: &JoinRequest,
+    ) -> Result<Option<AddressClaim>> {
         let JoinRequest { store, first_regions, supported_level, registration, probe } = request;
         let id = store.id;
-        let registered_address =
-            self.cluster.stores.get(&id).map(|known| known.store.address.clone());
+        let registered_address = self.known.get(&id).map(|known| known.store.address.clone());
 
-        if self.cluster.bootstrapped {
-            if self.health().state(id) == Some(StoreState::Tombstone) {
+        if cluster.bootstrapped {
+            if self.is_removed(id) {
                 return Err(Error::StoreTombstone { id });
             }
-            self.check_supported_level(id, supported_level)?;
+            cluster.check_supported_level(id, *supported_level)?;
             if registered_address.is_none() && !first_regions.is_empty() {
-                return Ok(self.cluster_response(JoinOutcome::MustDiscardRegions));
+                return Ok(None);
             }
         }
 
@@ -138,7 +118,8 @@ impl Scheduler {
         }
         self.check_registration(id, registration.as_ref())?;
 
-        let claim = match probe.responder {
+        let address = store.address.clone();
+        let claim = match probe.responder.clone() {
             Responder::SameProcess => AddressClaim::Verified,
             // The probe failed, but the store is already registered at this address and no other
             // store responded there. Allow the store to restart.
@@ -147,64 +128,158 @@ impl Scheduler {
             }
             Responder::Other(other) => {
                 let reason = format!("store {other} is listening on that address");
-                return Err(Error::StoreUnreachable { id, address: store.address, reason });
+                return Err(Error::StoreUnreachable { id, address, reason });
             }
             Responder::Unreachable(reason) => {
-                return Err(Error::StoreUnreachable { id, address: store.address, reason });
+                return Err(Error::StoreUnreachable { id, address, reason });
             }
         };
 
-        if self.cluster.bootstrapped {
-            let store = self.with_assigned_labels(store);
-            let changed = self.cluster.check_put_store(store, &self.health(), claim)?;
-
-            // A scheduler that was restored from a copy does not know the regions of newer stores.
-            let is_forgotten = registered_address.is_none()
-                && registration.as_ref().is_some_and(|state| state.confirmed.is_some());
-            if self.cluster.regions.store_counts(id).regions == 0 && !is_forgotten {
-                for displaced in changed.iter().filter(|store| store.id != id) {
-                    self.check_replaceable(displaced)?;
-                }
-            }
-
-            for store in changed {
-                self.commit(Record::StorePut(store));
-            }
-            // The joining store may have displaced an empty store from its address. Check right
-            // away whether the displaced store can become a tombstone.
-            self.placement.request_bury_check();
-        } else {
-            // The response below waits for the records of both calls.
-            let _ = self.bootstrap(store, first_regions, self.api_mode())?;
-            let _ = self.put_cluster_config(config)?;
-            self.set_initial_level(supported_level);
-        }
-
-        self.update_registration(id, supported_level, registration);
-        Ok(self.cluster_response(JoinOutcome::Registered))
+        Ok(Some(claim))
     }
 
-    /// Renews a store's registration, updating its supported feature level and registration state.
-    ///
-    /// # Errors
-    /// Returns `StoreNotFound` or `StoreTombstone` if the store is unknown or removed, and
-    /// `OutdatedData` if another process has since registered as this store.
-    pub fn renew_registration(
+    /// Returns the records that register a store which has passed
+    /// [`check_join`](Stores::check_join).
+    pub(crate) fn admit(
+        &self,
+        context: StoreContext<'_>,
+        store: Store,
+        claim: AddressClaim,
+        registration: Option<&RegistrationState>,
+    ) -> Result<Vec<Record>> {
+        assert!(context.cluster.bootstrapped, "the first store must bootstrap the cluster");
+        let id = store.id;
+        let changed = self.check_put_store(context, store, claim)?;
+
+        // A scheduler that was restored from a copy does not know the regions of newer stores.
+        let is_forgotten = !self.known.contains_key(&id)
+            && registration.is_some_and(|state| state.confirmed.is_some());
+        if context.cluster.regions.store_counts(id).regions == 0 && !is_forgotten {
+            for displaced in changed.iter().filter(|store| store.id != id) {
+                self.check_replaceable(context, displaced)?;
+            }
+        }
+        Ok(changed.into_iter().map(Record::StorePut).collect())
+    }
+
+    /// Validates a store registration and returns the stores to update. These are `store` itself
+    /// and any other store that was registered at the same address and must change state. Returns
+    /// no stores if nothing changes.
+    pub(crate) fn check_put_store(
+        &self,
+        context: StoreContext<'_>,
+        store: Store,
+        claim: AddressClaim,
+    ) -> Result<Vec<Store>> {
+        let health = self.health(context);
+        let regions = &context.cluster.regions;
+        context.cluster.check_bootstrapped()?;
+        check_store_id(&store)?;
+        let known = self.known.get(&store.id).map(|known| &known.store);
+        if health.state(store.id) == Some(StoreState::Tombstone) {
+            return Err(Error::StoreTombstone { id: store.id });
+        }
+
+        let mut changed = Vec::new();
+        let mut is_disk_restored = false;
+        let others =
+            self.known.values().map(|known| &known.store).filter(|other| other.id != store.id);
+        for other in others.filter(|other| other.state != StoreState::Tombstone) {
+            // Two stores may be swapping addresses. If a known store has moved to this address, the
+            // previous holder may come back at another address. Leave the previous holder
+            // unchanged, even if it has no regions.
+            let has_moved = known.is_some_and(|known| known.address != store.address);
+            if other.address != store.address || (has_moved && claim == AddressClaim::Verified) {
+                continue;
+            }
+
+            // The other store has the same address. This happens when a machine loses its disk and
+            // comes back with a new store ID.
+            let has_no_regions = regions.store_counts(other.id).regions == 0;
+            let is_empty = has_no_regions && health.is_heartbeat_overdue(other.id);
+            let is_stand_in = claim == AddressClaim::Verified
+                && known.is_some_and(|known| is_stand_in_for(regions, other, known));
+            is_disk_restored |= is_stand_in;
+            let state = match claim {
+                // The previous holder has no data to lose, so remove it immediately.
+                _ if is_empty => StoreState::Tombstone,
+                // The registering store is already known, so its disk is not a replacement for the
+                // previous holder's. The previous holder may come back at another address.
+                AddressClaim::Verified if known.is_some() && !is_stand_in => continue,
+                // The previous holder's disk was replaced. Move its replicas now instead of waiting
+                // until it is declared down.
+                AddressClaim::Verified => StoreState::Offline,
+                AddressClaim::Unverified => {
+                    return Err(Error::AddressTaken { address: store.address, owner: other.id });
+                }
+            };
+
+            if other.state != state {
+                changed.push(Store { state, ..other.clone() });
+            }
+        }
+
+        // A restarting store always reports itself as up. Keep the recorded state instead, because
+        // the store may be in the process of being decommissioned.
+        //
+        // There is one exception. If a machine was started without its disk, a newer, empty store
+        // took over the address and this store was marked offline. The disk is now back, so this
+        // store returns to the state that it reports.
+        let state = match known {
+            Some(known) if !is_disk_restored => known.state,
+            _ => store.state,
+        };
+        let store = Store { state, ..store };
+        if known != Some(&store) {
+            changed.push(store);
+        }
+        Ok(changed)
+    }
+
+    /// Rejects a data directory that predates the store's latest incarnation. Also rejects a
+    /// directory that has recorded a feature level that this scheduler does not support.
+    pub(crate) fn check_registration(
+        &self,
+        id: StoreId,
+        registration: Option<&RegistrationState>,
+    ) -> Result<()> {
+        if let Some(RegistrationState { level, .. }) = registration
+            && *level > FeatureLevel::NEWEST
+        {
+            return Err(Error::SchedulerTooOld { level: *level });
+        }
+
+        let known = self.known.get(&id).and_then(|known| known.incarnation);
+        let Some(known) = known else { return Ok(()) };
+        let verdict =
+            registration.map_or(Verdict::Outdated, |registration| registration.verdict(known));
+        match verdict {
+            Verdict::Outdated if !mutant!("stale_directory_registers") => {
+                Err(Error::OutdatedData { id })
+            }
+            Verdict::Newest | Verdict::Ahead | Verdict::Outdated => Ok(()),
+        }
+    }
+
+    /// Updates a registered store's supported feature level. Returns the record of its incarnation
+    /// if that has changed.
+    pub(crate) fn update_registration(
         &mut self,
         id: StoreId,
         supported_level: FeatureLevel,
-        registration: Option<RegistrationState>,
-    ) -> Result<Response<()>> {
-        self.cluster.check_reporting_store(id)?;
-        self.check_registration(id, registration.as_ref())?;
-        self.update_registration(id, supported_level, registration);
-        Ok(self.cluster_response(()))
+        registration: Option<&RegistrationState>,
+    ) -> Option<Record> {
+        let known = self.registered(id);
+        known.supported_level = supported_level;
+
+        let newest = registration?.newest().filter(|newest| known.incarnation != Some(*newest))?;
+        Some(Record::StoreIncarnation { store: id, counter: newest.counter, number: newest.number })
     }
 
     /// Checks that each region of `owner` has another voter that is neither corrupt nor lost. A
     /// store that is merely down counts, so that the stores of a cluster can start in any order.
-    fn check_replaceable(&self, owner: &Store) -> Result<()> {
-        let stores = || self.cluster.stores.values().map(|known| &known.store);
+    fn check_replaceable(&self, context: StoreContext<'_>, owner: &Store) -> Result<()> {
+        let stores = || self.known.values().map(|known| &known.store);
         let in_service = stores().filter(|store| store.state == StoreState::Up);
         let taken: BTreeSet<&str> = in_service.map(|store| store.address.as_str()).collect();
         let displaced = stores()
@@ -213,8 +288,8 @@ impl Scheduler {
         lost.extend(displaced.map(|store| store.id));
         lost.insert(owner.id);
 
-        let health = self.health();
-        for region in self.regions_on(owner.id).map(|info| &info.region) {
+        let health = self.health(context);
+        for region in context.cluster.regions.regions_on(owner.id).map(|info| &info.region) {
             let is_usable = |peer: &Peer| {
                 peer.role != PeerRole::Learner
                     && !lost.contains(&peer.store_id)
@@ -227,55 +302,15 @@ impl Scheduler {
         }
         Ok(())
     }
+}
 
-    /// Rejects a data directory that predates the store's latest incarnation. Also rejects a
-    /// directory that has recorded a feature level that this scheduler does not support.
-    fn check_registration(
-        &self,
-        id: StoreId,
-        registration: Option<&RegistrationState>,
-    ) -> Result<()> {
-        if let Some(RegistrationState { level, .. }) = registration
-            && *level > FeatureLevel::NEWEST
-        {
-            return Err(Error::SchedulerTooOld { level: *level });
-        }
-
-        let known = self.cluster.stores.get(&id).and_then(|known| known.incarnation);
-        let Some(known) = known else { return Ok(()) };
-        let verdict =
-            registration.map_or(Verdict::Outdated, |registration| registration.verdict(known));
-        match verdict {
-            Verdict::Outdated if !mutant!("stale_directory_registers") => {
-                Err(Error::OutdatedData { id })
-            }
-            Verdict::Newest | Verdict::Ahead | Verdict::Outdated => Ok(()),
-        }
-    }
-
-    /// Updates the store's supported feature level and persists its latest incarnation.
-    fn update_registration(
-        &mut self,
-        id: StoreId,
-        supported_level: FeatureLevel,
-        registration: Option<RegistrationState>,
-    ) {
-        let Some(known) = self.cluster.stores.get_mut(&id) else { return };
-        known.supported_level = supported_level;
-
-        let Some(registration) = registration else { return };
-        let newest = registration.newest();
-        let has_changed = known.incarnation != newest;
-        // Adopt the store's feature level if it is higher. The scheduler may have been restored
-        // from a backup taken before the level was raised.
-        if self.level() < registration.level {
-            self.etcd.mark_stale();
-        }
-        self.advance_level(registration.level);
-        if let Some(Incarnation { counter, number }) = newest.filter(|_| has_changed) {
-            self.commit(Record::StoreIncarnation { store: id, counter, number });
-        }
-    }
+/// Returns whether `other` has run in place of `store`, which is registered at the same address.
+fn is_stand_in_for(regions: &RegionTree, other: &Store, store: &Store) -> bool {
+    // If `store` has started later, it has moved here, and `other` is about to move elsewhere.
+    let has_displaced = store.state == StoreState::Offline
+        && other.state == StoreState::Up
+        && other.start_timestamp >= store.start_timestamp;
+    has_displaced || (other.id > store.id && regions.store_counts(other.id).regions == 0)
 }
 
 #[cfg(test)]

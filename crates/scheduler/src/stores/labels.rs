@@ -14,9 +14,11 @@ use std::{
 
 use types::StoreId;
 
+use super::{StoreContext, Stores};
 use crate::{
-    Error, Record, Response, Result, Scheduler, Selector, Store,
-    extension::{Extension, decode_list, decode_pairs, encode_list},
+    Error, Record, Result, Selector, Store,
+    cluster::Cluster,
+    extension::{Extension, Settings, decode_list, decode_pairs, encode_list},
 };
 
 /// The maximum size of a store's assigned labels. It fits dozens of labels of a typical length.
@@ -69,6 +71,10 @@ impl Extension for ExclusiveStoreIds {
 pub(crate) struct ExclusiveStores(BTreeSet<StoreId>);
 
 impl ExclusiveStores {
+    pub(crate) fn load(settings: &Settings) -> ExclusiveStores {
+        ExclusiveStores(ExclusiveStoreIds.get(settings))
+    }
+
     /// Returns whether a rule may place replicas on `store`.
     pub(crate) fn admits(&self, selector: &Selector, store: &Store) -> bool {
         selector.matches(store)
@@ -86,20 +92,17 @@ pub(crate) fn is_exclusive((key, value): &(String, String)) -> bool {
             || (is("engine") && value != "tikv"))
 }
 
-impl Scheduler {
-    /// Assigns labels to a store, and keeps its other labels. An empty value removes a label, but
-    /// the store reports a configured label again when it next registers.
-    ///
-    /// # Errors
-    /// Returns `StoreNotFound` or `StoreTombstone` if the store is unknown or removed, and
-    /// `Invalid` if a label is invalid or the labels are too large.
-    pub fn label_store(
-        &mut self,
+impl Stores {
+    /// Evaluates a call of [`crate::Scheduler::label_store`].
+    pub(crate) fn label_store(
+        &self,
+        cluster: &Cluster,
+        settings: &Settings,
         id: StoreId,
         changes: &BTreeMap<String, String>,
-    ) -> Result<Response<()>> {
-        let mut store = self.cluster.check_reporting_store(id)?.store.clone();
-        let mut assigned = AssignedLabels(id).get(self.settings());
+    ) -> Result<Vec<Record>> {
+        let mut store = self.check_reporting(cluster, id)?.store.clone();
+        let mut assigned = AssignedLabels(id).get(settings);
         for (key, value) in changes {
             check_label(key, value)?;
             set_label(&mut store.labels, key, value);
@@ -113,49 +116,55 @@ impl Scheduler {
             }
         }
 
+        let mut records = Vec::new();
         if changes.clone().into_iter().any(|label| is_exclusive(&label)) {
-            self.make_exclusive(id);
+            records.push(self.make_exclusive(settings, id));
         }
-        self.commit(Record::StorePut(store));
-        self.commit(AssignedLabels(id).put(&assigned));
-        Ok(self.cluster_response(()))
-    }
-
-    /// Adds the assigned labels to the metadata that a store has reported.
-    pub(crate) fn with_assigned_labels(&self, mut store: Store) -> Store {
-        for (key, value) in AssignedLabels(store.id).get(self.settings()) {
-            set_label(&mut store.labels, &key, &value);
-        }
-        store
+        records.push(Record::StorePut(store));
+        records.push(AssignedLabels(id).put(&assigned));
+        Ok(records)
     }
 
     /// Returns the stores whose exclusive labels have no effect, because they predate an upgrade.
-    pub fn unenforced_exclusive_stores(&self) -> Vec<StoreId> {
-        let ExclusiveStores(enforced) = self.exclusive_stores();
-        let is_labelled =
-            |id: &StoreId| self.cluster.stores[id].store.labels.iter().any(is_exclusive);
-        self.health().up_stores().filter(|id| is_labelled(id) && !enforced.contains(id)).collect()
-    }
-
-    pub(crate) fn exclusive_stores(&self) -> ExclusiveStores {
-        ExclusiveStores(ExclusiveStoreIds.get(self.settings()))
+    pub(crate) fn unenforced_exclusive_stores(
+        &self,
+        context: StoreContext<'_>,
+        settings: &Settings,
+    ) -> Vec<StoreId> {
+        let enforced = ExclusiveStoreIds.get(settings);
+        let is_labelled = |id: &StoreId| self.known[id].store.labels.iter().any(is_exclusive);
+        self.health(context)
+            .up_stores()
+            .filter(|id| is_labelled(id) && !enforced.contains(id))
+            .collect()
     }
 
     /// Makes a store exclusive if its new metadata adds an exclusive label.
-    pub(crate) fn review_exclusive_labels(&mut self, store: &Store) {
-        let old = self.cluster.stores.get(&store.id).map_or(&[][..], |known| &known.store.labels);
-        if store.labels.iter().any(|label| is_exclusive(label) && !old.contains(label)) {
-            self.make_exclusive(store.id);
-        }
+    pub(crate) fn review_exclusive_labels(
+        &self,
+        settings: &Settings,
+        store: &Store,
+    ) -> Option<Record> {
+        let old = self.known.get(&store.id).map_or(&[][..], |known| &known.store.labels);
+        let has_new = store.labels.iter().any(|label| is_exclusive(label) && !old.contains(label));
+        has_new.then(|| self.make_exclusive(settings, store.id))
     }
 
-    fn make_exclusive(&mut self, id: StoreId) {
-        let ExclusiveStores(mut stores) = self.exclusive_stores();
-        stores.retain(|store| self.cluster.stores.contains_key(store));
+    fn make_exclusive(&self, settings: &Settings, id: StoreId) -> Record {
+        let mut stores = ExclusiveStoreIds.get(settings);
+        stores.retain(|store| self.known.contains_key(store));
         stores.insert(id);
 
-        self.commit(ExclusiveStoreIds.put(&stores));
+        ExclusiveStoreIds.put(&stores)
     }
+}
+
+/// Adds the assigned labels to the metadata that a store has reported.
+pub(crate) fn with_assigned_labels(settings: &Settings, mut store: Store) -> Store {
+    for (key, value) in AssignedLabels(store.id).get(settings) {
+        set_label(&mut store.labels, &key, &value);
+    }
+    store
 }
 
 /// Sets or removes a label. Keys are case-insensitive, as they are in replica placement.

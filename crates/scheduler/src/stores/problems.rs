@@ -11,23 +11,28 @@ use types::{
     marks::mutant,
 };
 
-use crate::{Now, Scheduler, StoreState};
+use super::health::Health;
+use crate::{Now, StoreState, cluster::RegionTree};
 
 /// The age at which a store's report proves nothing. Stores report every 10 s, and need up to 12 s
 /// to notice a stalled region, so none stays hidden for more than 30 s.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(18);
 
-impl Scheduler {
+impl Health<'_> {
     /// Returns the problems of each store, and those of the whole cluster.
-    pub fn problems(&self, now: Now) -> Vec<(Option<StoreId>, Problem)> {
+    pub(crate) fn problems(
+        &self,
+        regions: &RegionTree,
+        now: Now,
+    ) -> Vec<(Option<StoreId>, Problem)> {
         let mut problems = Vec::new();
         if mutant!("health_ignores_evidence") {
             return problems;
         }
 
         // A disk that is also slow relative to the others has a fault instead.
-        let slow = HARMFUL_FSYNC..self.health().slow_latency();
-        for (&id, known) in &self.cluster.stores {
+        let slow = HARMFUL_FSYNC..self.slow_latency();
+        for (&id, known) in self.stores {
             if known.store.state == StoreState::Tombstone {
                 continue;
             }
@@ -39,7 +44,9 @@ impl Scheduler {
             };
 
             let mut found = match &stats.health.problems {
-                Some(reported) => reported.iter().filter_map(|it| self.of_voters(id, it)).collect(),
+                Some(reported) => {
+                    reported.iter().filter_map(|it| of_voters(regions, id, it)).collect()
+                }
                 None => vec![Problem::new(ProblemKind::NoProber)],
             };
             if slow.contains(&stats.health.disk_latency) {
@@ -49,7 +56,7 @@ impl Scheduler {
         }
 
         let mut unreported = Problem::new(ProblemKind::UnreportedRegions);
-        unreported.count = self.cluster.regions.awaited() as u64;
+        unreported.count = regions.awaited() as u64;
         if unreported.count > 0 {
             problems.push((None, unreported));
         }
@@ -57,30 +64,30 @@ impl Scheduler {
     }
 
     /// Returns the regions whose last known leader reports that it makes no progress.
-    pub fn stalled_regions(&self, now: Now) -> BTreeSet<RegionId> {
+    pub(crate) fn stalled_regions(&self, regions: &RegionTree, now: Now) -> BTreeSet<RegionId> {
         use ProblemKind::{Leaderless, RaftProbe, StalledProposals};
 
         let mut stalled = BTreeSet::new();
-        for (store, problem) in self.problems(now) {
+        for (store, problem) in self.problems(regions, now) {
             if let (Some(store), Leaderless | RaftProbe | StalledProposals) = (store, problem.kind)
             {
-                let regions = problem.regions.iter().filter_map(|id| self.cluster.regions.get(*id));
+                let regions = problem.regions.iter().filter_map(|id| regions.get(*id));
                 stalled.extend(regions.filter(|it| it.is_led_by(store)).map(|it| it.region.id));
             }
         }
         stalled
     }
+}
 
-    /// Restricts a problem to the regions in which `store` votes. No client waits for a learner,
-    /// and a removed replica has no leader until it is destroyed.
-    fn of_voters(&self, store: StoreId, reported: &Problem) -> Option<Problem> {
-        let mut problem = reported.clone();
-        problem.regions.retain(|id| {
-            let peer = self.cluster.regions.get(*id).and_then(|info| info.region.peer_on(store));
-            peer.is_some_and(|peer| peer.role != PeerRole::Learner)
-        });
-        let ignored = reported.regions.len() - problem.regions.len();
-        problem.count = problem.count.saturating_sub(ignored as u64);
-        (problem.count > 0 || ignored == 0).then_some(problem)
-    }
+/// Restricts a problem to the regions in which `store` votes. No client waits for a learner,
+/// and a removed replica has no leader until it is destroyed.
+fn of_voters(regions: &RegionTree, store: StoreId, reported: &Problem) -> Option<Problem> {
+    let mut problem = reported.clone();
+    problem.regions.retain(|id| {
+        let peer = regions.get(*id).and_then(|info| info.region.peer_on(store));
+        peer.is_some_and(|peer| peer.role != PeerRole::Learner)
+    });
+    let ignored = reported.regions.len() - problem.regions.len();
+    problem.count = problem.count.saturating_sub(ignored as u64);
+    (problem.count > 0 || ignored == 0).then_some(problem)
 }

@@ -1,4 +1,4 @@
-//! Stores the state of a standby ([`types::standby`]), and tracks which stores enforce its token.
+//! Tracks which stores enforce the token of a standby ([`types::standby`]).
 //!
 //! A store fetches the token before it serves, and then polls for it. A poll also confirms the
 //! token that the store enforces, and grants the store a lease on the current one. A store that is
@@ -7,11 +7,12 @@
 use std::time::Duration;
 
 use types::{
-    FeatureLevel, StoreId,
+    StoreId,
     standby::{Phase, Standby},
 };
 
-use crate::{MetadataChange, Now, Record, Response, Result, Scheduler, StoreState};
+use super::Stores;
+use crate::{Now, StoreState};
 
 /// A store accepts writes with a token for this long after it started a successful poll. The lease
 /// outlasts a scheduler election.
@@ -28,42 +29,19 @@ pub(crate) struct TokenPoll {
     confirmed: Option<u64>,
 }
 
-impl Scheduler {
-    /// Returns the cluster's standby state.
-    pub fn standby(&self) -> Response<Standby> {
-        self.metadata_response(self.metadata.standby)
-    }
-
-    /// Replaces the standby state if `state` has the next revision. Returns the resulting state.
-    ///
-    /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the feature level is too low.
-    pub fn update_standby(&mut self, state: Standby) -> Result<Response<Standby>> {
-        self.check_level("make the cluster a standby", FeatureLevel::STANDBY)?;
-        if state.revision == self.metadata.standby.revision + 1 {
-            self.commit(Record::Metadata(MetadataChange::Standby(state)));
-        }
-        Ok(self.standby())
-    }
-
-    /// Records that `store` enforces the token `confirmed`, and returns the current token.
-    pub fn poll_standby_token(
-        &mut self,
-        now: Now,
-        store: StoreId,
-        confirmed: u64,
-    ) -> Response<u64> {
-        if let Some(known) = self.cluster.stores.get_mut(&store) {
+impl Stores {
+    /// Records that `store` enforces the token `confirmed`.
+    pub(crate) fn on_token_poll(&mut self, now: Now, store: StoreId, confirmed: u64) {
+        if let Some(known) = self.known.get_mut(&store) {
             known.token_poll = Some(TokenPoll { at: now.monotonic, confirmed: Some(confirmed) });
         }
-        self.metadata_response(self.metadata.standby.token)
     }
 
     /// Returns the stores that may still accept writes with an earlier token.
-    pub fn stores_with_old_token(&mut self, now: Now) -> Vec<StoreId> {
-        let Standby { phase, token, .. } = self.metadata.standby;
+    pub(crate) fn with_old_token(&mut self, now: Now, standby: Standby) -> Vec<StoreId> {
+        let Standby { phase, token, .. } = standby;
         let mut pending = Vec::new();
-        for (id, known) in &mut self.cluster.stores {
+        for (id, known) in &mut self.known {
             // The previous scheduler leader may have granted a lease just now.
             let poll =
                 known.token_poll.get_or_insert(TokenPoll { at: now.monotonic, confirmed: None });
@@ -76,14 +54,21 @@ impl Scheduler {
         }
         pending
     }
+
+    /// Forgets the polls of an earlier term, because another leader may have granted leases since.
+    pub(crate) fn forget_token_polls(&mut self) {
+        for known in self.known.values_mut() {
+            known.token_poll = None;
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use types::{ApiMode, ClusterId};
+    use types::{ApiMode, ClusterId, FeatureLevel};
 
     use super::*;
-    use crate::Store;
+    use crate::{Scheduler, Store};
 
     const STORE: StoreId = StoreId(1);
 

@@ -7,12 +7,20 @@
 //! A delayed report makes a clock look slow, but never fast. Delays therefore cannot cause a forward
 //! step, which is the only change that cannot be undone.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use types::{StoreId, limits::TSO_WINDOW, marks::mutant};
 
-use super::tso::{CLOCK_TOLERANCE, TimeSample, is_plausible, millis, wall};
-use crate::{Now, Scheduler, StoreState, rules::host};
+use super::{
+    Time,
+    tso::{CLOCK_TOLERANCE, TimeSample, is_plausible, millis, wall},
+};
+use crate::{
+    Member, Now, StoreState,
+    member::Members,
+    rules::host,
+    stores::{KnownStore, Stores},
+};
 
 /// How long a reading stays valid. Nodes report at least once per second.
 const READING_TTL: Duration = Duration::from_secs(10);
@@ -74,13 +82,31 @@ impl Survey {
     }
 }
 
-impl Scheduler {
-    /// Records a node's wall clock in Unix milliseconds. A node of an older version reports `None`,
-    /// and has no vote. Followers may call this too. Ignores unknown nodes.
-    pub fn report_clock(&mut self, now: Now, source: ClockSource, clock_ms: Option<u64>) {
+/// The members and stores of the cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct Nodes<'a> {
+    members: &'a BTreeMap<u64, Member>,
+    pub(super) stores: &'a BTreeMap<StoreId, KnownStore>,
+}
+
+impl<'a> Nodes<'a> {
+    pub(crate) fn new(members: &'a Members, stores: &'a Stores) -> Nodes<'a> {
+        Nodes { members: members.all(), stores: stores.all() }
+    }
+}
+
+impl Time {
+    /// Records a node's wall clock in Unix milliseconds.
+    pub(crate) fn report_clock(
+        &mut self,
+        nodes: Nodes<'_>,
+        now: Now,
+        source: ClockSource,
+        clock_ms: Option<u64>,
+    ) {
         let is_known = match source {
-            ClockSource::Member(id) => self.members().contains_key(&id),
-            ClockSource::Store(id) => self.cluster.stores.contains_key(&id),
+            ClockSource::Member(id) => nodes.members.contains_key(&id),
+            ClockSource::Store(id) => nodes.stores.contains_key(&id),
         };
         if !is_known {
             return;
@@ -93,24 +119,18 @@ impl Scheduler {
         });
     }
 
-    /// Starts to compare clocks. A new leader calls this with its own address.
-    pub fn start_clock_comparison(&mut self, now: Now, address: &str) {
-        address.clone_into(&mut self.clocks.local_address);
-        self.review_clocks(now);
-    }
-
     /// Returns how many milliseconds new timestamps are ahead of the machines' clocks, or `None` if
     /// no majority agrees on the time.
-    pub fn timestamp_offset_ms(&self, now: Now) -> Option<i64> {
+    pub(crate) fn timestamp_offset_ms(&self, now: Now) -> Option<i64> {
         let offset_ms = difference_ms(self.oracle.next_physical(now), self.oracle.reference(now));
         self.clocks.has_majority.then_some(offset_ms)
     }
 
     /// Returns the address of each reporting node, and how many milliseconds its clock is ahead of
     /// the reference clock.
-    pub fn clock_offsets_ms(&self, now: Now) -> BTreeMap<String, i64> {
+    pub(crate) fn clock_offsets_ms(&self, nodes: Nodes<'_>, now: Now) -> BTreeMap<String, i64> {
         let reference = self.oracle.reference(now);
-        let offsets = self.node_clocks(now).into_iter().filter_map(|(address, clock)| {
+        let offsets = self.node_clocks(nodes, now).into_iter().filter_map(|(address, clock)| {
             let since = self.clocks.slow_since.get(address).copied().unwrap_or(now.monotonic);
             let may_be_delayed =
                 clock? + TSO_WINDOW < reference && now.monotonic < since + SLOW_REPORT_DELAY;
@@ -121,36 +141,46 @@ impl Scheduler {
 
     /// Returns whether two of three sources agree on the time: the local clock, the previous
     /// leader's TSO time, and a majority of the machines.
-    pub(crate) fn knows_the_time(&self, now: Now) -> bool {
-        let survey = self.survey(now);
+    pub(super) fn knows_the_time(&self, nodes: Nodes<'_>, now: Now) -> bool {
+        let survey = self.survey(nodes, now);
         let reached = self.oracle.reached(now);
         reached.abs_diff(wall(now)) <= CLOCK_TOLERANCE
             || survey.supports(reached, CLOCK_TOLERANCE)
             || survey.supports(wall(now), CLOCK_TOLERANCE)
     }
 
-    pub(crate) fn tick_clocks(&mut self, now: Now) {
-        if now.monotonic >= self.clocks.next_review {
-            self.review_clocks(now);
-        }
+    pub(crate) fn set_local_address(&mut self, address: &str) {
+        address.clone_into(&mut self.clocks.local_address);
     }
 
-    /// Chooses the TSO time for this leader's first timestamp.
-    pub(crate) fn start_tso_time(&mut self, now: Now) {
-        self.review_clocks(now);
-        self.safe_points.reset_clock();
-
-        // An outage looks the same as a clock step during a restart, so GC must discount both.
-        let time = self.oracle.reference(now);
-        if millis(time) > self.oracle.window_end_ms() && is_plausible(time) {
-            self.record_time_step(self.oracle.reached(now), time);
-        }
+    pub(crate) fn is_review_due(&self, now: Now) -> bool {
+        now.monotonic >= self.clocks.next_review
     }
 
-    /// Updates the reference clock, and steps TSO time if a step is due.
-    pub(crate) fn review_clocks(&mut self, now: Now) {
+    /// Returns the time that this leader's first timestamp skips. An outage looks the same as a
+    /// clock step during a restart, so GC must discount both.
+    pub(crate) fn startup_gap(&self, now: Now) -> Option<Range<Duration>> {
+        assert!(!self.oracle.is_started(), "this leader has already allocated a timestamp");
+        let gap = self.lag(now);
+        (millis(gap.end) > self.oracle.window_end_ms() && is_plausible(gap.end)).then_some(gap)
+    }
+
+    /// Returns the span from TSO time to the reference clock.
+    pub(crate) fn lag(&self, now: Now) -> Range<Duration> {
+        self.oracle.reached(now)..self.oracle.reference(now)
+    }
+
+    /// Steps TSO time to the reference clock. The caller must have recorded the [`lag`](Time::lag).
+    pub(crate) fn step(&mut self, now: Now) {
+        assert!(self.clocks.behind_since.is_some(), "no majority is ahead of TSO time");
+        self.oracle.step(now);
+        self.clocks.behind_since = None;
+    }
+
+    /// Updates the reference clock. Returns whether TSO time must [`step`](Time::step).
+    pub(crate) fn review_clocks(&mut self, nodes: Nodes<'_>, now: Now) -> bool {
         self.clocks.next_review = now.monotonic + REVIEW_INTERVAL;
-        let survey = self.survey(now);
+        let survey = self.survey(nodes, now);
         let reached = self.oracle.reached(now);
         let is_started = self.oracle.is_started();
 
@@ -166,26 +196,23 @@ impl Scheduler {
         };
         self.oracle.set_reference(now, reference);
         self.clocks.has_majority = survey.supports(reference, TSO_WINDOW);
-        self.track_slow_clocks(now, reference);
-
-        if is_started && reference > reached + CLOCK_TOLERANCE && is_plausible(reference) {
-            let since = *self.clocks.behind_since.get_or_insert(now.monotonic);
-            let is_due = !self.clocks.is_confirmed || now.monotonic >= since + STEP_DELAY;
-            if is_due && !mutant!("timestamps_never_step") {
-                self.step_tso_time(now);
-                self.clocks.behind_since = None;
-            }
-        } else {
-            self.clocks.behind_since = None;
-        }
+        self.track_slow_clocks(nodes, now, reference);
 
         let was_confirmed = is_started && self.clocks.is_confirmed;
         self.clocks.is_confirmed = was_confirmed || survey.supports(wall(now), CLOCK_TOLERANCE);
+
+        if !(is_started && reference > reached + CLOCK_TOLERANCE && is_plausible(reference)) {
+            self.clocks.behind_since = None;
+            return false;
+        }
+        let since = *self.clocks.behind_since.get_or_insert(now.monotonic);
+        let is_due = !was_confirmed || now.monotonic >= since + STEP_DELAY;
+        is_due && !mutant!("timestamps_never_step")
     }
 
-    fn track_slow_clocks(&mut self, now: Now, reference: Duration) {
+    fn track_slow_clocks(&mut self, nodes: Nodes<'_>, now: Now, reference: Duration) {
         let mut slow_since = BTreeMap::new();
-        for (address, clock) in self.node_clocks(now) {
+        for (address, clock) in self.node_clocks(nodes, now) {
             if clock.is_some_and(|clock| clock + TSO_WINDOW < reference) {
                 let since = self.clocks.slow_since.get(address).copied();
                 slow_since.insert(address.to_owned(), since.unwrap_or(now.monotonic));
@@ -194,9 +221,9 @@ impl Scheduler {
         self.clocks.slow_since = slow_since;
     }
 
-    fn survey(&self, now: Now) -> Survey {
+    fn survey(&self, nodes: Nodes<'_>, now: Now) -> Survey {
         let mut machines = BTreeMap::<&str, Vec<Duration>>::new();
-        for (address, clock) in self.node_clocks(now) {
+        for (address, clock) in self.node_clocks(nodes, now) {
             machines.entry(host(address)).or_default().extend(clock);
         }
 
@@ -212,10 +239,10 @@ impl Scheduler {
     }
 
     /// Returns the address of each node that has a vote, with its clock if that is known.
-    fn node_clocks(&self, now: Now) -> Vec<(&str, Option<Duration>)> {
-        let members = self.members().values();
+    fn node_clocks<'a>(&'a self, nodes: Nodes<'a>, now: Now) -> Vec<(&'a str, Option<Duration>)> {
+        let members = nodes.members.values();
         let members = members.map(|member| (ClockSource::Member(member.id), &member.address));
-        let stores = self.cluster.stores.values().map(|known| &known.store);
+        let stores = nodes.stores.values().map(|known| &known.store);
         let stores = stores.filter(|store| store.state != StoreState::Tombstone);
         let stores = stores.map(|store| (ClockSource::Store(store.id), &store.address));
 

@@ -35,7 +35,7 @@
 //! depends on them. The safe points of keyspaces are recovered
 //! whenever a store polls them (see `gc/keyspace.rs`).
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use types::{
     ApiMode, FeatureLevel, Region, Seen, StoreId, TimeStamp,
@@ -44,8 +44,10 @@ use types::{
     timestamp::LOGICAL_BITS,
 };
 
-use super::{id_alloc, tso};
-use crate::{Error, LogPosition, Now, Record, Response, Result, Scheduler, StoreState};
+use super::{Time, clocks::Nodes, id_alloc, tso};
+use crate::{
+    Error, LogPosition, Now, Record, Result, StoreState, cluster::Cluster, stores::Stores,
+};
 
 /// How long a new leader that is unsure of the time waits for the stores' clocks. Stores reconnect
 /// within two seconds.
@@ -92,40 +94,33 @@ pub struct RecoveryOutcome {
     pub last_timestamp: TimeStamp,
 }
 
-impl Scheduler {
-    /// Starts recovery, blocking ID and timestamp allocation until the stores have reported. Must
-    /// be called after loading a scheduler from disk and before serving requests. Does not block if
-    /// no stores are registered.
-    pub fn start_id_tso_recovery(&mut self, now: Now) {
+impl Time {
+    /// Blocks allocation until the stores have reported. Returns whether that is necessary.
+    pub(crate) fn start_recovery(&mut self, cluster: &Cluster, now: Now) -> bool {
         // A new cluster has never allocated anything, so there is nothing to recover.
-        let is_new = !self.cluster.bootstrapped && self.ids.next() == 1;
+        let is_new = !cluster.bootstrapped && self.ids.next() == 1;
         if is_new || mutant!("restore_skips_id_recovery") {
-            return;
+            return false;
         }
-        self.id_tso_recovery.phase = Phase::Waiting(now.monotonic + ID_RECOVERY_TIMEOUT);
-        self.maybe_finish_recovery(now);
+        self.recovery.phase = Phase::Waiting(now.monotonic + ID_RECOVERY_TIMEOUT);
+        true
     }
 
-    /// Blocks allocation briefly if this scheduler needs the stores' clocks to know the time. A new
-    /// leader calls this instead of starting recovery if its log is known to be current.
-    pub fn wait_for_clocks(&mut self, now: Now) {
-        if !self.knows_the_time(now) && !self.unreported_stores().is_empty() {
-            self.id_tso_recovery.phase = Phase::WaitingForClocks(now.monotonic + CLOCK_TIMEOUT);
+    /// Blocks allocation briefly if this scheduler needs the stores' clocks to know the time.
+    pub(crate) fn wait_for_clocks(&mut self, nodes: Nodes<'_>, now: Now) {
+        if !self.knows_the_time(nodes, now) && !self.unreported_stores(nodes).is_empty() {
+            self.recovery.phase = Phase::WaitingForClocks(now.monotonic + CLOCK_TIMEOUT);
         }
     }
 
-    /// Takes the recovery outcome. Returns `None` if there has been no new outcome since the last
-    /// call.
-    pub fn take_recovery_outcome(&mut self) -> Option<RecoveryOutcome> {
-        self.id_tso_recovery.outcome.take()
+    /// Takes the recovery outcome.
+    pub(crate) fn take_recovery_outcome(&mut self) -> Option<RecoveryOutcome> {
+        self.recovery.outcome.take()
     }
 
-    /// Handles a store's high-water marks. A store reports them whenever it reconnects to the
-    /// scheduler, and need not be registered to do so.
-    ///
-    /// # Errors
-    /// Returns `Invalid` if the reported ID or timestamp is implausibly high.
-    pub fn report_seen(&mut self, now: Now, store: StoreId, seen: Seen) -> Result<Response<()>> {
+    /// Validates and remembers a store's high-water marks. Returns them with their bounds
+    /// corrected.
+    pub(crate) fn report_seen(&mut self, store: StoreId, seen: Seen) -> Result<Seen> {
         // The safe point is itself an allocated timestamp.
         let timestamp = seen.timestamp.max(seen.safe_point);
         let seen = Seen { timestamp, timestamp_bound: seen.timestamp_bound.max(timestamp), ..seen };
@@ -139,91 +134,74 @@ impl Scheduler {
             )));
         }
 
-        self.recover_key_mode(store, seen);
-        self.id_tso_recovery.reported.insert(store);
-        self.id_tso_recovery.seen = self.id_tso_recovery.seen.and(seen);
-        self.recover_safe_point(seen.safe_point);
-
-        match self.id_tso_recovery.phase {
-            Phase::Waiting(_) | Phase::WaitingForClocks(_) => self.maybe_finish_recovery(now),
-            Phase::Finished => self.catch_up(now, Vec::new()),
-            Phase::NotNeeded => {}
-        }
-        Ok(Response { value: (), after: LogPosition::default() })
+        self.recovery.reported.insert(store);
+        self.recovery.seen = self.recovery.seen.and(seen);
+        Ok(seen)
     }
 
-    /// Treats the region, peer and store IDs in a region heartbeat as allocated.
-    pub(crate) fn observe_region_ids(&mut self, region: &Region) {
-        if self.id_tso_recovery.phase == Phase::NotNeeded {
-            return;
+    /// Treats the region, peer and store IDs in a region heartbeat as allocated. Returns whether
+    /// they show that the log is stale.
+    pub(crate) fn observe_region_ids(&mut self, region: &Region) -> bool {
+        if self.recovery.phase == Phase::NotNeeded {
+            return false;
         }
         let peer_ids = region.peers.iter().map(|peer| peer.id.0.max(peer.store_id.0));
         let highest = peer_ids.fold(region.id.0, u64::max);
-        if highest <= id_alloc::RECOVERED_ID_MAX && self.id_tso_recovery.seen.id < highest {
-            self.id_tso_recovery.seen.id = highest;
-            if self.id_tso_recovery.phase == Phase::Finished && self.ids.next() <= highest {
+        if highest <= id_alloc::RECOVERED_ID_MAX && self.recovery.seen.id < highest {
+            self.recovery.seen.id = highest;
+            if self.recovery.phase == Phase::Finished && self.ids.next() <= highest {
                 self.skip_ids();
                 self.set_recovery_outcome(true, Vec::new());
+                return true;
             }
         }
-    }
-
-    /// Returns `Recovering` while the stores may still report IDs or timestamps that the log does
-    /// not cover.
-    pub fn check_recovered(&self) -> Result<()> {
-        match self.id_tso_recovery.phase {
-            Phase::Waiting(_) | Phase::WaitingForClocks(_) => {
-                Err(Error::Recovering { retry_after: LogPosition(self.position().0 + 1) })
-            }
-            Phase::NotNeeded | Phase::Finished => Ok(()),
-        }
+        false
     }
 
     /// Returns whether recovery is in progress, so that no IDs or timestamps are allocated.
-    pub fn is_recovering(&self) -> bool {
-        self.check_recovered().is_err()
+    pub(crate) fn is_recovering(&self) -> bool {
+        matches!(self.recovery.phase, Phase::Waiting(_) | Phase::WaitingForClocks(_))
     }
 
-    /// Finishes recovery if all stores have reported or the deadline has passed.
-    pub(crate) fn maybe_finish_recovery(&mut self, now: Now) {
-        let phase = self.id_tso_recovery.phase;
-        let (Phase::Waiting(deadline) | Phase::WaitingForClocks(deadline)) = phase else { return };
+    /// Returns whether recovery is running, and has enough reports or has reached its deadline.
+    pub(crate) fn can_finish_recovery(&self, nodes: Nodes<'_>, now: Now) -> bool {
+        let phase = self.recovery.phase;
+        let (Phase::Waiting(deadline) | Phase::WaitingForClocks(deadline)) = phase else {
+            return false;
+        };
         let is_log_current = matches!(phase, Phase::WaitingForClocks(_));
-        let unreported = self.unreported_stores();
-        let has_enough = unreported.is_empty() || (is_log_current && self.knows_the_time(now));
-        if !has_enough && now.monotonic < deadline {
-            return;
-        }
-
-        self.review_clocks(now);
-        if is_log_current {
-            self.id_tso_recovery.phase = Phase::NotNeeded;
-        } else {
-            self.id_tso_recovery.phase = Phase::Finished;
-            self.catch_up(now, unreported);
-            self.skip_unconfirmed_timestamps(now);
-        }
-
-        // Requests that were blocked by recovery wait for the next log record. Write one so
-        // that they retry.
-        let end = self.ids.next().saturating_add(types::limits::ID_WINDOW);
-        self.commit(Record::IdWindow { end });
+        let unreported = self.unreported_stores(nodes);
+        let has_enough =
+            unreported.is_empty() || (is_log_current && self.knows_the_time(nodes, now));
+        has_enough || now.monotonic >= deadline
     }
 
-    fn unreported_stores(&self) -> Vec<StoreId> {
-        let stores = self.cluster.stores.values().map(|known| &known.store);
-        let expected = stores.filter(|store| store.state != StoreState::Tombstone);
-        let reported = &self.id_tso_recovery.reported;
-        expected.map(|store| store.id).filter(|id| !reported.contains(id)).collect()
+    /// Unblocks allocation. Unless the log is known to be current, returns the stores that have not
+    /// reported, and the caller must [`catch_up`](Time::catch_up).
+    pub(crate) fn finish_recovery(&mut self, nodes: Nodes<'_>) -> Option<Vec<StoreId>> {
+        assert!(self.is_recovering(), "no recovery is running");
+        let is_log_current = matches!(self.recovery.phase, Phase::WaitingForClocks(_));
+        self.recovery.phase = if is_log_current { Phase::NotNeeded } else { Phase::Finished };
+        (!is_log_current).then(|| self.unreported_stores(nodes))
+    }
+
+    /// Returns whether a recovery has run, so that late reports must still be applied.
+    pub(crate) fn has_finished_recovery(&self) -> bool {
+        self.recovery.phase == Phase::Finished
+    }
+
+    /// Returns a record that makes the blocked requests retry. They wait for the next log position.
+    pub(crate) fn wake_up_record(&self) -> Record {
+        Record::IdWindow { end: self.ids.next().saturating_add(types::limits::ID_WINDOW) }
     }
 
     /// Skips the timestamps that stores may have seen and forgotten, unless the clocks have passed
-    /// the log.
-    fn skip_unconfirmed_timestamps(&mut self, now: Now) {
-        let bound = self.id_tso_recovery.seen.timestamp_bound;
+    /// the log. Returns the skipped time.
+    pub(crate) fn skip_unconfirmed_timestamps(&mut self, now: Now) -> Option<Range<Duration>> {
+        let bound = self.recovery.seen.timestamp_bound;
         let last = self.oracle.last_timestamp();
         if last >= bound || last.physical_ms() < tso::millis(self.oracle.reference(now)) {
-            return;
+            return None;
         }
 
         // Clients may hold timestamps up to one window beyond what any store has seen.
@@ -233,71 +211,82 @@ impl Scheduler {
         {
             ts = TimeStamp::compose(limit_ms, 1);
         }
-        self.resume_timestamps_after(now, ts);
+        Some(self.resume_timestamps_after(now, ts))
     }
 
-    /// Advances the ID allocator and the TSO past the reported values, if necessary.
-    fn catch_up(&mut self, now: Now, unreported: Vec<StoreId>) {
-        let seen = self.id_tso_recovery.seen;
+    /// Advances the ID allocator and the TSO past the reported values, if necessary. Returns the
+    /// skipped time if the log was stale.
+    pub(crate) fn catch_up(
+        &mut self,
+        now: Now,
+        unreported: Vec<StoreId>,
+    ) -> Option<Range<Duration>> {
+        assert!(self.has_finished_recovery(), "the reports are not complete yet");
+        let seen = self.recovery.seen;
         let was_behind =
             self.ids.next() <= seen.id || self.oracle.last_timestamp() < seen.timestamp;
-        if was_behind || !unreported.is_empty() {
-            self.skip_ids();
+        if !was_behind && unreported.is_empty() {
+            return None;
         }
-        if was_behind {
-            self.resume_timestamps_after(now, add_duration(seen.timestamp_bound, TS_AHEAD_MAX));
-        }
-        if was_behind || !unreported.is_empty() {
-            self.set_recovery_outcome(was_behind, unreported);
-        }
-    }
 
-    fn resume_timestamps_after(&mut self, now: Now, ts: TimeStamp) {
-        if !mutant!("tso_recovery_is_skipped") {
-            let start = self.oracle.reached(now);
-            self.oracle.skip_past(ts);
-            self.record_time_step(start, self.oracle.reached(now));
-        }
-    }
-
-    fn skip_ids(&mut self) {
-        let highest = self.ids.next().max(self.id_tso_recovery.seen.id);
-        self.ids.skip_to(highest.saturating_add(IDS_SKIPPED));
-    }
-
-    fn set_recovery_outcome(&mut self, was_behind: bool, unreported: Vec<StoreId>) {
-        if was_behind {
-            self.etcd.mark_stale();
-            // The log may lack range deletions too. Readers wait until this record is durable.
-            let _ = self.record_history_gap();
-        }
-        let next_id = self.ids.next();
-        let last_timestamp = self.oracle.last_timestamp();
-        self.id_tso_recovery.outcome =
-            Some(RecoveryOutcome { was_behind, unreported, next_id, last_timestamp });
+        self.skip_ids();
+        let highest = add_duration(seen.timestamp_bound, TS_AHEAD_MAX);
+        let skipped = was_behind.then(|| self.resume_timestamps_after(now, highest));
+        self.set_recovery_outcome(was_behind, unreported);
+        skipped
     }
 
     /// Adopts a store's key mode if the log has none, or if the log predates a release.
-    fn recover_key_mode(&mut self, store: StoreId, seen: Seen) {
-        let Some(mode) = seen.key_mode else { return };
+    pub(crate) fn recover_key_mode(
+        &mut self,
+        cluster: &Cluster,
+        stores: &Stores,
+        store: StoreId,
+        seen: Seen,
+    ) -> Vec<Record> {
+        let Some(mode) = seen.key_mode else { return Vec::new() };
         // A removed store takes no part in a release, so its copy may be stale.
-        let is_removed = self.health().state(store) == Some(StoreState::Tombstone);
-        if self.api_mode() != ApiMode::V1 || !self.cluster.bootstrapped || is_removed {
-            return;
+        if cluster.api_mode != ApiMode::V1 || stores.is_removed(store) {
+            return Vec::new();
         }
 
         let is_log_stale = self.is_recovering() && seen.timestamp > self.oracle.last_timestamp();
         if is_log_stale
-            && self.cluster.key_mode.is_some_and(|pinned| pinned != mode)
-            && self.level() >= FeatureLevel::KEY_MODE_RELEASE
-            && !self.id_tso_recovery.is_key_mode_replaced
+            && cluster.key_mode.is_some_and(|pinned| pinned != mode)
+            && cluster.level >= FeatureLevel::KEY_MODE_RELEASE
+            && !self.recovery.is_key_mode_replaced
         {
-            self.id_tso_recovery.is_key_mode_replaced = true;
-            self.commit(Record::KeyModeReleased);
+            self.recovery.is_key_mode_replaced = true;
+            return vec![Record::KeyModeReleased, Record::KeyModePinned(mode)];
         }
-        if self.cluster.key_mode.is_none() {
-            self.commit(Record::KeyModePinned(mode));
+        Vec::from_iter(cluster.key_mode.is_none().then_some(Record::KeyModePinned(mode)))
+    }
+
+    fn unreported_stores(&self, nodes: Nodes<'_>) -> Vec<StoreId> {
+        let stores = nodes.stores.values().map(|known| &known.store);
+        let expected = stores.filter(|store| store.state != StoreState::Tombstone);
+        let reported = &self.recovery.reported;
+        expected.map(|store| store.id).filter(|id| !reported.contains(id)).collect()
+    }
+
+    fn resume_timestamps_after(&mut self, now: Now, ts: TimeStamp) -> Range<Duration> {
+        let start = self.oracle.reached(now);
+        if !mutant!("tso_recovery_is_skipped") {
+            self.oracle.skip_past(ts);
         }
+        start..self.oracle.reached(now)
+    }
+
+    fn skip_ids(&mut self) {
+        let highest = self.ids.next().max(self.recovery.seen.id);
+        self.ids.skip_to(highest.saturating_add(IDS_SKIPPED));
+    }
+
+    fn set_recovery_outcome(&mut self, was_behind: bool, unreported: Vec<StoreId>) {
+        let next_id = self.ids.next();
+        let last_timestamp = self.oracle.last_timestamp();
+        self.recovery.outcome =
+            Some(RecoveryOutcome { was_behind, unreported, next_id, last_timestamp });
     }
 }
 
@@ -305,4 +294,9 @@ impl Scheduler {
 fn add_duration(ts: TimeStamp, duration: Duration) -> TimeStamp {
     let duration = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     TimeStamp(ts.0.saturating_add(duration << LOGICAL_BITS))
+}
+
+/// Returns the error for a request that recovery blocks. `position` is the end of the log.
+pub(crate) fn recovering(position: LogPosition) -> Error {
+    Error::Recovering { retry_after: LogPosition(position.0 + 1) }
 }

@@ -4,8 +4,8 @@
 //! A timestamp consists of a physical time in milliseconds and a logical counter. Clients subtract
 //! timestamps to compute durations such as lock TTLs, so the physical part must advance at roughly
 //! the rate of real time. The oracle therefore keeps its own *TSO time*, which follows the
-//! monotonic clock and slews by up to 10% towards a *reference clock*. `time/clocks.rs` chooses that
-//! clock, and steps TSO time forward if it is more than [`CLOCK_TOLERANCE`] behind.
+//! monotonic clock and slews by up to 10% towards a *reference clock*. `time/clocks.rs` chooses
+//! that clock, and steps TSO time forward if it is more than [`CLOCK_TOLERANCE`] behind.
 //!
 //! Timestamps are allocated from a *window*, a range of physical time that is reserved in the log
 //! in advance.

@@ -9,12 +9,12 @@ use crate::LogPosition;
 const WINDOWS_MAX: usize = 16;
 
 /// The most recent windows of one allocator.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Windows {
     /// The end of each window and the log position of its record, oldest first.
     recent: VecDeque<(u64, LogPosition)>,
     /// The durable log position, if the driver reports it.
-    pub(crate) durable: Option<LogPosition>,
+    pub(super) durable: Option<LogPosition>,
 }
 
 impl Windows {

@@ -59,7 +59,7 @@ impl Label {
 
 impl LabelRule {
     /// Validates a requested rule, starts its TTLs and drops its expired labels.
-    pub(super) fn prepare(&mut self, now_seconds: u64) -> Result<()> {
+    pub(crate) fn prepare(&mut self, now_seconds: u64) -> Result<()> {
         if self.id.is_empty() || self.id.len() > ID_BYTES_MAX {
             return Err(Error::invalid(format!(
                 "invalid region label rule: the id must be 1 to {ID_BYTES_MAX} bytes long"

@@ -45,7 +45,7 @@ fn fit_agrees_with_exhaustive_search() {
         let address = format!("host{}:{id}", id % 3);
         scheduler.commit(Record::StorePut(Store { id: StoreId(id), address, ..Store::default() }));
     }
-    let mut policy = scheduler.compile(&Default::default(), 3).all.remove(0);
+    let mut policy = scheduler.rule_view().compile(&Default::default(), 3).all.remove(0);
 
     let mut rng = Rng::new(1);
     for _ in 0..5_000 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use types::{ApiMode, ClusterId, KeyRange, Peer, PeerId, PeerRole, RegionEpoch, RegionId};
 
 use super::*;
-use crate::{LogPosition, Now, RegionInfo, StoreStats};
+use crate::{ClusterConfig, LogPosition, Now, RegionInfo, Scheduler, StoreStats};
 
 fn store(id: u64, address: &str) -> Store {
     Store { id: StoreId(id), address: address.to_owned(), ..Store::default() }
@@ -199,7 +199,7 @@ fn restored_scheduler_adopts_level_and_incarnation_from_stores() {
             .renew_registration(StoreId(1), FeatureLevel::NEWEST, Some(data.clone()))
             .unwrap();
         assert_eq!(restored.level(), FeatureLevel::NEWEST);
-        let known = restored.cluster.stores[&StoreId(1)].incarnation;
+        let known = restored.view().health.stores[&StoreId(1)].incarnation;
         assert_eq!(known, data.newest());
     }
 }
