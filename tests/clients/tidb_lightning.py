@@ -1,6 +1,6 @@
 """Exports a database with Dumpling, and imports it again with TiDB Lightning's physical mode.
 
-Usage: tidb_lightning.py TINYKV SCRATCH_DIRECTORY
+Usage: tidb_lightning.py TINYKV SCRATCH_DIRECTORY [ROWS_PER_TABLE]
 The PATH needs mysql, tidb-server, dumpling, tidb-lightning and tidb-lightning-ctl.
 """
 
@@ -12,12 +12,12 @@ from pathlib import Path
 from checks import Checks
 from cluster import Cluster, free_address
 
-TINYKV, SCRATCH = sys.argv[1:]
+TINYKV, SCRATCH = sys.argv[1:3]
 SETTINGS = ["memory.limit=512MiB", "schedule.low-space-ratio=1.0"]
 PORT = free_address().split(":")[1]
 STATUS_PORT = free_address().split(":")[1]
 MYSQL = f"mysql --no-defaults --default-character-set=utf8mb4 -h127.0.0.1 -P{PORT} -uroot -NB"
-ROWS = 50_000
+ROWS = int(sys.argv[3]) if sys.argv[3:] else 50_000
 # The keys and options of each table.
 TABLES = {
     "clustered": "PRIMARY KEY (id), UNIQUE (name), KEY (price, day))",
