@@ -27,6 +27,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
     ("send_before_sync", "responses and votes are sent before they are persisted"),
     ("snapshot_keeps_old_conf", "restoring a snapshot keeps the old configuration"),
+    ("stale_response_restarts_replication", "late append responses make a leader resend entries"),
     (
         "transfer_to_dead_node_blocks_proposals",
         "a leader blocks proposals during a transfer to an unresponsive node",

@@ -185,6 +185,10 @@ impl Inflights {
         self.sent.len() >= max_messages || (self.bytes >= max_bytes && !self.sent.is_empty())
     }
 
+    pub(crate) fn has_append_ending_at(&self, index: u64) -> bool {
+        self.sent.binary_search_by_key(&index, |&(last, _)| last).is_ok()
+    }
+
     pub(crate) fn add(&mut self, last: u64, bytes: usize) {
         self.sent.push_back((last, bytes));
         self.bytes += bytes;

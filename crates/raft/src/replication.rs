@@ -280,8 +280,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if index <= progress.matched {
             return Ok(());
         }
-        match progress.state {
-            ProgressState::Replicate { .. } => {
+        match &progress.state {
+            ProgressState::Replicate { inflights, .. } => {
+                // One gap rejects a whole window, and those rejections can arrive after pipelining
+                // has resumed. Each would shrink the window and resend entries again. A current
+                // rejection follows an in-flight append, and its hint covers all acknowledged
+                // entries. If a gap remains, the probe after the next heartbeat finds it.
+                let is_stale =
+                    !inflights.has_append_ending_at(index) || hint.index < progress.matched;
+                if is_stale && !mutant!("stale_response_restarts_replication") {
+                    sometimes!("raft: stale rejection ignored");
+                    return Ok(());
+                }
                 sometimes!("raft: pipelined append rejected");
                 progress.congestion_window = 1;
             }
@@ -306,9 +316,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         let advanced = progress.maybe_update(index);
         match progress.state {
-            // The probe succeeded or the match index advanced, so start pipelining from
-            // `matched + 1`.
-            ProgressState::Probe { .. } if advanced || progress.next == progress.matched + 1 => {
+            // Start pipelining once the logs match up to the probe. A rejection can overtake earlier
+            // acknowledgements, and resuming from those would resend entries that the follower has.
+            ProgressState::Probe { .. }
+                if progress.next == progress.matched + 1
+                    || (advanced && mutant!("stale_response_restarts_replication")) =>
+            {
                 progress.become_replicate();
             }
             ProgressState::Snapshot { index, .. } if index <= progress.matched => {

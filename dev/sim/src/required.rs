@@ -34,6 +34,7 @@ pub const REQUIRED: &[&str] = &[
     "raft: in-flight write is truncated",
     "raft: append rejected",
     "raft: pipelined append rejected",
+    "raft: stale rejection ignored",
     "raft: election lost",
     "raft: campaign blocked by unapplied conf change",
     "raft: in-flight snapshot timed out",

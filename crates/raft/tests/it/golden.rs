@@ -25,6 +25,7 @@
 //! | `compact ID` | Takes a snapshot and compacts the log. |
 //! | `block A B`, `partition 1-2 3`, `drop-kind KIND…`, `heal` | Injects or clears network faults. |
 //! | `drop`, `duplicate` | Drops or duplicates all in-flight messages. |
+//! | `delay n=1`, `release` | Holds back the oldest in-flight messages, or sends them on. |
 //! | `unreachable ID PEER`, `snapshot-sent ID PEER ok\|failed` | Reports a transport result to a node. |
 //! | `status ID…`, `log ID…`, `progress ID`, `state ID…`, `conf ID…` | Prints node state. |
 
@@ -67,6 +68,7 @@ type Fallible<T> = Result<T, Box<dyn StdError>>;
 #[derive(Default)]
 struct Script {
     group: Group,
+    delayed: Vec<raft::Message>,
     make_config: Option<Box<dyn Fn(u64) -> Config>>,
 }
 
@@ -220,7 +222,7 @@ impl Script {
                 }
             }
             "deliver" | "stabilize" | "block" | "partition" | "heal" | "drop-kind" | "drop"
-            | "duplicate" | "unreachable" | "snapshot-sent" => {
+            | "duplicate" | "delay" | "release" | "unreachable" | "snapshot-sent" => {
                 self.drive_network(name, &arguments)?
             }
             "status" | "log" | "progress" | "state" | "conf" => {
@@ -377,6 +379,11 @@ impl Script {
                 let duplicates = group.network.clone();
                 group.network.extend(duplicates);
             }
+            "delay" => {
+                let count: usize = arguments.value_of("n").unwrap_or("1").parse()?;
+                self.delayed.extend(group.network.drain(..count));
+            }
+            "release" => group.network.extend(self.delayed.drain(..)),
 
             "unreachable" => {
                 let ids = arguments.ids()?;

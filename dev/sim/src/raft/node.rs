@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raft::{
-    ConfChange, ConfState, Config, Entry, EntryKind, HardState, Message, MessageBody, ProposeError,
-    Ready, RoleKind, Snapshot, Storage,
+    ConfChange, ConfState, Config, Entry, EntryKind, HardState, Message, MessageBody, ProgressKind,
+    ProposeError, Ready, RejectHint, RoleKind, Snapshot, Storage,
 };
 use runtime::Rng;
 
@@ -248,14 +248,30 @@ impl RaftNode {
         }
         context.line(|| format!("{} <- {} {:?}", message.to, message.from, message));
         self.last_message_at.insert(message.from, context.monotonic());
-        match self.core.step(message) {
-            Ok(()) | Err(raft::Error::UnknownPeer { .. }) => {}
-            Err(error) => {
-                let peer = self.peer;
-                let error = error.to_string();
-                report(context, Report::ContractViolation { peer, error });
+
+        let from = message.from;
+        let next_min = self.next_index_min(&message);
+        let error = match self.core.step(message) {
+            Ok(()) if self.core.peers().any(|it| it.id == from && Some(it.next) < next_min) => {
+                format!("a stale response from {from} restarts replication")
             }
-        }
+            Ok(()) | Err(raft::Error::UnknownPeer { .. }) => return,
+            Err(error) => error.to_string(),
+        };
+        report(context, Report::ContractViolation { peer: self.peer, error });
+    }
+
+    /// Returns the sender's next index if `message` is no reason to resend entries. That holds for
+    /// an acknowledgement, and for a rejection that an acknowledgement has overtaken.
+    fn next_index_min(&self, message: &Message) -> Option<u64> {
+        let MessageBody::AppendResponse { reject, .. } = message.body else { return None };
+        let sender = self.core.peers().find(|it| it.id == message.from)?;
+        let is_overtaken = |hint: RejectHint| {
+            hint != RejectHint::NEEDS_SNAPSHOT
+                && hint.index < sender.matched
+                && sender.kind == ProgressKind::Replicate
+        };
+        reject.is_none_or(is_overtaken).then_some(sender.next)
     }
 
     fn on_request(&mut self, request: Request, context: &mut Context<'_, RaftNode>) {

@@ -408,9 +408,9 @@ impl Options {
         if fault.kind == Sickness::Deaf {
             self.store.probe_ticks = 0;
         }
-        // With one entry per round trip, slow followers could not keep up with any workload.
+        // Three clients retry once a second, and a round trip takes seconds. Any window can shrink
+        // to one append, so that append must carry a batch of entries.
         if fault.service() == Service::Slow || fault.kind == Sickness::SlowNetwork {
-            self.store.core.max_inflight_messages = 256;
             self.store.core.max_message_bytes = 8 << 10;
             self.client_timeout = SECOND;
         }
