@@ -101,7 +101,7 @@ impl HealthWatch {
         self.state.lock().must_be_healthy = true;
         let verdicts = self.count_verdicts(time).await?;
         self.state.lock().must_be_healthy = false;
-        self.state.lock().checker.on_fault();
+        self.state.lock().checker.allow_alarms();
         Ok(format!("{verdicts} verdicts without faults"))
     }
 

@@ -63,12 +63,20 @@ impl<T: Ord + Debug> HealthChecker<T> {
         Ok(())
     }
 
-    /// Records the start of a fault. Later failures then say nothing about earlier verdicts.
-    pub fn on_fault(&mut self) {
-        self.repaired_at = None;
-        for outage in self.outages.values_mut() {
-            outage.healthy_at = None;
+    /// Records the start of a fault. If the fault can affect a target, later failures of that target
+    /// say nothing about earlier verdicts, because it may have recovered in between.
+    pub fn on_fault(&mut self, can_affect: impl Fn(&T) -> bool) {
+        self.allow_alarms();
+        for (target, outage) in &mut self.outages {
+            if can_affect(target) {
+                outage.healthy_at = None;
+            }
         }
+    }
+
+    /// Stops requiring healthy verdicts until the next repair. This excuses no outage.
+    pub fn allow_alarms(&mut self) {
+        self.repaired_at = None;
     }
 
     /// Records that all faults and repairs have ended. A repeated call keeps the first time.
@@ -116,7 +124,7 @@ mod tests {
                 'u' => return checker.on_verdict(now, &["down".to_owned()]).is_ok(),
                 's' => checker.on_success(&"key"),
                 'r' => checker.on_repaired(now),
-                _ => checker.on_fault(),
+                _ => checker.on_fault(|_| false),
             }
             true
         })
@@ -132,20 +140,37 @@ mod tests {
         }
     }
 
+    /// Returns a checker that has just seen a healthy verdict during outages of `a` and `b`.
+    fn after_doubtful_verdict() -> HealthChecker<&'static str> {
+        let mut checker = HealthChecker::default();
+        for now in (0..=OUTAGE_MAX.as_secs()).map(Duration::from_secs) {
+            checker.on_failure("a", now, now).unwrap();
+            checker.on_failure("b", now, now).unwrap();
+        }
+        checker.on_verdict(OUTAGE_MAX, &[]).unwrap();
+        checker
+    }
+
+    #[test]
+    fn new_fault_excuses_only_outages_that_it_can_cause() {
+        let mut checker = after_doubtful_verdict();
+        checker.on_fault(|&target| target == "a");
+        assert!(checker.on_failure("a", OUTAGE_MAX, OUTAGE_MAX).is_ok());
+        assert!(checker.on_failure("b", OUTAGE_MAX, OUTAGE_MAX).is_err());
+    }
+
     #[test]
     fn new_fault_excuses_only_earlier_verdicts() {
-        for is_repeated in [false, true] {
-            let mut checker = HealthChecker::default();
-            for now in (0..=OUTAGE_MAX.as_secs()).map(Duration::from_secs) {
-                checker.on_failure("key", now, now).unwrap();
-            }
-            checker.on_verdict(OUTAGE_MAX, &[]).unwrap();
+        let mut checker = after_doubtful_verdict();
+        checker.on_fault(|_| true);
+        checker.on_verdict(OUTAGE_MAX, &[]).unwrap();
+        assert!(checker.on_failure("a", OUTAGE_MAX, OUTAGE_MAX).is_err());
+    }
 
-            checker.on_fault();
-            if is_repeated {
-                checker.on_verdict(OUTAGE_MAX, &[]).unwrap();
-            }
-            assert_eq!(checker.on_failure("key", OUTAGE_MAX, OUTAGE_MAX).is_err(), is_repeated);
-        }
+    #[test]
+    fn allowing_alarms_excuses_no_outage() {
+        let mut checker = after_doubtful_verdict();
+        checker.allow_alarms();
+        assert!(checker.on_failure("a", OUTAGE_MAX, OUTAGE_MAX).is_err());
     }
 }

@@ -210,6 +210,7 @@ pub struct Nemesis {
     active: bool,
     trigger: Option<Trigger>,
     writes_paused_until: u64,
+    victims: Vec<MachineId>,
 }
 
 impl Nemesis {
@@ -224,6 +225,7 @@ impl Nemesis {
             active: false,
             trigger: None,
             writes_paused_until: 0,
+            victims: Vec::new(),
         }
     }
 
@@ -337,6 +339,12 @@ impl Nemesis {
         now < self.writes_paused_until
     }
 
+    /// Returns the machines that the last [action](Nemesis::act) has impaired. These include at least
+    /// one end of each impaired link.
+    pub fn victims(&self) -> &[MachineId] {
+        &self.victims
+    }
+
     /// Performs a scheduled action. The scenario must handle [`NemesisAction::Boot`] itself.
     pub fn act<N: Node<Action: From<NemesisAction>>>(
         &mut self,
@@ -344,6 +352,7 @@ impl Nemesis {
         view: &View,
         action: NemesisAction,
     ) -> FollowUp {
+        self.victims.clear();
         match action {
             NemesisAction::Heal => world.network.heal(),
             NemesisAction::Reconnect(machine) if self.active => {
@@ -369,14 +378,17 @@ impl Nemesis {
                     world.network.set_isolated(machine, side, true);
                     world.schedule(duration, NemesisAction::Reconnect(machine).into());
                 }
+                self.victims.push(machine);
                 count(FaultKind::NewLeader.counter_name());
             }
             NemesisAction::BlockInbound(machine) if self.active => {
                 world.network.set_isolated(machine, Side::In, true);
+                self.victims.push(machine);
                 world.schedule(3 * self.timeouts.leader, NemesisAction::Heal.into());
             }
             NemesisAction::Crash(machine) if self.active && world.process(machine).is_some() => {
                 world.crash(machine);
+                self.victims.push(machine);
             }
             // Once the nemesis is inactive, only the scenario changes connectivity.
             NemesisAction::Inject(_)
@@ -422,6 +434,7 @@ impl Nemesis {
 
         // An arm returns early if it has not injected its fault, so that the fault is not counted.
         let mut follow_up = FollowUp::Nothing;
+        let mut victims = vec![machine];
         match kind {
             // This fault is injected by `on_elected`.
             FaultKind::NewLeader => return FollowUp::Nothing,
@@ -434,7 +447,7 @@ impl Nemesis {
                 world.kill(machine);
                 world.schedule(duration / 10 + 1, NemesisAction::Boot(machine).into());
             }
-            FaultKind::PowerLoss => self.power_loss(world, duration),
+            FaultKind::PowerLoss => victims = self.power_loss(world, duration),
             FaultKind::CrashLoop => self.crash_loop(world, machine),
             FaultKind::LongOutage => {
                 world.kill(machine);
@@ -448,6 +461,7 @@ impl Nemesis {
                 };
                 let Some(machine) = machines.find(is_running) else { return FollowUp::Nothing };
                 crash_and_restart(world, machine, duration);
+                victims = vec![machine];
                 if kind == FaultKind::RollBackDisk {
                     follow_up = FollowUp::RollBackDisk(machine);
                 }
@@ -456,16 +470,17 @@ impl Nemesis {
             FaultKind::LowSpace => follow_up = FollowUp::LowSpace(machine, 3 * duration),
             FaultKind::Corrupt => follow_up = FollowUp::Corrupt(machine),
             FaultKind::Partition => {
-                self.partition(world, machine);
+                victims = self.partition(world, machine);
                 world.schedule(duration, NemesisAction::Heal.into());
             }
             FaultKind::IsolateLeader => {
                 let Some(leader) = leader else { return FollowUp::Nothing };
                 let side = *pick(&mut self.rng, &[Side::Both, Side::Both, Side::In, Side::Out]);
                 world.network.set_isolated(leader, side, true);
+                victims = vec![leader];
                 world.schedule(duration, NemesisAction::Heal.into());
             }
-            FaultKind::Clog => self.clog(world, machine, leader, duration),
+            FaultKind::Clog => victims = vec![self.clog(world, machine, leader, duration)],
             FaultKind::Freeze => self.freeze(world, machine, duration),
             FaultKind::PauseLeader => {
                 self.trigger = leader.map(Trigger::Response).or(self.trigger);
@@ -494,6 +509,7 @@ impl Nemesis {
                     return FollowUp::Nothing;
                 };
                 world.network.set_blocked(leader, random_machine, true);
+                self.victims.push(leader);
                 self.trigger = Some(Trigger::Campaign(leader, random_machine));
                 self.writes_paused_until = world.now() + 3 * self.timeouts.leader;
                 return FollowUp::Nothing;
@@ -505,6 +521,10 @@ impl Nemesis {
             }
         }
 
+        // Neither a rejected clone nor a wrong wall clock keeps a machine from serving.
+        if !matches!(kind, FaultKind::CloneDisk | FaultKind::WallJump) {
+            self.victims = victims;
+        }
         count(kind.counter_name());
         follow_up
     }
@@ -545,19 +565,21 @@ impl Nemesis {
         world.freeze(machine, duration, scope);
     }
 
-    /// Delays the messages on one link from `machine`, or on several links to one machine.
+    /// Delays the messages on one link from `machine`, or on several links to one machine. Returns
+    /// the machine that the links share.
     fn clog<N: Node>(
         &mut self,
         world: &mut World<N>,
         machine: MachineId,
         leader: Option<MachineId>,
         duration: u64,
-    ) {
+    ) -> MachineId {
         let machines = world.len();
         let until = world.now() + duration;
         if self.rng.chance(0.4) {
             let other = index(&mut self.rng, machines);
             world.network.clog(machine, other, until);
+            machine
         } else {
             // Delay the messages to one machine, usually a leader, so that they arrive in a
             // burst.
@@ -568,6 +590,7 @@ impl Nemesis {
                     world.network.clog(from, to, until);
                 }
             }
+            to
         }
     }
 
@@ -588,12 +611,13 @@ impl Nemesis {
         world.schedule(at, NemesisAction::Boot(machine).into());
     }
 
-    /// Crashes all running machines, or a random subset of them.
+    /// Crashes all running machines, or a random subset of them. Returns the crashed machines.
     fn power_loss<N: Node<Action: From<NemesisAction>>>(
         &mut self,
         world: &mut World<N>,
         duration: u64,
-    ) {
+    ) -> Vec<MachineId> {
+        let mut victims = Vec::new();
         let probability = if self.rng.chance(0.7) { 1.0 } else { 0.6 };
         for machine in 0..world.len() {
             if world.process(machine).is_some() && self.rng.chance(probability) {
@@ -602,8 +626,10 @@ impl Nemesis {
                 let max_delay = if self.rng.chance(0.5) { duration } else { duration / 50 + 1 };
                 let delay = self.rng.range(0..=max_delay);
                 crash_and_restart(world, machine, delay);
+                victims.push(machine);
             }
         }
+        victims
     }
 
     fn pause_leader<N: Node<Action: From<NemesisAction>>>(
@@ -622,18 +648,21 @@ impl Nemesis {
         count(FaultKind::PauseLeader.counter_name());
     }
 
-    fn partition<N: Node>(&mut self, world: &mut World<N>, machine: MachineId) {
+    /// Cuts some links, and returns one end of each.
+    fn partition<N: Node>(&mut self, world: &mut World<N>, machine: MachineId) -> Vec<MachineId> {
         let machines = world.len();
         match self.rng.range(0..5) {
             // Cut one link in one direction.
             0 => {
                 let other = (machine + 1 + index(&mut self.rng, machines - 1)) % machines;
                 world.network.set_blocked(machine, other, true);
+                vec![machine]
             }
             // Isolate one machine.
             1 => {
                 let side = *pick(&mut self.rng, &[Side::Both, Side::In, Side::Out]);
                 world.network.set_isolated(machine, side, true);
+                vec![machine]
             }
             // Form a ring in which each machine only reaches its neighbours.
             2 => {
@@ -644,6 +673,7 @@ impl Nemesis {
                         world.network.set_blocked(from, to, !neighbours);
                     }
                 }
+                (0..machines).collect()
             }
             // Split the machines into two groups, and cut the links between the groups in one or
             // both directions.
@@ -658,6 +688,7 @@ impl Nemesis {
                         world.network.set_blocked(other, one, is_symmetric);
                     }
                 }
+                order[..split_at].to_vec()
             }
         }
     }

@@ -382,12 +382,7 @@ impl Scenario for Cluster {
                 }
             }
             Action::Fault(_) if self.phase != Phase::Chaos => {}
-            Action::Fault(nemesis_action) => {
-                if matches!(nemesis_action, NemesisAction::Inject(_)) {
-                    self.world.harness.health.on_fault();
-                }
-                self.run_nemesis(nemesis_action);
-            }
+            Action::Fault(nemesis_action) => self.run_nemesis(nemesis_action),
             Action::FreeSpace(_) if self.phase != Phase::Chaos => {}
             Action::FreeSpace(machine) => self.world.disk_mut(machine).condition.capacity = None,
             Action::CheckPhase => self.check_phase()?,
@@ -530,7 +525,15 @@ impl Cluster {
             schedulers: self.world.harness.schedulers(),
         };
 
-        match self.nemesis.act(&mut self.world, &view, nemesis_action) {
+        // Only the canary's target has an outage. Find its replicas before a crash hides them.
+        let suspect = self.clients.suspect;
+        let serving = suspect.map(|it| self.world.machines_serving(&self.clients.names()[it.key]));
+        let follow_up = self.nemesis.act(&mut self.world, &view, nemesis_action);
+        if serving.iter().flatten().any(|machine| self.nemesis.victims().contains(machine)) {
+            self.world.harness.health.on_fault(|&target| Some(target) == suspect);
+        }
+
+        match follow_up {
             FollowUp::Nothing => {}
             FollowUp::RollBackDisk(machine) => self.world.roll_back_scheduler(machine),
             FollowUp::CloneDisk(machine) => self.clones.make(&mut self.world, machine),

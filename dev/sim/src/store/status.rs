@@ -93,11 +93,20 @@ impl Status {
     pub(super) fn reset(&mut self, world: &mut World) {
         count("recoveries_reported");
         self.confirmations = None;
-        world.harness.health.on_fault();
+        world.harness.health.allow_alarms();
     }
 }
 
 impl World {
+    /// Returns the machines on which a request for `key` can depend: the scheduler members, which
+    /// route it, and the peers that any running replica of the key knows.
+    pub(super) fn machines_serving(&self, key: &[u8]) -> Vec<MachineId> {
+        let replicas = self.stores().flat_map(|(_, _, process)| process.store.regions());
+        let peers = replicas.filter(|it| it.range.contains(key)).flat_map(|it| &it.peers);
+        let stores = peers.filter_map(|peer| self.harness.machine_of(peer.store_id));
+        stores.chain(self.harness.schedulers()).collect()
+    }
+
     /// Follows the remedy that `status` gives for a store whose disk is lost.
     pub(super) fn decommission_wiped_stores(&mut self) {
         let current = self.harness.stores.clone();
