@@ -29,6 +29,7 @@ mod group;
 mod merges;
 mod placement;
 mod policy;
+mod races;
 mod rules;
 mod sickness;
 mod topology;
@@ -271,6 +272,10 @@ impl Scenario for Clusters {
         self.cluster.check_cluster_view();
         if self.phase == Phase::Done {
             self.cluster.request_unsafe_removal();
+            // Random rules would reject most of the staged operators.
+            if self.cluster.topology.is_none() {
+                self.cluster.stage_races();
+            }
         }
         Ok(())
     }

@@ -123,7 +123,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn add_store(&mut self) {
+    pub(super) fn add_store(&mut self) -> StoreId {
         let Response { value, after } = self.call(|core, _| core.alloc_id(1)).unwrap();
         let id = StoreId(value.first);
         // A store cannot start until the allocation of its ID is durable.
@@ -145,6 +145,7 @@ impl Cluster {
 
         count("stores_joined");
         self.start_machine(id);
+        id
     }
 
     pub(crate) fn ask_split(&mut self) {

@@ -147,6 +147,8 @@ pub(crate) struct Cluster {
     /// Whether faults are still being injected.
     pub(super) has_faults: bool,
     pub(super) sickness: Sickness,
+    /// The stores whose last leader was transferred since their last heartbeat.
+    pub(super) drained: BTreeSet<StoreId>,
     loss: f64,
     delay: Duration,
 }
@@ -201,6 +203,7 @@ impl Cluster {
             last_hot_move: None,
             has_faults: true,
             sickness: Sickness::NotStarted,
+            drained: BTreeSet::new(),
             pending_restarts: 0,
             loss: [0.0, 0.05, 0.15][rng.range(0..3) as usize],
             delay: Duration::from_millis([10, 500, 3000][rng.range(0..3) as usize]),
@@ -333,6 +336,7 @@ impl Cluster {
                 }
             }
             Event::StoreHeartbeat(stats) => {
+                self.observe_store_heartbeat(stats.store_id);
                 let machine = self.machines.get_mut(&stats.store_id).unwrap();
                 machine.last_heartbeat = self.now;
                 machine.stream_closed = false;
@@ -523,6 +527,7 @@ impl Cluster {
 
     fn issue(&mut self, step: DispatchedStep, after: LogPosition) {
         self.check_step(&step);
+        self.observe_step(&step);
         self.defer(after, Event::OperatorStep(Box::new(step)));
     }
 
@@ -567,6 +572,7 @@ impl Cluster {
             }
             changed.info.term += 1;
             count("transfers");
+            self.observe_transfer(step.leader.store_id);
         }
 
         let new = changed.track_conf_change(self.now);

@@ -70,6 +70,18 @@ fn raft_simulation_catches_mutant() {
 }
 
 #[test]
+fn stale_append_responses_do_not_restart_replication() {
+    let seed = 1;
+    let run = RaftGroup::run(seed, RaftGroup::DEFAULT_SETTINGS);
+    assert!(run.violation.is_none(), "{:?}", run.violation);
+    assert!(run.probes.contains_key("raft: stale rejection ignored"));
+
+    let settings = RaftGroup::mutant_settings("stale_response_restarts_replication");
+    let (violation, _) = RaftGroup::run(seed, settings).violation.expect("mutant should fail");
+    assert!(violation.details.contains("restarts replication"), "{violation}");
+}
+
+#[test]
 fn store_simulation_is_deterministic() {
     assert_deterministic::<Stores>(6, Settings { engine: Some(EngineKind::Memory), ..SHORT });
     assert_deterministic::<Stores>(3, Settings { engine: Some(EngineKind::Lsm), ..SHORT });
@@ -179,14 +191,18 @@ fn scheduler_converges_under_faults() {
     assert_eq!((totals.seeds, totals.missing()), (count, Vec::new()));
 }
 
-/// In seed 4939, a store is decommissioned while a peer is being added to it. In seed 8147, the
-/// target of a queued leader transfer disconnects. In seed 3665, an operator takes the last leader
-/// from a store whose heartbeats are lost. In seed 110, a dead surplus voter must become a learner.
+/// If a seed no longer reaches its race, look for the counter in the output of `sim scheduler run`.
 #[test]
 fn scheduler_passes_the_seeds_of_rare_races() {
-    for seed in [110, 3665, 4939, 8147] {
-        let violation = Clusters::run(seed, Clusters::DEFAULT_SETTINGS).violation;
-        assert!(violation.is_none(), "seed {seed}: {violation:?}");
+    for (seed, race) in [
+        (110, "race_dead_voter_demoted"),
+        (3665, "race_drained_store_misses_heartbeats"),
+        (4939, "race_unreported_peer_on_offline_store"),
+        (8147, "race_queued_transfer_loses_target"),
+    ] {
+        let run = Clusters::run(seed, Clusters::DEFAULT_SETTINGS);
+        assert!(run.violation.is_none(), "seed {seed}: {:?}", run.violation);
+        assert!(run.counts.contains_key(race), "seed {seed} no longer reaches {race}");
     }
 }
 
