@@ -1,28 +1,24 @@
 """Compares the CPU time per scanned row of a store under TiDB with that of PostgreSQL.
 
-Usage: scan_bench.py TINYKV TIDB_SERVER
-
 Needs Linux, `mysql`, and a `psql` that reaches a PostgreSQL server on this machine through the
 usual PG* variables. The benchmark creates and drops the table `tinykv_item` there.
 """
 
+import argparse
 import contextlib
 import datetime
 import os
 import random
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 import urllib.request
 from pathlib import Path
-from typing import Iterator
+from typing import Callable, Iterator
 
 from cluster import Cluster, free_address
 
-ROWS = 400_000
-ROUNDS = 5
 RUNS = 10
 PORT = free_address().split(":")[1]
 TABLE = """CREATE TABLE tinykv_item (
@@ -55,10 +51,10 @@ def cpu_seconds(stat: str) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def write_rows(path: Path) -> None:
+def write_rows(path: Path, rows: int) -> None:
     rng = random.Random(1)
     with path.open("w") as file:
-        for number in range(ROWS):
+        for number in range(rows):
             row: list[object] = [number, rng.randrange(200_000), rng.randrange(1, 51)]
             row += [rng.randrange(limit) / 100 for limit in (10**7, 11, 9)]
             row += [rng.choice("ANR"), rng.choice("FO")]
@@ -84,44 +80,62 @@ def tidb_server(binary: str, cluster: Cluster, scratch: str) -> Iterator[None]:
             server.kill()
 
 
-def measure(query: str, store_stat: Path) -> tuple[float, float]:
+def measure(query: str, store_stat: Path, args: argparse.Namespace) -> tuple[float, float]:
     """Returns the nanoseconds per row of the store and of PostgreSQL."""
-    before = cpu_seconds(store_stat.read_text())
-    rows = tidb(query * RUNS).splitlines()
-    ours = cpu_seconds(store_stat.read_text()) - before
-
+    expected = postgres(query).splitlines() * RUNS
     stat = "\nSELECT pg_backend_pid() AS pid \\gset\n\\set it `cat /proc/:pid/stat`\n\\echo :it\n"
-    first, *expected, last = postgres(stat + query * RUNS + stat).splitlines()
-    theirs = cpu_seconds(last) - cpu_seconds(first)
-    assert rows == expected, f"the results differ: {rows} and {expected}"
-    return ours * 1e9 / ROWS / RUNS, theirs * 1e9 / ROWS / RUNS
+
+    def ours() -> list[str]:
+        return [store_stat.read_text(), *tidb(query * RUNS).splitlines(), store_stat.read_text()]
+
+    def theirs() -> list[str]:
+        return postgres(stat + query * RUNS + stat).splitlines()
+
+    def repeat(batch: Callable[[], list[str]]) -> float:
+        times: list[float] = []
+        end = time.monotonic() + args.seconds
+        # A small table can take less CPU time than the kernel's clock resolves.
+        while time.monotonic() < end or not any(times):
+            before, *rows, after = batch()
+            assert rows == expected, f"the results differ: {rows} and {expected}"
+            times.append(cpu_seconds(after) - cpu_seconds(before))
+        return statistics.mean(times) * 1e9 / args.rows / RUNS
+
+    return repeat(ours), repeat(theirs)
 
 
-def main(tinykv_binary: str, tidb_binary: str) -> None:
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("tinykv")
+    parser.add_argument("tidb_server")
+    parser.add_argument("--rows", type=int, default=400_000)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=3)
+    args = parser.parse_args()
+
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(tempfile.TemporaryDirectory())
         csv = Path(scratch, "rows.csv")
-        write_rows(csv)
+        write_rows(csv, args.rows)
         postgres(TABLE)
         stack.callback(postgres, "DROP TABLE tinykv_item")
         postgres(f"\\copy tinykv_item FROM '{csv}' csv\nVACUUM ANALYZE tinykv_item")
 
         settings = ["memory.limit=512MiB", "replication.max-replicas=1"]
-        cluster = stack.enter_context(Cluster(tinykv_binary, Path(scratch, "data"), 1, settings))
-        stack.enter_context(tidb_server(os.path.abspath(tidb_binary), cluster, scratch))
+        cluster = stack.enter_context(Cluster(args.tinykv, Path(scratch, "data"), 1, settings))
+        stack.enter_context(tidb_server(os.path.abspath(args.tidb_server), cluster, scratch))
         tidb(f"{TABLE} IMPORT INTO tinykv_item FROM '{csv}'; ANALYZE TABLE tinykv_item")
         store = cluster.stores[0]
         status = store.command[store.command.index("--status-addr") + 1]
         urllib.request.urlopen(f"http://{status}/compact", data=b"").close()
 
+        store_stat = Path(f"/proc/{store.process.pid}/stat")
         for name, query in QUERIES.items():
-            rounds = [
-                measure(query, Path(f"/proc/{store.process.pid}/stat")) for _ in range(ROUNDS)
-            ]
+            rounds = [measure(query, store_stat, args) for _ in range(args.rounds)]
             ours, theirs = map(statistics.median, zip(*rounds))
             ratio = statistics.median(ours / theirs for ours, theirs in rounds)
             print(f"{name}: {ours:.0f} ns per row, PostgreSQL {theirs:.0f} ns, ratio {ratio:.2f}")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()
