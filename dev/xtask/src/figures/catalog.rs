@@ -1,0 +1,299 @@
+//! The published figures: how each one is measured, labelled and judged.
+//!
+//! All benchmarks together must take under an hour, so add only figures that a reader needs.
+
+/// The size and duration of the benchmarks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scale {
+    Full,
+    /// Just enough to show that a benchmark runs.
+    Trial,
+}
+
+/// One run of a tool, and the figures that it yields.
+#[derive(Debug)]
+pub(super) struct Benchmark {
+    pub name: &'static str,
+    pub tool: Tool,
+    /// The arguments other than paths and the output format.
+    pub arguments: String,
+    /// The cells of the benchmark's table, row by row.
+    pub figures: Vec<Figure>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Tool {
+    Gates,
+    GatesWithEtcd,
+    GoBench,
+    Chaos,
+    Python,
+    Scans,
+}
+
+#[derive(Debug)]
+pub(super) struct Figure {
+    pub row: &'static str,
+    /// `None` in a table with one value per row.
+    pub column: Option<&'static str>,
+    /// The text that precedes the value on its line of the output, with `*` as a wildcard. The line
+    /// of a gate is `WHAT = MEASURED; NOTE`.
+    pub pattern: String,
+    pub unit: Unit,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unit {
+    pub suffix: &'static str,
+    /// Converts the tool's value to the published unit.
+    pub divisor: f64,
+    pub tolerance: Tolerance,
+}
+
+/// The worst value that is not a regression, in terms of the recorded value.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Tolerance {
+    AtLeastTimes(f64),
+    AtMostTimes(f64),
+    /// For a difference near zero, where a factor means nothing.
+    Plus(f64),
+    /// Any value, because it measures another product.
+    Baseline,
+}
+
+// Sizes and the ratios of interleaved rounds hardly depend on the machine's speed.
+const SPEEDUP: Unit = unit("×", Tolerance::AtLeastTimes(0.75));
+const COST: Unit = size("×");
+
+/// A ratio of tail latencies, each of which rests on a few requests.
+const TAIL: Unit = unit("×", Tolerance::AtMostTimes(3.0));
+
+/// An outage, which the randomized election timeout dominates.
+const OUTAGE: Unit = Unit { divisor: 1e3, ..unit(" s", Tolerance::AtMostTimes(1.5)) };
+
+const fn size(suffix: &'static str) -> Unit {
+    unit(suffix, Tolerance::AtMostTimes(1.25))
+}
+
+// The speed of a shared machine varies by a factor of two.
+const fn time(suffix: &'static str) -> Unit {
+    unit(suffix, Tolerance::AtMostTimes(2.0))
+}
+
+const fn throughput(suffix: &'static str) -> Unit {
+    unit(suffix, Tolerance::AtLeastTimes(0.5))
+}
+
+const fn unit(suffix: &'static str, tolerance: Tolerance) -> Unit {
+    Unit { suffix, divisor: 1.0, tolerance }
+}
+
+/// The label, pattern and unit of a row or a column.
+type Line<'a> = (&'static str, &'a str, Unit);
+
+/// The stages of `tinykv bench gates` that have published figures.
+#[rustfmt::skip]
+const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
+    ("puts", Tool::GatesWithEtcd, &[
+        ("p50 with one client", "puts, 1 client*=", COST),
+        ("p99 at half of etcd's capacity", "puts at half of etcd*=", TAIL),
+    ]),
+    ("storage", Tool::Gates, &[
+        ("Load: write amplification", "load: bytes*=", COST),
+        ("Load: disk usage relative to live data", "load: disk*=", COST),
+        ("Load: throughput", "load: bytes*;", throughput(" puts/s")),
+        ("Overwrite: write amplification", "overwrite: bytes*=", COST),
+        ("Overwrite: disk usage relative to live data", "overwrite: disk*=", COST),
+        ("Overwrite: throughput", "overwrite: bytes*;", throughput(" puts/s")),
+        ("Disk usage after the deletion", "delete all: disk*=", size(" MiB")),
+        ("Peak resident memory", "peak resident*=", size(" MiB")),
+    ]),
+    ("backup", Tool::Gates, &[
+        ("Backup throughput", "puts during*baseline;", throughput(" MB/s")),
+        ("Put p99 latency during a backup, relative to none", "puts during*=", TAIL),
+        ("Restore throughput", "restore*; restore", throughput(" MB/s")),
+    ]),
+    ("serializable", Tool::Gates, &[
+        ("Throughput", "serializable*=", SPEEDUP),
+        ("CPU", "serializable*CPU ratio", COST),
+    ]),
+    ("idle", Tool::Gates, &[
+        ("Memory per idle replica", "idle regions: KiB*=", size(" KiB")),
+        ("Idle CPU of all stores, as a share of one core", "*% of one CPU*=", time("%")),
+        ("First read after `kill -9` of all stores", "kill -9*=", time(" s")),
+    ]),
+    ("replica", Tool::Gates, &[
+        ("Transfer throughput", "replica move*=", throughput(" MB/s")),
+        ("Put p99 latency during the move, relative to none", "puts during replica*=", TAIL),
+    ]),
+    ("watches", Tool::Gates, &[
+        ("Watch of 1,000 regions: commit to watcher, p50", "commit*, 1000 regions*=", time(" ms")),
+        ("Idle watch of 5,000 regions: added CPU of client and servers", "idle watch*=",
+            unit(" cores", Tolerance::Plus(0.02))),
+    ]),
+    ("watchers", Tool::Gates, &[
+        ("10,000 HTTP watchers: peak memory of the scheduler", "*peak memory*=", size(" MiB")),
+        ("10,000 HTTP watchers: commit to the last one", "*last watcher*=",
+            Unit { divisor: 1e3, ..time(" s") }),
+    ]),
+    ("changes", Tool::Gates, &[
+        ("Largest lag of the backup's checkpoint", "*checkpoint lag*=", time(" s")),
+        ("Write throughput relative to a cluster without a backup", "transactions*=", SPEEDUP),
+    ]),
+    ("neighbors", Tool::Gates, &[
+        ("Peak memory of the store", "*peak store memory*=",
+            Unit { divisor: 1024.0, ..size(" GiB") }),
+        ("Get p99 latency relative to an undisturbed client", "gets with*=", TAIL),
+        ("Put p99 latency relative to an undisturbed client", "puts with*=", TAIL),
+    ]),
+    ("tls", Tool::Gates, &[
+        ("TLS: gets", "TLS, gets*=", SPEEDUP),
+        ("TLS: batched gets", "TLS, batched gets*=", SPEEDUP),
+        ("TLS: puts", "TLS, puts*=", SPEEDUP),
+        ("TLS: batched puts", "TLS, batched puts*=", SPEEDUP),
+    ]),
+    ("encryption", Tool::Gates, &[
+        ("Encryption at rest: gets that exceed the cache", "*, gets of 200 MB*=", SPEEDUP),
+        ("Encryption at rest: puts", "*, puts*=", SPEEDUP),
+    ]),
+];
+
+/// Returns all benchmarks. Those that need other products come first, so that they fail early.
+pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
+    let mut benchmarks = vec![scans(scale), etcd(scale), python(scale)];
+    benchmarks.extend(failovers(scale));
+    for &(name, tool, rows) in STAGES {
+        let arguments =
+            format!("{name} {}{}", scale.rounds(), scale.pick("", " --scale-down 1000"));
+        benchmarks.push(Benchmark { name, tool, arguments, figures: list(rows) });
+    }
+    benchmarks
+}
+
+fn scans(scale: Scale) -> Benchmark {
+    let rows = [
+        ("Count", "count:"),
+        ("Filtered sum, like query 6 of TPC-H", "filter:"),
+        ("Grouped sums, like query 1 of TPC-H", "group:"),
+    ];
+    let columns = [
+        ("tinykv", "", time(" ns")),
+        ("PostgreSQL", "*PostgreSQL", unit(" ns", Tolerance::Baseline)),
+        ("Relative CPU", "*ratio", COST),
+    ];
+    let arguments = format!("{} --rows {}", scale.rounds(), scale.pick(400_000, 10_000));
+    Benchmark { name: "scans", tool: Tool::Scans, arguments, figures: grid(&rows, &columns) }
+}
+
+fn etcd(scale: Scale) -> Benchmark {
+    let regions = scale.pick(1000, 2);
+    let rows = [
+        ("Raw gets", "raw-get"),
+        ("Transactional gets", "txn-read"),
+        ("Raw puts", "raw-put"),
+        ("Single-key transactions", "txn-write"),
+    ];
+    let columns = [
+        ("Throughput, 1 region", " 1 regions*throughput*ratio", SPEEDUP),
+        ("CPU, 1 region", " 1 regions*CPU*ratio", COST),
+        ("Throughput, 1,000 regions", &format!(" {regions} regions*throughput*ratio"), SPEEDUP),
+        ("CPU, 1,000 regions", &format!(" {regions} regions*CPU*ratio"), COST),
+    ];
+    let rounds = scale.pick("-rounds 5 -duration 3s", "-rounds 1 -duration 1s -warmup 0s");
+    let arguments = format!("{rounds} -regions 1,{regions} -keys uniform");
+    Benchmark { name: "etcd", tool: Tool::GoBench, arguments, figures: grid(&rows, &columns) }
+}
+
+fn python(scale: Scale) -> Benchmark {
+    let rows =
+        [("1 thread", "1 threads:"), ("8 threads", "8 threads:"), ("8 asyncio tasks", "8 tasks:")];
+    let columns = [
+        ("tinykv", " tinykv", throughput("/s")),
+        ("tikv-client 0.0.4", "*tikv-client", unit("/s", Tolerance::Baseline)),
+    ];
+    let arguments = scale.rounds().to_owned();
+    Benchmark { name: "python", tool: Tool::Python, arguments, figures: grid(&rows, &columns) }
+}
+
+fn failovers(scale: Scale) -> [Benchmark; 2] {
+    let failover = |name, arguments, row| {
+        let columns = [("p50", "_p50_ms\":", OUTAGE), ("p99", "_p99_ms\":", OUTAGE)];
+        Benchmark { name, tool: Tool::Chaos, arguments, figures: grid(&[row], &columns) }
+    };
+    let kills = format!("--kills {} --only kill-leader", scale.pick(40, 3));
+    let losses = format!("--losses {} --every 5", scale.pick(21, 1));
+    let writes = ("Write outage after `kill -9` of the leader's store", "\"unavailable");
+    let timestamps = ("Timestamp outage after the loss of the scheduler leader", "\"pause");
+    [failover("store-failover", kills, writes), failover("scheduler-failover", losses, timestamps)]
+}
+
+/// Returns the figures of a table with one value per row.
+fn list(rows: &[Line<'_>]) -> Vec<Figure> {
+    let figure = |&(row, pattern, unit): &Line<'_>| Figure {
+        row,
+        column: None,
+        pattern: pattern.to_owned(),
+        unit,
+    };
+    rows.iter().map(figure).collect()
+}
+
+/// Returns a figure for each row and column. The column's pattern follows the row's.
+fn grid(rows: &[(&'static str, &str)], columns: &[Line<'_>]) -> Vec<Figure> {
+    let mut figures = Vec::new();
+    for &(row, start) in rows {
+        for &(column, end, unit) in columns {
+            let pattern = format!("{start}{end}");
+            figures.push(Figure { row, column: Some(column), pattern, unit });
+        }
+    }
+    figures
+}
+
+impl Scale {
+    fn pick<T>(self, full: T, trial: T) -> T {
+        if self == Scale::Full { full } else { trial }
+    }
+
+    /// Returns the options of a comparison. Rounds of one second differ by up to 40%.
+    fn rounds(self) -> &'static str {
+        self.pick("--rounds 5 --seconds 3", "--rounds 1 --seconds 0.5")
+    }
+}
+
+impl Benchmark {
+    /// Returns the command as the manual shows it.
+    pub(super) fn command(&self) -> String {
+        format!("{} {}", self.tool.name(), self.arguments)
+    }
+}
+
+impl Tool {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Tool::Gates | Tool::GatesWithEtcd => "tinykv bench gates",
+            Tool::GoBench => "go-bench",
+            Tool::Chaos => "chaos",
+            Tool::Python => "tests/clients/python_bench.py",
+            Tool::Scans => "tests/clients/scan_bench.py",
+        }
+    }
+}
+
+impl Figure {
+    /// Returns the key of the figure in the results of its benchmark.
+    pub(super) fn name(&self) -> String {
+        self.column.map_or_else(|| self.row.to_owned(), |column| format!("{}: {column}", self.row))
+    }
+}
+
+impl Tolerance {
+    pub(super) fn accepts(self, recorded: f64, value: f64) -> bool {
+        match self {
+            Tolerance::AtLeastTimes(factor) => value >= recorded * factor,
+            Tolerance::AtMostTimes(factor) => value <= recorded * factor,
+            Tolerance::Plus(margin) => value <= recorded + margin,
+            Tolerance::Baseline => true,
+        }
+    }
+}
