@@ -8,10 +8,9 @@
 //! [`crate::examples`]), and makes some transfers against a TLS cluster. This step also lints the
 //! Go bank program and the Go benchmark.
 //!
-//! The clients are downloaded from the Go module proxy and from Maven Central. If Go or Maven is
-//! not installed, the client that needs it is skipped, and the CI summary reports the skip.
+//! The clients are downloaded from the Go module proxy and from Maven Central.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path};
 
 use anyhow::Context;
 
@@ -19,10 +18,8 @@ use crate::{
     clients::{encrypted, run_script},
     examples, go_clients,
     programs::{self, BUILD_TIMEOUT, Engine},
-    run::{Executed, cache, capture, in_parallel, stream, with_timeout},
+    run::{Executed, cache, in_parallel, stream, with_timeout},
 };
-
-const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of bank transfers that each client makes against a TLS cluster.
 const TLS_TRANSFERS: u64 = 100;
@@ -30,8 +27,6 @@ const TLS_TRANSFERS: u64 = 100;
 /// A third-party TiKV client that takes part in the bank test.
 struct Client {
     name: &'static str,
-    /// The command that prints the build tool's version. Used to check that the tool is installed.
-    tool: [&'static str; 2],
     /// The function that builds the client's test program. It takes the source directory and the
     /// output directory, and returns the command line that runs the program.
     build: fn(&Path, &Path) -> anyhow::Result<Vec<String>>,
@@ -42,28 +37,18 @@ struct Client {
 }
 
 const CLIENTS: [Client; 2] = [
-    Client { name: "client-go", tool: ["go", "version"], build: go, run_examples: go_examples },
-    Client {
-        name: "tikv-client-java",
-        tool: ["mvn", "--version"],
-        build: java,
-        run_examples: java_examples,
-    },
+    Client { name: "client-go", build: go, run_examples: go_examples },
+    Client { name: "tikv-client-java", build: java, run_examples: java_examples },
 ];
 
-/// Runs the bank test against the default release build. Skips a client if its build tool is not
-/// installed.
+/// Runs the bank test against the default release build.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
+    lint_go(&root.join("tests/clients"))?;
 
     let mut programs = Vec::new();
-    let mut missing = Vec::new();
     let mut examples = 0;
-    for Client { name, tool: [tool, version], build, run_examples } in CLIENTS {
-        if capture(with_timeout(VERSION_TIMEOUT, tool).arg(version)).is_err() {
-            missing.push(format!("{name} needs {tool}, which is not installed"));
-            continue;
-        }
+    for Client { name, build, run_examples } in CLIENTS {
         let out_dir = cache("clients")?.join(format!("bank-{name}"));
         fs::create_dir_all(&out_dir)?;
         programs.push((name, build(&root.join("tests/clients"), &out_dir)?));
@@ -75,13 +60,21 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         Ok(with_tls + run_script(root, "bank.py", &binary, program)?)
     })?;
 
-    let skipped = (!missing.is_empty()).then(|| missing.join(", "));
     let description = format!("transfers and other checks, including {examples} examples");
-    Ok(Executed { skipped, ..Executed::new(checks + examples, description) })
+    Ok(Executed::new(checks + examples, description))
+}
+
+/// Runs client-go without faults: the examples from the documentation, and transfers over TLS.
+pub(crate) fn client_go(root: &Path) -> anyhow::Result<Executed> {
+    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let out_dir = cache("clients/bank-client-go")?;
+    let program = go(&root.join("tests/clients"), &out_dir)?;
+    let examples = go_examples(root, &binary, &out_dir)?;
+    let checks = encrypted(root, &binary, &program, TLS_TRANSFERS)?;
+    Ok(Executed::new(checks, format!("transfers and other checks, and {examples} examples")))
 }
 
 fn go(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {
-    lint_go(source)?;
     let program = out_dir.join("bank");
     let mut command = with_timeout(BUILD_TIMEOUT, "go");
     command.current_dir(source.join("go")).args(["build", "-o"]).arg(&program).arg(".");

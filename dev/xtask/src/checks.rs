@@ -1,12 +1,12 @@
 //! CI steps that wrap a cargo command: formatting, lints, tests and documentation.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path, process::Command, time::Duration};
 
 use anyhow::bail;
 
 use crate::{
     programs::{self, BUILD_TIMEOUT, Engine},
-    run::{Executed, cargo, stream, tests_passed},
+    run::{Executed, cargo, check, stream, stream_all, tests_passed},
     tidy,
 };
 
@@ -37,9 +37,13 @@ pub(crate) fn doc(root: &Path) -> anyhow::Result<Executed> {
     Ok(Executed::new(packages(root)?, "packages documented"))
 }
 
-/// Runs `cargo test --workspace`, the test command given in the README.
-pub(crate) fn test(root: &Path) -> anyhow::Result<Executed> {
-    test_scaled(root, 1)
+/// Checks the dependencies against the RustSec advisory database.
+pub(crate) fn advisories(root: &Path) -> anyhow::Result<Executed> {
+    if let Err(error) = stream(cargo(root, Duration::from_mins(1)).args(["deny", "fetch", "db"])) {
+        return Ok(Executed::skipped(format!("cannot fetch the advisory database: {error:#}")));
+    }
+    stream(cargo(root, BUILD_TIMEOUT).args(["deny", "check", "advisories"]))?;
+    Ok(Executed::new(1, "lock file without advisories"))
 }
 
 /// The environment variables that set the iteration counts of randomised tests. Each entry is a
@@ -60,20 +64,32 @@ const ITERATIONS: [(&str, u64); 11] = [
 
 /// Runs all workspace tests. Randomised tests run `times` times as many iterations as usual. If
 /// `times` is above 1, also raises the fault limit of the transaction interleaving tests.
-pub(crate) fn test_scaled(root: &Path, times: u64) -> anyhow::Result<Executed> {
+pub(crate) fn test(root: &Path, times: u64) -> anyhow::Result<Executed> {
     let mut command = cargo(root, BUILD_TIMEOUT * u32::try_from(times)?);
     command.args(["test", "--workspace"]);
     if times > 1 {
         command.envs(ITERATIONS.map(|(name, default)| (name, (default * times).to_string())));
         command.env("TXN_TROUBLE", "all");
     }
-    let output = stream(&mut command)?;
     let suffix = if times > 1 {
         format!(", with {times} times the default iterations")
     } else {
         String::new()
     };
-    Ok(Executed::new(tests_passed(&output)?, format!("tests{suffix}")))
+    run_tests(&mut command, &format!("tests{suffix}"))
+}
+
+/// Runs `cargo test`. A test that cannot run writes `SKIPPED <name>: <reason>` to standard error,
+/// and the test runner takes it for a pass. The runner's own output may precede that text.
+fn run_tests(command: &mut Command, description: &str) -> anyhow::Result<Executed> {
+    let (output, status) = stream_all(command)?;
+    check("cargo test", status)?;
+
+    let skips: BTreeMap<_, _> =
+        output.lines().filter_map(|line| line.split_once("SKIPPED ")?.1.split_once(": ")).collect();
+    let skips: Vec<_> = skips.iter().map(|(test, reason)| format!("{test}: {reason}")).collect();
+    let passed = tests_passed(&output)?.saturating_sub(skips.len() as u64);
+    Ok(Executed::new(passed, description).with_skips(&skips))
 }
 
 /// Lints the `rocksdb` feature, and runs the engine conformance tests and the fsync failure tests on
@@ -121,6 +137,23 @@ pub(crate) fn raft_interop(root: &Path, seeds: u64) -> anyhow::Result<Executed> 
 
 /// Builds the default release binary.
 pub(crate) fn release(root: &Path) -> anyhow::Result<Executed> {
+    if let Some(binary) = programs::given(programs::TINYKV_VARIABLE)? {
+        return Ok(Executed::skipped(format!("{} replaces the build", binary.display())));
+    }
     programs::build_tinykv(root, Engine::Default)?;
     Ok(Executed::new(1, "release build"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_tests_do_not_count_as_passed() {
+        let script = r"printf 'test a::b ... '; printf 'SKIPPED %s: no root\n' a::b c c >&2
+                       echo 'test result: ok. 5 passed; 0 failed'; exit $0";
+        let run = |status| run_tests(Command::new("sh").args(["-c", script, status]), "tests");
+        assert_eq!(run("0").unwrap().to_string(), "3 tests (SKIPPED: a::b: no root; c: no root)");
+        assert!(run("1").is_err());
+    }
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use crate::{
     programs::{self, Engine, Harness},
     run::{Executed, seed, stream, with_timeout},
+    suites::Budget,
 };
 
 /// The type of fault to inject repeatedly into a single store.
@@ -44,14 +45,14 @@ struct StoreReport {
     skipped: Vec<String>,
 }
 
-/// Runs a single store under load, and injects the fault `scenario` into it `rounds` times.
+/// Runs a single store under load, and injects the fault `scenario` into it once per round.
 pub(crate) fn store(
     root: &Path,
     scenario: Scenario,
     engine: Engine,
-    harness: Harness,
-    rounds: u64,
+    budget: Budget,
 ) -> anyhow::Result<Executed> {
+    let Budget { amount: rounds, harness, .. } = budget;
     let file_systems: &[&str] =
         if scenario == Scenario::DiskFull { &["ext4", "xfs"] } else { &["ext4"] };
     let rounds = u32::try_from(rounds.div_ceil(file_systems.len() as u64))?;
@@ -81,8 +82,7 @@ pub(crate) fn store(
 
     let description =
         format!("rounds, {} writes acknowledged, {} lost", total.acknowledged_writes, total.lost);
-    let skipped = total.skipped.into_iter().next();
-    Ok(Executed { skipped, ..Executed::new(total.rounds_executed, description) })
+    Ok(Executed::new(total.rounds_executed, description).with_skips(&total.skipped))
 }
 
 /// The fields that xtask reads from the `chaos` report after a cluster run.
@@ -126,18 +126,11 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     ensure!(report.kills >= kills, "only {} of {kills} kills were executed", report.kills);
     ensure!(missing.is_empty(), "these fault types were never injected: {missing:?}");
 
-    // Some fault types need root privileges, and are skipped without them. Report the skipped
-    // types, but do not fail the run.
-    for reason in &report.skipped {
-        println!("SKIPPED: {reason}");
-    }
-
     let others = report.nemeses.values().sum::<u64>() - report.kills;
     let description = format!(
-        "kills, {others} other faults, {} fault types skipped, {} region merges, {} writes \
+        "kills, {others} other faults, {} region merges, {} writes \
          acknowledged, {} lost, linearizable: {}, {} transactions committed, {} lost, {} \
          anomalies, unavailable for {} ms at p50 and {} ms at p99",
-        report.skipped.len(),
         report.raw_merges + report.txn_merges,
         report.acknowledged_writes,
         report.lost,
@@ -148,7 +141,7 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
         report.unavailable_p50_ms,
         report.unavailable_p99_ms
     );
-    Ok(Executed::new(report.kills, description))
+    Ok(Executed::new(report.kills, description).with_skips(&report.skipped))
 }
 
 /// The fields that xtask reads from the `chaos` report after a scheduler failover run.
@@ -160,6 +153,7 @@ struct SchedulerReport {
     timestamps: u64,
     ids: u64,
     client_errors: u64,
+    skipped: Vec<String>,
     nemeses: BTreeMap<String, u64>,
 }
 
@@ -202,7 +196,7 @@ pub(crate) fn schedulers(
          timestamps and {} IDs checked for uniqueness, {} client errors, TSO downtime {pause}",
         report.timestamps, report.ids, report.client_errors
     );
-    Ok(Executed::new(report.losses, description))
+    Ok(Executed::new(report.losses, description).with_skips(&report.skipped))
 }
 
 /// Tests rolling upgrades under load. Starts a cluster on the release `commit`, upgrades it to
@@ -214,11 +208,7 @@ pub(crate) fn upgrade(
     commit: &str,
     kills: u64,
 ) -> anyhow::Result<Executed> {
-    let Some(older) = programs::release(root, commit)? else {
-        let reason = "the older release is not in this clone's git history";
-        return Ok(Executed { skipped: Some(reason.to_owned()), ..Executed::new(0, "upgrades") });
-    };
-
+    let older = programs::release(root, commit)?;
     let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}"), format!("--older={}", older.display())];
     let report: ClusterReport =
@@ -238,7 +228,8 @@ pub(crate) fn upgrade(
         report.lost_commits,
         report.anomalies,
     );
-    Ok(Executed::new(count("upgrade") + count("downgrade"), description))
+    Ok(Executed::new(count("upgrade") + count("downgrade"), description)
+        .with_skips(&report.skipped))
 }
 
 /// The fields that xtask reads from the `chaos` report after a run that empties regions.
@@ -291,14 +282,11 @@ pub(crate) fn sick_stores(root: &Path, faults: u64) -> anyhow::Result<Executed> 
     let report: SickStoresReport =
         chaos(root, Engine::Default, Harness::Release, "sick-stores", &arguments, limit)?;
     let description = format!(
-        "lasting faults, {} fault types skipped, {} replica moves, {} writes acknowledged, {} \
+        "lasting faults, {} replica moves, {} writes acknowledged, {} \
          transactions committed",
-        report.skipped.len(),
-        report.moves,
-        report.acknowledged_writes,
-        report.transactions
+        report.moves, report.acknowledged_writes, report.transactions
     );
-    Ok(Executed::new(report.rounds_executed, description))
+    Ok(Executed::new(report.rounds_executed, description).with_skips(&report.skipped))
 }
 
 /// Judges `tinykv status` for `rounds` minutes without faults, and then in as many long outages.
@@ -307,7 +295,8 @@ pub(crate) fn health(root: &Path, rounds: u64) -> anyhow::Result<Executed> {
     let arguments = [format!("--fault-free={rounds}"), format!("--outages={rounds}")];
     let report: ClusterReport =
         chaos(root, Engine::Default, Harness::Release, "health", &arguments, limit)?;
-    Ok(Executed::new(report.nemeses.get("outage").copied().unwrap_or(0), "outages"))
+    Ok(Executed::new(report.nemeses.get("outage").copied().unwrap_or(0), "outages")
+        .with_skips(&report.skipped))
 }
 
 /// The fields that xtask reads from the `chaos` report after the drills.

@@ -4,8 +4,7 @@
 //! - `pipelined` checks pipelined transactions, shared locks and unpushable locks with client-go.
 //! - `tikvproxy` runs `tinykv copy` against a grpc-go proxy that behaves like TiKV and PD.
 //!
-//! The programs' dependencies are downloaded from the Go module proxy. If Go is not installed, the
-//! step is skipped, and the CI summary reports the skip.
+//! The programs' dependencies are downloaded from the Go module proxy.
 
 use std::{
     path::{Path, PathBuf},
@@ -21,10 +20,8 @@ use crate::{
     run::{Executed, cache, capture, stream, with_timeout},
 };
 
-/// The Go modules in `tests/clients` that this step runs and the `lint` step checks.
+/// The Go modules in `tests/clients` that this step runs and `lint-go` checks.
 pub(crate) const MODULES: [&str; 3] = ["etcd", "pipelined", "tikvproxy"];
-
-const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit for the `pipelined` program, which gives up by itself after ten minutes.
 const PIPELINED_TIMEOUT: Duration = Duration::from_secs(11 * 60);
@@ -34,9 +31,6 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Runs the programs against the default release build.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    if let Some(reason) = missing_go() {
-        return Ok(Executed { skipped: Some(reason), ..Executed::new(0, "programs") });
-    }
     let binary = programs::build_tinykv(root, Engine::Default)?;
     let etcd = run_script(root, "etcd_failover.py", &binary, &[build(root, "etcd")?])?;
     pipelined(root, &binary)?;
@@ -66,12 +60,6 @@ fn copy_through_proxy(root: &Path, binary: &Path) -> anyhow::Result<()> {
         stream(command.arg(binary).args([api, keys, &source.scheduler, &target.scheduler]))?;
     }
     Ok(())
-}
-
-/// Returns the reason to skip Go programs, if Go is not installed.
-pub(crate) fn missing_go() -> Option<String> {
-    let version = capture(with_timeout(VERSION_TIMEOUT, "go").arg("version"));
-    version.is_err().then(|| "the Go programs need go, which is not installed".to_owned())
 }
 
 /// Runs `gofmt` and `go vet` on the Go module in `dir`.

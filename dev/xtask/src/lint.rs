@@ -1,4 +1,4 @@
-//! The `lint` CI step, which checks the sources that are not written in Rust.
+//! The `lint` and `lint-go` suites, which check the sources that are not written in Rust.
 //!
 //! The tools have pinned versions, and are installed once into the user's cache directory.
 
@@ -22,16 +22,18 @@ const PYTHON_TOOLS: &str = "ruff==0.17.8 mypy==1.14.1 packaging==24.2";
 
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
-/// Runs all linters.
+/// Runs the linters for Python, JavaScript and shell.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let files = python(root)? + javascript(root)? + shell(root)?;
-    let skipped = go_clients::missing_go();
-    let modules = if skipped.is_none() { &go_clients::MODULES[..] } else { &[] };
-    for module in modules {
+    Ok(Executed::new(files, "Python, JavaScript and shell files without warnings"))
+}
+
+/// Runs the linters for Go.
+pub(crate) fn go(root: &Path) -> anyhow::Result<Executed> {
+    for module in go_clients::MODULES {
         go_clients::lint(&root.join("tests/clients").join(module))?;
     }
-    let description = "Python, JavaScript and shell files and Go modules without warnings";
-    Ok(Executed { skipped, ..Executed::new(files + modules.len() as u64, description) })
+    Ok(Executed::new(go_clients::MODULES.len() as u64, "Go modules without warnings"))
 }
 
 /// Runs ShellCheck on the Helm chart's scripts, and returns their number.
@@ -61,8 +63,8 @@ fn javascript(root: &Path) -> anyhow::Result<u64> {
     Ok(listed.lines().count() as u64)
 }
 
-/// Runs ruff on all Python files that `ruff.toml` does not exclude, and mypy on those of them that
-/// are not tests. Returns the number of files.
+/// Runs ruff on all Python files that `ruff.toml` does not exclude, and mypy on `tests/tidb` and
+/// on the files that are not tests. Returns the number of files.
 fn python(root: &Path) -> anyhow::Result<u64> {
     let cache = cache("lint")?;
     // mypy needs pytest to check the pytest plugin.
@@ -85,11 +87,16 @@ fn python(root: &Path) -> anyhow::Result<u64> {
 
     stream(tool("ruff").arg("check").args(&files))?;
     stream(tool("ruff").args(["format", "--diff"]).args(&files))?;
-    let mut mypy = tool("mypy");
-    mypy.args(["--strict", "--python-version", "3.8", "--cache-dir"]).arg(cache.join("mypy"));
-    // The excluded files have no annotations. Read them for their names, but do not report them.
-    mypy.args(["--follow-imports", "silent", "--untyped-calls-exclude", "tinykv.Cluster"]);
-    stream(mypy.args(sources))?;
+
+    // The TiDB runner needs its own mypy run, because sql-diff also has a module `__main__`.
+    let tidb = files.iter().filter(|file| file.starts_with("tests/tidb")).collect();
+    for (name, sources) in [("mypy", sources), ("mypy-tidb", tidb)] {
+        let mut mypy = tool("mypy");
+        mypy.args(["--strict", "--python-version", "3.8", "--cache-dir"]).arg(cache.join(name));
+        // The excluded files have no annotations. Read their names, but do not report them.
+        mypy.args(["--follow-imports", "silent", "--untyped-calls-exclude", "tinykv.Cluster"]);
+        stream(mypy.args(sources))?;
+    }
     Ok(files.len() as u64)
 }
 

@@ -42,7 +42,7 @@ fn check(root: &Path, selection: &[&str]) -> anyhow::Result<Executed> {
     let description = format!("type check for {TARGET}");
     let Some(rustc) = compiler()? else {
         let reason = format!("run `rustup target add {TARGET}`, or install micromamba");
-        return Ok(Executed { skipped: Some(reason), ..Executed::new(0, description) });
+        return Ok(Executed::skipped(reason));
     };
 
     let mut command = cargo(root, BUILD_TIMEOUT);

@@ -4,6 +4,7 @@
 //! - `campaign` is the pre-release soak run of all test suites.
 //! - `tidy` checks repository conventions that the compiler does not.
 //! - `clients` runs third-party TiKV clients against tinykv.
+//! - `figures` runs the benchmarks, and generates the manual's tables from the results.
 //! - `package` builds the release packages.
 //!
 //! This crate does not link the other workspace crates. It runs them through cargo and their
@@ -20,6 +21,7 @@ mod cluster;
 mod downstream;
 mod examples;
 mod faults;
+mod figures;
 mod fuzz;
 mod go_clients;
 mod licences;
@@ -28,8 +30,11 @@ mod macos;
 mod package;
 mod programs;
 mod public_api;
+mod releases;
 mod run;
 mod simulator;
+mod suites;
+mod tidb;
 mod tidy;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -47,7 +52,7 @@ struct Cli {
 enum Command {
     /// Run the checks that every change must pass.
     Ci(ci::CiArgs),
-    /// Run all test suites at full length, and print a table of the results.
+    /// Run all test suites at full length, and fail if one is skipped.
     Campaign(campaign::CampaignArgs),
     /// Check repository conventions, for example that crate dependencies and on-disk formats match
     /// the documentation.
@@ -55,6 +60,8 @@ enum Command {
     /// Test the release build against third-party TiKV clients, which are downloaded from their
     /// package registries.
     Clients,
+    /// Run the benchmarks, record their results, and generate the manual's tables.
+    Figures(figures::FiguresArgs),
     /// Build the Debian package, the tarball and the Python wheel.
     Package(package::PackageArgs),
 }
@@ -65,6 +72,7 @@ fn main() -> ExitCode {
         Command::Ci(args) => ci::run(&root, &args),
         Command::Campaign(args) => campaign::run(&root, &args),
         Command::Tidy => tidy::run(&root).map(|executed| println!("{executed}")),
+        Command::Figures(args) => figures::run(&root, &args),
         Command::Package(args) => package::run(&root, &args),
         Command::Clients => clients::run(&root).map(|executed| println!("{executed}")),
     };

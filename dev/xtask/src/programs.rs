@@ -5,7 +5,7 @@
 //! run faster. RocksDB is only compiled in the release profile.
 
 use std::{
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -49,6 +49,18 @@ pub(crate) enum Harness {
     Release,
 }
 
+/// The environment variable that names a binary to test instead of the default release build.
+pub(crate) const TINYKV_VARIABLE: &str = "XTASK_TINYKV";
+
+/// The environment variable that names a directory with prebuilt `sim` and `chaos` binaries.
+const HARNESS_VARIABLE: &str = "XTASK_HARNESS_DIR";
+
+/// Returns the absolute form of the path in an environment variable, if the variable is set.
+pub(crate) fn given(variable: &str) -> anyhow::Result<Option<PathBuf>> {
+    let path = env::var_os(variable).map(fs::canonicalize).transpose();
+    path.with_context(|| format!("cannot find the path in {variable}"))
+}
+
 /// Returns Cargo's target directory.
 pub(crate) fn target_dir(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(dependencies::metadata(root)?.target_directory)
@@ -56,6 +68,12 @@ pub(crate) fn target_dir(root: &Path) -> anyhow::Result<PathBuf> {
 
 /// Builds `tinykv` in the release profile if it is out of date, and returns its path.
 pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBuf> {
+    if engine == Engine::Default
+        && let Some(binary) = given(TINYKV_VARIABLE)?
+    {
+        return Ok(binary);
+    }
+
     let mut command = cargo(root, BUILD_TIMEOUT);
     command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv"]);
     if engine == Engine::RocksDb {
@@ -92,28 +110,20 @@ pub(crate) fn with_python_module(cargo: &mut Command) -> &mut Command {
     cargo.args(["-p", "python", "--features", "python/extension"])
 }
 
-/// The git commit of the previous release.
-pub(crate) const PREVIOUS_RELEASE: &str = "5e74bdc0749925e510b5819bd60089fe694f7142";
-
-/// The git commit of the first release, which predates feature levels.
-pub(crate) const FIRST_RELEASE: &str = "72e65b4a194e2708e65a65edc8dc3137bcd73124";
-
 /// Returns the path of the binary of the release `commit`. The binary is built from git history on
-/// first use, and then cached. Returns `None` if this clone does not contain the commit.
-pub(crate) fn release(root: &Path, commit: &str) -> anyhow::Result<Option<PathBuf>> {
+/// first use, and then cached.
+pub(crate) fn release(root: &Path, commit: &str) -> anyhow::Result<PathBuf> {
     let dir = cache("releases")?;
     let kept = dir.join(format!("tinykv-{commit}"));
     if kept.exists() {
-        return Ok(Some(kept));
+        return Ok(kept);
     }
 
     let source = dir.join("source");
     let archive = dir.join("source.tar");
     let mut git = with_timeout(BUILD_TIMEOUT, "git");
     git.current_dir(root).args(["archive", "--format=tar", "--output"]).arg(&archive).arg(commit);
-    if capture(&mut git).is_err() {
-        return Ok(None);
-    }
+    capture(&mut git)?;
 
     if source.exists() {
         fs::remove_dir_all(&source)?;
@@ -133,11 +143,15 @@ pub(crate) fn release(root: &Path, commit: &str) -> anyhow::Result<Option<PathBu
     fs::rename(&built, &kept)?;
     fs::remove_dir_all(&source)?;
     fs::remove_file(&archive)?;
-    Ok(Some(kept))
+    Ok(kept)
 }
 
 /// Builds `sim` and `chaos` if they are out of date, and returns their directory.
 pub(crate) fn harness(root: &Path, harness: Harness) -> anyhow::Result<PathBuf> {
+    if let Some(dir) = given(HARNESS_VARIABLE)? {
+        return Ok(dir);
+    }
+
     let mut command = cargo(root, BUILD_TIMEOUT);
     command.arg("build");
     let dir = match harness {

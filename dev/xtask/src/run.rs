@@ -6,7 +6,7 @@
 use std::{
     cell::Cell,
     fmt, fs,
-    io::{BufRead, BufReader},
+    io::{self, BufRead, BufReader, PipeReader},
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
     thread,
@@ -15,9 +15,7 @@ use std::{
 
 use anyhow::{Context, bail};
 
-/// The result of a test step: a count and a description, such as "500 seeds". CI fails a step whose
-/// count is zero, unless the step was skipped. This prevents a step from passing without testing
-/// anything.
+/// The result of a suite: a count and a description, such as "500 seeds".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Executed {
     /// The number of tests, seeds, kills or similar units that the step ran.
@@ -34,6 +32,16 @@ impl Executed {
     /// Creates a result with nothing skipped.
     pub(crate) fn new(count: u64, description: impl Into<String>) -> Executed {
         Executed { count, description: description.into(), skipped: None }
+    }
+
+    /// Creates the result of a suite that could not run at all.
+    pub(crate) fn skipped(reason: impl Into<String>) -> Executed {
+        Executed::new(0, "checks").with_skips(&[reason.into()])
+    }
+
+    /// Records the reason for each part of the suite that could not run.
+    pub(crate) fn with_skips(self, reasons: &[String]) -> Executed {
+        Executed { skipped: (!reasons.is_empty()).then(|| reasons.join("; ")), ..self }
     }
 }
 
@@ -131,22 +139,36 @@ pub(crate) fn in_parallel<T: Sync>(
 
 /// Runs a command and prints its output as it arrives. Returns the command's standard output.
 pub(crate) fn stream(command: &mut Command) -> anyhow::Result<String> {
+    let (reader, writer) = io::pipe()?;
+    let (text, status) = relay(command.stdout(writer), reader)?;
+    check(&describe(command), status)?;
+    Ok(text)
+}
+
+/// Like [`stream`], but includes standard error, and leaves the exit status to the caller.
+pub(crate) fn stream_all(command: &mut Command) -> anyhow::Result<(String, ExitStatus)> {
+    let (reader, writer) = io::pipe()?;
+    relay(command.stdout(writer.try_clone()?).stderr(writer), reader)
+}
+
+/// Runs a command that writes to the pipe `output`, and prints each line.
+fn relay(command: &mut Command, output: PipeReader) -> anyhow::Result<(String, ExitStatus)> {
     let name = describe(command);
     let job = JOB.get().map(|job| format!("[{job}] ")).unwrap_or_default();
     println!("{job}$ {name}");
-    let mut child =
-        command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot run: {name}"))?;
-    let stdout = child.stdout.take().context("stdout should be piped")?;
+    let mut child = command.spawn().with_context(|| format!("cannot run: {name}"))?;
+    // Close this process's write ends, or the pipe would never reach its end.
+    command.stdout(Stdio::inherit()).stderr(Stdio::inherit());
+
     let mut text = String::new();
-    for line in BufReader::new(stdout).split(b'\n') {
+    for line in BufReader::new(output).split(b'\n') {
         let line = line?;
         let line = String::from_utf8_lossy(&line);
         println!("{job}{line}");
         text.push_str(&line);
         text.push('\n');
     }
-    check(&name, child.wait()?)?;
-    Ok(text)
+    Ok((text, child.wait()?))
 }
 
 /// Runs a command without printing its output, and returns its stdout.
@@ -163,7 +185,8 @@ pub(crate) fn capture(command: &mut Command) -> anyhow::Result<String> {
 #[error("{0}: timed out")]
 pub(crate) struct TimedOut(String);
 
-fn check(name: &str, status: ExitStatus) -> anyhow::Result<()> {
+/// Returns an error unless the command `name` succeeded.
+pub(crate) fn check(name: &str, status: ExitStatus) -> anyhow::Result<()> {
     match status.code() {
         Some(0) => Ok(()),
         // `timeout` exits with 124 on a timeout, or with 137 if it had to send SIGKILL.

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use crate::{
     programs::{self, BUILD_TIMEOUT, Harness},
     run::{Executed, seed, stream, with_timeout},
+    suites::Budget,
 };
 
 /// The system to simulate.
@@ -22,19 +23,10 @@ pub(crate) enum World {
     Feeds,
     /// A cluster of stores with serializable transactions.
     Serializable,
+    /// A scheduler with modelled stores.
+    Scheduler,
     /// A scheduler group with clients of its etcd API.
     Etcd,
-}
-
-/// The range of seeds to run.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Seeds {
-    /// The first seed.
-    pub from: u64,
-    /// The number of seeds.
-    pub count: u64,
-    /// The time limit in minutes, if any. No new seed is started once the limit has passed.
-    pub minutes: Option<f64>,
 }
 
 /// The base timeout for a simulator run. Longer runs get a multiple of this value. A run that
@@ -68,6 +60,7 @@ fn simulator(
         World::Stores => Some("store"),
         World::Feeds => Some("feed"),
         World::Serializable => Some("serializable"),
+        World::Scheduler => Some("scheduler"),
         World::Etcd => Some("etcd"),
     });
     Ok(command)
@@ -99,22 +92,18 @@ pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
     Ok(Executed::new(report.regions, description))
 }
 
-/// Runs the simulator once for each seed in `seeds`, with all fault types enabled.
-pub(crate) fn seeds(
-    root: &Path,
-    world: World,
-    harness: Harness,
-    seeds: Seeds,
-) -> anyhow::Result<Executed> {
-    let minutes = seeds.minutes.map(|minutes| Duration::from_secs_f64(60.0 * minutes));
+/// Runs the simulator once for each seed in `budget`, with all fault types enabled.
+pub(crate) fn seeds(root: &Path, world: World, budget: Budget) -> anyhow::Result<Executed> {
+    let harness = budget.harness;
+    let minutes = budget.minutes.map(|minutes| Duration::from_secs_f64(60.0 * minutes));
     let by_count = if harness == Harness::Release { 24 * TIMEOUT } else { TIMEOUT };
     let limit = minutes.map_or(by_count, |minutes| minutes + TIMEOUT);
 
     let mut command = simulator(root, world, harness, limit)?;
-    let from = seeds.from.to_string();
-    let count = seeds.count.to_string();
+    let from = budget.from.to_string();
+    let count = budget.amount.to_string();
     command.args(["run", "--seeds", &count, "--from", &from, "-o", "json"]);
-    if let Some(minutes) = seeds.minutes {
+    if let Some(minutes) = budget.minutes {
         command.args(["--minutes", &minutes.to_string()]);
     }
 
@@ -129,8 +118,10 @@ pub(crate) fn seeds(
         "seeds starting at {from}, {:.1} simulated hours, no violations",
         report.virtual_hours
     );
-    let missed = seeds.count.saturating_sub(report.seeds);
-    let skipped = (missed > 0).then(|| format!("{missed} seeds did not run before the time limit"));
+    let missed = budget.amount.saturating_sub(report.seeds);
+    // A release run has a time limit only if the user asked for fewer seeds with `--minutes`.
+    let skipped = (missed > 0 && harness == Harness::Debug)
+        .then(|| format!("{missed} seeds did not run before the time limit"));
     Ok(Executed { skipped, ..Executed::new(report.seeds, description) })
 }
 

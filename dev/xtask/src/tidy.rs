@@ -76,6 +76,8 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     findings.extend(formats::check(&files));
     findings.extend(names::check(&files));
     findings.extend(figures::check(&files));
+    let stale = crate::figures::check_pages(root)?;
+    findings.extend(stale.into_iter().map(|message| Finding::new("figures", message)));
     findings.extend(mutants::check(&files));
     findings.extend(crate::licences::check(root)?);
     findings.extend(dependencies::check(root, &files)?);

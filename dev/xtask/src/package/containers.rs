@@ -8,7 +8,8 @@ use anyhow::Context;
 use super::smoke_test::passed;
 use crate::{
     clients::venv,
-    programs::{self, Engine, PREVIOUS_RELEASE},
+    programs::{self, Engine},
+    releases,
     run::{Executed, cache, capture, with_timeout},
 };
 
@@ -19,13 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Runs the `containers` suite of the soak run.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    capture(with_timeout(TIMEOUT, "helm").arg("version")).context("cannot run helm")?;
-    capture(unshare().arg("true")).context("cannot create namespaces without root")?;
+    capture(unshare().arg("true")).context("cannot create namespaces")?;
 
     let binary = programs::build_tinykv(root, Engine::Default)?;
-    let previous = programs::release(root, PREVIOUS_RELEASE)?;
-    let previous = previous.context("this clone lacks the previous release; fetch its history")?;
-    let upgrade = ["--from", PREVIOUS_RELEASE, &previous.to_string_lossy()];
+    let commit = releases::last(root)?;
+    let previous = programs::release(root, &commit)?;
+    let upgrade = ["--from", &commit, &previous.to_string_lossy()];
     let checks = script(root, "docker.py", &binary, &["--compose"])?
         + script(root, "chart.py", &binary, &[])?
         + script(root, "chart.py", &binary, &upgrade)?

@@ -28,7 +28,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         anyhow::ensure!(files.contains(&format!("/{path}\n")), "the tarball lacks {path}");
     }
 
-    let mut skipped = vec!["building the container image needs a Docker engine".to_owned()];
+    let mut skipped = Vec::new();
     let mut checks = with_wheel(root, &dir, &wheel)? + with_pytest(root, &dir, &wheel)?;
     match capture(with_timeout(TIMEOUT, "unshare").args(["--net", "true"])) {
         Ok(_) => {
@@ -50,7 +50,8 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         }
         Err(_) => skipped.push("installing the Debian package needs root".to_owned()),
     }
-    Ok(Executed { skipped: Some(skipped.join("; ")), ..Executed::new(checks, "package checks") })
+    Ok(Executed::new(checks, "package checks; none builds the container image")
+        .with_skips(&skipped))
 }
 
 /// Tests the commands in docs/operating/deploy.md, using Linux namespaces to simulate several

@@ -1,0 +1,34 @@
+//! The `tidb` suite, which runs `tests/tidb` with a TiDB that the user has built.
+
+use std::{env, path::Path, time::Duration};
+
+use anyhow::Context;
+
+use crate::{
+    clients::venv,
+    programs::{self, Engine},
+    run::{Executed, cache, stream, with_timeout},
+};
+
+/// The environment variable that names TiDB's source directory.
+pub(crate) const CHECKOUT: &str = "TIDB_CHECKOUT";
+
+/// The environment variable that names `tidb-server`. TiDB's other binaries are in its directory.
+pub(crate) const SERVER: &str = "TIDB";
+
+const PYMYSQL: &str = "PyMySQL==1.1.1";
+
+const TIMEOUT: Duration = Duration::from_hours(4);
+
+/// Runs all TiDB suites against the default release build.
+pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
+    let mut command = with_timeout(TIMEOUT, venv(&cache("clients")?, PYMYSQL)?);
+    command.env("PYTHONDONTWRITEBYTECODE", "1").arg(root.join("tests/tidb"));
+    command.arg(env::var(CHECKOUT)?).arg(Path::new(&env::var(SERVER)?).with_file_name("."));
+    let output =
+        stream(command.arg("--tinykv").arg(programs::build_tinykv(root, Engine::Default)?))?;
+
+    // The last line is "4 of 4 suites passed".
+    let passed = output.lines().last().and_then(|line| line.split_once(" of ")?.0.parse().ok());
+    Ok(Executed::new(passed.context("tests/tidb printed no summary")?, "TiDB suites"))
+}
