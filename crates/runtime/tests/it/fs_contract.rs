@@ -184,20 +184,15 @@ fn lock_held_by_another_process_is_detected() {
     let path = temp_dir.path().join("LOCK");
     let fs = RealFs::new();
 
-    // The util-linux `flock` command takes the same kind of lock. The child shell prints a line
-    // once the lock is acquired, and holds the lock until its stdin is closed.
-    let mut holder = match std::process::Command::new("flock")
-        .args([path.to_str().unwrap(), "-c", "echo held; read line"])
+    // The lock belongs to the open file. The child inherits that file as its stdout, and this
+    // process closes its own copy. The child exits when its stdin is closed.
+    let file = std::fs::File::create(&path).unwrap();
+    file.lock().unwrap();
+    let mut holder = std::process::Command::new("cat")
         .stdin(std::process::Stdio::piped())
-        .stdout(std::process::Stdio::piped())
+        .stdout(file)
         .spawn()
-    {
-        Ok(holder) => holder,
-        Err(error) => return eprintln!("skipped: cannot run the flock command ({error})"),
-    };
-
-    let mut output = [0; 5];
-    io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut output).unwrap();
+        .unwrap();
     assert!(
         fs.lock(&path).unwrap().is_none(),
         "locking must fail while another process holds the lock"
