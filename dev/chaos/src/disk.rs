@@ -228,8 +228,7 @@ mod tests {
     #[test]
     fn power_cut_keeps_only_fsynced_data() {
         if let Err(reason) = check_supported() {
-            eprintln!("SKIPPED: {reason}");
-            return;
+            return testkit::skip(&reason);
         }
         let dir = tempfile::tempdir().unwrap();
         let mut disk = LoopDisk::create(dir.path(), FileSystem::Ext4, 32).unwrap();

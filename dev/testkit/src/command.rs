@@ -8,6 +8,8 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::patient;
+
 /// A running process. The process is killed on drop, so that it cannot outlive a failed test.
 ///
 /// The process blocks once its pipes are full. For a node that logs much, use
@@ -114,20 +116,31 @@ pub fn unprivileged_command(binary: &Path) -> Command {
 }
 
 /// Like [`tinykv_command`], but runs in `dir`, with piped output and the default log level.
+/// `tinykv` gets the timeout of [`patient`], which a `--timeout` after the subcommand overrides.
 pub fn command(program: &str, dir: &Path) -> Command {
     let mut command = tinykv_command(Path::new(program));
+    if Path::new(program).ends_with("tinykv") {
+        command.arg(timeout_flag());
+    }
     command.current_dir(dir).env_remove("LOG_LEVEL");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
-/// Builds an `sh` command, in whose scripts `tinykv` runs `binary` against `endpoints`.
+/// Builds an `sh` command, in whose scripts `tinykv` runs `binary` against `endpoints`, with
+/// the same timeout as in [`command`].
 pub fn shell(binary: &str, dir: &Path, endpoints: &str) -> Command {
-    let bin_dir = Path::new(binary).parent().unwrap().display();
-    let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default());
+    // Cargo runs tests in their package's directory.
+    let wrapper_dir = std::fs::canonicalize("../../dev/testkit/bin").unwrap();
+    let path = format!("{}:{}", wrapper_dir.display(), std::env::var("PATH").unwrap_or_default());
     let mut shell = command("sh", dir);
     shell.env("PATH", path).env("TINYKV_ENDPOINTS", endpoints);
+    shell.env("TESTKIT_BINARY", binary).env("TESTKIT_TIMEOUT_FLAG", timeout_flag());
     shell
+}
+
+fn timeout_flag() -> String {
+    format!("--timeout={}s", patient::TIMEOUT.as_secs())
 }
 
 /// Runs `program` in `dir`. Returns the same values as [`run`].

@@ -271,6 +271,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+    use crate::patient::TIMEOUT;
 
     /// Returns a launch configuration whose binary is a shell script that stands in for tinykv.
     fn launch(dir: &Path, script: &str) -> Launch {
@@ -311,17 +312,17 @@ exec sleep 60"#;
         let dir = tempfile::tempdir().unwrap();
         let launch = launch(dir.path(), SERVE);
         let mut process = spawn(&launch);
-        let (ready, _) = process.ready(Duration::from_secs(10)).await.unwrap();
+        let (ready, _) = process.ready(TIMEOUT).await.unwrap();
         assert_eq!((ready.format, ready.scheduler.as_str()), (1, "127.0.0.1:1"));
         process.pause().unwrap();
-        process.wait_stopped(Duration::from_secs(10)).await.unwrap();
+        process.wait_stopped(TIMEOUT).await.unwrap();
         process.resume().unwrap();
         assert_eq!(process.wait_exit(Duration::ZERO).await.unwrap(), None);
         let log = process.log_tail();
         assert!(log.contains("--scheduler-addr 127.0.0.1:0"), "{log}");
         assert!(log.contains("--config storage.engine=fjall --config a.b=c"), "{log}");
         process.terminate().unwrap();
-        assert!(process.wait_exit(Duration::from_secs(10)).await.unwrap().is_some());
+        assert!(process.wait_exit(TIMEOUT).await.unwrap().is_some());
         spawn(&launch).kill().unwrap();
     }
 
@@ -329,7 +330,7 @@ exec sleep 60"#;
     async fn early_exit_error_includes_status_and_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut process = spawn(&launch(dir.path(), "echo no luck today >&2; exit 3"));
-        let error = process.ready(Duration::from_secs(10)).await.unwrap_err().to_string();
+        let error = process.ready(TIMEOUT).await.unwrap_err().to_string();
         assert!(error.contains("exit status: 3") && error.contains("no luck today"), "{error}");
     }
 }

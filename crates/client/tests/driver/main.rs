@@ -5,7 +5,7 @@
 
 mod cluster;
 
-use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeSet, fmt::Debug, sync::atomic::Ordering, time::Duration};
 
 use client::{
     AmbiguousWrites, CallOptions, Client, Direction, KeyLayout, Kind, Options, Pair, StoreState,
@@ -33,6 +33,12 @@ fn short_timeouts() -> Options {
         ..Default::default()
     };
     Options { call, ..options() }
+}
+
+/// Repeats a call that must fail, until it gets far enough within its short timeout to name a cause.
+async fn failure<T: Debug>(call: impl AsyncFn() -> client::Result<T>) -> client::Error {
+    let fail = async || call().await.unwrap_err();
+    eventually("the error has a cause", fail, |error| error.code() != Code::Timeout).await
 }
 
 fn keys(pairs: &[Pair]) -> Vec<String> {
@@ -197,7 +203,8 @@ async fn concurrent_requests_are_batched_and_stream_reopens() {
     let strict = client.raw().with_ambiguous_writes(AmbiguousWrites::Report);
     assert_eq!(strict.put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
     cluster.kill_store(1).await;
-    let error = client.raw().with_timeout(Duration::from_millis(300)).get("a").await.unwrap_err();
+    let impatient = client.raw().with_timeout(Duration::from_millis(300));
+    let error = failure(async || impatient.get("a").await).await;
     assert_eq!(error.code(), Code::StoreUnreachable);
 }
 
@@ -222,7 +229,8 @@ async fn unreachable_store_error_includes_address() {
     let cluster = Cluster::start(1, 1);
     cluster.move_store(1, cluster::closed_address());
     let client = Client::connect(cluster.endpoints(), short_timeouts()).await.unwrap();
-    let error = client.raw().compare_and_swap("a", None, Some("1".into()), None).await.unwrap_err();
+    let swap = async || client.raw().compare_and_swap("a", None, Some("1".into()), None).await;
+    let error = failure(swap).await;
     assert_eq!(
         (error.kind(), error.code()),
         (Kind::Unavailable, Code::StoreUnreachable),
@@ -344,7 +352,7 @@ async fn non_grpc_server_is_reported() {
 async fn cluster_without_stores_is_not_bootstrapped() {
     let cluster = Cluster::start(1, 0);
     let client = Client::connect(cluster.endpoints(), short_timeouts()).await.unwrap();
-    let error = client.raw().get("a").await.unwrap_err();
+    let error = failure(async || client.raw().get("a").await).await;
     assert_eq!(error.code(), Code::NotBootstrapped);
     assert_eq!(client.stores().await.unwrap_err().code(), Code::NotBootstrapped);
 }

@@ -4,11 +4,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use client::{Client, Options, scheduler::Scheduler};
+use client::{Client, scheduler::Scheduler};
 use eventually::eventually;
 use futures_util::future::join_all;
 use server::{Config, Roles, Server};
 use tempfile::TempDir;
+use testkit::patient;
 use types::ClusterId;
 
 use crate::{
@@ -130,7 +131,7 @@ async fn nodes_can_swap_addresses() {
     let network = TestNetwork::new(2403);
     let servers = network.start_listed(&[1, 2, 3], Roles::ALL).await;
     wait_until_converged(&servers).await;
-    let connect = async || Client::connect(network.addresses(&[1, 2, 3]), Options::default()).await;
+    let connect = async || Client::connect(network.addresses(&[1, 2, 3]), patient::options()).await;
     connect().await.unwrap().raw().put("key", "before").await.unwrap();
     stop(servers).await;
 
@@ -156,7 +157,7 @@ async fn ignores_other_cluster_at_old_addresses() {
     let network = TestNetwork::new(2404);
     let servers = network.start_listed(&[1, 2, 3], Roles::ALL).await;
     let cluster = wait_until_converged(&servers).await;
-    let old = Client::connect(network.addresses(&[1]), Options::default()).await.unwrap();
+    let old = patient::connect(network.addresses(&[1])).await;
     old.raw().put("key", "before").await.unwrap();
     stop(servers).await;
 
@@ -170,7 +171,7 @@ async fn ignores_other_cluster_at_old_addresses() {
         (wait_until_converged(&servers).await, wait_until_converged(&others).await),
         (cluster, other)
     );
-    let client = Client::connect(network.addresses(&[11]), Options::default()).await.unwrap();
+    let client = patient::connect(network.addresses(&[11])).await;
     assert_eq!(client.raw().get("key").await.unwrap().unwrap(), "before");
     assert_eq!(old.timestamp().await.unwrap_err().code(), types::Code::ClusterMismatch);
 

@@ -1,12 +1,13 @@
 //! Tests that the first store of an empty cluster chooses the API mode, unless a scheduler has a
 //! configured API mode.
 
-use client::{Client, KeyLayout, Options};
+use client::{Client, KeyLayout};
 use engine::data_dir;
 use eventually::eventually;
 use futures_util::future::join_all;
 use runtime::real::RealFs;
 use server::{Config, Roles, Server, StartError, config::ApiModeSource};
+use testkit::patient;
 use types::{ApiMode, Code};
 
 use crate::address_changes::{SCHEDULER, STORE, TestNetwork, stop, wait_until_converged};
@@ -50,7 +51,7 @@ fn mode_of(store: &Server) -> ApiMode {
 }
 
 async fn client(network: &TestNetwork) -> Client {
-    Client::connect(network.addresses(&[1]), Options::default()).await.unwrap()
+    patient::connect(network.addresses(&[1])).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,7 +24,7 @@ use proto::{
     tikvpb::{batch_commands_request::request::Cmd as Command, tikv_client::TikvClient},
 };
 use server::{Config, Roles, Server};
-use testkit::wire;
+use testkit::{patient, wire};
 use tls::authority::Purpose;
 use tonic::{Request, Status, body::Body, transport::Channel};
 use tower::Service;
@@ -367,7 +367,7 @@ async fn client_is_limited_to_its_role_and_prefix() {
     let client = async |name: &str, batch: Option<usize>| {
         let files = test_ca.issue(name, Purpose::Client, today());
         let security = Security::open(files).unwrap();
-        let options = Options { batch, ..Options::default() };
+        let options = Options { batch, ..patient::options() };
         Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security)
             .await
     };
@@ -423,7 +423,7 @@ async fn resolve_lock_without_keys_stays_within_callers_prefix() {
     };
     let scheduler = server.ready().scheduler.unwrap().to_string();
     let client =
-        Client::with_security([scheduler], Options::default(), security("write")).await.unwrap();
+        Client::with_security([scheduler], patient::options(), security("write")).await.unwrap();
     assert_reads_and_writes(&client, "orders/1").await;
 
     let keys = [&b"x\0\0\0orders/t"[..], b"x\0\0\0other/t"];

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use client::{
-    Changes, Client, Options,
+    Changes, Client,
     changes::{Change, Cursor, Digest, Event, FeedOptions, Start},
 };
 use eventually::WithDeadline;
@@ -12,7 +12,7 @@ use proto::kvrpcpb::{
     UnsafeDestroyRangeRequest,
 };
 use server::Server;
-use testkit::wire::mutation;
+use testkit::{patient, wire::mutation};
 use types::{ApiMode, Bytes, Cf, Code, KeyMode, KeyRange, TimeStamp};
 
 use crate::common::{cluster_with, context, metric, split_at, tikv, txn_at};
@@ -104,7 +104,7 @@ async fn start(api: ApiMode) -> (Server, Client) {
     let server =
         cluster_with(api, |config| config.resolved_ts.advance_ts_interval = interval).await;
     let endpoint = server.ready().scheduler.unwrap().to_string();
-    (server, Client::connect([endpoint], Options::default()).await.unwrap())
+    (server, patient::connect([endpoint]).await)
 }
 
 /// Commits `value` to each one-letter key in `keys`.
@@ -203,7 +203,7 @@ async fn low_latency_feed_of_many_regions_needs_no_periodic_resolved_ts() {
     let server =
         cluster_with(ApiMode::V1, |config| config.resolved_ts.advance_ts_interval = hour).await;
     let endpoint = server.ready().scheduler.unwrap().to_string();
-    let client = Client::connect([endpoint], Options::default()).await.unwrap();
+    let client = patient::connect([endpoint]).await;
     commit(&client, "a", "0").await;
     let boundary = |key: char| client.txn_layout().region_key(&key.to_string().into());
     split_at(&client, &('b'..='z').map(boundary).collect::<Vec<_>>()).await;

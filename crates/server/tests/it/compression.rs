@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use client::{Client, Options, Pair};
+use client::Pair;
 use server::config::{Compression, EngineKind};
-use testkit::http::http;
+use testkit::{http::http, patient};
 use types::ApiMode;
 
 use crate::common::cluster_with;
@@ -19,7 +19,7 @@ async fn compression_ratio(compression: Compression) -> f64 {
     })
     .await;
     let endpoint = server.ready().scheduler.unwrap().to_string();
-    let client = Client::connect([endpoint], Options::default()).await.unwrap();
+    let client = patient::connect([endpoint]).await;
 
     let pairs = (0..500).map(|number| Pair::new(format!("k{number}"), vec![b'v'; 1000]));
     client.raw().batch_put(pairs, None).await.unwrap();

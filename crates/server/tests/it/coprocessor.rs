@@ -18,7 +18,10 @@ use proto::{
     },
 };
 use server::{Config, Server, config::ByteSize};
-use testkit::wire::{self, Txn};
+use testkit::{
+    patient,
+    wire::{self, Txn},
+};
 use types::{ApiMode, Bytes, key};
 
 use crate::common::{cluster_with, dial, metric, txn_at};
@@ -327,12 +330,7 @@ async fn reports_scan_details_and_commit_timestamps() {
 #[tokio::test]
 async fn scan_details_count_skipped_versions() {
     let mut table = Table::with(0..1000, |_| {}).await;
-    let client = client::Client::connect(
-        [table.server.ready().scheduler.unwrap().to_string()],
-        Default::default(),
-    )
-    .await
-    .unwrap();
+    let client = patient::connect([table.server.ready().scheduler.unwrap().to_string()]).await;
     let mut deletion = client.txn().begin().await.unwrap();
     for handle in 0..998 {
         deletion.delete(row(handle)).await.unwrap();

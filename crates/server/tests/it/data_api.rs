@@ -7,12 +7,15 @@ pub(crate) mod watch;
 
 use std::time::Duration;
 
-use client::{Client, Keyspace, Options};
+use client::{Client, Keyspace};
 use contract::Api;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use server::{Config, Roles, Server};
-use testkit::http::{http, http_with};
+use testkit::{
+    http::{http, http_with},
+    patient,
+};
 use types::{ApiMode, Bytes, KeyRange, key, limits};
 
 use crate::{
@@ -33,7 +36,7 @@ async fn start(api: ApiMode, change: impl FnOnce(&mut Config)) -> (Server, Api) 
 
 async fn client(server: &Server) -> Client {
     let scheduler = server.ready().scheduler.unwrap().to_string();
-    Client::connect([scheduler], Options::default()).await.unwrap()
+    patient::connect([scheduler]).await
 }
 
 /// Splits a v1 cluster with transactional keys at `key`.

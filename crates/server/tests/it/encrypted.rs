@@ -9,7 +9,7 @@ use proto::pdpb::{self, pd_client::PdClient};
 use runtime::{Clock, real::RealClock};
 use server::{Config, Roles, Server, config::EngineKind};
 use tempfile::TempDir;
-use testkit::{address::reserve_address, http::http};
+use testkit::{address::reserve_address, http::http, patient};
 use tls::authority::{self, CertificateSpec, Purpose};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -79,7 +79,7 @@ pub(crate) fn config() -> Config {
 async fn connect(server: &Server, files: Option<CertificateFiles>) -> client::Result<Client> {
     let security = files.map(|files| Security::open(files).unwrap()).unwrap_or_default();
     // Use a single connection per store, so that the client keeps reusing that connection.
-    let options = Options { connections_per_store: 1, ..Options::default() };
+    let options = Options { connections_per_store: 1, ..patient::options() };
     Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security).await
 }
 

@@ -90,7 +90,7 @@ pub(crate) async fn start_three(test: u8) -> [Server; 3] {
     wait_for_voters(&client).await;
     let mut members = [first, second, third];
     // On a slow machine, leadership may have moved to another member.
-    let leader = known.leader.unwrap().client_urls;
+    let leader = wait_for_agreement(&members.each_ref()).await.leader.unwrap().client_urls;
     let leader = members.iter().position(|member| url(member) == leader[0]).unwrap();
     members.swap(0, leader);
     members

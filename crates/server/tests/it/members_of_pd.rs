@@ -21,14 +21,17 @@ use client::{Client, Options, scheduler::Scheduler};
 use eventually::{WithDeadline, eventually};
 use proto::pdpb;
 use server::{Config, Server, config::EngineKind};
-use testkit::http::{http, send_http};
+use testkit::{
+    http::{http, send_http},
+    patient,
+};
 use tokio::sync::watch;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status};
 use types::{ApiMode, TimeStamp};
 
 use crate::{
-    common::{header, pd, wait_for_voters},
+    common::{header, pd, resign_leader, wait_for_voters},
     members::{address, name_of, start, start_three, url, wait_for_agreement},
     placement::bootstrap,
 };
@@ -39,21 +42,25 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Makes the leader resign, and moves the new leader to the front of `servers`.
 pub(crate) async fn resign(servers: &mut [Server; 3]) {
     let old = url(&servers[0]);
-    let path = "/pd/api/v1/leader/resign";
-    assert_eq!(http(servers[0].ready().scheduler, "POST", path, "").await.0, 200);
-
     let leader = async || {
-        let leader = wait_for_agreement(&Vec::from_iter(servers.iter())).await.leader.unwrap();
+        let leader = wait_for_agreement(&servers.each_ref()).await.leader.unwrap();
         leader.client_urls[0].clone()
     };
-    let leader = eventually("another member leads", leader, |leader| *leader != old).await;
+
+    // The leader abandons a transfer that takes longer than an election timeout.
+    let attempt = async || {
+        resign_leader(&servers[0]).await;
+        let moved = eventually("another member leads", &leader, |leader| *leader != old);
+        tokio::time::timeout(Duration::from_secs(10), moved).await
+    };
+    let leader = eventually("a transfer succeeds", attempt, Result::is_ok).await.unwrap();
     let leader = servers.iter().position(|server| url(server) == leader).unwrap();
     servers.swap(0, leader);
 }
 
 /// Returns a client for fetching timestamps.
 async fn client(servers: &[Server; 3]) -> Client {
-    let options = Options { api_mode: Some(ApiMode::V1), ..Options::default() };
+    let options = Options { api_mode: Some(ApiMode::V1), ..patient::options() };
     Client::connect(servers.each_ref().map(url), options).await.unwrap()
 }
 
@@ -131,7 +138,9 @@ async fn test_leader_transfer_and_move_cluster() {
     let older = BTreeSet::from_iter(servers.iter().map(url));
     let is_old = |member: &client::MemberInfo| older.contains(&member.client_urls[0]);
     for member in client.members().await.unwrap().iter().filter(|member| is_old(member)) {
-        client.remove_member(member.id).await.unwrap();
+        // The leader rejects a removal while the remaining members are slow to respond.
+        let remove = async || client.remove_member(member.id).await;
+        eventually("the member is removed", remove, Result::is_ok).await.unwrap();
     }
     for server in servers {
         assert_eq!(server.stopped().await.code, types::Code::MemberGone);

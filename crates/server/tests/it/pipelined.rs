@@ -3,14 +3,17 @@
 
 use std::time::Duration;
 
-use client::{Client, Options};
+use client::Client;
 use eventually::eventually;
 use proto::kvrpcpb::{
     BroadcastTxnStatusRequest, BufferBatchGetRequest, FlushRequest, KeyError, Mutation, Op,
     ScanLockRequest, StoreSafeTsRequest, TxnHeartBeatRequest, TxnStatus,
 };
 use server::{Config, Server};
-use testkit::wire::{self, Txn, mutation};
+use testkit::{
+    patient,
+    wire::{self, Txn, mutation},
+};
 use types::{ApiMode, KeyRange, TimeStamp, key};
 
 use crate::common::{cluster, cluster_with, split_at, txn_at};
@@ -23,7 +26,7 @@ const HOUR: u64 = 3_600_000;
 
 async fn connect(server: &Server) -> Client {
     let endpoint = server.ready().scheduler.unwrap().to_string();
-    Client::connect([endpoint], Options::default()).await.unwrap()
+    patient::connect([endpoint]).await
 }
 
 async fn flush(

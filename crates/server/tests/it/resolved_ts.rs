@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use client::{Client, Direction, Options};
+use client::{Client, Direction};
 use eventually::eventually;
 use server::Server;
-use testkit::http::http;
+use testkit::{http::http, patient};
 use types::{ApiMode, Cf, KeyRange};
 
 use crate::common::cluster_with;
@@ -32,7 +32,7 @@ async fn resolved_ts_advances_when_empty_and_with_raw_data() {
         let server =
             cluster_with(api, |config| config.resolved_ts.advance_ts_interval = interval).await;
         let endpoint = server.ready().scheduler.unwrap().to_string();
-        let client = Client::connect([endpoint], Options::default()).await.unwrap();
+        let client = patient::connect([endpoint]).await;
         wait_for_advance(&server, &client).await;
         assert_eq!(client.cluster_state().await.unwrap().key_mode, None);
         client.raw().with_cf(cf).put("key", "not a lock").await.unwrap();
@@ -44,7 +44,7 @@ async fn resolved_ts_advances_when_empty_and_with_raw_data() {
 async fn v2_transactional_scan_skips_raw_keys() {
     let server = cluster_with(ApiMode::V2, |_| {}).await;
     let endpoint = server.ready().scheduler.unwrap().to_string();
-    let client = Client::connect([endpoint], Options::default()).await.unwrap().with_full_keys();
+    let client = patient::connect([endpoint]).await.with_full_keys();
     for cf in Cf::ALL {
         // This raw keyspace is in the same region as the SQL tables, so the scan below covers its
         // keys.

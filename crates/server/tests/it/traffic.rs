@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use client::{Client, Options, Pair};
+use client::{Client, Pair};
 use eventually::eventually;
+use futures_util::future::join_all;
 use proto::pdpb;
 use serde_json::Value;
 use server::{Config, Server};
-use testkit::http::http;
+use testkit::{http::http, patient};
 use types::{ApiMode, KeyRange, key};
 
 use crate::common::{cluster_with, header, pd};
@@ -15,7 +16,7 @@ use crate::common::{cluster_with, header, pd};
 async fn start(api: ApiMode, change: impl FnOnce(&mut Config)) -> (Server, Client) {
     let server = cluster_with(api, change).await;
     let endpoint = server.ready().scheduler.unwrap().to_string();
-    let client = Client::connect([endpoint], Options::default()).await.unwrap();
+    let client = patient::connect([endpoint]).await;
     (server, client)
 }
 
@@ -179,7 +180,7 @@ async fn heartbeats_carry_the_traffic() {
 
 /// Reads 100 keys evenly until the region splits. Returns the split key as it is stored.
 async fn split_key_under_load(api: ApiMode, is_txn: bool) -> Vec<u8> {
-    let (server, client) = start(api, |config| config.split.qps_threshold = 5).await;
+    let (server, client) = start(api, |config| config.split.qps_threshold = 1).await;
     let txn = client.txn();
     if !is_txn {
         client.raw().put(name(0), "v").await.unwrap();
@@ -187,14 +188,18 @@ async fn split_key_under_load(api: ApiMode, is_txn: bool) -> Vec<u8> {
 
     let storage = server.storage().unwrap();
     let before = storage.regions();
-    let mut number = 0;
-    let read = async || {
-        number = (number + 37) % 100;
+    let get = async |number| {
         if is_txn {
             txn.begin().await.unwrap().get(name(number)).await.unwrap()
         } else {
             client.raw().get(name(number)).await.unwrap()
-        };
+        }
+    };
+
+    // The reads are concurrent, so that a single round trip exceeds the threshold of its second.
+    let mut numbers = (0..).map(|nth| nth * 37 % 100);
+    let read = async || {
+        join_all(numbers.by_ref().take(3).map(&get)).await;
         let mut starts = storage.regions().into_iter().map(|region| region.range.start);
         starts.find(|start| before.iter().all(|region| region.range.start != start))
     };

@@ -10,7 +10,10 @@ use proto::{
         batch_commands_request::request::Cmd, batch_commands_response::response::Cmd as Reply,
     },
 };
-use testkit::wire::{self, mutation};
+use testkit::{
+    patient,
+    wire::{self, mutation},
+};
 use types::{ApiMode, Code, KeyRange, key, limits};
 
 use crate::common::{cluster, context, tikv, txn_at};
@@ -195,7 +198,7 @@ async fn raw_scan_continues_past_longest_encoded_split_key() {
     assert!(response.regions[1].start_key.len() > limits::KEY_BYTES_MAX);
 
     let endpoints = [server.ready().scheduler.unwrap().to_string()];
-    let raw = client::Client::connect(endpoints, client::Options::default()).await.unwrap().raw();
+    let raw = patient::connect(endpoints).await.raw();
     for key in ["a", "z"] {
         raw.put(key, "v").await.unwrap();
     }

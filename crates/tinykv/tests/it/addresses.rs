@@ -116,7 +116,7 @@ fn tls_cluster_restarts_on_new_addresses() {
             started.into_iter().map(|node| node.join().unwrap()).collect()
         });
 
-        let printed = run(root, &format!("{command} {tls} -e {all} --timeout 60s"));
+        let printed = run(root, &format!("{command} {tls} -e {all}"));
         assert!(printed.ends_with(expected), "{printed}");
         drop(nodes);
     }

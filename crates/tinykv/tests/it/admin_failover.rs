@@ -13,6 +13,8 @@ use testkit::{
 use tinykv::{Cluster, Node};
 use types::ApiMode;
 
+use crate::embedded::Patient;
+
 const TINYKV: &str = env!("CARGO_BIN_EXE_tinykv");
 
 async fn start_cluster(schedulers: usize) -> Cluster {
@@ -25,7 +27,7 @@ fn assert_commands_work(cluster: &Cluster, first: &str) {
     others.retain(|endpoint| endpoint != first);
     let endpoints = format!("{first},{}", others.join(","));
     let run = |line: &str| {
-        let mut args = vec!["--endpoints", &endpoints, "--timeout", "60s"];
+        let mut args = vec!["--endpoints", &endpoints];
         args.extend(line.split(' '));
         output(TINYKV, Path::new("."), &args)
     };
@@ -54,8 +56,8 @@ fn assert_commands_work(cluster: &Cluster, first: &str) {
 /// Starts three members, and returns the leader and its address.
 async fn start_group() -> (Cluster, Node, String) {
     let cluster = start_cluster(3).await;
-    cluster.wait_for_replication().await.unwrap();
-    let leader = cluster.scheduler_leader().await.unwrap();
+    cluster.patient_faults().wait_for_replication().await.unwrap();
+    let leader = cluster.patient_faults().scheduler_leader().await.unwrap();
     let address = cluster.node_info(leader).unwrap().address;
     (cluster, leader, address)
 }
@@ -84,22 +86,22 @@ async fn commands_skip_a_starting_member() {
 #[tokio::test]
 async fn commands_skip_a_leaderless_member() {
     let (cluster, leader, address) = start_group().await;
-    cluster.faults().isolate(leader).await.unwrap();
+    cluster.patient_faults().isolate(leader).await.unwrap();
     // A deposed leader could accept a change that it can never confirm, so wait for its successor.
-    assert_ne!(cluster.scheduler_leader().await.unwrap(), leader);
+    assert_ne!(cluster.patient_faults().scheduler_leader().await.unwrap(), leader);
     assert_commands_work(&cluster, &address);
 }
 
 #[tokio::test]
 async fn commands_skip_a_crashed_leader() {
     let (cluster, leader, address) = start_group().await;
-    cluster.faults().crash(leader).await.unwrap();
+    cluster.patient_faults().crash(leader).await.unwrap();
     assert_commands_work(&cluster, &address);
 }
 
 #[tokio::test]
 async fn commands_skip_a_hung_leader() {
     let (cluster, leader, address) = start_group().await;
-    cluster.faults().pause(leader).await.unwrap();
+    cluster.patient_faults().pause(leader).await.unwrap();
     assert_commands_work(&cluster, &address);
 }

@@ -1,8 +1,8 @@
 //! Tests prefix-restricted roles on nodes that adopt the API mode from their cluster.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
-use client::{CertificateFiles, Client, Options, Security};
-use testkit::block_on;
+use client::{CertificateFiles, Client, Security};
+use testkit::{block_on, patient};
 use types::{ApiMode, Code};
 
 use crate::{
@@ -34,7 +34,7 @@ fn role_prefixes_follow_adopted_api_mode() {
         let security = Security::open(CertificateFiles { ca, cert, key }).unwrap();
         block_on(async {
             let client =
-                Client::with_security([endpoint], Options::default(), security).await.unwrap();
+                Client::with_security([endpoint], patient::options(), security).await.unwrap();
             assert_eq!(client.cluster_state().await.unwrap().api_mode, ApiMode::V2);
             client.raw().put("orders/1", "value").await.unwrap();
             assert_eq!(

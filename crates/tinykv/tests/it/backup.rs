@@ -23,9 +23,11 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use runtime::fs::FileLock;
-use testkit::command::run_with_input;
+use testkit::{command::run_with_input, patient};
 use tinykv::{ApiMode, Cf, Cluster};
 use types::{Bytes, Code, KeyRange};
+
+use crate::embedded::Patient;
 
 /// Starts a cluster whose regions split after a few keys.
 pub(crate) async fn cluster(api: ApiMode) -> (Cluster, Client) {
@@ -35,7 +37,7 @@ pub(crate) async fn cluster(api: ApiMode) -> (Cluster, Client) {
         config.coprocessor.region_split_keys = 7;
     });
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     (cluster, client)
 }
 
@@ -198,7 +200,7 @@ async fn raw_restore_preserves_column_families_and_ttls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_backup_is_consistent_within_region() {
     let cluster = Cluster::builder().start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let raw = client.raw();
     // Write enough data between the keys `a` and `z` that the scan response spans several messages.
     for number in 0..40 {
@@ -356,10 +358,10 @@ async fn interrupted_backup_is_invisible_until_resumed() {
 async fn backups_share_chunks_and_prune_keeps_referenced_ones() {
     // Chunks end at region boundaries, so no region may split between the backups.
     let cluster = Cluster::builder().api(ApiMode::V1).start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     put_all(&client, &numbered(60, "first")).await;
     for key in ["key/0015", "key/0030", "key/0045"] {
-        cluster.faults().split(key).await.unwrap();
+        cluster.patient_faults().split(key).await.unwrap();
     }
     wait_for_splits(&client).await;
 
@@ -397,7 +399,6 @@ async fn assert_restorable(client: &Client, repository: &Repository) {
 }
 
 /// The timeout for direct RPCs.
-const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn incremental_backup_reads_only_changes() {
@@ -448,7 +449,7 @@ async fn incremental_backup_reads_only_changes() {
     let remaining_keys =
         scan_all(&client).await.iter().filter(|pair| !destroyed.contains(&pair.key)).count();
 
-    let store = Dialer::to(&cluster.stores()[0], RPC_TIMEOUT, &Security::default()).unwrap();
+    let store = Dialer::to(&cluster.stores()[0], patient::TIMEOUT, &Security::default()).unwrap();
     let KeyRange { start: start_key, end: end_key } = destroyed;
     let request = UnsafeDestroyRangeRequest { start_key, end_key, ..Default::default() };
     let mut store = TikvClient::new(store.connect().await.unwrap());
@@ -469,7 +470,7 @@ async fn incremental_backup_reads_only_changes() {
     put_all(&client, &numbered(1, "changed after it")).await;
     let service = format!("tinykv-backup-{}", fourth.name);
     client.txn().remove_service_safe_point(&service).await.unwrap();
-    let scheduler = Scheduler::new(cluster.endpoints(), RPC_TIMEOUT).unwrap();
+    let scheduler = Scheduler::new(cluster.endpoints(), patient::TIMEOUT).unwrap();
     let safe_point = client.timestamp().await.unwrap().0;
     let request = UpdateGcSafePointRequest { header: None, safe_point };
     scheduler.update_gc_safe_point(request).await.unwrap();
@@ -647,7 +648,7 @@ pub(crate) fn run(cluster: &Cluster, args: &[&str], input: &[u8]) -> (Option<i32
 
 fn command(cluster: &Cluster, args: &[&str]) -> Command {
     let mut command = testkit::command::command(env!("CARGO_BIN_EXE_tinykv"), Path::new("."));
-    command.args(args).args(["--timeout", "60s"]);
+    command.args(args);
     command.env("TINYKV_ENDPOINTS", cluster.endpoints().join(","));
     command
 }

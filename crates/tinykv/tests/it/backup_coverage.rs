@@ -6,7 +6,7 @@
 //! survive a restore.
 #![cfg(feature = "cli")]
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use client::{
     Client, Keyspace, KeyspaceState, Security,
@@ -19,12 +19,12 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use runtime::Rng;
-use testkit::wire;
+use testkit::{patient, wire};
 use tinykv::{ApiMode, Cluster};
 use tonic::transport::Channel;
 use types::{Bytes, KeyRange, Region, key};
 
-use crate::backup::tinykv;
+use crate::{backup::tinykv, embedded::Patient};
 
 const VERSIONS: [ApiVersion; 2] = [ApiVersion::V2, ApiVersion::V1];
 const COLUMN_FAMILIES: [&str; 3] = ["default", "lock", "write"];
@@ -47,9 +47,8 @@ struct TestCluster {
 impl TestCluster {
     async fn start(api: ApiMode, is_encoded: bool) -> TestCluster {
         let cluster = Cluster::builder().api(api).start().await.unwrap();
-        let client = cluster.client().await.unwrap();
-        let endpoint =
-            Dialer::to(&cluster.stores()[0], Duration::from_secs(20), &Security::default());
+        let client = cluster.patient_client().await;
+        let endpoint = Dialer::to(&cluster.stores()[0], patient::TIMEOUT, &Security::default());
         let store = TikvClient::new(endpoint.unwrap().connect().await.unwrap());
         TestCluster { cluster, client, store, is_encoded }
     }

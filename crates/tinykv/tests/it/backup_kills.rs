@@ -14,13 +14,14 @@ use std::{
 };
 
 use backup::{LocalStorage, Progress, Repository, verify};
-use client::{Client, Options, Pair, TxnClient};
+use client::{Client, Pair, TxnClient};
 use eventually::eventually;
 use runtime::Rng;
 use testkit::{
     bank::{ACCOUNTS, TOTAL, Transfer, account, create_accounts, total},
     cluster::{Cluster, ClusterLaunch},
     command::command,
+    patient,
 };
 use types::{KeyRange, TimeStamp};
 
@@ -45,7 +46,7 @@ async fn start_cluster(dir: &Path, stores: usize) -> (Cluster, Client) {
         cluster.start_and_wait(&[node_id]).await.unwrap();
     }
 
-    let client = Client::connect([cluster.endpoints()], Options::default()).await.unwrap();
+    let client = patient::connect([cluster.endpoints()]).await;
     (cluster, client)
 }
 
@@ -59,7 +60,7 @@ async fn kill_store(cluster: &mut Cluster, rng: &mut Rng) {
 
 fn tinykv(cluster: &Cluster, args: &[&str]) -> Command {
     let mut command = command(TINYKV, cluster.dir());
-    command.args(args).args(["-e", &cluster.endpoints(), "--timeout", "60s"]);
+    command.args(args).args(["-e", &cluster.endpoints()]);
     command
 }
 

@@ -14,9 +14,13 @@ use std::{
 
 use backup::{LocalStorage, Progress, Repository, RestoreOptions, prune, restore, verify};
 use client::{Keyspace, Pair, TimeToLive};
+use testkit::patient;
 use tinykv::{ApiMode, Cluster};
 
-use crate::backup::{Access, Hooked, cluster, numbered, put_all, run, tinykv};
+use crate::{
+    backup::{Access, Hooked, cluster, numbered, put_all, run, tinykv},
+    embedded::Patient,
+};
 
 fn scan(cluster: &Cluster, options: &[&str]) -> String {
     tinykv(cluster, &[&["scan", "-o", "plain"], options].concat())
@@ -44,7 +48,7 @@ async fn keyspaces_are_restored_by_name() {
 
     // In the target cluster, keyspace IDs 1 and 2 have different names than in the source cluster.
     let target = Cluster::builder().api(ApiMode::V2).schedulers(3).start().await.unwrap();
-    let client = target.client().await.unwrap();
+    let client = target.patient_client().await;
     for (id, name) in [(1, "shop"), (2, "other")] {
         client.create_keyspace(&Keyspace::new(id, name)).await.unwrap();
     }
@@ -176,7 +180,7 @@ async fn prune_keeps_backup_that_is_being_read() {
 /// Returns the number of gRPC requests of type `kind` that the first store has served.
 async fn requests(cluster: &Cluster, kind: &str) -> u64 {
     let address = &cluster.status_addresses()[0];
-    let metrics = client::shell::http::get(address, "/metrics", Duration::from_secs(20)).await;
+    let metrics = client::shell::http::get(address, "/metrics", patient::TIMEOUT).await;
     let series = format!("tikv_grpc_msg_duration_seconds_count{{type=\"{kind}\"");
     let body = metrics.unwrap().body;
     let line = body.lines().find(|line| line.starts_with(&series)).unwrap();
@@ -194,12 +198,12 @@ async fn keys_with_different_ttls_are_restored_in_batches() {
         let ttl = (number != 0).then(|| Duration::from_secs(1000 * number));
         (Pair::new(format!("{number:04}"), "v"), ttl)
     });
-    source.client().await.unwrap().raw().batch_put_with_ttls(pairs).await.unwrap();
+    source.patient_client().await.raw().batch_put_with_ttls(pairs).await.unwrap();
 
     tinykv(&source, &["backup", dir]);
     tinykv(&target, &["restore", dir]);
     assert!(requests(&target, "raw_batch_put").await < 20);
-    let raw = target.client().await.unwrap().raw();
+    let raw = target.patient_client().await.raw();
     assert_eq!(raw.ttl("0000").await.unwrap(), TimeToLive::Forever);
     assert!(matches!(raw.ttl("0002").await.unwrap(), TimeToLive::Seconds(1500..2500)));
     assert!(matches!(raw.ttl("1999").await.unwrap(), TimeToLive::Seconds(1_998_500..1_999_500)));

@@ -16,7 +16,7 @@ use testkit::command::output;
 use tinykv::{Cluster, Config, Db, Key};
 use types::{Code, KeyRange};
 
-use crate::{processes::TINYKV, tidb::ingest::ingest};
+use crate::{embedded::Patient, processes::TINYKV, tidb::ingest::ingest};
 
 /// The marker fits in one group of a memcomparable key.
 const MARKER: &[u8] = b"CANARY";
@@ -64,22 +64,22 @@ async fn marked_dirs_after_workload(data: &Path, key_file: PathBuf) -> Vec<Strin
     };
 
     let cluster = start(1).await.unwrap();
-    let mut txn = cluster.client().await.unwrap().txn().begin().await.unwrap();
+    let mut txn = cluster.patient_client().await.txn().begin().await.unwrap();
     for number in 0..100 {
         txn.put(format!("CANARY{number}"), MARKER.repeat(number)).await.unwrap();
     }
     txn.commit().await.unwrap();
-    cluster.faults().split(Key::txn("CANARY5")).await.unwrap();
+    cluster.patient_faults().split(Key::txn("CANARY5")).await.unwrap();
     cluster.shutdown().await.unwrap();
 
     // The new stores receive snapshots.
     let cluster = start(3).await.unwrap();
-    cluster.wait_for_replication().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    cluster.patient_faults().wait_for_replication().await.unwrap();
+    let client = cluster.patient_client().await;
     ingest(&cluster, client.timestamp().await.unwrap(), "CANARY-ingested", "CANARY").await;
     for node in cluster.nodes() {
-        cluster.faults().crash(node).await.unwrap();
-        cluster.faults().restart(node).await.unwrap();
+        cluster.patient_faults().crash(node).await.unwrap();
+        cluster.patient_faults().restart(node).await.unwrap();
     }
 
     let snapshot = client.txn().snapshot(client.timestamp().await.unwrap());

@@ -11,7 +11,10 @@ use client::{Keyspace, Pair, TimeToLive};
 use tinykv::{ApiMode, Cluster};
 use types::{Cf, Code, KeyRange};
 
-use crate::backup::{run, tinykv};
+use crate::{
+    backup::{run, tinykv},
+    embedded::Patient,
+};
 
 async fn start(api: ApiMode) -> Cluster {
     Cluster::builder().api(api).start().await.unwrap()
@@ -53,8 +56,8 @@ async fn copy_destroys_target_data_only_on_request() {
 async fn interrupted_copy_holds_gc_back_and_is_resumed() {
     let source = start(ApiMode::V1).await;
     let target = start(ApiMode::V1).await;
-    let from = source.client().await.unwrap();
-    let to = target.client().await.unwrap();
+    let from = source.patient_client().await;
+    let to = target.patient_client().await;
     let mut txn = from.txn().begin().await.unwrap();
     for n in 0..100 {
         txn.put(format!("{n:03}"), vec![n; 1000]).await.unwrap();
@@ -80,8 +83,8 @@ async fn interrupted_copy_holds_gc_back_and_is_resumed() {
 async fn copy_keeps_ttls_and_column_families_and_matches_keyspaces_by_name() {
     let source = start(ApiMode::V2).await;
     let target = start(ApiMode::V2).await;
-    let from = source.client().await.unwrap();
-    let to = target.client().await.unwrap();
+    let from = source.patient_client().await;
+    let to = target.patient_client().await;
     let mut shop = Keyspace::new(1, "shop");
     shop.config.insert("gc_management_type".into(), "keyspace_level".into());
     from.create_keyspace(&shop).await.unwrap();
@@ -109,14 +112,14 @@ async fn copy_keeps_ttls_and_column_families_and_matches_keyspaces_by_name() {
 async fn large_values_after_small_ones_are_read_in_bounded_pages() {
     let source = start(ApiMode::V1).await;
     let target = start(ApiMode::V1).await;
-    let from = source.client().await.unwrap();
-    let raw = from.raw().with_timeout(Duration::from_secs(60));
+    let from = source.patient_client().await;
+    let raw = from.raw();
     raw.batch_put((0..100).map(|n| Pair::new(format!("a{n}"), "1")), None).await.unwrap();
     for n in 0..17 {
         raw.put(format!("b{n}"), vec![n; 1 << 20]).await.unwrap();
     }
 
-    let bounded = from.for_copy(ApiMode::V1).raw().with_timeout(Duration::from_secs(60));
+    let bounded = from.for_copy(ApiMode::V1).raw();
     let error = bounded.scan(KeyRange::all(), 1000).await.map(drop).unwrap_err();
     assert_eq!(error.code(), Code::EntryTooLarge);
     copy(&source, &target, "", 0, "117 keys: 117 written");

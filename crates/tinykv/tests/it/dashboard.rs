@@ -9,6 +9,8 @@ use serde_json::Value;
 use tinykv::Cluster;
 use types::ApiMode;
 
+use crate::embedded::Patient;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fetches a page below `/dashboard` until `is_ready` accepts it, and returns the page.
@@ -26,7 +28,7 @@ async fn page_with(scheduler: &str, path: &str, texts: &[&str]) -> String {
 async fn every_member_keeps_the_records_across_a_leader_change() {
     let builder = Cluster::builder().schedulers(3).in_memory().api(ApiMode::V2);
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     client.raw().put("a", "1").await.unwrap();
     let layout = client.layout();
     client.split_regions(&[layout.region_key(&layout.request_key("m".into()))]).await.unwrap();
@@ -74,7 +76,7 @@ async fn every_member_keeps_the_records_across_a_leader_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_page_shows_locks_waits_and_barriers() {
     let cluster = Cluster::builder().stores(3).in_memory().start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let scheduler = &cluster.endpoints()[0];
     page_with(scheduler, "/transactions", &["Nothing advances the safe points"]).await;
     assert_eq!(client.cluster_state().await.unwrap().key_mode, None);

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use testkit::command::{Running, command, output};
+use testkit::command::{Running, output};
 
 use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
@@ -18,11 +18,8 @@ fn dev(dir: &Path) -> (Running, String) {
 
 /// Runs `sh` with `args`, with `tinykv` on the `PATH`. Returns the standard output.
 fn shell(dir: &Path, scheduler: &str, args: &[&str]) -> String {
-    let bin_dir = Path::new(TINYKV).parent().unwrap().display();
-    let output = command("sh", dir)
+    let output = testkit::command::shell(TINYKV, dir, scheduler)
         .args(args)
-        .env("PATH", format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default()))
-        .env("TINYKV_ENDPOINTS", scheduler)
         .env("no_proxy", "*")
         .output()
         .unwrap();

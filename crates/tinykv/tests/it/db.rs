@@ -11,6 +11,8 @@ use types::{
     limits::{ENTRY_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX},
 };
 
+use crate::embedded::Patient;
+
 fn open() -> (Db, TempDir) {
     let dir = TempDir::new().unwrap();
     (Db::open(&dir).unwrap(), dir)
@@ -332,7 +334,7 @@ fn database_with_network_clients_rejects_only_transactions() -> Result<()> {
 async fn directory_with_mvcc_data_is_rejected() -> Result<()> {
     let dir = TempDir::new().unwrap();
     let cluster = Cluster::builder().data_dir(dir.path()).start().await?;
-    let mut txn = cluster.client().await?.txn().begin().await?;
+    let mut txn = cluster.patient_client().await.txn().begin().await?;
     txn.put("a", "1").await?;
     txn.commit().await?;
     cluster.shutdown().await?;
@@ -468,8 +470,7 @@ mod kill {
         let (server, ready) = Running::start(TINYKV, dir.path(), &args);
         let (pairs, regions) = block_on(async {
             let endpoint = ready["schedulers"][0].as_str().unwrap().to_owned();
-            let client =
-                client::Client::connect([endpoint], client::Options::default()).await.unwrap();
+            let client = testkit::patient::connect([endpoint]).await;
             let pairs = client.raw().scan(KeyRange::all(), 1000).await.unwrap();
             (pairs, client.regions(KeyRange::all(), 100).await.unwrap().len())
         });

@@ -10,7 +10,10 @@ use serde_json::Value;
 use testkit::command::{Running, command, output};
 use tinykv::Cluster;
 
-use crate::processes::{EPHEMERAL_PORTS, TINYKV};
+use crate::{
+    embedded::Patient,
+    processes::{EPHEMERAL_PORTS, TINYKV},
+};
 
 /// The text in every key and value. It repeats, so that some copy is intact in any grouping of the
 /// bytes.
@@ -147,12 +150,12 @@ async fn bundle_needs_neither_a_quorum_nor_the_dashboard() {
 
     let schedulers = cluster.scheduler_nodes();
     for node in [schedulers[1], schedulers[2], cluster.store_nodes()[1]] {
-        cluster.faults().crash(node).await.unwrap();
+        cluster.patient_faults().crash(node).await.unwrap();
     }
     let files = wait_for("the survivors respond", &[], &|files| nodes(files) == 2);
     assert_eq!(count(&files, "manifest.json", r#""stores/"#), 1, "{files:?}");
 
-    cluster.faults().crash(schedulers[0]).await.unwrap();
+    cluster.patient_faults().crash(schedulers[0]).await.unwrap();
     wait_for("the store responds", &["--status-addr", status_port], &|files| nodes(files) == 1);
     cluster.shutdown().await.unwrap();
 }
@@ -162,7 +165,7 @@ async fn slow_requests_name_their_waits() {
     let builder = Cluster::builder().in_memory();
     let builder = builder.configure(|config| config.log.slow_threshold = Duration::from_micros(1));
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let path = format!("/api/v1/diagnostics/stores/{}", client.stores().await.unwrap()[0].id);
 
     let contend = async || {
@@ -189,7 +192,7 @@ async fn slow_requests_name_their_waits() {
 async fn grafana_dashboard_uses_only_exported_metrics() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::builder().data_dir(dir.path()).start().await.unwrap();
-    cluster.client().await.unwrap().raw().put("a", "1").await.unwrap();
+    cluster.patient_client().await.raw().put("a", "1").await.unwrap();
 
     let dashboard: Value =
         serde_json::from_str(include_str!("../../../../docs/grafana.json")).unwrap();

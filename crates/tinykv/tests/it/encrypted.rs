@@ -4,12 +4,13 @@
 
 use std::path::Path;
 
-use client::{CertificateFiles, Client, Options, Security};
+use client::{CertificateFiles, Client, Security};
 use eventually::{eventually, eventually_blocking};
 use testkit::{
     block_on,
     cluster::{Cluster, ClusterLaunch, NodeId},
     command::{Running, command, output},
+    patient,
 };
 use tokio::sync::watch;
 use types::{Code, KeyRange, PeerRole};
@@ -84,7 +85,7 @@ fn issued_certificates_enforce_tls_and_roles() {
         let [ca, cert, key] =
             ["ca", "app", "app-key"].map(|file| dir.join(format!("tls/{file}.pem")));
         let security = Security::open(CertificateFiles { ca, cert, key }).unwrap();
-        let client = Client::with_security([endpoint], Options::default(), security).await.unwrap();
+        let client = Client::with_security([endpoint], patient::options(), security).await.unwrap();
         let at = client.timestamp().await.unwrap();
         let ttl = std::time::Duration::from_secs(7200);
         assert!(client.txn().set_service_safe_point(name, at, ttl).await.unwrap());
@@ -285,7 +286,7 @@ async fn rolling_migration_to_tls_fails_no_request() {
     for (settings, security) in
         [(&tls_and_plaintext[..], Security::default()), (&tls_only[..], security)]
     {
-        let client = Client::with_security(endpoints.split(','), Options::default(), security)
+        let client = Client::with_security(endpoints.split(','), patient::options(), security)
             .await
             .unwrap();
         wait_until_replicated(&client).await;
@@ -302,6 +303,6 @@ async fn rolling_migration_to_tls_fails_no_request() {
         load.await.unwrap();
     }
 
-    let error = Client::connect(endpoints.split(','), Options::default()).await.unwrap_err();
+    let error = Client::connect(endpoints.split(','), patient::options()).await.unwrap_err();
     assert_eq!(error.code(), Code::TlsMismatch, "{error}");
 }

@@ -7,12 +7,15 @@ use client::TimeToLive;
 use tinykv::{ApiMode, Cluster};
 use types::KeyRange;
 
-use crate::backup::{run, tinykv};
+use crate::{
+    backup::{run, tinykv},
+    embedded::Patient,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_and_import_round_trip_exactly() {
     let from = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
-    let raw = from.client().await.unwrap().raw();
+    let raw = from.patient_client().await.raw();
     let every_byte: Vec<u8> = (0..=255).collect();
     for (key, value) in [(&b"a,\"b\""[..], &every_byte[..]), (b"=1+1", b""), (b"\xff\0", b"0x41")] {
         raw.put(key.to_vec(), value.to_vec()).await.unwrap();
@@ -27,7 +30,7 @@ async fn export_and_import_round_trip_exactly() {
         assert_eq!(tinykv(&from, &["export", file, "--raw"]), "4 keys written\n");
         let to = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
         assert_eq!(tinykv(&to, &["import", file, "--raw"]), "4 keys imported\n");
-        let raw = to.client().await.unwrap().raw();
+        let raw = to.patient_client().await.raw();
         assert_eq!(raw.checksum(KeyRange::all()).await.unwrap(), sum, "{name}");
         let ttl = raw.ttl("ends").await.unwrap();
         assert!(matches!(ttl, TimeToLive::Seconds(4000..=5000)), "{ttl:?}");

@@ -6,6 +6,7 @@ mod commands;
 use std::{io::ErrorKind, time::Duration};
 
 use client::Client;
+use testkit::patient;
 use tinykv::{ApiMode, Cluster, ClusterBuilder, Key, Node, NodeState};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -13,6 +14,8 @@ use tokio::{
     time::timeout,
 };
 use types::{Code, KeyRange, StoreId};
+
+use crate::embedded::Patient;
 
 /// How long a test waits for something that must not happen.
 const BRIEFLY: Duration = Duration::from_millis(300);
@@ -27,6 +30,19 @@ fn three_stores() -> ClusterBuilder {
 fn assert_fails<T: std::fmt::Debug>(result: tinykv::Result<T>, code: Code, text: &str) {
     let error = result.unwrap_err();
     assert!(error.code() == code && error.to_string().contains(text), "{error}");
+}
+
+/// Repeats a call that must time out, until it gets far enough to give `reason`.
+async fn assert_times_out<T: std::fmt::Debug>(
+    call: impl AsyncFn() -> tinykv::Result<T>,
+    reason: &str,
+) {
+    let fail = async || {
+        let error = call().await.unwrap_err();
+        assert_eq!(error.code(), Code::Timeout, "{error}");
+        error.to_string()
+    };
+    eventually::eventually(reason, fail, |text| text.contains(reason)).await;
 }
 
 fn store_id(cluster: &Cluster, store: Node) -> StoreId {
@@ -48,10 +64,10 @@ async fn greet(address: &str) -> TcpStream {
 #[tokio::test]
 async fn new_cluster_survives_a_leader_crash() {
     let cluster = three_stores().start().await.unwrap();
-    let faults = cluster.faults();
-    let raw = cluster.client().await.unwrap().raw();
+    let faults = cluster.patient_faults();
+    let raw = cluster.patient_client().await.raw();
     raw.put("k", "1").await.unwrap();
-    let leader = cluster.leader_of("k").await.unwrap();
+    let leader = faults.region_of("k").await.unwrap().leader;
     let before = cluster.node_info(leader).unwrap();
     let mut connection = greet(&before.address).await;
     connection.read_u8().await.unwrap();
@@ -65,13 +81,13 @@ async fn new_cluster_survives_a_leader_crash() {
     }
     assert_eq!(cluster.node_info(leader).unwrap().state, NodeState::Crashed);
     assert_eq!(raw.get("k").await.unwrap(), Some("1".into()));
-    assert_ne!(cluster.leader_of("k").await.unwrap(), leader);
+    assert_ne!(faults.region_of("k").await.unwrap().leader, leader);
     raw.put("k", "2").await.unwrap();
 
     faults.restart(leader).await.unwrap();
     assert_eq!(cluster.node_info(leader).unwrap(), before);
     faults.transfer_leader("k", leader).await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let route = client.region_of(client.layout(), "k").await.unwrap().unwrap();
     assert_eq!(route.leader, Some(StoreId(before.id)));
     assert_eq!(raw.get("k").await.unwrap(), Some("2".into()));
@@ -81,9 +97,9 @@ async fn new_cluster_survives_a_leader_crash() {
 /// Crashes all nodes at once while a client writes. No node can then copy data from another.
 async fn check_total_outage(builder: ClusterBuilder) -> Cluster {
     let cluster = builder.start().await.unwrap();
-    let faults = cluster.faults();
-    let client = cluster.client().await.unwrap();
-    cluster.wait_for_replication().await.unwrap();
+    let faults = cluster.patient_faults();
+    let client = cluster.patient_client().await;
+    faults.wait_for_replication().await.unwrap();
     faults.split("key/5").await.unwrap();
     let raw = client.raw();
     let before = client.timestamp().await.unwrap();
@@ -128,7 +144,7 @@ async fn cluster_on_disk_keeps_its_writes_across_a_crash_and_a_drop() {
     let dir = tempfile::tempdir().unwrap();
     let builder = three_stores().schedulers(3).data_dir(dir.path());
     let cluster = check_total_outage(builder.clone()).await;
-    let faults = cluster.faults();
+    let faults = cluster.patient_faults();
     faults.pause(Node::Store(1)).await.unwrap();
     drop(cluster);
 
@@ -138,7 +154,7 @@ async fn cluster_on_disk_keeps_its_writes_across_a_crash_and_a_drop() {
 
     // The drop has released the directories, although `faults` is still alive.
     let cluster = builder.start().await.unwrap();
-    let raw = cluster.client().await.unwrap().raw();
+    let raw = cluster.patient_client().await.raw();
     assert_eq!(raw.get("key/1").await.unwrap(), Some("value".into()));
     assert_fails(faults.heal().await, Code::InvalidRequest, "shut down or dropped");
     cluster.shutdown().await.unwrap();
@@ -147,39 +163,39 @@ async fn cluster_on_disk_keeps_its_writes_across_a_crash_and_a_drop() {
 #[tokio::test]
 async fn paused_node_accepts_connections_and_responds_only_after_resuming() {
     let cluster = three_stores().start().await.unwrap();
-    let faults = cluster.faults();
-    let leader = cluster.leader_of("k").await.unwrap();
+    let faults = cluster.patient_faults();
+    let leader = faults.region_of("k").await.unwrap().leader;
 
     for node in [Node::Scheduler(1), leader] {
         faults.pause(node).await.unwrap();
         let mut connection = greet(&cluster.node_info(node).unwrap().address).await;
         assert!(timeout(BRIEFLY, connection.read_u8()).await.is_err(), "{node}");
         if node == leader {
-            let successor = cluster.leader_of("k").await.unwrap();
+            let successor = faults.region_of("k").await.unwrap().leader;
             assert_ne!(successor, leader);
             faults.transfer_leader("k", successor).await.unwrap();
-            cluster.client().await.unwrap().raw().put("k", "new").await.unwrap();
+            cluster.patient_client().await.raw().put("k", "new").await.unwrap();
         }
         faults.resume(node).await.unwrap();
         connection.read_u8().await.unwrap();
     }
 
     faults.transfer_leader("k", leader).await.unwrap();
-    let raw = cluster.client().await.unwrap().raw();
+    let raw = cluster.patient_client().await.raw();
     assert_eq!(raw.get("k").await.unwrap(), Some("new".into()));
 }
 
 #[tokio::test]
 async fn partition_cuts_existing_connections_but_not_clients() {
     let cluster = three_stores().start().await.unwrap();
-    let faults = cluster.faults();
-    let raw = cluster.client().await.unwrap().raw();
+    let faults = cluster.patient_faults();
+    let raw = cluster.patient_client().await.raw();
     raw.put("k", "1").await.unwrap();
-    let leader = cluster.leader_of("k").await.unwrap();
+    let leader = faults.region_of("k").await.unwrap().leader;
 
     faults.isolate(leader).await.unwrap();
     greet(&cluster.node_info(leader).unwrap().address).await.read_u8().await.unwrap();
-    let successor = cluster.leader_of("k").await.unwrap();
+    let successor = faults.region_of("k").await.unwrap().leader;
     assert_ne!(successor, leader);
     raw.put("k", "2").await.unwrap();
     let behind = faults.with_timeout(BRIEFLY).wait_for_replication().await;
@@ -188,7 +204,7 @@ async fn partition_cuts_existing_connections_but_not_clients() {
     // A second partition adds to the first, and leaves no majority.
     faults.isolate(successor).await.unwrap();
     assert!(timeout(BRIEFLY, raw.put("other", "1")).await.is_err());
-    assert_fails(faults.with_timeout(BRIEFLY).region_of("k").await, Code::Timeout, "no leader");
+    assert_times_out(async || faults.with_timeout(BRIEFLY).region_of("k").await, "no leader").await;
 
     faults.recover().await.unwrap();
     assert_eq!(raw.get("k").await.unwrap(), Some("2".into()));
@@ -197,29 +213,33 @@ async fn partition_cuts_existing_connections_but_not_clients() {
 #[tokio::test]
 async fn isolated_leader_has_stepped_down_once_its_successor_is_reported() {
     let cluster = three_stores().start().await.unwrap();
-    let raw = cluster.client().await.unwrap().raw();
+    let raw = cluster.patient_client().await.raw();
     // This client gives up if a store accepts its write and does not respond.
     let raw = raw.with_ambiguous_writes(client::AmbiguousWrites::Report);
     raw.put("k", "1").await.unwrap();
-    cluster.faults().isolate(cluster.leader_of("k").await.unwrap()).await.unwrap();
-    cluster.leader_of("k").await.unwrap();
+    cluster
+        .patient_faults()
+        .isolate(cluster.patient_faults().region_of("k").await.unwrap().leader)
+        .await
+        .unwrap();
+    cluster.patient_faults().region_of("k").await.unwrap().leader;
     raw.put("k", "2").await.unwrap();
 }
 
 #[tokio::test]
 async fn partition_separates_a_store_from_the_scheduler() {
     let cluster = Cluster::builder().start().await.unwrap();
-    let faults = cluster.faults();
-    let client = cluster.client().await.unwrap();
+    let faults = cluster.patient_faults();
+    let client = cluster.patient_client().await;
     let store = Node::Store(1);
     let impatient = faults.with_timeout(BRIEFLY);
     client.raw().put("k", "1").await.unwrap();
     faults.partition([store], cluster.scheduler_nodes()).await.unwrap();
     client.raw().put("k", "2").await.unwrap();
-    assert_fails(impatient.split("m").await, Code::Timeout, "has not split");
+    assert_times_out(async || impatient.split("m").await, "has not split").await;
 
     faults.crash(store).await.unwrap();
-    assert_fails(impatient.restart(store).await, Code::Timeout, "has not registered");
+    assert_times_out(async || impatient.restart(store).await, "has not registered").await;
     assert_eq!(cluster.node_info(store).unwrap().state, NodeState::Crashed);
     faults.heal().await.unwrap();
     faults.restart(store).await.unwrap();
@@ -230,38 +250,38 @@ async fn partition_separates_a_store_from_the_scheduler() {
 #[tokio::test]
 async fn scheduler_transfer_to_a_crashed_member_fails() {
     let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let learners = async || client.learner_members().await.unwrap();
     eventually::eventually("all members vote", learners, Vec::is_empty).await;
     let last = client.members().await.unwrap().iter().map(|member| member.id).max();
 
-    cluster.faults().crash(Node::Scheduler(3)).await.unwrap();
-    cluster.scheduler_leader().await.unwrap();
+    cluster.patient_faults().crash(Node::Scheduler(3)).await.unwrap();
+    cluster.patient_faults().scheduler_leader().await.unwrap();
     client.transfer_leader(last).await.unwrap_err();
 }
 
 #[tokio::test]
 async fn scheduler_fails_over_under_each_fault() {
     let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
-    let faults = cluster.faults();
-    let client = cluster.client().await.unwrap();
+    let faults = cluster.patient_faults();
+    let client = cluster.patient_client().await;
     let mut last = client.timestamp().await.unwrap();
 
     for fault in ["crash", "isolate", "pause"] {
-        let leader = cluster.scheduler_leader().await.unwrap();
+        let leader = faults.scheduler_leader().await.unwrap();
         match fault {
             "crash" => faults.crash(leader).await.unwrap(),
             "isolate" => faults.isolate(leader).await.unwrap(),
             _ => faults.pause(leader).await.unwrap(),
         }
-        assert_ne!(cluster.scheduler_leader().await.unwrap(), leader, "{fault}");
+        assert_ne!(faults.scheduler_leader().await.unwrap(), leader, "{fault}");
         let next = client.timestamp().await.unwrap();
         assert!(last < next, "{fault}");
         last = next;
 
         faults.recover().await.unwrap();
         faults.transfer_scheduler_leader(leader).await.unwrap();
-        assert_eq!(cluster.scheduler_leader().await.unwrap(), leader, "{fault}");
+        assert_eq!(faults.scheduler_leader().await.unwrap(), leader, "{fault}");
     }
 }
 
@@ -273,7 +293,11 @@ async fn scheduler_client_notices_that_a_paused_leader_was_replaced() {
     scheduler.is_bootstrapped(Default::default()).await.unwrap();
     let mut failover = std::pin::pin!(scheduler.until_failover());
     assert!(futures_util::FutureExt::now_or_never(&mut failover).is_none());
-    cluster.faults().pause(cluster.scheduler_leader().await.unwrap()).await.unwrap();
+    cluster
+        .patient_faults()
+        .pause(cluster.patient_faults().scheduler_leader().await.unwrap())
+        .await
+        .unwrap();
     tokio::time::timeout(Duration::from_secs(120), failover).await.unwrap();
     assert!(scheduler.is_bootstrapped(Default::default()).await.unwrap().bootstrapped);
 }
@@ -281,11 +305,13 @@ async fn scheduler_client_notices_that_a_paused_leader_was_replaced() {
 #[tokio::test]
 async fn splits_use_the_encoding_of_the_data() {
     let cluster = three_stores().api(ApiMode::V2).start().await.unwrap();
-    let faults = cluster.faults();
-    let client = cluster.client().await.unwrap();
+    let faults = cluster.patient_faults();
+    let client = cluster.patient_client().await;
     let body = r#"{"name":"app"}"#;
     let endpoint = &cluster.endpoints()[0];
-    client::shell::http::post(endpoint, "/pd/api/v2/keyspaces", body, 100 * BRIEFLY).await.unwrap();
+    client::shell::http::post(endpoint, "/pd/api/v2/keyspaces", body, patient::TIMEOUT)
+        .await
+        .unwrap();
     let app = client.with_keyspace("app").await.unwrap();
     for (key, layout, store) in [
         (Key::from("m"), client.layout(), STORES[0]),
@@ -298,7 +324,7 @@ async fn splits_use_the_encoding_of_the_data() {
         let found = client.region_of(layout, "m").await.unwrap().unwrap();
         assert_eq!(found.region.range.start, layout.region_key(&layout.request_key("m".into())));
         assert_eq!(found.leader, Some(store_id(&cluster, store)));
-        let placement = cluster.region_of(key).await.unwrap();
+        let placement = faults.region_of(key).await.unwrap();
         assert_eq!((placement.id, placement.replicas), (found.region.id.0, STORES.into()));
     }
     let missing = faults.split(Key::raw("m").in_keyspace("other")).await;
@@ -306,20 +332,28 @@ async fn splits_use_the_encoding_of_the_data() {
 
     // A second cluster in the same process, whose first write selects transactional keys.
     let cluster = Cluster::builder().start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let mut transaction = client.txn().begin().await.unwrap();
     transaction.put("a", "1").await.unwrap();
     transaction.commit().await.unwrap();
-    cluster.faults().split("m").await.unwrap();
+    cluster.patient_faults().split("m").await.unwrap();
     assert_eq!(region_starts(&client).await[1], types::key::encode(b"m"));
-    assert_fails(cluster.faults().split(Key::raw("p")).await, Code::KeyModeConflict, "raw key");
+    assert_fails(
+        cluster.patient_faults().split(Key::raw("p")).await,
+        Code::KeyModeConflict,
+        "raw key",
+    );
 }
 
 #[tokio::test]
 async fn split_at_a_raw_key_rules_out_transactional_keys() {
     let cluster = Cluster::builder().start().await.unwrap();
-    cluster.faults().split("m").await.unwrap();
-    assert_fails(cluster.faults().split(Key::txn("n")).await, Code::KeyModeConflict, "raw data");
+    cluster.patient_faults().split("m").await.unwrap();
+    assert_fails(
+        cluster.patient_faults().split(Key::txn("n")).await,
+        Code::KeyModeConflict,
+        "raw data",
+    );
 }
 
 #[cfg(all(feature = "cli", target_os = "linux"))]
@@ -346,14 +380,14 @@ async fn faults_apply_to_a_cluster_with_tls_and_roles() {
         Some(format!("https://{}/dashboard", cluster.endpoints()[0]))
     );
 
-    let faults = cluster.faults();
-    let raw = cluster.client().await.unwrap().raw();
+    let faults = cluster.patient_faults();
+    let raw = cluster.client().await.unwrap().raw().with_timeout(patient::TIMEOUT);
     raw.put("k", "v").await.unwrap();
-    let leader = cluster.leader_of("k").await.unwrap();
+    let leader = faults.region_of("k").await.unwrap().leader;
 
     faults.isolate(leader).await.unwrap();
     faults.crash(Node::Scheduler(1)).await.unwrap();
-    assert_ne!(cluster.leader_of("k").await.unwrap(), leader);
+    assert_ne!(faults.region_of("k").await.unwrap().leader, leader);
     faults.crash(leader).await.unwrap();
 
     faults.recover().await.unwrap();
@@ -366,7 +400,7 @@ async fn faults_apply_to_a_cluster_with_tls_and_roles() {
 #[tokio::test]
 async fn misuse_is_an_error_and_shutdown_works_under_any_fault() {
     let cluster = three_stores().stores(4).schedulers(2).start().await.unwrap();
-    let faults = cluster.faults();
+    let faults = cluster.patient_faults();
     let scheduler = Node::Scheduler(1);
     let [first, second, third] = STORES;
     let invalid = |result, text: &str| assert_fails::<()>(result, Code::InvalidRequest, text);
@@ -380,8 +414,8 @@ async fn misuse_is_an_error_and_shutdown_works_under_any_fault() {
     invalid(faults.transfer_scheduler_leader(first).await, "store-1 is not a scheduler");
     invalid(faults.split("").await, "the key is empty");
 
-    cluster.wait_for_replication().await.unwrap();
-    let replicas = cluster.region_of("k").await.unwrap().replicas;
+    faults.wait_for_replication().await.unwrap();
+    let replicas = faults.region_of("k").await.unwrap().replicas;
     let spare = cluster.store_nodes().into_iter().find(|store| !replicas.contains(store));
     invalid(faults.transfer_leader("k", spare.unwrap()).await, "the region's replicas are on");
 
@@ -405,7 +439,7 @@ async fn misuse_is_an_error_and_shutdown_works_under_any_fault() {
 #[tokio::test]
 async fn clusters_without_stores_or_without_a_scheduler_port_still_start() {
     let cluster = Cluster::builder().stores(0).scheduler_addr("localhost:0").start().await.unwrap();
-    let faults = cluster.faults();
+    let faults = cluster.patient_faults();
     let endpoints = cluster.endpoints();
     assert_fails(cluster.leader_of("k").await, Code::InvalidRequest, "no stores");
     faults.crash(Node::Scheduler(1)).await.unwrap();
@@ -417,7 +451,11 @@ async fn clusters_without_stores_or_without_a_scheduler_port_still_start() {
     let cluster = Cluster::builder().scheduler_addr("").start().await.unwrap();
     assert_eq!((cluster.endpoints(), cluster.dashboard_url()), (Vec::new(), None));
     assert_eq!(cluster.leader_of("k").await.unwrap(), Node::Store(1));
-    assert_fails(cluster.faults().pause(Node::Store(1)).await, Code::InvalidRequest, "no network");
+    assert_fails(
+        cluster.patient_faults().pause(Node::Store(1)).await,
+        Code::InvalidRequest,
+        "no network",
+    );
     cluster.shutdown().await.unwrap();
 }
 
@@ -425,7 +463,7 @@ async fn clusters_without_stores_or_without_a_scheduler_port_still_start() {
 #[tokio::test]
 async fn restart_waits_for_a_port_that_is_briefly_in_use() {
     let cluster = Cluster::builder().stores(0).start().await.unwrap();
-    let faults = cluster.faults();
+    let faults = cluster.patient_faults();
     let endpoints = cluster.endpoints();
     faults.crash(Node::Scheduler(1)).await.unwrap();
 

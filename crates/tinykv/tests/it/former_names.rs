@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use client::{Client, Options};
+use testkit::patient;
 use tinykv::Cluster;
 
 #[test]
@@ -22,7 +22,7 @@ fn former_type_names_denote_the_renamed_types() {
 #[tokio::test]
 async fn former_method_names_call_the_renamed_methods() {
     let cluster = Cluster::builder().in_memory().start().await.unwrap();
-    let client = Client::connect(cluster.endpoints(), Options::default()).await.unwrap();
+    let client = patient::connect(cluster.endpoints()).await;
     let stores = client.stores().await.unwrap();
     assert!(client.unreached(&stores).await.is_empty());
     assert_eq!(client.store_programs().await.unwrap().len(), stores.len());

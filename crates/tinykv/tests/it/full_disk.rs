@@ -30,7 +30,7 @@ impl Machine {
         let mut cluster = Cluster::new(launch).unwrap();
         // At this size, root's 5% of ext4 exceed the store's reserve.
         let disks = Disks::create(&mut cluster, file_system, 1500);
-        let disks = disks.inspect_err(|why| println!("SKIPPED: full-disk test: {why}")).ok()?;
+        let disks = disks.inspect_err(|why| testkit::skip(why)).ok()?;
         block_on(cluster.start_and_wait(&[NODE])).unwrap();
 
         let machine = Machine { cluster, disks, dir };

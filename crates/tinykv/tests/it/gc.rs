@@ -13,7 +13,10 @@ use testkit::{
     wire,
 };
 
-use crate::processes::{EPHEMERAL_PORTS, TINYKV};
+use crate::{
+    embedded::Patient,
+    processes::{EPHEMERAL_PORTS, TINYKV},
+};
 
 #[test]
 fn status_advises_gc_until_a_round_has_run() {
@@ -60,7 +63,7 @@ async fn status_reports_the_failing_rounds_of_another_collector() {
     let endpoint = &cluster.endpoints()[0];
     let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &["-e", endpoint]].concat()).1;
     let mut pd = PdClient::new(wire::dial_lazy(endpoint));
-    let cluster_id = cluster.client().await.unwrap().cluster_id().0;
+    let cluster_id = cluster.patient_client().await.cluster_id().0;
     let header = wire::header(cluster_id);
 
     for target in [10, 20] {
@@ -98,7 +101,7 @@ async fn metrics_show_that_gc_is_off_or_blocked() {
     let builder =
         tinykv::Cluster::builder().configure(|config| config.storage.api = tinykv::ApiMode::V2);
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let mut rng = runtime::Rng::new(1);
     for key in 0..24 {
         let value: Vec<u8> = (0..1 << 16).flat_map(|_| rng.u64().to_be_bytes()).collect();

@@ -13,6 +13,8 @@ use tinykv::{ApiMode, Cluster, ClusterBuilder, Key, Node};
 use tokio::runtime::Runtime;
 use types::KeyMode;
 
+use crate::embedded::Patient;
+
 /// Removes the notice of a cluster's first write from a command's stderr.
 pub(crate) fn without_notice(stderr: &str) -> String {
     let starts = ["note: the key mode is now", "note: to undo this"];
@@ -97,23 +99,23 @@ fn release_switches_modes_across_boundaries_and_restarts() {
     let fixture = Fixture::start(Cluster::builder().stores(3).schedulers(3));
     let Fixture { cluster, runtime, .. } = &fixture;
     fixture.run("tinykv put a 1; tinykv put --cf lock z 1; tinykv delete a");
-    runtime.block_on(cluster.faults().split(Key::raw("g"))).unwrap();
-    runtime.block_on(cluster.faults().split(Key::raw("p"))).unwrap();
+    runtime.block_on(cluster.patient_faults().split(Key::raw("g"))).unwrap();
+    runtime.block_on(cluster.patient_faults().split(Key::raw("p"))).unwrap();
     fixture.expect("! tinykv put --txn a 1", "tinykv key-mode release");
     fixture.expect("! tinykv key-mode release", "raw keys in column family lock");
     fixture.run("tinykv delete --cf lock z");
 
-    runtime.block_on(cluster.faults().crash(Node::Store(1))).unwrap();
+    runtime.block_on(cluster.patient_faults().crash(Node::Store(1))).unwrap();
     fixture.expect("! tinykv key-mode release --wait 500ms", "was not released");
-    runtime.block_on(cluster.faults().restart(Node::Store(1))).unwrap();
+    runtime.block_on(cluster.patient_faults().restart(Node::Store(1))).unwrap();
     fixture.clear();
 
     // A store that had kept its copy would pin the mode again when it reconnects.
     for node in (1..=3).map(Node::Store) {
-        runtime.block_on(cluster.faults().crash(node)).unwrap();
-        runtime.block_on(cluster.faults().restart(node)).unwrap();
+        runtime.block_on(cluster.patient_faults().crash(node)).unwrap();
+        runtime.block_on(cluster.patient_faults().restart(node)).unwrap();
     }
-    let script = r"printf 'begin\nput a 1\nput z two\ncommit\nget z\n' | tinykv shell --timeout 1m";
+    let script = r"printf 'begin\nput a 1\nput z two\ncommit\nget z\n' | tinykv shell";
     fixture.expect(script, "two");
     fixture.expect("! tinykv key-mode release", "holds transactional keys");
 
@@ -125,7 +127,7 @@ fn release_switches_modes_across_boundaries_and_restarts() {
 fn concurrent_write_is_never_released() {
     let fixture = Fixture::start(Cluster::builder());
     fixture.runtime.block_on(async {
-        let client = fixture.cluster.client().await.unwrap();
+        let client = fixture.cluster.patient_client().await;
         let write = async {
             for _ in 0..200 {
                 client.raw().put("a", "1").await.unwrap();

@@ -1,6 +1,7 @@
 //! Tests `tinykv keyspaces`.
 #![cfg(feature = "cli")]
 
+use testkit::patient;
 use tinykv::{ApiMode, Cluster};
 
 use crate::backup::{run, tinykv};
@@ -46,7 +47,7 @@ async fn keyspace_is_created_updated_and_archived() {
 #[tokio::test]
 async fn listing_spans_several_pages() {
     let cluster = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
-    let client = client::Client::connect(cluster.endpoints(), Default::default()).await.unwrap();
+    let client = patient::connect(cluster.endpoints()).await;
     for id in 1..70 {
         client.create_keyspace(&client::Keyspace::new(id, format!("k{id}"))).await.unwrap();
     }

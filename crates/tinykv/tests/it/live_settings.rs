@@ -9,12 +9,15 @@ use serde_json::{Value, json};
 use testkit::command::{Running, output};
 use tinykv::{ApiMode, Cluster, KeyRange, Node};
 
-use crate::processes::{EPHEMERAL_PORTS, TINYKV};
+use crate::{
+    embedded::Patient,
+    processes::{EPHEMERAL_PORTS, TINYKV},
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run(endpoint: &str, line: &str) -> (i32, String, String) {
-    let args: Vec<&str> = line.split(' ').chain(["-e", endpoint, "--timeout", "60s"]).collect();
+    let args: Vec<&str> = line.split(' ').chain(["-e", endpoint]).collect();
     output(TINYKV, Path::new("."), &args)
 }
 
@@ -93,7 +96,7 @@ async fn idle_regions_split_and_merge_to_fit_new_sizes() {
         config.raftstore.pd_store_heartbeat_tick_interval = Duration::from_millis(100);
     });
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let count = async || client.regions(KeyRange::all(), 100).await.unwrap().len();
     for key in 0..16 {
         client.raw().put(format!("{key:02}"), vec![0; 10_000]).await.unwrap();
@@ -120,11 +123,11 @@ async fn raised_snapshot_rate_lets_new_replicas_catch_up() {
     let cluster = builder.start().await.unwrap();
     let mut rng = runtime::Rng::new(1);
     let value: Vec<u8> = (0..10_000).flat_map(|_| rng.u64().to_le_bytes()).collect();
-    cluster.client().await.unwrap().raw().put("a", value).await.unwrap();
+    cluster.patient_client().await.raw().put("a", value).await.unwrap();
 
     set(&cluster, json!({ "max-replicas": 2, "server.snap-io-max-bytes-per-sec": 0 })).await;
 
-    let replicas = async || cluster.region_of("a").await.unwrap().replicas.len();
+    let replicas = async || cluster.patient_faults().region_of("a").await.unwrap().replicas.len();
     eventually("the region has a second voter", replicas, |count| *count == 2).await;
 }
 
@@ -132,7 +135,7 @@ async fn raised_snapshot_rate_lets_new_replicas_catch_up() {
 async fn settings_survive_failover_and_reach_restarted_and_new_stores() {
     let cluster =
         Cluster::builder().api(ApiMode::V2).schedulers(3).stores(3).start().await.unwrap();
-    let faults = cluster.faults().with_timeout(TIMEOUT);
+    let faults = cluster.patient_faults();
     let endpoints = cluster.endpoints().join(",");
     faults.wait_for_replication().await.unwrap();
 

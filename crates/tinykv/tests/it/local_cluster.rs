@@ -51,7 +51,7 @@ fn standalone_course_server_needs_no_other_process() {
     let args = ["-standalone", "-scheduler", "127.0.0.1:0", "-addr", "127.0.0.1:0"];
     let (_server, ready) = Running::start(env!("CARGO_BIN_EXE_tinykv-server"), dir.path(), &args);
 
-    let put = ["put", "a", "1", "--timeout", "60s", "-e", ready["scheduler"].as_str().unwrap()];
+    let put = ["put", "a", "1", "-e", ready["scheduler"].as_str().unwrap()];
     let (code, _, stderr) = output(TINYKV, dir.path(), &put);
     assert_eq!(code, 0, "{stderr}");
 }
@@ -84,7 +84,7 @@ async fn bare_course_server_serves_its_first_clients_and_stays_standalone() {
     drop(server);
 
     let _server = start(": ready ");
-    let options = ["--timeout", "60s", "-e", &format!("{host}:2379")];
+    let options = ["-e", &format!("{host}:2379")];
     let run = |args: &[&str]| output(TINYKV, dir.path(), &[args, &options].concat());
     assert_eq!(run(&["get", "a"]).1, "1\n");
     assert!(

@@ -5,11 +5,9 @@ use serde_json::json;
 use testkit::{
     address::reserve_address,
     command::{Running, command, output},
+    patient,
 };
-use tinykv::{
-    Client, FeatureLevel,
-    client::{Options, shell::policy::PolicyKind},
-};
+use tinykv::{Client, FeatureLevel, client::shell::policy::PolicyKind};
 
 use crate::processes::TINYKV;
 
@@ -33,7 +31,7 @@ async fn lost_scheduler_is_reported_and_rebuilt_with_a_backup() {
     let mut store = start(&store_line);
     run(0, &format!("keyspaces create shop --id 7 -e {address}"));
     run(0, &format!("keyspaces disable shop -e {address}"));
-    let client = Client::connect([address.to_string()], Options::default()).await.unwrap();
+    let client = patient::connect([address.to_string()]).await;
     add_policies(&client).await;
     let policies = client.policies().await.unwrap();
     let keyspaces = client.keyspaces().await.unwrap();
@@ -67,10 +65,10 @@ async fn lost_scheduler_is_reported_and_rebuilt_with_a_backup() {
     let mut store =
         Running(command(TINYKV, dir.path()).args(store_line.split(' ')).spawn().unwrap());
     store.wait_for("waiting for the scheduler");
-    let plan = run(0, &format!("{recover} --data new --stores {store_address} --timeout 60s"));
+    let plan = run(0, &format!("{recover} --data new --stores {store_address}"));
     assert!(plan.contains("2 keyspaces and 3 policy") && plan.contains("evictions"), "{plan}");
     let _scheduler = scheduler_in("new");
-    let client = Client::connect([address.to_string()], Options::default()).await.unwrap();
+    let client = patient::connect([address.to_string()]).await;
     assert_eq!(client.feature_levels().await.unwrap().cluster, FeatureLevel::NEWEST);
     store.wait_for(": ready ");
     assert_eq!(client.keyspaces().await.unwrap(), keyspaces);

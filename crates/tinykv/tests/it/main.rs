@@ -19,6 +19,7 @@ mod dashboard;
 mod data_api;
 mod db;
 mod diagnostics;
+mod embedded;
 mod encrypted;
 mod exchange;
 mod faults;

@@ -6,19 +6,18 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use backup::{LocalStorage, Repository};
 use chaos::direct::{Regions, TXN, region_key};
-use client::{
-    Client, Options, Pair, RegionInfo, WatchEvent, WatchOptions, WatchStart, shell::http,
-};
+use client::{Client, Pair, RegionInfo, WatchEvent, WatchOptions, WatchStart, shell::http};
 use eventually::eventually;
 use serde_json::json;
 use testkit::{
     bank::{ACCOUNTS, TOTAL, Transfer, account, create_accounts, total},
     cluster::{Addresses, Cluster, ClusterLaunch},
     network::Network,
+    patient,
 };
 use types::{KeyMode, KeyRange, TimeStamp};
 
-use crate::processes::TINYKV;
+use crate::{embedded::Patient, processes::TINYKV};
 
 /// The number of merges that the scheduler runs at a time. A low number spreads them over time.
 const CONCURRENT_MERGES: usize = 3;
@@ -51,7 +50,7 @@ impl TestCluster {
 
         let network = Network::start(&nodes).await.unwrap();
         nodes.start_and_wait(&nodes.node_ids()).await.unwrap();
-        let client = Client::connect([nodes.endpoints()], Options::default()).await.unwrap();
+        let client = patient::connect([nodes.endpoints()]).await;
         let cluster = TestCluster { nodes, _network: network, client, regions: Regions::default() };
 
         let is_replicated = |info: &RegionInfo| {
@@ -210,18 +209,19 @@ async fn backup_and_unsafe_recovery_succeed_while_regions_merge() {
 #[tokio::test]
 async fn cached_route_of_a_merged_region_works_without_the_scheduler() {
     let cluster = tinykv::Cluster::builder().stores(3).start().await.unwrap();
-    let raw = cluster.client().await.unwrap().raw();
+    let raw = cluster.patient_client().await.raw();
     raw.put("a", "1").await.unwrap();
-    cluster.wait_for_replication().await.unwrap();
+    cluster.patient_faults().wait_for_replication().await.unwrap();
 
     // The client learns the address of every store, and the route to the source.
-    cluster.faults().split("m").await.unwrap();
+    cluster.patient_faults().split("m").await.unwrap();
     for store in cluster.store_nodes() {
-        cluster.faults().transfer_leader("z", store).await.unwrap();
+        cluster.patient_faults().transfer_leader("z", store).await.unwrap();
         raw.put("z", "1").await.unwrap();
     }
 
-    let region_of = async |key: &'static str| cluster.region_of(key).await.unwrap().id;
+    let region_of =
+        async |key: &'static str| cluster.patient_faults().region_of(key).await.unwrap().id;
     let target = region_of("a").await;
     let source = region_of("z").await;
     let body =
@@ -235,7 +235,7 @@ async fn cached_route_of_a_merged_region_works_without_the_scheduler() {
     };
     eventually("the regions have merged", merge, |region| *region == target).await;
 
-    cluster.faults().crash(tinykv::Node::Scheduler(1)).await.unwrap();
+    cluster.patient_faults().crash(tinykv::Node::Scheduler(1)).await.unwrap();
     raw.put("z", "2").await.unwrap();
     assert_eq!(raw.get("z").await.unwrap(), Some("2".into()));
 }

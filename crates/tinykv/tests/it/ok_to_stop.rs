@@ -12,6 +12,7 @@ use tinykv::{
 };
 
 use crate::{
+    embedded::Patient,
     processes::TINYKV,
     store_health::{crash_and_corrupt_first_store, three_stores},
 };
@@ -20,7 +21,7 @@ fn ask(cluster: &Cluster, node: Node, wait: &str, format: &str) -> (i32, String,
     let flag = if matches!(node, Store(_)) { "--store" } else { "--scheduler" };
     let id = cluster.node_info(node).unwrap().id.to_string();
     let endpoints = cluster.endpoints().join(",");
-    let args = ["ok-to-stop", "-e", &endpoints, flag, &id, "--wait", wait, "--timeout", "60s"];
+    let args = ["ok-to-stop", "-e", &endpoints, flag, &id, "--wait", wait];
     output(TINYKV, Path::new("."), &[&args[..], &["-o", format]].concat())
 }
 
@@ -41,8 +42,8 @@ async fn expect_no(cluster: &Cluster, node: Node, reason: &str) {
 #[tokio::test]
 async fn only_running_connected_and_current_nodes_count() {
     let cluster = three_stores().schedulers(3).in_memory().start().await.unwrap();
-    let faults = cluster.faults();
-    cluster.wait_for_replication().await.unwrap();
+    let faults = cluster.patient_faults();
+    faults.wait_for_replication().await.unwrap();
     faults.transfer_leader("k", Store(1)).await.unwrap();
     faults.transfer_scheduler_leader(Scheduler(3)).await.unwrap();
     expect_yes(&cluster, Scheduler(1));
@@ -78,12 +79,12 @@ async fn corrupt_replica_does_not_count() {
         .data_dir(dir.path())
         .configure(|config| config.storage.scrub_interval = Duration::from_millis(500));
     let cluster = builder.start().await.unwrap();
-    cluster.wait_for_replication().await.unwrap();
+    cluster.patient_faults().wait_for_replication().await.unwrap();
     crash_and_corrupt_first_store(&cluster, dir.path()).await;
 
     // The partition prevents a rebuild.
-    cluster.faults().partition([Store(1)], [Store(2), Store(3)]).await.unwrap();
-    cluster.faults().restart(Store(1)).await.unwrap();
+    cluster.patient_faults().partition([Store(1)], [Store(2), Store(3)]).await.unwrap();
+    cluster.patient_faults().restart(Store(1)).await.unwrap();
     expect_no(&cluster, Store(2), "its replica is corrupt").await;
 }
 
@@ -93,7 +94,7 @@ async fn leader_exports_the_last_contact_of_a_stopped_member() {
     expect_yes(&cluster, Scheduler(3));
     let endpoints = cluster.endpoints();
     let series = format!("member=\"{}\"}} ", cluster.node_info(Scheduler(3)).unwrap().id);
-    cluster.faults().crash(Scheduler(3)).await.unwrap();
+    cluster.patient_faults().crash(Scheduler(3)).await.unwrap();
 
     let security = Security::default();
     let seconds = async || {

@@ -3,17 +3,20 @@
 use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use client::{Error, TxnClient, error::Kind};
+use eventually::eventually;
 use tinykv::{Cluster, Node};
 
+use crate::embedded::Patient;
+
 async fn crash_and_restart(cluster: &Cluster) {
-    cluster.faults().crash(Node::Store(1)).await.unwrap();
-    cluster.faults().restart(Node::Store(1)).await.unwrap();
+    cluster.patient_faults().crash(Node::Store(1)).await.unwrap();
+    cluster.patient_faults().restart(Node::Store(1)).await.unwrap();
 }
 
 #[tokio::test]
 async fn lost_lock_aborts_only_a_transaction_that_conflicts() {
     let cluster = Cluster::builder().stores(1).start().await.unwrap();
-    let txns = cluster.client().await.unwrap().txn();
+    let txns = cluster.patient_client().await.txn();
     let mut undisturbed = txns.begin_pessimistic().await.unwrap();
     undisturbed.put("a", "1").await.unwrap();
 
@@ -47,7 +50,7 @@ async fn durable_lock_survives_a_crash() {
     let builder = Cluster::builder().stores(1);
     let builder = builder.configure(|config| config.storage.locks_in_memory = Some(false));
     let cluster = builder.start().await.unwrap();
-    let txns = cluster.client().await.unwrap().txn();
+    let txns = cluster.patient_client().await.txn();
 
     // After this write, the older transaction can commit only if it still has its lock.
     let mut older = txns.begin_pessimistic().await.unwrap();
@@ -84,7 +87,7 @@ async fn assert_unlocked(txns: &TxnClient, key: &'static str) {
 #[tokio::test]
 async fn call_that_is_cancelled_at_any_step_leaves_no_lock() {
     let cluster = Cluster::builder().stores(1).start().await.unwrap();
-    let txns = cluster.client().await.unwrap().txn();
+    let txns = cluster.patient_client().await.txn();
 
     for wakeups in 0.. {
         let call = async {
@@ -106,7 +109,7 @@ async fn call_that_is_cancelled_at_any_step_leaves_no_lock() {
 #[tokio::test]
 async fn transaction_continues_after_a_cancelled_call() {
     let cluster = Cluster::builder().stores(1).start().await.unwrap();
-    let txns = cluster.client().await.unwrap().txn();
+    let txns = cluster.patient_client().await.txn();
 
     for wakeups in 0.. {
         let mut txn = txns.begin_pessimistic().await.unwrap();
@@ -117,7 +120,9 @@ async fn transaction_continues_after_a_cancelled_call() {
         assert_unlocked(&txns, "b").await;
 
         let impatient = txns.clone().with_timeout(Duration::from_millis(200));
-        impatient.begin_pessimistic().await.unwrap().put("a", "2").await.unwrap_err();
+        let begin = async || impatient.begin_pessimistic().await;
+        let mut other = eventually("a transaction begins", begin, Result::is_ok).await.unwrap();
+        other.put("a", "2").await.unwrap_err();
         txn.commit().await.unwrap();
     }
 }

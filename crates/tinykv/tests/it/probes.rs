@@ -10,7 +10,7 @@ use testkit::{
 };
 use tinykv::{Cluster, Node};
 
-use crate::{processes::TINYKV, store_health::three_stores};
+use crate::{embedded::Patient, processes::TINYKV, store_health::three_stores};
 
 /// Runs `tinykv probe`, and returns its exit code and its standard output.
 async fn probe(args: &str) -> (i32, String) {
@@ -36,7 +36,7 @@ async fn expect_only_live(address: &str, reason: &str) {
 #[tokio::test]
 async fn scheduler_is_ready_only_with_a_quorum() {
     let cluster = Cluster::builder().schedulers(3).in_memory().start().await.unwrap();
-    let faults = cluster.faults();
+    let faults = cluster.patient_faults();
     let schedulers = cluster.endpoints();
     expect_ready(&schedulers).await;
 
@@ -58,11 +58,11 @@ async fn spare_scheduler_is_ready_as_a_learner() {
 #[tokio::test]
 async fn store_is_ready_only_with_a_quorum_and_after_catching_up() {
     let cluster = three_stores().in_memory().start().await.unwrap();
-    let faults = cluster.faults();
+    let faults = cluster.patient_faults();
     let stores = cluster.status_addresses();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     client.raw().put("a", "1").await.unwrap();
-    cluster.wait_for_replication().await.unwrap();
+    faults.wait_for_replication().await.unwrap();
     expect_ready(&stores).await;
 
     // The first store misses a split, and returns without a connection to the other stores.

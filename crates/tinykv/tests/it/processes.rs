@@ -16,7 +16,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use testkit::{
     block_on,
     command::{Running, command, output},
-    wire,
+    patient, wire,
 };
 use tokio_stream::StreamExt;
 
@@ -81,7 +81,7 @@ fn leaked_connections_and_a_lack_of_descriptors_do_not_stop_a_node() {
 
     // A new client gets in. Its second write can only be flushed after the descriptors have run out.
     block_on(async {
-        let options = client::Options { connections_per_store: 1, ..Default::default() };
+        let options = client::Options { connections_per_store: 1, ..patient::options() };
         let connected = client::Client::connect([addrs[0]], options);
         let raw = connected.await.unwrap().raw();
         raw.put("a", "1").await.unwrap();

@@ -8,9 +8,9 @@
 //! install the binary.
 #![cfg(feature = "cli")]
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::fs;
 
-use testkit::process::Launch;
+use testkit::{command::shell, patient, process::Launch};
 
 /// A command from a transcript, with its expected output.
 #[derive(Debug, PartialEq, Eq)]
@@ -71,27 +71,22 @@ async fn getting_started_transcripts_match_actual_output() {
 /// repository root.
 async fn check_transcripts(page: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let binary = PathBuf::from(env!("CARGO_BIN_EXE_tinykv"));
+    let binary = env!("CARGO_BIN_EXE_tinykv");
     let launch = Launch {
-        binary: binary.clone(),
+        binary: binary.into(),
         data: dir.path().join("data"),
         scratch: dir.path().to_owned(),
         engine: None,
         settings: Vec::new(),
     };
     let mut process = launch.spawn().unwrap();
-    let (ready, _) = process.ready(Duration::from_secs(30)).await.unwrap();
+    let (ready, _) = process.ready(patient::TIMEOUT).await.unwrap();
 
     let exchanges = transcripts(&fs::read_to_string(format!("../../{page}")).unwrap());
     assert!(exchanges.len() > 3, "{page} should contain more than three commands");
-    let bin_dir = binary.parent().unwrap().display().to_string();
-    let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default());
     for exchange in exchanges {
-        let output = Command::new("sh")
+        let output = shell(binary, dir.path(), &ready.scheduler)
             .args(["-c", &format!("{{ {}; }} 2>&1", exchange.command)])
-            .current_dir(dir.path())
-            .env("PATH", &path)
-            .env("TINYKV_ENDPOINTS", &ready.scheduler)
             .output()
             .unwrap();
         let printed = String::from_utf8(output.stdout).unwrap();

@@ -8,13 +8,13 @@ use std::{
     fs,
     path::Path,
     process::Command,
-    time::Duration,
 };
 
 use client::{CertificateFiles, Security, shell::http};
 use testkit::{
     block_on,
     command::{Running, output},
+    patient,
 };
 use types::catalogue::CATALOGUE;
 
@@ -265,7 +265,7 @@ fn scrape(dir: &Path) -> [String; 2] {
 
     let [ca, cert, key] = files.map(|file| dir.join(file));
     let security = Security::open(CertificateFiles { ca, cert, key }).unwrap();
-    let timeout = Duration::from_secs(30);
+    let timeout = patient::TIMEOUT;
     addresses.map(|address| {
         block_on(http::send(&security, address, "GET /metrics", "", timeout)).unwrap().body
     })

@@ -7,10 +7,13 @@
 
 use std::{path::Path, time::Duration};
 
-use client::{Client, Options, RawClient, TxnClient, shell::http};
+use client::{Client, RawClient, TxnClient, shell::http};
 use eventually::eventually;
 use serde_json::Value;
-use testkit::cluster::{Cluster, ClusterLaunch, NodeId};
+use testkit::{
+    cluster::{Cluster, ClusterLaunch, NodeId},
+    patient,
+};
 use tokio::sync::watch;
 
 use crate::processes::TINYKV;
@@ -137,7 +140,7 @@ async fn transactions_survive_scheduler_leader_kills() {
     cluster.start_and_wait(&cluster.schedulers()).await.unwrap();
     start_store(&mut cluster, &endpoints).await;
 
-    let client = Client::connect(endpoints.split(','), Options::default()).await.unwrap();
+    let client = patient::connect(endpoints.split(',')).await;
     let (progress, mut progress_rx) = watch::channel(0);
     let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
     wait_for_promotions(&client).await;
@@ -165,7 +168,7 @@ async fn first_scheduler_can_fail_after_others_join() {
     start_member(&mut cluster, members[0], &[]).await;
     start_store(&mut cluster, &first).await;
 
-    let client = Client::connect([&first], Options::default()).await.unwrap();
+    let client = patient::connect([&first]).await;
     let (progress, mut progress_rx) = watch::channel(0);
     let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
     progress_rx

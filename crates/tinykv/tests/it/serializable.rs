@@ -1,12 +1,14 @@
 //! Serializable transactions of the Rust client and of `Db`.
 
-use std::{thread, time::Duration};
+use std::thread;
 
 use chaos::lists::{Lists, Outcome};
 use client::{Error, Kind, Transaction};
 use futures_util::future::join_all;
 use tinykv::{ApiMode, Bytes, Cluster, Db, KeyRange};
 use types::Code;
+
+use crate::embedded::Patient;
 
 fn room() -> KeyRange {
     KeyRange::new("room/", "room0")
@@ -25,7 +27,7 @@ async fn book(txn: &mut Transaction, guest: u32) -> client::Result<bool> {
 async fn phantom_commits_only_under_snapshot_isolation() {
     for api in [ApiMode::V1, ApiMode::V2] {
         let cluster = Cluster::builder().api(api).start().await.unwrap();
-        let txns = cluster.client().await.unwrap().txn();
+        let txns = cluster.patient_client().await.txn();
         let mut first = txns.begin().await.unwrap();
         let mut snapshot_isolated = txns.begin().await.unwrap();
         let mut serializable = txns.begin_serializable().await.unwrap();
@@ -48,7 +50,7 @@ async fn phantom_commits_only_under_snapshot_isolation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn closure_retries_until_the_room_is_full() {
     let cluster = Cluster::builder().start().await.unwrap();
-    let txns = cluster.client().await.unwrap().txn().with_timeout(Duration::from_secs(60));
+    let txns = cluster.patient_client().await.txn();
     let guests = (0..12).map(|guest| {
         let txns = txns.clone();
         tokio::spawn(async move { txns.transaction(async |txn| book(txn, guest).await).await })
@@ -69,7 +71,7 @@ async fn closure_retries_until_the_room_is_full() {
 #[tokio::test]
 async fn history_of_the_client_has_no_cycle() {
     let cluster = Cluster::builder().start().await.unwrap();
-    let txns = cluster.client().await.unwrap().txn();
+    let txns = cluster.patient_client().await.txn();
     let lists = Lists::default();
     let run_client = async |_| {
         let mut outcomes = Vec::new();

@@ -20,7 +20,10 @@ use types::{
     sync::Mutex,
 };
 
-use crate::backup::{local_repository, numbered, put_all, run, take_backup, tinykv};
+use crate::{
+    backup::{local_repository, numbered, put_all, run, take_backup, tinykv},
+    embedded::Patient,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,7 +44,7 @@ impl Sites {
                 config.resolved_ts.advance_ts_interval = Duration::from_millis(100);
             });
             let cluster = builder.start().await.unwrap();
-            (cluster.client().await.unwrap(), cluster)
+            (cluster.patient_client().await, cluster)
         };
         let (source, primary) = start().await;
         let (target, standby) = start().await;

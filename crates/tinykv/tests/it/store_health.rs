@@ -5,8 +5,11 @@ use std::{fs, path::Path, time::Duration};
 use client::{CallOptions, Client, Options, Security, dial::Dialer, shell::http};
 use eventually::eventually;
 use proto::internal::{RegionOrder, store_recovery_client::StoreRecoveryClient};
+use testkit::patient;
 use tinykv::{Cluster, ClusterBuilder, Db, Key, Node};
 use types::Code;
+
+use crate::embedded::Patient;
 
 /// Returns a builder for three stores whose leaders only the stores themselves move.
 pub(crate) fn three_stores() -> ClusterBuilder {
@@ -32,17 +35,17 @@ pub(crate) async fn wait_for_metric(cluster: &Cluster, text: &str) {
 /// Writes the key `cold`, and flips a bit of its value in an SST of the first store.
 pub(crate) async fn corrupt_first_store(cluster: &Cluster, dir: &Path) {
     crash_and_corrupt_first_store(cluster, dir).await;
-    cluster.faults().restart(Node::Store(1)).await.unwrap();
+    cluster.patient_faults().restart(Node::Store(1)).await.unwrap();
 }
 
 pub(crate) async fn crash_and_corrupt_first_store(cluster: &Cluster, dir: &Path) {
     let mut rng = runtime::Rng::new(1);
     let value: Vec<u8> = (0..256).flat_map(|_| rng.u64().to_be_bytes()).collect();
-    cluster.faults().transfer_leader("cold", Node::Store(1)).await.unwrap();
-    cluster.client().await.unwrap().raw().put("cold", value.clone()).await.unwrap();
+    cluster.patient_faults().transfer_leader("cold", Node::Store(1)).await.unwrap();
+    cluster.patient_client().await.raw().put("cold", value.clone()).await.unwrap();
     status_request(cluster, "POST /compact").await;
 
-    cluster.faults().crash(Node::Store(1)).await.unwrap();
+    cluster.patient_faults().crash(Node::Store(1)).await.unwrap();
     assert!(flip_bit(&dir.join("store-1/engine"), &value[1000..1016]));
 }
 
@@ -74,9 +77,9 @@ async fn commit(client: &Client) {
 #[tokio::test]
 async fn store_reaches_the_scheduler_leader_through_another_member() {
     let cluster = Cluster::builder().schedulers(3).start().await.unwrap();
-    let client = cluster.client().await.unwrap();
-    let faults = cluster.faults();
-    cluster.wait_for_replication().await.unwrap();
+    let client = cluster.patient_client().await;
+    let faults = cluster.patient_faults();
+    faults.wait_for_replication().await.unwrap();
     faults.partition([Node::Store(1)], [Node::Scheduler(1)]).await.unwrap();
 
     // A loaded machine can cause an election at any time.
@@ -98,13 +101,13 @@ async fn store_reaches_the_scheduler_leader_through_another_member() {
 #[tokio::test]
 async fn store_without_any_scheduler_gives_up_its_leaders() {
     let cluster = three_stores().start().await.unwrap();
-    let faults = cluster.faults();
+    let faults = cluster.patient_faults();
     faults.transfer_leader("k", Node::Store(1)).await.unwrap();
     faults.partition([Node::Store(1)], [Node::Scheduler(1)]).await.unwrap();
 
     wait_for_metric(&cluster, "\"scheduler_unreachable\"} 1").await;
-    commit(&cluster.client().await.unwrap()).await;
-    assert_ne!(cluster.leader_of(Key::txn("k")).await.unwrap(), Node::Store(1));
+    commit(&cluster.patient_client().await).await;
+    assert_ne!(faults.region_of(Key::txn("k")).await.unwrap().leader, Node::Store(1));
     cluster.shutdown().await.unwrap();
 }
 
@@ -119,8 +122,8 @@ async fn scrub_finds_cold_corruption_and_the_replica_is_rebuilt() {
 
     wait_for_metric(&cluster, "tinykv_store_rebuilt_replicas_total 1").await;
     wait_for_metric(&cluster, "tinykv_store_corrupt_replicas 0").await;
-    cluster.faults().transfer_leader("cold", Node::Store(1)).await.unwrap();
-    assert!(cluster.client().await.unwrap().raw().get("cold").await.unwrap().is_some());
+    cluster.patient_faults().transfer_leader("cold", Node::Store(1)).await.unwrap();
+    assert!(cluster.patient_client().await.raw().get("cold").await.unwrap().is_some());
     cluster.shutdown().await.unwrap();
 }
 
@@ -143,8 +146,8 @@ async fn recovery_finds_cold_corruption_and_a_crash_does_not_forget_it() {
     let status = StoreRecoveryClient::new(channel).go_on_alone(order).await.unwrap_err();
     assert!(status.message().contains("TK6003"), "{status}");
 
-    cluster.faults().crash(Node::Store(1)).await.unwrap();
-    cluster.faults().restart(Node::Store(1)).await.unwrap();
+    cluster.patient_faults().crash(Node::Store(1)).await.unwrap();
+    cluster.patient_faults().restart(Node::Store(1)).await.unwrap();
     let metrics = status_request(&cluster, "GET /metrics").await;
     assert!(metrics.contains("tinykv_store_corrupt_replicas 1"));
     let survivor = server::recovery::fetch_inventory(address, None, timeout, &security).await;
@@ -160,7 +163,7 @@ async fn errors_name_the_corruption_of_a_sole_replica() {
 
     let call = CallOptions { timeout: Duration::from_millis(500), ..CallOptions::default() };
     let client =
-        Client::connect(cluster.endpoints(), Options { call, ..Options::default() }).await.unwrap();
+        Client::connect(cluster.endpoints(), Options { call, ..patient::options() }).await.unwrap();
     let is_permanent =
         |error: &client::Error| error.code() == Code::Corrupt && !error.is_retryable();
     let get = async || client.raw().get("cold").await.unwrap_err();

@@ -14,13 +14,15 @@ use tinykv::{Cluster, Key};
 use tonic::transport::Channel;
 use types::{Bytes, KeyRange, StoreId, TimeStamp};
 
+use crate::embedded::Patient;
+
 /// Returns a channel to the leader of the region that contains `key`, and a request context.
 async fn leader_of(cluster: &Cluster, key: &'static str) -> (Channel, Context) {
-    let leader = cluster.leader_of(Key::txn(key)).await.unwrap();
+    let leader = cluster.patient_faults().region_of(Key::txn(key)).await.unwrap().leader;
     let store = cluster.node_info(leader).unwrap();
     let channel = dial_lazy(&store.address);
 
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let region = client.region_of(client.txn_layout(), key).await.unwrap().unwrap().region;
     let region_epoch = Some(wire::epoch_to_proto(region.epoch));
     let peer = region.peer_on(StoreId(store.id)).map(wire::peer_to_proto);

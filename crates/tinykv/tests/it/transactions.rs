@@ -12,6 +12,8 @@ use testkit::bank::{ACCOUNTS, TOTAL, Transfer, create_accounts, total};
 use tinykv::{ApiMode, Cluster};
 use types::KeyRange;
 
+use crate::embedded::Patient;
+
 const MODES: [CommitMode; 3] = [CommitMode::TwoPhase, CommitMode::Async, CommitMode::OnePhase];
 
 /// Starts a cluster whose regions split after a few keys.
@@ -26,7 +28,7 @@ async fn cluster(api: ApiMode) -> Cluster {
 
 async fn txns(api: ApiMode) -> (Cluster, TxnClient) {
     let cluster = cluster(api).await;
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     (cluster, client.txn())
 }
 
@@ -121,7 +123,7 @@ async fn concurrent_transfers_preserve_total_balance() {
 
     // Run transfers until the initial region has split, so that the concurrent workload below spans
     // several regions.
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let mut random = 99;
     let transfer_and_count_regions = async || {
         let source = next_random(&mut random) % 20;

@@ -10,6 +10,7 @@ use testkit::command::output;
 use tinykv::{ApiMode, Cluster, Node};
 
 use crate::{
+    embedded::Patient,
     processes::TINYKV,
     store_health::{corrupt_first_store, three_stores},
 };
@@ -40,7 +41,7 @@ async fn expect_problem(cluster: &Cluster, exit_code: i32, state: &str) -> Value
 }
 
 async fn expect_match(cluster: &Cluster, options: &str) -> String {
-    let (code, text) = tinykv(cluster, &format!("verify --timeout 30s{options}")).await;
+    let (code, text) = tinykv(cluster, &format!("verify{options}")).await;
     assert!(code == 0 && text.contains("all replicas match"), "{code}: {text}");
     text
 }
@@ -56,9 +57,9 @@ async fn destroy(address: &str, start: &'static str, end: &'static str) {
 #[tokio::test]
 async fn names_a_replica_that_differs_or_is_unreachable() {
     let cluster = three_stores().start().await.unwrap();
-    cluster.wait_for_replication().await.unwrap();
+    cluster.patient_faults().wait_for_replication().await.unwrap();
     let stores = cluster.stores();
-    let raw = cluster.client().await.unwrap().raw();
+    let raw = cluster.patient_client().await.raw();
     for key in ["a", "m", "z"] {
         raw.put(key, "v").await.unwrap();
     }
@@ -87,8 +88,8 @@ async fn names_a_replica_that_differs_or_is_unreachable() {
     )
     .await;
 
-    cluster.wait_for_replication().await.unwrap();
-    cluster.faults().crash(Node::Store(1)).await.unwrap();
+    cluster.patient_faults().wait_for_replication().await.unwrap();
+    cluster.patient_faults().crash(Node::Store(1)).await.unwrap();
     expect_problem(&cluster, 4, "unreachable").await;
     cluster.shutdown().await.unwrap();
 }
@@ -113,7 +114,7 @@ async fn has_no_false_alarm_while_data_and_regions_change() {
         config.gc.poll_safe_point_interval = Duration::from_millis(100);
     });
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let is_reshaping = Cell::new(true);
     let raw_puts = Cell::new(0u64);
     let commits = Cell::new(0u64);

@@ -7,15 +7,14 @@ mod gaps;
 use std::{collections::BTreeMap, time::Duration};
 
 use client::{
-    CallOptions, Options, ResumeToken, Watch, WatchEvent, WatchOptions, WatchStart,
-    changes::is_below_safe_point,
+    ResumeToken, Watch, WatchEvent, WatchOptions, WatchStart, changes::is_below_safe_point,
 };
 use eventually::{WithDeadline as _, eventually, eventually_blocking};
 use proto::{kvrpcpb::UnsafeDestroyRangeRequest, tikvpb::tikv_client::TikvClient};
 use testkit::wire;
 use tinykv::{ApiMode, Bytes, Cf, Client, Cluster, Code, Key, KeyMode, KeyRange, TimeStamp};
 
-use crate::backup::run;
+use crate::{backup::run, embedded::Patient};
 
 /// A commit timestamp, a key, and a value unless the key was deleted.
 type Version = (Option<TimeStamp>, Bytes, Option<Bytes>);
@@ -68,8 +67,7 @@ impl Mirror {
 }
 
 async fn connect(cluster: &Cluster) -> Client {
-    let call = CallOptions { timeout: Duration::from_secs(60), ..CallOptions::default() };
-    Client::connect(cluster.endpoints(), Options { call, ..Options::default() }).await.unwrap()
+    cluster.patient_client().await
 }
 
 fn options(key_mode: KeyMode, start: WatchStart) -> WatchOptions {
@@ -112,8 +110,8 @@ async fn destroy(cluster: &Cluster, start: &'static str, end: &'static str) {
 }
 
 async fn merge(cluster: &Cluster, left: Key, right: Key) {
-    let left = cluster.region_of(left).await.unwrap().id.to_string();
-    let right = cluster.region_of(right).await.unwrap().id.to_string();
+    let left = cluster.patient_faults().region_of(left).await.unwrap().id.to_string();
+    let right = cluster.patient_faults().region_of(right).await.unwrap().id.to_string();
     let merge = || run(cluster, &["regions", "merge", &left, &right], b"");
     eventually_blocking("the regions merge", merge, |(code, ..)| *code == Some(0));
 }
@@ -121,8 +119,8 @@ async fn merge(cluster: &Cluster, left: Key, right: Key) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_version_arrives_in_order_across_a_split_a_merge_and_leader_crashes() {
     let cluster = Cluster::builder().stores(3).schedulers(3).start().await.unwrap();
-    cluster.wait_for_replication().await.unwrap();
-    let faults = cluster.faults();
+    cluster.patient_faults().wait_for_replication().await.unwrap();
+    let faults = cluster.patient_faults();
     let client = connect(&cluster).await;
     let mut watch = client.watch(WatchOptions::prefix("w/")).await.unwrap();
     let mut mirror = Mirror::default();
@@ -138,9 +136,12 @@ async fn every_version_arrives_in_order_across_a_split_a_merge_and_leader_crashe
             "split" => faults.split(Key::txn("w/m")).await.unwrap(),
             "merge" => merge(&cluster, Key::txn("w/a"), Key::txn("w/z")).await,
             "crash" => {
-                faults.crash(cluster.leader_of(Key::txn("w/a")).await.unwrap()).await.unwrap();
-                faults.crash(cluster.scheduler_leader().await.unwrap()).await.unwrap();
-                cluster.scheduler_leader().await.unwrap();
+                faults
+                    .crash(faults.region_of(Key::txn("w/a")).await.unwrap().leader)
+                    .await
+                    .unwrap();
+                faults.crash(faults.scheduler_leader().await.unwrap()).await.unwrap();
+                faults.scheduler_leader().await.unwrap();
             }
             _ => {}
         }
@@ -160,7 +161,7 @@ async fn raw_watch_converges_after_a_split_a_range_deletion_a_merge_and_a_resume
     let mut watch = client.watch(options(KeyMode::Raw, WatchStart::Snapshot)).await.unwrap();
 
     raw.put("w/b", "1").await.unwrap();
-    cluster.faults().split(Key::raw("w/m")).await.unwrap();
+    cluster.patient_faults().split(Key::raw("w/m")).await.unwrap();
     raw.put("w/z", "1").await.unwrap();
     commit(&client, &["w/txn"], Some("unwatched")).await;
     mirror.catch_up(&client, &mut watch).await;

@@ -1,8 +1,9 @@
 //! Checks that the JSON API enforces roles and key prefixes, although it reaches the stores with
 //! the node's own certificate.
 
-use client::{Client, Keyspace, Options, Security, WatchOptions, shell::http::send};
+use client::{Client, Keyspace, Security, WatchOptions, shell::http::send};
 use serde_json::{Value, json};
+use testkit::patient;
 use tls::authority::Purpose;
 use types::{Code, KeyMode};
 
@@ -20,7 +21,7 @@ async fn every_key_of_every_operation_must_be_within_the_prefix() {
     let scheduler = server.ready().scheduler.unwrap().to_string();
     let security = |name| Security::open(test_ca.issue(name, Purpose::Client, today())).unwrap();
     let [admin, orders, reports] = ["admin", "orders", "reports"].map(security);
-    let client = Client::with_security([&scheduler], Options::default(), admin.clone());
+    let client = Client::with_security([&scheduler], patient::options(), admin.clone());
     client.await.unwrap().create_keyspace(&Keyspace::new(7, "app")).await.unwrap();
 
     let own = "orders/1";
@@ -103,10 +104,10 @@ async fn watch_is_limited_to_the_current_prefix_of_its_caller() {
     let scheduler = server.ready().scheduler.unwrap().to_string();
     let security = |name| Security::open(test_ca.issue(name, Purpose::Client, today())).unwrap();
     let [admin, reports] = ["admin", "reports"].map(security);
-    let client = Client::with_security([&scheduler], Options::default(), admin.clone());
+    let client = Client::with_security([&scheduler], patient::options(), admin.clone());
     client.await.unwrap().create_keyspace(&Keyspace::new(7, "app")).await.unwrap();
 
-    let client = Client::with_security([&scheduler], Options::default(), reports.clone());
+    let client = Client::with_security([&scheduler], patient::options(), reports.clone());
     let client = client.await.unwrap().with_keyspace("app").await.unwrap();
     for (mode, name) in [(KeyMode::Raw, "raw"), (KeyMode::Txn, "txn")] {
         for (prefix, status) in [("orders/", 200), ("orders", 403), ("", 403)] {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use client::{Client, Options, Security, dial::Dialer, shell::http::send};
+use client::{Client, Security, dial::Dialer, shell::http::send};
 use eventually::eventually;
 use proto::{
     kvrpcpb::{self, ApiVersion, Context, MvccInfo},
@@ -12,7 +12,10 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use server::Server;
-use testkit::wire::{self, Command, Pd, Reply, Via};
+use testkit::{
+    patient,
+    wire::{self, Command, Pd, Reply, Via},
+};
 use tls::authority::Purpose;
 use tonic::{Status, transport::Channel};
 use types::{ApiMode, Bytes, key, sync::Mutex};
@@ -79,7 +82,7 @@ impl Rig {
         .await;
         let security = Security::open(test_ca.issue("admin", Purpose::Client, today())).unwrap();
         let scheduler = server.ready().scheduler.unwrap().to_string();
-        let admin = Client::with_security([scheduler], Options::default(), security).await.unwrap();
+        let admin = Client::with_security([scheduler], patient::options(), security).await.unwrap();
         let (routes, securities, channels) = Default::default();
         let rig = Rig { test_ca, server, admin, keyspace, routes, securities, channels };
         tokio::time::timeout(TIMEOUT, rig.place_regions())
@@ -147,7 +150,7 @@ impl Rig {
 
     pub(super) async fn client(&self, caller: &str) -> Client {
         let scheduler = self.server.ready().scheduler.unwrap().to_string();
-        Client::with_security([scheduler], Options::default(), self.security(caller)).await.unwrap()
+        Client::with_security([scheduler], patient::options(), self.security(caller)).await.unwrap()
     }
 
     pub(super) fn channel(&self, caller: &str, address: &str) -> Channel {

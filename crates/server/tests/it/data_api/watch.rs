@@ -208,6 +208,8 @@ async fn backlog_is_sorted_without_repeated_scans() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_have_their_own_limit_and_a_disconnect_frees_a_slot() {
+    // This process holds both ends of each connection, and a login shell often allows 1,024 files.
+    runtime::platform::raise_open_file_limit();
     let limit = types::parse::ByteSize::mib(32);
     let (server, api) = start(ApiMode::V1, |config| config.memory.limit = limit).await;
     let mut watches = Vec::new();

@@ -8,6 +8,7 @@ use proto::kvrpcpb::{
     PessimisticLockResponse, ScanLockRequest, context::Keyspace,
 };
 use server::Config;
+use testkit::patient;
 use types::{ApiMode, key};
 
 use super::{Client, client, wait_for_waiters};
@@ -178,7 +179,7 @@ async fn holders_survive_a_restart_and_the_rust_client_resolves_them() {
     );
     // The holders' locks expired long ago. A writer resolves one key, and GC the other.
     let endpoint = second.ready().scheduler.unwrap().to_string();
-    let rust = ::client::Client::connect([endpoint], Default::default()).await.unwrap();
+    let rust = patient::connect([endpoint]).await;
     let mut txn = rust.txn().begin().await.unwrap();
     txn.put("k", "v").await.unwrap();
     txn.commit().await.unwrap();

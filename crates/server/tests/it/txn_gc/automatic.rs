@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client::{Client, Keyspace, Options, shell::http::send};
+use client::{Client, Keyspace, shell::http::send};
 use eventually::eventually;
 use proto::{
     kvrpcpb::{ApiVersion, PessimisticLockRequest, PrewriteRequest},
@@ -10,10 +10,13 @@ use proto::{
 };
 use serde_json::Value;
 use server::{Config, Roles, Server, config::EngineKind};
-use testkit::wire::{self, Txn};
+use testkit::{
+    patient,
+    wire::{self, Txn},
+};
 use types::{ApiMode, Bytes, KeyMode, TimeStamp, key};
 
-use super::{TOO_OLD, poll_frequently, wait_for_versions};
+use super::{TOO_OLD, open_transactions::pause_gc, poll_frequently, wait_for_versions};
 use crate::{
     common::{cluster_with, header, pd, resign_leader, split_at, txn_at},
     encrypted::{TIMEOUT, config},
@@ -29,7 +32,7 @@ pub(super) fn collect_quickly(config: &mut Config) {
 /// Connects with the server's own certificate, if it has one.
 pub(super) async fn connect(server: &Server) -> Client {
     let endpoints = server.ready().schedulers.into_iter().map(|addr| addr.to_string());
-    Client::with_security(endpoints, Options::default(), server.security().clone()).await.unwrap()
+    Client::with_security(endpoints, patient::options(), server.security().clone()).await.unwrap()
 }
 
 pub(super) async fn put(client: &Client, key: &'static str, value: &'static str) -> TimeStamp {
@@ -44,14 +47,14 @@ pub(super) async fn wait_for(server: &Server, condition: impl Fn(&Value) -> bool
     let fetch = async || {
         let request = "GET /pd/api/v1/gc/safepoint";
         let response = send(server.security(), &address, request, "", TIMEOUT).await.unwrap();
-        (response.is_success(), serde_json::from_str::<Value>(&response.body).unwrap())
+        (response.is_success(), serde_json::from_str::<Value>(&response.body))
     };
 
     let (_, state) = eventually("the GC state matches", fetch, |(is_success, state)| {
-        *is_success && condition(state)
+        *is_success && condition(state.as_ref().unwrap())
     })
     .await;
-    state
+    state.unwrap()
 }
 
 pub(super) fn safe_point(state: &Value) -> TimeStamp {
@@ -227,9 +230,11 @@ async fn new_leader_finishes_a_round_that_waited_for_a_store() {
     let client = connect(&schedulers).await;
 
     // The barrier keeps GC from resolving the lock before the store is down.
+    pause_gc(&client).await;
     let before_lock = put(&client, "a", "old").await;
     assert!(client.txn().set_service_safe_point("test", before_lock, HOUR).await.unwrap());
-    let context = crate::common::context(&schedulers, &key::encode(b"a")).await;
+    let region = rpc::convert::region_to_proto(&store.storage().unwrap().regions()[0]);
+    let context = wire::context(&region, Some(region.peers[0]));
     let mut txn = Txn { client: crate::common::tikv(&store).await, context };
     commit_only_primary(&client, &mut txn, &["a".into(), "b".into()]).await;
     let after_lock = put(&client, "a", "overwritten").await;

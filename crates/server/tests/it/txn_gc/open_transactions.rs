@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use client::{Client, Options, Security};
+use client::{Client, Security};
 use eventually::eventually;
 use serde_json::Value;
 use server::{Roles, Server};
+use testkit::patient;
 use tls::authority::Purpose;
 use types::{ApiMode, Code, TimeStamp};
 
@@ -20,7 +21,7 @@ use crate::{
 };
 
 /// Holds GC back at the current time, so that a slow machine has time to set the client barriers.
-async fn pause_gc(client: &Client) {
+pub(super) async fn pause_gc(client: &Client) {
     let txns = client.txn();
     let ttl = Duration::from_secs(3600);
     let set = async || {
@@ -102,7 +103,7 @@ async fn every_role_holds_gc_back_with_tls_and_keyspaces() {
     for name in ["reader", "limited", "writer"] {
         let security = Security::open(test_ca.issue(name, Purpose::Client, today())).unwrap();
         let endpoint = server.ready().scheduler.unwrap().to_string();
-        let client = Client::with_security([endpoint], Options::default(), security).await.unwrap();
+        let client = Client::with_security([endpoint], patient::options(), security).await.unwrap();
         let client = client.with_keyspace("shop").await.unwrap();
         put(&admin, "orders/1", name).await;
         open.push((name, client.txn().begin().await.unwrap(), client));

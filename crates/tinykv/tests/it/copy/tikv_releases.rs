@@ -3,10 +3,10 @@
 use std::{io::Read as _, sync::Arc, time::Duration};
 
 use backup::{Progress, copy::Options};
-use client::Client;
 use flate2::{Compression, read::GzEncoder};
 use http_body_util::{BodyExt as _, Full};
 use proto::{Wire, frame, keyspacepb, pdpb};
+use testkit::patient;
 use tinykv::{ApiMode, Cluster};
 use tonic::{
     Status,
@@ -21,7 +21,10 @@ use tower::{ServiceExt as _, service_fn};
 use types::{Bytes, KeyMode, sync::Mutex};
 
 use super::{copy, start};
-use crate::backup::{run, tinykv};
+use crate::{
+    backup::{run, tinykv},
+    embedded::Patient,
+};
 
 /// A relay that compresses responses unasked, and lacks GC barriers and `GetAllKeyspaces`.
 #[derive(Default)]
@@ -152,7 +155,7 @@ async fn keyspaces_of_older_pd_keep_their_names_and_their_own_gc() {
     tinykv(&target, &args);
     let get = ["get", "k", "--txn", "--keyspace", "orders-production-eu-west-1"];
     assert_eq!(tinykv(&target, &get), "v\n");
-    let created = target.client().await.unwrap().keyspaces().await.unwrap();
+    let created = target.patient_client().await.keyspaces().await.unwrap();
     let kinds: Vec<_> = created[1..].iter().map(|new| &new.config["gc_management_type"]).collect();
     assert_eq!(kinds, ["keyspace_level", "keyspace_level", "global_gc"]);
     assert!(matches!(relay.ttls.lock()[..], [600, 600, .., 600, -1, -1]));
@@ -168,8 +171,8 @@ async fn copy_writes_first_and_then_reports_its_wait_for_the_tso() {
     let target = start(ApiMode::V1).await;
     tinykv(&source, &["put", "k", "v", "--raw"]);
     let address = Arc::new(Relay { tso_ahead_ms: 50_000, ..Relay::default() }).serve(&source);
-    let from = Client::connect([address], client::Options::default()).await.unwrap();
-    let to = target.client().await.unwrap();
+    let from = patient::connect([address]).await;
+    let to = target.patient_client().await;
 
     let mut options = Options::default();
     options.api_mode = Some(ApiMode::V1);
@@ -185,7 +188,7 @@ async fn copy_writes_first_and_then_reports_its_wait_for_the_tso() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_key_fails_the_copy_before_any_write_unless_it_goes_into_a_keyspace() {
     let source = start(ApiMode::V2).await;
-    let raw = source.client().await.unwrap().raw();
+    let raw = source.patient_client().await.raw();
     raw.put("k", "v").await.unwrap();
     raw.with_cf(types::Cf::Write).put("", "v").await.unwrap();
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use testkit::command::command;
+use testkit::{command::command, patient};
 
 use crate::processes::{EPHEMERAL_PORTS, TINYKV};
 
@@ -35,7 +35,8 @@ impl Controlled {
         serde_json::from_str(&self.responses.next().unwrap().unwrap()).unwrap()
     }
 
-    fn run(&mut self, command: Value) -> Value {
+    fn run(&mut self, mut command: Value) -> Value {
+        command["timeout"] = patient::TIMEOUT.as_secs().into();
         let response = self.send(&command);
         response.get("result").unwrap_or_else(|| panic!("{command}: {response}")).clone()
     }

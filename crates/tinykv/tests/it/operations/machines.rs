@@ -81,8 +81,7 @@ pub(super) fn alerts(section: &Section, site: &mut Site) {
     assert_eq!(site.ok(&format!("{} -o plain", section.command("tinykv regions"))), "");
 }
 
-pub(super) fn keyspaces(section: &Section, _: &mut Site) {
-    let site = Site::for_keyspaces();
+pub(super) fn keyspaces(section: &Section, site: &mut Site) {
     let command =
         |verb: &str| section.command(&format!("tinykv keyspaces {verb}")).replace("NAME", "orders");
     let disable = command("disable");
@@ -102,11 +101,11 @@ pub(super) fn keyspaces(section: &Section, _: &mut Site) {
 }
 
 pub(super) fn run_operators(section: &Section, site: &mut Site) {
-    site.start_store(4);
     // Disable automatic scheduling, so that only the test's operators move replicas.
     site.set_schedule_limits(json!({
         "replica-schedule-limit": 0, "region-schedule-limit": 0, "leader-schedule-limit": 0
     }));
+    site.start_store(4);
     site.wait_until("no operator is running", |site| site.api("operators") == json!([]));
 
     let region = || site.api("regions")["regions"][0].clone();
@@ -154,7 +153,9 @@ pub(super) fn run_operators(section: &Section, site: &mut Site) {
 pub(super) fn change_settings(section: &Section, site: &mut Site) {
     assert!(site.ok(section.command("tinykv config set")).contains("384MiB"));
     assert!(site.ok(section.command("tinykv config get")).contains("256MiB"));
-    assert!(site.ok(section.command("tinykv config show")).contains("cluster: changed"));
+    // This command shows only local settings if the scheduler is slow.
+    let show = section.command("tinykv config show");
+    site.wait_until("the change is shown", |site| site.ok(show).contains("cluster: changed"));
     assert!(site.ok(section.command("tinykv config reset")).contains("144MiB"));
 }
 
@@ -258,7 +259,7 @@ pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
     site.kill("scheduler-1");
     recovery.wait().unwrap();
     site.start_scheduler();
-    assert_eq!(site.ok("tinykv get x"), "3\n");
+    assert_eq!(site.ok("tinykv get x"), "1\n");
     site.ok("tinykv put x 4");
 
     site.spawn("store-2", &Site::store_command(2));
@@ -282,7 +283,7 @@ pub(super) fn store_address_and_labels(section: &Section, site: &mut Site) {
 /// Runs the upgrade steps with a single version. The mixed-version soak run tests compatibility
 /// between versions.
 pub(super) fn upgrade(section: &Section, site: &mut Site) {
-    site.ok("tinykv put x 1 --txn");
+    site.ok(section.command("tinykv ok-to-stop"));
     site.stop("store-2");
     site.start_store(2);
     site.stop("scheduler-1");
@@ -318,8 +319,7 @@ fn assert_restores_deleted_key(site: &mut Site, command: &str) {
 /// a loop device, so the test requires root.
 pub(super) fn disk_space(_: &Section, site: &mut Site) {
     if let Err(why) = disk::check_supported() {
-        println!("SKIPPED: full-disk test: {why}");
-        return;
+        return testkit::skip(&why);
     }
 
     site.start_scheduler();

@@ -7,7 +7,7 @@ use tinykv::{ApiMode, Cluster};
 use types::{hex, key::encode};
 
 use super::{page::Section, site::Site};
-use crate::{backup::run, processes::EPHEMERAL_PORTS};
+use crate::{backup::run, embedded::Patient, processes::EPHEMERAL_PORTS};
 
 pub(super) fn recipes(section: &Section, site: &mut Site) {
     let builder = Cluster::builder().zones(["a", "b", "c"]).stores(6);
@@ -22,7 +22,7 @@ pub(super) fn recipes(section: &Section, site: &mut Site) {
             ["a", "b", "c"].into_iter().find(has_node).unwrap()
         };
         let read = || {
-            let region = block_on(cluster.region_of(key)).unwrap();
+            let region = block_on(cluster.patient_faults().region_of(key)).unwrap();
             let mut voters: Vec<_> = region.replicas.into_iter().map(zone_of).collect();
             voters.sort_unstable();
             format!("{}:{}", zone_of(region.leader), voters.concat())
@@ -144,7 +144,7 @@ async fn commands_report_placements_that_do_not_work_as_written() {
     assert!(!output.contains("warning"), "{output}");
 
     // TiDB's global policy overrides the cluster's placement, but not that of a keyspace.
-    let admin = cluster.client().await.unwrap().admin();
+    let admin = cluster.patient_client().await.admin();
     let put_global = async |index: i64, overrides: bool| {
         let rules = json!([{ "id": "all", "role": "voter", "count": 3 }]);
         let bundle = json!({ "group_index": index, "group_override": overrides, "rules": rules });

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use backup::format_time;
-use client::{Client, Options};
-use testkit::{block_on, process::Process};
+use testkit::{block_on, patient, process::Process};
 use types::TimeStamp;
 
 use super::{page::Section, site::Site};
@@ -21,7 +20,7 @@ pub(super) fn undo_a_delete(section: &Section, site: &mut Site) {
     site.ok("tinykv put user/1 Ada");
     let before_delete = block_on(async {
         let endpoint = site.map_addresses("10.0.0.1:2379");
-        let client = Client::connect([endpoint], Options::default()).await.unwrap();
+        let client = patient::connect([endpoint]).await;
         let repository = local_repository(&dir.join("continuous"));
         let ms = saved(&client, &repository).await.physical_ms() + 1;
         let now = async || client.timestamp().await.unwrap().physical_ms();

@@ -8,7 +8,10 @@ use serde_json::Value;
 use tinykv::{ApiMode, Cluster};
 use types::{Bytes, KeyRange};
 
-use crate::backup::{run, tinykv};
+use crate::{
+    backup::{run, tinykv},
+    embedded::Patient,
+};
 
 async fn api(cluster: &Cluster, method: &str, path: &str, body: &str) -> Value {
     let address = &cluster.endpoints()[0];
@@ -46,7 +49,7 @@ async fn unbalanced_cluster(api: ApiMode, stores: usize) -> (Cluster, Client) {
         config.raftstore.split_region_check_tick_interval = Duration::from_millis(100);
     });
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
 
     let stores = async || client.stores().await.unwrap();
     let has_reported = |store: &client::StoreInfo| store.last_heartbeat_ms > 0;

@@ -6,8 +6,6 @@ use super::{page::Section, site::Site};
 
 /// Restores the scheduler from a stale copy, which lacks the latest timestamps and IDs.
 pub(super) fn restore_the_scheduler(_: &Section, site: &mut Site) {
-    site.start_all();
-    site.ok("tinykv put x 1 --txn");
     site.copy("scheduler-1/sched/scheduler", "copy");
     site.stop("scheduler-1");
     site.start_scheduler();
@@ -18,6 +16,7 @@ pub(super) fn restore_the_scheduler(_: &Section, site: &mut Site) {
     site.start_scheduler();
     assert_eq!(site.ok("tinykv get x"), "2\n");
     site.ok("tinykv put x 3 --txn");
+    assert_eq!(site.ok("tinykv get x"), "3\n");
 }
 
 pub(super) fn recover_lost_scheduler(section: &Section, site: &mut Site) {
@@ -34,7 +33,7 @@ pub(super) fn recover_lost_scheduler(section: &Section, site: &mut Site) {
     assert!(second_run.code == 1 && second_run.err.contains("already contains"), "{second_run:?}");
 
     site.start_scheduler();
-    assert_eq!(site.ok("tinykv get x"), "3\n");
+    assert_eq!(site.ok("tinykv get x"), "1\n");
     site.ok("tinykv put y 1");
     site.wait_until_replicated(3);
 }

@@ -8,6 +8,7 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     process::Command,
+    sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
 
@@ -33,6 +34,18 @@ const FAST_HEARTBEATS: [&str; 4] = [
     "raftstore.pd-heartbeat-tick-interval=500ms",
 ];
 
+/// The nodes with which a site starts. A raw or transactional cluster has one scheduler, and the key
+/// `x` with the value 1.
+#[derive(Clone, Copy)]
+pub(super) enum Start {
+    Empty,
+    /// One node in API mode v2.
+    Keyspaces,
+    OneTxnStore,
+    ThreeTxnStores,
+    ThreeRawStores,
+}
+
 pub(super) struct Site {
     /// The first three octets of the site's loopback addresses, including the final dot.
     net: String,
@@ -53,33 +66,41 @@ pub(super) struct CommandOutput {
 }
 
 impl Site {
-    /// Creates a site without nodes. `number` must be between 1 and 7, and unique among the sites
-    /// of this process.
-    pub(super) fn new(number: u8) -> Site {
-        let [.., high, low] = std::process::id().to_be_bytes();
-        // Keep the second octet below 128. Other tests use 128 and above.
-        let net = format!("127.{}.{low}.", 16 * number + high % 16);
-        Site { net, running: BTreeMap::new(), disk: None, root: tempfile::tempdir().unwrap() }
-    }
+    pub(super) fn new(start: Start) -> Site {
+        const SITES_MAX: u32 = 64;
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        assert!(number < SITES_MAX, "this process has used all of its loopback networks");
 
-    /// Starts site 7 with one node in API mode v2, which keyspaces need.
-    pub(super) fn for_keyspaces() -> Site {
-        let mut site = Site::new(7);
-        site.start(
-            "node",
-            "tinykv start --memory --scheduler-addr 10.0.0.1:2379 --addr 10.0.0.1:20160 \
-             --config storage.api=v2",
-        );
+        // Keep the second octet below 128. Other tests use 128 and above.
+        let index = std::process::id() * SITES_MAX + number;
+        let net = format!("127.{}.{}.", 1 + index / 256 % 127, index % 256);
+        let root = tempfile::tempdir().unwrap();
+        let mut site = Site { net, running: BTreeMap::new(), disk: None, root };
+
+        match start {
+            Start::Empty => {}
+            Start::Keyspaces => site.start(
+                "node",
+                "tinykv start --memory --scheduler-addr 10.0.0.1:2379 --addr 10.0.0.1:20160 \
+                 --config storage.api=v2",
+            ),
+            Start::OneTxnStore => site.start_cluster(1, "--txn"),
+            Start::ThreeTxnStores => site.start_cluster(3, "--txn"),
+            Start::ThreeRawStores => site.start_cluster(3, "--raw"),
+        }
         site
     }
 
-    /// Starts a scheduler and three stores, and waits until all regions are fully replicated.
-    pub(super) fn start_all(&mut self) {
+    fn start_cluster(&mut self, stores: usize, key_mode_flag: &str) {
         self.start_scheduler();
-        for nth in 1..=3 {
+        self.start_store(1);
+        // Write before the other stores join, so that every replica has the key.
+        self.ok(&format!("tinykv put x 1 {key_mode_flag}"));
+        for nth in 2..=stores {
             self.start_store(nth);
         }
-        self.wait_until_replicated(3);
+        self.wait_until_replicated(stores);
     }
 
     /// Puts the node's directory on a new loop disk of `mib` MiB. Later nodes run unprivileged.
@@ -203,10 +224,8 @@ impl Site {
 
     /// Builds a shell command that runs `text` in the node's directory.
     pub(super) fn command(&self, node: &str, text: &str) -> Command {
-        // Use a long timeout by default, so that a heavily loaded machine does not fail the test.
-        let timeout_flag = if text.contains("--timeout") { "" } else { " --timeout 60s" };
         let mut shell = shell(TINYKV, &self.dir(node), &self.map_addresses("10.0.0.1:2379"));
-        shell.args(["-c", &format!("{text}{timeout_flag}")]);
+        shell.args(["-c", text]);
         shell
     }
 

@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-use client::{Client, Options};
 use eventually::eventually_blocking;
 use testkit::{
     address::unique_loopback_host,
     block_on,
     command::{Running, output},
+    patient,
 };
 
-use super::{page::Section, site::Site};
+use super::{
+    page::Section,
+    site::{Site, Start},
+};
 use crate::processes::TINYKV;
 
 /// Creates a GC barrier with the name of a backup's barrier, and removes the barrier with the
@@ -18,9 +21,7 @@ use crate::processes::TINYKV;
 pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     let name = "tinykv-backup-20200101-020000-000";
     block_on(async {
-        let client = Client::connect([site.map_addresses("10.0.0.1:2379")], Options::default())
-            .await
-            .unwrap();
+        let client = patient::connect([site.map_addresses("10.0.0.1:2379")]).await;
         let at = client.timestamp().await.unwrap();
         assert!(
             client.txn().set_service_safe_point(name, at, Duration::from_secs(3600)).await.unwrap()
@@ -33,7 +34,7 @@ pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
     assert_eq!(site.ok("tinykv barriers"), "");
 
-    let site = Site::for_keyspaces();
+    let site = Site::new(Start::Keyspaces);
     site.ok(section.command("tinykv keyspaces create"));
     let round = site.ok(section.command("tinykv gc --keyspace"));
     assert!(round.contains("GC safe point") || round.contains("nothing to collect"), "{round}");

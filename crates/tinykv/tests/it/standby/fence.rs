@@ -5,12 +5,13 @@ use proto::{
     import_sstpb::import_sst_client::ImportSstClient, tikvpb::tikv_client::TikvClient,
     tinykvpb::tiny_kv_client::TinyKvClient,
 };
-use testkit::wire;
+use testkit::{patient, wire};
 use tinykv::{ApiMode, Cluster, Db};
 use tonic::Request;
 use types::standby::{Phase, Standby};
 
 use super::{TIMEOUT, set_state};
+use crate::embedded::Patient;
 
 async fn fence(client: &Client, token: u64) {
     let change = |state: &mut Standby| {
@@ -47,7 +48,7 @@ fn empty_request<T: Default>() -> Request<T> {
 async fn only_the_current_follower_can_write() {
     let builder = Cluster::builder().configure(|config| config.http.data_api = true);
     let cluster = builder.api(ApiMode::V2).schedulers(3).start().await.unwrap();
-    let options = Options { batch: Some(8), ..Options::default() };
+    let options = Options { batch: Some(8), ..patient::options() };
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     let put = async |token| {
         client
@@ -70,9 +71,9 @@ async fn only_the_current_follower_can_write() {
         http::delete(&cluster.endpoints()[0], "/api/v1/kv/k?mode=raw", TIMEOUT).await.unwrap();
     assert!(response.status == 400 && response.body.contains("--promote"), "{response:?}");
 
-    let leader = cluster.scheduler_leader().await.unwrap();
+    let leader = cluster.patient_faults().scheduler_leader().await.unwrap();
     let other = cluster.scheduler_nodes().into_iter().find(|node| *node != leader).unwrap();
-    cluster.faults().transfer_scheduler_leader(other).await.unwrap();
+    cluster.patient_faults().transfer_scheduler_leader(other).await.unwrap();
     fence(&client, 2).await;
     assert!(put(1).await.unwrap_err().contains("has taken over"));
 
@@ -86,7 +87,7 @@ async fn restarted_new_and_embedded_stores_reject_all_writes() {
     let dir = tempfile::tempdir().unwrap();
     let start = |stores| Cluster::builder().data_dir(dir.path()).stores(stores).start();
     let cluster = start(1).await.unwrap();
-    fence(&cluster.client().await.unwrap(), 1).await;
+    fence(&cluster.patient_client().await, 1).await;
     cluster.shutdown().await.unwrap();
 
     let path = dir.path().to_owned();

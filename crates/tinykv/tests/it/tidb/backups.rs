@@ -23,11 +23,12 @@ use super::{contents, contents_at, ingest::ingest, leader_of, put};
 use crate::{
     backup::{local_repository, restore_newest, take_backup},
     backup_follow::{overwrite, restore_to, saved, while_following},
+    embedded::Patient,
 };
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::builder().start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     (cluster, client)
 }
 

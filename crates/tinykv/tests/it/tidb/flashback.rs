@@ -14,6 +14,7 @@ use super::{contents, contents_at, leader_of, put};
 use crate::{
     backup::{local_repository, restore_newest, take_backup},
     backup_follow::{overwrite, saved, while_following},
+    embedded::Patient,
 };
 
 /// Sends a request to the leader for a key, and retries while the cluster is changing.
@@ -99,8 +100,8 @@ async fn prewrite(
 async fn flashback_survives_splits_leader_changes_and_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = &Cluster::builder().stores(3).data_dir(dir.path()).start().await.unwrap();
-    let faults = cluster.faults();
-    let client = cluster.client().await.unwrap();
+    let faults = cluster.patient_faults();
+    let client = cluster.patient_client().await;
     let now = async || client.timestamp().await.unwrap().0;
     put(&client, &[("a", "1"), ("c", "1"), ("p", "1")]).await;
     let version = now().await;
@@ -138,7 +139,7 @@ async fn flashback_survives_splits_leader_changes_and_crashes() {
 #[tokio::test]
 async fn flashback_ends_open_transactions_atomically() {
     let cluster = &Cluster::builder().start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let now = async || client.timestamp().await.unwrap().0;
     let version = now().await;
 
@@ -170,7 +171,7 @@ async fn flashback_ends_open_transactions_atomically() {
 #[tokio::test]
 async fn tidb_can_read_its_schema_to_start_during_a_flashback() {
     let cluster = &Cluster::builder().start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     put(&client, &[("mDBs1", "mysql")]).await;
     let prepare = kvrpcpb::PrepareFlashbackToVersionRequest {
         context: None,
@@ -193,7 +194,7 @@ async fn tidb_can_read_its_schema_to_start_during_a_flashback() {
 #[tokio::test]
 async fn invalid_flashback_requests_change_nothing() {
     let cluster = &Cluster::builder().start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     let now = async || client.timestamp().await.unwrap().0;
     let version = now().await;
     put(&client, &[("c", "1")]).await;
@@ -224,7 +225,7 @@ async fn invalid_flashback_requests_change_nothing() {
 #[tokio::test]
 async fn flashback_cannot_erase_a_restored_copied_or_promoted_cluster() {
     let source = &Cluster::builder().start().await.unwrap();
-    let from = source.client().await.unwrap();
+    let from = source.patient_client().await;
     let dir = tempfile::tempdir().unwrap();
     let repository = local_repository(dir.path());
     put(&from, &[("c", "1")]).await;
@@ -235,7 +236,7 @@ async fn flashback_cannot_erase_a_restored_copied_or_promoted_cluster() {
 
     for method in ["restore", "copy", "promote"] {
         let cluster = &Cluster::builder().start().await.unwrap();
-        let client = cluster.client().await.unwrap();
+        let client = cluster.patient_client().await;
         let now = async || client.timestamp().await.unwrap().0;
         if method == "restore" {
             restore_newest(&client, &repository, Default::default()).await.unwrap();

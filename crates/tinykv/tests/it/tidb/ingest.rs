@@ -9,6 +9,7 @@ use tinykv::Cluster;
 use types::{TimeStamp, limits::UPLOADS_MAX};
 
 use super::{contents, leader_of};
+use crate::embedded::Patient;
 
 /// Uploads a pair to every store and ingests it at the leader, as TiDB does.
 pub(crate) async fn ingest(
@@ -45,7 +46,7 @@ async fn followers_do_not_fill_up_with_uploads() {
     let builder =
         Cluster::builder().stores(3).configure(|config| config.schedule.leader_schedule_limit = 0);
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     for _ in 0..=UPLOADS_MAX {
         ingest(&cluster, client.timestamp().await.unwrap(), "index", "row").await;
     }

@@ -12,6 +12,7 @@ use types::{hex, key};
 use super::{contents, put};
 use crate::{
     backup::{local_repository, restore_newest, take_backup},
+    embedded::Patient,
     standby::Sites,
 };
 
@@ -22,7 +23,7 @@ async fn start(zone: &'static str) -> (Cluster, Client) {
         config.node.labels.insert("zone".to_owned(), zone.to_owned());
     });
     let cluster = builder.start().await.unwrap();
-    let client = cluster.client().await.unwrap();
+    let client = cluster.patient_client().await;
     (cluster, client)
 }
 

@@ -15,7 +15,7 @@ use crate::{backup::tinykv, processes::TINYKV};
 
 /// Starts a watch of `w/`, and waits until it is open.
 fn spawn(cluster: &Cluster) -> Running {
-    let args = ["watch", "w/", "--timeout", "60s", "-e", &cluster.endpoints()[0]];
+    let args = ["watch", "w/", "-e", &cluster.endpoints()[0]];
     let mut process = Running(command(TINYKV, Path::new(".")).args(args).spawn().unwrap());
     process.wait_for("watching");
     process

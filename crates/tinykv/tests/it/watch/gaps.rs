@@ -1,6 +1,7 @@
 //! Tests that a watcher gets every change, a reset or an error.
 
 use futures_util::FutureExt as _;
+use testkit::patient;
 
 use super::*;
 use crate::tidb::ingest::ingest;
@@ -51,7 +52,7 @@ async fn version_that_is_erased_after_a_checkpoint_causes_a_reset() {
     assert_eq!(holder.keys(), ["w/c"]);
 
     // The digest at the token is unchanged, and the split keeps the watch from reading the log.
-    cluster.faults().split(Key::txn("w/m")).await.unwrap();
+    cluster.patient_faults().split(Key::txn("w/m")).await.unwrap();
     destroy(&cluster, "w/c", "w/d").await;
     assert_eq!(resume(&client, token, holder).await.keys(), ["w/a", "w/b"]);
 
@@ -101,20 +102,25 @@ async fn release_of_the_key_mode_resets_a_resumed_watch() {
 async fn consumer_that_cancels_every_call_learns_of_an_outage() {
     for has_key_mode in [true, false] {
         let cluster = Cluster::builder().start().await.unwrap();
-        let mut node = cluster.scheduler_leader().await.unwrap();
+        let mut node = cluster.patient_faults().scheduler_leader().await.unwrap();
         if has_key_mode {
             commit(&connect(&cluster).await, &["w/a"], Some("1")).await;
-            node = cluster.leader_of(Key::txn("w/a")).await.unwrap();
+            node = cluster.patient_faults().region_of(Key::txn("w/a")).await.unwrap().leader;
         }
 
-        let call = CallOptions { timeout: Duration::from_millis(500), ..CallOptions::default() };
+        let call = client::CallOptions {
+            timeout: Duration::from_millis(500),
+            ..client::CallOptions::default()
+        };
         let open = async || {
-            let client =
-                Client::connect(cluster.endpoints(), Options { call, ..Options::default() });
+            let client = Client::connect(
+                cluster.endpoints(),
+                client::Options { call, ..patient::options() },
+            );
             client.await?.watch(WatchOptions::prefix("w/")).await
         };
         let mut watch = eventually("the watch opens", open, Result::is_ok).await.unwrap();
-        cluster.faults().crash(node).await.unwrap();
+        cluster.patient_faults().crash(node).await.unwrap();
 
         let poll = async || watch.next().now_or_never().and_then(Result::err);
         assert!(eventually("the watch fails", poll, Option::is_some).await.unwrap().is_retryable());
