@@ -13,6 +13,7 @@ mod backup_restore;
 mod canary;
 mod cli_data;
 mod cli_text;
+mod compat;
 mod copy;
 mod crash;
 mod dashboard;
