@@ -222,7 +222,7 @@ async fn isolated_leader_has_stepped_down_once_its_successor_is_reported() {
         .isolate(cluster.patient_faults().region_of("k").await.unwrap().leader)
         .await
         .unwrap();
-    cluster.patient_faults().region_of("k").await.unwrap().leader;
+    cluster.patient_faults().region_of("k").await.unwrap();
     raw.put("k", "2").await.unwrap();
 }
 
