@@ -156,7 +156,20 @@ impl<'a> Fit<'a> {
         if matches == 0 {
             return None;
         }
-        let pinned = self.changed(store, Some(Member { matches, ..*member }));
+        let mut pinned = self.changed(store, Some(Member { matches, ..*member }));
+
+        // Unassigned peers stay while a slot is empty. Each must then win a tie for the role, or a
+        // peer that cannot lead could keep the role from all others.
+        if pinned.role(store).is_none() && self.has_empty_slot() {
+            let mut members = pinned.members;
+            for other in members.iter_mut().filter(|other| other.store != store) {
+                other.is_healthy = false;
+            }
+            pinned = Fit::new(self.policy, members);
+            for (other, original) in pinned.members.iter_mut().zip(&self.members) {
+                other.is_healthy = original.is_healthy;
+            }
+        }
         (pinned.role(store).is_some() && pinned.keeps_rules_of(self)).then_some(pinned)
     }
 

@@ -38,15 +38,19 @@ fn search(policy: &Policy, members: &mut [Member], next: usize) -> Option<Score>
     best
 }
 
-#[test]
-fn fit_agrees_with_exhaustive_search() {
+/// Returns the default policy of seven stores on three machines.
+fn policy() -> Policy {
     let mut scheduler = Scheduler::new(ClusterId(1), ApiMode::V1);
     for id in 0..7 {
         let address = format!("host{}:{id}", id % 3);
         scheduler.commit(Record::StorePut(Store { id: StoreId(id), address, ..Store::default() }));
     }
-    let mut policy = scheduler.rule_view().compile(&Default::default(), 3).all.remove(0);
+    scheduler.rule_view().compile(&Default::default(), 3).all.remove(0)
+}
 
+#[test]
+fn fit_agrees_with_exhaustive_search() {
+    let mut policy = policy();
     let mut rng = Rng::new(1);
     for _ in 0..5_000 {
         policy.rules.clear();
@@ -76,4 +80,28 @@ fn fit_agrees_with_exhaustive_search() {
         let fit = Fit::new(&policy, members.clone());
         assert_eq!(score(&policy, &fit.members), search(&policy, &mut members, 0), "{fit:?}");
     }
+}
+
+#[test]
+fn every_matching_peer_may_lead_while_a_slot_is_empty() {
+    let mut policy = policy();
+    let rule = |(role, count)| Rule {
+        selector: Selector::new(role, Vec::new()),
+        count,
+        domains: policy.domains.clone(),
+        required: None,
+    };
+    policy.rules = [(RuleRole::Leader, 1), (RuleRole::Follower, 2)].map(rule).into();
+
+    let member = |(id, matches)| Member {
+        store: StoreId(id),
+        position: id as usize,
+        matches,
+        is_voter: Some(true),
+        is_healthy: true,
+        rule: None,
+    };
+    let fit = Fit::new(&policy, [(0, 0b01), (1, 0b01), (2, 0b11)].map(member).into());
+    let roles = [0, 1, 2].map(|id| fit.best_role(StoreId(id)));
+    assert_eq!(roles, [RuleRole::Leader, RuleRole::Leader, RuleRole::Follower]);
 }
