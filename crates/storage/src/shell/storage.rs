@@ -316,6 +316,13 @@ impl Storage {
         self.inner.replicated.log().statistics().is_waiting_for_space
     }
 
+    /// Returns a function that gives a clone for as long as another clone exists. A task that outlives
+    /// the store must not hold a clone, because that would keep the engine open.
+    pub fn downgrade(&self) -> impl Fn() -> Option<Storage> + Send + use<> {
+        let inner = Arc::downgrade(&self.inner);
+        move || Some(Storage { inner: inner.upgrade()? })
+    }
+
     /// Returns true if accepted writes cannot finish until the disk has more space.
     pub fn are_writes_waiting_for_space(&self) -> bool {
         let is_engine_waiting = self.inner.replicated.engine().is_waiting_for_space();

@@ -75,7 +75,7 @@ impl DbBuilder {
             return Err(Error::new(Code::InvalidSetting, "node.stores must be at least 1"));
         };
 
-        background.spawn(super::store::limit_waits_for_space(storage.clone()));
+        background.spawn(super::store::limit_waits_for_space(storage.downgrade()));
         let store = Arc::new(Store::new(storage, writers));
         let db = Db { store, server: Some((server, background)) };
         db.store.wait_until_recovered()?;

@@ -128,15 +128,18 @@ impl Store {
 
 /// Stops the store once writes have waited too long for disk space. Embedded writes have no timeout,
 /// and closing the database waits for them.
-pub(super) async fn limit_waits_for_space(storage: Storage) {
+pub(super) async fn limit_waits_for_space(upgrade: impl Fn() -> Option<Storage>) {
     let interval = Duration::from_secs(1);
     let mut waited = Duration::ZERO;
-    while waited < limits::DRAIN_TIMEOUT {
+    loop {
         tokio::time::sleep(interval).await;
+        let Some(storage) = upgrade() else { return };
         waited =
             if storage.are_writes_waiting_for_space() { waited + interval } else { Duration::ZERO };
+        if waited >= limits::DRAIN_TIMEOUT {
+            return storage.fail_for_lack_of_space();
+        }
     }
-    storage.fail_for_lack_of_space();
 }
 
 /// Returns the error for an operation on a closed database.
