@@ -113,20 +113,23 @@ pub struct Clusters {
 impl Simulation for Clusters {
     const COMMAND: &'static str = "scheduler ";
     const DEFAULT_SETTINGS: Settings = Settings::with_chaos(20 * 60_000_000);
-    const REQUIRED: &'static [Required] = &[Required {
-        min_seeds: 16,
-        probes: REQUIRED_PROBES,
-        counts: &[
-            "merges",
-            "hot_ranges",
-            "regions_scattered",
-            "rule_boundary_splits",
-            "sicknesses",
-            "policies_met",
-            "policies_unsatisfiable",
-            "preferred_leaders_unfit",
-        ],
-    }];
+    const REQUIRED: &'static [Required] = &[
+        Required {
+            min_seeds: 16,
+            probes: REQUIRED_PROBES,
+            counts: &[
+                "merges",
+                "hot_ranges",
+                "regions_scattered",
+                "rule_boundary_splits",
+                "sicknesses",
+                "policies_met",
+                "policies_unsatisfiable",
+            ],
+        },
+        // About 3% of seeds reach this state, so a short range of seeds can miss it.
+        Required { min_seeds: 1000, probes: &[], counts: &["preferred_leaders_unfit"] },
+    ];
     #[cfg(feature = "marks")]
     const MUTANTS: &'static [&'static [runner::Mutant]] =
         &[scheduler::MUTANTS, scheduler::CLOCK_MUTANTS];

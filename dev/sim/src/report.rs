@@ -94,6 +94,11 @@ impl Totals {
         self
     }
 
+    /// Returns the sum of a counter over all seeds.
+    pub fn count(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or(0)
+    }
+
     /// Returns the coverage probes and counters that are required for this number of seeds but were
     /// never hit.
     pub fn missing(&self) -> Vec<&'static str> {

@@ -189,6 +189,7 @@ fn scheduler_converges_under_faults() {
     let totals = runner::run::<Clusters>(seeds, Clusters::DEFAULT_SETTINGS, runner::cores());
     assert!(totals.violations.is_empty(), "{:?}", totals.violations);
     assert_eq!((totals.seeds, totals.missing()), (count, Vec::new()));
+    assert!(totals.count("preferred_leaders_unfit") > 0);
 }
 
 /// If a seed no longer reaches its race, look for the counter in the output of `sim scheduler run`.

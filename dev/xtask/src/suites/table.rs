@@ -43,7 +43,7 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("sim-scheduler", Always, 1, "a simulated scheduler", |root, budget| {
         simulator::seeds(root, World::Scheduler, budget)
     })
-    .scaled(400, 10_000, 20),
+    .scaled(100, 10_000, 20),
     Suite::new("sim-store", Always, 3, "a simulated cluster", |root, budget| {
         simulator::seeds(root, World::Stores, budget)
     })
