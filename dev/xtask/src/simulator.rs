@@ -76,8 +76,7 @@ struct SchedulersReport {
     rests_after: f64,
 }
 
-/// Benchmarks a scheduler leader failover in a large simulated cluster. The results are published
-/// in docs/internals/performance.md.
+/// Benchmarks a scheduler leader failover in a large simulated cluster.
 pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
     // Use the long `BUILD_TIMEOUT`, because `bench-schedulers` first recompiles the simulator
     // without coverage probes.

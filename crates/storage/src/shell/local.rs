@@ -1,9 +1,9 @@
 //! Raw access without routing, for a store that holds the only replica of every region.
 //!
-//! A write may span regions. It is atomic in a crash (`raftstore/store/atomic_writes.rs`), but its
-//! regions apply it one after another. A caller that needs isolation must not take a view while
-//! such a write is in flight. A write waits for splits and merges, and never returns a routing
-//! error.
+//! A write may span regions. It is atomic in a crash (`raftstore/store/write/atomic_writes.rs`),
+//! but its regions apply it one after another. A caller that needs isolation must not take a view
+//! while such a write is in flight. A write waits for splits and merges, and never returns a
+//! routing error.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The write fence of a standby cluster. `scheduler/standby.rs` describes how stores get the token.
+//! The write fence of a standby cluster. `scheduler/stores/standby.rs` describes how stores get the
+//! token.
 //!
 //! A write is accepted only if it carries the cluster's fencing token. Both an ordinary cluster and
 //! an ordinary write have the token 0, which costs one atomic load. The token guards against

@@ -1,9 +1,9 @@
 //! Leader transfer during graceful shutdown. A stopping store moves its leaders to other stores
 //! first, so that clients do not have to wait for an election.
 //!
-//! The raftstore picks the regions and the target peers (`raftstore/store/drain.rs`). This module
-//! enforces the timeout, and reports the store as busy so that the scheduler does not move the
-//! leaders back.
+//! The raftstore picks the regions and the target peers (`raftstore/store/placement/drain.rs`).
+//! This module enforces the timeout, and reports the store as busy so that the scheduler does not
+//! move the leaders back.
 
 use std::{
     sync::{

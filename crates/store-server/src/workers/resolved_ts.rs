@@ -1,5 +1,5 @@
 //! Advances the resolved timestamp by scanning the store's locks. The raftstore requests each scan
-//! (`raftstore/src/store/resolved.rs`). Only one scan runs at a time.
+//! (`raftstore/src/store/read/resolved.rs`). Only one scan runs at a time.
 
 use std::{sync::Arc, time::Duration};
 

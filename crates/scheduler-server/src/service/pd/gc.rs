@@ -1,5 +1,5 @@
 //! PD's GC RPCs, which manage the txn safe point, the GC safe point and GC barriers. These terms
-//! are defined in `scheduler/gc_state.rs`.
+//! are defined in `scheduler/gc.rs`.
 //!
 //! A request that names a keyspace applies to that keyspace if it has its own safe points. For any
 //! other keyspace, a request that reads the state or sets a barrier applies to the cluster, and a

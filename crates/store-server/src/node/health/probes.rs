@@ -1,5 +1,5 @@
 //! The probes that need I/O: fetching a timestamp, and reading from the engine. The raftstore
-//! probes replication (`raftstore/store/prober.rs`).
+//! probes replication (`raftstore/store/health/prober.rs`).
 
 use std::{sync::Arc, time::Duration};
 
