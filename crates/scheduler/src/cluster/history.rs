@@ -128,12 +128,13 @@ impl Cluster {
     pub(crate) fn observe_evictions(&mut self, region: &Region) {
         let overlapping = self.regions.overlapping(&region.range).map(|other| &other.region);
         for other in overlapping.filter(|other| other.epoch.version < region.epoch.version) {
-            if other.id != region.id && region.range.start < other.range.start {
+            // If a merged region splits at the same key again, a new region replaces the source.
+            let leaves_gap = other.range.intersect(&region.range) != other.range;
+            if other.id != region.id && (region.range.start < other.range.start || !leaves_gap) {
                 self.meters.on_merge(region.id, other.id);
                 self.history.split_at.remove(&other.id);
             }
 
-            let leaves_gap = other.range.intersect(&region.range) != other.range;
             // Without merges, a stale range always overlaps the region that replaced it.
             let may_merge = self.level >= FeatureLevel::REGION_MERGE;
             if leaves_gap && may_merge {

@@ -92,8 +92,10 @@ impl Coordinator<'_> {
         let (placed, leader) = choose_stores(&view, &region, &counts);
         let stores = placed.region.peers.iter().map(|peer| peer.store_id);
         let moves_peers = stores.clone().any(|store| region.region.peer_on(store).is_none());
-        if moves_peers && region.voter_stores().count() != fit.policy.voters {
-            // Moving peers would hold up the repair.
+        // Moving peers would hold up the repair. With a surplus voter, no new peer gets a slot, so
+        // the region would only seem to be in the best place.
+        let voters = region.voter_stores().count();
+        if voters > fit.policy.voters || (moves_peers && voters < fit.policy.voters) {
             return Err(Error::Busy { reason: "the region has the wrong number of replicas" });
         }
         if moves_peers && !view.is_stable(&region, &fit, StoreId::default()) {

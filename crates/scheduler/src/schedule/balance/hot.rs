@@ -12,7 +12,7 @@ use types::{RegionId, StoreId, marks::mutant};
 
 use super::region::is_leader_at_snapshot_limit;
 use crate::{
-    Direction, RegionInfo,
+    Direction, FilterReason, RegionInfo,
     cluster::HOT,
     schedule::{
         operator::{Cause, Change, Plan, Priority, next_leader},
@@ -105,7 +105,11 @@ pub(super) fn keeps_traffic_balanced(
 /// stores come first, and within a store the hottest regions.
 fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<(StoreId, RegionId)> {
     let load = |store| load(view, store, direction);
-    let targets = view.stores().filter(|&store| view.filter_leader_target(store).is_none());
+    // A store whose leaders are evicted can still take the writes of a follower.
+    let targets = view.stores().filter(|&store| match view.filter_leader_target(store) {
+        None => true,
+        Some(reason) => reason == FilterReason::Evicted && direction == Direction::Write,
+    });
     let Some(coldest) = targets.map(load).min() else { return Vec::new() };
 
     // Skip the scan if no store could shed even a barely hot region.

@@ -131,8 +131,12 @@ impl<'a> Checker<'a> {
         let Checker { view, region, fit } = *self;
         let is_unneeded = |peer: &&Peer| {
             let learners = fit.assigned(fit.policy.rules_with(|role| !role.votes()));
+            // The leader's report outweighs a few store heartbeats that the scheduler has missed.
+            let still_replicates = view.health.liveness(peer.store_id) == Liveness::Disconnected
+                && region.pending_peers.iter().all(|pending| pending.id != peer.id)
+                && region.down_peers.iter().all(|(down, _)| down.id != peer.id);
             learners.filter(|member| member.is_healthy).count() == fit.policy.learners
-                || !view.health.is_healthy(region, peer)
+                || !(view.health.is_healthy(region, peer) || still_replicates)
         };
 
         let learners = region.region.peers.iter().filter(|peer| peer.role == PeerRole::Learner);

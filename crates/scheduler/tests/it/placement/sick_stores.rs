@@ -474,3 +474,23 @@ fn health_needs_recent_reports_of_progress() {
     cluster.advance_time(18);
     assert_eq!(kinds(&cluster), [SlowDisk, SlowDisk, NoReport]);
 }
+
+#[test]
+fn store_without_leaders_takes_hot_writes() {
+    let mut cluster = cluster(4, &["1* 2 3", "1 2* 3", "1 2 3*"]);
+    let mut config = cluster.scheduler.schedule_config().clone();
+    config.region_schedule_limit = 0;
+    cluster.scheduler.set_schedule_config(config);
+    let _ = cluster.scheduler.evict_leaders(StoreId(4)).unwrap();
+
+    for info in cluster.regions.clone().into_values() {
+        cluster.report(RegionInfo {
+            queries_written: 5000,
+            interval: Duration::from_secs(10),
+            ..info
+        });
+    }
+    cluster.pass(60);
+    assert!(cluster.replicas(4) > 0);
+    assert_eq!(cluster.leaders(4), 0);
+}
