@@ -199,7 +199,7 @@ impl Cluster {
 
         if let Some(operator) = running.first() {
             self.last_operator = Some(operator.clone());
-            self.last_activity = self.now;
+            self.last_activity = self.last_activity.max(self.now);
         }
         if running.iter().any(|operator| operator.kinds.contains(&"hot-region")) {
             self.last_hot_move = Some(self.now);

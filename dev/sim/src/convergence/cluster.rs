@@ -140,7 +140,7 @@ pub(crate) struct Cluster {
     /// The operators that were running at the last tick.
     pub(super) last_running: Vec<scheduler::OperatorInfo>,
     pub(super) last_operator: Option<scheduler::OperatorInfo>,
-    /// When an operator was last running, or else when the faults ended.
+    /// When an operator was last running, or when the effects of the faults end if that is later.
     pub(super) last_activity: Duration,
     /// When the hot-region balancer last had an operator running.
     pub(super) last_hot_move: Option<Duration>,

@@ -16,6 +16,9 @@ use crate::counts::count;
 /// balancer would drain it anyway.
 const FLOOR_BYTES: u64 = limits::LOW_SPACE_BYTES / 2;
 
+/// How long the scheduler gives no optional replicas to a store that was short of space.
+const REFILL_DELAY: Duration = Duration::from_mins(10);
+
 /// The stage of the lasting faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sickness {
@@ -38,6 +41,10 @@ impl Cluster {
             Sickness::Ended => return false,
         };
         self.last_activity = self.now;
+        // Under random rules, the model cannot predict the moves back to the store that was full.
+        if self.sickness == Sickness::Ended && self.topology.is_some() {
+            self.last_activity += REFILL_DELAY;
+        }
 
         if self.rng.chance(0.5) {
             let delay = self.random_seconds(1..90);

@@ -195,7 +195,9 @@ impl Cluster {
             && let Some(min) = peers.values().min()
             && let Some(max) = peers.values().max()
         {
-            assert!(max - min <= 1, "scattered peers are uneven: {peers:?}");
+            let reasons = peers.keys().map(|&id| testing::filter_reasons(self.scheduler(), id));
+            let reasons: Vec<_> = reasons.collect();
+            assert!(max - min <= 1, "scattered peers are uneven: {peers:?}, filters {reasons:?}");
         }
     }
 }
