@@ -349,3 +349,17 @@ fn readers_never_see_a_part_of_a_write_while_regions_split_and_merge() {
         }
     });
 }
+
+#[test]
+fn no_background_task_keeps_the_engine_open_after_a_shutdown() {
+    let dir = TempDir::new().unwrap();
+    let mut db = open(&dir, ApiMode::V1);
+    db.put("key", "value").unwrap();
+
+    let (server, background) = db.server.take().unwrap();
+    db.store.close();
+    background.run(server.shutdown(limits::DRAIN_TIMEOUT)).unwrap();
+
+    assert!(open(&dir, ApiMode::V1).get("key").unwrap().is_some());
+    drop(background);
+}
