@@ -146,7 +146,10 @@ impl Cluster {
         // Scattering ignores the limits on concurrent moves, but not the other filters.
         for &store in self.machines.keys() {
             let [as_peer, _, as_leader] = testing::filter_reasons(self.scheduler(), store);
-            let is_usable = as_leader.is_none() || self.evicted == Some(store);
+            // A store learns of the end of its eviction only with its next heartbeat.
+            let was_evicted = as_leader == Some(scheduler::FilterReason::Evicted)
+                && !self.scheduler().is_evicted(store);
+            let is_usable = as_leader.is_none() || was_evicted || self.evicted == Some(store);
             if is_usable && as_peer != Some(scheduler::FilterReason::LowSpace) {
                 peers.insert(store, 0);
             }
@@ -174,7 +177,11 @@ impl Cluster {
             for step in operator.iter().flat_map(|info| &info.steps) {
                 match step {
                     Step::AddLearner { peer } => {
-                        assert!(peers.contains_key(&peer.store_id), "scatter to an unusable store");
+                        assert!(
+                            peers.contains_key(&peer.store_id),
+                            "scatter to an unusable store: {operator:?}{}",
+                            self.describe(&known)
+                        );
                         stores.push(peer.store_id);
                     }
                     Step::RemovePeer { peer } => stores.retain(|store| *store != peer.store_id),
