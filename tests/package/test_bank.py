@@ -85,10 +85,19 @@ def run_cli(cluster, tls, *args):
     subprocess.run([tinykv.program(), "-e", cluster.endpoints, *files, *args], check=True)
 
 
+def wait_until_dispensable(cluster, tls, store):
+    address = store.command[store.command.index("--addr") + 1]
+    run_cli(cluster, tls, "ok-to-stop", "--store", address, "--wait", "3m")
+
+
 def test_bank_keeps_its_total(secure):
     cluster, tls = secure
     with pytest.raises(tinykv.RejectedError, match="TLS"):
         tinykv.Client(cluster.endpoints)
+
+    # A new cluster's first store becomes dispensable only once the region has three voters.
+    for store in cluster.stores:
+        wait_until_dispensable(cluster, tls, store)
 
     stopping = threading.Event()
     threads, tasks = ([Worker(it, mode, stopping) for mode in MODES] for it in ("thread", "task"))
@@ -98,8 +107,7 @@ def test_bank_keeps_its_total(secure):
         futures.append(pool.submit(asyncio.run, run_tasks(tasks, cluster.endpoints, tls)))
         try:
             for store in cluster.stores:
-                address = store.command[store.command.index("--addr") + 1]
-                run_cli(cluster, tls, "ok-to-stop", "--store", address, "--wait", "3m")
+                wait_until_dispensable(cluster, tls, store)
                 store.kill()
                 audit_until_progress(client, threads + tasks, futures)
                 store.start()
