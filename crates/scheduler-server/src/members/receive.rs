@@ -60,15 +60,21 @@ impl MembersService {
                 hello.to
             ));
         }
-        if scheduler.inspect(|member| member.is_removed(hello.from)).map_err(status)? {
-            let removed = Error::MemberRemoved { id: hello.from };
-            return reject(format!("{removed} [{}]", removed.code()));
-        }
+        self.check_not_removed(hello.from)?;
 
         self.local_member.record_address(hello.from, &hello.address);
         self.local_member.record_api_source(&hello);
         scheduler.update_member_address(hello.from, &hello.address);
         Ok(hello)
+    }
+
+    /// Returns the error that tells a member of its removal.
+    fn check_not_removed(&self, id: u64) -> Result<(), Status> {
+        if self.local_member.scheduler.inspect(|member| member.is_removed(id)).map_err(status)? {
+            let removed = Error::MemberRemoved { id };
+            return Err(Status::failed_precondition(format!("{removed} [{}]", removed.code())));
+        }
+        Ok(())
     }
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
@@ -106,6 +112,11 @@ impl MembersService {
             self.local_member.scheduler.report_clock(ClockSource::Member(sender.from), clock_ms);
             for message in messages {
                 let message = raft_message::raft_from_wire(message).map_err(invalid)?;
+                // A member that has missed its removal campaigns on its open streams. It is never
+                // idle, so it sends no new hello.
+                if matches!(message.0.body, MessageBody::PreVote { .. }) {
+                    self.check_not_removed(sender.from)?;
+                }
                 self.local_member.scheduler.receive(message.0);
             }
         }
