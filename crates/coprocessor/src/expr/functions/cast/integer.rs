@@ -110,7 +110,7 @@ fn from_string(cx: &mut Context<'_>, site: &CallSite, text: &[u8]) -> Result<i64
 }
 
 fn from_time(cx: &mut Context<'_>, value: Time) -> Result<i64> {
-    temporal::round(cx, value, Fsp::MIN).map(Time::to_i64)
+    Ok(temporal::round(cx, value, Fsp::MIN).to_i64())
 }
 
 fn from_duration(cx: &mut Context<'_>, site: &CallSite, value: Duration) -> Result<i64> {

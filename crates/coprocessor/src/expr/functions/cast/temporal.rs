@@ -86,7 +86,7 @@ fn time_as_time(cx: &mut Context<'_>, site: &CallSite, value: Time) -> Result<Op
         converted.kind() == TimeKind::Date || fsp(site).digits() > value.fsp().digits();
 
     let checked = if is_checked { converted.validate(rules) } else { Ok(converted) };
-    valid(cx, checked)?.map(|time| round(cx, time, fsp(site))).transpose()
+    Ok(valid(cx, checked)?.map(|time| round(cx, time, fsp(site))))
 }
 
 fn duration_as_time(
@@ -96,7 +96,7 @@ fn duration_as_time(
 ) -> Result<Option<Time>> {
     // The vectorised cast gives the operand the precision of the result, which prevents rounding.
     let time = on_today(cx, as_result(site, value), kind(site));
-    valid(cx, time)?.map(|time| round(cx, time, fsp(site))).transpose()
+    Ok(valid(cx, time)?.map(|time| round(cx, time, fsp(site))))
 }
 
 fn json_as_time(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result<Option<Time>> {
@@ -104,7 +104,7 @@ fn json_as_time(cx: &mut Context<'_>, site: &CallSite, json: Json<'_>) -> Result
         JsonValue::Time(time) => Ok(Some(time.with_fsp(fsp(site)).with_kind(kind(site)))),
         JsonValue::Duration(value) => {
             let time = on_today(cx, value, kind(site));
-            valid(cx, time)?.map(|time| round(cx, time, fsp(site))).transpose()
+            Ok(valid(cx, time)?.map(|time| round(cx, time, fsp(site))))
         }
         JsonValue::String(_) => {
             // TiKV treats an invalid JSON string as a truncation, which fails a strict write.
@@ -216,8 +216,10 @@ pub(crate) fn on_today(
     Time::new(value.to_time(now)?.parts(), kind, value.fsp())?.validate(rules(cx))
 }
 
-pub(super) fn round(cx: &Context<'_>, time: Time, fsp: Fsp) -> Result<Time> {
-    time.round(fsp, cx.time_zone()).map_err(time_error)
+/// A carry out of a day that is not in the calendar gives the zero time, as in TiKV. TiDB's error
+/// could come from a row that the rest of the filter excludes.
+pub(super) fn round(cx: &Context<'_>, time: Time, fsp: Fsp) -> Time {
+    time.round(fsp, cx.time_zone()).unwrap_or_else(|_| Time::zero(time.kind(), fsp))
 }
 
 /// Returns NULL for an invalid time.
