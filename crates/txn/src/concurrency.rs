@@ -144,26 +144,28 @@ impl Concurrency {
         }
     }
 
-    /// Returns the encoded keys in `range` whose in-memory locks may commit at or below `ts`. Each
-    /// key is paired with the timestamp up to which its lock is guaranteed not to commit. If
-    /// `max_ts` was already raised to `ts`, any lock inserted later commits above `ts`.
-    pub fn pending_locks(&self, range: &KeyRange, ts: TimeStamp) -> Vec<(Bytes, TimeStamp)> {
+    /// Returns the stored key ranges that overlap `range`, and whose in-memory locks or ingests may
+    /// take effect at or below `ts`. Each range is paired with the timestamp up to which it is
+    /// guaranteed not to change. If `max_ts` was already raised to `ts`, any later lock or ingest
+    /// takes effect above `ts`.
+    pub fn pending_locks(&self, range: &KeyRange, ts: TimeStamp) -> Vec<(KeyRange, TimeStamp)> {
         let shared = self.shared.lock();
+        let mut pending = Vec::new();
+
         let from = (Bound::Included(range.start.clone()), Bound::Unbounded);
         let inside = shared.locks.range(from).take_while(|(key, _)| range.contains(key));
-        let pending = inside.filter(|(_, (_, lock))| lock.min_commit_ts <= ts);
-        pending
-            .map(|(key, (_, lock))| {
-                (key.clone(), not_committed_until(lock.start_ts, lock.min_commit_ts))
-            })
-            .collect()
-    }
+        for (key, (_, lock)) in inside.filter(|(_, (_, lock))| lock.min_commit_ts <= ts) {
+            let until = not_committed_until(lock.start_ts, lock.min_commit_ts);
+            pending.push((KeyRange::point(key), until));
+        }
 
-    /// Lowers `ts` below the ingests in the user key range `range` that are not yet applied.
-    pub fn before_ingests(&self, range: &KeyRange, ts: TimeStamp) -> TimeStamp {
-        let shared = self.shared.lock();
-        let pending = shared.ingests.values().filter(|it| it.range.overlaps(range));
-        pending.map(|ingest| TimeStamp(ingest.ingest_ts.0 - 1)).fold(ts, TimeStamp::min)
+        for ingest in shared.ingests.values().filter(|ingest| ingest.ingest_ts <= ts) {
+            let stored = crate::layout::stored_range(&ingest.range);
+            if stored.overlaps(range) {
+                pending.push((stored, TimeStamp(ingest.ingest_ts.0 - 1)));
+            }
+        }
+        pending
     }
 
     /// Calls `choose` with the current `max_ts` and atomically inserts the resulting lock into the
@@ -313,5 +315,20 @@ mod tests {
             let (_, entry) = shared.locks.pop_first().unwrap();
             shared.locks.insert("z".into(), entry);
         });
+    }
+
+    #[test]
+    fn pending_ingest_holds_back_replica_reads() {
+        let stored = |start, end| crate::layout::stored_range(&KeyRange::new(start, end));
+        let concurrency = Concurrency::new();
+        concurrency.publish_ingest(&Key::new("b"), b"d", TimeStamp(20));
+
+        let pending = |range, ts| concurrency.pending_locks(&range, TimeStamp(ts));
+        assert_eq!(pending(stored("c", "z"), 20), [(stored("b", "d\0"), TimeStamp(19))]);
+        assert_eq!(pending(stored("c", "z"), 19), []);
+        assert_eq!(pending(stored("e", "z"), 20), []);
+
+        concurrency.release(&[Key::new("b").encoded().clone()]);
+        assert_eq!(pending(stored("c", "z"), 20), []);
     }
 }

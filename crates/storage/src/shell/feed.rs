@@ -196,8 +196,8 @@ impl Storage {
         Ok(snapshot.map(|snapshot| (snapshot, until)))
     }
 
-    /// Returns the `until` of an ordinary poll. The resolved timestamp ignores pending ingests. A
-    /// leader knows all of them once it has applied the entries of earlier terms.
+    /// Returns the `until` of an ordinary poll. A leader of release 0.2 resolves timestamps past its
+    /// pending ingests, so its successor must first apply the entries of earlier terms.
     fn resolved_until(&self, poll: &Poll) -> TimeStamp {
         let inner = self.inner();
         let region_id = poll.context.region_id;
@@ -205,8 +205,7 @@ impl Storage {
             return TimeStamp::ZERO;
         };
 
-        let until = inner.executor().concurrency().before_ingests(&poll.range, resolved_ts);
-        inner.leader_term(region_id).map_or(TimeStamp::ZERO, |_| until.min(poll.until_max))
+        inner.leader_term(region_id).map_or(TimeStamp::ZERO, |_| resolved_ts.min(poll.until_max))
     }
 
     async fn fresh_txn_snapshot(&self, poll: &Poll) -> Result<Option<RegionSnapshot>> {

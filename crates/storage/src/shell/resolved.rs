@@ -100,9 +100,7 @@ impl Storage {
             Err(error) if error.is_corruption() => self.scan_locks_by_region(&*snapshot, ts)?,
             result => result?,
         };
-        for (key, until) in &in_flight {
-            locked.push((KeyRange::point(key), *until));
-        }
+        locked.extend(in_flight);
 
         replicated.handle.locks_scanned(since, ts, locked);
         Ok(())

@@ -77,7 +77,7 @@ fn min_commit_ts_lets_resolved_ts_advance() {
     // snapshot.
     let pending = |ts| store.concurrency.pending_locks(&KeyRange::all(), ts);
     assert_eq!(pending(ts(70)), []);
-    assert_eq!(pending(ts(71)), [(Key::new("a").encoded().clone(), ts(70))]);
+    assert_eq!(pending(ts(71)), [(KeyRange::point(Key::new("a").encoded()), ts(70))]);
     store.concurrency.release(&response.memory_locks);
     assert_eq!(pending(ts(71)), []);
     assert_eq!(held_ranges(&store, 100, true), [(stored("", "m"), ts(70))]);

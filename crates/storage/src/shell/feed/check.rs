@@ -79,11 +79,8 @@ impl Storage {
             until = check.until_max;
         }
 
-        // The resolved timestamp ignores pending ingests and destroyed ranges. Each of them is either
-        // still registered here, or has an applied entry that the second pass sees.
-        for range in &check.ranges {
-            until = self.inner().executor().concurrency().before_ingests(range, until);
-        }
+        // The resolved timestamp ignores destroyed ranges. Each of them is either still registered
+        // here, or has an applied entry that the second pass sees.
         let mut changed = Vec::new();
         for (offset, (seen, resolved)) in (0..).zip(check.regions.iter().zip(resolved)) {
             let is_destroyed = self.feeds().destroyed.lock().contains(&seen.region_id);
