@@ -284,7 +284,7 @@ async fn connection(
         builder.http2().initial_stream_window_size(windows.request_bytes);
     }
 
-    let accounting = Connection::new();
+    let accounting = Connection::new(from);
     let stream = TokioIo::new(ProgressStream { stream, connection: Arc::clone(&accounting) });
     let connection = builder.serve_connection(stream, service);
     let mut connection = WithHandlers::new(Box::pin(connection), handlers);

@@ -93,8 +93,8 @@ mod tests {
         let flood = async || -> Vec<Permit> {
             (0..100).map_while(|_| try_acquire(MemoryDemand::Medium(QUOTA_BYTES / 4))).collect()
         };
-        let first = Connection::new().serve(flood()).await.unwrap();
-        let second = Connection::new().serve(flood()).await.unwrap();
+        let first = Connection::new(Connection::LOCAL).serve(flood()).await.unwrap();
+        let second = Connection::new(Connection::LOCAL).serve(flood()).await.unwrap();
         assert_eq!((first.len(), second.len()), (1 + 4, 1));
         assert!(try_acquire(MemoryDemand::Bytes(QUOTA_BYTES / 4)).is_some());
         drop(first);
@@ -106,7 +106,7 @@ mod tests {
         let requests = MemoryQuota::new(QUOTA_BYTES);
         let response_quota = MemoryQuota::new(QUOTA_BYTES);
         let permit = requests.reserve(QUOTA_BYTES, &response_quota).await;
-        let stuck = Connection::new().serve(async {
+        let stuck = Connection::new(Connection::LOCAL).serve(async {
             let _reservations = (permit, response_quota.charge(vec![0; QUOTA_BYTES / 2].into()));
             tokio::time::sleep(60 * STUCK_CHECK_INTERVAL).await;
         });

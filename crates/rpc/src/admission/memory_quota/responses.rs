@@ -7,6 +7,7 @@
 use std::{
     future::Future,
     io::{self, IoSlice},
+    net::{Ipv4Addr, SocketAddr},
     pin::Pin,
     sync::{
         Arc,
@@ -35,6 +36,7 @@ tokio::task_local! {
 /// The memory accounting state of one connection.
 #[derive(Debug)]
 pub struct Connection {
+    client: SocketAddr,
     start: Instant,
     /// The time of the last progress, in milliseconds since `start`. It is updated on each
     /// successful socket write, and when `unsent_bytes` rises from zero.
@@ -49,9 +51,13 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Creates the accounting for one connection.
-    pub fn new() -> Arc<Connection> {
+    /// The address of a caller that has no connection, such as a worker of the store.
+    pub const LOCAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+    /// Creates the accounting for a connection from `client`.
+    pub fn new(client: SocketAddr) -> Arc<Connection> {
         Arc::new(Connection {
+            client,
             start: Instant::now(),
             last_progress_ms: AtomicU64::new(0),
             unsent_bytes: AtomicUsize::new(0),
@@ -64,6 +70,11 @@ impl Connection {
     /// Returns the connection that the current task is serving, if any.
     pub(super) fn current() -> Option<Arc<Connection>> {
         CONNECTION.try_with(Arc::clone).ok()
+    }
+
+    /// Returns the address of the client that the current task is serving.
+    pub fn current_client() -> SocketAddr {
+        CONNECTION.try_with(|connection| connection.client).unwrap_or(Connection::LOCAL)
     }
 
     /// Waits for the current connection's dedicated permit. Returns `None` if the task is not
@@ -191,7 +202,7 @@ mod tests {
     async fn stuck_client_is_closed_but_slow_client_is_not() {
         let quota = MemoryQuota::new(1 << 20);
         let connection = |quota: MemoryQuota, is_reading: bool| async move {
-            let connection = Connection::new();
+            let connection = Connection::new(Connection::LOCAL);
             let connection_ref = Arc::clone(&connection);
             let served = async move {
                 let _response = quota.charge(vec![0; 1 << 19].into());
