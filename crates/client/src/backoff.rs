@@ -1,4 +1,4 @@
-//! Exponential backoff with jitter.
+//! Exponential backoff with jitter, and the budget for retries at busy stores.
 //!
 //! Each [`BackoffReason`] has its own schedule, in which the delay doubles from a base value up to
 //! a cap. Half of each delay is fixed and half is random, so that clients that fail together do not
@@ -84,6 +84,37 @@ impl Backoff {
     }
 }
 
+/// A token bucket for a client's retries after `ServerIsBusy`. Backoff alone lets each of many calls
+/// retry several times, which multiplies the load on an overloaded store.
+#[derive(Debug, Default)]
+pub(crate) struct RetryBudget {
+    /// The time at which the bucket is full again.
+    full_at: Duration,
+}
+
+impl RetryBudget {
+    /// The time that earns one retry. A lone caller backs off for longer, so it never runs out.
+    const REFILL_INTERVAL: Duration = Duration::from_millis(100);
+    const RETRIES_MAX: u32 = 100;
+    const SUCCESSES_PER_RETRY: u32 = 10;
+
+    /// Takes one retry from the budget. Returns false if the budget is empty.
+    pub(crate) fn try_take(&mut self, now: Duration) -> bool {
+        let full_at = self.full_at.max(now) + Self::REFILL_INTERVAL;
+        if full_at > now + Self::REFILL_INTERVAL * Self::RETRIES_MAX {
+            return false;
+        }
+        self.full_at = full_at;
+        true
+    }
+
+    /// Credits a request that a store has served.
+    pub(crate) fn on_success(&mut self) {
+        let credit = Self::REFILL_INTERVAL / Self::SUCCESSES_PER_RETRY;
+        self.full_at = self.full_at.saturating_sub(credit);
+    }
+}
+
 /// Returns the next value of the SplitMix64 generator (Steele, Lea and Flood). Any 64-bit state is
 /// a valid seed.
 pub(crate) fn splitmix64(state: &mut u64) -> u64 {
@@ -127,6 +158,20 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn retry_budget_is_refilled_by_time_and_successes() {
+        let drain = |budget: &mut RetryBudget, now_s| {
+            (0..1000).filter(|_| budget.try_take(Duration::from_secs(now_s))).count()
+        };
+        let budget = &mut RetryBudget::default();
+        assert_eq!(drain(budget, 60), 100);
+        assert_eq!(drain(budget, 61), 10);
+        for _ in 0..50 {
+            budget.on_success();
+        }
+        assert_eq!(drain(budget, 61), 5);
     }
 
     #[test]

@@ -147,6 +147,8 @@ struct SubRequest {
     route_queries: u32,
     /// The most recent route query.
     last_query: Option<RouteQuery>,
+    /// The time until which the next attempt needs a retry from the client's budget.
+    paced_until: Duration,
 }
 
 #[derive(Debug)]
@@ -160,6 +162,9 @@ struct Sent {
 /// round, in case the region changes in the meantime.
 const ROUTE_QUERIES_MAX: u32 = 6;
 
+/// The longest time for which an empty retry budget delays a retry. It equals the longest backoff.
+const PACING_MAX: Duration = Duration::from_secs(2);
+
 impl SubRequest {
     fn new(request: Request, seed: u64) -> SubRequest {
         SubRequest {
@@ -172,6 +177,7 @@ impl SubRequest {
             is_retry: false,
             route_queries: 0,
             last_query: None,
+            paced_until: Duration::ZERO,
         }
     }
 
@@ -305,6 +311,14 @@ impl Call {
             return Err(self.timeout_error(id, ctx.now));
         }
 
+        let pacing = sub_request.paced_until.saturating_sub(ctx.now);
+        if !pacing.is_zero() && !ctx.cache.retry_budget.try_take(ctx.now) {
+            let duration = sub_request.backoff.next(BackoffReason::Busy).min(pacing);
+            ctx.outputs.push(Output::Wait { piece: id, duration });
+            return Ok(());
+        }
+        sub_request.paced_until = Duration::ZERO;
+
         let located = match raw::routing_key(&sub_request.request) {
             RoutingKey::At(key) => ctx.cache.locate(&self.layout.region_key(&key)),
             RoutingKey::Before(end) if end.is_empty() => ctx.cache.locate_before(&[]),
@@ -387,6 +401,7 @@ impl Call {
                     return self.on_store_error(id, &sent, StoreError::Nonsense(what), ctx);
                 }
             };
+        ctx.cache.retry_budget.on_success();
         if sub_request.first_error.is_some() {
             ctx.cache.confirm(sent.target.context.region_id, sent.target.store);
         }
@@ -559,6 +574,14 @@ impl Call {
             return Ok(());
         };
 
+        // Pacing leaves half of the timeout for further attempts, so that it fails no call.
+        if matches!(error, Error::Region(RegionError::ServerIsBusy { .. }))
+            && is_new_work(&sub_request.request)
+        {
+            sub_request.paced_until =
+                (ctx.now + PACING_MAX).min(self.started + self.options.timeout / 2);
+        }
+
         // Corruption no longer explains a failure once another replica has taken over.
         let has_new_leader =
             matches!(error, Error::Region(RegionError::NotLeader { leader: Some(_), .. }));
@@ -611,6 +634,20 @@ impl Call {
     fn undetermined(&self, reason: String) -> Error {
         Error::Undetermined { operation: self.operation.to_string(), reason }
     }
+}
+
+/// Returns false for a request that ends a transaction or keeps it alive. Delaying such a request
+/// would block other transactions.
+fn is_new_work(request: &Request) -> bool {
+    let Request::Txn(command) = request else { return true };
+    matches!(
+        command,
+        Command::Get { .. }
+            | Command::BatchGet { .. }
+            | Command::Scan { .. }
+            | Command::Prewrite(_)
+            | Command::Lock(_)
+    )
 }
 
 /// Returns whether a smaller read may avoid the `InvalidRequest` error with this message. TiKV and

@@ -31,7 +31,7 @@ use types::{
 
 use crate::{
     Error,
-    backoff::BackoffReason,
+    backoff::{BackoffReason, RetryBudget},
     request::{Route, RouteQuery, RouteReply, Target},
 };
 
@@ -111,6 +111,8 @@ pub struct RegionCache {
     starts: HashMap<RegionId, Bytes>,
     addresses: HashMap<StoreId, Address>,
     last_sequence: u64,
+    /// The budget is kept here, because the cache is the state that all calls of a client share.
+    pub(crate) retry_budget: RetryBudget,
 }
 
 impl RegionCache {

@@ -166,7 +166,7 @@ pub struct Client {
     /// The keys that this client addresses. `None` if the cluster's API mode was not set yet when
     /// the client connected. The default scope of the API mode then applies.
     scope: Option<Scope>,
-    /// The `request_source` in this client's requests to stores.
+    /// The `request_source` in this client's requests to stores. Only bulk tools have one.
     request_source: &'static str,
     /// The fencing token of a standby's follower, or 0.
     standby_token: u64,
@@ -402,7 +402,7 @@ impl Client {
                     Err(reason) => return Input::Failed(piece, Failure::NotSent(reason)),
                 };
 
-                let context = self.wire_context(&mut target, &request);
+                let context = wire::with_timeout(self.wire_context(&mut target, &request), timeout);
                 let sending = send::to_store(connection, &target, request, context, ttls);
                 match tokio::time::timeout(timeout, sending).await {
                     Ok(Ok(reply)) => {
@@ -446,11 +446,19 @@ impl Client {
             target.context.api_version = self.scope().api_version(layout, &key);
         }
 
+        self.context_for(target, layout)
+    }
+
+    /// Builds a protobuf context with this client's source and priority.
+    fn context_for(&self, target: &Target, layout: KeyLayout) -> kvrpcpb::Context {
         let mut context = wire::context(&target.context, layout);
         context.request_source = match self.standby_token {
             0 => self.request_source.to_owned(),
             token => format!("{}{token}", types::standby::SOURCE_PREFIX),
         };
+        if !self.request_source.is_empty() {
+            context.set_priority(kvrpcpb::CommandPri::Low);
+        }
         context
     }
 }

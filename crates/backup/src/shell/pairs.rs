@@ -43,7 +43,7 @@ impl PairReader {
                 Kind::Txn(Box::new(Scanner::new(source, range)))
             }
             KeySet::Raw(cf) => Kind::Raw(Box::new(Raw {
-                client: client.clone(),
+                client: client.for_backup(),
                 cf,
                 remaining: range,
                 is_done: false,

@@ -115,7 +115,7 @@ pub(super) async fn restore_pinned(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreSummary> {
-    let (state, client) = &whole_cluster(client).await?;
+    let (state, client) = &whole_cluster(&client.for_bulk_work()).await?;
     let keyspaces = match state.api_mode {
         ApiMode::V2 => Some(client.keyspaces().await?),
         ApiMode::V1 | ApiMode::V1Ttl => None,

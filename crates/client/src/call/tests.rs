@@ -199,6 +199,23 @@ fn busy_store_retry_after_is_honoured() {
 }
 
 #[test]
+fn empty_retry_budget_delays_only_new_work_at_a_busy_store() {
+    let is_delayed = |request, fault| {
+        let mut cluster = MockCluster::new(KeyLayout::TxnV1, &[]).faults([Fault::None, fault]);
+        cluster.options.timeout = Duration::from_secs(1);
+        let started = cluster.now;
+        // Other calls take all retries of the next minute.
+        while cluster.cache.retry_budget.try_take(started + Duration::from_secs(60)) {}
+        cluster.run(request).unwrap();
+        cluster.now - started >= cluster.options.timeout / 2
+    };
+    let rollback = Command::Rollback { keys: vec!["a".into()], start_ts: types::TimeStamp(1) };
+    assert!(is_delayed(put("a", "1"), busy(0)));
+    assert!(!is_delayed(put("a", "1"), not_leader(1, None)));
+    assert!(!is_delayed(Request::Txn(rollback), busy(0)));
+}
+
+#[test]
 fn transient_store_error_is_retried() {
     let mut cluster =
         warm(&[]).faults([Fault::Store(StoreError::NotNow("stale command".to_owned()))]);

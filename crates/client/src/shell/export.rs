@@ -75,6 +75,13 @@ impl Client {
         Client { request_source: wire::BACKUP_SOURCE, ..self.clone() }
     }
 
+    /// Returns a client for bulk work, whose requests yield to other clients at a busy store.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_bulk_work(&self) -> Client {
+        Client { request_source: "tinykv_bulk", ..self.clone() }
+    }
+
     /// Starts exporting `range`, up to the end of the region that contains `range.start`. The
     /// export reads all column families from one snapshot.
     ///
@@ -87,7 +94,7 @@ impl Client {
         let RegionPart { target, channel, request_range, range } =
             self.first_part(layout, range).await?;
         let mut store = RawExportClient::new(channel).max_decoding_message_size(usize::MAX);
-        let context = Some(wire::context(&target.context, layout));
+        let context = Some(self.context_for(&target, layout));
         let KeyRange { start: start_key, end: end_key } = request_range;
         let request_range = store.export(RawExportRequest { context, start_key, end_key }).await;
         let parts = match request_range {
@@ -112,8 +119,7 @@ impl Client {
         let layout = self.txn_layout();
         let RegionPart { target, channel, request_range, mut range } =
             self.first_part(layout, range).await?;
-        let mut context = wire::context(&target.context, layout);
-        context.request_source = self.request_source.to_owned();
+        let context = self.context_for(&target, layout);
         let KeyRange { start: start_key, end: end_key } = request_range;
         let request = WrittenRequest {
             context: Some(context),

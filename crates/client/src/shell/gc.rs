@@ -366,15 +366,16 @@ impl Client {
         let connection = self.inner.connections.get(&target.address);
         let mut store = connection.map_err(|reason| unreachable(target, reason))?.unary();
 
+        let attempt = self.inner.call.attempt;
+        let context = self.for_bulk_work().context_for(target, KeyLayout::TxnV1);
         let request = ScanLockRequest {
-            context: Some(wire::context(&target.context, KeyLayout::TxnV1)),
+            context: Some(wire::with_timeout(context, attempt)),
             // The transaction that holds the safe point back has started exactly at it.
             max_version: safe_point.0.saturating_sub(1),
             start_key: range.start.clone(),
             end_key: range.end.clone(),
             limit: LOCKS_PER_SCAN,
         };
-        let attempt = self.inner.call.attempt;
         let response = match timeout(attempt, store.kv_scan_lock(request)).await {
             Ok(response) => {
                 response.map_err(|status| self.rpc_error(target, &status))?.into_inner()

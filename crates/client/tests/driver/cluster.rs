@@ -195,6 +195,10 @@ impl Cluster {
         self.world.lock().data.keys().map(|(_, key)| key.clone()).collect()
     }
 
+    pub(crate) fn last_full_context(&self) -> pb::Context {
+        self.world.lock().last_context.clone()
+    }
+
     /// Returns the API version and keyspace ID of the last store request.
     pub(crate) fn last_context(&self) -> (i32, Option<u32>) {
         let context = self.world.lock().last_context.clone();

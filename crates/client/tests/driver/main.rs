@@ -12,6 +12,7 @@ use client::{
     TimeToLive, scheduler::Scheduler,
 };
 use eventually::eventually;
+use proto::kvrpcpb::CommandPri;
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
@@ -53,6 +54,28 @@ async fn raw_operations_work_across_regions_and_stores() {
 #[tokio::test]
 async fn raw_operations_work_with_batch_commands() {
     run_all_raw_operations(Options { batch: Some(8), ..options() }).await;
+}
+
+#[tokio::test]
+async fn requests_carry_their_timeout_and_priority() {
+    let cluster = Cluster::start(1, 1);
+    for batch in [None, Some(8)] {
+        let options = Options { batch, ..options() };
+        let client = Client::connect(cluster.endpoints(), options).await.unwrap();
+        let send = async |client: &Client| {
+            client.raw().with_timeout(Duration::from_secs(3600)).get("a").await.unwrap();
+            cluster.last_full_context()
+        };
+
+        let context = send(&client).await;
+        assert_eq!((context.tinykv_timeout_ms, context.max_execution_duration_ms), (5000, 6000));
+        assert_eq!(context.priority(), CommandPri::Normal);
+        for tool in [client.for_bulk_work(), client.for_backup(), client.for_copy(ApiMode::V1)] {
+            let context = send(&tool).await;
+            assert_eq!(context.priority(), CommandPri::Low);
+            assert!(context.request_source.starts_with("tinykv_"));
+        }
+    }
 }
 
 async fn run_all_raw_operations(options: Options) {

@@ -30,6 +30,11 @@ fn pair_a_b() -> kvrpcpb::KvPair {
 }
 
 #[test]
+fn timeout_extension() {
+    assert_wire(kvrpcpb::Context { tinykv_timeout_ms: 5, ..Default::default() }, b"\x80\x7d\x05");
+}
+
+#[test]
 fn get_members() {
     let member = pdpb::Member {
         name: "p1".into(),

@@ -125,7 +125,7 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
     let mut warnings = Warnings::default();
     let mut written = 0;
     let imported = block_on(async {
-        let client = args.text.scope.connect(global).await?;
+        let client = args.text.scope.connect(global).await?.for_bulk_work();
         let key_set = key_set(&client, &args.text.scope).await?;
         let api = client.cluster_state().await?.api_mode;
         let options =
