@@ -201,10 +201,10 @@ settings! {
         /// The time limit for a single read, such as a scan or a coprocessor request. A read that
         /// takes longer is aborted.
         end_point_request_max_handle_duration "server.end-point-request-max-handle-duration": Duration = Duration::from_secs(60);
-        /// The total memory for responses (scans, batch reads and coprocessor results) that are
-        /// being built or sent. While the quota is exhausted, new responses wait. A read fails if
-        /// its response is larger than the entire quota. With 0, the quota is derived from
-        /// `memory.limit`, and is typically 10 to 20% of that limit.
+        /// The shared memory for responses (scans, batch reads and coprocessor results) that are
+        /// being built or sent. A client that has used its share waits. A read fails if its response
+        /// is larger than this value. With 0, the quota is typically 10 to 20% of `memory.limit`, and
+        /// larger responses run one at a time.
         end_point_memory_quota "server.end-point-memory-quota": ByteSize = ByteSize(0);
         /// The maximum rate, in bytes per second, at which a store sends region snapshots. 0 means
         /// no limit.
@@ -501,8 +501,8 @@ settings! {
     readpool: ReadPoolSettings {
         /// The number of threads in the read pool (minimum 2). 0 means the number of CPUs plus one.
         max_thread_count "readpool.unified.max-thread-count": usize = 0;
-        /// The maximum number of queued reads per read pool thread. Further reads are rejected with
-        /// a "server is busy" error.
+        /// The maximum number of queued reads per read pool thread. One connection may use half of
+        /// the queue. Further reads are rejected with a "server is busy" error.
         max_tasks_per_worker "readpool.unified.max-tasks-per-worker": usize = 2000;
     }
     /// MVCC garbage collection of transactional data.
@@ -522,6 +522,10 @@ settings! {
         /// The maximum rate, in bytes per second, at which a store writes deletions of garbage. MVCC
         /// GC and the deletion of expired keys each get this rate. 0 means no limit.
         max_write_bytes_per_sec "gc.max-write-bytes-per-sec": ByteSize = ByteSize::mib(64);
+        /// How long a transaction's locks must have been expired, without a heartbeat, before a store
+        /// rolls the transaction back. Raise it for slow clients that send no heartbeats. 0s disables
+        /// the cleanup, so that only clients and GC rounds resolve locks.
+        lock_grace_period "gc.lock-grace-period": Duration = Duration::from_secs(20);
     }
     /// The resolved timestamp. A replica has all committed writes up to this timestamp, and can
     /// therefore serve stale reads up to it.

@@ -4,6 +4,7 @@ pub(crate) mod deadlock_detector;
 pub(crate) mod engine_upgrade;
 pub(crate) mod expiry;
 pub(crate) mod key_rotation;
+pub(crate) mod lock_cleanup;
 pub(crate) mod mvcc_gc;
 pub(crate) mod resolved_ts;
 pub(crate) mod scrub;

@@ -435,8 +435,7 @@ catalogue! {
     TxnAborted = "TK4204" {
         title: "transaction was rolled back",
         cause: "The transaction ran too long or its client stopped sending heartbeats, so its \
-                locks expired. Another client then encountered the expired locks and rolled back \
-                the transaction.",
+                locks expired. Another client or a store then rolled back the transaction.",
         remedy: "retry in a new transaction, and keep transactions short",
         retryable: false, alias: "KV:Storage:TxnLockNotFound"
     }

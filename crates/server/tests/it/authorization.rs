@@ -10,6 +10,7 @@ mod data_api;
 mod etcd;
 mod extended_locks;
 mod links;
+mod lock_cleanup;
 mod rig;
 mod transactions;
 

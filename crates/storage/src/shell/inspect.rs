@@ -66,7 +66,9 @@ impl Storage {
         inspect: impl FnOnce(&dyn Snapshot) -> Result<T, txn::Error>,
     ) -> Result<T> {
         self.inner().check_txn_read(ctx, &[])?;
-        let views = self.raft().views().all();
+        // Most calls find no lock in memory, and need not visit every region.
+        let has_locks = self.lock_statistics().bytes > 0;
+        let views = if has_locks { self.raft().views().all() } else { Vec::new() };
         let locks = LockSnapshot::new(views.iter().filter_map(|view| view.locks.as_deref()));
         let snapshot = self.view()?.into_snapshot();
         self.inspect(&*snapshot, &locks, inspect)

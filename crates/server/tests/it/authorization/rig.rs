@@ -78,6 +78,8 @@ impl Rig {
         let server = with_roles(&test_ca, EXTRA_ROLES, |config| {
             config.node.stores = 2;
             config.storage.api = api;
+            // The tests plant expired locks, and check which callers can resolve them.
+            config.gc.lock_grace_period = std::time::Duration::ZERO;
         })
         .await;
         let security = Security::open(test_ca.issue("admin", Purpose::Client, today())).unwrap();

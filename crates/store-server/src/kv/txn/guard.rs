@@ -147,7 +147,7 @@ impl KvService {
         }
     }
 
-    async fn scheduler_time(&self) -> Result<TimeStamp, Failure> {
+    pub(crate) async fn scheduler_time(&self) -> Result<TimeStamp, Failure> {
         let now = self.scheduler().timestamp().await.map_err(Failure::busy)?;
         let mut fetched = self.guard().fetched.lock();
         *fetched = (*fetched).max((now, self.latency().now()));

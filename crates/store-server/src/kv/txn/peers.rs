@@ -9,7 +9,8 @@ use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use proto::{
     kvrpcpb::{
         self, CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
-        CheckTxnStatusResponse, Context, LockInfo, PhysicalScanLockRequest, ResolveLockRequest,
+        CheckTxnStatusResponse, Context, LockInfo, PessimisticRollbackRequest,
+        PessimisticRollbackResponse, PhysicalScanLockRequest, ResolveLockRequest,
         ResolveLockResponse,
     },
     metapb,
@@ -139,6 +140,18 @@ impl LeaderRequest for ResolveLockRequest {
 
     fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response> {
         Box::pin(store.kv_resolve_lock(self))
+    }
+}
+
+impl LeaderRequest for PessimisticRollbackRequest {
+    type Response = PessimisticRollbackResponse;
+
+    fn run_local(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
+        Box::pin(kv.kv_pessimistic_rollback(self))
+    }
+
+    fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response> {
+        Box::pin(store.kv_pessimistic_rollback(self))
     }
 }
 

@@ -5,7 +5,8 @@
 //! use an unverified client timestamp for `now`.
 
 use proto::kvrpcpb::{
-    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, LockInfo, Op, ResolveLockRequest,
+    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, LockInfo, Op,
+    PessimisticRollbackRequest, ResolveLockRequest,
 };
 use types::{Bytes, TimeStamp};
 
@@ -59,7 +60,7 @@ pub(crate) fn is_pessimistic(lock: &LockInfo) -> bool {
     lock.lock_type() == Op::PessimisticLock
 }
 
-fn is_expired(lock: &LockInfo, now: TimeStamp) -> bool {
+pub(crate) fn is_expired(lock: &LockInfo, now: TimeStamp) -> bool {
     TimeStamp(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl) < now.physical_ms()
 }
 
@@ -179,19 +180,48 @@ impl KvService {
         }
 
         // Record the outcome at the primary, and read it back.
-        let (resolved, _) = self
-            .call_leader(std::slice::from_ref(&primary.key), |context, keys| ResolveLockRequest {
-                context: Some(context),
-                keys: keys.to_vec(),
-                start_version,
-                commit_version,
-                ..ResolveLockRequest::default()
-            })
-            .await?;
-        match resolved.error {
-            Some(error) => Err(Failure::Key(error)),
-            None => self.send_status_request(status).await,
+        let keys = std::slice::from_ref(&primary.key);
+        self.resolve_keys(primary, keys, TimeStamp(commit_version)).await?;
+        self.send_status_request(status).await
+    }
+
+    /// Commits the locks on the sorted `keys`, or rolls them back if `commit_ts` is zero. `lock`
+    /// stands for all of them. Pessimistic locks are only released, up to its `for_update_ts`,
+    /// because their transaction may continue with another primary.
+    pub(crate) async fn resolve_keys(
+        &self,
+        lock: &LockInfo,
+        mut keys: &[Bytes],
+        commit_ts: TimeStamp,
+    ) -> Result<(), Failure> {
+        let release = |context, keys: &[Bytes]| PessimisticRollbackRequest {
+            context: Some(context),
+            keys: keys.to_vec(),
+            start_version: lock.lock_version,
+            for_update_ts: lock.lock_for_update_ts,
+        };
+        let resolve = |context, keys: &[Bytes]| ResolveLockRequest {
+            context: Some(context),
+            keys: keys.to_vec(),
+            start_version: lock.lock_version,
+            commit_version: commit_ts.0,
+            ..ResolveLockRequest::default()
+        };
+
+        while !keys.is_empty() {
+            let (error, count) = if is_pessimistic(lock) {
+                let (mut response, count) = self.call_leader(keys, release).await?;
+                (response.errors.pop().map(Box::new), count)
+            } else {
+                let (response, count) = self.call_leader(keys, resolve).await?;
+                (response.error, count)
+            };
+            if let Some(error) = error {
+                return Err(Failure::Key(error));
+            }
+            keys = &keys[count..];
         }
+        Ok(())
     }
 
     async fn send_status_request(&self, request: CheckTxnStatusRequest) -> Result<Status, Failure> {
