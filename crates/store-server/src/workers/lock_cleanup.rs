@@ -30,12 +30,15 @@ use crate::kv::{
     },
 };
 
-/// The shortest and the longest pause between passes. A pass without locks costs one seek.
+/// The shortest pause between passes. A pass without locks costs one seek.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
-const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// The pause as a multiple of the time spent scanning. A large transaction costs 2% of a core.
 const PAUSE_FACTOR: u32 = 50;
+
+/// The most scan time that counts per page. A slower page has usually waited for a CPU, which must
+/// not delay the cleanup after a surge.
+const PAGE_TIME_MAX: Duration = Duration::from_millis(10);
 
 /// The number of locks per page, and thus per Raft entry.
 const PAGE_LOCKS: usize = 1024;
@@ -72,7 +75,7 @@ pub(crate) async fn run(kv: KvService, live: LiveConfig, process: Process) {
         let mut suspects = Suspects::new();
         let mut scan_time = Duration::ZERO;
         loop {
-            tokio::time::sleep((scan_time * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            tokio::time::sleep((scan_time * PAUSE_FACTOR).max(PAUSE_MIN)).await;
             scan_time = Duration::ZERO;
 
             // An outage holds clients up too, so a failure restarts all grace periods.
@@ -108,7 +111,7 @@ async fn pass(
 
         let started_at = clock.monotonic();
         let page = allow_blocking(|| next_page(kv.storage(), &mut cursor))?;
-        *scan_time += clock.monotonic().saturating_sub(started_at);
+        *scan_time += clock.monotonic().saturating_sub(started_at).min(PAGE_TIME_MAX);
         if page.is_empty() {
             continue;
         }
