@@ -5,8 +5,11 @@
 //! Every move narrows the gap between its two stores, so no region is moved back. The leader and
 //! region balancers never widen such a gap ([`keeps_traffic_balanced`]), so they do not undo moves
 //! either.
+//!
+//! A store is compared only with the stores that could take the region's traffic. Each pool of
+//! stores that placement rules form is thus balanced by itself.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use types::{RegionId, StoreId, marks::mutant};
 
@@ -27,20 +30,43 @@ const DEGREE_MIN: u32 = 2;
 /// A gap of up to one in this many parts of the source's heat may be measurement noise.
 const NOISE_SHARE: i64 = 5;
 
-/// The maximum number of hot peers that one run tries to move in each direction.
-const CANDIDATES_MAX: usize = 256;
+/// The number of candidates that are sorted at a time. A step can try only a few hundred.
+const SORT_BATCH: usize = 256;
 
-/// Returns a move that improves the balance of traffic, if one is found.
+/// A hot peer that may be worth moving. The hottest stores sort first, and within a store the
+/// hottest regions.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    load: Reverse<i64>,
+    heat: Reverse<i64>,
+    source: StoreId,
+    region: RegionId,
+}
+
+/// Returns a move that improves the balance of traffic, if one is found. The search resumes in the
+/// next step, so candidates that cannot move do not hide the others.
 pub(crate) fn balance(view: &ClusterView<'_>) -> Option<Plan> {
-    // Writes come first, because a peer move may also move the leader and its reads.
     let mut moves = Vec::new();
     for direction in [Direction::Write, Direction::Read] {
         moves.extend(candidates(view, direction).into_iter().map(|peer| (direction, peer)));
     }
-    view.budget.charge(2 * moves.len());
+    view.budget.charge(2 * moves.len().min(2 * SORT_BATCH));
+
+    // Writes come first, because a peer move may also move the leader and its reads.
+    let order = |&(direction, peer): &(Direction, Candidate)| (direction == Direction::Read, peer);
+    let mut sorted_end = 0;
     view.budget.search(moves.len(), |index| {
-        let (direction, (source, id)) = moves[index];
-        plan_move(view, id, source, direction)
+        if index >= sorted_end {
+            sorted_end = moves.len().min(index + SORT_BATCH);
+            moves.select_nth_unstable_by_key(sorted_end - 1, order);
+            moves[..sorted_end].select_nth_unstable_by_key(index, order);
+            moves[index..sorted_end].sort_unstable_by_key(order);
+        }
+
+        // Looking up the region misses the CPU caches.
+        view.budget.charge(8);
+        let (direction, peer) = moves[index];
+        plan_move(view, peer.region, peer.source, direction)
     })
 }
 
@@ -101,42 +127,56 @@ pub(super) fn keeps_traffic_balanced(
     }
 }
 
-/// Returns the hot regions that may be worth moving, each with the store to relieve. The hottest
-/// stores come first, and within a store the hottest regions.
-fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<(StoreId, RegionId)> {
+/// Returns the hot peers that may be worth moving, in no particular order.
+fn candidates(view: &ClusterView<'_>, direction: Direction) -> Vec<Candidate> {
     let load = |store| load(view, store, direction);
     // A store whose leaders are evicted can still take the writes of a follower.
     let targets = view.stores().filter(|&store| match view.filter_leader_target(store) {
         None => true,
         Some(reason) => reason == FilterReason::Evicted && direction == Direction::Write,
     });
-    let Some(coldest) = targets.map(load).min() else { return Vec::new() };
+    let targets: BTreeMap<StoreId, i64> = targets.map(|store| (store, load(store))).collect();
+    let Some(&coldest) = targets.values().min() else { return Vec::new() };
 
     // Skip the scan if no store could shed even a barely hot region.
     if !view.stores().any(|store| is_worth_moving(view, HOT, load(store), coldest)) {
         return Vec::new();
     }
 
+    // A leader can move to the region's other stores, and a peer to the stores that the rules allow.
+    let mut coldest_by_policy = BTreeMap::new();
+    let mut coldest_allowed = |id: RegionId, stores: &[StoreId]| {
+        if direction == Direction::Read {
+            return stores.iter().filter_map(|store| targets.get(store).copied()).min();
+        }
+        let policy = view.policy(view.regions.get(id)?);
+        let is_allowed = |store| policy.rules_of(store).is_some_and(|rules| rules != 0);
+        *coldest_by_policy.entry(policy.id).or_insert_with(|| {
+            targets.iter().filter(|(store, _)| is_allowed(**store)).map(|(_, load)| *load).min()
+        })
+    };
+
     let mut candidates = Vec::new();
-    for (id, meter) in view.meters.hot(direction) {
+    for (region, meter) in view.meters.hot(direction) {
+        let may_move = meter.degree(direction) >= DEGREE_MIN
+            && !view.has_operator(region)
+            && !view.history.is_resting(region, view.health.now);
+        if !may_move {
+            continue;
+        }
+        let Some(target) = coldest_allowed(region, meter.stores(Direction::Write)) else {
+            continue;
+        };
+
         let heat = meter.heat.of(direction);
         for &source in meter.stores(direction) {
-            if is_worth_moving(view, heat, load(source), coldest)
-                && meter.degree(direction) >= DEGREE_MIN
-                && !view.has_operator(id)
-                && !view.history.is_resting(id, view.health.now)
-            {
-                candidates.push((Reverse(load(source)), Reverse(heat), source, id));
+            if is_worth_moving(view, heat, load(source), target) {
+                let load = Reverse(load(source));
+                candidates.push(Candidate { load, heat: Reverse(heat), source, region });
             }
         }
     }
-
-    if candidates.len() > CANDIDATES_MAX {
-        candidates.select_nth_unstable(CANDIDATES_MAX);
-        candidates.truncate(CANDIDATES_MAX);
-    }
-    candidates.sort_unstable();
-    candidates.into_iter().map(|(_, _, source, id)| (source, id)).collect()
+    candidates
 }
 
 fn transfer(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<Change> {

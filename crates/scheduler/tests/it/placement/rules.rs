@@ -120,3 +120,30 @@ fn keyspace_from_an_earlier_release_ranks_between_the_ranges_and_tables_of_tidb(
     let groups = [b"n", b"o", b"q"].map(|key| scheduler.rules_at(key).remove(0).0);
     assert_eq!(groups, ["tinykv:1", "table", "meta"]);
 }
+
+#[test]
+fn busy_pool_does_not_keep_another_pool_from_balancing_its_hot_regions() {
+    // The busy pool is either even, or has a cold store to which no region may move.
+    for (traffic, busy_stores) in [("reads", 3), ("writes", 3), ("writes", 4)] {
+        let mut script = "stores 1-8\nlevel 7\nset region_limit=0 leader_limit=0\n".to_owned();
+        for id in 1..=8 {
+            let pool = if id <= busy_stores { "a" } else { "b" };
+            writeln!(script, "store {id} labels=\"pool={pool}\"").unwrap();
+        }
+        script += "policy \"voter 3 pool=a\" group=a keys=k100-k400\n";
+        script += "policy \"voter 3 pool=b\" group=b keys=k400-k412\n";
+        script += "label pinned schedule deny keys=k100-k400\n";
+        for id in 100..412 {
+            let peers = if id < 400 { ["1* 2 3", "1 2* 3", "1 2 3*"][id % 3] } else { "5* 6 7" };
+            writeln!(script, "region {id} \"{peers}\" keys=k{id}-k{}", id + 1).unwrap();
+            writeln!(script, "traffic {id} {traffic}=1000").unwrap();
+        }
+        script += "run 1\nadvance 10\nrun 6\n---\n";
+
+        let mut harness = Harness::new();
+        goldenscript::generate(&mut harness, &script).unwrap();
+        let operators = harness.scheduler.operators().value;
+        let is_balancing = operators.iter().any(|it| it.region.0 >= 400 && it.desc.contains("hot"));
+        assert!(is_balancing, "{traffic}, {busy_stores} stores: {operators:?}");
+    }
+}
