@@ -27,6 +27,8 @@ pub(crate) struct ApplyQueue {
     resumed: Option<RegionId>,
     /// The number of consecutive ticks at which a region was waiting.
     full_ticks: u64,
+    /// The number of consecutive ticks at which the applier was idle, but the engine was stalled.
+    blocked_ticks: u64,
 }
 
 #[derive(Debug)]
@@ -51,7 +53,7 @@ impl ApplyQueue {
 
     /// Returns the number of ticks for which the applier has been stuck or has not kept up.
     pub(crate) fn lag(&self, now: u64) -> u64 {
-        self.delay(now).max(self.full_ticks)
+        self.delay(now).max(self.full_ticks).max(self.blocked_ticks)
     }
 
     /// Forgets the tasks that have finished out of order. The applier defers the entries of a
@@ -68,6 +70,11 @@ impl ApplyQueue {
             }
             true
         });
+
+        // Followers get no more entries once their leader's store stalls. If their own engines are
+        // stalled too, they must not look like better leaders.
+        let is_blocked = self.tasks.is_empty() && cx.engine.would_block(0);
+        self.blocked_ticks = if is_blocked { self.blocked_ticks + 1 } else { 0 };
     }
 
     pub(crate) fn is_waiting(&self, region_id: RegionId) -> bool {

@@ -131,3 +131,14 @@ fn poll_thread_does_not_fsync_on_a_slow_disk() {
     fs.release_syncs();
     eventually_blocking("no fsync is in flight", || handle.log_sync_age(), Duration::is_zero);
 }
+
+/// Such a store also receives no leaders from another stalled store.
+#[test]
+fn store_with_a_stalled_engine_avoids_leaders_although_it_has_nothing_to_apply() {
+    let cluster = Cluster::new(3);
+    cluster.put("a", "1");
+    let (stalled, _) = cluster.leader(b"a");
+    cluster.nodes[&stalled].engine.is_stalled.store(true, Ordering::SeqCst);
+
+    eventually_blocking("the leader moves", || cluster.leader(b"a").0, |store| *store != stalled);
+}
