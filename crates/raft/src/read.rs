@@ -37,6 +37,7 @@ use crate::{
     error::{Error, ReadError},
     message::MessageBody,
     node::{ForwardedRead, Node, Rng},
+    progress::ProgressState,
     quorum,
     ready::ReadState,
     role::Role,
@@ -358,15 +359,22 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Handles a read index request from a follower.
     pub(crate) fn on_read_index(&mut self, from: u64, id: u64) -> Result<(), Error> {
-        if !matches!(self.role, Role::Leader(_)) {
+        let Role::Leader(leader) = &self.role else {
             return Ok(()); // The follower retries once it knows the new leader.
-        }
+        };
         if !self.conf.contains(from) {
             return Err(Error::UnknownPeer { from });
         }
 
+        // A snapshot can take minutes, and the follower cannot tell that it is waiting for one.
+        let awaits_snapshot = leader.get(from).is_some_and(|progress| {
+            matches!(progress.state, ProgressState::Snapshot { .. })
+                || progress.needs_snapshot
+                || progress.next < self.log.first_index()
+        });
+
         let origin = Origin::Peer { from, id };
-        if self.handle_read(origin).is_err() {
+        if awaits_snapshot || self.handle_read(origin).is_err() {
             self.respond_to_read(origin, None);
         }
         Ok(())

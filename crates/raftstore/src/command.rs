@@ -108,6 +108,17 @@ impl Payload {
         entry.kind == raft::EntryKind::Normal && Payload::command_of(&entry.data).is_some()
     }
 
+    /// Returns whether applying an entry can change the result of a read.
+    pub(crate) fn affects_reads(entry: &raft::Entry) -> bool {
+        if entry.kind != raft::EntryKind::Normal || Payload::is_write(entry) {
+            return true;
+        }
+        !matches!(
+            Payload::decode(&entry.data),
+            Ok(Payload::Noop | Payload::Admin { command: AdminCommand::CompactLog { .. }, .. })
+        )
+    }
+
     /// Returns the state machine command in a normal entry's data, if it has one.
     pub(crate) fn command_of(data: &[u8]) -> Option<&[u8]> {
         data.strip_prefix(&[WRITE])?.get(size_of::<u64>()..)

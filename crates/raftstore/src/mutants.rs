@@ -29,6 +29,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("merge_needs_only_a_quorum", "a store commits a merge without the source's last writes"),
     ("overlap_is_not_checked", "a snapshot overwrites the keys of another region on the store"),
     ("read_before_applied", "a read misses an acknowledged write"),
+    ("read_skips_writes", "a read treats an unapplied write like an empty entry, and misses it"),
     ("removal_ignores_corruption", "a region loses its only intact replica"),
     (
         "resolved_ts_ignores_applied_index",

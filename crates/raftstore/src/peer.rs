@@ -129,6 +129,7 @@ impl Peer {
 
         let lifecycle =
             if region.peers.is_empty() { Lifecycle::Uninitialized } else { Lifecycle::Active };
+        let reads = ReadQueue::new(node.last_index());
         Ok(Peer {
             store_id: config.store_id,
             id,
@@ -138,7 +139,7 @@ impl Peer {
             proposals: BTreeMap::new(),
             proposed_admin: ProposedAdmin::default(),
             unapplied_bytes: 0,
-            reads: ReadQueue::default(),
+            reads,
             locks: None,
             unpersisted: VecDeque::new(),
             lifecycle,
@@ -178,7 +179,7 @@ impl Peer {
     }
 
     /// Lets an impaired peer campaign after the other members. An impaired follower also redirects
-    /// its waiting reads to the leader, because it may not catch up soon.
+    /// the reads that wait for entries, because it may not catch up soon.
     pub(crate) fn set_impaired<A>(
         &mut self,
         config: &StoreConfig,
@@ -187,7 +188,7 @@ impl Peer {
     ) {
         self.node.set_priority(config.core.priority.saturating_sub(is_impaired.into()));
         if is_impaired && !self.is_leader() {
-            self.reads.fail_all(&self.not_leader(), out);
+            self.redirect_confirmed_reads(out);
         }
     }
 

@@ -401,8 +401,10 @@ impl<A> Store<A> {
             let is_impaired = is_store_impaired
                 || self.repairs.corrupt.contains(&region_id)
                 || self.apply_queue.is_waiting(region_id);
+            peer.tick_reads(&mut cx.out);
             peer.set_impaired(&cx.config, is_impaired, &mut cx.out);
             if self.backlog.is_log_hung() && peer.has_unpersisted_ready() && !peer.is_leader() {
+                peer.redirect_reads(&mut cx.out);
                 continue;
             }
 

@@ -81,6 +81,8 @@ impl Peer {
             role: _,
         } = self.node.ready();
 
+        self.reads.record_changes(snapshot.as_ref(), &entries);
+
         // Add the log writes to the batch. A snapshot resets the log, so it goes first.
         let snapshot = match snapshot {
             Some(snapshot) => Some(self.start_install(&snapshot, keeps_entries, batch)?),

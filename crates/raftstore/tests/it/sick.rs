@@ -4,6 +4,7 @@ mod corruption;
 mod flow_control;
 mod leaders;
 mod progress;
+mod reads;
 mod space;
 
 use raftstore::{

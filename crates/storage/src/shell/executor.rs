@@ -482,8 +482,11 @@ impl Storage {
                 inner.leader_snapshot(region)?
             else {
                 // The leader has not yet applied an entry from its own term. A read index request
-                // waits until it has.
+                // usually waits until it has. If the applier is stalled, only a write waits.
                 self.confirm_leadership(ctx).await?;
+                if inner.leader_term(region.id).is_none() {
+                    Box::pin(self.write_barrier(Arc::new(region.clone()))).await?;
+                }
                 continue;
             };
             if version != region.epoch.version {

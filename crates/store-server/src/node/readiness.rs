@@ -25,7 +25,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use types::{
-    Bytes, KeyRange, PeerRole, Region, StoreId,
+    Bytes, KeyRange, PeerRole, Region, RegionError, StoreId,
     health::{Problem, ProblemKind},
 };
 
@@ -149,8 +149,10 @@ impl Readiness {
         match timeout(READ_TIMEOUT, replicas::catch_up(&self.storage, region)).await {
             Ok(Ok(())) => Ok(()),
             _ if view.leader.is_none() => Err("has no leader".to_owned()),
+            Ok(Err(storage::Error::Region(RegionError::NotLeader { .. }))) | Err(_) => {
+                Err("lags behind its leader".to_owned())
+            }
             Ok(Err(error)) => Err(format!("cannot serve reads yet [{}]", error.code())),
-            Err(_) => Err("lags behind its leader".to_owned()),
         }
     }
 

@@ -37,8 +37,9 @@ impl StoreNode {
         self.storage.raft().admin(region.id, region.epoch, RequestKind::TransferLeader { to });
     }
 
-    /// Resolves when this store's replica of `region` has applied all entries that were committed
-    /// before the call. Fails if the store has no such replica or the region has no leader.
+    /// Resolves when this store's replica of `region` has applied all changes that were committed
+    /// before the call. Fails if the store has no such replica, the replica is far behind, or the
+    /// region has no leader.
     pub fn catch_up(&self, region: &Region) -> impl Future<Output = storage::Result<()>> + use<> {
         catch_up(&self.storage, region)
     }

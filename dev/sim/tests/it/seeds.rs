@@ -96,6 +96,7 @@ fn store_simulation_has_no_violations() {
 #[test]
 fn store_simulation_catches_mutant() {
     assert_mutant_caught::<Stores>("read_before_applied");
+    assert_mutant_caught::<Stores>("read_skips_writes");
 }
 
 #[test]
