@@ -1,9 +1,12 @@
-//! Divides `memory.limit` among the components of a store. Every cache, buffer and queue that can
-//! grow gets a share. The shares plus the fixed overhead add up to the limit.
+//! Divides `memory.limit` among the components of a store or scheduler. Every cache, buffer and
+//! queue that can grow has a row in the table of consumers at the end of this file.
+//!
+//! The *steady* consumers are full under ordinary load, and add up to at most the limit. The
+//! *burst* consumers are usually empty, so they are bounded but take nothing from the caches.
 
 use types::limits;
 
-use super::{ByteSize, MemorySettings};
+use super::{ByteSize, Config, MemorySettings};
 
 /// The baseline memory of a process outside any quota: code, thread stacks, connections and region
 /// metadata.
@@ -39,6 +42,36 @@ const RESPONSES_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
 
 /// The minimum size of the request backlog, enough for about a hundred large requests to wait.
 const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
+
+/// The bounds of the admission queue: 4,096 to 131,072 requests of about 2 KiB.
+const ADMISSION_QUEUE_MIN: ByteSize = ByteSize::mib(8);
+const ADMISSION_QUEUE_MAX: ByteSize = ByteSize::mib(256);
+
+/// The memory for the response to a request for a whole region: 144 MiB of data, 128 bytes for each
+/// of 1,440,000 keys, and a margin for a late split.
+const REGION_RESPONSE: ByteSize = ByteSize::mib(384);
+
+/// A scheduler admits one HTTP watcher per this much of its limit. A watcher needs almost twice as
+/// much, but the default limit is only a quarter of the machine's memory.
+const LIMIT_PER_HTTP_WATCHER: ByteSize = ByteSize(32 << 10);
+const HTTP_WATCHERS_MAX: u64 = 16_384;
+
+/// The buffers of an etcd watch stream whose client has stopped reading.
+const ETCD_STREAM: ByteSize = ByteSize(128 << 10);
+
+/// The maximum number of etcd watch streams of a scheduler. A TiDB server opens about ten.
+const ETCD_STREAMS_MAX: u64 = 4096;
+
+impl Config {
+    /// Returns the most memory that one response may use. A configured quota also limits each
+    /// response.
+    pub fn response_memory_max(&self) -> ByteSize {
+        match self.server.end_point_memory_quota {
+            ByteSize(0) => self.memory.largest_response(),
+            quota => quota,
+        }
+    }
+}
 
 impl MemorySettings {
     /// Returns the size of the engine's block cache. `stores` is the number of stores in the
@@ -85,9 +118,36 @@ impl MemorySettings {
         self.sixteenths(2).max(BACKLOG_MIN)
     }
 
+    /// Returns the memory for small requests that wait for admission. This memory is only used when
+    /// the store is overloaded.
+    pub fn admission_queue(&self) -> ByteSize {
+        self.limit.share(1, 32).clamp(ADMISSION_QUEUE_MIN, ADMISSION_QUEUE_MAX)
+    }
+
     /// Returns the quota for responses that are being built or sent.
     pub fn responses(&self) -> ByteSize {
         self.sixteenths(4).max(RESPONSES_MIN)
+    }
+
+    fn largest_response(&self) -> ByteSize {
+        let available = self.limit.0.saturating_sub(PROCESS_BASELINE.0 + THREAD_PAGES.0);
+        REGION_RESPONSE.min(ByteSize(available)).max(self.responses())
+    }
+
+    /// Returns the total size of the flow control windows of incoming snapshots.
+    pub fn snapshot_windows(&self) -> ByteSize {
+        let useful = limits::GRPC_BULK_WINDOWS_MAX as u64 * limits::GRPC_BULK_WINDOW_BYTES_MAX;
+        self.limit.share(1, 16).min(ByteSize(useful))
+    }
+
+    /// Returns the number of watches that a scheduler's JSON API admits.
+    pub fn http_watchers(&self) -> usize {
+        HTTP_WATCHERS_MAX.min(self.limit.0 / LIMIT_PER_HTTP_WATCHER.0) as usize
+    }
+
+    /// Returns the number of etcd watch streams that a scheduler serves or relays.
+    pub fn etcd_streams(&self) -> usize {
+        ETCD_STREAMS_MAX.min(self.limit.0 / ETCD_STREAM.0) as usize
     }
 
     /// The former name of [`Self::responses`].
@@ -158,6 +218,102 @@ impl MemorySettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The keys and the history of the etcd API.
+    const ETCD_STATE: u64 = (32 + 16) << 20;
+    /// The measured memory of an HTTP watcher without TLS.
+    const HTTP_WATCHER: u64 = 60 << 10;
+
+    /// Returns each group of consumers, with the most bytes that each consumer uses.
+    fn consumers(memory: &MemorySettings) -> [(&'static str, Vec<(&'static str, u64)>); 4] {
+        use limits::*;
+
+        let process = ("Code, stacks and allocator", PROCESS_BASELINE.0 + THREAD_PAGES.0);
+        let responses = ("Response quota", memory.responses().0);
+        let store_steady = vec![
+            process,
+            ("Block and row caches", memory.caches(1).0),
+            ("SST indexes and Bloom filters", memory.indexes().0),
+            ("Write buffers", memory.memtables().0),
+            ("Large requests", 2 * memory.requests().0 + REQUEST.0),
+            responses,
+            ("Raft log cache", memory.raft_log().0),
+            ("Queued writes and Raft messages", memory.writes().0 + memory.messages().0),
+        ];
+        let store_burst = vec![
+            ("Medium requests", memory.requests().0),
+            ("Waiting requests", memory.backlog().0 + memory.admission_queue().0),
+            ("Turns beside full quotas", (3 * memory.requests().0 + memory.responses().0) / 4),
+            ("One oversized response", memory.largest_response().0),
+            ("Apply backlog", memory.apply_backlog().0),
+            (
+                "Messages to a slow store",
+                memory.messages().0.min(TRANSPORT_BYTES_WAITING_MAX as u64),
+            ),
+            ("Pessimistic locks", memory.pessimistic_locks().0),
+            ("Snapshot windows", memory.snapshot_windows().0),
+            ("Change feeds", (FEED_CACHE_BYTES + FEED_WAITS_BYTES_MAX) as u64),
+        ];
+        let scheduler_steady = vec![
+            process,
+            ("etcd keys and history", ETCD_STATE),
+            ("Raft log", (SCHEDULER_LOG_BYTES_KEPT + SCHEDULER_LOG_BYTES_WAITING_MAX) as u64),
+            responses,
+        ];
+        let events = HTTP_MEMORY_BYTES_MAX + 2 * HTTP_WATCH_CACHE_BYTES + HTTP_WATCH_BUFFERS_BYTES;
+        let scheduler_burst = vec![
+            ("Turns beside a full quota", memory.responses().0 / 4 + ETCD_STATE),
+            ("Stalled etcd watch streams", memory.etcd_streams() as u64 * ETCD_STREAM.0),
+            ("JSON bodies and responses", HTTP_MEMORY_BYTES_MAX as u64),
+            ("HTTP watchers", memory.http_watchers() as u64 * HTTP_WATCHER),
+            ("Events of HTTP watchers", events as u64),
+        ];
+        [
+            ("Store, steady", store_steady),
+            ("Store, burst", store_burst),
+            ("Scheduler, steady", scheduler_steady),
+            ("Scheduler, burst", scheduler_burst),
+        ]
+    }
+
+    fn total(rows: &[(&str, u64)]) -> u64 {
+        rows.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    #[test]
+    fn steady_consumers_fit_the_limit_and_bursts_fit_the_machine() {
+        for mib in [256, 512, 1024, 2048, 8192, 65536] {
+            let limit = ByteSize::mib(mib);
+            let [store, store_burst, scheduler, scheduler_burst] =
+                consumers(&MemorySettings { limit }).map(|(_, rows)| total(&rows));
+            assert!(store <= limit.0 && scheduler <= limit.0, "{limit}");
+
+            // By default, the machine has four times the limit. A small scheduler cannot afford the
+            // maximum of both kinds of watchers at once.
+            assert!(store + store_burst <= 3 * limit.0, "{limit}");
+            assert!(scheduler + scheduler_burst <= 3 * limit.max(ByteSize::gib(1)).0, "{limit}");
+        }
+    }
+
+    #[test]
+    fn manual_lists_every_consumer() {
+        let columns = [512, 1024, 8192].map(|mib| {
+            let mut cells = Vec::new();
+            for (group, rows) in consumers(&MemorySettings { limit: ByteSize::mib(mib) }) {
+                cells.push((format!("**{group}**"), total(&rows) >> 20));
+                cells.extend(rows.iter().map(|&(name, bytes)| (name.to_owned(), bytes >> 20)));
+            }
+            cells
+        });
+
+        let mut table = String::new();
+        for (row, (name, _)) in columns[0].iter().enumerate() {
+            let sizes = columns.each_ref().map(|column| column[row].1.to_string());
+            table += &format!("| {name} | {} |\n", sizes.join(" | "));
+        }
+        let manual = include_str!("../../../docs/operating/sizing.md");
+        assert!(manual.contains(&table), "sizing.md should have these rows:\n{table}");
+    }
 
     #[test]
     fn shares_and_overhead_fit_within_limit() {

@@ -89,7 +89,7 @@ pub fn router(config: &Config, host: Box<dyn Host>, process: &Process) -> Router
         let cluster = Cluster::new(config, host, process);
         routes().with_state(Arc::new(Api {
             admission: Admission::new(),
-            watches: Arc::new(watch::Watches::new(config.memory.limit.0)),
+            watches: Arc::new(watch::Watches::new(config.memory.http_watchers())),
             cluster,
             phase: process.phase(),
         }))

@@ -40,18 +40,11 @@ use crate::{
     request::{Context, parse_query},
 };
 
-/// The maximum number of watches on one scheduler.
-const WATCHES_MAX: u64 = 16_384;
-
-/// The scheduler admits one watch per this much of its memory limit. A watch needs twice as much,
-/// but the default limit is only a quarter of the machine's memory.
-const MEMORY_PER_WATCH_BYTES: u64 = 32 << 10;
-
 /// The number of watchers that read from the stores by themselves. Each needs a buffer and pages.
 const OWN_WATCHES_MAX: usize = 128;
 
 /// The sort buffer of a watcher's own watch. A larger backlog is sorted on disk.
-const BUFFER_BYTES: usize = 1 << 20;
+const BUFFER_BYTES: usize = types::limits::HTTP_WATCH_BUFFERS_BYTES / OWN_WATCHES_MAX;
 
 /// The state that all watches share.
 #[derive(Debug)]
@@ -77,8 +70,7 @@ struct Fields {
 }
 
 impl Watches {
-    pub(crate) fn new(memory_limit_bytes: u64) -> Watches {
-        let count_max = WATCHES_MAX.min(memory_limit_bytes / MEMORY_PER_WATCH_BYTES) as usize;
+    pub(crate) fn new(count_max: usize) -> Watches {
         Watches {
             admission: Admission::with_slots(count_max),
             count_max,

@@ -33,8 +33,8 @@ pub const MESSAGE_BYTES_MAX: usize = 16 * MIB;
 pub const BATCH_MESSAGE_BYTES_MAX: usize = 256 * MIB;
 
 /// The maximum total size of the values in the response to one command, e.g. the values that a
-/// pessimistic lock request returns.
-pub const COMMAND_RESPONSE_BYTES_MAX: usize = 64 * MIB;
+/// pessimistic lock request returns. It covers a region of 144 MiB that is late to split.
+pub const COMMAND_RESPONSE_BYTES_MAX: usize = 192 * MIB;
 
 /// The former name of [`COMMAND_RESPONSE_BYTES_MAX`].
 #[deprecated(note = "renamed to `COMMAND_RESPONSE_BYTES_MAX`")]
@@ -454,6 +454,25 @@ pub const HTTP_EXECUTING_MAX: usize = 64;
 /// The memory quota for the requests and responses of one scheduler's HTTP API. It fits two of the
 /// largest requests, each of which is held both encoded and decoded.
 pub const HTTP_MEMORY_BYTES_MAX: usize = 96 * MIB;
+
+/// The size of the events that HTTP watchers share. A watcher can lag by three seconds at 10 MiB/s.
+pub const HTTP_WATCH_CACHE_BYTES: usize = 32 * MIB;
+
+/// The sort buffers of all HTTP watchers that are catching up.
+pub const HTTP_WATCH_BUFFERS_BYTES: usize = 128 * MIB;
+
+/// The memory of a store's cache of decoded changes. Idle watchers poll about a second apart, so
+/// they share all decoding up to about this many bytes of writes per second.
+pub const FEED_CACHE_BYTES: usize = 16 * MIB;
+
+/// The memory of a store's waits for changes: about 8,000 small waits, or 170,000 regions.
+pub const FEED_WAITS_BYTES_MAX: usize = 32 * MIB;
+
+/// The largest stream window. It allows 84 MB/s at a round-trip time of 100 ms.
+pub const GRPC_BULK_WINDOW_BYTES_MAX: u64 = 8 * MIB as u64;
+
+/// The number of large windows per port. A connection may open before its predecessor has closed.
+pub const GRPC_BULK_WINDOWS_MAX: usize = 2 * SNAPSHOT_RECEIVES_MAX;
 
 /// The size up to which a request or a response does not use [`HTTP_MEMORY_BYTES_MAX`], so that
 /// large requests cannot starve small ones. All requests together can use 32 MiB in this way.

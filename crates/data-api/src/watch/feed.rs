@@ -24,8 +24,8 @@ use types::{Bytes, Code, KeyMode, KeyRange, TimeStamp, key, sync::Mutex};
 use super::event::encode;
 use crate::encoding::Encoding;
 
-/// The size of the cached batches. A watcher can lag by three seconds at 10 MiB/s.
-const CACHE_BYTES: usize = 32 << 20;
+/// The size of the cached batches.
+const CACHE_BYTES: usize = types::limits::HTTP_WATCH_CACHE_BYTES;
 
 /// The size of all batches, including unpublished ones and evicted ones that are still being sent.
 const MEMORY_BYTES: usize = 2 * CACHE_BYTES;

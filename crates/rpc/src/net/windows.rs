@@ -20,12 +20,6 @@ use types::limits;
 /// line, so that other servers reject it without waiting for more.
 pub(super) const BULK_PREFACE: &[u8; 24] = b"\xf6tinykv bulk gRPC v1\r\n\r\n";
 
-/// The largest stream window. It allows 84 MB/s at a round-trip time of 100 ms.
-const WINDOW_BYTES_MAX: u64 = 8 << 20;
-
-/// The number of large windows per port. A connection may open before its predecessor has closed.
-const BULK_WINDOWS_MAX: usize = 2 * limits::SNAPSHOT_RECEIVES_MAX;
-
 /// A ping may queue behind a whole window, which takes 8 s at the minimum snapshot rate.
 const BULK_PING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,14 +39,16 @@ pub(super) struct BulkWindow {
 }
 
 impl Windows {
-    /// Sizes the windows. The large ones together take at most 1/16 of the memory limit.
+    /// Sizes the windows. The large ones together stay within their share of the memory limit.
     pub fn new(config: &Config) -> Windows {
         let min = u64::from(limits::GRPC_REQUEST_WINDOW_BYTES);
-        let clamp = |bytes: u64| bytes.clamp(min, WINDOW_BYTES_MAX) as u32;
+        let clamp = |bytes: u64| bytes.clamp(min, limits::GRPC_BULK_WINDOW_BYTES_MAX) as u32;
         Windows {
             request_bytes: clamp(config.server.grpc_stream_initial_window_size.0),
-            bulk_bytes: clamp(config.memory.limit.0 / 16 / BULK_WINDOWS_MAX as u64),
-            bulk_permits: Arc::new(Semaphore::new(BULK_WINDOWS_MAX)),
+            bulk_bytes: clamp(
+                config.memory.snapshot_windows().0 / limits::GRPC_BULK_WINDOWS_MAX as u64,
+            ),
+            bulk_permits: Arc::new(Semaphore::new(limits::GRPC_BULK_WINDOWS_MAX)),
         }
     }
 

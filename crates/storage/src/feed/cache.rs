@@ -9,16 +9,15 @@ use std::{
 };
 
 use raft_log::{LogEntry, RaftLog};
-use types::{Bytes, Cf, KeyRange, Modify, RegionId, changes::LogEnd, marks::mutant, sync::Mutex};
+use types::{
+    Bytes, Cf, KeyRange, Modify, RegionId, changes::LogEnd, limits::FEED_CACHE_BYTES,
+    marks::mutant, sync::Mutex,
+};
 
 use crate::{command::Command, entry, shell::to_engine_error, value};
 
 /// The size of the entries in one read. It bounds the time for which a read holds the log's lock.
 const CHUNK_BYTES: usize = 128 << 10;
-
-/// The memory of the cache. Idle watchers poll about a second apart, so they share all decoding up
-/// to about this many bytes of writes per second.
-const CACHE_BYTES: usize = 16 << 20;
 
 /// A region, its epoch version, the reader's term, and the last index of a chunk.
 type ChunkId = (RegionId, u64, u64, u64);
@@ -104,7 +103,7 @@ impl Chunks {
         self.queue.push_back((id, memory));
         self.by_id.insert(id, chunk);
 
-        while self.memory > CACHE_BYTES
+        while self.memory > FEED_CACHE_BYTES
             && let Some((oldest, memory)) = self.queue.pop_front()
         {
             self.by_id.remove(&oldest);

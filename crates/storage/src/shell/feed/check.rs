@@ -9,13 +9,12 @@ use raftstore::shell::{Listener, Topic};
 use types::{
     Bytes, Cf, KeyMode, KeyRange, RegionId, RequestContext, TimeStamp,
     changes::{Check, Checked, LogEnd},
+    limits::FEED_WAITS_BYTES_MAX,
     marks::{mutant, sometimes},
 };
 
 use crate::{Result, Storage, feed::DESTROY_MARKER};
 
-/// The memory of all waits of a store: about 8,000 small waits, or 170,000 regions.
-const WAITS_BYTES_MAX: usize = 32 << 20;
 const WAIT_BYTES: usize = 4 << 10;
 const REGION_BYTES: usize = 192;
 
@@ -101,7 +100,7 @@ impl Storage {
             + stored.iter().map(range_bytes).sum::<usize>();
 
         let mut used = self.feeds().wait_bytes.lock();
-        if *used + memory > WAITS_BYTES_MAX {
+        if *used + memory > FEED_WAITS_BYTES_MAX {
             return None;
         }
         *used += memory;
