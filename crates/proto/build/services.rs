@@ -18,6 +18,7 @@ const LARGE_BYTES_FIELDS: &[(&str, &str)] = &[
 /// Response types with a repeated field that can be as large as a region. Each entry gives the
 /// message name, then the field's name and number in the syntax of `wire::message!`.
 const LARGE_REPEATED_FIELDS: &[(&str, &str)] = &[
+    (".etcdserverpb.WatchResponse", "events: 11"),
     (".kvrpcpb.BatchGetResponse", "pairs: 2"),
     (".kvrpcpb.RawBatchGetResponse", "pairs: 2"),
     (".kvrpcpb.RawBatchScanResponse", "kvs: 2"),

@@ -34,6 +34,7 @@ mod codec;
 mod count;
 mod request_quota;
 mod response_quota;
+mod response_stream;
 mod serve;
 mod unary;
 mod wire;
@@ -45,6 +46,7 @@ pub use request_quota::{
     Backlog, CallPermits, MemoryDemand, Permit, PermitFuture, RequestQuota, StreamPermits,
 };
 pub use response_quota::ResponseQuota;
+pub use serve::{ResponseFuture, ServerOptions, streaming as serve_streaming};
 pub use wire::{Rest, Streamed, Wire, frame, prefixed};
 
 macro_rules! include_proto {

@@ -1,9 +1,8 @@
 //! The server side of all gRPC methods: dispatches an HTTP request to a trait method and encodes
 //! its response.
 //!
-//! Most calls are unary, so they use a custom fast path. Streaming calls use tonic. There are about
-//! 200 methods, so each one only decodes, calls and encodes. The rest works on boxed bodies and
-//! futures, and is compiled once.
+//! Only the requests of streaming calls use tonic's codec. There are about 200 methods, so each one
+//! only decodes, calls and encodes. The rest works on boxed bodies and futures, and is compiled once.
 
 pub(crate) use std::{
     convert::Infallible,
@@ -18,13 +17,14 @@ pub(crate) use tower_service::Service;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue, header};
-use tonic::{body::Body, codegen::BoxFuture, metadata::MetadataMap, server::Grpc};
+use tonic::{body::Body, codegen::BoxFuture, metadata::MetadataMap};
 
 use crate::{
-    Permit, RequestQuota, ResponseQuota, Streamed, Wire,
-    codec::{Outgoing, SizedCodec},
+    Permit, RequestQuota, ResponseQuota, Wire,
+    codec::SizedCodec,
     count,
     request_quota::Gate,
+    response_stream::ResponseStream,
     unary::{MESSAGE_BYTES_MAX, OneMessage, receive},
     wire::Rest,
 };
@@ -112,18 +112,7 @@ async fn receive_request(
     options: &ServerOptions,
 ) -> Result<(Request<Bytes>, [Option<Permit>; 2]), Status> {
     let (parts, body) = request.into_parts();
-    if let Some(encoding) = parts.headers.get("grpc-encoding")
-        && encoding != "identity"
-    {
-        // The error text is copied from tonic.
-        let mut status = Status::unimplemented(format!(
-            "Content is compressed with `{}` which isn't supported",
-            String::from_utf8_lossy(encoding.as_bytes())
-        ));
-        let accepted = tonic::metadata::MetadataValue::from_static("identity");
-        status.metadata_mut().insert("grpc-accept-encoding", accepted);
-        return Err(status);
-    }
+    check_encoding(&parts.headers)?;
 
     let mut body = Gate::new(body, options.request_quota.clone(), options.limit());
     let (message, _) = receive(&mut body, options.limit(), None).await?;
@@ -141,6 +130,23 @@ async fn receive_request(
         Request::from_parts(metadata, parts.extensions, message),
         [body.into_permit(), decode_permit],
     ))
+}
+
+/// Rejects a compressed request.
+fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
+    if let Some(encoding) = headers.get("grpc-encoding")
+        && encoding != "identity"
+    {
+        // The error text is copied from tonic.
+        let mut status = Status::unimplemented(format!(
+            "Content is compressed with `{}` which isn't supported",
+            String::from_utf8_lossy(encoding.as_bytes())
+        ));
+        let accepted = tonic::metadata::MetadataValue::from_static("identity");
+        status.metadata_mut().insert("grpc-accept-encoding", accepted);
+        return Err(status);
+    }
+    Ok(())
 }
 
 /// Decodes the request of a unary method.
@@ -163,63 +169,75 @@ fn into_http_response(reply: Reply, quota: &ResponseQuota) -> http::Response<Bod
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
     let body = OneMessage { message: Some(message), rest, trailers: Some(trailers) };
-    let mut response = http::Response::new(Body::new(body));
+    with_headers(metadata, Body::new(body))
+}
+
+fn with_headers(metadata: MetadataMap, body: Body) -> http::Response<Body> {
+    let mut response = http::Response::new(body);
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     response
 }
 
-/// A streaming method that is bound to its service, in the form that tonic expects.
-struct StreamingMethod<T, Q, A> {
-    service: Arc<T>,
-    method: fn(Arc<T>, Request<Q>) -> BoxFuture<Response<A>, Status>,
+/// A future for the response of a streaming method, as chunks of gRPC frames.
+type StreamingReply = BoxFuture<Response<BoxStream<Bytes>>, Status>;
+
+/// Serves a call with a stream of requests. `method` returns the encoded responses, and may split
+/// them into chunks anywhere.
+pub fn streaming<T: Send + Sync + 'static, Q: Wire>(
+    request: http::Request<Body>,
+    options: &ServerOptions,
+    service: &Arc<T>,
+    method: fn(Arc<T>, Request<Streaming<Q>>) -> StreamingReply,
+) -> ResponseFuture {
+    if let Err(status) = check_encoding(request.headers()) {
+        return Box::pin(ready(Ok(status.into_http())));
+    }
+    let request =
+        options.request_quota.clone().stream(request, options.limit()).map(|body| {
+            Streaming::new_request(SizedCodec::<Q>::default(), body, None, options.limit)
+        });
+    send_stream(method(Arc::clone(service), Request::from_http(request)), options)
 }
 
-impl<T, Q, A> Service<Request<Q>> for StreamingMethod<T, Q, A> {
-    type Response = Response<A>;
-    type Error = Status;
-    type Future = BoxFuture<Response<A>, Status>;
+pub(crate) use streaming as client_streaming;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Q>) -> Self::Future {
-        (self.method)(Arc::clone(&self.service), request)
-    }
-}
-
-macro_rules! stream {
-    ($name:ident, $request:ty, $response:ty) => {
-        /// Serves a streaming call.
-        pub(crate) fn $name<T: Send + Sync + 'static, Q: Wire>(
-            request: http::Request<Body>,
-            options: &ServerOptions,
-            service: &Arc<T>,
-            method: fn(Arc<T>, Request<$request>) -> BoxFuture<Response<$response>, Status>,
-        ) -> ResponseFuture {
-            let method = StreamingMethod { service: Arc::clone(service), method };
-            let request = gate_stream(request, options);
-            let quota = options.response_quota.clone();
-            let mut grpc = Grpc::new(SizedCodec::<Q>::default())
-                .apply_max_message_size_config(options.limit, None);
-            Box::pin(async move { Ok(quota.stream(grpc.$name(method, request).await)) })
-        }
+/// Serves a call with one request and a stream of responses.
+pub(crate) fn server_streaming<T: Send + Sync + 'static>(
+    request: http::Request<Body>,
+    options: &ServerOptions,
+    service: &Arc<T>,
+    method: fn(Arc<T>, Request<Bytes>) -> StreamingReply,
+) -> ResponseFuture {
+    let service = Arc::clone(service);
+    let request_options = options.clone();
+    let reply = async move {
+        let (request, _permits) = receive_request(request, &request_options).await?;
+        method(service, request).await
     };
+    send_stream(Box::pin(reply), options)
 }
 
-stream!(streaming, Streaming<Q>, BoxStream<Outgoing>);
-stream!(client_streaming, Streaming<Q>, Outgoing);
-stream!(server_streaming, Q, BoxStream<Outgoing>);
-
-/// Makes the large messages of a streaming request wait for the request quota.
-fn gate_stream(request: http::Request<Body>, options: &ServerOptions) -> http::Request<Body> {
-    options.request_quota.clone().stream(request, options.limit()).map(Body::new)
+fn send_stream(reply: StreamingReply, options: &ServerOptions) -> ResponseFuture {
+    let quota = options.response_quota.clone();
+    Box::pin(async move {
+        Ok(match reply.await.map(Response::into_parts) {
+            Ok((metadata, chunks, _)) => {
+                with_headers(metadata, Body::new(ResponseStream::new(chunks, quota)))
+            }
+            Err(status) => status.into_http(),
+        })
+    })
 }
 
-/// Erases the message type of a response stream.
-pub(crate) fn outgoing_stream<A: Streamed>(responses: BoxStream<A>) -> BoxStream<Outgoing> {
-    responses.map_ok(Outgoing::new).boxed()
+/// Encodes a stream of responses.
+pub(crate) fn encode_stream<A: Wire>(responses: BoxStream<A>) -> BoxStream<Bytes> {
+    responses.map_ok(|response| response.frame()).boxed()
+}
+
+/// Encodes the only response to a stream of requests.
+pub(crate) fn encode_one<A: Wire>(response: A) -> BoxStream<Bytes> {
+    futures_util::stream::iter([Ok(response.frame())]).boxed()
 }
 
 /// Calls a trait method, and converts its response for the function that serves its kind of call.
@@ -228,10 +246,13 @@ macro_rules! invoke {
         $service.$method(decode($request)?).await.map(encode)
     };
     (client_streaming, $service:ident.$method:ident($request:ident)) => {
-        Ok($service.$method($request).await?.map(crate::codec::Outgoing::new))
+        Ok($service.$method($request).await?.map(encode_one))
     };
-    ($kind:ident, $service:ident.$method:ident($request:ident)) => {
-        Ok($service.$method($request).await?.map(outgoing_stream))
+    (server_streaming, $service:ident.$method:ident($request:ident)) => {
+        Ok($service.$method(decode($request)?).await?.map(encode_stream))
+    };
+    (streaming, $service:ident.$method:ident($request:ident)) => {
+        Ok($service.$method($request).await?.map(encode_stream))
     };
 }
 

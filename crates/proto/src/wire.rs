@@ -1,12 +1,16 @@
 //! Message encoding and gRPC framing. The encoding code for all request and response types is
 //! compiled once, in this crate, instead of in every dependent crate.
 
+use std::{collections::VecDeque, mem::take};
+
 use bytes::Bytes;
+use prost::Message as _;
 use tonic::{Status, codec::EncodeBuf};
 
 use crate::{
     count,
     kvrpcpb::{KvPair, LockInfo},
+    mvccpb::{Event, KeyValue},
 };
 
 /// A request or response message of a gRPC method.
@@ -85,12 +89,11 @@ macro_rules! into_chunks {
     ($field:ident: $number:literal) => {
         fn into_chunks(mut self) -> (bytes::Bytes, crate::wire::Rest) {
             let length = prost::Message::encoded_len(&self);
-            if length < crate::wire::CHUNK_BYTES_MIN {
+            if length < crate::wire::chunk_bytes(&self.$field) {
                 return (self.frame(), None);
             }
             let items = std::mem::take(&mut self.$field);
-            let part = |items| Self { $field: items, ..Self::default() };
-            (crate::wire::frame_part(&self, length), Some(crate::wire::parts($number, items, part)))
+            (crate::wire::frame_part(&self, length), Some(crate::wire::parts($number, items)))
         }
     };
 }
@@ -156,64 +159,102 @@ pub(crate) fn frame_part(part: &impl prost::Message, length: usize) -> Bytes {
     frame.into()
 }
 
-/// An element of a repeated field.
-pub(crate) trait Item: prost::Message + 'static {
-    /// Returns the field number and content of the element's potentially large field, or `None` if
-    /// the element has no such field.
-    fn large_field(&mut self) -> Option<(u8, &mut Bytes)> {
-        None
-    }
-}
+/// An element of a repeated field, or a part of one.
+pub(crate) trait Item: prost::Message + Sized + 'static {
+    /// The size of a chunk. Values of at least this size are not copied.
+    const CHUNK_BYTES: usize = CHUNK_BYTES_MIN;
 
-impl Item for KvPair {
-    fn large_field(&mut self) -> Option<(u8, &mut Bytes)> {
-        Some((3, &mut self.value))
+    /// Appends the element's fields in any order.
+    fn write(self, chunks: &mut Chunks) {
+        self.encode_raw(&mut chunks.open);
     }
 }
 
 impl Item for LockInfo {}
 
-/// Lazily encodes the elements of the repeated field `number`. Each chunk is an encoded message
-/// that holds only a few of the elements. The decoder merges the concatenated chunks into one
-/// message. Large values are yielded as separate chunks without copying.
-pub(crate) fn parts<T: Item, M: prost::Message>(
-    number: u8,
-    items: Vec<T>,
-    part: impl Fn(Vec<T>) -> M + Send + 'static,
-) -> Box<dyn Iterator<Item = Bytes> + Send> {
+impl Item for KvPair {
+    fn write(mut self, chunks: &mut Chunks) {
+        let value = take(&mut self.value);
+        self.encode_raw(&mut chunks.open);
+        chunks.value(3, value);
+    }
+}
+
+impl Item for KeyValue {
+    fn write(mut self, chunks: &mut Chunks) {
+        let value = take(&mut self.value);
+        self.encode_raw(&mut chunks.open);
+        chunks.value(5, value);
+    }
+}
+
+impl Item for Event {
+    // Thousands of slow watchers may hold a few chunks each.
+    const CHUNK_BYTES: usize = 8 << 10;
+
+    fn write(mut self, chunks: &mut Chunks) {
+        let pairs = [(2, self.kv.take()), (3, self.prev_kv.take())];
+        self.encode_raw(&mut chunks.open);
+        for (number, pair) in pairs {
+            if let Some(pair) = pair {
+                chunks.item(number, pair);
+            }
+        }
+    }
+}
+
+/// The encoded bytes of a message that have not been yielded yet.
+pub(crate) struct Chunks {
+    chunk_bytes: usize,
+    full: VecDeque<Bytes>,
+    open: Vec<u8>,
+}
+
+impl Chunks {
+    fn item(&mut self, number: u8, item: impl Item) {
+        write_field_header(&mut self.open, number, item.encoded_len());
+        item.write(self);
+    }
+
+    fn value(&mut self, number: u8, value: Bytes) {
+        // The length of the enclosing message does not count an empty field.
+        if value.is_empty() {
+            return;
+        }
+        write_field_header(&mut self.open, number, value.len());
+        if value.len() < self.chunk_bytes {
+            self.open.extend_from_slice(&value);
+        } else {
+            self.full.extend([take(&mut self.open).into(), value]);
+        }
+    }
+}
+
+/// Returns the chunk size for a repeated field.
+pub(crate) fn chunk_bytes<T: Item>(_: &[T]) -> usize {
+    T::CHUNK_BYTES
+}
+
+/// Lazily encodes the elements of the repeated field `number`, a few per chunk. Large values are
+/// yielded as separate chunks without copying.
+pub(crate) fn parts<T: Item>(number: u8, items: Vec<T>) -> Box<dyn Iterator<Item = Bytes> + Send> {
     let mut items = items.into_iter();
-    let mut next = None;
+    let mut chunks =
+        Chunks { chunk_bytes: T::CHUNK_BYTES, full: VecDeque::new(), open: Vec::new() };
 
     Box::new(std::iter::from_fn(move || {
-        if next.is_some() {
-            return next.take();
-        }
-
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while bytes < CHUNK_BYTES_MIN
-            && let Some(mut item) = items.next()
+        while chunks.full.is_empty()
+            && chunks.open.len() < T::CHUNK_BYTES
+            && let Some(item) = items.next()
         {
-            // A large value becomes the next chunk, so that it is not copied.
-            let large = item.large_field().filter(|(_, value)| value.len() >= CHUNK_BYTES_MIN);
-            if let Some((value_number, value)) = large {
-                let value = std::mem::take(value);
-                let mut before = part(batch).encode_to_vec();
-                write_field_header(
-                    &mut before,
-                    number,
-                    len_before(&item, value.len()) + value.len(),
-                );
-                item.encode_raw(&mut before);
-                write_field_header(&mut before, value_number, value.len());
-                next = Some(value);
-                return Some(before.into());
+            // Allocate once, unless the chunk is only the header of a large value.
+            if chunks.open.is_empty() && item.encoded_len() < T::CHUNK_BYTES {
+                chunks.open.reserve(T::CHUNK_BYTES + item.encoded_len());
             }
-
-            bytes += item.encoded_len();
-            batch.push(item);
+            chunks.item(number, item);
         }
-        (!batch.is_empty()).then(|| part(batch).encode_to_vec().into())
+        let chunk = chunks.full.pop_front().unwrap_or_else(|| take(&mut chunks.open).into());
+        (!chunk.is_empty()).then_some(chunk)
     }))
 }
 
@@ -235,7 +276,7 @@ fn prefixed_with_capacity(length: usize, capacity: usize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{coprocessor::Response, kvrpcpb};
+    use crate::{coprocessor::Response, etcdserverpb::WatchResponse, kvrpcpb};
 
     #[test]
     fn chunked_response_round_trips_without_copying() {
@@ -255,6 +296,25 @@ mod tests {
             let message = [&first[..], &second].concat();
             assert_eq!(message[..PREFIX_BYTES], response.frame()[..PREFIX_BYTES]);
             assert_eq!(Response::parse(message[PREFIX_BYTES..].to_vec().into()).unwrap(), response);
+        }
+    }
+
+    #[test]
+    fn watch_response_shares_its_large_values() {
+        for len in [0, 100, 30_000] {
+            let value: Bytes = vec![7; len].into();
+            let kv = Some(KeyValue { value: value.clone(), lease: 9, ..Default::default() });
+            let events = vec![Event { r#type: 1, kv: kv.clone(), prev_kv: kv }; 1000];
+            let response = WatchResponse { watch_id: 3, events, ..Default::default() };
+
+            let (first, rest) = response.clone().into_chunks();
+            let mut message = first[PREFIX_BYTES..].to_vec();
+            for chunk in rest.unwrap() {
+                assert!(chunk.as_ptr() == value.as_ptr() || chunk.len() < 2 * Event::CHUNK_BYTES);
+                message.extend_from_slice(&chunk);
+            }
+            assert_eq!(message.len(), response.encoded_len());
+            assert!(WatchResponse::parse(message.into()).unwrap() == response);
         }
     }
 
