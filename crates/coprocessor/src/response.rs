@@ -157,10 +157,11 @@ impl ResponseBuilder {
         self.full
     }
 
-    /// Returns the memory usage in bytes.
+    /// Returns the memory usage in bytes. The spare capacity of a large response is not counted,
+    /// because its pages have never been touched.
     pub(crate) fn memory(&self) -> usize {
         let columns = self.columns.iter().flatten().map(ColumnEncoder::memory);
-        self.full.capacity() + self.rows.capacity() + columns.sum::<usize>()
+        self.full.len() + self.rows.capacity() + columns.sum::<usize>()
     }
 
     /// Takes the buffered rows as one chunk. Returns an empty list if there are no buffered rows.

@@ -5,7 +5,7 @@ pub mod isolated;
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
-use config::{ApiModeSource, Config, Machine, Roles, StartError, StopCause, bytes};
+use config::{ApiModeSource, Config, Machine, Roles, StartError, StopCause};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use rpc::{
     admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
@@ -183,7 +183,7 @@ impl Server {
     ) -> Result<Server, StartError> {
         let large_request_pool =
             LargeRequestPool::new(config.server.threads(Machine::processors()));
-        let response_quota = MemoryQuota::new(bytes(config.response_memory_quota()));
+        let response_quota = MemoryQuota::for_responses(config);
         if !config.server.addr.is_empty() || !roles.store {
             rpc::net::connections::CONNECTIONS.set_memory_limit(config.memory.limit.0);
         }

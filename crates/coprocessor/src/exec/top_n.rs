@@ -147,6 +147,7 @@ impl Executor for TopN<'_> {
         while !batch.is_full()
             && let Some(entry) = sorted.next()
         {
+            self.top.entry_bytes -= entry.row.len();
             batch.push_encoded(&entry.row);
         }
         Ok(())

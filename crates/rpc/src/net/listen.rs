@@ -56,6 +56,9 @@ const REJECTED_PLAINTEXT_TIMEOUT: Duration = Duration::from_secs(1);
 /// the default of 16 KiB slows down snapshots and large writes.
 const FRAME_BYTES_MAX: u32 = limits::GRPC_REQUEST_WINDOW_BYTES / 2;
 
+/// A stream on a port with HTTP queues no further chunk beyond this size. hyper's default is 400 KB.
+const SEND_BUFFER_BYTES: usize = 16 << 10;
+
 /// The HTTP versions that a port accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -331,6 +334,9 @@ fn connection_builder(protocol: Protocol, handlers: Handlers) -> auto::Builder<H
     let mut builder = auto::Builder::new(handlers);
     if protocol == Protocol::Http2 {
         builder = builder.http2_only();
+    } else {
+        // A scheduler has thousands of watch streams, and no quota counts their small messages.
+        builder.http2().max_send_buf_size(SEND_BUFFER_BYTES);
     }
 
     builder

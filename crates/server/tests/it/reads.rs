@@ -144,3 +144,43 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
     let message = rejected.error.unwrap().abort;
     assert!(message.contains("end-point-memory-quota"), "{message}");
 }
+
+#[tokio::test]
+async fn responses_above_the_default_quota_take_turns() {
+    // The quota is 25 MiB, and each response has 70 MiB.
+    let server = cluster_with(ApiMode::V1, |config| {
+        config.memory.limit = ByteSize::mib(256);
+        config.split.byte_threshold = ByteSize(0);
+    })
+    .await;
+    let mut txn = txn_at(&server, b"key").await;
+    let context = Some(txn.context.clone());
+    let keys: Vec<Bytes> = (0..70).map(key).collect();
+    for key in &keys {
+        assert_eq!(
+            txn.prewrite(10, vec![wire::put(key.clone(), vec![7; 1 << 20].into())]).await,
+            []
+        );
+        let commit = wire::commit(context.clone(), 10, 20, vec![key.clone()]);
+        assert_eq!(txn.client.kv_commit(commit).await.unwrap().into_inner().error, None);
+    }
+
+    let mut lock = wire::pessimistic_lock(context.clone(), 40, key(0));
+    lock.mutations =
+        keys.iter().map(|key| wire::key_op(Op::PessimisticLock, key.clone())).collect();
+    lock.return_values = true;
+    let scan =
+        ScanRequest { context: context.clone(), limit: 99, version: 30, ..Default::default() };
+    let get = BatchGetRequest { context, keys, version: 30, ..Default::default() };
+
+    let [mut scanner, mut getter, mut locker] =
+        [(); 3].map(|()| txn.client.clone().max_decoding_message_size(usize::MAX));
+    let (scanned, got, locked) = tokio::join!(
+        scanner.kv_scan(scan),
+        getter.kv_batch_get(get),
+        locker.kv_pessimistic_lock(lock)
+    );
+    assert_eq!(scanned.unwrap().get_ref().pairs.len(), 70);
+    assert_eq!(got.unwrap().get_ref().pairs.len(), 70);
+    assert_eq!(locked.unwrap().get_ref().values.len(), 70);
+}

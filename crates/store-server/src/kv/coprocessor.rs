@@ -7,6 +7,9 @@
 //! only the error. An evaluation error that has a MySQL error code is returned inside the
 //! `SelectResponse`, so that the SQL statement fails with that code.
 //!
+//! The store never pages on its own, however large the response is. Released versions of TiDB ignore
+//! the returned range unless they asked for paging, and would silently miss rows.
+//!
 //! These fields of a request are ignored, because they cannot change the rows of a response:
 //! `schema_ver`, tracing, the connection's ID and alias, the optional budgets `max_keys_read` and
 //! `paging_size_bytes`, and the hints for batched tasks.

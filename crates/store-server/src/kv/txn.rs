@@ -16,7 +16,7 @@ mod lock_waits;
 mod mvcc;
 pub(crate) mod peers;
 mod pipelined;
-mod status;
+pub(crate) mod status;
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ use proto::kvrpcpb::{
 };
 use raftstore::traffic::{Query, Served};
 use rpc::{
-    admission::memory_quota::Reservation,
+    admission::memory_quota::{self, Reservation},
     convert::{self, context},
 };
 use runtime::offload;
@@ -548,6 +548,7 @@ impl KvService {
         let with_values = request.return_values;
         let with_existence = request.check_existence;
         let form = SharedLockForm::for_request(request.context.as_ref());
+        let timeout = self.timeout_for(request.context.as_ref());
         let tag =
             request.context.take().map(|context| context.resource_group_tag).unwrap_or_default();
         let command = pessimistic_lock(request, self.level());
@@ -563,9 +564,12 @@ impl KvService {
         }
 
         let waiter = LockWaiter { kv: self, tag };
-        let result = self
-            .await_split_reports(pin!(self.storage().txn_lock(&context, command, &waiter)))
-            .await;
+        let result = if with_values && command.keys.len() > 1 {
+            Box::pin(self.lock_with_values(&context, &command, &waiter, timeout)).await
+        } else {
+            self.await_split_reports(pin!(self.storage().txn_lock(&context, command, &waiter)))
+                .await
+        };
 
         let mut response =
             into_response(result, |result, response: &mut PessimisticLockResponse| {
@@ -591,6 +595,38 @@ impl KvService {
             response.results = vec![failed];
         }
         response
+    }
+
+    /// Locks keys, and charges their values to the memory quota. If the values do not fit, waits
+    /// for memory and repeats the command, as a client does after a lost response.
+    async fn lock_with_values(
+        &self,
+        context: &RequestContext,
+        command: &PessimisticLock,
+        waiter: &LockWaiter<'_>,
+        timeout: Duration,
+    ) -> TxnResult<txn::commands::PessimisticLockResponse> {
+        let mut reservation = self.reads().memory().empty_reservation();
+        loop {
+            let lock = pin!(self.storage().txn_lock(context, command.clone(), waiter));
+            let mut locked = match self.await_split_reports(lock).await? {
+                Ok(locked) => locked,
+                Err(error) => return Ok(Err(error)),
+            };
+
+            let bytes = locked.results.iter().flat_map(|key| &key.value).map(Bytes::len).sum();
+            if reservation.grow(bytes) {
+                if let Some(value) = locked.results.iter_mut().find_map(|key| key.value.as_mut()) {
+                    *value = reservation.attach_to(std::mem::take(value));
+                }
+                offload_if_large(bytes).await;
+                return Ok(Ok(locked));
+            }
+
+            drop((locked, reservation));
+            let acquired = tokio::time::timeout(timeout, self.reads().memory().acquire(bytes));
+            reservation = acquired.await.map_err(|_| memory_quota::busy())?;
+        }
     }
 
     pub(crate) async fn kv_pessimistic_rollback(

@@ -1,9 +1,8 @@
 //! Memory quotas for requests. A request reserves memory before it is read, and releases the memory
 //! when its response is sent.
 //!
-//! Large requests share one quota. A request that needs more than a quarter of that quota is
-//! *oversized*. Oversized requests are admitted separately and one at a time, so a slow upload
-//! delays only other oversized requests.
+//! Large requests share one quota, of which no client gets all (see `budget.rs`). A slow upload
+//! therefore delays only its own client and oversized requests.
 //!
 //! Medium-sized requests have their own quota and never queue behind large requests. In addition,
 //! each connection may have one medium-sized request in flight that does not count against this
@@ -36,11 +35,9 @@ pub fn request_quota(
 }
 
 struct Quotas {
-    bytes_max: usize,
-    /// The quotas for encoded request bytes. Large requests share the first quota, and the second
-    /// admits oversized requests one at a time. `decoded` is the same pair for decoded messages.
-    received: [MemoryQuota; 2],
-    decoded: [MemoryQuota; 2],
+    /// The quotas for the encoded bytes of large requests, and for their decoded messages.
+    received: MemoryQuota,
+    decoded: MemoryQuota,
     medium: MemoryQuota,
     /// The response quota, used to find and close connections whose clients have stopped reading
     /// responses. Closing such a connection also frees the memory of its requests.
@@ -49,9 +46,8 @@ struct Quotas {
 
 impl Quotas {
     fn new(bytes_max: usize, response_quota: MemoryQuota) -> Quotas {
-        let large = || [bytes_max, 1].map(MemoryQuota::new);
-        let medium = MemoryQuota::new(bytes_max);
-        Quotas { bytes_max, received: large(), decoded: large(), medium, response_quota }
+        let [received, decoded, medium] = [bytes_max; 3].map(MemoryQuota::new);
+        Quotas { received, decoded, medium, response_quota }
     }
 
     async fn acquire(self: Arc<Self>, demand: MemoryDemand) -> Permit {
@@ -68,8 +64,7 @@ impl Quotas {
         }
     }
 
-    async fn acquire_large(&self, [shared, exclusive]: &[MemoryQuota; 2], bytes: usize) -> Permit {
-        let quota = if bytes <= self.bytes_max / 4 { shared } else { exclusive };
+    async fn acquire_large(&self, quota: &MemoryQuota, bytes: usize) -> Permit {
         let permit = quota.reserve(bytes, &self.response_quota).await;
         resident::pace(bytes).await;
         // Reading and processing a large request is slow, so move to the large-request pool.
@@ -94,10 +89,10 @@ mod tests {
             (0..100).map_while(|_| try_acquire(MemoryDemand::Medium(QUOTA_BYTES / 4))).collect()
         };
         let first = Connection::new(Connection::LOCAL).serve(flood()).await.unwrap();
-        let second = Connection::new(Connection::LOCAL).serve(flood()).await.unwrap();
-        assert_eq!((first.len(), second.len()), (1 + 4, 1));
+        let second = Connection::new(([192, 0, 2, 1], 1).into()).serve(flood()).await.unwrap();
+        assert_eq!((first.len(), second.len()), (1 + 3, 1 + 1));
         assert!(try_acquire(MemoryDemand::Bytes(QUOTA_BYTES / 4)).is_some());
-        drop(first);
+        drop((first, second));
         assert_eq!(quotas.medium.reserved_bytes(), 0);
     }
 

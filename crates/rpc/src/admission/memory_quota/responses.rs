@@ -1,14 +1,15 @@
 //! Tracks the unsent responses of each connection.
 //!
 //! Unsent responses hold memory that other requests may be waiting for. A client that stalls or
-//! never reads its responses could hold the entire quota indefinitely, so the server closes the
+//! never reads its responses could hold its whole share indefinitely, so the server closes the
 //! client's connection. The client sees an ordinary network failure.
 
 use std::{
-    future::Future,
+    cell::RefCell,
+    future::{Future, poll_fn},
     io::{self, IoSlice},
     net::{Ipv4Addr, SocketAddr},
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
@@ -23,6 +24,8 @@ use tokio::{
     time::Instant,
 };
 
+use super::Reservation;
+
 /// How long a client may go without reading responses before its connection counts as stuck. A
 /// stuck connection is closed only if other requests are waiting for memory. The timeout is long
 /// enough to outlast a GC pause in the client.
@@ -31,12 +34,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 tokio::task_local! {
     /// The connection that the current task is serving.
     static CONNECTION: Arc<Connection>;
+
+    /// The reservations that were [handed over](Reservation::hand_over) in the task's current poll.
+    pub(super) static HANDED_OVER: RefCell<Vec<Reservation>>;
 }
 
 /// The memory accounting state of one connection.
 #[derive(Debug)]
 pub struct Connection {
-    client: SocketAddr,
+    pub(super) client: SocketAddr,
     start: Instant,
     /// The time of the last progress, in milliseconds since `start`. It is updated on each
     /// successful socket write, and when `unsent_bytes` rises from zero.
@@ -88,6 +94,10 @@ impl Connection {
     pub async fn serve<F: Future>(self: Arc<Self>, future: F) -> Option<F::Output> {
         let connection_ref = Arc::clone(&self);
         let served = async move {
+            let mut future = pin!(future);
+            let future = poll_fn(|cx| {
+                HANDED_OVER.sync_scope(RefCell::default(), || future.as_mut().poll(cx))
+            });
             tokio::select! {
                 output = future => Some(output),
                 () = connection_ref.close.notified() => None,
@@ -222,7 +232,7 @@ mod tests {
         let waiter = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let start = Instant::now();
-            quota.wait(1 << 18).await.unwrap();
+            quota.wait(300 << 10).await.unwrap();
             start.elapsed()
         };
 
@@ -230,5 +240,6 @@ mod tests {
         assert!(stuck.0.is_none() && stuck.1 < 10, "{stuck:?}");
         assert_eq!(slow, (Some(()), 30), "a slow client must not be disconnected");
         assert!(waited < Duration::from_secs(10), "{waited:?}");
+        assert_eq!(quota.long_waits(), 1);
     }
 }

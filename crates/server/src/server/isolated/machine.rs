@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use config::{ApiModeSource, Config, StartError, StopCause, as_configured, bytes};
+use config::{ApiModeSource, Config, StartError, StopCause, as_configured};
 use rpc::{admission::memory_quota::MemoryQuota, net::acceptor::Access, process::Process};
 use runtime::{Clock, sim::SimFs};
 use scheduler_server::SchedulerNode;
@@ -135,7 +135,7 @@ impl Machine {
         };
 
         let Shared { access, api_source, stopped } = self.shared.clone();
-        let response_quota = MemoryQuota::new(bytes(config.response_memory_quota()));
+        let response_quota = MemoryQuota::for_responses(&config);
         let process =
             Process { clock, api_source, stopped, response_quota, ..Process::new(access) };
         // Keep all connections on the node's thread, so that a pause stops all of them.
