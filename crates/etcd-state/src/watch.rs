@@ -76,6 +76,27 @@ impl Changes {
         }
         Changes { revision, compacted, first, last, events }
     }
+
+    /// Returns the events, oldest first.
+    pub fn events(&self) -> &[Event] {
+        &self.events
+    }
+
+    /// Keeps the leading revisions that fit in `bytes_max`, but at least one.
+    pub fn truncate(&mut self, bytes_max: usize) {
+        let mut count = 0;
+        let mut bytes = 0;
+        for events in self.events.chunk_by(|a, b| a.revision() == b.revision()) {
+            bytes += events.iter().map(Event::bytes).sum::<usize>();
+            if count > 0 && bytes > bytes_max {
+                self.last = events[0].revision() - 1;
+                break;
+            }
+            count += events.len();
+        }
+        self.events.truncate(count);
+        self.events.shrink_to_fit();
+    }
 }
 
 impl Watcher {

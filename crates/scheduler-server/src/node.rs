@@ -14,7 +14,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use proto::{
     etcdserverpb::{
         cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
-        maintenance_server::MaintenanceServer, watch_server::WatchServer,
+        maintenance_server::MaintenanceServer,
     },
     health::health_server::HealthServer,
     internal::{
@@ -271,17 +271,19 @@ fn build_services(
     let keys = config::KeyWatch::new(config, scheduler.master_key());
     let base = placement.settings.config().base();
     let members = MembersService::new(local_member.clone(), keys.clone(), base, process.phase());
-    let etcd = EtcdService::new(pd.clone(), process);
+    let etcd = EtcdService::new(pd.clone(), config, process);
     let groups = ResourceGroupService::new(pd.clone(), etcd.clone(), process);
 
     SchedulerMux {
-        pd: PdServer::new(pd.clone()).max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
+        pd: PdServer::new(pd.clone())
+            .response_quota(pd.memory.hook())
+            .max_decoding_message_size(limits::MESSAGE_BYTES_MAX),
         keyspace: KeyspaceServer::new(KeyspaceService::new(pd.clone())),
-        meta_storage: MetaStorageServer::new(groups.clone()),
-        resource_manager: ResourceManagerServer::new(groups),
-        etcd_kv: KvServer::new(etcd.clone()),
-        etcd_lease: LeaseServer::new(etcd.clone()),
-        etcd_watch: WatchServer::new(etcd.clone()),
+        meta_storage: MetaStorageServer::new(groups.clone()).response_quota(pd.memory.hook()),
+        resource_manager: ResourceManagerServer::new(groups).response_quota(pd.memory.hook()),
+        etcd_kv: KvServer::new(etcd.clone()).response_quota(pd.memory.hook()),
+        etcd_lease: LeaseServer::new(etcd.clone()).response_quota(pd.memory.hook()),
+        etcd_watch: Arc::new(etcd.clone()),
         etcd_cluster: ClusterServer::new(etcd.clone()),
         etcd_maintenance: MaintenanceServer::new(etcd),
         placement: PlacementServer::new(placement.clone()),

@@ -7,6 +7,7 @@ mod convert;
 mod kv;
 mod lease;
 mod maintenance;
+mod relay;
 mod route;
 mod watch;
 
@@ -22,6 +23,9 @@ use tonic::{Request, Response, Status};
 use super::{pd::PdService, urls};
 pub(super) use access::Sender;
 
+/// The path of the only method of the `Watch` service.
+pub(super) const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
+
 /// Implements etcd's services. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct EtcdService {
@@ -33,8 +37,9 @@ pub(crate) struct EtcdService {
 type RpcResult<T> = Result<Response<T>, Status>;
 
 impl EtcdService {
-    pub(crate) fn new(pd: PdService, process: &Process) -> EtcdService {
-        EtcdService { pd, phase: process.phase(), watch_quota: Arc::default() }
+    pub(crate) fn new(pd: PdService, config: &config::Config, process: &Process) -> EtcdService {
+        let watch_quota = Arc::new(watch::Quota::new(config.memory.etcd_streams()));
+        EtcdService { pd, phase: process.phase(), watch_quota }
     }
 
     fn header(&self, revision: Revision) -> Option<ResponseHeader> {

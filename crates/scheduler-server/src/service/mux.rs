@@ -1,6 +1,6 @@
 //! Routes requests on a scheduler's port to its gRPC services or its HTTP API.
 
-use std::future::ready;
+use std::{future::ready, sync::Arc};
 
 use futures_util::future::Either;
 use http::Request;
@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use proto::{
     etcdserverpb::{
         cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
-        maintenance_server::MaintenanceServer, watch_server::WatchServer,
+        maintenance_server::MaintenanceServer,
     },
     health::health_server::HealthServer,
     internal::{
@@ -34,8 +34,12 @@ use tonic::{Status, body::Body};
 use tower::Service;
 
 use super::{
-    etcd::EtcdService, keyspace::KeyspaceService, pd::PdService, placement::PlacementService,
-    regions_recovery::RegionsRecoveryService, resource_groups::ResourceGroupService,
+    etcd::{EtcdService, WATCH_PATH},
+    keyspace::KeyspaceService,
+    pd::PdService,
+    placement::PlacementService,
+    regions_recovery::RegionsRecoveryService,
+    resource_groups::ResourceGroupService,
 };
 use crate::{
     members::{Forwarder, MembersService, join::JoiningService},
@@ -52,7 +56,7 @@ pub(crate) struct SchedulerMux {
     pub(crate) resource_manager: ResourceManagerServer<ResourceGroupService>,
     pub(crate) etcd_kv: KvServer<EtcdService>,
     pub(crate) etcd_lease: LeaseServer<EtcdService>,
-    pub(crate) etcd_watch: WatchServer<EtcdService>,
+    pub(crate) etcd_watch: Arc<EtcdService>,
     pub(crate) etcd_cluster: ClusterServer<EtcdService>,
     pub(crate) etcd_maintenance: MaintenanceServer<EtcdService>,
     pub(crate) placement: PlacementServer<PlacementService>,
@@ -112,7 +116,9 @@ impl SchedulerMux {
             }
             "etcdserverpb.KV" => Either::Left(self.etcd_kv.clone().call(request)),
             "etcdserverpb.Lease" => Either::Left(self.etcd_lease.clone().call(request)),
-            "etcdserverpb.Watch" => Either::Left(self.etcd_watch.clone().call(request)),
+            "etcdserverpb.Watch" if request.uri().path() == WATCH_PATH => {
+                Either::Left(self.etcd_watch.serve_watch(request.map(Body::new)))
+            }
             "etcdserverpb.Cluster" => Either::Left(self.etcd_cluster.clone().call(request)),
             "etcdserverpb.Maintenance" => Either::Left(self.etcd_maintenance.clone().call(request)),
             "tinykv.internal.Placement" => Either::Left(self.placement.clone().call(request)),

@@ -23,6 +23,7 @@ use heartbeats::Streams;
 use messages::{query_regions, region_response, timestamp_to_proto};
 use proto::pdpb;
 use rpc::{
+    admission::memory_quota::MemoryQuota,
     net::{
         listen::{self, Phase},
         unsupported,
@@ -55,6 +56,9 @@ pub struct PdService {
     phase: watch::Receiver<Phase>,
     streams: Streams,
     leader_channel: members::LeaderChannel,
+    /// The quota for the member's unsent gRPC responses. The members of a process do not share it,
+    /// because a follower holds memory while it waits for the leader's response.
+    pub(crate) memory: MemoryQuota,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -129,6 +133,7 @@ impl PdService {
         let phase = process.phase();
         let (streams, leader_channel) = Default::default();
         PdService {
+            memory: MemoryQuota::new(process.response_quota.bytes_max()),
             scheduler,
             cluster_id,
             member,
@@ -139,6 +144,16 @@ impl PdService {
             streams,
             leader_channel,
         }
+    }
+
+    /// Runs the idempotent `call` until the quota has room for its response.
+    pub(crate) async fn within_quota<R: proto::Message, F: Future<Output = Result<R, Status>>>(
+        &self,
+        call: impl Fn() -> F,
+    ) -> RpcResult<R> {
+        let (response, reservation) = self.memory.fit(call, R::encoded_len).await?;
+        reservation.hand_over();
+        Ok(Response::new(response))
     }
 
     /// Returns the scheduler handle, for use by the other services.

@@ -20,7 +20,7 @@ use tonic::{Code, Status, Streaming, transport::Channel};
 use types::ApiMode;
 
 use crate::{
-    common::{cluster, dial, header, pd},
+    common::{cluster, cluster_with, dial, header, pd},
     members::{members, start_three, url},
     placement::bootstrap,
 };
@@ -198,5 +198,41 @@ async fn status_follows_writes_and_alarms_cannot_be_raised() {
         let request = AlarmRequest { action, ..Default::default() };
         let rejected = MaintenanceClient::new(channel.clone()).alarm(request).await.unwrap_err();
         assert_eq!(rejected.code(), code);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_watchers_and_a_small_quota_block_no_client() {
+    let server = cluster_with(ApiMode::V1, |config| {
+        config.node.schedulers = 2;
+        config.server.end_point_memory_quota = types::parse::ByteSize::mib(1);
+    })
+    .await;
+    let writer = channel(&server).await;
+    let values = [10, 0, 1 << 20, 30_000, 10, 1 << 20, 1 << 20].map(|len| "v".repeat(len));
+    for value in &values {
+        put(&writer, "key", value).await.unwrap();
+    }
+
+    // One member is the leader, and the other one relays.
+    for &address in &server.ready().schedulers {
+        let request = WatchCreateRequest { start_revision: 1, prev_kv: true, ..one_key("key") };
+        let mut streams = Vec::new();
+        for _ in 0..3 {
+            streams.push(watch(&dial(Some(address)).await, request.clone()).await.1);
+        }
+
+        let reader = dial(Some(address)).await;
+        let reads = futures_util::future::try_join_all((0..4).map(|_| get(&reader, "key", "")));
+        assert!(reads.with_deadline().await.unwrap().iter().all(|found| found[0] == values[6]));
+
+        while let Some(mut stream) = streams.pop() {
+            let mut received = Vec::new();
+            while received.len() < values.len() {
+                let events = stream.message().with_deadline().await.unwrap().unwrap().events;
+                received.extend(events.into_iter().map(|event| event.kv.unwrap().value));
+            }
+            assert!(received == values);
+        }
     }
 }

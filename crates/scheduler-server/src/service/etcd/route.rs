@@ -113,7 +113,7 @@ pub(super) fn reconnect() -> Status {
 impl EtcdService {
     /// Serves a unary call with `local` if this member is the leader. Otherwise `remote` forwards
     /// the call over the given channel.
-    pub(super) async fn unary<R, L, F>(
+    pub(super) async fn unary<R: proto::Message, L, F>(
         &self,
         sender: &Sender,
         retry: Retry,
@@ -131,7 +131,16 @@ impl EtcdService {
                 response.map(tonic::Response::into_inner).map_err(Failure::of_forwarded)
             }
         };
-        self.at_leader(sender, retry, local, remote).await.map(tonic::Response::new)
+        let call = || self.at_leader(sender, retry, &local, &remote);
+        if retry.is_idempotent {
+            return self.pd.within_quota(call).await;
+        }
+
+        // A write cannot be repeated, so its response waits. On the leader, the response shares its
+        // values with the state machine until it is encoded.
+        let response = call().await?;
+        self.pd.memory.acquire(response.encoded_len()).await.hand_over();
+        Ok(tonic::Response::new(response))
     }
 
     /// Runs `local` if this member is the leader, and otherwise `remote` with the leader's address.

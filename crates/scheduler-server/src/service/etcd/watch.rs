@@ -2,6 +2,9 @@
 //!
 //! A stream produces its next response only when the client has room for it. It reads events like
 //! any other request, so it sees them only once they are committed.
+//!
+//! Responses are encoded as they are sent, and share their values with the history. While memory is
+//! short, a stream reads small batches that need no quota, so slow watchers do not delay the others.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -9,33 +12,35 @@ use std::{
     time::Duration,
 };
 
-use client::dial::Dialer;
-use futures_util::{Stream, StreamExt, future::ready, stream};
-use proto::etcdserverpb::{
-    WatchCreateRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
-    watch_create_request::FilterType, watch_request::RequestUnion, watch_server::Watch,
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use proto::{
+    ResponseFuture, ServerOptions, Wire as _,
+    etcdserverpb::{
+        WatchCreateRequest, WatchRequest, WatchResponse, watch_create_request::FilterType,
+        watch_request::RequestUnion,
+    },
+    mvccpb,
 };
-use rpc::auth::Role;
+use rpc::{admission::memory_quota::Reservation, auth::Role};
 use scheduler::etcd::{
-    Event, Keys, Notification, Revision, Watcher, Watchers, limits::REQUEST_BYTES_MAX,
+    Changes, Event, Keys, Notification, Revision, Watcher, Watchers, limits::REQUEST_BYTES_MAX,
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{Instant, Interval, MissedTickBehavior, interval_at},
 };
-use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
+use tonic::{Request, Response, Status, Streaming, body::Body, codegen::BoxStream};
 use types::Bytes;
 
 use super::{
     EtcdService, RpcResult,
     access::Sender,
     convert,
-    route::{ELECTION_WAIT, FORWARDED_BYTES_MAX, Failure, Retry, reconnect},
+    route::{ELECTION_WAIT, Failure, Retry, reconnect},
 };
-use crate::members::DIAL_TIMEOUT;
 
-/// The maximum number of streams that a member serves or relays. A TiDB server opens about ten.
-const STREAMS_MAX: usize = 4096;
+/// The size of a batch while memory is short. Its events are too few to need the quota.
+const SMALL_BATCH_BYTES: usize = 8 << 10;
 
 /// The maximum number of watchers on all streams. A TiDB server has about twenty.
 const WATCHERS_MAX: usize = 16_384;
@@ -50,15 +55,9 @@ const NO_WATCHER: i64 = -1;
 /// The streams and watchers that a member still has room for.
 #[derive(Debug)]
 pub(super) struct Quota {
+    streams_max: usize,
     streams: Arc<Semaphore>,
     watchers: Arc<Semaphore>,
-}
-
-/// The place where a stream is served.
-enum Source {
-    Local,
-    /// The leader's responses, and the slot for the requests that go to the leader.
-    Leader(Box<Streaming<WatchResponse>>, oneshot::Sender<Streaming<WatchRequest>>),
 }
 
 /// A stream that this member serves as the leader.
@@ -74,6 +73,8 @@ struct Session {
     /// The committed revision as of the last read.
     revision: Revision,
     responses: VecDeque<WatchResponse>,
+    /// Holds the reservation for the current batch, which counts as an unsent response.
+    batch_memory: Bytes,
     is_progress_requested: bool,
     progress_ticks: Interval,
 }
@@ -87,66 +88,77 @@ struct Options {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Default for Quota {
-    fn default() -> Quota {
+impl Quota {
+    pub(super) fn new(streams_max: usize) -> Quota {
         let permits = |count| Arc::new(Semaphore::new(count));
-        Quota { streams: permits(STREAMS_MAX), watchers: permits(WATCHERS_MAX) }
+        Quota { streams_max, streams: permits(streams_max), watchers: permits(WATCHERS_MAX) }
     }
 }
 
-impl Watch for EtcdService {
+impl EtcdService {
+    /// Serves a `Watch` call. The generated server would need whole messages.
+    pub(crate) fn serve_watch(self: &Arc<Self>, request: http::Request<Body>) -> ResponseFuture {
+        proto::serve_streaming(request, &ServerOptions::default(), self, |service, request| {
+            Box::pin(async move { service.watch(request).await })
+        })
+    }
+
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
-    ) -> RpcResult<BoxStream<WatchResponse>> {
+    ) -> RpcResult<BoxStream<Bytes>> {
         let (sender, requests) = Sender::of(request);
-        let permit = Arc::clone(&self.watch_quota.streams).try_acquire_owned().map_err(|_| {
+        let Quota { streams_max, streams, .. } = &*self.watch_quota;
+        let permit = Arc::clone(streams).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "cannot open more than {STREAMS_MAX} watch streams: put watchers on shared streams"
+                "cannot open more than {streams_max} watch streams: put watchers on shared streams"
             ))
         })?;
 
         let local = || async {
             self.pd.scheduler().check_leader().map_err(|_| Failure::NotApplied)?;
-            Ok(Source::Local)
+            Ok(None)
         };
-        let remote = |address| self.open_relay(&sender, address);
-        let source = self.at_leader(&sender, Retry::within(ELECTION_WAIT), local, remote).await?;
+        let remote = |address| self.open_relay(&sender, address).map_ok(Some);
+        let relay = self.at_leader(&sender, Retry::within(ELECTION_WAIT), local, remote).await?;
 
-        let responses = match source {
-            Source::Local => Session::new(self.clone(), sender, requests).into_stream(),
-            Source::Leader(responses, slot) => {
-                // If the connection has failed already, the responses end with an error.
-                let _ = slot.send(requests);
-                let responses = responses.map(|response| {
-                    response.map_err(|status| match Failure::of_forwarded(status) {
-                        Failure::Final(status) => status,
-                        Failure::NotApplied | Failure::Unknown => reconnect(),
-                    })
-                });
-                responses.chain(stream::once(ready(Err(reconnect())))).boxed()
+        let chunks = match relay {
+            // The interruption can cut a message short. etcd's client then reconnects as well.
+            Some(relay) => self.until_interrupted(relay.attach(requests)),
+            None => {
+                let session = Session::new(self.clone(), sender, requests);
+                encode(self.until_interrupted(session.into_stream()))
             }
         };
-
-        let responses = responses.inspect(move |_| {
+        let chunks = chunks.inspect(move |_| {
             let _held_until_the_stream_ends = &permit;
         });
-        Ok(Response::new(self.until_interrupted(responses)))
+        Ok(Response::new(chunks.boxed()))
     }
-}
 
-impl EtcdService {
-    /// Opens a stream to the leader. The client's requests are attached only after the leader has
-    /// accepted the stream, so a failed attempt consumes none of them.
-    async fn open_relay(&self, sender: &Sender, address: String) -> Result<Source, Failure> {
-        // On a shared connection, a slow client would use up the flow control window of all others.
-        let dialer = Dialer::to(&address, DIAL_TIMEOUT, self.pd.security());
-        let channel =
-            dialer.map_err(|error| Status::unavailable(error.to_string()))?.connect_lazy();
-        let (slot, requests) = oneshot::channel();
-        let mut leader = WatchClient::new(channel).max_decoding_message_size(FORWARDED_BYTES_MAX);
-        let responses = leader.watch(sender.forward(relayed(requests))).await;
-        Ok(Source::Leader(Box::new(responses.map_err(Failure::of_forwarded)?.into_inner()), slot))
+    /// Reads a batch of changes from revision `first` on, and reserves its memory.
+    pub(crate) async fn read_changes(
+        &self,
+        first: Revision,
+    ) -> Result<(Changes, Reservation), scheduler::Error> {
+        let memory = &self.pd.memory;
+        let scheduler = self.pd.scheduler();
+        let read = || async {
+            let changes = scheduler.run_after_recovery(|core, now| core.etcd_changes(now, first));
+            let mut changes = changes.await?;
+
+            // A full batch also pays for its values, which it can keep alive after a compaction.
+            // Within a third of the quota, no client has used up its share.
+            let mut value_bytes: usize = changes.events().iter().map(Event::bytes).sum();
+            if memory.reserved_bytes() + 3 * value_bytes > memory.bytes_max() / 3 {
+                changes.truncate(SMALL_BATCH_BYTES);
+                value_bytes = 0;
+            }
+            let bytes = value_bytes + changes.events().len() * size_of::<mvccpb::Event>();
+            Ok::<_, scheduler::Error>((changes, bytes))
+        };
+        let ((changes, _), reservation) = memory.fit(read, |(_, bytes)| *bytes).await?;
+        Ok((changes, reservation))
     }
 }
 
@@ -163,6 +175,7 @@ impl Session {
             options: BTreeMap::new(),
             revision: 0,
             responses: VecDeque::new(),
+            batch_memory: Bytes::new(),
             is_progress_requested: false,
             progress_ticks,
         }
@@ -187,6 +200,7 @@ impl Session {
             }
 
             // Nothing is ready to send, so wait for more work.
+            self.batch_memory = Bytes::new();
             let needed = self.watchers.first_needed();
             let newest = &mut self.newest;
             let has_changed = async { newest.wait_for(|&newest| needed <= newest).await.is_ok() };
@@ -199,10 +213,9 @@ impl Session {
     }
 
     async fn read_changes(&mut self) -> Result<(), Status> {
-        let scheduler = self.service.pd.scheduler();
-        let first = self.watchers.first_needed();
-        let changes = scheduler.run_after_recovery(|core, now| core.etcd_changes(now, first));
-        let changes = changes.await.map_err(|_| reconnect())?;
+        let changes = self.service.read_changes(self.watchers.first_needed());
+        let (changes, reservation) = changes.await.map_err(|_| reconnect())?;
+        self.batch_memory = reservation.attach_to(Bytes::new());
         self.revision = changes.revision;
         self.watchers.feed(changes);
         Ok(())
@@ -330,12 +343,13 @@ impl Session {
     }
 }
 
-/// Returns the client's requests once they are attached. The stream ends at the first error.
-fn relayed(
-    attached: oneshot::Receiver<Streaming<WatchRequest>>,
-) -> impl Stream<Item = WatchRequest> + Send {
-    let requests = stream::once(attached).flat_map(stream::iter).flatten();
-    tokio_stream::StreamExt::map_while(requests, Result::ok)
+/// Encodes each response lazily, in chunks.
+fn encode(responses: BoxStream<WatchResponse>) -> BoxStream<Bytes> {
+    let chunks = responses.map_ok(|response| {
+        let (first, rest) = response.into_chunks();
+        stream::iter([first].into_iter().chain(rest.into_iter().flatten()).map(Ok))
+    });
+    chunks.try_flatten().boxed()
 }
 
 /// Returns how many of the leading `events` fit in `bytes_max`, but at least one.

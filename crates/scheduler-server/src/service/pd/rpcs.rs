@@ -344,18 +344,24 @@ impl Pd for PdService {
         self.check_header(&request.header)?;
         let range = KeyRange { start: request.start_key, end: request.end_key };
         let limit = scan_limit(request.limit);
-        let (header, regions) = self.scan(&metadata, vec![range], limit).await?;
-        // Fill in `regions` as well as the older `region_metas` and `leaders` fields, because
-        // different client versions read different fields.
-        Ok(Response::new(pdpb::ScanRegionsResponse {
-            header,
-            region_metas: regions
-                .iter()
-                .map(|info| convert::region_to_proto(&info.region))
-                .collect(),
-            leaders: regions.iter().map(|info| leader_to_proto(info).unwrap_or_default()).collect(),
-            regions: regions.iter().map(|info| region_to_proto(info)).collect(),
-        }))
+        let scan = || async {
+            let (header, regions) = self.scan(&metadata, vec![range.clone()], limit).await?;
+            // Fill in `regions` as well as the older `region_metas` and `leaders` fields, because
+            // different client versions read different fields.
+            Ok(pdpb::ScanRegionsResponse {
+                header,
+                region_metas: regions
+                    .iter()
+                    .map(|info| convert::region_to_proto(&info.region))
+                    .collect(),
+                leaders: regions
+                    .iter()
+                    .map(|info| leader_to_proto(info).unwrap_or_default())
+                    .collect(),
+                regions: regions.iter().map(|info| region_to_proto(info)).collect(),
+            })
+        };
+        self.within_quota(scan).await
     }
 
     async fn batch_scan_regions(
@@ -371,17 +377,21 @@ impl Pd for PdService {
             .map(|range| KeyRange { start: range.start_key, end: range.end_key })
             .collect();
         let limit = scan_limit(request.limit);
-        let (header, regions) = self.scan(&metadata, ranges.clone(), limit).await?;
+        let scan = || async {
+            let (header, regions) = self.scan(&metadata, ranges.clone(), limit).await?;
 
-        let is_ok = header.as_ref().is_some_and(|header| header.error.is_none());
-        if is_ok && request.contain_all_key_range && !covers_ranges(&regions, &ranges, limit) {
-            let reason = "the known regions do not cover all requested key ranges";
-            let header = self.error_header(pdpb::ErrorType::RegionsNotContainAllKeyRange, reason);
-            return Ok(Response::new(pdpb::BatchScanRegionsResponse { header, regions: vec![] }));
-        }
+            let is_ok = header.as_ref().is_some_and(|header| header.error.is_none());
+            if is_ok && request.contain_all_key_range && !covers_ranges(&regions, &ranges, limit) {
+                let reason = "the known regions do not cover all requested key ranges";
+                let header =
+                    self.error_header(pdpb::ErrorType::RegionsNotContainAllKeyRange, reason);
+                return Ok(pdpb::BatchScanRegionsResponse { header, regions: vec![] });
+            }
 
-        let regions = regions.iter().map(|info| region_to_proto(info)).collect();
-        Ok(Response::new(pdpb::BatchScanRegionsResponse { header, regions }))
+            let regions = regions.iter().map(|info| region_to_proto(info)).collect();
+            Ok(pdpb::BatchScanRegionsResponse { header, regions })
+        };
+        self.within_quota(scan).await
     }
 
     async fn get_cluster_config(

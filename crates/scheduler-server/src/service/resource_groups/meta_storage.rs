@@ -146,10 +146,9 @@ impl Watch {
     }
 
     async fn read_changes(&mut self) -> Result<(), Status> {
-        let scheduler = self.service.pd.scheduler();
-        let first = self.watchers.first_needed();
-        let changes = scheduler.run_after_recovery(|core, now| core.etcd_changes(now, first));
-        let changes = changes.await.map_err(status)?;
+        let changes = self.service.etcd.read_changes(self.watchers.first_needed());
+        let (changes, reservation) = changes.await.map_err(status)?;
+        reservation.hand_over();
         self.revision = changes.revision;
         self.watchers.feed(changes);
         Ok(())
