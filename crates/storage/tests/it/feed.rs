@@ -228,18 +228,25 @@ fn check_reports_every_region_that_it_cannot_prove_unchanged() {
 }
 
 #[test]
-fn check_does_not_pass_an_ingest_that_is_not_applied_yet() {
+fn resolved_ts_does_not_pass_an_ingest_that_is_not_applied_yet() {
     let (store, position) = start();
     let check = check(position, KeyRange::all());
-    store.storage.raft().views().resolve(&[(check.regions[0].region_id, TimeStamp(100))]);
-    assert_eq!(store.storage.check_regions(&check).until, TimeStamp(100));
 
+    // The Raft thread leaves the fsync of a large entry to another thread, and keeps running.
     store.block_syncs();
-    let pairs = vec![(bytes("new"), Some(bytes("ingested")))];
+    let mut value = vec![0; 512 << 10];
+    runtime::Rng::new(1).fill(&mut value);
+    let pairs = vec![(bytes("new"), Some(value.into()))];
     let ingest = Ingest { pairs, commit_ts: TimeStamp(3), received_ts: TimeStamp(30) };
     let context = store.context(b"");
     let mut write = pin!(store.storage.txn_write(&context, ingest));
     assert!(write.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+
+    store.storage.resolve(1 << 32, TimeStamp(100)).unwrap();
+    let resolved_ts = || store.storage.resolved_ts(&KeyRange::all());
+    let resolved_ts =
+        eventually::eventually_blocking("a resolved timestamp", resolved_ts, |ts| ts.0 > 0);
+    assert_eq!(resolved_ts, TimeStamp(29));
     assert_eq!(store.storage.check_regions(&check).until, TimeStamp(29));
 
     store.release_and_wait(write).unwrap().unwrap();
