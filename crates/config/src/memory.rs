@@ -264,7 +264,7 @@ mod tests {
         let scheduler_burst = vec![
             ("Turns beside a full quota", memory.responses().0 / 4 + ETCD_STATE),
             ("Stalled etcd watch streams", memory.etcd_streams() as u64 * ETCD_STREAM.0),
-            ("JSON bodies and responses", HTTP_MEMORY_BYTES_MAX as u64),
+            ("JSON bodies and responses", HTTP_MEMORY_BYTES_MAX as u64 * 5 / 4),
             ("HTTP watchers", memory.http_watchers() as u64 * HTTP_WATCHER),
             ("Events of HTTP watchers", events as u64),
         ];

@@ -3,82 +3,102 @@
 //! Only a request that holds no memory yet waits for memory, so requests cannot deadlock on the
 //! quota. Any other request that does not fit is rejected before it has any effect.
 
-use std::{sync::Arc, time::Duration};
+mod quota;
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use axum::{body::Body, extract::Request};
 use futures_util::StreamExt as _;
 use http::{StatusCode, header};
 use hyper::body::Body as _;
-use rpc::net::web_guard::Problem;
+use rpc::{admission::memory_quota::Connection, net::web_guard::Problem};
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
+    sync::Semaphore,
     time::{Instant, timeout, timeout_at},
 };
 use types::{Bytes, Code, limits};
 
+use self::quota::{Permit, Quota, Share};
 use crate::error::{self, Result};
 
 /// The limits that all requests share.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    requests: Arc<Semaphore>,
-    executing: Semaphore,
-    memory: Arc<Semaphore>,
+    requests: Quota,
+    executing: Quota,
+    memory: Quota,
 }
 
 /// An admitted request. Dropping the ticket frees the request's slot and the memory of its body.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    _slot: OwnedSemaphorePermit,
+    _slot: Permit,
+    executing: Share,
     memory: Reservation,
 }
 
 /// A share of the memory quota, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    quota: Arc<Semaphore>,
+    quota: Share,
     bytes: usize,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Permit>,
 }
 
 impl Admission {
     pub(crate) fn new() -> Admission {
-        Admission::with_slots(limits::HTTP_REQUESTS_MAX)
+        Admission::with_requests(Quota::with_reserve(limits::HTTP_REQUESTS_MAX))
     }
 
-    /// Creates limits that admit `slots` requests at a time.
+    /// Creates limits that admit `slots` requests at a time. One proxy may send all of them.
     pub(crate) fn with_slots(slots: usize) -> Admission {
+        Admission::with_requests(Quota::new(slots, slots))
+    }
+
+    fn with_requests(requests: Quota) -> Admission {
         Admission {
-            requests: Arc::new(Semaphore::new(slots)),
-            executing: Semaphore::new(limits::HTTP_EXECUTING_MAX),
-            memory: Arc::new(Semaphore::new(limits::HTTP_MEMORY_BYTES_MAX)),
+            requests,
+            executing: Quota::with_reserve(limits::HTTP_EXECUTING_MAX),
+            memory: Quota::with_reserve(limits::HTTP_MEMORY_BYTES_MAX),
         }
     }
 
+    /// Admits a request of the current connection.
     pub(crate) fn admit(&self) -> Result<Ticket> {
-        match Arc::clone(&self.requests).try_acquire_owned() {
-            Ok(slot) => Ok(Ticket { _slot: slot, memory: self.reservation() }),
-            Err(_) => Err(error::busy("too many requests are in flight")),
-        }
+        let slot = self.requests.share_of(current_host()).try_acquire(1);
+        Ok(Ticket {
+            _slot: slot.ok_or_else(|| error::busy("too many requests are in flight"))?,
+            executing: self.executing.share_of(current_host()),
+            memory: self.reservation(),
+        })
     }
 
     pub(crate) fn free_slots(&self) -> usize {
-        self.requests.available_permits()
-    }
-
-    /// Waits until the request may use the cluster.
-    pub(crate) async fn wait_for_turn(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
-        let permit = timeout_at(deadline, self.executing.acquire()).await.ok().and_then(Result::ok);
-        permit.ok_or_else(|| error::busy("timed out while waiting for earlier requests"))
+        self.requests.available()
     }
 
     /// Returns an empty reservation.
     pub(crate) fn reservation(&self) -> Reservation {
-        Reservation { quota: Arc::clone(&self.memory), bytes: 0, permit: None }
+        Reservation { quota: self.memory.share_of(current_host()), bytes: 0, permit: None }
     }
 }
 
+fn current_host() -> IpAddr {
+    Connection::current_client().ip()
+}
+
 impl Ticket {
+    /// Waits until the request may use the cluster.
+    pub(crate) async fn wait_for_turn(&self, deadline: Instant) -> Result<Permit> {
+        let permit = timeout_at(deadline, self.executing.acquire(1)).await.ok().flatten();
+        permit.ok_or_else(|| error::busy("timed out while waiting for earlier requests"))
+    }
+
+    /// Returns an empty reservation for the request's response.
+    pub(crate) fn reservation(&self) -> Reservation {
+        Reservation { quota: self.memory.quota.clone(), bytes: 0, permit: None }
+    }
+
     /// Reads the body of `request`. Waits up to `max_wait` for memory. Fails with `too_large` if
     /// the body exceeds `limit` bytes.
     pub(crate) async fn read_body(
@@ -142,12 +162,11 @@ impl Reservation {
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
         let missing = self.missing(bytes);
         if missing > 0 {
-            let more = Arc::clone(&self.quota).try_acquire_many_owned(missing);
-            let more = more.map_err(|_| out_of_memory())?;
-            match &mut self.permit {
-                Some(permit) => permit.merge(more),
-                None => self.permit = Some(more),
+            let mut more = self.quota.try_acquire(missing).ok_or_else(out_of_memory)?;
+            for (more, held) in more.iter_mut().zip(self.permit.take().into_iter().flatten()) {
+                more.merge(held);
             }
+            self.permit = Some(more);
         }
         self.bytes += bytes;
         Ok(())
@@ -158,8 +177,8 @@ impl Reservation {
         self.clear();
         let missing = self.missing(bytes);
         if missing > 0 {
-            let permit = timeout(max_wait, Arc::clone(&self.quota).acquire_many_owned(missing));
-            self.permit = Some(permit.await.ok().and_then(Result::ok).ok_or_else(out_of_memory)?);
+            let permit = timeout(max_wait, self.quota.acquire(missing));
+            self.permit = Some(permit.await.ok().flatten().ok_or_else(out_of_memory)?);
         }
         self.bytes = bytes;
         Ok(())
@@ -169,7 +188,7 @@ impl Reservation {
     /// of the quota, so every request succeeds on an idle server, together with its response.
     fn missing(&self, bytes: usize) -> u32 {
         let charged = (self.bytes + bytes).saturating_sub(limits::HTTP_MEMORY_BYTES_FREE);
-        let held = self.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let held = self.permit.as_ref().map_or(0, |[permit, _]| permit.num_permits());
         let missing = charged.min(limits::HTTP_MEMORY_BYTES_MAX / 2) - held;
         u32::try_from(missing).expect("the quota should be below 4 GiB")
     }
@@ -181,7 +200,7 @@ impl Reservation {
 
     /// Returns the quota, if this reservation is large enough to hold a part of it.
     pub(crate) fn used_quota(&self) -> Option<Arc<Semaphore>> {
-        self.permit.as_ref().map(|_| Arc::clone(&self.quota))
+        self.permit.as_ref().map(|_| Arc::clone(&self.quota.host))
     }
 
     fn clear(&mut self) {
@@ -258,10 +277,20 @@ mod tests {
         let deadline = Instant::now() + limits::HTTP_TIMEOUT_MAX;
         let mut turns = Vec::new();
         for _ in 0..limits::HTTP_EXECUTING_MAX {
-            turns.push(admission.wait_for_turn(deadline).await.unwrap());
+            turns.push(tickets[0].wait_for_turn(deadline).await.unwrap());
         }
-        assert_eq!(status(admission.wait_for_turn(deadline).await), 503);
+        assert_eq!(status(tickets[0].wait_for_turn(deadline).await), 503);
         assert!(Instant::now() >= deadline);
+
+        // Another host still gets a slot, a turn and memory.
+        tickets.push(admission.admit().unwrap());
+        for ticket in &mut tickets[..2] {
+            ticket.memory.grow(limits::HTTP_MEMORY_BYTES_MAX).unwrap();
+        }
+        let connection = Connection::new(([10, 0, 0, 1], 1).into());
+        let other = connection.serve(async { admission.admit().unwrap() }).await.unwrap();
+        assert_eq!(status(other.wait_for_turn(deadline).await), 200);
+        assert_eq!(status(other.reservation().grow(limits::VALUE_BYTES_MAX)), 200);
     }
 
     #[tokio::test(start_paused = true)]
@@ -280,8 +309,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_body_waits_for_memory() {
         let admission = Admission::new();
-        let others = Arc::clone(&admission.memory);
-        let others = others.acquire_many_owned(limits::HTTP_MEMORY_BYTES_MAX as u32).await;
+        let others = admission.memory.share_of(current_host());
+        let others = others.acquire(limits::HTTP_MEMORY_BYTES_MAX as u32).await;
         let upload = async || {
             let mut ticket = admission.admit()?;
             let request = Request::new(vec![0; 1 << 20].into());

@@ -175,10 +175,9 @@ async fn execute(
     };
 
     let run = Box::pin(async move {
-        let _ticket = ticket;
         let deadline = Instant::now() + context.timeout;
-        let _turn = api.admission.wait_for_turn(deadline).await?;
-        let attempt = |target| attempt(&operation, &context, target, api.admission.reservation());
+        let _turn = ticket.wait_for_turn(deadline).await?;
+        let attempt = |target| attempt(&operation, &context, target, ticket.reservation());
         api.cluster.run(&context, deadline, attempt).await
     });
 
