@@ -1,7 +1,8 @@
-//! A store's side of the scheduler protocol, as pure logic with no network, clock or randomness.
-//! Both the store server and the simulator drive this code.
+//! A store's admission control, and its side of the scheduler protocol. This is pure logic with no
+//! network, clock or randomness. Both the store server and the simulator drive this code.
 #![forbid(unsafe_code)]
 
+pub mod admission;
 mod disk;
 mod health;
 pub mod operator;

@@ -1,0 +1,11 @@
+//! The deliberate bugs that the overload simulation must catch.
+
+/// The name and the effect of each mutant.
+pub const MUTANTS: &[(&str, &str)] = &[
+    ("admission_is_off", "every request starts at once"),
+    ("admission_never_sheds", "requests wait until their clients have given up"),
+    ("admission_has_no_favourites", "stores shed different parts of wide operations"),
+    ("admission_is_unfair", "the oldest request goes first, whoever has sent it"),
+    ("admission_hurries_rollbacks", "rollbacks of rejected transactions displace new work"),
+    ("admission_blames_distance", "distant replicas count as overload"),
+];

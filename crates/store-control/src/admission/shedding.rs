@@ -1,0 +1,122 @@
+//! Remembers recent rejections, and the clients that caused the load.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+    net::IpAddr,
+    time::Duration,
+};
+
+use types::TimeStamp;
+
+use super::Client;
+
+/// Shedding is sustained if `SUSTAINED_SECONDS` of the last `RECENT_SECONDS` had rejections.
+const SUSTAINED_SECONDS: usize = 5;
+const RECENT_SECONDS: u64 = 10;
+
+/// The number of rejected operations in a generation. Their retries and rollbacks arrive within seconds.
+const OPERATIONS_MAX: usize = 1 << 15;
+
+/// The number of clients whose demand is counted, and the number that a report names.
+const CLIENTS_MAX: usize = 1024;
+const NAMED_CLIENTS_MAX: usize = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Shedding {
+    /// The latest seconds that had a rejection, oldest first.
+    seconds: VecDeque<u64>,
+    /// The origin of each rejected operation in the current generation, and in the previous one.
+    operations: [BTreeMap<u64, TimeStamp>; 2],
+    generation_end: Duration,
+    /// The demand of each client, over all connections of its host. It halves every second.
+    demand: BTreeMap<Client, Demand>,
+    demand_second: u64,
+}
+
+#[derive(Debug, Default)]
+struct Demand {
+    cost: u64,
+    /// The port of a heavy connection, which identifies the process. A majority vote elects it.
+    port: u16,
+    votes: u64,
+}
+
+impl Shedding {
+    /// Counts work that had to wait.
+    pub(super) fn on_demand(&mut self, now: Duration, client: &Client, cost: u64) {
+        if now.as_secs() > self.demand_second {
+            let halvings = (now.as_secs() - self.demand_second).min(63);
+            self.demand_second = now.as_secs();
+            self.demand.retain(|_, demand| {
+                demand.cost >>= halvings;
+                demand.votes >>= halvings;
+                demand.cost > 0
+            });
+        }
+
+        let mut host = *client;
+        host.addr.set_port(0);
+        let is_worker = host.addr.ip().is_unspecified();
+        if is_worker || (self.demand.len() >= CLIENTS_MAX && !self.demand.contains_key(&host)) {
+            return;
+        }
+
+        let demand = self.demand.entry(host).or_default();
+        demand.cost += cost;
+        if demand.port == client.addr.port() || demand.votes == 0 {
+            demand.port = client.addr.port();
+            demand.votes += cost;
+        } else {
+            demand.votes = demand.votes.saturating_sub(cost);
+        }
+    }
+
+    pub(super) fn on_rejected(&mut self, now: Duration) {
+        if self.seconds.back().is_none_or(|last| now.as_secs() > *last) {
+            self.seconds.push_back(now.as_secs());
+        }
+        if self.seconds.len() > SUSTAINED_SECONDS {
+            self.seconds.pop_front();
+        }
+    }
+
+    /// Remembers a rejected operation for its retries and its rollback.
+    pub(super) fn remember(&mut self, now: Duration, operation: u64, origin: TimeStamp) {
+        if self.operations[0].len() >= OPERATIONS_MAX || now >= self.generation_end {
+            self.operations[1] = std::mem::take(&mut self.operations[0]);
+            self.generation_end = now + Duration::from_secs(RECENT_SECONDS);
+        }
+        self.operations[0].insert(operation, origin);
+    }
+
+    pub(super) fn origin_of_rejected(&self, operation: u64) -> Option<TimeStamp> {
+        self.operations.iter().find_map(|generation| generation.get(&operation).copied())
+    }
+
+    pub(super) fn is_recent(&self, now: Duration) -> bool {
+        self.seconds.back().is_some_and(|last| now.as_secs() < last + RECENT_SECONDS)
+    }
+
+    pub(super) fn is_sustained(&self, now: Duration) -> bool {
+        self.seconds.len() == SUSTAINED_SECONDS && now.as_secs() < self.seconds[0] + RECENT_SECONDS
+    }
+
+    pub(super) fn heaviest_host(&self) -> Option<IpAddr> {
+        let (client, _) = self.demand.iter().min_by_key(|(_, demand)| Reverse(demand.cost))?;
+        Some(client.addr.ip().to_canonical())
+    }
+
+    /// Describes the clients with the most demand, heaviest first.
+    pub(super) fn heaviest_clients(&self) -> Vec<String> {
+        let total: u64 = self.demand.values().map(|demand| demand.cost).sum();
+        let mut clients: Vec<_> = self.demand.iter().collect();
+        clients.sort_by_key(|(_, demand)| Reverse(demand.cost));
+
+        let describe = |(&(mut client), demand): (&Client, &Demand)| {
+            client.addr.set_port(demand.port);
+            format!("{client} ({}%)", 100 * demand.cost / total.max(1))
+        };
+        clients.into_iter().take(NAMED_CLIENTS_MAX).map(describe).collect()
+    }
+}

@@ -1,0 +1,249 @@
+//! Describes a request to the controller, and derives its place in the queue and its time limits.
+
+use std::{
+    fmt,
+    hash::{DefaultHasher, Hash, Hasher},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use types::{TimeStamp, marks::mutant};
+
+use super::{
+    Now,
+    fair_queue::{NORMAL_WEIGHT, Share},
+};
+
+/// A write costs 1, and 1 more for each this many bytes. A waiting request takes about as much memory.
+pub const COST_BYTES: u64 = 2 << 10;
+
+/// A read costs 1 for each this much time in the read pool.
+pub const COST_TIME: Duration = Duration::from_micros(100);
+
+/// The most that one request takes of a window or a queue. The memory quotas bound larger ones.
+const SLOTS_MAX: u64 = 32;
+
+/// Raw requests have no timestamp, so those that arrive in the same epoch count as one operation.
+const EPOCH_MS: u64 = 50;
+
+/// How long a first attempt with an unknown deadline may wait under overload. A client with a
+/// deadline of a second then gets either a result or a rejection in time.
+const FIRST_WAIT_MAX: Duration = Duration::from_millis(400);
+
+/// The same limit once the lane is shedding. A longer queue would only make its survivors late.
+const SHEDDING_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// The same limit for long reads. One query keeps a dozen of them waiting.
+const LONG_READ_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// The same limit for retries. It bounds the time to recover if their clients have given up too.
+const RETRY_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// How long any request with an unknown deadline may wait. client-go gives up after 30 s.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// A resource for which requests queue. No request waits for the requests of another lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// The Raft and apply threads. A grant lasts until the response.
+    Write,
+    /// The read pool. A grant lasts until a thread starts the read.
+    Read,
+    /// The read pool, for reads that have used up their first time slice.
+    LongRead,
+}
+
+impl Lane {
+    /// All lanes, in the order of their discriminants.
+    pub const ALL: [Lane; 3] = [Lane::Write, Lane::Read, Lane::LongRead];
+}
+
+/// What a request does for its client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// The first attempt of new work.
+    New,
+    /// New work of a client that is known to wait, for example because it has retried after a rejection.
+    Patient,
+    /// Work for a transaction that holds locks, such as a commit, a heartbeat or lock resolution.
+    Finishing,
+    /// A rollback. It is finishing work, unless the store has rejected its transaction.
+    Rollback,
+    /// A backup, an import or GC.
+    Background,
+}
+
+/// The priority of a request or a resource group. Each level gets four times the share of the last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Priority {
+    /// `LOW_PRIORITY`, or `PRIORITY = LOW`.
+    Low = 1,
+    /// The default.
+    Normal = 4,
+    /// `HIGH_PRIORITY`, or `PRIORITY = HIGH`.
+    High = 16,
+}
+
+/// The sender of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Client {
+    pub(super) addr: SocketAddr,
+    keyspace: Option<u32>,
+    /// The name of the resource group, padded with zeros.
+    group: [u8; 32],
+}
+
+impl Client {
+    /// Identifies the requests of one connection to a keyspace and a resource group.
+    pub fn new(addr: SocketAddr, keyspace: Option<u32>, group_name: &str) -> Client {
+        // TiDB names its default group only in some requests.
+        let group_name = if group_name == "default" { "" } else { group_name };
+
+        let mut group = [0; 32];
+        for (byte, given) in group.iter_mut().zip(group_name.bytes()) {
+            // The name reaches terminals and logs.
+            *byte = if given.is_ascii_graphic() { given } else { b'?' };
+        }
+        Client { addr, keyspace, group }
+    }
+}
+
+impl fmt::Display for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", SocketAddr::new(self.addr.ip().to_canonical(), self.addr.port()))?;
+        if let Some(keyspace) = self.keyspace {
+            write!(f, " in keyspace {keyspace}")?;
+        }
+        match String::from_utf8_lossy(&self.group).trim_end_matches('\0') {
+            "" => Ok(()),
+            group => write!(f, " in resource group {group}"),
+        }
+    }
+}
+
+/// A request, as the controller sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct Work {
+    /// The sender.
+    pub client: Client,
+    /// What the request does.
+    pub kind: Kind,
+    /// The request's own priority.
+    pub priority: Priority,
+    /// The priority of the request's resource group.
+    pub group_priority: Priority,
+    /// The start timestamp of the request's transaction, or zero if there is none.
+    pub start_ts: TimeStamp,
+    /// A number that the request shares with its retries and its rollback.
+    pub operation: u64,
+    /// Whether the client has sent the request before, to any store.
+    pub is_retry: bool,
+    /// The cost. See [`COST_BYTES`].
+    pub cost: u64,
+    /// The monotonic time at which the store received the request.
+    pub arrival: Duration,
+    /// How long the client waits after `arrival`, if it has said so.
+    pub timeout: Option<Duration>,
+}
+
+impl Work {
+    /// Describes a small request of normal priority, without a transaction or a known deadline.
+    pub fn new(client: Client, kind: Kind, arrival: Duration) -> Work {
+        Work {
+            client,
+            kind,
+            priority: Priority::Normal,
+            group_priority: Priority::Normal,
+            start_ts: TimeStamp::ZERO,
+            operation: 0,
+            is_retry: false,
+            cost: 1,
+            arrival,
+            timeout: None,
+        }
+    }
+
+    pub(super) fn slots(&self) -> u64 {
+        self.cost.min(SLOTS_MAX)
+    }
+
+    pub(super) fn is_finishing(&self) -> bool {
+        matches!(self.kind, Kind::Finishing | Kind::Rollback)
+    }
+
+    /// Returns the shares that the request uses: its keyspace's, its resource group's within that,
+    /// then its host's, and then its connection's. All background work counts as one keyspace.
+    pub(super) fn shares(&self) -> [Share; 4] {
+        let Client { addr, keyspace, group } = &self.client;
+        let tenant = match self.kind {
+            Kind::Background => Share { key: u64::MAX, weight: NORMAL_WEIGHT / 16 },
+            _ => Share { key: keyspace.map_or(0, |id| u64::from(id) + 1), weight: NORMAL_WEIGHT },
+        };
+
+        let weight = self.priority as u64 * self.group_priority as u64;
+        let group = Share { key: hash((group, weight)), weight };
+        let host = Share { key: hash(addr.ip()), weight: NORMAL_WEIGHT };
+
+        // Retries have their own share. They wait longer, so they would displace first attempts.
+        // Finishing work has a large share instead of all, so that it cannot starve other clients.
+        let weight = match self.kind {
+            Kind::Finishing | Kind::Rollback => 16 * NORMAL_WEIGHT,
+            Kind::Patient => NORMAL_WEIGHT / 2,
+            Kind::New | Kind::Background => NORMAL_WEIGHT,
+        };
+        let connection = Share { key: u64::from(addr.port()) << 8 | self.kind as u64, weight };
+        [tenant, group, host, connection]
+    }
+
+    /// Returns the request's place among its equals, lowest first. That is usually its age.
+    ///
+    /// A shedding lane orders first attempts by a hash instead, behind all other work. Stores then
+    /// favour the same operations however their timing differs, and the favoured ones hardly wait.
+    pub(super) fn order(&self, now: Now, is_shedding: bool) -> u64 {
+        let origin = self.origin(now);
+        if !is_shedding || self.kind != Kind::New || mutant!("admission_has_no_favourites") {
+            return origin.0;
+        }
+
+        // The hash function is fixed, because stores of different releases must agree.
+        let id = if origin == self.start_ts { origin.0 } else { origin.physical_ms() / EPOCH_MS };
+        let fibonacci_hash = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (1 << 63) | (fibonacci_hash >> 1)
+    }
+
+    /// Returns the time at which the client's operation started. All stores get the same result for
+    /// a transaction, and nearly the same for the parts of a raw batch.
+    pub(super) fn origin(&self, now: Now) -> TimeStamp {
+        if self.start_ts == TimeStamp::ZERO || self.start_ts == TimeStamp::MAX {
+            let waited = now.monotonic.saturating_sub(self.arrival);
+            TimeStamp::compose(now.wall_ms.saturating_sub(waited.as_millis() as u64), 0)
+        } else {
+            self.start_ts
+        }
+    }
+
+    /// Returns the time from which an overloaded store sheds the request, if it ever does.
+    pub(super) fn shed_at(&self, lane: Lane, is_shedding: bool) -> Option<Duration> {
+        let wait = match (self.kind, self.timeout, lane) {
+            // The other half is for executing the request, and for the rest of its transaction.
+            (Kind::New | Kind::Patient, Some(timeout), _) => timeout.min(WAIT_MAX) / 2,
+            (Kind::New, None, Lane::LongRead) => LONG_READ_WAIT_MAX,
+            (Kind::New, None, _) if is_shedding => SHEDDING_WAIT_MAX,
+            (Kind::New, None, _) => FIRST_WAIT_MAX,
+            (Kind::Patient, None, _) => RETRY_WAIT_MAX,
+            _ => return None,
+        };
+        Some(self.arrival + wait)
+    }
+
+    /// Returns the time at which the request is rejected even without overload.
+    pub(super) fn deadline(&self) -> Duration {
+        self.arrival.saturating_add(self.timeout.unwrap_or(WAIT_MAX))
+    }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
