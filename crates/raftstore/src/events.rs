@@ -76,6 +76,8 @@ pub enum Input<A> {
     /// Sets whether the store leaves leadership to other stores, for example because it is slow.
     /// No leader moves if the other stores avoid leaders too.
     AvoidLeaders(bool),
+    /// Sets [`StoreStatus::has_light_clients`](crate::message::StoreStatus::has_light_clients).
+    LightClients(bool),
     /// Replaces the settings of automatic splits.
     ConfigureSplits(SplitConfig),
     /// Requests a heartbeat from every leader on this store, because the scheduler may have lost

@@ -117,6 +117,9 @@ pub struct StoreStatus {
     pub avoids_leaders: bool,
     /// The regions whose replica is corrupt. The list is truncated if it is long.
     pub corrupt_regions: Vec<RegionId>,
+    /// Whether the store serves light clients beside heavy ones. Their writes also wait in the
+    /// other stores, which should therefore admit less at a time.
+    pub has_light_clients: bool,
 }
 
 /// The part of a ping that renews leases.

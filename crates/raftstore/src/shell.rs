@@ -30,6 +30,7 @@
 //! Results from the other threads are limited by the work that the poll thread gave them.
 
 mod apply;
+mod busy;
 mod group_commit;
 mod handle;
 mod inbox;

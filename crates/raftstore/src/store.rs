@@ -190,6 +190,9 @@ impl<A> Store<A> {
                 self.publish_status();
             }
             Input::AvoidLeaders(is_requested) => self.shedding.is_requested = is_requested,
+            Input::LightClients(has_light_clients) => {
+                self.send_status(StoreStatus { has_light_clients, ..self.local_status.clone() });
+            }
             Input::ConfigureSplits(splits) => self.split_checker.configure(cx, splits),
             Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
             Input::Report(regions) => self.reporter.report(cx, &mut self.split_checker, regions),

@@ -273,6 +273,7 @@ fn status_to_wire(status: &StoreStatus) -> wire::PingStatus {
         is_out_of_space: status.disk_space == DiskSpace::None,
         is_backlogged: status.is_backlogged,
         avoids_leaders: status.avoids_leaders,
+        has_light_clients: status.has_light_clients,
         corrupt_region_ids: status.corrupt_regions.iter().map(|id| id.0).collect(),
     }
 }
@@ -286,6 +287,7 @@ fn status_from_wire(sent: wire::PingStatus) -> StoreStatus {
     }
     status.is_backlogged = sent.is_backlogged;
     status.avoids_leaders = sent.avoids_leaders;
+    status.has_light_clients = sent.has_light_clients;
     status.corrupt_regions = sent.corrupt_region_ids.into_iter().map(RegionId).collect();
     status
 }

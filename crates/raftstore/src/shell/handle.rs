@@ -1,6 +1,13 @@
 //! The thread-safe handle through which callers submit requests to a store.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use types::{
     Histogram, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId, TimeStamp, sync::Mutex,
@@ -25,6 +32,7 @@ pub struct StoreHandle<A, W> {
     pub(super) views: Arc<Views>,
     pub(super) syncs: Arc<Mutex<LogSyncs>>,
     pub(super) applies: Arc<Mutex<Histogram<24>>>,
+    pub(super) busy_percent: Arc<AtomicU64>,
 }
 
 impl<A, W> Clone for StoreHandle<A, W> {
@@ -34,6 +42,7 @@ impl<A, W> Clone for StoreHandle<A, W> {
             views: Arc::clone(&self.views),
             syncs: Arc::clone(&self.syncs),
             applies: Arc::clone(&self.applies),
+            busy_percent: Arc::clone(&self.busy_percent),
         }
     }
 }
@@ -95,6 +104,11 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::AvoidLeaders(avoid)));
     }
 
+    /// See [`Input::LightClients`].
+    pub fn announce_light_clients(&self, has_any: bool) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::LightClients(has_any)));
+    }
+
     /// Replaces the settings of automatic splits. Existing regions are split to fit lower limits.
     pub fn configure_splits(&self, splits: SplitConfig) {
         self.inbox.push_unbounded(InboxItem::Input(Input::ConfigureSplits(splits)));
@@ -137,6 +151,11 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
     /// Returns a histogram of apply durations, in microseconds.
     pub fn apply_micros(&self) -> Histogram<24> {
         *self.applies.lock()
+    }
+
+    /// Returns the share of recent time in which the poll thread had work.
+    pub fn busy_percent(&self) -> u64 {
+        self.busy_percent.load(Ordering::Relaxed)
     }
 
     /// Returns the fatal error that stopped the store, if any.

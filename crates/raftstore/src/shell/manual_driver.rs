@@ -26,7 +26,13 @@ impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
         let inbox = Arc::new(Inbox::new(Capacity::default()));
         let syncs = Arc::default();
         let applies = Arc::default();
-        let handle = StoreHandle { inbox: Arc::clone(&inbox), views, syncs, applies };
+        let handle = StoreHandle {
+            inbox: Arc::clone(&inbox),
+            views,
+            syncs,
+            applies,
+            busy_percent: Arc::default(),
+        };
         (handle, ManualDriver { inbox, waiters: Waiters::after(last) })
     }
 

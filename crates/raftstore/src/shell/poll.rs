@@ -15,6 +15,7 @@ use types::{Region, RegionError, limits};
 use super::{
     Commits, DiskSpaceFn, Events, Transport, Views, Waiter,
     apply::{self, ApplyDelay, ApplyWorker, Work},
+    busy::BusyMeter,
     group_commit::GroupCommit,
     inbox::{Inbox, InboxItem},
     jobs::{Job, JobQueues},
@@ -50,6 +51,7 @@ pub(super) struct Poll<M: StateMachine, W> {
     pub(super) inbox: Arc<Inbox<M::Response, W>>,
     pub(super) views: Arc<Views>,
     pub(super) traffic: Monitor,
+    pub(super) busy: BusyMeter,
     pub(super) log: Arc<LogWriter>,
     pub(super) apply: Arc<ApplyWorker<M>>,
     pub(super) jobs: JobQueues,
@@ -145,13 +147,15 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             }
 
             // Deliver ticks before messages, so that the store never overestimates a lease.
-            self.tick_if_due()?;
+            let start = self.clock.monotonic();
+            self.tick_if_due(start)?;
 
             // A tick has outputs even if the inbox was empty.
             self.process_items(&mut incoming)?;
             while !incoming.is_empty() {
                 self.process_items(&mut incoming)?;
             }
+            self.busy.on_iteration(self.clock.monotonic() - start);
         }
     }
 
@@ -182,8 +186,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     }
 
     /// Delivers the ticks that are due. If any were skipped, the store drops its leases.
-    fn tick_if_due(&mut self) -> Result<()> {
-        let now = self.clock.monotonic();
+    fn tick_if_due(&mut self, now: Duration) -> Result<()> {
         let Due { ticks, has_missed_ticks } = self.state.ticker.take(now);
         if ticks == 0 {
             return Ok(());
@@ -206,7 +209,10 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             self.store.step(Input::TicksMissed)?;
         }
 
-        self.state.group_commit.tick(runtime::task::cpu_times);
+        // Reading the CPU times takes system calls, which only a store under load makes.
+        let mut cpu = None;
+        self.state.group_commit.tick(|| runtime::task::cpu_times().inspect(|it| cpu = Some(*it)));
+        self.busy.tick(now, cpu);
         *self.views.health.write() = self.store.health();
 
         let disk_space = (self.disk_space)();

@@ -10,6 +10,7 @@ use runtime::{Clock, LogLimiter};
 use super::{
     Commits, Events, StoreHandle, Transport, Views, Waiter,
     apply::ApplyWorker,
+    busy::BusyMeter,
     inbox::{Capacity, Inbox},
     jobs::{JobContext, JobQueues, JobReceivers, KeyEncodingFn},
     log::LogWriter,
@@ -132,7 +133,9 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         ));
         let now = clock.monotonic();
 
+        let busy = BusyMeter::default();
         let handle = StoreHandle {
+            busy_percent: Arc::clone(&busy.percent),
             inbox: Arc::clone(&inbox),
             views: Arc::clone(&views),
             syncs: log.syncs(),
@@ -147,6 +150,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let mut poll = Poll {
             store,
             traffic,
+            busy,
             inbox,
             views,
             log,

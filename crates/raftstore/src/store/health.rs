@@ -53,6 +53,8 @@ pub struct StoreHealth {
     pub apply_stalled_ticks: u64,
     /// Whether the store takes no writes until it has persisted or applied more of its log.
     pub is_backlogged: bool,
+    /// Whether another store reports [`StoreStatus::has_light_clients`].
+    pub others_have_light_clients: bool,
 }
 
 impl<A> Store<A> {
@@ -75,6 +77,10 @@ impl<A> Store<A> {
             apply_backlog_bytes: self.apply_queue.bytes() as u64,
             apply_stalled_ticks: self.apply_queue.delay(self.cx.ticks),
             is_backlogged: self.backlog.is_backlogged(),
+            others_have_light_clients: self
+                .cx
+                .links
+                .have_light_clients(&self.cx.config, self.cx.ticks),
         }
     }
 
@@ -103,6 +109,7 @@ impl<A> Store<A> {
             is_backlogged,
             avoids_leaders: self.shedding.is_requested || is_backlogged || is_applier_behind,
             corrupt_regions: corrupt.take(LISTED_REGIONS_MAX).collect(),
+            has_light_clients: self.local_status.has_light_clients,
         };
         self.send_status(status);
     }

@@ -139,12 +139,13 @@ fn merge_point() -> impl Strategy<Value = MergePoint> {
 }
 
 fn status() -> impl Strategy<Value = StoreStatus> {
-    let fields = (0..3usize, any::<bool>(), any::<bool>(), vec(any::<u64>(), 0..5));
-    fields.prop_map(|(level, is_backlogged, avoids_leaders, corrupt)| {
+    let fields = (0..3usize, any::<[bool; 3]>(), vec(any::<u64>(), 0..5));
+    fields.prop_map(|(level, [is_backlogged, avoids_leaders, has_light_clients], corrupt)| {
         let mut status = StoreStatus::default();
         status.disk_space = [DiskSpace::None, DiskSpace::Low, DiskSpace::Sufficient][level];
         status.is_backlogged = is_backlogged;
         status.avoids_leaders = avoids_leaders;
+        status.has_light_clients = has_light_clients;
         status.corrupt_regions = corrupt.into_iter().map(RegionId).collect();
         status
     })

@@ -141,6 +141,12 @@ impl Links {
         self.statuses.get(&store).is_some_and(|remote| now < remote.accepts_leaders_at)
     }
 
+    /// Returns whether a reachable store serves light clients beside heavy ones.
+    pub(crate) fn have_light_clients(&self, config: &StoreConfig, now: u64) -> bool {
+        let mut stores = self.statuses.iter().filter(|(_, it)| it.status.has_light_clients);
+        stores.any(|(store, _)| self.is_reachable(config, now, *store))
+    }
+
     pub(crate) fn record_status(&mut self, from: StoreId, status: StoreStatus, now: u64) {
         let remote = self.statuses.entry(from).or_default();
         if status.avoids_leaders {

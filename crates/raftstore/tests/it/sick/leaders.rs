@@ -44,3 +44,16 @@ fn leader_with_a_stalled_applier_is_replaced() {
     assert_eq!(leaders_on(&cluster, LEADER), 0);
     overwrite(&mut cluster, 1);
 }
+
+#[test]
+fn light_clients_are_announced_to_other_stores_and_move_no_leader() {
+    let mut cluster = cluster(1);
+    for has_any in [true, false] {
+        cluster.input(LEADER, Input::LightClients(has_any));
+        ticks(&mut cluster, 100);
+
+        let heard = ALL.map(|store| cluster.nodes[&store].store.health().others_have_light_clients);
+        assert_eq!(heard, [false, has_any, has_any]);
+        assert_eq!(leaders_on(&cluster, LEADER), KEYS.len());
+    }
+}
