@@ -25,6 +25,8 @@ pub struct ReportedProblem {
     pub(crate) store: Option<u64>,
     region_count: usize,
     regions: Vec<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    clients: Vec<String>,
 }
 
 impl ReportedProblem {
@@ -35,6 +37,7 @@ impl ReportedProblem {
             store: store.map(|id| id.0),
             region_count: usize::try_from(problem.count).unwrap_or(usize::MAX),
             regions: problem.regions.iter().map(|id| id.0).collect(),
+            clients: problem.clients,
         }
     }
 
@@ -69,6 +72,10 @@ impl ReportedProblem {
                 "check the storage that the stores share, and its IOPS and throughput limits",
             ),
             ProblemKind::ConnectionLimit => ("at its connection limit", CLOSE_CONNECTIONS),
+            ProblemKind::Overloaded => (
+                "overloaded and shedding load",
+                "reduce the rate or the concurrency of those clients, or add stores",
+            ),
             ProblemKind::NoReport => ("no recent health report", CHECK_SCHEDULER),
             ProblemKind::UnreportedRegions => ("no leader has reported to the scheduler", WAIT),
             ProblemKind::OldLocks => (
@@ -86,6 +93,28 @@ impl ReportedProblem {
         if !self.regions.is_empty() {
             message += &format!(" ({})", list(&self.regions));
         }
+        if !self.clients.is_empty() {
+            message += &format!("; heaviest clients: {}", self.clients.join(", "));
+        }
         Finding::new(message, remedy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overload_is_a_problem_that_names_the_clients() {
+        let mut problem = Problem::new(ProblemKind::Overloaded);
+        problem.clients = vec!["10.0.0.7:4000 (90%)".into(), "10.0.0.8:4000 (10%)".into()];
+        let reported = ReportedProblem::new((Some(StoreId(2)), problem));
+
+        assert!(!reported.kind().is_note());
+        assert_eq!(
+            reported.finding().message,
+            "store 2: overloaded and shedding load; heaviest clients: 10.0.0.7:4000 (90%), \
+             10.0.0.8:4000 (10%)"
+        );
     }
 }

@@ -64,6 +64,11 @@ impl Batch {
         BatchCommandsRequest::parse(self.commands)
     }
 
+    /// Returns the size of the undecoded commands in bytes.
+    pub fn len(&self) -> usize {
+        self.commands.len()
+    }
+
     /// Returns true if [`Batch::take_part`] has consumed all commands.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()

@@ -2,9 +2,10 @@
 //!
 //! Short jobs never wait behind long jobs, because one thread is always kept free of long jobs. A
 //! job counts as long once it has run for one time slice (`TIME_SLICE`). If the maximum number of
-//! long jobs is already running at that point, the job is requeued, and restarts from the beginning
-//! when a long job finishes. No job has to be suspended midway, and a restart wastes only one time
-//! slice.
+//! long jobs is already running at that point, the job must stop, and its owner submits it again as
+//! a long job. No job has to be suspended midway, and a restart wastes only one time slice.
+//!
+//! The pool does not bound or order its queues. The store's admission controller keeps them short.
 //!
 //! The priority is only moderately low, so that a busy process on the same CPU cannot starve the
 //! jobs. To keep the latency of other threads low anyway, a job lets the kernel preempt it whenever
@@ -32,18 +33,17 @@ use crate::{Clock, task};
 /// A job that has run for this long counts as a long job.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 
-/// The result of running a job once.
+/// What the owner of a job knows about its duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The job has finished.
-    Done,
-    /// The job stopped early because [`Permit::may_continue`] returned false. The pool must restart
-    /// the job later.
-    Requeue,
+pub enum Length {
+    /// The job has not run yet.
+    Unknown,
+    /// The job was stopped after its time slice. It waits until it may run to its end.
+    Long,
 }
 
 /// A job for the pool. It must call [`Permit::may_continue`] periodically.
-type Job = Box<dyn FnMut(&Arc<Permit>) -> Outcome + Send>;
+type Job = Box<dyn FnOnce(&Arc<Permit>) + Send>;
 
 /// A handle to a thread pool. Clones share the pool. Dropping the last handle stops the pool
 /// without waiting for running jobs.
@@ -59,8 +59,6 @@ struct Shared {
     clock: Arc<dyn Clock>,
     /// The maximum number of long jobs that may run at once.
     long_max: usize,
-    /// The maximum number of queued jobs that have not started yet.
-    waiting_max: usize,
     state: Mutex<State>,
     /// Notified when a job is queued or the pool stops.
     wake: Condvar,
@@ -93,8 +91,6 @@ pub struct Statistics {
     pub running: usize,
     /// The number of queued jobs.
     pub waiting: usize,
-    /// The number of jobs rejected because the queue was full or the pool had stopped.
-    pub rejected: u64,
     /// The number of times that a long job was requeued.
     pub requeued: u64,
     /// The time that new jobs waited for a thread, in microseconds.
@@ -102,22 +98,15 @@ pub struct Statistics {
 }
 
 impl Pool {
-    /// Starts a pool with the given number of threads (minimum 2). The queue holds at most
-    /// `waiting_max` jobs that have not started yet.
+    /// Starts a pool with the given number of threads (minimum 2).
     ///
     /// # Errors
     /// Returns an error if the OS cannot create a thread.
-    pub fn start(
-        name: &str,
-        threads: usize,
-        waiting_max: usize,
-        clock: Arc<dyn Clock>,
-    ) -> io::Result<Pool> {
+    pub fn start(name: &str, threads: usize, clock: Arc<dyn Clock>) -> io::Result<Pool> {
         let threads = threads.max(2);
         let shared = Arc::new(Shared {
             clock,
             long_max: threads - 1,
-            waiting_max,
             state: Mutex::default(),
             wake: Condvar::new(),
             is_stopped: AtomicBool::new(false),
@@ -137,25 +126,26 @@ impl Pool {
 
     /// Queues the job `work`. The job must call [`Permit::may_continue`] periodically, and return
     /// promptly if the result is false. The job is dropped when it finishes, when it panics or when
-    /// the pool stops.
-    ///
-    /// # Errors
-    /// Returns [`Full`] if the queue is full or the pool has stopped.
+    /// the pool stops. `queued_at` is the time since which it has been waiting.
     pub fn run(
         &self,
-        work: impl FnMut(&Arc<Permit>) -> Outcome + Send + 'static,
-    ) -> Result<(), Full> {
+        length: Length,
+        queued_at: Duration,
+        work: impl FnOnce(&Arc<Permit>) + Send + 'static,
+    ) {
         let shared = &*self.0.shared;
-        let queued_at = shared.clock.monotonic();
+        let job = QueuedJob { queued_at, work: Box::new(work) };
         let mut state = shared.state.lock();
-        if shared.is_stopped() || state.new.len() >= shared.waiting_max {
-            state.statistics.rejected += 1;
-            return Err(Full);
+        match length {
+            _ if shared.is_stopped() => {}
+            Length::Unknown => state.new.push_back(job),
+            Length::Long => {
+                state.statistics.requeued += 1;
+                state.long.push_back(job);
+            }
         }
-        state.new.push_back(QueuedJob { queued_at, work: Box::new(work) });
         drop(state);
         shared.wake.notify_one();
-        Ok(())
     }
 
     /// Returns true if the pool has stopped accepting jobs.
@@ -183,11 +173,6 @@ impl Pool {
         }
     }
 }
-
-/// The error returned when the pool's queue is full or the pool has stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot queue the job: the thread pool is full or has stopped")]
-pub struct Full;
 
 impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -220,30 +205,21 @@ impl Shared {
 
     /// Runs a worker thread until the pool stops.
     fn work(self: &Arc<Shared>) {
-        while let Some((mut job, is_long)) = self.next() {
+        while let Some((job, is_long)) = self.next() {
             let permit = Arc::new(Permit {
                 shared: Arc::clone(self),
                 started: self.clock.monotonic(),
                 is_long: AtomicBool::new(is_long),
                 cpu_slices: AtomicU64::new(0),
             });
-            let outcome = catch_unwind(AssertUnwindSafe(|| (job.work)(&permit)));
+            // The panic hook has already reported any panic.
+            let _ = catch_unwind(AssertUnwindSafe(|| (job.work)(&permit)));
 
             let mut state = self.state.lock();
             state.running -= 1;
             if permit.is_long() {
                 state.running_long -= 1;
             }
-            if matches!(outcome, Ok(Outcome::Requeue)) && !self.is_stopped() {
-                state.statistics.requeued += 1;
-                state.long.push_back(job);
-                continue;
-            }
-
-            drop(state);
-            // Drop the job outside the lock. Dropping it tells any waiter that the job has
-            // completed.
-            drop(job);
         }
     }
 
@@ -351,7 +327,7 @@ mod tests {
     fn controlled_job(
         started: Sender<&'static str>,
         name: &'static str,
-    ) -> (Sender<()>, Receiver<bool>, impl FnMut(&Arc<Permit>) -> Outcome + Send + 'static) {
+    ) -> (Sender<()>, Receiver<bool>, impl FnOnce(&Arc<Permit>) + Send + 'static) {
         let (step, steps) = channel();
         let (result, results) = channel();
         let work = move |permit: &Arc<Permit>| {
@@ -360,10 +336,9 @@ mod tests {
                 let may_continue = permit.may_continue();
                 result.send(may_continue).unwrap();
                 if !may_continue {
-                    return Outcome::Requeue;
+                    return;
                 }
             }
-            Outcome::Done
         };
         (step, results, work)
     }
@@ -371,13 +346,13 @@ mod tests {
     #[test]
     fn short_jobs_do_not_wait_for_long_jobs() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
-        let pool = Pool::start("pool", 2, 100, clock.clone()).unwrap();
+        let pool = Pool::start("pool", 2, clock.clone()).unwrap();
         let (started, starts) = channel();
         let (step_first, result_first, first) = controlled_job(started.clone(), "one");
         let (step_second, result_second, second) = controlled_job(started.clone(), "other");
-        pool.run(first).unwrap();
+        pool.run(Length::Unknown, Duration::ZERO, first);
         assert_eq!(starts.recv(), Ok("one"));
-        pool.run(second).unwrap();
+        pool.run(Length::Unknown, Duration::ZERO, second);
         assert_eq!(starts.recv(), Ok("other"));
 
         let may_continue = |step: &Sender<()>, result: &Receiver<bool>| {
@@ -394,13 +369,14 @@ mod tests {
             may_continue(&step_first, &result_first) && !may_continue(&step_second, &result_second)
         );
 
+        let (step_second, result_second, second) = controlled_job(started.clone(), "other");
+        pool.run(Length::Long, Duration::ZERO, second);
         for _ in 0..3 {
             let started = started.clone();
             let short = move |_: &Arc<Permit>| {
                 started.send("short").unwrap();
-                Outcome::Done
             };
-            pool.run(short).unwrap();
+            pool.run(Length::Unknown, Duration::ZERO, short);
             assert_eq!(starts.recv(), Ok("short"));
         }
         let Statistics { running, waiting, requeued, .. } = pool.statistics();
@@ -419,22 +395,21 @@ mod tests {
     }
 
     #[test]
-    fn queue_is_bounded_and_dropped_on_stop() {
-        let pool = Pool::start("pool", 2, 1, Arc::new(SimClock::new(Duration::ZERO))).unwrap();
+    fn queue_is_dropped_on_stop() {
+        let pool = Pool::start("pool", 2, Arc::new(SimClock::new(Duration::ZERO))).unwrap();
         let (started, starts) = channel();
         let running: Vec<_> = (0..2)
             .map(|_| {
                 let (step, result, work) = controlled_job(started.clone(), "at work");
-                pool.run(work).unwrap();
+                pool.run(Length::Unknown, Duration::ZERO, work);
                 starts.recv().unwrap();
                 (step, result)
             })
             .collect();
 
         let (_step, queued_results, queued) = controlled_job(started.clone(), "never");
-        pool.run(queued).unwrap();
-        assert_eq!(pool.run(|_: &Arc<Permit>| Outcome::Done), Err(Full));
-        assert_eq!((pool.statistics().waiting, pool.statistics().rejected), (1, 1));
+        pool.run(Length::Unknown, Duration::ZERO, queued);
+        assert_eq!(pool.statistics().waiting, 1);
 
         let stopping = task::spawn("stopping", {
             let pool = pool.clone();
@@ -449,7 +424,9 @@ mod tests {
 
         stopping.unwrap().join().unwrap();
         assert!(starts.try_recv().is_err());
-        assert_eq!(pool.run(|_: &Arc<Permit>| Outcome::Done), Err(Full));
+        let (_step, late_results, late) = controlled_job(started, "late");
+        pool.run(Length::Unknown, Duration::ZERO, late);
+        assert!(late_results.recv().is_err());
     }
 
     /// Compares the CPU times of two threads on one CPU, so other load does not affect the result.
@@ -469,7 +446,7 @@ mod tests {
         let mut cpus = CpuSet::new();
         cpus.set(sched_getcpu());
         sched_setaffinity(None, &cpus).unwrap();
-        let pool = Pool::start("pool", 2, 1, Arc::new(crate::real::RealClock::new())).unwrap();
+        let pool = Pool::start("pool", 2, Arc::new(crate::real::RealClock::new())).unwrap();
 
         let (started, starts) = channel();
         let (finished, results) = channel();
@@ -477,9 +454,8 @@ mod tests {
             started.send(getpriority_process(None).unwrap()).unwrap();
             while permit.may_continue() {}
             finished.send(cpu_time()).unwrap();
-            Outcome::Done
         };
-        pool.run(job).unwrap();
+        pool.run(Length::Unknown, Duration::ZERO, job);
         let job_nice = starts.recv().unwrap();
 
         let end = cpu_time() + BUSY_TIME;
@@ -494,19 +470,18 @@ mod tests {
 
     #[test]
     fn job_panic_does_not_kill_worker() {
-        let pool = Pool::start("pool", 2, 9, Arc::new(SimClock::new(Duration::ZERO))).unwrap();
+        let pool = Pool::start("pool", 2, Arc::new(SimClock::new(Duration::ZERO))).unwrap();
         let (done, completions) = channel::<()>();
         for _ in 0..4 {
             let sender = done.clone();
-            let panics = move |_: &Arc<Permit>| -> Outcome {
+            let panics = move |_: &Arc<Permit>| {
                 let _sender = &sender;
                 panic!("a bug")
             };
-            pool.run(panics).unwrap();
+            pool.run(Length::Unknown, Duration::ZERO, panics);
         }
-        let last =
-            move |_: &Arc<Permit>| done.send(()).map_or(Outcome::Requeue, |()| Outcome::Done);
-        pool.run(last).unwrap();
+        let last = move |_: &Arc<Permit>| done.send(()).unwrap();
+        pool.run(Length::Unknown, Duration::ZERO, last);
         assert_eq!(completions.recv(), Ok(()));
         assert!(completions.recv().is_err(), "all jobs should have been dropped");
     }

@@ -9,6 +9,8 @@ use std::{cell::Cell, future::poll_fn, pin::Pin, time::Duration};
 /// The cause of a request's wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
+    /// A write is in the admission queue.
+    Admission,
     /// Another command on the same keys is in flight.
     Latch,
     /// Another transaction holds a lock.

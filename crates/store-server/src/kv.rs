@@ -5,6 +5,8 @@
 //! response message instead of as a gRPC status. This module is on the hot path for reads and
 //! writes.
 
+pub(crate) mod admission;
+pub(crate) mod call;
 mod coprocessor;
 mod details;
 pub(crate) mod errors;

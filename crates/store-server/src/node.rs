@@ -44,7 +44,7 @@ use transport::{Receiver, StoreTransport};
 use types::{ApiMode, ClusterId, ClusterLevel, Code, StoreId};
 
 use crate::{
-    kv::{latency::RpcLatency, reads::Reads, standby::WriteFence},
+    kv::{admission::Admission, latency::RpcLatency, reads::Reads, standby::WriteFence},
     node::{
         data::{StoreData, agree_on_api_mode},
         disk::Disk,
@@ -60,7 +60,7 @@ use crate::{
     start_error,
     task::boxed,
     workers::{
-        engine_upgrade, expiry, key_rotation::KeyRotation, mvcc_gc, scrub, seen_ts,
+        engine_upgrade, expiry, key_rotation::KeyRotation, lock_cleanup, mvcc_gc, scrub, seen_ts,
         throttle::Throttle,
     },
 };
@@ -162,10 +162,12 @@ impl StoreNode {
         data.snapshots = data.snapshots.with_level(registrar.level());
 
         let key_rotation = data.key_rotation(config);
+        let admission = settings::admission(config, process);
         let health = Health::new(
             process.clock.monotonic(),
             raftstore::TICK,
             key_rotation.as_ref().map(KeyRotation::state),
+            admission.clone(),
         );
         let context = Context {
             config,
@@ -178,6 +180,7 @@ impl StoreNode {
             dir: data.dir.as_ref().map(|dir| dir.path().to_owned()),
             disk: data.disk.clone(),
             health,
+            admission,
             unreported: Unreported::default(),
             wake_gc: Arc::default(),
             is_stopping: Arc::default(),
@@ -374,6 +377,7 @@ struct Context<'a> {
     dir: Option<PathBuf>,
     disk: Option<Arc<Disk>>,
     health: Health,
+    admission: Admission,
     unreported: Unreported,
     /// Makes the MVCC GC worker poll the safe point now.
     wake_gc: Arc<Notify>,
@@ -488,7 +492,7 @@ impl Context<'_> {
         transport_service: StoreTransportServer<Receiver>,
         tasks: &mut JoinSet<()>,
     ) -> Result<Reads, StartError> {
-        let reads = settings::read_pool(self.config, self.process)?;
+        let reads = settings::read_pool(self.config, self.process, self.admission.clone())?;
         if ports.addr.is_none() && ports.status_addr.is_none() {
             return Ok(reads);
         }
@@ -497,10 +501,13 @@ impl Context<'_> {
         latency.set_slow_threshold(self.config.log.slow_threshold);
         let status = services::status(self, storage, &reads, latency.clone(), transport, tasks);
         if ports.addr.is_some() {
-            let status = status.clone();
-            let grpc =
-                services::grpc(self, storage, &reads, &latency, level, transport_service, status);
-            ports.gate.open(grpc);
+            let kv = services::kv(self, storage, &reads, latency, level);
+            tasks.spawn(boxed(lock_cleanup::run(
+                kv.clone(),
+                self.live.clone(),
+                self.process.clone(),
+            )));
+            ports.gate.open(services::grpc(self, kv, level, transport_service, status.clone()));
         }
         ports.status_gate.open(status);
         Ok(reads)
@@ -508,7 +515,8 @@ impl Context<'_> {
 
     fn spawn_workers(&self, storage: &Storage, level: ClusterLevel, tasks: &mut JoinSet<()>) {
         let &Context { config, process, ref live, ref scheduler, .. } = self;
-        let throttle = || Throttle::new(live.clone(), process.clock.clone());
+        let throttle =
+            || Throttle::new(live.clone(), self.admission.clone(), process.clock.clone());
         let ticks = live.ticks(|config| config.gc.poll_safe_point_interval);
         tasks.spawn(boxed(mvcc_gc::run(
             storage.clone(),

@@ -18,6 +18,7 @@ pub(crate) mod raw_export;
 pub(crate) mod recovery;
 pub(crate) mod status;
 pub(crate) mod tikv;
+mod time_slice;
 pub(crate) mod tinykv;
 pub(crate) mod txn_export;
 pub(crate) mod verify;

@@ -95,6 +95,8 @@ pub enum ProblemKind {
     NoProber,
     /// A problem that only a newer release knows.
     Unknown,
+    /// The store has been rejecting requests for several seconds, because it is overloaded.
+    Overloaded,
 }
 
 impl ProblemKind {
@@ -115,6 +117,7 @@ impl ProblemKind {
         (ProblemKind::OldLocks, "old_locks"),
         (ProblemKind::NoProber, "no_prober"),
         (ProblemKind::Unknown, "unknown"),
+        (ProblemKind::Overloaded, "overloaded"),
     ];
 
     /// Returns the kind with this name, or [`ProblemKind::Unknown`].
@@ -145,19 +148,21 @@ pub struct Problem {
     pub count: u64,
     /// Up to 256 of those regions.
     pub regions: Vec<RegionId>,
+    /// Descriptions of the clients that cause the problem, heaviest first.
+    pub clients: Vec<String>,
 }
 
 impl Problem {
     /// Creates a problem without regions.
     pub fn new(kind: ProblemKind) -> Problem {
-        Problem { kind, count: 0, regions: Vec::new() }
+        Problem { kind, count: 0, regions: Vec::new(), clients: Vec::new() }
     }
 
     /// Creates a problem of `regions`, unless there are none.
     pub fn of(kind: ProblemKind, mut regions: impl Iterator<Item = RegionId>) -> Option<Problem> {
         let listed: Vec<RegionId> = regions.by_ref().take(256).collect();
         let count = (listed.len() + regions.count()) as u64;
-        (count > 0).then_some(Problem { kind, count, regions: listed })
+        (count > 0).then_some(Problem { kind, count, regions: listed, clients: Vec::new() })
     }
 }
 

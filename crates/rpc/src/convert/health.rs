@@ -74,12 +74,18 @@ pub fn from_proto(health: &StoreHealth) -> HealthReport {
 
 fn problem_to_proto(problem: &Problem) -> store_health::Problem {
     let regions = problem.regions.iter().map(|id| id.0).collect();
-    store_health::Problem { kind: problem.kind.name().to_owned(), count: problem.count, regions }
+    store_health::Problem {
+        kind: problem.kind.name().to_owned(),
+        count: problem.count,
+        regions,
+        clients: problem.clients.clone(),
+    }
 }
 
 fn problem_from_proto(encoded: &store_health::Problem) -> Problem {
     let mut problem = Problem::new(ProblemKind::from_name(&encoded.kind));
     problem.count = encoded.count;
+    problem.clients.clone_from(&encoded.clients);
     problem.regions = encoded.regions.iter().copied().map(RegionId).collect();
     problem
 }
@@ -90,7 +96,8 @@ mod tests {
 
     #[test]
     fn health_round_trips() {
-        let problem = |kind| store_health::Problem { kind, count: 2, regions: vec![3] };
+        let problem =
+            |kind| store_health::Problem { clients: Vec::new(), kind, count: 2, regions: vec![3] };
         let health = StoreHealth {
             problems: ProblemKind::ALL.iter().map(|&(_, name)| problem(name.into())).collect(),
             has_prober: true,

@@ -20,6 +20,7 @@ mod ingest;
 mod lock_waits;
 mod members;
 mod members_of_pd;
+mod overload;
 mod pd;
 mod pd_http;
 mod pipelined;

@@ -101,6 +101,11 @@ impl RaftHandle {
         self.0.avoid_leaders(avoids);
     }
 
+    /// Tells the other stores whether this store serves light clients beside heavy ones.
+    pub fn announce_light_clients(&self, has_any: bool) {
+        self.0.announce_light_clients(has_any);
+    }
+
     /// Replaces the settings of automatic splits.
     pub fn configure_splits(&self, splits: SplitConfig) {
         self.0.configure_splits(splits);
@@ -109,6 +114,11 @@ impl RaftHandle {
     /// Returns the raftstore's last published health.
     pub fn health(&self) -> StoreHealth {
         self.0.health()
+    }
+
+    /// Returns the share of recent time in which the Raft thread had work.
+    pub fn busy_percent(&self) -> u64 {
+        self.0.busy_percent()
     }
 
     /// Returns the age of the Raft log's fsync in flight, or zero if there is none.

@@ -64,6 +64,12 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
                 backoff_ms: u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX),
                 ..errorpb::ServerIsBusy::default()
             });
+
+            // client-rust gives up after `ServerIsBusy`, but checks `StaleCommand` first, and then
+            // retries with a backoff. The other clients check them in the opposite order.
+            if reason == super::admission::OVERLOADED {
+                out.stale_command = Some(errorpb::StaleCommand {});
+            }
         }
         RegionError::DataIsNotReady { region, peer, safe_ts } => {
             let region_id = region.0;

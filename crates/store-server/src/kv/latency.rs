@@ -16,7 +16,6 @@ use std::{
 };
 
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
-use proto::kvrpcpb::Context;
 use rpc::{
     methods::KvMethod,
     monitoring::metrics::{self, Scale},
@@ -83,19 +82,6 @@ struct Timer<'a> {
     waiting: Option<(Wait, Duration)>,
 }
 
-/// The method and the region of a request.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
-    method: KvMethod,
-    region: u64,
-}
-
-impl Call {
-    pub(crate) fn new(method: KvMethod, context: Option<&Context>) -> Call {
-        Call { method, region: context.map_or(0, |context| context.region_id) }
-    }
-}
-
 impl RpcLatency {
     pub(crate) fn new(clock: Arc<dyn Clock>, store: StoreId) -> RpcLatency {
         let methods = KvMethod::ALL.iter().map(|_| Counts::default()).collect();
@@ -117,8 +103,13 @@ impl RpcLatency {
     ///
     /// The caller pins the future. If the future were passed by value, the caller's async state
     /// machine would contain two copies of it.
-    pub(crate) fn timed<'a, F>(&'a self, call: Call, request: Pin<&'a mut F>) -> Timed<'a, F> {
-        let trace = Trace::new(call.method, call.region, self.now());
+    pub(crate) fn timed<'a, F>(
+        &'a self,
+        method: KvMethod,
+        region: u64,
+        request: Pin<&'a mut F>,
+    ) -> Timed<'a, F> {
+        let trace = Trace::new(method, region, self.now());
         Timed { request, timer: Timer { latency: self, trace, waiting: None } }
     }
 
@@ -374,7 +365,6 @@ mod tests {
     use rpc::monitoring::metrics::Metrics;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const CALL: Call = Call { method: KvMethod::RawGet, region: 7 };
 
     fn with_slow_log() -> (Arc<SimClock>, RpcLatency) {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
@@ -400,7 +390,7 @@ mod tests {
             wait::note_work(2 * SECOND);
             RawGetResponse::default()
         });
-        let mut timed = latency.timed(CALL, request);
+        let mut timed = latency.timed(KvMethod::RawGet, 7, request);
         while (&mut timed).now_or_never().is_none() {
             clock.advance(SECOND);
         }
@@ -418,7 +408,7 @@ mod tests {
     fn cancelled_request_is_logged() {
         let (clock, latency) = with_slow_log();
         let request = pin!(Wait::Raft.on(std::future::pending::<RawGetResponse>()));
-        let mut timed = latency.timed(CALL, request);
+        let mut timed = latency.timed(KvMethod::RawGet, 7, request);
         assert!((&mut timed).now_or_never().is_none());
         clock.advance(SECOND);
         drop(timed);

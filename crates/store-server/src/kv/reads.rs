@@ -10,7 +10,8 @@
 //! A read that cannot reserve enough memory releases its reservation, waits for a larger
 //! reservation and restarts.
 //!
-//! A read in the pool is aborted when the client cancels the request or the deadline passes.
+//! Admission control decides the order in which reads enter the pool. A read in the pool is aborted
+//! when the client cancels the request or the deadline passes.
 
 use std::{
     any::Any,
@@ -23,14 +24,18 @@ use engine::Meter;
 use rpc::admission::memory_quota::{self, MemoryQuota, Reservation, SharedReservation};
 use runtime::{
     Clock, Pool,
-    pool::{Outcome, Permit, Statistics},
+    pool::{Length, Permit, Statistics},
     wait::{self, Wait},
 };
 use storage::Error;
+use store_control::admission::{Kind, Lane, Work};
 use tokio::sync::oneshot;
 use types::{RegionError, catalogue::Subcode, limits};
 
-use super::coprocessor::cache::CacheValidator;
+use super::{
+    admission::{self, Admission, Ticket, WORK},
+    coprocessor::cache::CacheValidator,
+};
 
 /// The number of cursor steps between checks for cancellation and timeout. This many steps take
 /// about 250 µs.
@@ -44,6 +49,7 @@ const LARGE_RESPONSE_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug)]
 pub(crate) struct Reads {
     pool: Pool,
+    admission: Admission,
     clock: Arc<dyn Clock>,
     timeout: Duration,
     memory: MemoryQuota,
@@ -88,6 +94,34 @@ struct PoolReadControl {
 }
 
 impl PoolReadControl {
+    /// Runs `read` on this thread of the pool. Returns its outcome and its duration.
+    fn run(
+        &self,
+        mut read: PoolRead,
+        reservation: &SharedReservation,
+        timeout: Duration,
+    ) -> (PoolOutcome, Duration) {
+        let control = self.clone();
+        let refill = move || if control.may_continue() { STEPS_PER_CHECK } else { 0 };
+        let meter = Meter::refillable(refill, reservation.grow_fn());
+        let may_continue = || self.may_continue();
+
+        let start = self.clock.monotonic();
+        let result = read(&ReadBudget { meter: &meter, may_continue: &may_continue, reservation });
+        let work_time = self.clock.monotonic().saturating_sub(start);
+
+        let outcome = if !matches!(result, Err(Error::Engine(engine::Error::Interrupted))) {
+            PoolOutcome::Done(result)
+        } else if self.is_timed_out() {
+            PoolOutcome::Done(Err(timeout_error(timeout)))
+        } else if reservation.denied_bytes().is_some() {
+            PoolOutcome::OutOfQuota(read)
+        } else {
+            PoolOutcome::Preempted(read)
+        };
+        (outcome, work_time)
+    }
+
     fn may_continue(&self) -> bool {
         !self.is_cancelled() && !self.is_timed_out() && self.permit.may_continue()
     }
@@ -116,18 +150,26 @@ enum PoolOutcome {
     /// The read could not grow its memory reservation. Contains the read's closure, so that the
     /// caller can restart the read.
     OutOfQuota(PoolRead),
+    /// The read used up its time slice while the pool was running too many long reads.
+    Preempted(PoolRead),
 }
 
 impl Reads {
     /// Creates a read scheduler that runs long reads in `pool` and limits each read to `timeout`.
     pub(crate) fn new(
         pool: Pool,
+        admission: Admission,
         clock: Arc<dyn Clock>,
         timeout: Duration,
         memory: MemoryQuota,
     ) -> Reads {
         let cache_validator = Arc::new(CacheValidator::new(runtime::Rng::from_entropy().u64()));
-        Reads { pool, clock, timeout, memory, cache_validator }
+        Reads { pool, admission, clock, timeout, memory, cache_validator }
+    }
+
+    /// Returns the store's admission control.
+    pub(crate) fn admission(&self) -> &Admission {
+        &self.admission
     }
 
     /// Returns the maximum duration of a read.
@@ -164,7 +206,7 @@ impl Reads {
     ///
     /// # Errors
     /// Returns any error from `read`. Also fails if the read exceeds `timeout`, if no memory
-    /// becomes available within `timeout`, or if the pool's queue is full.
+    /// becomes available within `timeout`, or if the store is overloaded.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         steps: usize,
@@ -212,6 +254,7 @@ impl Reads {
         mut read: PoolRead,
     ) -> Result<(PoolValue, Reservation), Error> {
         let deadline = self.deadline_after(timeout);
+        let mut length = Length::Unknown;
         loop {
             if let Some(bytes) = reservation.denied_bytes() {
                 // Release the reservation before waiting, so that waiting reads cannot block each
@@ -219,12 +262,16 @@ impl Reads {
                 drop(reservation.take());
                 reservation = SharedReservation::new(self.wait_for_memory(bytes, deadline).await?);
             }
-            match self.attempt_in_pool(timeout, deadline, &reservation, read).await? {
+            match self.attempt_in_pool(length, timeout, deadline, &reservation, read).await? {
                 PoolOutcome::Done(result) => {
                     let reservation = reservation.take();
                     return Ok((result?, reservation));
                 }
                 PoolOutcome::OutOfQuota(returned_read) => read = returned_read,
+                PoolOutcome::Preempted(returned_read) => {
+                    read = returned_read;
+                    length = Length::Long;
+                }
             }
         }
     }
@@ -252,86 +299,59 @@ impl Reads {
 
     async fn attempt_in_pool(
         &self,
+        length: Length,
         timeout: Duration,
         deadline: Duration,
         reservation: &SharedReservation,
         read: PoolRead,
     ) -> Result<PoolOutcome, Error> {
-        let (result_tx, result_rx) = oneshot::channel();
-        let mut pending = Some((read, result_tx));
         // The pool keeps a weak reference to this token. If this future is dropped, the pool sees
         // that the token is gone and treats the request as cancelled.
         let client_alive = Arc::new(());
         let client = Arc::downgrade(&client_alive);
 
+        let lane = if length == Length::Long { Lane::LongRead } else { Lane::Read };
+        let work = self.current_work();
+        let pool = self.pool.clone();
         let clock = Arc::clone(&self.clock);
         let reservation = reservation.clone();
-        let mut work_time = Duration::ZERO;
-        let work = move |permit: &Arc<Permit>| {
-            let Some((mut read, result_tx)) = pending.take() else { return Outcome::Done };
-            let permit = Arc::clone(permit);
-            let control = PoolReadControl {
-                permit,
-                client: client.clone(),
-                clock: Arc::clone(&clock),
-                deadline,
-            };
 
-            let meter_control = control.clone();
-            let refill = move || if meter_control.may_continue() { STEPS_PER_CHECK } else { 0 };
-            let meter = Meter::refillable(refill, reservation.grow_fn());
-            let may_continue = || control.may_continue();
-            let start = clock.monotonic();
-            let result = read(&ReadBudget {
-                meter: &meter,
-                may_continue: &may_continue,
-                reservation: &reservation,
-            });
-            work_time += clock.monotonic().saturating_sub(start);
-
-            let outcome = if !matches!(result, Err(Error::Engine(engine::Error::Interrupted))) {
-                PoolOutcome::Done(result)
-            } else if control.is_cancelled() {
-                return Outcome::Done;
-            } else if control.is_timed_out() {
-                PoolOutcome::Done(Err(timeout_error(timeout)))
-            } else if reservation.denied_bytes().is_some() {
-                PoolOutcome::OutOfQuota(read)
-            } else {
-                // The pool interrupted the read.
-                pending = Some((read, result_tx));
-                return Outcome::Requeue;
-            };
-
-            // Sending fails if the request has been cancelled, and the outcome is then discarded.
-            let _ = result_tx.send((outcome, work_time));
-            Outcome::Done
+        // Sending fails if the request has been cancelled, and the outcome is then discarded.
+        let (result_tx, result_rx) = oneshot::channel();
+        let submit = move |ticket: Option<Ticket>| match ticket {
+            None => drop(result_tx.send(Err(admission::overloaded()))),
+            Some(ticket) => pool.run(length, work.arrival, move |permit| {
+                drop(ticket);
+                let control =
+                    PoolReadControl { permit: Arc::clone(permit), client, clock, deadline };
+                drop(result_tx.send(Ok(control.run(read, &reservation, timeout))));
+            }),
         };
+        self.admission.submit(lane, work, Box::new(submit));
 
-        self.pool.run(work).map_err(|full| self.busy(&full.to_string()))?;
-        let outcome = Wait::ReadPool.on(result_rx).await;
+        let result = Wait::ReadPool.on(result_rx).await;
         drop(client_alive);
-
-        match outcome {
-            Ok((outcome, work_time)) => {
-                wait::note_work(work_time);
-                Ok(outcome)
-            }
-            Err(_) if self.pool.is_stopped() => Err(self.busy("the store is stopping")),
-            Err(_) => {
-                let message = "internal error: the read panicked, see the store's log for details";
-                Err(Error::InvalidRequest(message.to_owned()))
-            }
-        }
+        let (outcome, work_time) = result.map_err(|_| self.dropped_error())??;
+        wait::note_work(work_time);
+        self.admission.charge(lane, &work, work_time);
+        Ok(outcome)
     }
 
-    fn busy(&self, cause: &str) -> Error {
-        let retry_after = if self.pool.is_stopped() {
-            limits::RETRY_STOPPED_AFTER
-        } else {
-            limits::RETRY_READS_AFTER
-        };
-        RegionError::ServerIsBusy { reason: format!("read pool: {cause}"), retry_after }.into()
+    /// Describes a read that starts to wait for the pool now. Its cost is charged afterwards.
+    fn current_work(&self) -> Work {
+        let Ok(work) = WORK.try_get() else { return self.admission.work(Kind::Patient) };
+        Work { cost: 1, arrival: self.clock.monotonic(), ..work }
+    }
+
+    /// Returns the error for a read that the pool has dropped.
+    fn dropped_error(&self) -> Error {
+        if !self.pool.is_stopped() {
+            let message = "internal error: the read panicked, see the store's log for details";
+            return Error::InvalidRequest(message.to_owned());
+        }
+
+        let reason = "read pool: the store is stopping".to_owned();
+        RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }.into()
     }
 }
 

@@ -39,20 +39,16 @@ pub(crate) struct WriteFence {
 }
 
 /// Delays the confirmation of the next token. Hold it until the request has completed.
-pub(crate) type Admission = Option<OwnedRwLockReadGuard<()>>;
+pub(crate) type FenceGuard = Option<OwnedRwLockReadGuard<()>>;
 
 impl WriteFence {
     /// Admits a request, or rejects it if it may change data and lacks the cluster's token.
     #[inline]
-    pub(crate) fn admit(
-        &self,
-        method: KvMethod,
-        context: Option<&Context>,
-    ) -> Result<Admission, Error> {
+    pub(crate) fn admit(&self, method: KvMethod, token: Option<u64>) -> Result<FenceGuard, Error> {
         if !may_change_data(method) {
             return Ok(None);
         }
-        match context.and_then(token_of) {
+        match token {
             Some(token) => self.admit_follower(token),
             None => self.check_writable().map(|()| None),
         }
@@ -90,7 +86,7 @@ impl WriteFence {
         self.confirmed.store(token, Ordering::Release);
     }
 
-    fn admit_follower(&self, token: u64) -> Result<Admission, Error> {
+    fn admit_follower(&self, token: u64) -> Result<FenceGuard, Error> {
         let busy = |reason: &str| RegionError::ServerIsBusy {
             reason: reason.to_owned(),
             retry_after: RETRY_STOPPED_AFTER,
@@ -123,7 +119,7 @@ fn may_change_data(method: KvMethod) -> bool {
     }
 }
 
-fn token_of(context: &Context) -> Option<u64> {
+pub(super) fn token_of(context: &Context) -> Option<u64> {
     context.request_source.strip_prefix(SOURCE_PREFIX)?.parse().ok()
 }
 
@@ -143,10 +139,10 @@ mod tests {
 
     use super::*;
 
-    fn put(fence: &WriteFence, token: u64) -> storage::Result<Admission> {
+    fn put(fence: &WriteFence, token: u64) -> storage::Result<FenceGuard> {
         let request_source = format!("{SOURCE_PREFIX}{token}");
         let context = Context { request_source, ..Context::default() };
-        fence.admit(KvMethod::RawPut, Some(&context))
+        fence.admit(KvMethod::RawPut, token_of(&context))
     }
 
     #[tokio::test(start_paused = true)]

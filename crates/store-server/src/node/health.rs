@@ -28,6 +28,7 @@ use types::{
 use self::{log::HealthLog, probes::Attempt};
 use super::disk::Disk;
 use crate::{
+    kv::admission::Admission,
     scheduler_client::{SchedulerClient, heartbeats::Heartbeats},
     workers::key_rotation::KeyState,
 };
@@ -46,12 +47,18 @@ pub(super) struct Health {
     read: Arc<Attempt>,
     /// `None` if the store is not encrypted.
     keys: Option<KeyState>,
+    admission: Admission,
 }
 
 impl Health {
-    pub(super) fn new(now: Duration, raft_tick: Duration, keys: Option<KeyState>) -> Health {
+    pub(super) fn new(
+        now: Duration,
+        raft_tick: Duration,
+        keys: Option<KeyState>,
+        admission: Admission,
+    ) -> Health {
         let monitor = Arc::new(Mutex::new(HealthMonitor::new(now, raft_tick)));
-        Health { monitor, timestamp: Arc::default(), read: Arc::default(), keys }
+        Health { monitor, timestamp: Arc::default(), read: Arc::default(), keys, admission }
     }
 
     pub(super) fn report(&self) -> HealthReport {
@@ -64,6 +71,11 @@ impl Health {
                 .problems
                 .get_or_insert_default()
                 .push(Problem::new(ProblemKind::ConnectionLimit));
+        }
+        if let Some(clients) = self.admission.overload() {
+            let mut problem = Problem::new(ProblemKind::Overloaded);
+            problem.clients = clients;
+            report.problems.get_or_insert_default().push(problem);
         }
         report
     }
@@ -95,6 +107,7 @@ impl HealthWatcher {
         let watch = async {
             tokio::select! {
                 () = self.keep_sampling() => {}
+                () = self.health.admission.keep_ticking(&self.storage) => {}
                 () = self.keep_fetching_timestamps() => {}
                 () = self.keep_probing_scheduler() => {}
                 () = listen::until_draining(self.process.phase()) => {}
@@ -118,6 +131,7 @@ impl HealthWatcher {
             let changes = self.health.monitor.lock().observe(now, sample);
             let report = self.health.report();
             self.storage.set_fsync_latency(report.disk_latency);
+            log.record_overload(now, &report);
             if changes.is_empty() && report.problems == problems {
                 continue;
             }

@@ -12,6 +12,7 @@ use engine::{ColumnFamily, Engine, TableStatistics};
 use prometheus_client::{collector::Collector, encoding::DescriptorEncoder};
 use rpc::monitoring::metrics::{Scale, counter, gauge, gauges, histograms};
 use storage::Storage;
+use store_control::admission::Lane;
 use transport::{COUNTERS, Counter, Counters};
 
 use super::disk;
@@ -374,12 +375,15 @@ impl Collector for ReadMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let e = &mut encoder;
         let pool = self.0.statistics();
+        let [short, long] =
+            [Lane::Read, Lane::LongRead].map(|it| self.0.admission().statistics(it));
+        let waiting = pool.waiting + (short.waiting + long.waiting) as usize;
         gauge(
             e,
             "tikv_unified_read_pool_running_tasks",
             "Reads that are running or queued in the read pool",
             None,
-            (pool.running + pool.waiting) as f64,
+            (pool.running + waiting) as f64,
         )?;
         gauge(
             e,
@@ -393,7 +397,7 @@ impl Collector for ReadMetrics {
             "tinykv_read_pool_waiting",
             "Reads that are queued in the read pool",
             None,
-            pool.waiting as f64,
+            waiting as f64,
         )?;
 
         histograms(
@@ -413,8 +417,8 @@ impl Collector for ReadMetrics {
         counter(
             e,
             "tinykv_read_pool_refused",
-            "Reads rejected because the read pool's queue was full",
-            pool.rejected,
+            "Reads rejected because the store was overloaded",
+            short.rejected + long.rejected,
         )?;
 
         let cache = self.0.cache_validator();
@@ -435,6 +439,13 @@ impl Collector for ReadMetrics {
             "tinykv_coprocessor_cache_uncacheable",
             "Coprocessor cache misses whose response TiDB must not cache",
             cache.uncacheable.load(Ordering::Relaxed),
+        )?;
+
+        counter(
+            e,
+            "tinykv_memory_long_waits",
+            "Requests that waited a second or more for request or response memory",
+            self.0.memory().long_waits(),
         )?;
 
         let reserved = self.0.memory().reserved_bytes() as f64;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use config::bytes;
 use proto::{
-    ResponseQuota,
     deadlock::deadlock_server::DeadlockServer,
     health::health_server::HealthServer,
     import_sstpb::import_sst_server::ImportSstServer,
@@ -44,35 +43,43 @@ use crate::{
     workers::deadlock_detector::DeadlockDetector,
 };
 
-/// Builds the services for the gRPC port.
-pub(super) fn grpc(
+/// Builds the key-value service.
+pub(super) fn kv(
     context: &Context<'_>,
     storage: &Storage,
     reads: &Reads,
-    latency: &RpcLatency,
+    latency: RpcLatency,
+    level: &ClusterLevel,
+) -> KvService {
+    KvService::new(
+        storage.clone(),
+        context.scheduler.clone(),
+        context.unreported.clone(),
+        latency,
+        reads.clone(),
+        Feedback::new(context.meta.start_timestamp_s),
+        level.clone(),
+    )
+    .with_fence(Arc::clone(&context.fence))
+}
+
+/// Builds the services for the gRPC port.
+pub(super) fn grpc(
+    context: &Context<'_>,
+    kv: KvService,
     level: &ClusterLevel,
     transport: StoreTransportServer<Receiver>,
     status: HttpMux,
 ) -> StoreMux {
-    let Context { config, process, scheduler, meta, unreported, .. } = context;
+    let Context { config, process, scheduler, meta, .. } = context;
+    let storage = kv.storage().clone();
+    let reads = kv.reads().clone();
     let detector = DeadlockDetector::new(storage.clone(), scheduler.clone(), process.clock.clone());
-    let feedback = Feedback::new(meta.start_timestamp_s);
-    let kv = KvService::new(
-        storage.clone(),
-        scheduler.clone(),
-        unreported.clone(),
-        latency.clone(),
-        reads.clone(),
-        feedback,
-        level.clone(),
-    )
-    .with_detector(detector.clone())
-    .with_fence(Arc::clone(&context.fence));
+    let kv = kv.with_detector(detector.clone());
     let on_missing =
         if config.compat.tinykv_commit_missing { OnMissing::Succeed } else { OnMissing::Fail };
 
-    let memory = reads.memory().clone();
-    let response_quota = ResponseQuota::new(move |chunk| memory.charge(chunk));
+    let response_quota = reads.memory().hook();
     let requests = request_quota(
         bytes(config.memory.requests()),
         bytes(config.memory.backlog()),
@@ -127,7 +134,7 @@ pub(super) fn grpc(
             level: level.clone(),
             process: Process::clone(process),
         }),
-        raw_export: RawExportServer::new(RawExportService::new(storage.clone(), reads.clone())),
+        raw_export: RawExportServer::new(RawExportService::new(storage, reads)),
     }
 }
 
@@ -152,6 +159,7 @@ pub(super) fn status(
             dir: dir.clone(),
         }),
         Box::new(context.health.clone()),
+        Box::new(context.admission.clone()),
         Box::new(latency),
         Box::new(ReadMetrics(reads.clone())),
         Box::new(TransportMetrics(transport.counters())),

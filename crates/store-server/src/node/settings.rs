@@ -12,20 +12,40 @@ use types::{Code, FeatureLevel, StoreId};
 
 use super::Context;
 use crate::{
-    kv::{latency::RpcLatency, reads::Reads},
+    kv::{admission::Admission, latency::RpcLatency, reads::Reads},
     scheduler_client::settings::SettingsSync,
 };
 
 /// Starts the read pool, which runs long reads.
-pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, StartError> {
+pub(super) fn read_pool(
+    config: &Config,
+    process: &Process,
+    admission: Admission,
+) -> Result<Reads, StartError> {
     let clock = process.clock.clone();
     let threads = config.readpool.threads(Machine::processors());
-    let waiting_max = threads.saturating_mul(config.readpool.max_tasks_per_worker);
-    let pool = Pool::start("read-pool", threads, waiting_max, clock.clone()).map_err(|error| {
+    let pool = Pool::start("read-pool", threads, clock.clone()).map_err(|error| {
         StartError::new(Code::DiskIo, format!("cannot start read pool threads: {error}"))
     })?;
     let memory = process.response_quota.clone();
-    Ok(Reads::new(pool, clock, config.server.end_point_request_max_handle_duration, memory))
+    Ok(Reads::new(
+        pool,
+        admission,
+        clock,
+        config.server.end_point_request_max_handle_duration,
+        memory,
+    ))
+}
+
+/// Creates the store's admission control.
+pub(super) fn admission(config: &Config, process: &Process) -> Admission {
+    let threads = config.readpool.threads(Machine::processors());
+    let limits = store_control::admission::Limits {
+        write_queue_bytes: config.memory.admission_queue().0,
+        read_queue_len: threads.saturating_mul(config.readpool.max_tasks_per_worker) as u64,
+        read_threads: threads as u64,
+    };
+    Admission::new(limits, process.clock.clone())
 }
 
 /// Builds the raftstore configuration.

@@ -19,15 +19,20 @@
 //! A request message with a very large number of keys is decoded in parts ([`Batch`]). Each part
 //! waits for memory quota, and later messages are processed in the meantime.
 //!
+//! A busy stream yields its thread after each [`TimeSlice`], so that it cannot delay other
+//! connections. It also reads ahead of the commands that it starts. Their waiting time is then
+//! known, and admission control can shed them if the thread does not keep up.
+//!
 //! Once [`limits::STREAM_COMMANDS_MAX`] commands are in flight, further commands are rejected with
 //! `ServerIsBusy`. The store cannot apply backpressure by leaving commands unread, because the
 //! HTTP/2 layer treats many small unread frames as an attack and closes the connection.
 
 use std::{
+    collections::VecDeque,
     fmt,
     pin::{Pin, pin},
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -48,10 +53,15 @@ use proto::{
 };
 use rpc::{auth::StreamAuthorizer, methods::KvMethod};
 use storage::{Error, View};
+use store_control::admission::{BURST_MAX, Kind, Work};
 use tonic::Status;
 use types::{RegionError, limits};
 
-use crate::kv::{KvService, errors::ErrorResponse, feedback, latency::Call};
+use super::time_slice::TimeSlice;
+use crate::kv::{KvService, call::Call, errors::ErrorResponse, feedback};
+
+/// The size of the messages that a stream reads ahead. It holds about 10,000 reads.
+const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
 
 type Requests = BoxStream<'static, Result<Batch, Status>>;
 type Pending = Pin<Box<dyn Future<Output = (u64, Reply)> + Send>>;
@@ -66,6 +76,14 @@ pub(crate) struct BatchCommands {
     permits: StreamPermits,
     /// The authorizer for the client's commands, or `None` if roles are not enforced.
     authorizer: Option<StreamAuthorizer>,
+    /// Messages that have been read ahead, and their memory.
+    backlog: VecDeque<Message>,
+    backlog_bytes: usize,
+    /// The time at which `backlog` was last empty.
+    backlog_since: Duration,
+    /// The arrival time of the message whose commands are being started.
+    arrival: Duration,
+    slice: TimeSlice,
     /// Messages that are waiting for a memory permit to decode their next part.
     undecoded: FuturesUnordered<BoxFuture<'static, (Message, Permit)>>,
     /// Set when the client has closed its side, the connection has failed, or the process is
@@ -85,6 +103,13 @@ pub(crate) struct BatchCommands {
 struct Message {
     batch: Batch,
     permit: Option<Arc<Permit>>,
+    arrival: Duration,
+}
+
+impl Message {
+    fn bytes(&self) -> usize {
+        size_of::<Message>() + self.batch.len()
+    }
 }
 
 /// Responses that are ready to be sent.
@@ -160,6 +185,11 @@ impl BatchCommands {
             requests,
             permits,
             authorizer,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
+            backlog_since: Duration::ZERO,
+            arrival: Duration::ZERO,
+            slice: TimeSlice::default(),
             undecoded: FuturesUnordered::new(),
             ended: false,
             error: None,
@@ -176,11 +206,38 @@ impl BatchCommands {
         self.error.get_or_insert(status);
     }
 
-    /// Returns true if another request message may be read now.
-    fn can_read(&self) -> bool {
-        !self.ended
-            && !self.ready.is_full()
-            && self.undecoded.len() < limits::STREAM_MESSAGES_WAITING_MAX
+    /// Moves the messages that have arrived to the backlog.
+    fn read_ahead(&mut self, now: Duration, cx: &mut Context<'_>) {
+        if self.backlog.is_empty() {
+            self.backlog_since = now;
+        }
+
+        while !self.ended && self.can_start() && self.backlog_bytes < READ_AHEAD_BYTES_MAX {
+            match self.requests.poll_next_unpin(cx) {
+                Poll::Ready(Some(Ok(batch))) => {
+                    let permit = self.permits.take().map(Arc::new);
+                    let message = Message { batch, permit, arrival: now };
+                    self.backlog_bytes += message.bytes();
+                    self.backlog.push_back(message);
+                }
+                Poll::Ready(Some(Err(status))) => self.abort(status),
+                Poll::Ready(None) => self.ended = true,
+                Poll::Pending => break,
+            }
+        }
+    }
+
+    /// Returns true if the commands of another message may start now.
+    fn can_start(&self) -> bool {
+        !self.ready.is_full() && self.undecoded.len() < limits::STREAM_MESSAGES_WAITING_MAX
+    }
+
+    /// Rejects a command that has waited too long in a backlog that does not end.
+    fn shed_if_late(&self, call: &Call) -> Option<Error> {
+        if self.backlog.back()?.arrival < self.backlog_since + BURST_MAX {
+            return None;
+        }
+        self.kv.reads().admission().shed_if_late(call.lane, &call.work)
     }
 
     /// Decodes a message part by part and starts its commands. Stops at a part that has to wait for
@@ -192,6 +249,7 @@ impl BatchCommands {
         mut granted: Option<Permit>,
         cx: &mut Context<'_>,
     ) {
+        self.arrival = message.arrival;
         while !message.batch.is_empty() {
             let mut permit = message.permit.clone();
             if let Some(granted) = granted.take() {
@@ -202,6 +260,8 @@ impl BatchCommands {
             let started =
                 message.batch.take_part().and_then(|part| self.on_part(part, &permit, cx));
             if let Err(status) = started {
+                // No message after a malformed or forbidden one may take effect.
+                self.backlog.clear();
                 return self.abort(status);
             }
         }
@@ -279,6 +339,8 @@ impl BatchCommands {
 
         if gets > 0 {
             self.kv.latency().record(KvMethod::RawGet, now, gets);
+            let admission = self.kv.reads().admission();
+            admission.observe(|| Work { cost: gets, ..admission.work(Kind::New) });
         }
     }
 
@@ -339,27 +401,19 @@ impl BatchCommands {
             ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
                 match command {
                     $($(Some(Command::$command(request)) => {
-                        let admitted = match rejection {
-                            Some(rejection) => Err(rejection),
-                            None => self.kv.fence().admit(KvMethod::$method, request.context.as_ref()),
-                        };
-                        let admission = match admitted {
-                            Ok(admission) => admission,
-                            Err(rejection) => {
-                                let response = ErrorResponse::failed(&rejection);
-                                self.kv.latency().count_errors(&response);
-                                return Started::Completed(Some(Reply::$command(response)));
-                            }
-                        };
+                        let call = Call::new(KvMethod::$method, &request, self.arrival);
+                        if let Some(rejection) = rejection.or_else(|| self.shed_if_late(&call)) {
+                            let response = ErrorResponse::failed(&rejection);
+                            self.kv.latency().count_errors(&response);
+                            return Started::Completed(Some(Reply::$command(response)));
+                        }
 
                         let kv = Arc::clone(&self.kv);
                         let permit = permit.clone();
                         Started::Pending(Box::pin(async move {
-                            let call = Call::new(KvMethod::$method, request.context.as_ref());
-                            let response = pin!(kv.$handler(request));
-                            let response = kv.latency().timed(call, response).await;
+                            let response = kv.serve(&call, pin!(kv.$handler(request))).await;
                             let reply = Reply::$command(kv.redacted(response));
-                            drop((permit, admission));
+                            drop(permit);
                             (id, reply)
                         }))
                     })?)*
@@ -397,6 +451,8 @@ impl Stream for BatchCommands {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         loop {
+            let now = this.kv.latency().now();
+            let slice_end = ready!(this.slice.poll_end(now, cx));
             let mut progressed = false;
 
             // Resume a message that was waiting to be decoded.
@@ -408,17 +464,16 @@ impl Stream for BatchCommands {
             }
 
             // Start new requests.
-            while this.can_read() {
-                match this.requests.poll_next_unpin(cx) {
-                    Poll::Ready(Some(Ok(batch))) => {
-                        let permit = this.permits.take().map(Arc::new);
-                        this.on_message(Message { batch, permit }, None, cx);
-                    }
-                    Poll::Ready(Some(Err(status))) => this.abort(status),
-                    Poll::Ready(None) => this.ended = true,
-                    Poll::Pending => break,
-                }
+            this.read_ahead(now, cx);
+            while this.can_start()
+                && let Some(message) = this.backlog.pop_front()
+            {
+                this.backlog_bytes -= message.bytes();
+                this.on_message(message, None, cx);
                 progressed = true;
+                if this.backlog.is_empty() || this.kv.latency().now() > slice_end {
+                    break;
+                }
             }
 
             // Collect the responses of completed requests.
@@ -433,12 +488,14 @@ impl Stream for BatchCommands {
             if let Some(responses) = this.ready.take() {
                 return Poll::Ready(Some(Ok(responses)));
             }
-            if this.ended && this.pending.is_empty() && this.undecoded.is_empty() {
+            let has_messages = !this.backlog.is_empty() || !this.undecoded.is_empty();
+            if this.ended && this.pending.is_empty() && !has_messages {
                 return Poll::Ready(this.error.take().map(Err));
             }
             // If nothing made progress, every pending future has registered this task's waker, so
             // returning `Pending` is safe.
             if !progressed {
+                this.slice.on_idle();
                 return Poll::Pending;
             }
         }

@@ -21,6 +21,7 @@ use proto::{
 };
 use rpc::{auth::Limits, convert};
 use storage::Error;
+use store_control::admission::{COST_BYTES, Kind, Work};
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use txn::{DuplicateScan, commands::Ingest};
 use types::{
@@ -175,6 +176,12 @@ impl ImportService {
     ) -> Result<(), Error> {
         let received_ts = self.timestamp().await?;
         while let Some(chunk) = upload.next_chunk().await? {
+            let admission = self.kv.reads().admission();
+            let cost = 1 + prost::Message::encoded_len(&chunk) as u64 / COST_BYTES;
+            let work = Work { cost, ..admission.work(Kind::Background) };
+            admission.observe(|| work);
+            let _ticket = admission.admit_write(&work).await?;
+
             runtime::offload::enter_heavy().await;
             let pair = |pair: import::Pair| {
                 let is_put = pair.op() == Op::Put;

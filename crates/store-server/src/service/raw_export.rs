@@ -8,10 +8,11 @@ use futures_util::{StreamExt, stream};
 use proto::internal::{RawExportPart, RawExportRequest, RawRecord, raw_export_server::RawExport};
 use rpc::{convert, net::acceptor::check_scope};
 use storage::{KvPair, RawPage, Storage, View};
+use store_control::admission::Kind;
 use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::{Cf, KeyRange, RequestContext};
 
-use crate::kv::{errors::ErrorResponse, reads::Reads};
+use crate::kv::{admission::WORK, errors::ErrorResponse, reads::Reads};
 
 /// The target size of one stream message in bytes. The size is large enough to amortize the switch
 /// to the read pool, and small enough that a slow reader holds little memory.
@@ -77,6 +78,7 @@ impl Export {
         let read = self.reads.run(usize::MAX, timeout, move |budget| {
             view.metered(budget.meter).raw_page(&context, cf, &scan_range, PART_BYTES)
         });
+        let read = WORK.scope(self.reads.admission().work(Kind::Background), read);
         let RawPage { pairs, has_more } = match read.await {
             // Parts are small, so release the memory reservation right away.
             Ok((page, _)) => page,

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
 use super::batch_commands::BatchCommands;
-use crate::kv::{KvService, errors::ErrorResponse, latency::Call};
+use crate::kv::{KvService, call::Call, errors::ErrorResponse};
 
 /// A store's implementation of the TiKV client API.
 #[derive(Clone, Debug)]
@@ -56,14 +56,10 @@ macro_rules! service {
                 ) -> Result<Response<messages::$response>, Status> {
                     check_scope(&request)?;
                     let kv = self.kv.for_caller(&request);
-                    let context = request.get_ref().context.as_ref();
-                    let _admission = match kv.fence().admit(KvMethod::$method, context) {
-                        Ok(admission) => admission,
-                        Err(error) => return messages::$response::failed(&error).into_unary(),
-                    };
-                    let call = Call::new(KvMethod::$method, context);
-                    let response = kv.$handler(request.into_inner());
-                    kv.redacted(kv.latency().timed(call, pin!(response)).await).into_unary()
+                    let call = Call::new(KvMethod::$method, request.get_ref(), kv.latency().now());
+                    let call = call.unary(request.metadata());
+                    let handler = pin!(kv.$handler(request.into_inner()));
+                    kv.redacted(kv.serve(&call, handler).await).into_unary()
                 }
             )*
 

@@ -18,7 +18,12 @@ use rpc::{convert, methods::KvMethod};
 use tonic::{Request, Response, Status};
 use txn::commands::TtlRule;
 
-use crate::kv::{KvService, errors::ErrorResponse, latency::Call, txn::OnMissing};
+use crate::kv::{
+    KvService,
+    call::{Call, KvRequest},
+    errors::ErrorResponse,
+    txn::OnMissing,
+};
 
 /// A store's implementation of the TinyKV course API.
 #[derive(Clone, Debug)]
@@ -33,9 +38,13 @@ impl TinyKvService {
         TinyKvService { kv, on_missing }
     }
 
-    /// Starts timing a call. The clients of the course's standalone server name no region, so this
-    /// addresses their requests to the only one.
-    fn start_call(&self, method: KvMethod, context: &mut Option<kvrpcpb::Context>) -> Call {
+    fn call(&self, method: KvMethod, request: &Request<impl KvRequest>) -> Call {
+        Call::new(method, request.get_ref(), self.kv.latency().now()).unary(request.metadata())
+    }
+
+    /// The clients of the course's standalone server name no region, so this addresses their
+    /// requests to the only one.
+    fn route(&self, context: &mut Option<kvrpcpb::Context>) {
         let storage = self.kv.storage();
         let context = context.get_or_insert_default();
         if context.region_id == 0
@@ -46,7 +55,6 @@ impl TinyKvService {
             context.region_epoch = Some(convert::epoch_to_proto(region.epoch));
             context.peer = region.peer_on(storage.ident().store_id).map(convert::peer_to_proto);
         }
-        Call::new(method, Some(context))
     }
 }
 
@@ -55,42 +63,38 @@ impl TinyKv for TinyKvService {
         &self,
         mut request: Request<kvrpcpb::RawGetRequest>,
     ) -> Result<Response<kvrpcpb::RawGetResponse>, Status> {
-        let call = self.start_call(KvMethod::RawGet, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::RawGet, &request);
         let response = self.kv.raw_get(request.into_inner());
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn raw_put(
         &self,
         mut request: Request<kvrpcpb::RawPutRequest>,
     ) -> Result<Response<kvrpcpb::RawPutResponse>, Status> {
-        if let Err(error) = self.kv.fence().check_writable() {
-            return kvrpcpb::RawPutResponse::failed(&error).into_unary();
-        }
-
-        let call = self.start_call(KvMethod::RawPut, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::RawPut, &request);
         let response = self.kv.raw_put(request.into_inner());
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn raw_delete(
         &self,
         mut request: Request<kvrpcpb::RawDeleteRequest>,
     ) -> Result<Response<kvrpcpb::RawDeleteResponse>, Status> {
-        if let Err(error) = self.kv.fence().check_writable() {
-            return kvrpcpb::RawDeleteResponse::failed(&error).into_unary();
-        }
-
-        let call = self.start_call(KvMethod::RawDelete, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::RawDelete, &request);
         let response = self.kv.raw_delete(request.into_inner());
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn raw_scan(
         &self,
         mut request: Request<kvrpc::RawScanRequest>,
     ) -> Result<Response<kvrpc::RawScanResponse>, Status> {
-        let call = self.start_call(KvMethod::RawScan, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::RawScan, &request);
         let request = request.into_inner();
         let response = self.kv.raw_scan(kvrpcpb::RawScanRequest {
             context: request.context,
@@ -99,7 +103,7 @@ impl TinyKv for TinyKvService {
             cf: request.cf,
             ..kvrpcpb::RawScanRequest::default()
         });
-        let scanned = self.kv.latency().timed(call, pin!(response)).await;
+        let scanned = self.kv.serve(&call, pin!(response)).await;
 
         // TiKV's RawScan response reports an error as a key-value pair with an abort error. Move
         // the error to the `error` field of the course's response.
@@ -117,57 +121,54 @@ impl TinyKv for TinyKvService {
         &self,
         mut request: Request<kvrpcpb::GetRequest>,
     ) -> Result<Response<kvrpcpb::GetResponse>, Status> {
-        let call = self.start_call(KvMethod::KvGet, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::KvGet, &request);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_get(request.into_inner());
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn kv_scan(
         &self,
         mut request: Request<kvrpcpb::ScanRequest>,
     ) -> Result<Response<kvrpcpb::ScanResponse>, Status> {
-        let call = self.start_call(KvMethod::KvScan, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::KvScan, &request);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_scan(request.into_inner());
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn kv_prewrite(
         &self,
         mut request: Request<kvrpcpb::PrewriteRequest>,
     ) -> Result<Response<kvrpcpb::PrewriteResponse>, Status> {
-        if let Err(error) = self.kv.fence().check_writable() {
-            return kvrpcpb::PrewriteResponse::failed(&error).into_unary();
-        }
-
-        let call = self.start_call(KvMethod::KvPrewrite, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::KvPrewrite, &request);
         let mut request = request.into_inner();
         for mutation in &mut request.mutations {
             mutation.op = op_from_course(mutation.op);
         }
         let response = self.kv.kv_prewrite(request);
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn kv_commit(
         &self,
         mut request: Request<kvrpcpb::CommitRequest>,
     ) -> Result<Response<kvrpcpb::CommitResponse>, Status> {
-        if let Err(error) = self.kv.fence().check_writable() {
-            return kvrpcpb::CommitResponse::failed(&error).into_unary();
-        }
-
-        let call = self.start_call(KvMethod::KvCommit, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::KvCommit, &request);
         let response = self.kv.commit(request.into_inner(), self.on_missing);
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn kv_check_txn_status(
         &self,
         mut request: Request<kvrpc::CheckTxnStatusRequest>,
     ) -> Result<Response<kvrpc::CheckTxnStatusResponse>, Status> {
-        let call = self.start_call(KvMethod::KvCheckTxnStatus, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::KvCheckTxnStatus, &request);
         let kv = self.kv.for_caller(&request);
         let request = request.into_inner();
         let response = kv.check_txn_status(
@@ -183,7 +184,7 @@ impl TinyKv for TinyKvService {
             },
             TtlRule::TinyKv,
         );
-        let status = self.kv.latency().timed(call, pin!(response)).await;
+        let status = self.kv.serve(&call, pin!(response)).await;
         if let Some(error) = &status.error {
             // Return a gRPC error, because the course's response has no error field.
             return Err(Status::failed_precondition(format!("{error:?}")));
@@ -202,29 +203,31 @@ impl TinyKv for TinyKvService {
         &self,
         mut request: Request<kvrpcpb::BatchRollbackRequest>,
     ) -> Result<Response<kvrpcpb::BatchRollbackResponse>, Status> {
-        let call = self.start_call(KvMethod::KvBatchRollback, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::KvBatchRollback, &request);
         let response = self.kv.kv_batch_rollback(request.into_inner());
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn kv_resolve_lock(
         &self,
         mut request: Request<kvrpcpb::ResolveLockRequest>,
     ) -> Result<Response<kvrpcpb::ResolveLockResponse>, Status> {
-        let call = self.start_call(KvMethod::KvResolveLock, &mut request.get_mut().context);
+        self.route(&mut request.get_mut().context);
+        let call = self.call(KvMethod::KvResolveLock, &request);
         let kv = self.kv.for_caller(&request);
         let response = kv.kv_resolve_lock(request.into_inner());
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 
     async fn coprocessor(
         &self,
         request: Request<coprocessor::Request>,
     ) -> Result<Response<coprocessor::Response>, Status> {
-        let call = Call::new(KvMethod::Coprocessor, request.get_ref().context.as_ref());
+        let call = self.call(KvMethod::Coprocessor, &request);
         let kv = self.kv.for_caller(&request);
         let response = kv.coprocessor(request.into_inner());
-        self.kv.latency().timed(call, pin!(response)).await.into_unary()
+        self.kv.serve(&call, pin!(response)).await.into_unary()
     }
 }
 

@@ -7,11 +7,12 @@ use engine::Snapshot;
 use proto::internal::{WrittenRequest, WrittenResponse, txn_export_server::TxnExport};
 use rpc::net::acceptor::check_scope;
 use storage::ReadTarget;
+use store_control::admission::Kind;
 use tonic::{Request, Response, Status};
 use txn::Read;
 use types::{KeyRange, Region, RegionError, TimeStamp, limits};
 
-use crate::kv::{KvService, errors::ErrorResponse, reads::ReadBudget};
+use crate::kv::{KvService, admission::WORK, errors::ErrorResponse, reads::ReadBudget};
 
 /// The maximum number of keys per response. The limit bounds the caller's memory usage, because the
 /// caller next reads the values of all returned keys.
@@ -44,6 +45,7 @@ impl TxnExport for TxnExportService {
         // Run the scan as a read at `until`. Any transaction that can still commit at or below
         // `until` then already has its locks in the snapshot.
         let found = kv.read_as_of(context, until, target, read);
+        let found = WORK.scope(kv.reads().admission().work(Kind::Background), found);
         WrittenResponse::into_unary(match self.0.await_split_reports(pin!(found)).await {
             Ok((Ok(found), _)) => WrittenResponse {
                 keys: found.keys,

@@ -13,7 +13,7 @@ use std::{
 };
 
 use engine::{ColumnFamily, Snapshot};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use proto::kvrpcpb::LockInfo;
 use rpc::{live_config::LiveConfig, net::listen, process::Process};
 use storage::Storage;
@@ -43,8 +43,11 @@ const PAGE_TIME_MAX: Duration = Duration::from_millis(10);
 /// The number of locks per page, and thus per Raft entry.
 const PAGE_LOCKS: usize = 1024;
 
-/// The number of transactions that are resolved concurrently, and therefore share an fsync.
-const CONCURRENCY: usize = 32;
+/// The most transactions that are resolved concurrently, and therefore share an fsync.
+const CONCURRENCY_MAX: usize = 32;
+
+/// The load of the Raft thread from which the store resolves one transaction at a time.
+const BUSY_PERCENT: u64 = 30;
 
 /// The number of tracked transactions, which take about 5 MiB. Others wait for a later pass.
 const SUSPECTS_MAX: usize = 50_000;
@@ -102,8 +105,10 @@ async fn pass(
     let mut suspects = Suspects::with_hasher(previous.hasher().clone());
     let mut cursor = kv.storage().has_transactions().then(Bytes::new);
     let mut resolved = 0;
+    let mut concurrency: usize = 1;
 
     while cursor.is_some() {
+        kv.reads().admission().yield_to_clients().await;
         let grace = live.current().gc.lock_grace_period;
         if grace.is_zero() {
             break;
@@ -144,10 +149,20 @@ async fn pass(
             }
         }
 
-        let mut checks = stream::iter(checks).buffer_unordered(CONCURRENCY);
-        while let Some((id, suspect, count)) = checks.next().await {
+        let mut checks = checks.into_iter();
+        let mut running = FuturesUnordered::new();
+        loop {
+            running.extend(checks.by_ref().take(concurrency.saturating_sub(running.len())));
+            let Some((id, suspect, count)) = running.next().await else { break };
             suspects.insert(id, suspect);
             resolved += count;
+
+            // Other stores serve lock resolution first, so a fast cleanup would be a second surge.
+            if kv.storage().raft().busy_percent() >= BUSY_PERCENT {
+                concurrency = 1;
+            } else if count > 0 {
+                concurrency = (concurrency + 1).min(CONCURRENCY_MAX);
+            }
         }
     }
 
@@ -169,6 +184,7 @@ impl Suspect {
         now: TimeStamp,
         grace: Duration,
     ) -> Result<usize, Failure> {
+        kv.reads().admission().yield_to_clients().await;
         let mut status = kv.peek_status(&lock.primary_lock, TimeStamp(lock.lock_version)).await?;
         if !matches!(status, Status::Committed(_) | Status::RolledBack(_)) {
             if self.observe(&status, now, kv.reads().clock().monotonic()) < grace {

@@ -9,6 +9,8 @@ use runtime::{Clock, RateLimiter};
 use storage::{Result, ScanCost, Storage};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
+use crate::kv::admission::Admission;
+
 /// How often a long round persists its progress. A crash repeats at most this much work.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -19,6 +21,7 @@ const BURST: Duration = Duration::from_millis(100);
 pub(crate) struct Throttle {
     clock: Arc<dyn Clock>,
     config: LiveConfig,
+    admission: Admission,
     /// The rates of `scans` and `writes`.
     rates: [u64; 2],
     scans: RateLimiter,
@@ -27,10 +30,18 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    pub(crate) fn new(config: LiveConfig, clock: Arc<dyn Clock>) -> Throttle {
+    pub(crate) fn new(config: LiveConfig, admission: Admission, clock: Arc<dyn Clock>) -> Throttle {
         let rates = rates(&config.current());
         let [scans, writes] = rates.map(limiter);
-        Throttle { config, rates, scans, writes, last_checkpoint: clock.monotonic(), clock }
+        Throttle {
+            config,
+            admission,
+            rates,
+            scans,
+            writes,
+            last_checkpoint: clock.monotonic(),
+            clock,
+        }
     }
 
     /// Persists the progress of scans. Call this method before and after a round.
@@ -39,13 +50,14 @@ impl Throttle {
         allow_blocking(|| storage.checkpoint_scans())
     }
 
-    /// Accounts for a step, and waits until the limits allow the next one.
+    /// Accounts for a step, and waits until the limits and the load allow the next one.
     pub(super) async fn after_step(&mut self, storage: &Storage, cost: ScanCost) -> Result<()> {
         if self.clock.monotonic() >= self.last_checkpoint + CHECKPOINT_INTERVAL {
             self.checkpoint(storage)?;
         }
 
         self.wait(cost).await;
+        self.admission.yield_to_clients().await;
         Ok(())
     }
 
@@ -115,7 +127,8 @@ mod tests {
             config.gc.max_scan_bytes_per_sec.0 = scan_limit;
             config.gc.max_write_bytes_per_sec.0 = write_limit;
             let config = LiveConfig::new("store", Arc::new(config));
-            let mut throttle = Throttle::new(config, clock.clone());
+            let mut throttle =
+                Throttle::new(config, Admission::for_test(clock.clone()), clock.clone());
             let expected = Duration::from_secs(seconds);
 
             clock.advance(Duration::from_secs(3600));
@@ -129,7 +142,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_limit_ends_the_wait_and_applies_to_the_next_step() {
         let config = LiveConfig::new("store", Arc::default());
-        let mut throttle = Throttle::new(config.clone(), Arc::new(SimClock::new(Duration::ZERO)));
+        let clock = Arc::new(SimClock::new(Duration::ZERO));
+        let mut throttle = Throttle::new(config.clone(), Admission::for_test(clock.clone()), clock);
         let mut cost = ScanCost::default();
         cost.scanned_bytes = 100 << 30;
 

@@ -138,13 +138,14 @@ mod tests {
     #[tokio::test]
     async fn scan_waits_for_quota_and_rejects_oversized_result() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
-        let pool = Pool::start("reads", 1, 1, clock.clone()).unwrap();
+        let pool = Pool::start("reads", 1, clock.clone()).unwrap();
         let quota = MemoryQuota::new(1 << 20);
         let timeout = Duration::from_secs(60);
-        let reads = Reads::new(pool, clock, timeout, quota.clone());
+        let admission = crate::kv::admission::Admission::for_test(clock.clone());
+        let reads = Reads::new(pool, admission, clock, timeout, quota.clone());
         let mut cx = Context::from_waker(Waker::noop());
 
-        let other_response = quota.charge(vec![0; 600 << 10].into());
+        let other_response = [(); 2].map(|()| quota.charge(vec![0; 600 << 10].into()));
         {
             let mut scan =
                 pin!(list(&reads, timeout, KeyRange::all(), 0, SharedLockForm::Flat, pages(3)));
@@ -152,7 +153,7 @@ mod tests {
             for _ in 0..4 {
                 assert!(scan.as_mut().poll(&mut cx).is_pending());
             }
-            assert_eq!(quota.reserved_bytes(), 600 << 10, "a waiting scan should hold no memory");
+            assert_eq!(quota.reserved_bytes(), 1200 << 10, "a waiting scan should hold no memory");
 
             drop(other_response);
             let polled = eventually::eventually_blocking(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use runtime::LogLimiter;
 use store_control::{Change, Condition};
 use tracing::{error, info, warn};
-use types::{Code, HealthReport, StoreId};
+use types::{Code, HealthReport, StoreId, health::ProblemKind};
 
 /// The maximum number of region IDs in one message.
 const REGIONS_MAX: usize = 16;
@@ -18,12 +18,25 @@ pub(super) struct HealthLog {
     store: u64,
     /// One limiter per condition, so that a flapping condition cannot hide the others.
     limiters: [LogLimiter; Condition::ALL.len()],
+    overload_limiter: LogLimiter,
 }
 
 impl HealthLog {
     pub(super) fn new(store: StoreId) -> HealthLog {
         let limiters = Condition::ALL.map(|_| LogLimiter::new(6, Duration::from_secs(60)));
-        HealthLog { store: store.0, limiters }
+        let overload_limiter = LogLimiter::new(1, Duration::from_secs(60));
+        HealthLog { store: store.0, limiters, overload_limiter }
+    }
+
+    /// Names the heaviest clients while the store is shedding load.
+    pub(super) fn record_overload(&mut self, now: Duration, report: &HealthReport) {
+        let mut problems = report.problems.iter().flatten();
+        if let Some(problem) = problems.find(|problem| problem.kind == ProblemKind::Overloaded)
+            && self.overload_limiter.admit(now).is_some()
+        {
+            let remedy = "reduce the load of these clients, or add stores";
+            warn!(store = self.store, clients = ?problem.clients, remedy, "store is shedding load");
+        }
     }
 
     pub(super) fn record(&mut self, now: Duration, change: Change, report: &HealthReport) {
