@@ -18,6 +18,7 @@ pub mod etcd;
 pub mod hash;
 pub mod large;
 pub mod nemesis;
+pub mod overload;
 pub mod panics;
 pub mod raft;
 pub mod report;

@@ -11,6 +11,7 @@ use cli::Output;
 use sim::{
     convergence::Clusters,
     etcd::Etcd,
+    overload::Overload,
     raft::RaftGroup,
     store::{Feeds, Serializable, Stores},
 };
@@ -58,6 +59,12 @@ enum Command {
         #[command(subcommand)]
         command: cli::Command,
     },
+    /// Simulates a surge of impatient clients against the stores' admission control.
+    Overload {
+        /// The command to run.
+        #[command(subcommand)]
+        command: cli::Command,
+    },
     /// Measures the resource usage and failover time of a three-member scheduler group in a large
     /// cluster.
     BenchSchedulers {
@@ -85,6 +92,7 @@ fn main() -> ExitCode {
         Command::Serializable { command } => command.execute::<Serializable>(),
         Command::Scheduler { command } => command.execute::<Clusters>(),
         Command::Etcd { command } => command.execute::<Etcd>(),
+        Command::Overload { command } => command.execute::<Overload>(),
         Command::BenchSchedulers { stores, regions, steps: true, .. } => {
             let stages = sim::large::steps::measure(stores.max(10), regions);
             println!("{:#}", serde_json::json!(stages));

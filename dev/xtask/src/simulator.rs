@@ -27,6 +27,8 @@ pub(crate) enum World {
     Scheduler,
     /// A scheduler group with clients of its etcd API.
     Etcd,
+    /// A surge of clients against admission control.
+    Overload,
 }
 
 /// The base timeout for a simulator run. Longer runs get a multiple of this value. A run that
@@ -62,6 +64,7 @@ fn simulator(
         World::Serializable => Some("serializable"),
         World::Scheduler => Some("scheduler"),
         World::Etcd => Some("etcd"),
+        World::Overload => Some("overload"),
     });
     Ok(command)
 }

@@ -181,6 +181,10 @@ pub(crate) const SUITES: &[Suite] = &[
         simulator::seeds(root, World::Etcd, budget)
     })
     .scaled(150, 10_000, 3),
+    Suite::new("sim-overload", Never, 1, "simulated surges", |root, budget| {
+        simulator::seeds(root, World::Overload, budget)
+    })
+    .scaled(50, 2_000, 4),
     Suite::new("sim-feed", Never, 1, "simulated change feeds", |root, budget| {
         simulator::seeds(root, World::Feeds, budget)
     })
