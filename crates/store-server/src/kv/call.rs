@@ -279,9 +279,11 @@ mod tests {
     }
 
     #[test]
-    fn retries_are_patient_and_bulk_tools_yield() {
+    fn retries_are_recognized_and_bulk_tools_yield() {
         let retry = Context { is_retry_request: true, ..Context::default() };
-        assert_eq!(prewrite(retry).work.kind, Kind::Patient);
+        let Call { work, .. } = prewrite(retry);
+        assert!(work.is_retry);
+        assert_eq!(work.operation, prewrite(Context::default()).work.operation);
 
         let low = Context { priority: CommandPri::Low.into(), ..Context::default() };
         assert_eq!(prewrite(low.clone()).work.kind, Kind::New);
