@@ -1,3 +1,5 @@
+//! Tests the order, the time limits and the window of the controller.
+
 use std::net::SocketAddr;
 
 use types::TimeStamp;
