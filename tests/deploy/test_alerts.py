@@ -36,6 +36,7 @@ ALERTS = {
     "SchedulerDiskSlow": (2, "tinykv_scheduler_disk_delay_seconds 1 0"),
     "RequestsStall": (2, "tinykv_scheduler_health_problem problem=raft_probe 1 0"),
     "ClusterUnhealthy": (2, "tinykv_cluster_healthy 0 1"),
+    "StoreOverloaded": (3, "tinykv_admission_shedding client=10.0.0.7 1 0"),
     "OldLocks": (10, "tinykv_scheduler_health_problem problem=old_locks 1 0"),
     "NetworkSlow": (2, f"{FAULT}network_slow 1 0"),
     "SchedulerDiskFull": (2, "tinykv_scheduler_disk_full 1 0"),
