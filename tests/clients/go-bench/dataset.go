@@ -49,15 +49,20 @@ func forEachKey(step int, visit func(index int) error) error {
 	return errors.Join(failures[:]...)
 }
 
-// load writes all keys to both clusters.
-func load(ctx context.Context, api, scheduler string, members []string) error {
+// loadTinykv writes all keys to the tinykv cluster.
+func loadTinykv(ctx context.Context, api, scheduler string) error {
 	connect := map[string]connectFunc{"raw": tinykvPut, "txn": tinykvTxn}[api]
 	write, client, err := connect(ctx, []string{scheduler})
 	if err != nil {
 		return err
 	}
 	defer client.Close()
-	if err := forEachKey(1, func(index int) error { return write(ctx, keyAt(index), randomValue()) }); err != nil {
+	return forEachKey(1, func(index int) error { return write(ctx, keyAt(index), randomValue()) })
+}
+
+// load writes all keys to both clusters.
+func load(ctx context.Context, api, scheduler string, members []string) error {
+	if err := loadTinykv(ctx, api, scheduler); err != nil {
 		return err
 	}
 

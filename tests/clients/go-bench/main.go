@@ -8,7 +8,7 @@
 // Usage:
 //
 //	go-bench -tinykv PATH [-etcd PATH] [-rounds N] [-duration D] [-warmup D] [-data-dir DIR]
-//		[-regions LIST] [-keys LIST] [-workloads LIST]
+//		[-regions LIST] [-keys LIST] [-workloads LIST] [-overload]
 //
 // The module in the etcd directory builds the pinned etcd server.
 package main
@@ -51,6 +51,8 @@ type options struct {
 	tinykv, etcd, dataDir string
 	rounds                int
 	duration, warmup      time.Duration
+	overload              bool
+	flood                 string
 	matrix
 }
 
@@ -62,6 +64,8 @@ func main() {
 	flag.IntVar(&opts.rounds, "rounds", 5, "number of rounds per workload")
 	flag.DurationVar(&opts.duration, "duration", 10*time.Second, "duration of each measurement")
 	flag.DurationVar(&opts.warmup, "warmup", time.Second, "duration of the warm-up before each measurement")
+	flag.BoolVar(&opts.overload, "overload", false, "instead, measure tinykv in a surge and beside a heavy client; needs two CPUs")
+	flag.StringVar(&opts.flood, "flood", "", "act as the heavy client of -overload, against the scheduler at this `address`")
 	opts.registerFlags()
 	flag.Parse()
 	if opts.tinykv == "" || opts.rounds < 1 || opts.duration <= 0 || opts.warmup < 0 || flag.NArg() > 0 {
@@ -81,6 +85,16 @@ func run(opts options) error {
 	// SIGPIPE is included so that a closed output pipe does not skip the cleanup.
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
 	defer stop()
+	if opts.flood != "" {
+		return flood(ctx, opts.flood)
+	}
+	if opts.overload {
+		// The servers inherit this CPU, and size their thread pools for it.
+		if err := pin("1", os.Getpid()); err != nil {
+			return err
+		}
+		return errors.Join(measureOverload(ctx, opts, "raw"), measureOverload(ctx, opts, "txn"))
+	}
 	for _, binary := range []string{opts.tinykv, opts.etcd} {
 		output, err := exec.CommandContext(ctx, binary, "--version").Output()
 		if err != nil {

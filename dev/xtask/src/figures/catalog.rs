@@ -57,6 +57,8 @@ pub(super) enum Tolerance {
     AtMostTimes(f64),
     /// For a difference near zero, where a factor means nothing.
     Plus(f64),
+    /// For a share that can be zero.
+    Minus(f64),
     /// Any value, because it measures another product.
     Baseline,
 }
@@ -64,6 +66,9 @@ pub(super) enum Tolerance {
 // Sizes and the ratios of interleaved rounds hardly depend on the machine's speed.
 const SPEEDUP: Unit = unit("×", Tolerance::AtLeastTimes(0.75));
 const COST: Unit = size("×");
+
+/// The successful operations in a surge, relative to the capacity.
+const GOODPUT: Unit = unit("×", Tolerance::Minus(0.25));
 
 /// A ratio of tail latencies, each of which rests on a few requests.
 const TAIL: Unit = unit("×", Tolerance::AtMostTimes(3.0));
@@ -160,7 +165,7 @@ const STAGES: &[(&str, Tool, &[Line<'_>])] = &[
 
 /// Returns all benchmarks. Those that need other products come first, so that they fail early.
 pub(super) fn all(scale: Scale) -> Vec<Benchmark> {
-    let mut benchmarks = vec![scans(scale), etcd(scale), python(scale)];
+    let mut benchmarks = vec![scans(scale), etcd(scale), overload(scale), python(scale)];
     benchmarks.extend(failovers(scale));
     for &(name, tool, rows) in STAGES {
         let arguments =
@@ -202,6 +207,21 @@ fn etcd(scale: Scale) -> Benchmark {
     let rounds = scale.pick("-rounds 5 -duration 3s", "-rounds 1 -duration 1s -warmup 0s");
     let arguments = format!("{rounds} -regions 1,{regions} -keys uniform");
     Benchmark { name: "etcd", tool: Tool::GoBench, arguments, figures: grid(&rows, &columns) }
+}
+
+fn overload(scale: Scale) -> Benchmark {
+    let figures = list(&[
+        ("Goodput with cancellation: raw writes of 10 keys", "raw batches: cancelled", GOODPUT),
+        ("Goodput with cancellation: transfers", "transfers: cancelled", GOODPUT),
+        ("Goodput with cancellation: transactions of 10 keys", "wide*: cancelled", GOODPUT),
+        ("Goodput with deadlines: raw writes of 10 keys", "raw batches: expired", GOODPUT),
+        ("Goodput with deadlines: transfers", "transfers: expired", GOODPUT),
+        ("Goodput with deadlines: transactions of 10 keys", "wide*: expired", GOODPUT),
+        ("A light client's median get latency, relative to alone", "light get: ratio", time("×")),
+        ("A light client's median put latency, relative to alone", "light put: ratio", time("×")),
+    ]);
+    let arguments = format!("-overload -duration {}", scale.pick("5s", "1s"));
+    Benchmark { name: "overload", tool: Tool::GoBench, arguments, figures }
 }
 
 fn python(scale: Scale) -> Benchmark {
@@ -293,6 +313,7 @@ impl Tolerance {
             Tolerance::AtLeastTimes(factor) => value >= recorded * factor,
             Tolerance::AtMostTimes(factor) => value <= recorded * factor,
             Tolerance::Plus(margin) => value <= recorded + margin,
+            Tolerance::Minus(margin) => value >= recorded - margin,
             Tolerance::Baseline => true,
         }
     }

@@ -156,11 +156,10 @@ fn find(figure: &Figure, lines: &[String]) -> anyhow::Result<f64> {
         bail!("{} lines of the output match `{pattern}`, instead of one", matches.len());
     };
 
-    // The tools print zero for a value that they could not measure. Only a difference can be zero.
-    let is_difference = matches!(figure.unit.tolerance, Tolerance::Plus(_));
+    // The tools print zero for a value that they could not measure. Few figures can be zero.
+    let can_be_zero = matches!(figure.unit.tolerance, Tolerance::Plus(_) | Tolerance::Minus(_));
     let word = rest.trim_start().split([' ', ',', ';']).next().unwrap_or_default();
-    let value =
-        word.parse::<f64>().ok().filter(|it| it.is_finite() && (*it > 0.0 || is_difference));
+    let value = word.parse::<f64>().ok().filter(|it| it.is_finite() && (*it > 0.0 || can_be_zero));
     let value = value.with_context(|| format!("\"{}\" was not measured: {word}", figure.name()))?;
     Ok((value.max(0.0) / figure.unit.divisor * 1e3).round() / 1e3)
 }

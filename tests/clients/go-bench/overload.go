@@ -1,0 +1,263 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/tikv/client-go/v2/rawkv"
+	"github.com/tikv/client-go/v2/txnkv"
+)
+
+const (
+	overloadRegions = 100
+	// lightKeys is the number of keys in the first region, which only the light client uses.
+	lightKeys = keyCount / overloadRegions
+	// surgeDeadline is the time within which an operation of an open loop must succeed.
+	surgeDeadline = time.Second
+)
+
+// An operation accesses random keys. It is safe for concurrent use.
+type operation func(ctx context.Context) error
+
+// measureOverload measures a light client beside a heavy one, and the goodput in a surge. The
+// servers share CPU 0, and the clients share CPU 1.
+func measureOverload(ctx context.Context, opts options, api string) error {
+	servers, err := newServers(ctx, opts.dataDir)
+	if err != nil {
+		return err
+	}
+	defer servers.close()
+	ctx = servers.ctx
+	scheduler, err := servers.startTinykv(opts.tinykv)
+	if err != nil {
+		return err
+	}
+	if err := pin("0", servers.pids...); err != nil {
+		return err
+	}
+	if err := loadTinykv(ctx, api, scheduler); err != nil {
+		return err
+	}
+	if err := split(ctx, opts.tinykv, api, scheduler, overloadRegions); err != nil {
+		return err
+	}
+
+	if api == "txn" {
+		client, err := txnkv.NewClient([]string{scheduler})
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		return errors.Join(surge(ctx, opts, "transfers", transaction(client, 2, true)),
+			surge(ctx, opts, "wide transactions", transaction(client, 10, false)))
+	}
+
+	client, err := rawkv.NewClientWithOpts(ctx, []string{scheduler})
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	return errors.Join(neighbours(ctx, opts, scheduler, client), surge(ctx, opts, "raw batches", rawBatch(client, 10)))
+}
+
+// surge prints the goodput in the second half of a period at twice the capacity.
+func surge(ctx context.Context, opts options, name string, op operation) error {
+	// Cold caches and routes would understate the capacity.
+	closedLoop(ctx, op, opts.duration)
+
+	// Busy loops slow the servers down, so that the client is not the bottleneck.
+	for range 4 {
+		stop, err := startInSession("taskset", "-c", "0", "sha256sum", "/dev/zero")
+		if err != nil {
+			return err
+		}
+		defer stop()
+	}
+
+	capacity := closedLoop(ctx, op, opts.duration)
+	if capacity == 0 {
+		return fmt.Errorf("no operation of %s succeeded", name)
+	}
+	measure := func(label string, op operation) {
+		goodput := float64(len(openLoop(ctx, op, 2*capacity, opts.duration, opts.duration))) / opts.duration.Seconds()
+		fmt.Printf("%s: %s %.2f of %.0f/s\n", name, label, goodput/capacity, capacity)
+
+		// Let the stores execute the rollbacks before the next measurement.
+		time.Sleep(2 * opts.duration)
+	}
+	measure("cancelled", cancelling(op))
+	measure("expired", op)
+	return context.Cause(ctx)
+}
+
+// cancelling turns the deadline of an operation into a cancellation, after which client-go keeps its routes.
+func cancelling(op operation) operation {
+	return func(ctx context.Context) error {
+		inner, cancel := context.WithCancel(context.WithoutCancel(ctx))
+		defer cancel()
+		defer context.AfterFunc(ctx, cancel)()
+		return op(inner)
+	}
+}
+
+// neighbours prints how much a heavy client raises the median latency of a light one.
+func neighbours(ctx context.Context, opts options, scheduler string, client *rawkv.Client) error {
+	ops := [2]operation{
+		func(ctx context.Context) error { _, err := client.Get(ctx, keyAt(rand.N(lightKeys))); return err },
+		func(ctx context.Context) error { return client.Put(ctx, keyAt(rand.N(lightKeys)), randomValue()) },
+	}
+	medians := func() (result [2]time.Duration) {
+		var group sync.WaitGroup
+		for i, op := range ops {
+			group.Go(func() {
+				// Failed operations count as the slowest.
+				const rate = 50
+				latencies := openLoop(ctx, op, rate, 2*opts.warmup, opts.duration)
+				slices.Sort(latencies)
+				result[i] = surgeDeadline
+				if middle := int(rate * opts.duration.Seconds() / 2); middle < len(latencies) {
+					result[i] = latencies[middle]
+				}
+			})
+		}
+		group.Wait()
+		return result
+	}
+
+	// The heavy client has its own process, so that it does not delay the light client's goroutines.
+	alone := medians()
+	stop, err := startInSession(os.Args[0], "-tinykv", opts.tinykv, "-flood", scheduler)
+	if err != nil {
+		return err
+	}
+	beside := medians()
+	if !stop() {
+		return errors.New("the heavy client exited early")
+	}
+	for i, name := range []string{"get", "put"} {
+		fmt.Printf("light %s: ratio %.1f (%v alone)\n", name, beside[i].Seconds()/alone[i].Seconds(), alone[i])
+	}
+	return nil
+}
+
+// flood writes large batches until the process is killed.
+func flood(ctx context.Context, scheduler string) error {
+	client, err := rawkv.NewClientWithOpts(ctx, []string{scheduler})
+	if err == nil {
+		closedLoop(ctx, rawBatch(client, 200), time.Hour)
+	}
+	return err
+}
+
+// closedLoop returns the successful operations per second.
+func closedLoop(ctx context.Context, op operation, duration time.Duration) float64 {
+	start := time.Now()
+	var succeeded atomic.Int64
+	var group sync.WaitGroup
+	for range clients {
+		group.Go(func() {
+			for time.Since(start) < duration && ctx.Err() == nil {
+				if op(ctx) == nil {
+					succeeded.Add(1)
+				}
+			}
+		})
+	}
+	group.Wait()
+	return float64(succeeded.Load()) / time.Since(start).Seconds()
+}
+
+// openLoop starts operations at a fixed rate. It returns the latencies of those that started after
+// the warm-up, and met their deadline.
+func openLoop(ctx context.Context, op operation, rate float64, warmup, duration time.Duration) []time.Duration {
+	var latencies []time.Duration
+	var mutex sync.Mutex
+	var group sync.WaitGroup
+	start := time.Now()
+	for at := time.Duration(0); at < warmup+duration; at += time.Duration(float64(time.Second) / rate) {
+		due := start.Add(at)
+		time.Sleep(time.Until(due))
+		group.Go(func() {
+			ctx, cancel := context.WithDeadline(ctx, due.Add(surgeDeadline))
+			defer cancel()
+			if op(ctx) == nil && ctx.Err() == nil && at >= warmup {
+				mutex.Lock()
+				defer mutex.Unlock()
+				latencies = append(latencies, time.Since(due))
+			}
+		})
+	}
+	group.Wait()
+	return latencies
+}
+
+func rawBatch(client *rawkv.Client, width int) operation {
+	return func(ctx context.Context) error {
+		keys, values := randomPairs(width)
+		return client.BatchPut(ctx, keys, values)
+	}
+}
+
+func transaction(client *txnkv.Client, width int, readsFirst bool) operation {
+	return func(ctx context.Context) error {
+		txn, err := client.Begin()
+		if err != nil {
+			return err
+		}
+		txn.SetEnableAsyncCommit(true)
+		txn.SetEnable1PC(true)
+
+		keys, values := randomPairs(width)
+		if readsFirst {
+			_, err = txn.BatchGet(ctx, keys)
+		}
+		for i, key := range keys {
+			err = errors.Join(err, txn.Set(key, values[i]))
+		}
+		if err != nil {
+			return errors.Join(err, txn.Rollback())
+		}
+		return txn.Commit(ctx)
+	}
+}
+
+func randomPairs(count int) (keys, values [][]byte) {
+	for range count {
+		keys = append(keys, keyAt(lightKeys+rand.N(keyCount-lightKeys)))
+		values = append(values, randomValue())
+	}
+	return keys, values
+}
+
+// pin restricts all threads of the processes to one CPU.
+func pin(cpu string, pids ...int) error {
+	for _, pid := range pids {
+		if output, err := exec.Command("taskset", "-apc", cpu, strconv.Itoa(pid)).CombinedOutput(); err != nil {
+			return fmt.Errorf("cannot pin process %d: %w: %s", pid, err, output)
+		}
+	}
+	return nil
+}
+
+// startInSession starts a process in a new session, because Linux shares a CPU evenly among
+// sessions. The function stop kills the process, and returns whether it was still running.
+func startInSession(binary string, args ...string) (stop func() bool, err error) {
+	command := exec.Command(binary, args...)
+	command.Stderr = os.Stderr
+	command.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
+	return func() bool {
+		_ = command.Process.Kill()
+		_ = command.Wait() // ProcessState holds the exit status.
+		return !command.ProcessState.Exited()
+	}, command.Start()
+}
