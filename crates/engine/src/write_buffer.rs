@@ -141,8 +141,7 @@ struct Writer {
     waits_for_space: bool,
     /// The delay that earlier writes have earned but not served.
     delay: Duration,
-    /// The time of the next check for an idle flush, and the last batch when it was scheduled.
-    idle_check: Option<(Duration, u64)>,
+    idle_check: Option<drain::IdleCheck>,
     /// Incremented whenever a drain or bulk load changes the contents of `newest.base`, the
     /// snapshot beneath the newest buffered changes. A writer uses this counter to detect that its
     /// earlier lookups in that snapshot are stale.
@@ -154,6 +153,8 @@ struct Writer {
     unflushed: usize,
     /// Whether user data has been deleted since the last flush to SSTs.
     has_deletions: bool,
+    /// How many more times a busy buffer may postpone the flush of those deletions.
+    postponements: u32,
     /// Whether the backing engine has replaced SSTs that `newest.base` still reads.
     is_base_outdated: bool,
     number: u64,
@@ -213,6 +214,7 @@ impl WriteBuffer {
             bytes: 0,
             unflushed: 0,
             has_deletions: false,
+            postponements: drain::POSTPONEMENTS_MAX,
             // A compaction may finish before the listener below is registered.
             is_base_outdated: true,
             number: 0,
@@ -393,6 +395,7 @@ impl Core {
         writer.newest.deleted.insert(cf, KeyRange::new(owned(&range.start), owned(&range.end)));
         writer.bytes += RANGE_DELETION_OVERHEAD;
         writer.has_deletions = true;
+        writer.postponements = 0;
         if cf != LOCK_CF {
             self.rows.clear(writer.number);
         }

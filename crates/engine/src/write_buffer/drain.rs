@@ -24,6 +24,13 @@ use crate::{
 /// deletion.
 const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
 
+/// The buffer is busy if it grows by this much within [`IDLE_FLUSH_DELAY`].
+pub(super) const BUSY_BYTES: usize = 64 << 10;
+
+/// How often a busy buffer postpones the flush of deleted keys, which amounts to five minutes. Every
+/// rollback deletes a key, so a busy store would otherwise keep flushing and compacting tiny SSTs.
+pub(super) const POSTPONEMENTS_MAX: u32 = 60;
+
 /// After writing buffered changes to the backing engine, the drain thread waits up to this many
 /// milliseconds for readers to stop using the in-memory copy. It can then free that memory itself.
 /// Most reads finish within this time.
@@ -43,6 +50,14 @@ pub(super) struct Frozen {
     pub(super) bytes: usize,
     /// The time at which the drain started.
     pub(super) at: Duration,
+}
+
+/// The next check for an early flush, with the writer's counters when it was scheduled.
+#[derive(Clone, Copy)]
+pub(super) struct IdleCheck {
+    due_at: Duration,
+    number: u64,
+    unflushed: usize,
 }
 
 /// A step of the write buffer's background work.
@@ -96,17 +111,21 @@ impl Core {
             return Task::Wait(Duration::MAX);
         }
 
-        let next_check = (now + IDLE_FLUSH_DELAY, writer.number);
-        let (due_at, number) = *writer.idle_check.get_or_insert(next_check);
-        if now < due_at {
-            return Task::Wait(due_at - now);
+        let Writer { number, unflushed, .. } = *writer;
+        let next_check = IdleCheck { due_at: now + IDLE_FLUSH_DELAY, number, unflushed };
+        let check = *writer.idle_check.get_or_insert(next_check);
+        if now < check.due_at {
+            return Task::Wait(check.due_at - now);
         }
 
         // Flush if no batch has arrived during the delay, or if data has been deleted.
-        if writer.number == number || writer.has_deletions {
+        let may_postpone = unflushed >= check.unflushed + BUSY_BYTES && writer.postponements > 0;
+        if number == check.number || (writer.has_deletions && !may_postpone) {
             writer.idle_check = None;
             return Task::Flush;
         }
+
+        writer.postponements -= u32::from(writer.has_deletions);
         writer.idle_check = Some(next_check);
         Task::Wait(IDLE_FLUSH_DELAY)
     }
@@ -257,6 +276,7 @@ impl Core {
         let mut writer = self.writer();
         writer.unflushed = 0;
         writer.has_deletions = false;
+        writer.postponements = POSTPONEMENTS_MAX;
         drop(writer);
         self.refresh_backing()?;
         self.persist(|engine| engine.flush())

@@ -159,6 +159,30 @@ fn idle_buffer_is_drained() {
 }
 
 #[test]
+fn busy_buffer_postpones_the_flush_of_deleted_keys() {
+    let checks_until_flush = |bytes_per_check: usize| {
+        let clock = Arc::new(runtime::sim::SimClock::new(Duration::ZERO));
+        let env = Environment { clock: clock.clone(), has_threads: false, ..Environment::real() };
+        let disk = Arc::new(MemoryEngine::new());
+        let engine = WriteBuffer::new(env, disk, Path::new("/"), 1 << 30, 1 << 20).unwrap();
+
+        (0..100).find(|_| {
+            let mut batch = WriteBatch::new();
+            batch.delete(ColumnFamily::Default, "old");
+            batch.put(ColumnFamily::Default, "new", vec![0; bytes_per_check]);
+            engine.write(batch).unwrap();
+
+            clock.advance(Duration::from_secs(5));
+            while engine.step().unwrap() {}
+            engine.core.writer().unflushed == 0
+        })
+    };
+
+    assert_eq!(checks_until_flush(10), Some(1));
+    assert_eq!(checks_until_flush(drain::BUSY_BYTES), Some(1 + drain::POSTPONEMENTS_MAX));
+}
+
+#[test]
 fn backing_engine_failure_poisons_buffer() {
     let disk = MemoryEngine::with_journal();
     let engine = buffered(&disk, 1_000);
