@@ -305,6 +305,14 @@ pub trait Engine: fmt::Debug + Send + Sync {
         }
     }
 
+    /// Asks the engine to run only urgent compactions for the next few seconds, because clients
+    /// need the CPU.
+    fn postpone_compactions(&self) {
+        if let Some(inner) = self.inner() {
+            inner.postpone_compactions();
+        }
+    }
+
     /// Registers a callback to run after each compaction, if the engine's snapshots keep replaced
     /// SSTs on disk. The owner of a long-lived snapshot can then replace it. An engine has at most
     /// one listener.

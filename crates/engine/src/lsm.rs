@@ -377,6 +377,10 @@ impl Engine for Lsm {
         self.core.compactor.set_load(Load::Quiet);
     }
 
+    fn postpone_compactions(&self) {
+        self.core.compactor.postpone();
+    }
+
     fn block_cache_loan(&self) -> Option<crate::CacheLoan> {
         let caches = Arc::clone(&self.core.files.caches);
         Some(Box::new(move |bytes| caches.set_spare_row_bytes(bytes)))

@@ -78,6 +78,8 @@ pub enum Input<A> {
     AvoidLeaders(bool),
     /// Sets [`StoreStatus::has_light_clients`](crate::message::StoreStatus::has_light_clients).
     LightClients(bool),
+    /// Sets whether the exact measurements of regions slow down, because clients need the CPU.
+    ThrottleScans(bool),
     /// Replaces the settings of automatic splits.
     ConfigureSplits(SplitConfig),
     /// Requests a heartbeat from every leader on this store, because the scheduler may have lost

@@ -193,6 +193,7 @@ impl<A> Store<A> {
             Input::LightClients(has_light_clients) => {
                 self.send_status(StoreStatus { has_light_clients, ..self.local_status.clone() });
             }
+            Input::ThrottleScans(is_throttled) => self.split_checker.throttle_scans(is_throttled),
             Input::ConfigureSplits(splits) => self.split_checker.configure(cx, splits),
             Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
             Input::Report(regions) => self.reporter.report(cx, &mut self.split_checker, regions),

@@ -5,7 +5,7 @@
 //! commit timestamps are only tracked in memory and are lost in a crash. The store therefore
 //! persists a TSO timestamp periodically. No timestamp that the store sees exceeds the last
 //! persisted timestamp by more than [`UNPERSISTED_MAX`], unless the store has persisted an extended
-//! bound because its disk is slow.
+//! bound because its disk is slow or it is overloaded.
 
 use std::time::Duration;
 

@@ -38,6 +38,9 @@ const BUSY_CONVERSION_INTERVAL: Duration = Duration::from_secs(10);
 /// The engine counts as quiet once it has not flushed a full write buffer for this long.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
+/// How long [`Compactor::postpone`] lasts.
+const POSTPONEMENT: Duration = Duration::from_secs(3);
+
 /// How often to check whether snapshots have released replaced SSTs. They send no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -70,6 +73,8 @@ struct State {
     events: u64,
     /// The time at which the engine becomes quiet.
     busy_until: Duration,
+    /// The time until which only urgent compactions run.
+    postponed_until: Duration,
     /// Whether a compaction is waiting for disk space.
     is_paused: bool,
     /// The number of committed steps in each column family.
@@ -104,6 +109,7 @@ impl Compactor {
             state: Mutex::new(State {
                 events: 0,
                 busy_until,
+                postponed_until: Duration::ZERO,
                 is_paused: false,
                 steps: PerCf::default(),
                 spare_threads: options.worker_threads.saturating_sub(LEAD_THREADS_MAX),
@@ -136,6 +142,14 @@ impl Compactor {
         if was_busy && load == Load::Quiet {
             self.notify();
         }
+    }
+
+    pub(super) fn postpone(&self) {
+        self.state().postponed_until = self.clock.monotonic() + POSTPONEMENT;
+    }
+
+    fn is_postponed(&self) -> bool {
+        self.clock.monotonic() < self.state().postponed_until
     }
 
     /// Returns the current load, and the time until the engine becomes quiet.
@@ -195,6 +209,7 @@ impl Core {
     pub(super) fn run_compactions(&self) {
         let compactor = &self.compactor;
         while !compactor.is_closed() {
+            let started_at = compactor.clock.monotonic();
             let events = compactor.state().events;
             let (load, busy_for) = compactor.load();
 
@@ -214,6 +229,7 @@ impl Core {
                 Step::NothingDue if has_deleted => continue,
                 _ if has_replaced_files => POLL_INTERVAL,
                 Step::NoSpace => RETRY_INTERVAL,
+                Step::NothingDue if state.postponed_until > started_at => POSTPONEMENT,
                 Step::NothingDue if load == Load::Busy => busy_for,
                 Step::NothingDue if is_converting => CONVERSION_INTERVAL,
                 Step::NothingDue => Duration::MAX,
@@ -282,6 +298,13 @@ impl Core {
 
         let runs = self.version()[cf as usize].clone();
         let holes = self.holes(cf, &runs);
+
+        // A busy engine would fall behind, and too many runs would slow down reads.
+        let runs_max = 2 * upper_runs_max(cf, &runs, load, &self.files.options);
+        if load == Load::Quiet && runs.upper().len() <= runs_max && self.compactor.is_postponed() {
+            return Ok(Step::NothingDue);
+        }
+
         let plan = lane.planner.next(Conditions {
             runs: &runs,
             holes: &holes,

@@ -658,3 +658,27 @@ fn statistics_count_runs_and_distinct_ssts() {
     let found = tables(&fixture);
     assert_eq!((found.runs, found.ssts, found.pending_bytes), (1, 1, 0));
 }
+
+#[test]
+fn postponed_compactions_run_if_urgent_or_later() {
+    let clock = Arc::new(runtime::sim::SimClock::new(Duration::ZERO));
+    let env = Environment { clock: clock.clone(), ..Environment::real() };
+    let mut fixture = Fixture::loaded(600);
+    drop(fixture.lsm);
+    fixture.lsm = Lsm::open(&env, fixture.dir.path(), &options()).unwrap();
+
+    fixture.lsm.postpone_compactions();
+    for _ in 0..8 {
+        fixture.put_random(600);
+    }
+    assert_eq!(fixture.step(Load::Quiet), Step::NothingDue);
+
+    fixture.put_random(600);
+    fixture.settle(Load::Quiet);
+    assert!(fixture.runs().upper().len() <= 8);
+
+    fixture.delete(0..500);
+    fixture.settle(Load::Quiet);
+    clock.advance(Duration::from_secs(3));
+    assert_eq!(fixture.step(Load::Quiet), Step::Done);
+}

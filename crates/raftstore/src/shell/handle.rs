@@ -109,6 +109,11 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.push_unbounded(InboxItem::Input(Input::LightClients(has_any)));
     }
 
+    /// See [`Input::ThrottleScans`].
+    pub fn throttle_scans(&self, is_throttled: bool) {
+        self.inbox.push_unbounded(InboxItem::Input(Input::ThrottleScans(is_throttled)));
+    }
+
     /// Replaces the settings of automatic splits. Existing regions are split to fit lower limits.
     pub fn configure_splits(&self, splits: SplitConfig) {
         self.inbox.push_unbounded(InboxItem::Input(Input::ConfigureSplits(splits)));

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use engine::Snapshot;
+use engine::{ColumnFamily, Snapshot};
 use raftstore::lock_table::LockSnapshot;
-use types::{ApiMode, KeyRange, Region, RequestContext, key};
+use types::{ApiMode, KeyRange, Region, RegionId, RequestContext, key};
 
 use super::{Storage, View};
 use crate::{
@@ -78,6 +78,21 @@ impl Storage {
     pub fn lock_snapshot(&self, ctx: &RequestContext) -> LockSnapshot {
         let table = self.raft().views().find(ctx.region_id).and_then(|view| view.locks);
         LockSnapshot::new(table.as_deref())
+    }
+
+    /// Returns whether this store's replica of `region` has any lock on `user_key`. The result is
+    /// only a hint, because the replica may lag.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the engine fails.
+    pub fn seems_locked(&self, region: RegionId, user_key: &[u8]) -> Result<bool> {
+        let stored = key::encode(user_key);
+        let table = self.raft().views().find(region).and_then(|view| view.locks);
+        if table.is_some_and(|table| table.get(&stored).is_some()) {
+            return Ok(true);
+        }
+        Ok(self.view()?.into_snapshot().get(ColumnFamily::Lock, &stored)?.is_some())
     }
 
     fn inspect<T>(

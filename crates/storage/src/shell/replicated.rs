@@ -106,6 +106,11 @@ impl RaftHandle {
         self.0.announce_light_clients(has_any);
     }
 
+    /// Sets whether the exact measurements of regions slow down.
+    pub fn throttle_scans(&self, is_throttled: bool) {
+        self.0.throttle_scans(is_throttled);
+    }
+
     /// Replaces the settings of automatic splits.
     pub fn configure_splits(&self, splits: SplitConfig) {
         self.0.configure_splits(splits);

@@ -45,6 +45,24 @@ impl Storage {
     ///
     /// Returns an error if the engine fails.
     pub fn persist_seen(&self, ts: TimeStamp) -> Result<()> {
+        let is_disk_slow = self.inner().executor().ts_limit.is_disk_slow.load(Ordering::Relaxed);
+        self.persist_bound(ts, is_disk_slow)
+    }
+
+    /// Like [`persist_seen`](Storage::persist_seen), but reserves timestamps for several minutes.
+    /// Further calls do no I/O while that reservation lasts.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the engine fails.
+    pub fn reserve_seen(&self, ts: TimeStamp) -> Result<()> {
+        if self.inner().executor().ts_limit.persisted_bound() >= seen::bound_after_crash(ts) {
+            return Ok(());
+        }
+        self.persist_bound(ts, true)
+    }
+
+    fn persist_bound(&self, ts: TimeStamp, is_extended: bool) -> Result<()> {
         let engine = self.inner().replicated().engine();
         if engine.is_waiting_for_space() || !engine.has_space_to_flush() {
             self.warn_ts_not_persisted(
@@ -54,11 +72,8 @@ impl Storage {
         }
 
         let limit = &self.inner().executor().ts_limit;
-        let bound = if limit.is_disk_slow.load(Ordering::Relaxed) {
-            seen::extend_bound(engine, ts)?
-        } else {
-            seen::bound_after_crash(ts)
-        };
+        let bound =
+            if is_extended { seen::extend_bound(engine, ts)? } else { seen::bound_after_crash(ts) };
         seen::persist_ts(engine, ts)?;
         limit.raise_persisted_bound(bound);
         Ok(())

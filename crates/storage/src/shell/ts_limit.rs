@@ -45,6 +45,10 @@ impl TsLimit {
         self.persisted_bound.fetch_max(persisted_bound.0, Ordering::Relaxed);
     }
 
+    pub(super) fn persisted_bound(&self) -> TimeStamp {
+        TimeStamp(self.persisted_bound.load(Ordering::Relaxed))
+    }
+
     /// Returns whether the TSO timestamp `now` is near or above the persisted bound, which happens
     /// when the scheduler's clock jumps forward. In that case `now` must be persisted, or the store
     /// could report too low a bound after a crash.

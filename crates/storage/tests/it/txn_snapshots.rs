@@ -116,6 +116,25 @@ impl TimestampOracle for FakeTso {
 }
 
 #[test]
+fn reserved_timestamps_survive_crash_with_few_writes() {
+    let engine = MemoryEngine::with_journal();
+    let store = Store::with(ApiMode::V2, Arc::new(engine.clone()), StorageOptions::default());
+    let at = |seconds: u64| TimeStamp::compose(1000 * seconds, 0);
+    for (now, persisted) in [(1000, 1000), (1020, 1000), (1240, 1000), (1260, 1260), (1400, 1260)] {
+        store.storage.reserve_seen(at(now)).unwrap();
+        assert_eq!(store.storage.seen().unwrap().timestamp, at(persisted));
+    }
+
+    let disk = store.disk.clone();
+    let clock = store.clock.clone();
+    let crashed = engine.crash(&mut Rng::new(1));
+    drop(store);
+
+    let after = Store::open(Arc::new(crashed), disk, clock, StorageOptions::default());
+    assert_eq!(after.storage.seen().unwrap().timestamp_bound, at(1560));
+}
+
+#[test]
 fn read_timestamp_after_clock_jump_survives_crash() {
     let engine = MemoryEngine::with_journal();
     let tso = Arc::<FakeTso>::default();

@@ -14,6 +14,9 @@ use crate::peer::size::Urgency;
 /// The slow lane's budget is `1 / SLOW_DIVISOR` of the fast lane's budget.
 const SLOW_DIVISOR: u64 = 16;
 
+/// A throttled queue pays off its debts this many times more slowly.
+const THROTTLE_DIVISOR: u64 = 64;
+
 /// The minimum cost of a scan in bytes. It covers the seeks and the heartbeat that may follow, and
 /// limits the default budget to 256 scans per second.
 const SCAN_COST_MIN: u64 = 64 << 10;
@@ -29,6 +32,7 @@ pub(super) struct ScanQueue {
     cursor: RegionId,
     fast: Lane,
     slow: Lane,
+    pub(super) is_throttled: bool,
 }
 
 #[derive(Debug, Default)]
@@ -47,7 +51,10 @@ impl ScanQueue {
     }
 
     /// Pays off one tick's worth of each lane's debt.
-    pub(super) fn tick(&mut self, bytes_per_tick: u64) {
+    pub(super) fn tick(&mut self, mut bytes_per_tick: u64) {
+        if self.is_throttled {
+            bytes_per_tick /= THROTTLE_DIVISOR;
+        }
         self.fast.debt = self.fast.debt.saturating_sub(bytes_per_tick);
         self.slow.debt = self.slow.debt.saturating_sub(bytes_per_tick / SLOW_DIVISOR);
     }
@@ -121,6 +128,19 @@ mod tests {
         }
         // The fast lane scans a region every 96 ticks, and the slow lane every 1536 ticks.
         assert_eq!(scanned, 16 + 1);
+    }
+
+    #[test]
+    fn throttled_queue_keeps_making_progress() {
+        let mut queue = ScanQueue { is_throttled: true, ..ScanQueue::default() };
+        queue.fast.debt = 2 * MIB;
+        queue.push(RegionId(1), Urgency::High, MIB);
+
+        let ticks = (1..1000).find(|_| {
+            queue.tick(MIB);
+            queue.start_next(MIB, |_, urgency| urgency == Urgency::High).is_some()
+        });
+        assert_eq!(ticks, Some(THROTTLE_DIVISOR));
     }
 
     #[test]

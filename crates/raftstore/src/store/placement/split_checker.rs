@@ -57,6 +57,11 @@ impl SplitChecker {
         }
     }
 
+    /// Slows down scans, but not the checks that split growing regions.
+    pub(crate) fn throttle_scans(&mut self, is_throttled: bool) {
+        self.scans.is_throttled = is_throttled;
+    }
+
     /// Marks the regions that overlap `range`, whose data was deleted without a Raft entry.
     pub(crate) fn on_range_destroyed<A>(&mut self, cx: &mut Context<A>, range: &KeyRange) {
         for peer in cx.peers.values_mut() {
