@@ -9,7 +9,7 @@
 //! If the scheduler does not support these RPCs, the store falls back to PD's `Bootstrap` and
 //! `PutStore`.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, panic::resume_unwind, sync::Arc, thread, time::Duration};
 
 use client::scheduler::Scheduler;
 use config::{StartError, StopCause};
@@ -91,7 +91,8 @@ impl Registrar {
         if disk.as_ref().is_some_and(|disk| !disk.can_allocate()) {
             tracing::warn!("disk full, starting without a new incarnation");
         } else {
-            registrar.begin_incarnation().await?;
+            let number = registrar.rng.u64();
+            registrar.persist(move |state, engine| state.begin_incarnation(engine, number)).await?;
         }
 
         // Retry DNS failures, because a new machine's DNS record may appear only after the store
@@ -234,7 +235,12 @@ impl Registrar {
     ) -> Result<(), StartError> {
         let SplitThresholds { size, keys, queries_per_second, bytes_per_second } = thresholds;
         if self.state.is_due(now) {
-            self.begin_incarnation().await?;
+            // The sync flushes the write buffer, which must not take the CPU from clients.
+            let number = self.rng.u64();
+            self.persist(move |state, engine| {
+                at_low_priority(|| state.begin_incarnation(engine, number))
+            })
+            .await?;
         }
 
         let request = internal::StayRequest {
@@ -263,11 +269,6 @@ impl Registrar {
         self.persist(Registration::save_level).await
     }
 
-    async fn begin_incarnation(&mut self) -> Result<(), StartError> {
-        let number = self.rng.u64();
-        self.persist(move |state, engine| state.begin_incarnation(engine, number)).await
-    }
-
     /// Runs `change` on the blocking pool, because it needs an fsync.
     async fn persist(
         &mut self,
@@ -281,6 +282,23 @@ impl Registrar {
         .await?;
         Ok(())
     }
+}
+
+/// Runs `work` on a new thread of low priority. A pooled thread could not raise its priority again.
+fn at_low_priority<T: Send>(mut work: impl FnMut() -> T + Send) -> T {
+    let result = thread::scope(|scope| {
+        let builder = thread::Builder::new().name("registration".to_owned());
+        let spawned = builder.spawn_scoped(scope, || {
+            runtime::task::lower_priority();
+            work()
+        });
+        spawned.map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    });
+
+    result.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot start a low-priority thread");
+        work()
+    })
 }
 
 /// Returns true if a DNS update may fix a registration that failed with `code`, because the
