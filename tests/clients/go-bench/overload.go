@@ -24,6 +24,8 @@ const (
 	lightKeys = keyCount / overloadRegions
 	// surgeDeadline is the time within which an operation of an open loop must succeed.
 	surgeDeadline = time.Second
+	// recoveryTimeout is how long the next measurement waits for the stores to recover.
+	recoveryTimeout = time.Minute
 )
 
 // An operation accesses random keys. It is safe for concurrent use.
@@ -88,16 +90,25 @@ func surge(ctx context.Context, opts options, name string, op operation) error {
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
-	measure := func(label string, op operation) {
+	measure := func(label string, op operation) error {
 		goodput := float64(len(openLoop(ctx, op, 2*capacity, opts.duration, opts.duration))) / opts.duration.Seconds()
 		fmt.Printf("%s: %s %.2f of %.0f/s\n", name, label, goodput/capacity, capacity)
-
-		// Let the stores execute the rollbacks before the next measurement.
-		time.Sleep(2 * opts.duration)
+		return awaitRecovery(ctx, op, capacity/2, opts.duration)
 	}
-	measure("cancelled", cancelling(op))
-	measure("expired", op)
-	return context.Cause(ctx)
+	if err := measure("cancelled", cancelling(op)); err != nil {
+		return err
+	}
+	return errors.Join(measure("expired", op), context.Cause(ctx))
+}
+
+// awaitRecovery keeps up a normal load until 90% of it succeeds for one period.
+func awaitRecovery(ctx context.Context, op operation, rate float64, period time.Duration) error {
+	for start := time.Now(); time.Since(start) < recoveryTimeout; {
+		if float64(len(openLoop(ctx, op, rate, 0, period))) >= 0.9*rate*period.Seconds() {
+			return nil
+		}
+	}
+	return fmt.Errorf("the stores did not recover within %v after a surge", recoveryTimeout)
 }
 
 // cancelling turns the deadline of an operation into a cancellation, after which client-go keeps its routes.
