@@ -526,7 +526,8 @@ impl Context<'_> {
             throttle(),
             process.clone(),
         )));
-        tasks.spawn(boxed(seen_ts::run(storage.clone(), level, process.clone())));
+        let admission = self.admission.clone();
+        tasks.spawn(boxed(seen_ts::run(storage.clone(), admission, level, process.clone())));
         if self.dir.is_some() {
             let engine = Arc::clone(&self.engine);
             tasks.spawn(boxed(scrub::run(self.meta.id, engine, live.clone(), process.clone())));

@@ -48,16 +48,19 @@ struct Operation {
     start_ts: TimeStamp,
     /// The store that leads each key.
     leaders: Vec<usize>,
+    /// Whether a store has admitted the write of each key.
+    is_locked: Vec<bool>,
     /// The number of keys that are not written yet.
     missing: usize,
     was_rejected: bool,
-    has_timed_out: bool,
+    has_failed: bool,
     succeeded_at: Option<Time>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Request {
     operation: usize,
+    key: usize,
     store: usize,
     kind: Kind,
     is_retry: bool,
@@ -77,8 +80,11 @@ enum Event {
 impl Simulation for Overload {
     const COMMAND: &'static str = "overload ";
     const DEFAULT_SETTINGS: Settings = Settings::with_chaos(10 * SECOND);
-    const REQUIRED: &'static [Required] =
-        &[Required { min_seeds: 16, probes: &[], counts: &["rejections", "retries", "rollbacks"] }];
+    const REQUIRED: &'static [Required] = &[Required {
+        min_seeds: 16,
+        probes: &[],
+        counts: &["rejections", "retries", "rollbacks", "aborts"],
+    }];
     const MUTANTS: &'static [&'static [Mutant]] = &[MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
@@ -128,7 +134,7 @@ impl Overload {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Begin(role) => self.begin(role),
-            Event::Timeout(operation) => self.time_out(operation),
+            Event::Timeout(operation) => self.give_up(operation),
             Event::Arrive(request) => self.arrive(request),
             Event::Replicate(request, grant, admitted_at) => {
                 let count = self.stores.len();
@@ -162,19 +168,18 @@ impl Overload {
             self.events.schedule(next, Event::Begin(role));
         }
 
-        // The TSO advances its physical time every 50 ms.
         let operation = self.operations.len();
-        let start_ts =
-            TimeStamp::compose(store::wall_ms(self.now) / 50 * 50, operation as u64 % (1 << 18));
+        let start_ts = self.timestamp();
         let width = if role == Role::Heavy { self.options.width } else { 1 };
         self.operations.push(Operation {
             role,
             start: self.now,
             start_ts: if self.options.has_transactions { start_ts } else { TimeStamp::ZERO },
             leaders: (0..width).map(|_| index(&mut self.rng, self.stores.len())).collect(),
+            is_locked: vec![false; width],
             missing: width,
             was_rejected: false,
-            has_timed_out: false,
+            has_failed: false,
             succeeded_at: None,
         });
 
@@ -187,26 +192,47 @@ impl Overload {
         }
     }
 
-    fn time_out(&mut self, id: usize) {
+    fn give_up(&mut self, id: usize) {
         let operation = &mut self.operations[id];
-        operation.has_timed_out = operation.succeeded_at.is_none();
-        if operation.has_timed_out && self.options.has_transactions {
+        if operation.has_failed || operation.succeeded_at.is_some() {
+            return;
+        }
+
+        operation.has_failed = true;
+        if self.options.has_transactions {
             count("rollbacks");
             self.send_all(id, Kind::Rollback);
         }
     }
 
+    /// Ends a heavy transaction. The other roles write one key, and start again.
+    fn abort(&mut self, id: usize) {
+        count("aborts");
+        if self.operations[id].role == Role::Heavy {
+            return self.give_up(id);
+        }
+
+        self.operations[id].start_ts = self.timestamp();
+        self.send_all(id, Kind::New);
+    }
+
+    /// Returns a start timestamp. The TSO advances its physical time every 50 ms.
+    fn timestamp(&self) -> TimeStamp {
+        let logical = self.operations.len() as u64 % (1 << 18);
+        TimeStamp::compose(store::wall_ms(self.now) / 50 * 50, logical)
+    }
+
     fn send_all(&mut self, operation: usize, kind: Kind) {
-        for &store in &self.operations[operation].leaders {
+        for (key, &store) in self.operations[operation].leaders.iter().enumerate() {
             let arrival = self.now + self.rng.range(100..3000);
-            let request = Request { operation, store, kind, is_retry: false };
+            let request = Request { operation, key, store, kind, is_retry: false };
             self.events.schedule(arrival, Event::Arrive(request));
         }
     }
 
     fn arrive(&mut self, request: Request) {
         let operation = &self.operations[request.operation];
-        if request.kind == Kind::New && request.is_retry && operation.has_timed_out {
+        if request.kind == Kind::New && request.is_retry && operation.has_failed {
             return;
         }
 
@@ -216,6 +242,9 @@ impl Overload {
         work.start_ts = operation.start_ts;
         work.operation = request.operation as u64;
         work.is_retry = request.is_retry;
+        if request.kind == Kind::Rollback && operation.is_locked[request.key] {
+            work.kind = Kind::Finishing;
+        }
         if self.options.states_deadlines
             && operation.role == Role::Heavy
             && request.kind == Kind::New
@@ -224,22 +253,29 @@ impl Overload {
             work.timeout = Some(Duration::from_micros(deadline.saturating_sub(self.now)));
         }
 
-        if let Some(grant) = self.stores[request.store].submit(self.now, work, request) {
-            self.on_decision(request, grant);
+        let store = &mut self.stores[request.store];
+        if work.kind == Kind::Rollback && store.controller.is_needless(&work, request.key as u64) {
+            store.work(self.now, self.options.cost / 20);
+            return;
+        }
+
+        if let Some(grant) = store.submit(self.now, work, request) {
+            self.on_decision(request, &work, grant);
         }
         self.dispatch(request.store);
     }
 
     fn dispatch(&mut self, store: usize) {
-        while let Some((request, grant)) = self.stores[store].next(self.now) {
-            self.on_decision(request, grant);
+        while let Some(((request, work), grant)) = self.stores[store].next(self.now) {
+            self.on_decision(request, &work, grant);
         }
     }
 
     /// Executes an admitted request, or retries a rejected one after client-go's backoff.
-    fn on_decision(&mut self, mut request: Request, grant: Option<Grant>) {
+    fn on_decision(&mut self, mut request: Request, work: &Work, grant: Option<Grant>) {
         let store = &mut self.stores[request.store];
         if let Some(grant) = grant {
+            self.operations[request.operation].is_locked[request.key] = true;
             let processed_at = store.work(self.now, self.options.cost);
             return self.events.schedule(processed_at, Event::Replicate(request, grant, self.now));
         }
@@ -247,13 +283,18 @@ impl Overload {
         count("rejections");
         store.work(self.now, self.options.cost / 20);
         self.operations[request.operation].was_rejected = true;
+        if store.controller.is_impatient(work) {
+            store.controller.on_aborted(work, request.key as u64);
+            return self.abort(request.operation);
+        }
+
         request.is_retry = true;
         self.events.schedule(self.now + self.rng.range(SECOND..2 * SECOND), Event::Arrive(request));
     }
 
     fn on_success(&mut self, request: Request) {
         let operation = &mut self.operations[request.operation];
-        if operation.has_timed_out || request.kind == Kind::Finishing {
+        if operation.has_failed || request.kind == Kind::Finishing {
             return;
         }
         if request.is_retry {

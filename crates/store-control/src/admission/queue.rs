@@ -9,7 +9,7 @@ use std::{
 use types::marks::mutant;
 
 use super::{
-    BURST_MAX, Kind, Lane, Now, Work,
+    BURST_MAX, Kind, Now, Work,
     fair_queue::{Change, FairQueue, Rank, Share},
 };
 
@@ -18,7 +18,6 @@ const SHEDDING_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Queue<T> {
-    lane: Lane,
     entries: BTreeMap<u64, Box<Entry<T>>>,
     /// The number of entries that are background work.
     background: usize,
@@ -45,9 +44,8 @@ struct Entry<T> {
 }
 
 impl<T> Queue<T> {
-    pub(super) fn new(lane: Lane, slots: u64) -> Queue<T> {
+    pub(super) fn new(slots: u64) -> Queue<T> {
         Queue {
-            lane,
             entries: BTreeMap::new(),
             background: 0,
             last_id: 0,
@@ -73,13 +71,17 @@ impl<T> Queue<T> {
         self.entries.len() > self.background
     }
 
-    /// Queues a request, or returns its waiter if there is no space for it. The request is not shed
-    /// within `wait_min`, because a slow disk or a distant replica may free no slot before that.
+    pub(super) fn is_shedding(&self, now: Duration) -> bool {
+        now < self.shedding_until
+    }
+
+    /// Queues a request, or returns its waiter if there is no space for it. Overload may shed the
+    /// request from `shed_at`.
     pub(super) fn push(
         &mut self,
         now: Now,
         work: Work,
-        wait_min: Duration,
+        shed_at: Option<Duration>,
         waiter: T,
     ) -> Result<(), T> {
         // A connection must leave as much free as it holds, so that a new client always finds space.
@@ -94,9 +96,7 @@ impl<T> Queue<T> {
 
         self.last_id += 1;
         let id = self.last_id;
-        let is_shedding = now.monotonic < self.shedding_until;
-        let shed_at =
-            work.shed_at(self.lane, is_shedding).map(|at| at.max(work.arrival + wait_min));
+        let is_shedding = self.is_shedding(now.monotonic);
         if self.sheddable.is_empty() && !is_shedding {
             self.standing_since = now.monotonic;
         }

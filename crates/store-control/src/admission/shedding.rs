@@ -3,7 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, VecDeque},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
@@ -15,7 +15,7 @@ use super::Client;
 const SUSTAINED_SECONDS: usize = 5;
 const RECENT_SECONDS: u64 = 10;
 
-/// The number of rejected operations in a generation. Their retries and rollbacks arrive within seconds.
+/// The number of rejected operations in a generation. Their retries arrive within seconds.
 const OPERATIONS_MAX: usize = 1 << 15;
 
 /// The number of clients whose demand is counted, and the number that a report names.
@@ -26,12 +26,21 @@ const NAMED_CLIENTS_MAX: usize = 3;
 pub(super) struct Shedding {
     /// The latest seconds that had a rejection, oldest first.
     seconds: VecDeque<u64>,
-    /// The origin of each rejected operation in the current generation, and in the previous one.
-    operations: [BTreeMap<u64, TimeStamp>; 2],
+    /// The rejected operations of the current generation, and of the previous one.
+    operations: [BTreeMap<u64, Rejection>; 2],
     generation_end: Duration,
     /// The demand of each client, over all connections of its host. It halves every second.
     demand: BTreeMap<Client, Demand>,
     demand_second: u64,
+}
+
+/// The first rejection of an operation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rejection {
+    pub(super) at: Duration,
+    pub(super) connection: SocketAddr,
+    /// The time at which the operation started.
+    pub(super) origin: TimeStamp,
 }
 
 #[derive(Debug, Default)]
@@ -81,16 +90,20 @@ impl Shedding {
         }
     }
 
-    /// Remembers a rejected operation for its retries and its rollback.
-    pub(super) fn remember(&mut self, now: Duration, operation: u64, origin: TimeStamp) {
+    /// Remembers a rejected operation for its retries. Returns whether the rejection is its first.
+    pub(super) fn remember(&mut self, operation: u64, rejection: Rejection) -> bool {
+        let now = rejection.at;
         if self.operations[0].len() >= OPERATIONS_MAX || now >= self.generation_end {
             self.operations[1] = std::mem::take(&mut self.operations[0]);
             self.generation_end = now + Duration::from_secs(RECENT_SECONDS);
         }
-        self.operations[0].insert(operation, origin);
+
+        let first = self.first_rejection(operation);
+        self.operations[0].insert(operation, first.unwrap_or(rejection));
+        first.is_none()
     }
 
-    pub(super) fn origin_of_rejected(&self, operation: u64) -> Option<TimeStamp> {
+    pub(super) fn first_rejection(&self, operation: u64) -> Option<Rejection> {
         self.operations.iter().find_map(|generation| generation.get(&operation).copied())
     }
 

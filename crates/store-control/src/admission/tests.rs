@@ -1,6 +1,6 @@
 //! Tests the order, the time limits and the window of the controller.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, ops::Range};
 
 use types::TimeStamp;
 
@@ -123,18 +123,31 @@ fn only_a_standing_queue_sheds_and_patient_requests_wait_longer() {
     lane.push("second", work(Kind::New, 400));
     assert_eq!(lane.rejected(599), [""; 0]);
     assert_eq!(lane.rejected(600), ["first"]);
-    assert_eq!(lane.rejected(2000), [""; 0], "no newer request is waiting");
+    assert_eq!(lane.rejected(3000), [""; 0], "no newer request is waiting");
 
-    lane.push("retry", Work { is_retry: true, ..work(Kind::New, 2000) });
-    lane.push("4 s", Work { timeout: Some(ms(4000)), ..work(Kind::New, 2000) });
-    lane.push("redirected", Work { is_retry: true, operation: 7, ..work(Kind::New, 3900) });
-    assert_eq!(lane.rejected(3999), ["second"]);
-    assert_eq!(lane.rejected(4000), ["4 s"]);
+    lane.push("retry", Work { is_retry: true, ..work(Kind::New, 3000) });
+    lane.push("4 s", Work { timeout: Some(ms(4000)), ..work(Kind::New, 3000) });
+    lane.push("redirected", Work { is_retry: true, operation: 7, ..work(Kind::New, 4900) });
+    assert_eq!(lane.rejected(4999), ["second"]);
+    assert_eq!(lane.rejected(5000), ["4 s"]);
 
-    lane.push("third", work(Kind::New, 4900));
-    assert_eq!(lane.rejected(4999), ["redirected"]);
-    assert_eq!(lane.rejected(5000), ["retry"]);
+    lane.push("third", work(Kind::New, 5900));
+    assert_eq!(lane.rejected(5999), ["redirected"]);
+    assert_eq!(lane.rejected(6000), ["retry"]);
     assert_eq!(lane.rejected(20_000), ["commit"]);
+}
+
+#[test]
+fn rollbacks_without_locks_wait_by_region_after_overload() {
+    let mut lane = BusyLane::new(LIMITS);
+    lane.push("late", Work { timeout: Some(ms(1)), ..work(Kind::New, 0) });
+    assert_eq!(lane.rejected(1), ["late"]);
+
+    for (name, region) in [("b", 2), ("a", 1), ("b", 2), ("a", 1)] {
+        lane.push(name, Work { region, ..work(Kind::Rollback, 10) });
+    }
+    lane.push("awaited", Work { timeout: Some(ms(1000)), ..work(Kind::Rollback, 20) });
+    assert_eq!(lane.serve(5), ["awaited", "a", "a", "b", "b"]);
 }
 
 #[test]
@@ -185,28 +198,89 @@ fn sustained_shedding_names_the_heaviest_clients() {
     assert_eq!(lane.controller.overload(ms(10_000)), None);
 }
 
-#[test]
-fn misrouted_first_attempts_are_shed_only_after_overload() {
-    let mut lane = BusyLane::new(Limits { read_queue_len: 0, ..LIMITS });
-    let shed = |lane: &mut BusyLane, now_ms, work: Work| {
-        lane.controller.tick(ms(now_ms), BUSY);
-        (0..10).filter(|_| lane.controller.shed_misrouted(at(now_ms), Lane::Write, &work)).count()
+/// Returns an active controller that rejects every write.
+fn saturated() -> Controller<()> {
+    let mut controller = Controller::new(Limits { write_queue_bytes: 0, ..LIMITS });
+    while controller.try_admit(Lane::Write, &work(Kind::New, 0)).is_some() {}
+    controller
+}
+
+/// Misroutes `pattern` in each tick of `period_ms`, and returns the ticks that had a rejection.
+fn misroute(controller: &mut Controller<()>, period_ms: Range<u64>, pattern: &[Work]) -> Vec<u64> {
+    let has_rejection = |&now_ms: &u64| {
+        controller.tick(ms(now_ms), BUSY);
+        let mut has_rejection = false;
+        for work in pattern {
+            controller.observe(work);
+            has_rejection |= controller.shed_misrouted(at(now_ms), Lane::Write, work);
+        }
+        has_rejection
     };
+    period_ms.step_by(50).filter(has_rejection).collect()
+}
+
+#[test]
+fn storm_is_shed_for_limited_periods_after_overload() {
     let first = work(Kind::New, 0);
-    assert_eq!(shed(&mut lane, 0, first), 0);
+    let retry = Work { is_retry: true, ..first };
+    let mut idle = Controller::new(LIMITS);
+    assert_eq!(misroute(&mut idle, 0..10_000, &[first, retry]), [0; 0]);
+    assert!(idle.is_recovering(ms(10_000)));
 
-    assert!(!lane.push("", first));
-    assert_eq!(shed(&mut lane, 50, first), 8);
-    assert_eq!(shed(&mut lane, 100, Work { is_retry: true, ..first }), 0);
-    assert_eq!(shed(&mut lane, 150, Work { timeout: Some(ms(500)), ..first }), 0);
-    assert_eq!(shed(&mut lane, 200, work(Kind::Finishing, 0)), 0);
-    assert_eq!(shed(&mut lane, 9000, first), 8);
-    assert_eq!(shed(&mut lane, 18_000, first), 8, "a storm counts as overload");
-
-    for _ in 0..1000 {
-        lane.controller.observe(&first);
+    let recovering = || {
+        let mut controller = saturated();
+        controller.enqueue(at(0), Lane::Write, first, ()).unwrap_err();
+        controller
+    };
+    for (reason, pattern) in [
+        ("redirects work", [first, first]),
+        ("the client states its deadline", [Work { timeout: Some(ms(500)), ..first }, retry]),
+        ("commits must finish", [work(Kind::Finishing, 0), retry]),
+    ] {
+        assert_eq!(misroute(&mut recovering(), 0..10_000, &pattern), [0; 0], "{reason}");
     }
-    assert_eq!(shed(&mut lane, 18_050, first), 0, "a leader transfer is not a storm");
+
+    let mut controller = recovering();
+    controller.on_failover(ms(0));
+    let ticks = misroute(&mut controller, 0..13_000, &[first, retry]);
+    assert_eq!(ticks, Vec::from_iter((10_000..12_500).step_by(50)));
+    assert!(controller.is_impatient(&first));
+
+    let ticks = misroute(&mut controller, 13_000..90_000, &[first, retry]);
+    assert!(ticks.last().is_some_and(|last| ms(*last) < RECOVERY), "{ticks:?}");
+}
+
+#[test]
+fn client_is_impatient_until_a_rejected_transaction_returns() {
+    let prewrite = |ts, arrival_ms| Work {
+        start_ts: TimeStamp(ts),
+        operation: ts,
+        ..work(Kind::New, arrival_ms)
+    };
+    let mut controller = saturated();
+    for ts in [1, 1, 2, 2, 3, 3, 4, 5] {
+        controller.enqueue(at(0), Lane::Write, prewrite(ts, 0), ()).unwrap_err();
+    }
+    assert!(!controller.is_impatient(&prewrite(9, 5000)), "a few may have met conflicts");
+
+    controller.enqueue(at(0), Lane::Write, prewrite(6, 0), ()).unwrap_err();
+    controller.observe(&Work { is_retry: true, ..prewrite(6, 10) });
+    assert!(!controller.is_impatient(&prewrite(9, 1999)), "the backoff has not ended");
+
+    let next = prewrite(9, 2000);
+    assert!(controller.is_impatient(&next));
+    for other in [
+        Work { is_retry: true, ..next },
+        Work { kind: Kind::Finishing, ..next },
+        Work { timeout: Some(ms(500)), ..next },
+        Work { client: client(1, 2, None, ""), ..next },
+    ] {
+        assert!(!controller.is_impatient(&other), "{other:?}");
+    }
+
+    // The retry may use another connection of the same process.
+    controller.observe(&Work { client: client(1, 2, None, ""), ..prewrite(3, 2000) });
+    assert!(!controller.is_impatient(&next));
 }
 
 #[test]

@@ -16,6 +16,9 @@ pub(super) const INITIAL: u64 = 128;
 /// The smallest window of writes. Fewer writes would share too few fsyncs and messages.
 const MIN: u64 = 80;
 
+/// The same limit while impatient clients wait.
+const IMPATIENT_MIN: u64 = 48;
+
 /// The same limit while light clients are present.
 const LIGHT_MIN: u64 = 32;
 
@@ -171,7 +174,7 @@ impl Window {
     }
 
     /// Resizes the window at a tick.
-    pub(super) fn adapt(&mut self, now: Duration, load: Load) {
+    pub(super) fn adapt(&mut self, now: Duration, load: Load, has_impatient_clients: bool) {
         let in_flight = self.in_flight();
         let peak = std::mem::replace(&mut self.peak, in_flight);
         let released = std::mem::take(&mut self.released);
@@ -179,6 +182,8 @@ impl Window {
 
         let (delay, size_min) = if load.has_light_clients {
             (LIGHT_DELAY_TARGET, LIGHT_MIN)
+        } else if has_impatient_clients {
+            (DELAY_TARGET, IMPATIENT_MIN)
         } else {
             (DELAY_TARGET, MIN)
         };

@@ -26,6 +26,9 @@ const SLOTS_MAX: u64 = 32;
 /// Raw requests have no timestamp, so those that arrive in the same epoch count as one operation.
 const EPOCH_MS: u64 = 50;
 
+/// Background writes that arrive in the same round are ordered by their regions.
+const ROUND_MS: u64 = 2000;
+
 /// How long a first attempt with an unknown deadline may wait under overload. A client with a
 /// deadline of a second then gets either a result or a rejection in time.
 const FIRST_WAIT_MAX: Duration = Duration::from_millis(400);
@@ -36,7 +39,7 @@ const SHEDDING_WAIT_MAX: Duration = Duration::from_millis(250);
 /// The same limit for long reads. One query keeps a dozen of them waiting.
 const LONG_READ_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// The same limit for retries. It bounds the time to recover if their clients have given up too.
+/// The same limit for patient clients. It bounds the time to recover if they give up after all.
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// How long any request with an unknown deadline may wait. client-go gives up after 30 s.
@@ -63,11 +66,11 @@ impl Lane {
 pub enum Kind {
     /// The first attempt of new work.
     New,
-    /// New work of a client that is known to wait, for example because it has retried after a rejection.
+    /// New work of a client that is known to wait, for example because it keeps retrying.
     Patient,
     /// Work for a transaction that holds locks, such as a commit, a heartbeat or lock resolution.
     Finishing,
-    /// A rollback. It is finishing work, unless the store has rejected its transaction.
+    /// A rollback that finds no lock. It is background work after overload, and else finishing work.
     Rollback,
     /// A backup, an import or GC.
     Background,
@@ -132,9 +135,11 @@ pub struct Work {
     pub priority: Priority,
     /// The priority of the request's resource group.
     pub group_priority: Priority,
+    /// The request's region, or zero if there is none.
+    pub region: u64,
     /// The start timestamp of the request's transaction, or zero if there is none.
     pub start_ts: TimeStamp,
-    /// A number that the request shares with its retries and its rollback.
+    /// A number that the request shares with its retries.
     pub operation: u64,
     /// Whether the client has sent the request before, to any store.
     pub is_retry: bool,
@@ -155,6 +160,7 @@ impl Work {
             priority: Priority::Normal,
             group_priority: Priority::Normal,
             start_ts: TimeStamp::ZERO,
+            region: 0,
             operation: 0,
             is_retry: false,
             cost: 1,
@@ -165,6 +171,14 @@ impl Work {
 
     pub(super) fn slots(&self) -> u64 {
         self.cost.min(SLOTS_MAX)
+    }
+
+    pub(super) fn is_first_without_deadline(&self) -> bool {
+        self.kind == Kind::New && !self.is_retry && self.timeout.is_none()
+    }
+
+    pub(super) fn is_transactional(&self) -> bool {
+        self.start_ts != TimeStamp::ZERO && self.start_ts != TimeStamp::MAX
     }
 
     pub(super) fn is_finishing(&self) -> bool {
@@ -200,13 +214,20 @@ impl Work {
     /// A shedding lane orders first attempts by a hash instead, behind all other work. Stores then
     /// favour the same operations however their timing differs, and the favoured ones hardly wait.
     pub(super) fn order(&self, now: Now, is_shedding: bool) -> u64 {
+        // Writes to the same region share a Raft entry if they start together.
+        if self.kind == Kind::Background {
+            let round_end = now.wall_ms.next_multiple_of(ROUND_MS);
+            return TimeStamp::compose(round_end, 0).0 + self.region % (1 << 24);
+        }
+
         let origin = self.origin(now);
         if !is_shedding || self.kind != Kind::New || mutant!("admission_has_no_favourites") {
             return origin.0;
         }
 
-        // The hash function is fixed, because stores of different releases must agree.
-        let id = if origin == self.start_ts { origin.0 } else { origin.physical_ms() / EPOCH_MS };
+        // The hash function is fixed, because stores of different releases must agree. The origin
+        // of a raw request has no logical part.
+        let id = if origin.logical() > 0 { origin.0 } else { origin.physical_ms() / EPOCH_MS };
         let fibonacci_hash = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (1 << 63) | (fibonacci_hash >> 1)
     }
@@ -214,12 +235,12 @@ impl Work {
     /// Returns the time at which the client's operation started. All stores get the same result for
     /// a transaction, and nearly the same for the parts of a raw batch.
     pub(super) fn origin(&self, now: Now) -> TimeStamp {
-        if self.start_ts == TimeStamp::ZERO || self.start_ts == TimeStamp::MAX {
-            let waited = now.monotonic.saturating_sub(self.arrival);
-            TimeStamp::compose(now.wall_ms.saturating_sub(waited.as_millis() as u64), 0)
-        } else {
-            self.start_ts
+        if self.is_transactional() {
+            return self.start_ts;
         }
+
+        let waited = now.monotonic.saturating_sub(self.arrival);
+        TimeStamp::compose(now.wall_ms.saturating_sub(waited.as_millis() as u64), 0)
     }
 
     /// Returns the time from which an overloaded store sheds the request, if it ever does.

@@ -20,6 +20,7 @@ use store_control::admission::{
     Client, Controller, Grant, Kind, Lane, Limits, Load, Now, Statistics, TICK, Work,
 };
 use tokio::sync::{Notify, oneshot};
+use transport::{Counter, Counters};
 use types::{
     RegionError, limits,
     sync::{Mutex, MutexGuard},
@@ -96,7 +97,7 @@ impl Admission {
     }
 
     /// Returns whether the store has been under load recently.
-    pub(super) fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.0.is_ticking.load(Ordering::Relaxed)
     }
 
@@ -106,10 +107,30 @@ impl Admission {
         if is_shed { Err(overloaded()) } else { Ok(()) }
     }
 
+    /// See [`Controller::is_impatient`].
+    pub(super) fn is_impatient(&self, work: &Work) -> bool {
+        self.0.state.lock().controller.is_impatient(work)
+    }
+
+    /// See [`Controller::on_aborted`].
+    pub(super) fn on_aborted(&self, prewrite: &Work, keys_hash: u64) {
+        self.0.state.lock().controller.on_aborted(prewrite, keys_hash);
+    }
+
+    /// See [`Controller::is_needless`].
+    pub(super) fn is_needless(&self, rollback: &Work, keys_hash: u64) -> bool {
+        self.0.state.lock().controller.is_needless(rollback, keys_hash)
+    }
+
+    /// See [`Controller::is_recovering`].
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.0.state.lock().controller.is_recovering(self.0.clock.monotonic())
+    }
+
     /// See [`Controller::observe`].
-    pub(crate) fn observe(&self, work: impl FnOnce() -> Work) {
-        if self.is_active() {
-            self.0.state.lock().controller.observe(&work());
+    pub(crate) fn observe(&self, work: &Work) {
+        if self.is_active() || work.is_retry {
+            self.activating(&mut self.0.state.lock(), |controller| controller.observe(work));
         }
     }
 
@@ -155,7 +176,8 @@ impl Admission {
 
     /// See [`Controller::shed_if_late`].
     pub(crate) fn shed_if_late(&self, lane: Lane, work: &Work) -> Option<Error> {
-        let is_late = self.0.state.lock().controller.shed_if_late(self.now(), lane, work);
+        let shed = |controller: &mut Controller<_>| controller.shed_if_late(self.now(), lane, work);
+        let is_late = self.activating(&mut self.0.state.lock(), shed);
         is_late.then(overloaded)
     }
 
@@ -169,15 +191,24 @@ impl Admission {
     }
 
     /// Ticks the controller while it is active. Never returns.
-    pub(crate) async fn keep_ticking(&self, storage: &Storage) {
+    pub(crate) async fn keep_ticking(&self, storage: &Storage, transport: &Counters) {
         loop {
             self.0.activated.notified().await;
             self.0.is_ticking.store(true, Ordering::Relaxed);
             let mut meter = LoadMeter::new(storage, self.0.clock.monotonic());
             let mut announced = false;
+            let mut disconnects = transport.get(Counter::Disconnects);
 
             while self.0.state.lock().controller.is_active() {
                 let now = self.0.clock.monotonic();
+
+                // The counter keeps growing while a store is down, but that store's failover is over.
+                let previous =
+                    std::mem::replace(&mut disconnects, transport.get(Counter::Disconnects));
+                if disconnects > previous && storage.raft().health().unreachable_stores.is_empty() {
+                    self.0.state.lock().controller.on_failover(now);
+                }
+
                 let load = meter.measure(storage, now);
                 self.0.state.lock().controller.tick(now, load);
                 for lane in Lane::ALL {
@@ -196,12 +227,22 @@ impl Admission {
     }
 
     fn try_admit(&self, state: &mut State, lane: Lane, work: &Work) -> Option<Ticket> {
+        let grant = self.activating(state, |controller| controller.try_admit(lane, work));
+        grant.map(|grant| self.ticket(grant))
+    }
+
+    /// Makes a call that may activate the controller, and then starts its ticks.
+    fn activating<T>(
+        &self,
+        state: &mut State,
+        call: impl FnOnce(&mut Controller<Waiter>) -> T,
+    ) -> T {
         let was_active = state.controller.is_active();
-        let grant = state.controller.try_admit(lane, work);
+        let result = call(&mut state.controller);
         if state.controller.is_active() && !was_active {
             self.0.activated.notify_one();
         }
-        grant.map(|grant| self.ticket(grant))
+        result
     }
 
     /// Calls the waiters of `lane` that are admitted or rejected, without holding the lock.
@@ -263,6 +304,11 @@ impl Drop for Ticket {
 pub(super) fn overloaded() -> Error {
     let reason = OVERLOADED.to_owned();
     RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER }.into()
+}
+
+/// Returns whether `error` is the one of [`overloaded`].
+pub(super) fn is_overloaded(error: &Error) -> bool {
+    matches!(error, Error::Region(RegionError::ServerIsBusy { reason, .. }) if reason == OVERLOADED)
 }
 
 /// Derives the load of the write path from its cumulative statistics.

@@ -2,6 +2,7 @@
 //! standby, and timing. This module also describes each type of request for admission.
 
 use std::{
+    any::Any,
     future::poll_fn,
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     pin::{Pin, pin},
@@ -19,7 +20,8 @@ use types::{Bytes, RegionId, TimeStamp};
 
 use super::{
     KvService,
-    admission::{Ticket, WORK},
+    admission::{Ticket, WORK, is_overloaded},
+    errors::ErrorResponse,
     standby::{self, FenceGuard},
 };
 use crate::service::outcome::Outcome;
@@ -33,7 +35,9 @@ type KeyHasher = BuildHasherDefault<DefaultHasher>;
 #[derive(Debug)]
 pub(crate) struct Call {
     method: KvMethod,
-    region: u64,
+    /// The first key and the number of keys of a prewrite or a rollback. Clients sort the keys, so
+    /// the two identify a batch.
+    keys: Option<(Bytes, usize)>,
     needs_leader: bool,
     standby_token: Option<u64>,
     pub(crate) lane: Lane,
@@ -57,10 +61,10 @@ impl Call {
             apply_context(&mut work, context);
         }
 
-        let region = context.map_or(0, |context| context.region_id);
+        let keys = key.zip(key_count(request)).map(|(key, count)| (key.clone(), count));
         let is_replica_read = context.is_some_and(|it| it.replica_read || it.stale_read);
         let standby_token = context.and_then(standby::token_of);
-        Call { method, region, needs_leader: !is_replica_read, standby_token, lane, work }
+        Call { method, keys, needs_leader: !is_replica_read, standby_token, lane, work }
     }
 
     /// Takes the deadline of a unary call from its headers, unless the request has stated one.
@@ -68,6 +72,10 @@ impl Call {
         let header = || parse_timeout(headers.get("grpc-timeout")?.to_str().ok()?);
         self.work.timeout = self.work.timeout.or_else(header).or(Some(UNARY_TIMEOUT));
         self
+    }
+
+    fn keys_hash(&self) -> u64 {
+        KeyHasher::new().hash_one(&self.keys)
     }
 }
 
@@ -79,9 +87,19 @@ impl KvService {
         mut handler: Pin<&mut (dyn Future<Output = A> + Send)>,
     ) -> A {
         let response = pin!(async {
-            let (mut ticket, _fence) = match self.admit(call).await {
+            let admission = self.reads().admission();
+            let mut work = call.work;
+            if work.kind == Kind::Rollback && admission.is_active() {
+                if self.releases_lock(call) {
+                    work.kind = Kind::Finishing;
+                } else if admission.is_needless(&work, call.keys_hash()) {
+                    return A::default();
+                }
+            }
+
+            let (mut ticket, _fence) = match self.admit(call, &work).await {
                 Ok(guards) => guards,
-                Err(error) => return A::failed(&error),
+                Err(error) => return self.reject(call, &error),
             };
 
             poll_fn(|cx| {
@@ -94,20 +112,40 @@ impl KvService {
             })
             .await
         });
-        self.latency().timed(call.method, call.region, response).await
+        self.latency().timed(call.method, call.work.region, response).await
+    }
+
+    /// Builds the response to a call that has not started.
+    ///
+    /// client-go drops its routes if a deadline expires during its sleep after `ServerIsBusy`. It
+    /// also leaves the locks of an async commit then. A client that is known to give up therefore
+    /// gets an error that ends the operation at once, like a write conflict.
+    pub(crate) fn reject<A: ErrorResponse>(&self, call: &Call, error: &Error) -> A {
+        let admission = self.reads().admission();
+
+        // Clients ignore the error field of some raw reads.
+        let can_abort = call.lane == Lane::Write || call.work.start_ts != TimeStamp::ZERO;
+        if !can_abort || !is_overloaded(error) || !admission.is_impatient(&call.work) {
+            return A::failed(error);
+        }
+
+        if call.method == KvMethod::KvPrewrite {
+            admission.on_aborted(&call.work, call.keys_hash());
+        }
+        A::aborted(error)
     }
 
     /// Admits a write. A read queues later, and only if it needs the read pool.
-    async fn admit(&self, call: &Call) -> Result<(Option<Ticket>, FenceGuard), Error> {
+    async fn admit(&self, call: &Call, work: &Work) -> Result<(Option<Ticket>, FenceGuard), Error> {
         let admission = self.reads().admission();
-        admission.observe(|| call.work);
+        admission.observe(work);
         let ticket = match call.lane {
             // The handler only redirects such a request, so it needs no place in the queue.
             _ if admission.is_active() && self.is_misrouted(call) => {
-                admission.admit_misrouted(call.lane, &call.work)?;
+                admission.admit_misrouted(call.lane, work)?;
                 None
             }
-            Lane::Write => Some(admission.admit_write(&call.work).await?),
+            Lane::Write => Some(admission.admit_write(work).await?),
             Lane::Read | Lane::LongRead => None,
         };
 
@@ -115,10 +153,16 @@ impl KvService {
         Ok((ticket, self.fence().admit(call.method, call.standby_token)?))
     }
 
+    /// Returns whether others may be waiting for a rollback. Its handler reports any error.
+    fn releases_lock(&self, call: &Call) -> bool {
+        let Some((key, _)) = &call.keys else { return false };
+        self.storage().seems_locked(RegionId(call.work.region), key).unwrap_or(true)
+    }
+
     fn is_misrouted(&self, call: &Call) -> bool {
         let views = self.storage().raft().views();
         call.needs_leader
-            && views.inspect(RegionId(call.region), |it| it.is_leader()) == Some(false)
+            && views.inspect(RegionId(call.work.region), |it| it.is_leader()) == Some(false)
     }
 }
 
@@ -146,10 +190,19 @@ fn apply_context(work: &mut Work, context: &Context) {
         kind => kind,
     };
 
+    work.region = context.region_id;
     work.is_retry = context.is_retry_request;
     if context.tinykv_timeout_ms > 0 {
         work.timeout = Some(Duration::from_millis(context.tinykv_timeout_ms.into()));
     }
+}
+
+/// Returns the number of keys in a prewrite or a rollback.
+fn key_count(request: &dyn Any) -> Option<usize> {
+    if let Some(prewrite) = request.downcast_ref::<PrewriteRequest>() {
+        return Some(prewrite.mutations.len());
+    }
+    request.downcast_ref::<BatchRollbackRequest>().map(|rollback| rollback.keys.len())
 }
 
 /// Reads the keyspace from a key's prefix, because only some clients name it in the context.
@@ -174,7 +227,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 }
 
 /// The request of a key-value RPC.
-pub(crate) trait KvRequest {
+pub(crate) trait KvRequest: Any {
     fn summary(&self) -> Summary<'_>;
 }
 

@@ -161,6 +161,12 @@ pub(crate) trait ErrorResponse: Default {
         response
     }
 
+    /// Creates a response whose temporary `error` goes to the application, instead of making the
+    /// client retry. Responses without a field for that carry `error` as usual.
+    fn aborted(error: &Error) -> Self {
+        Self::failed(error)
+    }
+
     /// Converts the response to the result of a unary call. An undetermined result becomes the gRPC
     /// status UNAVAILABLE.
     fn into_unary(self) -> Result<tonic::Response<Self>, Status> {
@@ -177,6 +183,10 @@ pub(crate) trait ErrorResponse: Default {
 macro_rules! responses_with_text {
     ($($response:path),* $(,)?) => {$(
         impl ErrorResponse for $response {
+            fn aborted(error: &Error) -> Self {
+                Self { error: text(error), ..Self::default() }
+            }
+
             fn set_error(&mut self, error: &Error) {
                 match to_wire(error) {
                     WireError::Region(error) => self.region_error = Some(error),
@@ -316,6 +326,13 @@ macro_rules! responses_with_key_errors {
         }
 
         impl ErrorResponse for kvrpcpb::$response {
+            fn aborted(error: &Error) -> Self {
+                let mut response = Self::default();
+                let retryable = text(error);
+                response.set_key_error(kvrpcpb::KeyError { retryable, ..Default::default() });
+                response
+            }
+
             fn set_error(&mut self, error: &Error) {
                 match to_wire(error) {
                     WireError::Region(error) => self.region_error = Some(make_retryable(error)),

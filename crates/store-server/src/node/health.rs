@@ -10,6 +10,7 @@ mod probes;
 use std::{sync::Arc, time::Duration};
 
 use engine::Engine;
+use raftstore::store::DiskSpace;
 use rpc::{
     net::{connections::CONNECTIONS, listen},
     process::Process,
@@ -107,7 +108,7 @@ impl HealthWatcher {
         let watch = async {
             tokio::select! {
                 () = self.keep_sampling() => {}
-                () = self.health.admission.keep_ticking(&self.storage) => {}
+                () = self.health.admission.keep_ticking(&self.storage, &self.transport) => {}
                 () = self.keep_fetching_timestamps() => {}
                 () = self.keep_probing_scheduler() => {}
                 () = listen::until_draining(self.process.phase()) => {}
@@ -122,12 +123,23 @@ impl HealthWatcher {
         let mut ticks = timer::ticks(INTERVAL);
         let mut log = HealthLog::new(self.storage.ident().store_id);
         let mut fsyncs = Histogram::default();
+        let mut was_recovering = false;
         let mut problems = self.health.report().problems;
 
         loop {
             ticks.tick().await;
             let now = self.process.clock.monotonic();
             let sample = self.sample(now, &mut fsyncs);
+
+            // Optional work would take the CPU time that ends an overload.
+            let is_recovering = self.health.admission.is_recovering();
+            if std::mem::replace(&mut was_recovering, is_recovering) != is_recovering {
+                self.storage.raft().throttle_scans(is_recovering);
+            }
+            if is_recovering && sample.disk_space == DiskSpace::Sufficient {
+                self.engine.postpone_compactions();
+            }
+
             let changes = self.health.monitor.lock().observe(now, sample);
             let report = self.health.report();
             self.storage.set_fsync_latency(report.disk_latency);

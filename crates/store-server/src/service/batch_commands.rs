@@ -58,7 +58,7 @@ use tonic::Status;
 use types::{RegionError, limits};
 
 use super::time_slice::TimeSlice;
-use crate::kv::{KvService, call::Call, errors::ErrorResponse, feedback};
+use crate::kv::{KvService, call::Call, feedback};
 
 /// The size of the messages that a stream reads ahead. It holds about 10,000 reads.
 const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
@@ -340,7 +340,9 @@ impl BatchCommands {
         if gets > 0 {
             self.kv.latency().record(KvMethod::RawGet, now, gets);
             let admission = self.kv.reads().admission();
-            admission.observe(|| Work { cost: gets, ..admission.work(Kind::New) });
+            if admission.is_active() {
+                admission.observe(&Work { cost: gets, ..admission.work(Kind::New) });
+            }
         }
     }
 
@@ -403,7 +405,7 @@ impl BatchCommands {
                     $($(Some(Command::$command(request)) => {
                         let call = Call::new(KvMethod::$method, &request, self.arrival);
                         if let Some(rejection) = rejection.or_else(|| self.shed_if_late(&call)) {
-                            let response = ErrorResponse::failed(&rejection);
+                            let response = self.kv.reject(&call, &rejection);
                             self.kv.latency().count_errors(&response);
                             return Started::Completed(Some(Reply::$command(response)));
                         }

@@ -179,7 +179,7 @@ impl ImportService {
             let admission = self.kv.reads().admission();
             let cost = 1 + prost::Message::encoded_len(&chunk) as u64 / COST_BYTES;
             let work = Work { cost, ..admission.work(Kind::Background) };
-            admission.observe(|| work);
+            admission.observe(&work);
             let _ticket = admission.admit_write(&work).await?;
 
             runtime::offload::enter_heavy().await;

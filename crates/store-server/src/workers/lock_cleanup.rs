@@ -16,6 +16,7 @@ use engine::{ColumnFamily, Snapshot};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use proto::kvrpcpb::LockInfo;
 use rpc::{live_config::LiveConfig, net::listen, process::Process};
+use runtime::LogLimiter;
 use storage::Storage;
 use txn::{Lock, flashback::Fence};
 use types::{Bytes, KeyRange, RequestContext, TimeStamp, key};
@@ -49,6 +50,9 @@ const CONCURRENCY_MAX: usize = 32;
 /// The load of the Raft thread from which the store resolves one transaction at a time.
 const BUSY_PERCENT: u64 = 30;
 
+/// After overload, a busy store pauses for this many times as long as each transaction has taken.
+const RECOVERY_PAUSE_FACTOR: u32 = 9;
+
 /// The number of tracked transactions, which take about 5 MiB. Others wait for a later pass.
 const SUSPECTS_MAX: usize = 50_000;
 
@@ -77,13 +81,15 @@ pub(crate) async fn run(kv: KvService, live: LiveConfig, process: Process) {
     let passes = async {
         let mut suspects = Suspects::new();
         let mut scan_time = Duration::ZERO;
+        let mut warnings = LogLimiter::new(1, Duration::from_secs(60));
         loop {
             tokio::time::sleep((scan_time * PAUSE_FACTOR).max(PAUSE_MIN)).await;
             scan_time = Duration::ZERO;
 
             // An outage holds clients up too, so a failure restarts all grace periods.
-            suspects = pass(&kv, &live, &suspects, &mut scan_time).await.unwrap_or_else(|error| {
-                tracing::debug!(?error, "lock cleanup failed");
+            let result = pass(&kv, &live, &suspects, &mut scan_time, &mut warnings).await;
+            suspects = result.unwrap_or_else(|error| {
+                log_failure(&mut warnings, kv.reads().clock().monotonic(), &error);
                 Suspects::new()
             });
         }
@@ -100,6 +106,7 @@ async fn pass(
     live: &LiveConfig,
     previous: &Suspects,
     scan_time: &mut Duration,
+    warnings: &mut LogLimiter,
 ) -> Result<Suspects, Failure> {
     let clock = kv.reads().clock();
     let mut suspects = Suspects::with_hasher(previous.hasher().clone());
@@ -139,12 +146,7 @@ async fn pass(
             if !suspect.is_deferred {
                 checks.push(async move {
                     let result = suspect.resolve(kv, &lock, &keys, now, grace).await;
-                    let count = result.unwrap_or_else(|error| {
-                        tracing::debug!(lock.lock_version, ?error, "cannot clean up locks");
-                        suspect.idle_since = clock.monotonic();
-                        0
-                    });
-                    (id, Suspect { is_deferred: count == 0, ..suspect }, count)
+                    (id, suspect, result)
                 });
             }
         }
@@ -153,13 +155,23 @@ async fn pass(
         let mut running = FuturesUnordered::new();
         loop {
             running.extend(checks.by_ref().take(concurrency.saturating_sub(running.len())));
-            let Some((id, suspect, count)) = running.next().await else { break };
-            suspects.insert(id, suspect);
+            let waiting_since = clock.monotonic();
+            let Some((id, mut suspect, result)) = running.next().await else { break };
+            let count = result.unwrap_or_else(|error| {
+                log_failure(warnings, clock.monotonic(), &error);
+                suspect.idle_since = clock.monotonic();
+                0
+            });
+            suspects.insert(id, Suspect { is_deferred: count == 0, ..suspect });
             resolved += count;
 
             // Other stores serve lock resolution first, so a fast cleanup would be a second surge.
             if kv.storage().raft().busy_percent() >= BUSY_PERCENT {
                 concurrency = 1;
+                if running.is_empty() && kv.reads().admission().is_recovering() {
+                    tokio::time::sleep(RECOVERY_PAUSE_FACTOR * (clock.monotonic() - waiting_since))
+                        .await;
+                }
             } else if count > 0 {
                 concurrency = (concurrency + 1).min(CONCURRENCY_MAX);
             }
@@ -171,6 +183,17 @@ async fn pass(
         tracing::info!(store, locks = resolved, "resolved abandoned locks");
     }
     Ok(suspects)
+}
+
+fn log_failure(warnings: &mut LogLimiter, now: Duration, failure: &Failure) {
+    let Some(suppressed) = warnings.admit(now) else { return };
+
+    // A key error contains user data.
+    let error = match failure {
+        Failure::Storage(error) => error.to_string(),
+        Failure::Key(_) => "the transaction's leader returned a key error".to_owned(),
+    };
+    tracing::warn!(error, suppressed, "failed to resolve abandoned locks; retrying");
 }
 
 impl Suspect {

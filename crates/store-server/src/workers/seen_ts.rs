@@ -9,10 +9,15 @@ use rpc::{
 use storage::Storage;
 use types::{ClusterLevel, FeatureLevel};
 
-use crate::start_error;
+use crate::{kv::admission::Admission, start_error};
 
 /// Periodically fetches a TSO timestamp and persists it. Runs until the process drains.
-pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process) {
+pub(crate) async fn run(
+    storage: Storage,
+    admission: Admission,
+    level: ClusterLevel,
+    process: Process,
+) {
     let mut tick = timer::ticks(storage::PERSIST_INTERVAL);
     loop {
         tokio::select! {
@@ -25,7 +30,11 @@ pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process)
 
         let Some(ts) = storage.ts_to_resolve().await else { continue };
         let recorder = storage.clone();
-        let persist = move || recorder.persist_seen(ts).map_err(start_error::from_storage);
+
+        // Persisting flushes the write buffer, which can push a store back into overload.
+        let is_recovering = admission.is_recovering();
+        let persist = if is_recovering { Storage::reserve_seen } else { Storage::persist_seen };
+        let persist = move || persist(&recorder, ts).map_err(start_error::from_storage);
         let recorded = blocking(persist).await;
         if let Err(error) = recorded {
             tracing::warn!(%error, "failed to persist the latest seen timestamp");

@@ -12,6 +12,15 @@ use crate::{
 /// The time that the controllers get to react to the start or the end of the surge.
 const REACTION: Time = 3 * SECOND;
 
+/// The time after the surge from which operations must succeed again.
+const RECOVERY: Time = 5 * SECOND;
+
+/// The lowest goodput in the surge, relative to the capacity.
+const GOODPUT_MIN: f64 = 0.4;
+
+/// The longest that a client which keeps retrying may take.
+const LATENCY_MAX: Time = 7 * SECOND;
+
 pub(super) fn check(options: &Options, operations: &[Operation], stores: &[Store]) -> Verdict {
     let started = |role: Role, period: Range<Time>| {
         operations.iter().filter(move |it| it.role == role && period.contains(&it.start))
@@ -26,28 +35,20 @@ pub(super) fn check(options: &Options, operations: &[Operation], stores: &[Store
     let Range { start, end } = options.surge;
     let peak = start + REACTION..end;
 
-    // A store cannot tell a retry whose client is about to give up from one whose client waits. Such
-    // retries take a third of the capacity, and delay the others.
-    let (goodput_min, recovery, latency_max) = if options.retries_in_vain() {
-        (0.1, 11 * SECOND, end - start + 15 * SECOND)
-    } else {
-        (0.4, 5 * SECOND, 7 * SECOND)
-    };
-
     let failed =
-        started(Role::Heavy, 0..start - SECOND).find(|it| it.was_rejected || it.has_timed_out);
+        started(Role::Heavy, 0..start - SECOND).find(|it| it.was_rejected || it.has_failed);
     require(failed.is_none(), "a normal load loses nothing", format!("{failed:?}"))?;
 
-    let after = || started(Role::Heavy, end + recovery..options.end());
-    let failures = after().filter(|it| it.has_timed_out).count();
+    let after = || started(Role::Heavy, end + RECOVERY..options.end());
+    let failures = after().filter(|it| it.has_failed).count();
     let details = format!("{failures} of {} operations fail", after().count());
     require(failures <= after().count() / 20, "the service recovers", details)?;
 
-    let succeeded = started(Role::Heavy, peak.clone()).filter(|it| !it.has_timed_out).count();
+    let succeeded = started(Role::Heavy, peak.clone()).filter(|it| !it.has_failed).count();
     let goodput =
         (succeeded as u64 * SECOND) as f64 / (end - peak.start) as f64 / options.capacity();
     require(
-        goodput >= goodput_min,
+        goodput >= GOODPUT_MIN,
         "a surge costs only the excess",
         format!("goodput {goodput:.2}"),
     )?;
@@ -57,7 +58,7 @@ pub(super) fn check(options: &Options, operations: &[Operation], stores: &[Store
 
     for role in [Role::Persistent, Role::Background] {
         let is_late =
-            |it: &&Operation| it.succeeded_at.is_none_or(|at| at > it.start + latency_max);
+            |it: &&Operation| it.succeeded_at.is_none_or(|at| at > it.start + LATENCY_MAX);
         let late = started(role, 0..options.end()).find(is_late);
         require(late.is_none(), "no client starves", format!("{late:?}"))?;
     }

@@ -106,11 +106,6 @@ impl Options {
         SECOND + 4 * self.latency(SLOWDOWN)
     }
 
-    /// Returns whether the heavy application has time to retry after client-go's backoff.
-    pub(super) fn retries_in_vain(&self) -> bool {
-        self.timeout() > SECOND * 5 / 4
-    }
-
     /// Returns the time at which the clients start no more operations.
     pub(super) fn end(&self) -> Time {
         self.surge.end + AFTERMATH

@@ -9,7 +9,7 @@ use super::Request;
 use crate::world::Time;
 
 pub(super) struct Store {
-    controller: Controller<Request>,
+    pub(super) controller: Controller<(Request, Work)>,
     /// How far the store's wall clock is ahead of the scheduler's.
     skew_ms: u64,
     busy_until: Time,
@@ -57,13 +57,13 @@ impl Store {
             Some(grant) => Some(Some(grant)),
             None => self
                 .controller
-                .enqueue(self.clock(now), Lane::Write, work, request)
+                .enqueue(self.clock(now), Lane::Write, work, (request, work))
                 .err()
                 .map(|_| None),
         }
     }
 
-    pub(super) fn next(&mut self, now: Time) -> Option<(Request, Option<Grant>)> {
+    pub(super) fn next(&mut self, now: Time) -> Option<((Request, Work), Option<Grant>)> {
         self.controller.next(self.clock(now), Lane::Write)
     }
 
