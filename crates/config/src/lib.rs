@@ -496,8 +496,8 @@ settings! {
         /// disables this check.
         byte_threshold "split.byte-threshold": ByteSize = ByteSize::mib(30);
     }
-    /// The thread pool for long-running reads. The pool's threads have a lower priority than all
-    /// other threads in the process.
+    /// The thread pool for long-running reads. The pool's threads have a lower priority than the
+    /// threads that serve other requests.
     readpool: ReadPoolSettings {
         /// The number of threads in the read pool (minimum 2). 0 means the number of CPUs plus one.
         max_thread_count "readpool.unified.max-thread-count": usize = 0;

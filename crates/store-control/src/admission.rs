@@ -146,9 +146,9 @@ impl<T> Controller<T> {
         }
     }
 
-    /// Reports that another store has just failed.
-    pub fn on_failover(&mut self, now: Duration) {
-        self.misrouting.on_failover(now);
+    /// Reports that another store has failed at the time `at`.
+    pub fn on_failover(&mut self, at: Duration) {
+        self.misrouting.on_failover(at);
     }
 
     /// Returns whether the store serves light clients beside heavy ones.
@@ -268,10 +268,15 @@ impl<T> Controller<T> {
         self.impatience.on_aborted(prewrite.start_ts, keys_hash);
     }
 
-    /// Returns true if a rollback has the keys of a prewrite that this store has aborted. The client
-    /// never sends that prewrite again, so the rollback needs no record to block it.
+    /// Returns true if a rollback has the keys of a prewrite that this store has aborted. The rollback
+    /// then needs no record, because [`Controller::may_retry`] blocks that prewrite.
     pub fn is_needless(&mut self, rollback: &Work, keys_hash: u64) -> bool {
-        self.impatience.take_aborted(rollback.start_ts, keys_hash)
+        self.impatience.roll_back(rollback.start_ts, keys_hash)
+    }
+
+    /// Returns whether a retried prewrite may run. If so, its rollback will need a record.
+    pub fn may_retry(&mut self, prewrite: &Work, keys_hash: u64) -> bool {
+        self.impatience.revoke_abort(prewrite.start_ts, keys_hash)
     }
 
     /// Returns whether the client would give up during its backoff, so that a rejection should fail

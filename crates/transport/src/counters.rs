@@ -2,6 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::time::Instant;
+use types::sync::Mutex;
+
 /// Identifies one transport counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -52,18 +55,26 @@ pub const COUNTERS: usize = Counter::SnapshotBytesReceived as usize + 1;
 
 /// The current value of each [`Counter`].
 #[derive(Debug, Default)]
-pub struct Counters([AtomicU64; COUNTERS]);
+pub struct Counters {
+    values: [AtomicU64; COUNTERS],
+    pub(crate) last_connection_loss: Mutex<Option<Instant>>,
+}
 
 impl Counters {
     /// Adds `count` to a counter.
     pub(crate) fn add(&self, counter: Counter, count: u64) {
         if count > 0 {
-            self.0[counter as usize].fetch_add(count, Ordering::Relaxed);
+            self.values[counter as usize].fetch_add(count, Ordering::Relaxed);
         }
     }
 
     /// Returns a counter's current value.
     pub fn get(&self, counter: Counter) -> u64 {
-        self.0[counter as usize].load(Ordering::Relaxed)
+        self.values[counter as usize].load(Ordering::Relaxed)
+    }
+
+    /// Returns when a working connection last broke. Attempts to reach a failed store do not count.
+    pub fn last_connection_loss(&self) -> Option<Instant> {
+        *self.last_connection_loss.lock()
     }
 }

@@ -3,12 +3,7 @@
 //! client-go does not send its deadline, so only its behaviour shows it. An *impatient* client does not
 //! retry its rejected transactions, or has lost its routes because deadlines have expired.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    ops::Range,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, ops::Range, time::Duration};
 
 use types::TimeStamp;
 
@@ -31,8 +26,8 @@ const ABORTED_MAX: usize = 1 << 15;
 
 #[derive(Debug, Default)]
 pub(super) struct Impatience {
-    /// The start timestamp of each aborted prewrite, and the hash of its keys.
-    aborted: BTreeSet<(TimeStamp, u64)>,
+    /// Whether each aborted prewrite has been rolled back, by start timestamp and hash of its keys.
+    aborted: BTreeMap<(TimeStamp, u64), bool>,
     connections: BTreeMap<SocketAddr, Connection>,
 }
 
@@ -75,14 +70,28 @@ impl Impatience {
     }
 
     pub(super) fn on_aborted(&mut self, start_ts: TimeStamp, keys_hash: u64) {
-        self.aborted.insert((start_ts, keys_hash));
+        self.aborted.entry((start_ts, keys_hash)).or_default();
         if self.aborted.len() > ABORTED_MAX {
             self.aborted.pop_first();
         }
     }
 
-    pub(super) fn take_aborted(&mut self, start_ts: TimeStamp, keys_hash: u64) -> bool {
-        self.aborted.remove(&(start_ts, keys_hash))
+    /// Marks an aborted prewrite as rolled back. Returns false if it is unknown.
+    pub(super) fn roll_back(&mut self, start_ts: TimeStamp, keys_hash: u64) -> bool {
+        let Some(is_rolled_back) = self.aborted.get_mut(&(start_ts, keys_hash)) else {
+            return false;
+        };
+        *is_rolled_back = true;
+        true
+    }
+
+    /// Forgets an abort that has not reached its client. Returns false if it is too late for that.
+    pub(super) fn revoke_abort(&mut self, start_ts: TimeStamp, keys_hash: u64) -> bool {
+        let is_rolled_back = self.aborted.get(&(start_ts, keys_hash)) == Some(&true);
+        if !is_rolled_back {
+            self.aborted.remove(&(start_ts, keys_hash));
+        }
+        !is_rolled_back
     }
 
     /// Forgets the connections that have not changed since `time`.

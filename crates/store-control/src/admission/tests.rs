@@ -331,3 +331,19 @@ fn window_is_small_only_beside_light_clients() {
     assert!(final_window(1, BUSY) <= 32);
     assert!(final_window(0, Load { has_light_clients: true, ..BUSY }) <= 32);
 }
+
+#[test]
+fn retry_of_an_aborted_prewrite_cannot_outlive_its_rollback() {
+    let mut controller = Controller::<()>::new(LIMITS);
+    let txn = Work { start_ts: TimeStamp(7), ..work(Kind::New, 0) };
+    controller.on_aborted(&txn, 1);
+    controller.on_aborted(&txn, 2);
+
+    // The retry arrives first, and may take locks.
+    assert!(controller.may_retry(&txn, 1));
+    assert!(!controller.is_needless(&txn, 1));
+
+    // The rollback arrives first.
+    assert!(controller.is_needless(&txn, 2));
+    assert!(!controller.may_retry(&txn, 2));
+}

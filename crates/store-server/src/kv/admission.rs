@@ -20,7 +20,7 @@ use store_control::admission::{
     Client, Controller, Grant, Kind, Lane, Limits, Load, Now, Statistics, TICK, Work,
 };
 use tokio::sync::{Notify, oneshot};
-use transport::{Counter, Counters};
+use transport::Counters;
 use types::{
     RegionError, limits,
     sync::{Mutex, MutexGuard},
@@ -122,6 +122,11 @@ impl Admission {
         self.0.state.lock().controller.is_needless(rollback, keys_hash)
     }
 
+    /// See [`Controller::may_retry`].
+    pub(super) fn may_retry(&self, prewrite: &Work, keys_hash: u64) -> bool {
+        self.0.state.lock().controller.may_retry(prewrite, keys_hash)
+    }
+
     /// See [`Controller::is_recovering`].
     pub(crate) fn is_recovering(&self) -> bool {
         self.0.state.lock().controller.is_recovering(self.0.clock.monotonic())
@@ -197,16 +202,15 @@ impl Admission {
             self.0.is_ticking.store(true, Ordering::Relaxed);
             let mut meter = LoadMeter::new(storage, self.0.clock.monotonic());
             let mut announced = false;
-            let mut disconnects = transport.get(Counter::Disconnects);
+            let mut last_failover = None;
 
             while self.0.state.lock().controller.is_active() {
                 let now = self.0.clock.monotonic();
 
-                // The counter keeps growing while a store is down, but that store's failover is over.
-                let previous =
-                    std::mem::replace(&mut disconnects, transport.get(Counter::Disconnects));
-                if disconnects > previous && storage.raft().health().unreachable_stores.is_empty() {
-                    self.0.state.lock().controller.on_failover(now);
+                if let Some(at) = transport.last_connection_loss()
+                    && last_failover.replace(at) != Some(at)
+                {
+                    self.0.state.lock().controller.on_failover(now.saturating_sub(at.elapsed()));
                 }
 
                 let load = meter.measure(storage, now);

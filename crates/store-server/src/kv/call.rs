@@ -20,7 +20,7 @@ use types::{Bytes, RegionId, TimeStamp};
 
 use super::{
     KvService,
-    admission::{Ticket, WORK, is_overloaded},
+    admission::{Ticket, WORK, is_overloaded, overloaded},
     errors::ErrorResponse,
     standby::{self, FenceGuard},
 };
@@ -92,9 +92,15 @@ impl KvService {
             if work.kind == Kind::Rollback && admission.is_active() {
                 if self.releases_lock(call) {
                     work.kind = Kind::Finishing;
-                } else if admission.is_needless(&work, call.keys_hash()) {
+                } else if !self.is_misrouted(call) && admission.is_needless(&work, call.keys_hash())
+                {
                     return A::default();
                 }
+            }
+
+            let is_retried_prewrite = work.is_retry && call.method == KvMethod::KvPrewrite;
+            if is_retried_prewrite && !admission.may_retry(&work, call.keys_hash()) {
+                return A::aborted(&overloaded());
             }
 
             let (mut ticket, _fence) = match self.admit(call, &work).await {
