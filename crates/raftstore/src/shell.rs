@@ -56,7 +56,7 @@ pub use jobs::KeyEncodingFn;
 pub use listeners::{Listener, Topic};
 pub use log::LogSyncs;
 #[cfg(feature = "manual-driver")]
-pub use manual_driver::ManualDriver;
+pub use manual_driver::{ManualDriver, StepFn};
 pub use start::{DiskSpaceFn, Options, Parts, StoreShell};
 pub use transport::{Inbox, OfferReply, Transport};
 pub use views::{ReadStamp, Replica, TickTimes, Views};

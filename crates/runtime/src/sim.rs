@@ -3,9 +3,11 @@
 //!
 //! Both are deterministic. The same calls with the same seeds produce the same results.
 
+mod allocator;
 mod clock;
 mod fs;
 mod image;
 
+pub use allocator::CountingAllocator;
 pub use clock::SimClock;
 pub use fs::SimFs;

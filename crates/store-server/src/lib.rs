@@ -17,5 +17,7 @@ mod start_error;
 mod task;
 mod workers;
 
+#[cfg(feature = "manual-driver")]
+pub use node::stepped::SteppedStore;
 pub use node::{Replica, StoreMemory, StoreNode, offline::read_store};
 pub use scheduler_client::{SchedulerClient, SchedulerError, waiting};

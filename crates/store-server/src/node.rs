@@ -18,6 +18,8 @@ mod region_log;
 mod replicas;
 mod services;
 mod settings;
+#[cfg(feature = "manual-driver")]
+pub(crate) mod stepped;
 pub(crate) mod stop_check;
 
 use std::{convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};

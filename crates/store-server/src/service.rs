@@ -5,7 +5,7 @@
 //! [`presence`], [`monitor`] and [`recovery`], and backups call [`raw_export`] and [`txn_export`].
 //! `tinykv verify` calls [`verify`]. Watches and continuous backups call [`change_feed`].
 
-mod batch_commands;
+pub(crate) mod batch_commands;
 pub(crate) mod change_feed;
 pub(crate) mod deadlock;
 pub(crate) mod forward;

@@ -25,6 +25,8 @@ pub mod fuzz;
 mod handshake;
 mod link;
 mod outbox;
+#[cfg(feature = "manual-driver")]
+mod pipe;
 mod receive;
 mod snapshot_log;
 mod snapshots;
@@ -53,6 +55,8 @@ use tokio::{runtime::Handle, sync::watch};
 use types::{ClusterId, ClusterLevel, Code, StoreId, limits, sync::RwLock};
 
 pub use counters::{COUNTERS, Counter, Counters};
+#[cfg(feature = "manual-driver")]
+pub use pipe::Pipe;
 pub use receive::Receiver;
 
 /// The maximum number of stores to which one `send` writes itself. The connection tasks write to

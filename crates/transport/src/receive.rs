@@ -92,7 +92,7 @@ impl Receiver {
     }
 
     /// Delivers a verified batch, dropping the messages that the raftstore cannot accept.
-    fn deliver(&self, remote: &RemoteStore, payload: Bytes) -> Result<(), Status> {
+    pub(crate) fn deliver(&self, remote: &RemoteStore, payload: Bytes) -> Result<(), Status> {
         remote.check()?;
         let counters = &self.shared.counters;
         let bytes = payload.len() as u64;

@@ -216,27 +216,30 @@ impl<M: StateMachine> ApplyWorker<M> {
 
     /// Runs the apply thread until it is stopped or fails.
     pub(super) fn run<W>(&self, inbox: &Arc<Inbox<M::Response, W>>) {
-        while let Some(work) = self.wait_for_work() {
-            let count = work.len();
-            match self.apply(work) {
-                Ok(results) => {
-                    let applied = Input::Applied(results);
-                    inbox.push_unbounded(InboxItem::Applied { applied, count });
-                }
-                Err(error) => {
-                    inbox.fail(error);
-                    return;
-                }
+        while self.wait_for_work() {
+            if let Err(error) = self.step(inbox) {
+                return inbox.fail(error);
             }
         }
     }
 
-    /// Blocks until work is queued, and takes all of it. Returns `None` if the thread must stop.
-    fn wait_for_work(&self) -> Option<Vec<Work>> {
+    /// Applies the queued work, if there is any.
+    pub(super) fn step<W>(&self, inbox: &Inbox<M::Response, W>) -> Result<()> {
+        let work = std::mem::take(&mut self.queue.lock().work);
+        let count = work.len();
+        if count > 0 {
+            let applied = Input::Applied(self.apply(work)?);
+            inbox.push_unbounded(InboxItem::Applied { applied, count });
+        }
+        Ok(())
+    }
+
+    /// Blocks until work is queued. Returns false if the thread must stop.
+    fn wait_for_work(&self) -> bool {
         let mut queue = self.queue.lock();
         while queue.work.is_empty() && !queue.stop {
             queue = self.condvar.wait(queue);
         }
-        if queue.stop { None } else { Some(std::mem::take(&mut queue.work)) }
+        !queue.stop
     }
 }

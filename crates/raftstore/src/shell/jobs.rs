@@ -105,7 +105,7 @@ impl JobContext {
         }
     }
 
-    fn run_job<A, W>(&mut self, job: Job, inbox: &Inbox<A, W>) -> Result<()> {
+    pub(super) fn run_job<A, W>(&mut self, job: Job, inbox: &Inbox<A, W>) -> Result<()> {
         let report = |input| inbox.push_unbounded(InboxItem::Input(input));
         match job {
             Job::SyncEngine => {

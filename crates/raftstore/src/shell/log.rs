@@ -155,43 +155,46 @@ impl LogWriter {
 
     /// Runs the log thread until it is stopped or fails.
     pub(super) fn run<A, W>(&self, inbox: &Arc<Inbox<A, W>>) {
-        if let Err(error) = self.serve(inbox) {
-            inbox.fail(error.into());
+        while self.wait_for_requests() {
+            if let Err(error) = self.step(inbox) {
+                return inbox.fail(error.into());
+            }
         }
     }
 
-    fn serve<A, W>(&self, inbox: &Inbox<A, W>) -> raft_log::Result<()> {
+    /// Serves the pending requests, if there are any.
+    pub(super) fn step<A, W>(&self, inbox: &Inbox<A, W>) -> raft_log::Result<()> {
+        let mut requests = self.requests.lock();
+        let must_sync = std::mem::take(&mut requests.sync);
+        let must_maintain = std::mem::take(&mut requests.maintain);
+        drop(requests);
+
         let report = |ticket| inbox.push_unbounded(InboxItem::Input(Input::LogSynced(ticket)));
-        loop {
-            let requests = self.wait_for_requests();
-            if requests.stop {
-                return Ok(());
-            }
+        let has_more_maintenance = if must_sync {
+            self.sync_and_recycle(report)?;
+            false
+        } else if must_maintain {
+            self.maintain(report)?
+        } else {
+            return Ok(());
+        };
 
-            let has_more_maintenance = if requests.sync {
-                self.sync_and_recycle(report)?;
-                false
-            } else {
-                self.maintain(report)?
-            };
-
-            // A new fsync request ends the maintenance, and keeps the writer busy.
-            let pending = self.requests.lock();
-            if has_more_maintenance && !pending.sync && !pending.stop {
-                drop(pending);
-                self.request_maintenance();
-            } else if !pending.sync {
-                inbox.push_quietly(InboxItem::LogIdle);
-            }
+        // A new fsync request ends the maintenance, and keeps the writer busy.
+        let mut pending = self.requests.lock();
+        if has_more_maintenance && !pending.sync && !pending.stop {
+            pending.maintain = true;
+        } else if !pending.sync {
+            inbox.push_quietly(InboxItem::LogIdle);
         }
+        Ok(())
     }
 
-    /// Blocks until a request is pending, and takes all pending requests.
-    fn wait_for_requests(&self) -> Requests {
+    /// Blocks until a request is pending. Returns false if the thread must stop.
+    fn wait_for_requests(&self) -> bool {
         let mut requests = self.requests.lock();
         while !requests.sync && !requests.maintain && !requests.stop {
             requests = self.condvar.wait(requests);
         }
-        std::mem::take(&mut *requests)
+        !requests.stop
     }
 }

@@ -11,6 +11,9 @@ use super::{
 };
 use crate::store::{Input, Response, Token};
 
+/// Runs one loop iteration of each of a store's threads, without waiting.
+pub type StepFn = Box<dyn FnMut() -> crate::error::Result<()>>;
+
 /// The receiving end of a [`StoreHandle`]. The caller polls it for inputs and delivers the
 /// responses, in place of the store's threads.
 #[derive(Debug)]

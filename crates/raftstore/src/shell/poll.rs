@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use runtime::Clock;
+use runtime::{Clock, task::CpuTimes};
 use types::{Region, RegionError, limits};
 
 use super::{
@@ -61,6 +61,7 @@ pub(super) struct Poll<M: StateMachine, W> {
     pub(super) snapshots: Snapshots,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) disk_space: DiskSpaceFn,
+    pub(super) cpu_times: fn() -> Option<CpuTimes>,
     pub(super) state: PollState<W>,
 }
 
@@ -145,18 +146,26 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 self.reject(incoming);
                 return Ok(());
             }
-
-            // Deliver ticks before messages, so that the store never overestimates a lease.
-            let start = self.clock.monotonic();
-            self.tick_if_due(start)?;
-
-            // A tick has outputs even if the inbox was empty.
-            self.process_items(&mut incoming)?;
-            while !incoming.is_empty() {
-                self.process_items(&mut incoming)?;
-            }
-            self.busy.on_iteration(self.clock.monotonic() - start);
+            self.iterate(&mut incoming)?;
         }
+    }
+
+    /// Runs one loop iteration, which empties `incoming`.
+    pub(super) fn iterate(
+        &mut self,
+        incoming: &mut VecDeque<InboxItem<M::Response, W>>,
+    ) -> Result<()> {
+        // Deliver ticks before messages, so that the store never overestimates a lease.
+        let start = self.clock.monotonic();
+        self.tick_if_due(start)?;
+
+        // A tick has outputs even if the inbox was empty.
+        self.process_items(incoming)?;
+        while !incoming.is_empty() {
+            self.process_items(incoming)?;
+        }
+        self.busy.on_iteration(self.clock.monotonic() - start);
+        Ok(())
     }
 
     /// Takes the inbox's items, waiting at most until a tick, a batch or deferred work is due.
@@ -211,7 +220,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
 
         // Reading the CPU times takes system calls, which only a store under load makes.
         let mut cpu = None;
-        self.state.group_commit.tick(|| runtime::task::cpu_times().inspect(|it| cpu = Some(*it)));
+        self.state.group_commit.tick(|| (self.cpu_times)().inspect(|it| cpu = Some(*it)));
         self.busy.tick(now, cpu);
         *self.views.health.write() = self.store.health();
 

@@ -31,6 +31,9 @@ const DRIFT_PERCENT: u32 = 5;
 /// Returns the current free disk space level.
 pub type DiskSpaceFn = Arc<dyn Fn() -> DiskSpace + Send + Sync>;
 
+/// A store whose threads have not started.
+type Opened<A, M, W> = (StoreHandle<A, W>, Poll<M, W>, JobReceivers, JobContext);
+
 /// The options for starting a store.
 #[derive(Clone)]
 pub struct Options {
@@ -94,6 +97,38 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
     /// # Errors
     /// Returns an error if the persisted state is inconsistent or a thread cannot be spawned.
     pub fn start<M>(options: Options, parts: Parts<M>) -> Result<StoreShell<A, W>>
+    where
+        M: StateMachine<Response = A> + 'static,
+    {
+        let (handle, poll, queues, context) = Self::open(options, parts)?;
+        let threads = Self::spawn_threads(&handle, poll, queues, &context)?;
+        Ok(StoreShell { handle, threads })
+    }
+
+    /// Like [`StoreShell::start`], but the caller runs the threads' loops through the returned function.
+    #[cfg(feature = "manual-driver")]
+    pub fn stepped<M>(options: Options, parts: Parts<M>) -> Result<(Self, super::StepFn)>
+    where
+        M: StateMachine<Response = A> + 'static,
+    {
+        let (handle, mut poll, queues, mut context) = Self::open(options, parts)?;
+        poll.cpu_times = || None;
+
+        let mut incoming = Default::default();
+        let step = move || {
+            poll.inbox.take(&mut incoming, Duration::ZERO, 1);
+            poll.iterate(&mut incoming)?;
+            poll.log.step(&poll.inbox)?;
+            poll.apply.step(&poll.inbox)?;
+            for job in queues.iter().flat_map(|(_, queue)| queue.try_iter()) {
+                context.run_job(job, &poll.inbox)?;
+            }
+            Ok(())
+        };
+        Ok((StoreShell { handle, threads: Vec::new() }, Box::new(step)))
+    }
+
+    fn open<M>(options: Options, parts: Parts<M>) -> Result<Opened<A, M, W>>
     where
         M: StateMachine<Response = A> + 'static,
     {
@@ -162,6 +197,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             snapshots: snapshots.clone(),
             clock,
             disk_space,
+            cpu_times: runtime::task::cpu_times,
             state: PollState::new(now, tick, group_commit_delay_max),
         };
 
@@ -173,8 +209,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         let clock = Arc::clone(&poll.clock);
         let log_limiter = LogLimiter::default();
         let context = JobContext { engine, snapshots, key_encoding, events, clock, log_limiter };
-        let threads = Self::spawn_threads(&handle, poll, queues, &context)?;
-        Ok(StoreShell { handle, threads })
+        Ok((handle, poll, queues, context))
     }
 
     /// Spawns a thread for each job queue, and then the log, apply and poll threads.

@@ -179,6 +179,13 @@ impl Inbox for RaftHandle {
     }
 }
 
+/// Starts the raftstore, with or without threads.
+pub(super) type StartShell<'a> =
+    &'a mut dyn FnMut(
+        shell::Options,
+        Parts<CommandMachine>,
+    ) -> Result<StoreShell<CommandResult, Ticket>, raftstore::Error>;
+
 /// The replication layer of a store, which wraps the raftstore.
 pub(super) struct Replicated {
     engine: Arc<dyn Engine>,
@@ -220,6 +227,7 @@ impl Replicated {
         (key_mode, has_pinner): (KeyModeCell, bool),
         commits: Arc<dyn Commits>,
         replication: Replication,
+        start_shell: StartShell<'_>,
     ) -> Result<Replicated> {
         let Replication {
             config,
@@ -251,9 +259,8 @@ impl Replicated {
         let key_mode = Arc::new(key_mode);
         let mode = Arc::clone(&key_mode);
         let key_encoding = Arc::new(move || split_key_encoding(api, mode.get()));
-        let shell =
-            StoreShell::start(shell::Options { config, tick, key_encoding, disk_space }, parts)
-                .map_err(|error| Error::Engine(to_engine_error(&error)))?;
+        let shell = start_shell(shell::Options { config, tick, key_encoding, disk_space }, parts)
+            .map_err(|error| Error::Engine(to_engine_error(&error)))?;
 
         let handle = RaftHandle(shell.handle().clone());
         let shell = Mutex::new(Some(shell));

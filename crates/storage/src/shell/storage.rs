@@ -13,6 +13,7 @@ use std::{
 use engine::{Engine, Snapshot};
 use raftstore::{
     lock_table::{LockStatistics, LockTable},
+    shell::StoreShell,
     state::PeerState,
 };
 use runtime::{Clock, LogLimiter, wait::Wait};
@@ -25,7 +26,7 @@ use super::{
     Proposal, View,
     executor::{CommandGuards, Executor, TimestampOracle},
     proposal::{FromCommandResult, ReadTerm, Slot},
-    replicated::{RaftHandle, Replicated, Replication},
+    replicated::{RaftHandle, Replicated, Replication, StartShell},
     resolved::Transactions,
 };
 use crate::{
@@ -122,6 +123,34 @@ impl Storage {
         replication: Replication,
         options: StorageOptions,
     ) -> Result<Storage> {
+        Storage::open_with(engine, clock, replication, options, &mut StoreShell::start)
+    }
+
+    /// Like [`open`](Storage::open), but the caller runs the threads' loops.
+    #[cfg(feature = "manual-driver")]
+    pub fn stepped(
+        engine: Arc<dyn Engine>,
+        clock: Arc<dyn Clock>,
+        replication: Replication,
+        options: StorageOptions,
+    ) -> Result<(Storage, raftstore::shell::StepFn)> {
+        let mut step_fn = None;
+        let mut start_shell = |options, parts| {
+            let (shell, step) = StoreShell::stepped(options, parts)?;
+            step_fn = Some(step);
+            Ok(shell)
+        };
+        let storage = Storage::open_with(engine, clock, replication, options, &mut start_shell)?;
+        Ok((storage, step_fn.expect("an open store should have a shell")))
+    }
+
+    fn open_with(
+        engine: Arc<dyn Engine>,
+        clock: Arc<dyn Clock>,
+        replication: Replication,
+        options: StorageOptions,
+        start_shell: StartShell<'_>,
+    ) -> Result<Storage> {
         let safe_point = SafePoint::default();
         let concurrency = Arc::<Concurrency>::default();
         let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
@@ -133,7 +162,8 @@ impl Storage {
         let machine = CommandMachine::new(ident.api, safe_point.clone(), fences.clone());
         let commits = Arc::new(Transactions(Arc::clone(&concurrency)));
         let key_mode = (key_mode, options.key_mode_pinner.is_some());
-        let replicated = Replicated::start(machine, engine, clock, key_mode, commits, replication)?;
+        let replicated =
+            Replicated::start(machine, engine, clock, key_mode, commits, replication, start_shell)?;
         let executor = Executor::new(
             concurrency,
             options.timestamps,
