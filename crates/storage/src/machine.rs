@@ -4,8 +4,11 @@
 //! Conditional commands (compare-and-swap and removal of expired keys) are evaluated here, against
 //! the state at their log position.
 
+use std::sync::Arc;
+
 use engine::{Engine, Error};
 use raftstore::{StateMachine, apply::Changes};
+use txn::EmptyRanges;
 use types::{
     ApiMode, Bytes, Cf, KeyRange, Modify, Region, TimeStamp, safe_points::KeyspaceSafePoints,
 };
@@ -28,6 +31,7 @@ pub(crate) struct CommandMachine {
     safe_point: SafePoint,
     fences: FenceTracker,
     pub(crate) consistency: ConsistencyChecks,
+    pub(crate) empty_ranges: Arc<EmptyRanges>,
 }
 
 impl StateMachine for CommandMachine {
@@ -56,10 +60,12 @@ impl StateMachine for CommandMachine {
     }
 
     fn after_replace(&mut self, engine: &dyn Engine, range: &KeyRange) -> Result<(), Error> {
+        self.empty_ranges.on_replaced(range);
         self.fences.reload(engine, range)
     }
 
     fn after_write(&mut self, engine: &dyn Engine) -> Result<(), Error> {
+        self.empty_ranges.finish_batch();
         self.fences.prune(engine)
     }
 
@@ -71,7 +77,33 @@ impl StateMachine for CommandMachine {
         let command = entry::decode(command).map_err(|error| {
             Error::unreadable("Raft log", format!("cannot decode command: {error}"), &error)
         })?;
+        let result = self.execute(command, changes)?;
 
+        for change in changes.pushed() {
+            if let Modify::Put { cf: Cf::Write, key, .. } = change {
+                self.empty_ranges.before_put(key);
+            }
+        }
+        Ok(result)
+    }
+}
+
+impl CommandMachine {
+    pub(crate) fn new(api: ApiMode, safe_point: SafePoint, fences: FenceIndex) -> CommandMachine {
+        CommandMachine {
+            api,
+            safe_point,
+            fences: FenceTracker::new(fences),
+            consistency: ConsistencyChecks::default(),
+            empty_ranges: Arc::default(),
+        }
+    }
+
+    fn execute(
+        &mut self,
+        command: Command,
+        changes: &mut Changes<'_>,
+    ) -> Result<CommandResult, Error> {
         match command {
             Command::Change(change) => {
                 changes.push(change);
@@ -104,13 +136,6 @@ impl StateMachine for CommandMachine {
                 Ok(CommandResult::Done)
             }
         }
-    }
-}
-
-impl CommandMachine {
-    pub(crate) fn new(api: ApiMode, safe_point: SafePoint, fences: FenceIndex) -> CommandMachine {
-        let consistency = ConsistencyChecks::default();
-        CommandMachine { api, safe_point, fences: FenceTracker::new(fences), consistency }
     }
 
     fn compare_and_swap(

@@ -8,6 +8,7 @@
 //! (`read_fast`) handles this case without allocating, by borrowing the value from the iterator.
 //! All other cases take the slow path (`read_slow`). `visit.rs` reads many such keys at once.
 
+mod skip;
 mod visit;
 
 use std::{cmp::Ordering, fmt, mem};
@@ -158,11 +159,17 @@ impl Cursor<'_> {
     /// Advances to the next pair, and returns false at the end of the range. Fails like
     /// [`next`](Cursor::next).
     pub(crate) fn advance(&mut self) -> Result<bool> {
+        let mut missing_keys = 0;
         loop {
             // The forward fast path stays on its record, because the value is borrowed from it.
             if mem::take(&mut self.is_at_newest) {
                 self.records.next()?;
                 self.skip_versions()?;
+            }
+
+            if missing_keys >= skip::RUN_KEYS_MIN {
+                missing_keys = 0;
+                self.skip_deleted()?;
             }
 
             let Some(next) = self.find_next()? else { return Ok(false) };
@@ -178,6 +185,7 @@ impl Cursor<'_> {
             if exists {
                 return Ok(true);
             }
+            missing_keys += 1;
         }
     }
 

@@ -41,6 +41,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a retried prewrite does not detect that its transaction has committed",
     ),
     ("txn_rollback_leaves_no_record", "a late prewrite succeeds after a rollback"),
+    ("txn_scan_skips_rewritten_keys", "a scan misses a key that was deleted and written again"),
     // Long transactions, ingest and backups.
     ("txn_backup_reads_later_ingests", "a backup holds data that was ingested after its timestamp"),
     (

@@ -8,6 +8,7 @@ use engine::Snapshot;
 use types::{Bytes, TimeStamp, marks::mutant};
 
 use crate::{
+    Hints,
     error::{ConflictReason, KeyError, Result},
     flashback::Fence,
     layout::Key,
@@ -46,6 +47,8 @@ pub struct Read<'a> {
     /// Whether to ignore the versions that were ingested after `version`, whatever their commit
     /// timestamp. Such a read is repeatable beside [`Ingest`](crate::commands::Ingest).
     pub ignores_later_ingests: bool,
+    /// Lets a scan skip runs of deleted keys.
+    pub hints: Option<Hints<'a>>,
 }
 
 /// How a read treats a lock that does not block it.

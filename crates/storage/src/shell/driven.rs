@@ -27,6 +27,7 @@ pub struct Driven {
     pub(super) safe_point: SafePoint,
     pub(super) fences: FenceIndex,
     pub(super) consistency: ConsistencyChecks,
+    pub(super) empty_ranges: Arc<txn::EmptyRanges>,
     pub(super) concurrency: Arc<Concurrency>,
 }
 
@@ -63,10 +64,11 @@ impl Driven {
         let fences = FenceIndex::new(api);
         let machine = CommandMachine::new(api, safe_point.clone(), fences.clone());
         let consistency = machine.consistency.clone();
+        let empty_ranges = Arc::clone(&machine.empty_ranges);
         let concurrency = Arc::new(Concurrency::new());
         let commits = Transactions(Arc::clone(&concurrency));
         (
-            Driven { handle, log, safe_point, fences, consistency, concurrency },
+            Driven { handle, log, safe_point, fences, consistency, empty_ranges, concurrency },
             Driver { manual_driver, commits },
             EntryApplier(machine),
         )

@@ -194,6 +194,7 @@ pub(super) struct Replicated {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) key_mode: Arc<KeyModeCell>,
     pub(super) consistency: ConsistencyChecks,
+    pub(super) empty_ranges: Arc<txn::EmptyRanges>,
     pub(super) destroys: Arc<Destroys>,
     pub(super) feeds: Arc<Feeds>,
     log: RaftLog,
@@ -243,6 +244,7 @@ impl Replicated {
 
         let api = machine.api;
         let consistency = machine.consistency.clone();
+        let empty_ranges = Arc::clone(&machine.empty_ranges);
         let parts = Parts {
             engine: Arc::clone(&engine),
             log: log.clone(),
@@ -272,6 +274,7 @@ impl Replicated {
             clock,
             key_mode,
             consistency,
+            empty_ranges,
             destroys: Arc::default(),
             feeds: Arc::default(),
             log,
@@ -289,7 +292,7 @@ impl Replicated {
         (key_mode, has_pinner): (KeyModeCell, bool),
         driven: super::Driven,
     ) -> Replicated {
-        let super::Driven { handle, log, consistency, .. } = driven;
+        let super::Driven { handle, log, consistency, empty_ranges, .. } = driven;
         let handle = RaftHandle(handle);
         let shell = Mutex::new(None);
         let key_mode = Arc::new(key_mode);
@@ -301,6 +304,7 @@ impl Replicated {
             clock,
             key_mode,
             consistency,
+            empty_ranges,
             destroys: Arc::default(),
             feeds: Arc::default(),
             log,

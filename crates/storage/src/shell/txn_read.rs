@@ -78,6 +78,8 @@ pub struct TxnView {
     /// stale read.
     is_stale_read: bool,
     is_leased: bool,
+    /// See [`txn::EmptyRanges::batches`].
+    batches: u64,
 }
 
 impl TxnView {
@@ -108,6 +110,9 @@ impl TxnView {
         read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> Result<T, txn::Error>,
     ) -> Result<Result<T, KeyError>> {
         let at = if self.is_stale_read { at.into_stale_read() } else { *at };
+        let hints = self.storage.inner().replicated().empty_ranges.hints(self.batches);
+        let at = Read { hints: Some(hints), ..at };
+
         let (snapshot, region) = &self.region_snapshot;
         match self.storage.with_txn_records(&**snapshot, |records| read(&at, records, region)) {
             Ok(found) => Ok(Ok(found)),
@@ -175,7 +180,8 @@ impl Storage {
             ReadTarget::Range(_) | ReadTarget::Ranges(_) => inner.check_txn_read(ctx, &[])?,
         }
 
-        // The search for fences must begin before the snapshot is taken.
+        // Both must precede the snapshot.
+        let batches = inner.replicated().empty_ranges.batches();
         let fence_search = inner.executor().fences.search();
 
         // Any replica can serve a stale read at or below its resolved timestamp.
@@ -216,7 +222,14 @@ impl Storage {
         } else if is_follower {
             inner.follower_reads.fetch_add(1, Ordering::Relaxed);
         }
-        Ok(self.checked_view(region_snapshot, is_stale_read, is_leased, target.span(), at.version))
+        Ok(self.checked_view(
+            region_snapshot,
+            is_stale_read,
+            is_leased,
+            batches,
+            target.span(),
+            at.version,
+        ))
     }
 
     /// Returns the number of transactional reads that this store has served as stale reads.
@@ -243,8 +256,9 @@ impl Storage {
         span: KeySpan,
         version: TimeStamp,
     ) -> Result<Result<TxnView, KeyError>> {
+        let batches = self.inner().replicated().empty_ranges.batches();
         let region_snapshot = self.view()?.region(&ctx.for_leader())?;
-        Ok(self.checked_view(region_snapshot, false, true, span, version))
+        Ok(self.checked_view(region_snapshot, false, true, batches, span, version))
     }
 
     /// Wraps a snapshot in a view, after checking `version` against the GC safe point.
@@ -253,11 +267,12 @@ impl Storage {
         region_snapshot: RegionSnapshot,
         is_stale_read: bool,
         is_leased: bool,
+        batches: u64,
         span: KeySpan,
         version: TimeStamp,
     ) -> Result<TxnView, KeyError> {
         self.inner().executor().safe_point.check_read(span, version)?;
-        Ok(TxnView { storage: self.clone(), region_snapshot, is_stale_read, is_leased })
+        Ok(TxnView { storage: self.clone(), region_snapshot, is_stale_read, is_leased, batches })
     }
 
     /// Takes the snapshot for a current read. The snapshot contains all commits at or below the

@@ -2,7 +2,7 @@
 
 use types::key;
 
-use super::{Cursor, STEPS_BEFORE_SEEK, replace, step_or_seek};
+use super::{Cursor, STEPS_BEFORE_SEEK, replace, skip::RUN_KEYS_MIN, step_or_seek};
 use crate::{
     error::Result,
     layout,
@@ -32,6 +32,7 @@ impl Cursor<'_> {
         let mut pairs = 0;
         let mut bytes = 0;
         let mut old_versions = 0;
+        let mut deleted_keys = 0;
         let mut failure = None;
         let next_lock = self.locks.as_ref().filter(|locks| locks.valid()).map(|locks| locks.key());
         self.records.visit(next_lock, &mut |stored, record| {
@@ -70,6 +71,12 @@ impl Cursor<'_> {
                 }
                 pairs += 1;
                 bytes += key::decoded_len(encoded) + value.len();
+                deleted_keys = 0;
+            } else {
+                deleted_keys += 1;
+                if deleted_keys > RUN_KEYS_MIN {
+                    return false;
+                }
             }
 
             replace(&mut self.encoded, encoded);

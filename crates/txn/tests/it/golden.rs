@@ -356,6 +356,7 @@ impl Script {
             resolved: &resolved,
             committed: &committed,
             ignores_later_ingests,
+            hints: None,
         };
 
         // Raise `max_ts`, then check the in-memory locks, then take the snapshot. This order

@@ -2,6 +2,7 @@
 //! tests, golden scripts, and searches for inconsistent histories.
 #![expect(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
+mod empty_ranges;
 mod gc;
 mod golden;
 mod histories;

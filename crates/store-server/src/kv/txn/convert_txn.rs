@@ -22,6 +22,7 @@ pub(crate) fn read(context: Option<&kvrpcpb::Context>, version: u64) -> Read<'_>
         resolved: &context.resolved_locks,
         committed: &context.committed_locks,
         ignores_later_ingests: context.request_source == client::wire::BACKUP_SOURCE,
+        hints: None,
     }
 }
 

@@ -1,0 +1,117 @@
+//! Moves a cursor past a run of deleted keys, with the help of [`EmptyRanges`](crate::EmptyRanges).
+
+use types::{
+    Bytes, KeyRange,
+    marks::{HAS_TEST_HOOKS, sometimes},
+};
+
+use super::{Cursor, STEPS_BEFORE_SEEK, is_at, replace, skip_versions, split_write_key, view};
+use crate::{error::Result, write::WriteKind};
+
+/// This many deleted keys in a row are worth a lookup, and as many more are worth a report. Tests and
+/// the simulator have few keys.
+pub(super) const RUN_KEYS_MIN: usize = if HAS_TEST_HOOKS { 1 } else { 16 };
+
+/// A key ends the run if this many lock and rollback records follow its last change.
+const NON_CHANGES_MAX: usize = 128;
+
+impl Cursor<'_> {
+    /// Moves the `records` iterator to the next key that may exist. It may overtake the lock
+    /// iterator, because a locked key reads the same without the records that were skipped.
+    pub(super) fn skip_deleted(&mut self) -> Result<()> {
+        let hints = self.read.hints.filter(|_| !self.read.ignores_later_ingests);
+        let Some(hints) = hints.filter(|_| self.records.valid()) else { return Ok(()) };
+        let reverse = self.options.reverse;
+        let ts = self.read.version;
+
+        let first = Bytes::copy_from_slice(split_write_key(self.records.key())?.0);
+        let mut known = hints.next(&first, ts, reverse);
+        let mut key = Vec::new();
+        let mut last = Vec::new();
+        let mut steps = 0;
+        while self.records.valid() {
+            replace(&mut key, split_write_key(self.records.key())?.0);
+            let is_reached =
+                |it: &mut KeyRange| if reverse { key < it.end } else { key >= it.start };
+            if let Some(range) = known.take_if(is_reached) {
+                if range.contains(&key) && !self.seek_past(&range)? {
+                    break;
+                }
+                known = hints.next(self.records.key(), ts, reverse);
+                continue;
+            }
+
+            let is_deleted = if reverse { self.pass_reverse(&key)? } else { self.pass(&key)? };
+            if !is_deleted {
+                break;
+            }
+            std::mem::swap(&mut key, &mut last);
+            steps += 1;
+        }
+
+        if steps >= RUN_KEYS_MIN {
+            let (low, high) = if reverse { (last.into(), first) } else { (first, last.into()) };
+            hints.report(&KeyRange::new(low, engine::past_versions(&high)), ts);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the iterator is still valid.
+    fn seek_past(&mut self, range: &KeyRange) -> Result<bool> {
+        sometimes!("txn: scan skips a range that is known to be empty");
+        if self.options.reverse {
+            Ok(self.records.seek_for_prev(&range.start)?)
+        } else {
+            Ok(self.records.seek(&range.end)?)
+        }
+    }
+
+    /// Moves forward past `key` if it does not exist and has no later record. Otherwise only passes
+    /// records that change nothing.
+    fn pass(&mut self, key: &[u8]) -> Result<bool> {
+        for _ in 0..NON_CHANGES_MAX {
+            match self.visible_kind()? {
+                None | Some(WriteKind::Put) => break,
+                Some(WriteKind::Delete) => skip_versions(&mut *self.records, key)?,
+                Some(WriteKind::Lock | WriteKind::Rollback) => drop(self.records.next()?),
+            }
+            if !is_at(&*self.records, key) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Like [`Cursor::pass`] for a reverse scan, which meets the oldest record of a key first.
+    fn pass_reverse(&mut self, key: &[u8]) -> Result<bool> {
+        let mut may_exist = false;
+        for _ in 0..STEPS_BEFORE_SEEK {
+            match self.visible_kind()? {
+                None | Some(WriteKind::Put) => may_exist = true,
+                Some(WriteKind::Delete) => may_exist = false,
+                Some(WriteKind::Lock | WriteKind::Rollback) => {}
+            }
+            self.records.prev()?;
+            if !is_at(&*self.records, key) {
+                break;
+            }
+        }
+
+        // The key has many versions, so check it from its newest one.
+        if is_at(&*self.records, key) {
+            self.records.seek(key)?;
+            may_exist = !self.pass(key)?;
+            self.records.seek_for_prev(key)?;
+        }
+        if may_exist {
+            self.records.seek_for_prev(&engine::past_versions(key))?;
+        }
+        Ok(!may_exist)
+    }
+
+    /// Returns the kind of the current record, or `None` if it is above the read timestamp.
+    fn visible_kind(&self) -> Result<Option<WriteKind>> {
+        let (_, commit_ts) = split_write_key(self.records.key())?;
+        Ok((commit_ts <= self.read.version).then_some(view(&*self.records)?.kind))
+    }
+}

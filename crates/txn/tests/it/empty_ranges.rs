@@ -1,0 +1,97 @@
+//! Tests scans that skip runs of deleted keys.
+
+use std::sync::Arc;
+
+use engine::{ColumnFamily, Engine, MemoryEngine, Meter, Snapshot, WriteBatch};
+use runtime::Rng;
+use txn::{EmptyRanges, Key, Read, ScanOptions, Write, WriteKind};
+use types::{Bytes, KeyRange, TimeStamp};
+
+#[derive(Default)]
+struct Store {
+    engine: MemoryEngine,
+    ranges: EmptyRanges,
+    batch: WriteBatch,
+}
+
+impl Store {
+    fn add(&mut self, number: u64, kind: WriteKind, ms: u64) {
+        let mut write = Write::new(kind, at(ms));
+        write.short_value = (kind == WriteKind::Put).then(|| ms.to_string().into());
+        let key = Key::new(name(number)).at(at(ms));
+        self.ranges.before_put(&key);
+        self.batch.put(ColumnFamily::Write, key, write.encode());
+    }
+
+    fn write(&mut self) {
+        self.engine.write(std::mem::take(&mut self.batch)).unwrap();
+        self.ranges.finish_batch();
+    }
+
+    fn view(&self) -> (u64, Arc<dyn Snapshot>) {
+        (self.ranges.batches(), self.engine.snapshot().unwrap())
+    }
+}
+
+fn name(number: u64) -> Bytes {
+    format!("job/{number:05}").into()
+}
+
+fn at(ms: u64) -> TimeStamp {
+    TimeStamp::compose(ms, 0)
+}
+
+#[test]
+fn taking_a_job_does_not_step_over_finished_jobs() {
+    for reverse in [false, true] {
+        let job = |nth: u64| if reverse { 5000 - nth } else { nth };
+        let mut store = Store::default();
+        for nth in 0..2000 {
+            store.add(job(nth), WriteKind::Put, 1);
+        }
+
+        // The first job never finishes, and the applier is never idle.
+        for nth in 1..2000 {
+            store.write();
+            let (batches, snapshot) = store.view();
+            store.add(job(nth), WriteKind::Delete, 10 * nth + 5);
+
+            let read = Read { hints: Some(store.ranges.hints(batches)), ..Read::at(at(10 * nth)) };
+            let snapshot = Meter::bounded(200, |_| true).wrap(snapshot);
+            let options = ScanOptions { reverse, ..ScanOptions::limit(2) };
+            let found = read.scan(&*snapshot, &KeyRange::all(), &options).unwrap();
+            assert_eq!(found[1].as_ref().unwrap().key, name(job(nth)));
+        }
+    }
+}
+
+/// Records arrive at any timestamp, as from late commits and ingests, and also during scans.
+#[test]
+fn hints_never_change_a_result() {
+    use WriteKind::*;
+
+    for seed in 0..100 {
+        let mut rng = Rng::new(seed);
+        let mut store = Store::default();
+        let mut view = store.view();
+        for now in (1..400).map(|step| 5000 + 100 * step) {
+            let kind = [Put, Delete, Delete, Delete, Lock, Rollback][rng.range(0..6) as usize];
+            store.add(rng.range(0..16), kind, now - rng.range(0..3000));
+            if rng.chance(0.5) {
+                store.write();
+            }
+            if rng.chance(0.7) {
+                view = store.view();
+            }
+
+            let start = rng.range(0..8);
+            let range = KeyRange::new(name(start), name(start + rng.range(1..16)));
+            let limit = rng.range(1..5) as usize;
+            let options = ScanOptions { reverse: rng.chance(0.5), ..ScanOptions::limit(limit) };
+            let plain = Read::at(at(now - rng.range(0..3000)));
+            let hinted = Read { hints: Some(store.ranges.hints(view.0)), ..plain };
+            let scan = |read: Read<'_>| read.scan(&*view.1, &range, &options).unwrap();
+            assert_eq!(scan(hinted), scan(plain), "seed {seed} at {now}");
+        }
+    }
+}
