@@ -63,7 +63,7 @@ pub use views::{ReadStamp, Replica, TickTimes, Views};
 
 use types::{Bytes, KeyRange, Region, RegionError, RegionId, TimeStamp};
 
-use crate::{RegionEvent, RegionReport, store::Response};
+use crate::{RegionEvent, RegionReport, store::Response, traffic::LoadSplit};
 
 /// A callback for the result of a request.
 pub trait Waiter<A>: Send + 'static {
@@ -109,6 +109,9 @@ pub trait Events: std::fmt::Debug + Send + Sync {
     /// Asks the scheduler to allocate IDs for the new regions that start at `keys`. The
     /// implementation must then submit a [`RequestKind::Split`](crate::store::RequestKind).
     fn ask_split(&self, region: Region, keys: Vec<Bytes>);
+
+    /// Like [`Events::ask_split`], but must first check for a spare store if the split needs one.
+    fn ask_load_split(&self, _split: LoadSplit) {}
 
     /// Reports that a region led by this store has split into `regions`, which are in key order.
     fn report_split(&self, regions: Vec<Region>);

@@ -19,7 +19,7 @@ use std::{
 
 use types::{Bytes, Region};
 
-pub use load_split::LoadLimits;
+pub use load_split::{LoadLimits, LoadSplit};
 
 /// The kind of a request, as in PD's query statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,8 +156,9 @@ impl TrafficReport {
 /// The keys that one sampled request accessed, encoded as in the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sample {
+    pub(crate) query: Query,
     pub(crate) first: Bytes,
-    /// The last key of a scan. For other requests, it equals `first`.
+    /// The last key of a scan or a small batch. For other requests, it equals `first`.
     pub(crate) last: Bytes,
     /// The size of the request's keys and values.
     pub(crate) bytes: u64,

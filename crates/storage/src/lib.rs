@@ -70,5 +70,5 @@ pub use shell::{
 #[cfg(feature = "manual-driver")]
 pub use shell::{Driven, Driver, EntryApplier};
 pub use statistics::Statistics;
-pub use traffic::pick;
+pub use traffic::{pick, sample_batch};
 pub use txn_write::{Purpose, TxnWrite};

@@ -19,7 +19,7 @@ use crate::{
     Error, Result,
     raw::Checks,
     regions::{self, Access},
-    traffic::{pair_bytes, pick},
+    traffic::{pair_bytes, sample_batch},
     value::{self, Parts},
 };
 
@@ -154,7 +154,9 @@ impl Reader<'_> {
         }
 
         let served = Served { query: Query::Get, keys: keys.len(), bytes: pair_bytes(&found) };
-        let sample = |random| pick(keys, random).map(|key| (&key[..], &key[..]));
+        let sample = |random| {
+            sample_batch(keys.iter(), served, random).map(|(first, last)| (&first[..], &last[..]))
+        };
         self.checks.count_raw_read(region.id, served, sample);
         Ok(found)
     }

@@ -13,6 +13,10 @@ use crate::{
     raw::{Checks, Routed},
 };
 
+/// Up to these sizes, most of a batch's cost is per request.
+const SMALL_BATCH_KEYS: usize = 32;
+const SMALL_BATCH_BYTES: usize = 64 << 10;
+
 impl Checks {
     /// Counts a raw read. `sample` returns the first and last user key that the read accessed.
     pub(crate) fn count_raw_read<'a>(
@@ -53,12 +57,12 @@ impl Checks {
 
         let served = Served { query, keys: changes.len().max(1), bytes: command.size() };
         self.regions.views().count_request(region.id, served, |random| {
-            let key = match pick(changes, random) {
-                Some(Modify::Put { key, .. } | Modify::Delete { key, .. }) => key,
-                Some(Modify::DeleteRange { .. }) => return None,
-                None => swapped_key?,
-            };
-            Some((key.clone(), key.clone()))
+            let keys = changes.iter().filter_map(|change| match change {
+                Modify::Put { key, .. } | Modify::Delete { key, .. } => Some(key),
+                Modify::DeleteRange { .. } => None,
+            });
+            let (first, last) = sample_batch(keys.chain(swapped_key), served, random)?;
+            Some((first.clone(), last.clone()))
         });
     }
 
@@ -74,6 +78,19 @@ impl Checks {
             sample(random).map(|(first, last)| (key::encode(first), key::encode(last)))
         });
     }
+}
+
+/// Returns the first and last key of a batch's sample. A split between the keys of a small batch
+/// doubles its cost. It divides the cost of a large batch, which one random key therefore represents.
+pub fn sample_batch<'a>(
+    mut keys: impl Iterator<Item = &'a Bytes> + Clone,
+    served: Served,
+    random: usize,
+) -> Option<(&'a Bytes, &'a Bytes)> {
+    if served.keys > SMALL_BATCH_KEYS || served.bytes > SMALL_BATCH_BYTES {
+        return keys.nth(random.checked_rem(served.keys)?).map(|key| (key, key));
+    }
+    keys.clone().min().zip(keys.max())
 }
 
 /// Picks the item that represents a batch in a sample. Returns `None` for an empty batch.

@@ -397,6 +397,13 @@ impl SchedulerClient {
         Ok(stores.into_iter().map(|store| (StoreId(store.id), store.address)).collect())
     }
 
+    /// Returns the number of stores that are neither removed nor being decommissioned.
+    pub(crate) async fn serving_stores(&self) -> Result<usize> {
+        let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
+        let stores = call_pd!(self.get_all_stores(request)).stores;
+        Ok(stores.iter().filter(|store| store.state() == metapb::StoreState::Up).count())
+    }
+
     /// Returns the name and version of each store's binary, except for removed stores.
     pub(crate) async fn store_binaries(&self) -> Result<Vec<(StoreId, String)>> {
         let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };

@@ -10,7 +10,7 @@ use std::{
 };
 
 use runtime::{Clock, task::CpuTimes};
-use types::{Region, RegionError, limits};
+use types::{RegionError, limits};
 
 use super::{
     Commits, DiskSpaceFn, Events, Transport, Views, Waiter,
@@ -205,8 +205,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         self.traffic.set_limits(self.store.load_limits());
         if let Some(Actions { reports, splits }) = self.traffic.read_if_due(now.as_secs()) {
             self.store.step(Input::Report(reports))?;
-            for (region, key) in splits {
-                self.events.ask_split(Region::clone(&region), vec![key]);
+            for split in splits {
+                self.events.ask_load_split(split);
             }
         }
 

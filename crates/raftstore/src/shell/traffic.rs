@@ -13,14 +13,14 @@ use std::{
 };
 
 use runtime::Clock;
-use types::{Bytes, Region, RegionId, key, limits, sync::Mutex};
+use types::{Bytes, RegionId, key, limits, sync::Mutex};
 
 use super::{KeyEncodingFn, Views};
 use crate::{
     RegionReport,
     apply::Written,
     traffic::{
-        LoadLimits, Query, Reading, Sample, Served, Traffic, TrafficReport,
+        LoadLimits, LoadSplit, Query, Reading, Sample, Served, Traffic, TrafficReport,
         load_split::{LoadSplitter, SAMPLES_PER_S},
         tracker::Tracker,
     },
@@ -77,8 +77,8 @@ pub(super) struct Monitor {
 pub(super) struct Actions {
     /// The regions that should send a heartbeat.
     pub(super) reports: Vec<RegionId>,
-    /// The regions that should split, each with its split key.
-    pub(super) splits: Vec<(Arc<Region>, Bytes)>,
+    /// The regions that should split.
+    pub(super) splits: Vec<LoadSplit>,
 }
 
 impl Views {
@@ -86,7 +86,7 @@ impl Views {
     /// here, but when the write is applied.
     ///
     /// `sample` runs only for a few requests to a hot region. It returns the first and the last key
-    /// that the request accessed, encoded as in the engine. For a batch, it should use its
+    /// that the request accessed, encoded as in the engine. For a large batch, it should use its
     /// pseudo-random argument to pick one item.
     pub fn count_request(
         &self,
@@ -110,7 +110,7 @@ impl Views {
                     ^ counters.bytes_written.load(Ordering::Relaxed);
                 let random = scramble(number ^ salt.rotate_left(32));
                 if random.is_multiple_of(stride) {
-                    counters.add_sample(bytes, || sample((random >> 32) as usize));
+                    counters.add_sample(served, || sample((random >> 32) as usize));
                 }
             }
         });
@@ -150,7 +150,7 @@ impl Views {
 }
 
 impl Counters {
-    fn add_sample(&self, bytes: usize, sample: impl FnOnce() -> Option<(Bytes, Bytes)>) {
+    fn add_sample(&self, served: Served, sample: impl FnOnce() -> Option<(Bytes, Bytes)>) {
         // Skip the sample rather than wait for the lock.
         let Some(mut samples) = self.samples.try_lock() else { return };
         if samples.len() < SAMPLES_MAX
@@ -160,7 +160,7 @@ impl Counters {
             // Copy the keys, because they may share the buffer of a large request.
             let first = Bytes::copy_from_slice(&first);
             let last = Bytes::copy_from_slice(&last);
-            samples.push(Sample { first, last, bytes: bytes as u64 });
+            samples.push(Sample { query: served.query, first, last, bytes: served.bytes as u64 });
         }
     }
 

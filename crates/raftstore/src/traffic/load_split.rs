@@ -2,8 +2,9 @@
 //!
 //! A region is *hot* while it exceeds a threshold. The store samples the requests to a hot region.
 //! After ten hot seconds in a row, the median of the earlier samples becomes the split key. The
-//! samples of the last two seconds then test that key: each side must get a quarter of the load. A
-//! single hot key, ascending keys and scans that span the key all fail the test.
+//! samples of the last two seconds then test that key: moving either side to another store must save
+//! this store a quarter of its work. A single hot key and ascending keys fail the test. So do scans and
+//! transactions that span the key, because both sides would serve them.
 //!
 //! Splitting terminates, because a region is hot only if it also has a sixteenth of the load of its
 //! store. A steady load therefore yields a few dozen regions per store at most, however low the
@@ -11,9 +12,9 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
-use types::{Bytes, Region, RegionId, key};
+use types::{Bytes, PeerRole, Region, RegionId, key};
 
-use super::{Reading, Sample, Traffic};
+use super::{Query, Reading, Sample, Traffic};
 use crate::split_check::KeyEncoding;
 
 /// The time for which a region must stay hot before it is split.
@@ -32,6 +33,21 @@ const TEST_SAMPLES_MIN: usize = 4;
 /// A hot region has at least `1 / SHARE_DIVISOR` of the load of all regions that its store leads.
 /// The scheduler can already balance smaller regions by moving them whole.
 const SHARE_DIVISOR: u64 = 16;
+
+/// The work of a write on its leader, relative to a read or to the same write on a follower.
+const LEADER_WRITE_COST: u64 = 4;
+
+/// A split that would reduce the load of this store.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LoadSplit {
+    /// The hot region.
+    pub region: Arc<Region>,
+    /// The split key.
+    pub key: Bytes,
+    /// Whether the split helps only if a store without a replica can take one side.
+    pub needs_spare_store: bool,
+}
 
 /// The load above which a region is split. A threshold of 0 is disabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,13 +90,12 @@ impl LoadSplitter {
     }
 
     /// Takes the readings of all led regions that had traffic in the last `elapsed_s` seconds.
-    /// Returns the regions to split, each with its split key.
     pub(crate) fn advance(
         &mut self,
         elapsed_s: u64,
         readings: Vec<Reading>,
         encoding: KeyEncoding,
-    ) -> Vec<(Arc<Region>, Bytes)> {
+    ) -> Vec<LoadSplit> {
         let mut store = Traffic::default();
         for reading in &readings {
             store += reading.traffic;
@@ -107,9 +122,7 @@ impl LoadSplitter {
 
             // Decide, and start a new wait whether or not a split key was found.
             if hot.hot_s >= HOT_S {
-                if let Some(key) = hot.split_key(&region, measure) {
-                    splits.push((region.clone(), key));
-                }
+                splits.extend(hot.split(&region, measure));
                 hot = Hot { incarnation, stride: hot.stride, ..Hot::default() };
             }
             self.hot.insert(region.id, hot);
@@ -139,12 +152,12 @@ impl LoadSplitter {
 }
 
 impl Hot {
-    fn split_key(&mut self, region: &Region, measure: Measure) -> Option<Bytes> {
+    fn split(&mut self, region: &Arc<Region>, measure: Measure) -> Option<LoadSplit> {
         self.samples.sort_unstable_by(|one, other| one.first.cmp(&other.first));
-        let total = measure.sum(self.samples.iter());
+        let total = measure.sum(&self.samples);
         let mut below = 0;
         let median = self.samples.iter().find(|sample| {
-            below += measure.of(sample);
+            below += measure.work(sample);
             2 * below > total
         })?;
 
@@ -152,13 +165,19 @@ impl Hot {
         // more even just after it.
         let next = self.samples.iter().find(|sample| median.first < sample.first);
         let candidates = [median].into_iter().chain(next).map(|sample| &sample.first);
-        let key = candidates.max_by_key(|key| measure.lighter_side(&self.samples, key))?;
+        let key =
+            candidates.rev().min_by_key(|key| measure.work_after(&self.samples, key, false))?;
 
         let tests = &self.test_samples;
-        let is_even = tests.len() >= TEST_SAMPLES_MIN
-            && 4 * measure.lighter_side(tests, key) >= measure.sum(tests.iter());
+        let helps = |follows| 4 * measure.work_after(tests, key, follows) <= 3 * measure.sum(tests);
         let is_inside = region.range.start < key && region.range.contains(key);
-        (is_even && is_inside).then(|| key.clone())
+        if tests.len() < TEST_SAMPLES_MIN || !is_inside || !helps(false) {
+            return None;
+        }
+
+        let voters = region.peers.iter().filter(|peer| peer.role == PeerRole::Voter).count();
+        let needs_spare_store = voters < 2 || !helps(true);
+        Some(LoadSplit { region: Arc::clone(region), key: key.clone(), needs_spare_store })
     }
 }
 
@@ -170,15 +189,40 @@ impl Measure {
         }
     }
 
-    fn sum<'a>(self, samples: impl Iterator<Item = &'a Sample>) -> u64 {
-        samples.map(|sample| self.of(sample)).sum()
+    /// Returns the leader's work for a request.
+    fn work(self, sample: &Sample) -> u64 {
+        self.of(sample) * if sample.query.is_read() { 1 } else { LEADER_WRITE_COST }
     }
 
-    /// Returns the load of the side that gets less after a split at `key`. A request that spans the
-    /// key counts for neither side.
-    fn lighter_side(self, samples: &[Sample], key: &Bytes) -> u64 {
-        let left = self.sum(samples.iter().filter(|sample| sample.last < key));
-        left.min(self.sum(samples.iter().filter(|sample| *key <= sample.first)))
+    fn sum(self, samples: &[Sample]) -> u64 {
+        samples.iter().map(|sample| self.work(sample)).sum()
+    }
+
+    /// Returns the work of the busier leader after a split at `key`. If each leader `follows` the
+    /// other side, it still applies that side's writes.
+    fn work_after(self, samples: &[Sample], key: &Bytes, follows: bool) -> u64 {
+        let mut left = 0;
+        let mut right = 0;
+        for sample in samples {
+            let is_left = sample.first < key;
+            let is_right = sample.last >= key;
+
+            // A transaction that is cut loses its one-phase commit.
+            let entries =
+                if is_left && is_right && sample.query == Query::Prewrite { 2 } else { 1 };
+            let leading = entries * self.work(sample);
+            let following =
+                if follows && !sample.query.is_read() { entries * self.of(sample) } else { 0 };
+            if is_left {
+                left += leading;
+                right += following;
+            }
+            if is_right {
+                right += leading;
+                left += following;
+            }
+        }
+        left.max(right)
     }
 }
 

@@ -180,14 +180,18 @@ async fn heartbeats_carry_the_traffic() {
 
 /// Reads 100 keys evenly until the region splits. Returns the split key as it is stored.
 async fn split_key_under_load(api: ApiMode, is_txn: bool) -> Vec<u8> {
-    let (server, client) = start(api, |config| config.split.qps_threshold = 1).await;
+    let (server, client) = start(api, |config| {
+        config.split.qps_threshold = 1;
+        config.node.stores = 3;
+    })
+    .await;
     let txn = client.txn();
     if !is_txn {
         client.raw().put(name(0), "v").await.unwrap();
     }
 
     let storage = server.storage().unwrap();
-    let before = storage.regions();
+    let before = storage::identity::bootstrap_ranges(api);
     let get = async |number| {
         if is_txn {
             txn.begin().await.unwrap().get(name(number)).await.unwrap()
@@ -201,7 +205,7 @@ async fn split_key_under_load(api: ApiMode, is_txn: bool) -> Vec<u8> {
     let read = async || {
         join_all(numbers.by_ref().take(3).map(&get)).await;
         let mut starts = storage.regions().into_iter().map(|region| region.range.start);
-        starts.find(|start| before.iter().all(|region| region.range.start != start))
+        starts.find(|start| before.iter().all(|range| range.start != start))
     };
     eventually("the load splits the region", read, Option::is_some).await.unwrap().to_vec()
 }

@@ -41,10 +41,10 @@ use crate::{
     command::Command,
     fences::FenceIndex,
     lock_policy::{LockPolicy, TableUse},
-    pick,
     raw::Routed,
     regions,
     safe_point::SafePoint,
+    sample_batch,
     txn_write::{DynCommand, Invocation, Properties},
     value,
 };
@@ -377,7 +377,7 @@ impl Storage {
 
         if let Some(query) = properties.query {
             let served = Served { query, keys: keys.len(), bytes: size };
-            let sample = |random| pick(&keys, random).map(|key| (key, key));
+            let sample = |random| sample_batch(keys.iter(), served, random);
             inner.checks().count_txn(region.id, served, sample);
         }
 

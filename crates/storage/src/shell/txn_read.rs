@@ -147,7 +147,7 @@ impl Storage {
 
     /// Counts a successful transactional read in its region's traffic. `sample` runs only for a few
     /// reads of a hot region, and returns the first and last user key that the read accessed. For a
-    /// batch, it should pass its argument to [`pick`](crate::pick).
+    /// batch, it should pass its argument to [`sample_batch`](crate::sample_batch).
     pub fn count_txn_read<'a>(
         &self,
         region_id: RegionId,

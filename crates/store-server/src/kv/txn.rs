@@ -37,7 +37,7 @@ use rpc::{
     convert::{self, context},
 };
 use runtime::offload;
-use storage::{ReadTarget, TxnWrite, pick};
+use storage::{ReadTarget, TxnWrite, sample_batch};
 use txn::{
     FoundKey, KeyError, Lock, Read, ScanOptions,
     commands::{
@@ -194,7 +194,7 @@ impl KvService {
         let served = Served { query: Query::Get, keys: keys.len(), bytes: size_of_pairs(&pairs) };
         let exec_details_v2 =
             wants_details.then(|| details(&served, keys.len() as u64, Duration::ZERO).into());
-        let sample = |random| pick(&keys, random).map(|key| (key, key));
+        let sample = |random| sample_batch(keys.iter(), served, random);
         self.storage().count_txn_read(region_id, served, sample);
 
         attach_reservation(&mut pairs, reservation);

@@ -108,6 +108,12 @@ impl Events for StoreEvents {
         }
     }
 
+    fn ask_load_split(&self, split: raftstore::traffic::LoadSplit) {
+        if let Some(receivers) = self.receivers.get() {
+            receivers.operators.split_for_load(split);
+        }
+    }
+
     fn report_split(&self, regions: Vec<Region>) {
         let report = self.unreported.track(&regions);
         let scheduler = self.scheduler.clone();

@@ -77,6 +77,18 @@ impl OperatorRunner {
         self.spawn_split(region.id, async move |inner| inner.split(region, keys).await);
     }
 
+    /// Splits a hot region, if another store can take over some of its work.
+    pub(crate) fn split_for_load(&self, split: raftstore::traffic::LoadSplit) {
+        self.spawn_split(split.region.id, async move |inner| {
+            if split.needs_spare_store
+                && inner.scheduler.serving_stores().await? <= split.region.peers.len()
+            {
+                return Ok(());
+            }
+            inner.split(Region::clone(&split.region), vec![split.key]).await
+        });
+    }
+
     /// Runs a split in the background. Does nothing if the region is already splitting or too many
     /// splits are in flight.
     fn spawn_split<S>(&self, region: RegionId, split: impl FnOnce(Arc<Inner>) -> S)

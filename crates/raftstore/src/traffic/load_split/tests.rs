@@ -4,7 +4,6 @@ use runtime::Rng;
 use types::KeyRange;
 
 use super::*;
-use crate::traffic::Query;
 
 const LIMITS: LoadLimits = LoadLimits { requests_per_s: 100, bytes_per_s: 1 << 20 };
 
@@ -13,7 +12,7 @@ fn name(number: u64) -> Bytes {
 }
 
 fn point(key: Bytes) -> Sample {
-    Sample { first: key.clone(), last: key, bytes: 10 }
+    Sample { query: Query::Get, first: key.clone(), last: key, bytes: 10 }
 }
 
 fn uniform(_: u64, rng: &mut Rng) -> Sample {
@@ -25,6 +24,7 @@ struct Model {
     splitter: LoadSplitter,
     encoding: KeyEncoding,
     regions: Vec<Arc<Region>>,
+    has_spare_store: bool,
     rng: Rng,
 }
 
@@ -32,7 +32,13 @@ impl Model {
     fn new(limits: LoadLimits) -> Model {
         let splitter = LoadSplitter::new(limits);
         let regions = vec![Arc::default()];
-        Model { splitter, encoding: KeyEncoding::Raw, regions, rng: Rng::new(1) }
+        Model {
+            splitter,
+            encoding: KeyEncoding::Raw,
+            regions,
+            has_spare_store: true,
+            rng: Rng::new(1),
+        }
     }
 
     /// Serves `rate` requests per second, and returns the new split keys. `request` receives the
@@ -59,9 +65,11 @@ impl Model {
                 }
             }
 
-            for (parent, key) in self.splitter.advance(1, readings, self.encoding) {
-                self.split(&parent, &key);
-                keys.push(key);
+            for split in self.splitter.advance(1, readings, self.encoding) {
+                if self.has_spare_store || !split.needs_spare_store {
+                    self.split(&split.region, &split.key);
+                    keys.push(split.key);
+                }
             }
         }
         keys
@@ -139,4 +147,28 @@ fn encoded_split_key_has_no_version_and_is_never_raw() {
     let keys = encoded().run(30, 150, |_, rng| version(rng.range(1..=2), rng));
     assert_eq!(keys, [key::encode(&name(2))]);
     assert!(encoded().run(30, 150, uniform).is_empty());
+}
+
+/// A transaction on two random keys that are at most `distance` apart.
+fn transfer(distance: u64, rng: &mut Rng) -> Sample {
+    let group = rng.range(0..1_000_000) / distance * distance;
+    let [one, other] = [(); 2].map(|()| group + rng.range(0..distance));
+    Sample { query: Query::Prewrite, last: name(one.max(other)), ..point(name(one.min(other))) }
+}
+
+#[test]
+fn split_does_not_cut_many_transactions() {
+    assert!(Model::new(LIMITS).run(3000, 150, |_, rng| transfer(1_000_000, rng)).is_empty());
+    assert_eq!(Model::new(LIMITS).run(20, 150, |_, rng| transfer(1000, rng)).len(), 1);
+}
+
+#[test]
+fn split_needs_a_store_that_can_take_over_work() {
+    let splits = |replicas, has_spare_store| {
+        let region = Region { peers: vec![Default::default(); replicas], ..Region::default() };
+        let mut model =
+            Model { regions: vec![region.into()], has_spare_store, ..Model::new(LIMITS) };
+        model.run(20, 150, |_, rng| transfer(1, rng)).len()
+    };
+    assert_eq!([splits(1, false), splits(1, true), splits(3, false)], [0, 1, 1]);
 }
