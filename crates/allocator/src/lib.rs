@@ -7,7 +7,12 @@
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-#[cfg(all(feature = "mimalloc", not(feature = "jemalloc")))]
+// With glibc, linking mimalloc replaces `malloc`. That entry point takes a third of the instructions
+// of the aligned one, which `MiMalloc` always calls.
+#[cfg(all(feature = "mimalloc", not(feature = "jemalloc"), target_env = "gnu"))]
+use mimalloc as _;
+
+#[cfg(all(feature = "mimalloc", not(feature = "jemalloc"), not(target_env = "gnu")))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

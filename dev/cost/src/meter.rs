@@ -3,6 +3,7 @@
 //! Callgrind finds the functions of this module by name, so they must not be inlined or merged.
 
 use std::{
+    alloc::System,
     fmt,
     hint::black_box,
     path::Path,
@@ -10,13 +11,14 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-use mimalloc::MiMalloc;
+use mimalloc as _;
 use runtime::sim::CountingAllocator;
 
 use crate::{Result, workload::Workload};
 
+/// As in the product, mimalloc replaces the system's `malloc`.
 #[global_allocator]
-static ALLOCATOR: CountingAllocator<MiMalloc> = CountingAllocator::new(MiMalloc);
+static ALLOCATOR: CountingAllocator<System> = CountingAllocator::new(System);
 
 static EXCLUDED_ALLOCATIONS: AtomicUsize = AtomicUsize::new(0);
 
@@ -36,6 +38,10 @@ const CALLGRIND_ARGS: [&str; 12] = [
     "--D1=32768,8,64",
     "--LL=2097152,16,64",
 ];
+
+/// Callgrind would count each byte of a `rep movsb` as an instruction.
+const GLIBC_TUNABLES: &str =
+    "glibc.cpu.x86_rep_movsb_threshold=0x7fffffff:glibc.cpu.x86_rep_stosb_threshold=0x7fffffff";
 
 /// The counts of all three stores.
 #[derive(Clone, Copy, Debug)]
@@ -124,6 +130,7 @@ pub(crate) fn run_under_callgrind(
     std::fs::create_dir_all(dir)?;
     let profile = dir.join(workload.to_string());
     let output = Command::new("valgrind")
+        .env("GLIBC_TUNABLES", GLIBC_TUNABLES)
         .args(CALLGRIND_ARGS)
         .arg(format!("--callgrind-out-file={}", profile.display()))
         .arg(std::env::current_exe()?)

@@ -128,6 +128,7 @@ fn aggregate(
         column_id: Some(id),
         tp: Some(tp),
         collation: Some(UTF8MB4_BIN),
+        decimal: Some(if tp == DECIMAL { 2 } else { 0 }),
         pk_handle: Some(id == ID.0),
         ..ColumnInfo::default()
     };
