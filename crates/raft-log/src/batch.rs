@@ -54,6 +54,11 @@ impl LogBatch {
         LogBatch::default()
     }
 
+    /// Creates an empty batch with room for `count` operations.
+    pub fn with_capacity(count: usize) -> LogBatch {
+        LogBatch { operations: Vec::with_capacity(count) }
+    }
+
     /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
@@ -64,6 +69,7 @@ impl LogBatch {
     ///
     /// [`RaftLog::append`](super::RaftLog::append) rejects the batch unless `entries[0].index` is
     /// in `base_index + 1..=last_index + 1`.
+    #[inline]
     pub fn append(&mut self, region: u64, entries: Vec<LogEntry>) -> &mut LogBatch {
         if !entries.is_empty() {
             self.operations.push(Operation::Append { region, entries });

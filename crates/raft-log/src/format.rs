@@ -150,7 +150,7 @@ pub(crate) fn entry_crc(region: u64, index: u64, term: u64, kind: u8, data: &[u8
     head[8..16].copy_from_slice(&index.to_be_bytes());
     head[16..24].copy_from_slice(&term.to_be_bytes());
     head[24] = kind;
-    crc32c::crc32c_append(crc32c::crc32c(&head), data)
+    runtime::crc32c_append(runtime::crc32c_append(0, &head), data)
 }
 
 /// The blob overhead per entry: one byte for its kind.
@@ -273,9 +273,7 @@ pub(crate) fn put_remove(out: &mut Vec<u8>, region: u64) {
 }
 
 fn put_u64s<const N: usize>(out: &mut Vec<u8>, values: [u64; N]) {
-    for value in values {
-        out.extend_from_slice(&value.to_be_bytes());
-    }
+    out.extend_from_slice(values.map(u64::to_be_bytes).as_flattened());
 }
 
 /// Decodes the next operation of a digest.

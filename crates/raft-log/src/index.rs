@@ -135,6 +135,7 @@ pub(crate) struct NewEntry {
 impl Index {
     /// Creates `region` with base (0, 0) if it does not exist, and counts the base record as live
     /// data in `segment`. Returns whether the region was created.
+    #[inline]
     pub(crate) fn ensure_region(&mut self, region: u64, segment: Ordinal) -> Created {
         if self.regions.contains_key(&region) {
             return Created::No;

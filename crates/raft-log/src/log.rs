@@ -248,6 +248,11 @@ impl RaftLog {
         state.busy_since = (!is_idle).then_some(busy_since);
     }
 
+    /// Returns [`Statistics::unsynced_bytes`], without computing the other statistics.
+    pub fn unsynced_bytes(&self) -> u64 {
+        self.shared.state.lock().statistics.unsynced_bytes
+    }
+
     /// Returns the options that the log was opened with.
     pub fn options(&self) -> &Options {
         &self.shared.options

@@ -1,13 +1,13 @@
 //! The state protected by the log's mutex: the index, the pending write groups and the tickets.
 //! Nothing in this module does I/O.
 
-use std::{collections::BTreeMap, iter::Peekable};
+use std::iter::Peekable;
 
 use encryption::Keyring;
 use types::Bytes;
 
 use crate::{
-    Error, LogEntry, Result, STATE_BYTES_MAX, Statistics, Ticket,
+    Bounds, Error, LogEntry, Result, STATE_BYTES_MAX, Statistics, Ticket,
     batch::Operation,
     encrypt::StoredEntry,
     format::{self, EntryDigest, Origin},
@@ -44,7 +44,7 @@ pub(crate) struct PreparedBatch {
 impl PreparedBatch {
     /// Encrypts and checksums the entries. Called before taking the lock.
     pub(crate) fn new(operations: Vec<Operation>, keyring: &Keyring) -> PreparedBatch {
-        let mut stored = Vec::new();
+        let mut stored = Vec::with_capacity(operations.len());
         for operation in &operations {
             if let Operation::Append { region, entries } = operation {
                 stored
@@ -77,6 +77,8 @@ impl State {
         self.pending.ticket = ticket;
         let State { index, pending, statistics, .. } = self;
         let group = pending.reserve(size, &mut index.segments);
+        group.blob.reserve(batch.stored.len());
+        group.digest.reserve(size.digest as usize);
 
         let mut stored = batch.stored.into_iter();
         for operation in batch.operations {
@@ -114,15 +116,16 @@ impl State {
 
     /// Validates the operations by simulating their effect on each region's bounds.
     fn check(&self, operations: &[Operation]) -> Result<()> {
-        // The simulated base index and last index of each region in the batch.
-        let mut simulated: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
-        for operation in operations {
-            let region = operation.region();
-            let (base_index, last_index) = simulated.entry(region).or_insert_with(|| {
-                let bounds = self.index.bounds(region);
-                (bounds.base_index, bounds.last_index)
-            });
+        // A store's batch is in region order, so this sort usually only checks that.
+        let mut by_region: Vec<&Operation> = operations.iter().collect();
+        by_region.sort_by_key(|operation| operation.region());
+        by_region.chunk_by(|a, b| a.region() == b.region()).try_for_each(|it| self.check_region(it))
+    }
 
+    fn check_region(&self, operations: &[&Operation]) -> Result<()> {
+        let region = operations[0].region();
+        let Bounds { base_index, last_index, .. } = &mut self.index.bounds(region);
+        for operation in operations {
             match operation {
                 Operation::Append { entries, .. } => {
                     *last_index = check_append(region, entries, *base_index, *last_index)?;

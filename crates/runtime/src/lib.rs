@@ -7,6 +7,7 @@
 //! system that loses unsynced data in a crash.
 
 mod backoff;
+mod checksum;
 pub mod clock;
 pub mod fs;
 mod log_limiter;
@@ -25,6 +26,7 @@ pub mod testing;
 pub mod wait;
 
 pub use backoff::Backoff;
+pub use checksum::crc32c_append;
 pub use clock::Clock;
 pub use fs::{File, Fs};
 pub use log_limiter::LogLimiter;

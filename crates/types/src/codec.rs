@@ -74,6 +74,24 @@ pub fn get_record(bytes: &[u8]) -> Result<(u8, &[u8], usize), DecodeError> {
     Ok((version, payload, RECORD_HEADER - 1 + len as usize))
 }
 
+/// Like [`put_record`], for a record of exactly `N` bytes. It needs only one call of `crc32c`.
+pub fn fixed_record<const N: usize>(
+    version: u8,
+    payload: &[u8],
+    crc32c: impl Fn(&[u8]) -> u32,
+) -> [u8; N] {
+    // The length briefly takes the checksum's place, so that all checked bytes are adjacent.
+    let len = (payload.len() as u32 + 1).to_be_bytes();
+    let mut record = [version; N];
+    record[..4].copy_from_slice(&len);
+    record[4..8].copy_from_slice(&len);
+    record[RECORD_HEADER..].copy_from_slice(payload);
+
+    let crc = crc32c(&record[4..]);
+    record[4..8].copy_from_slice(&crc.to_be_bytes());
+    record
+}
+
 fn record_checksum(len: u32, version: u8, payload: &[u8]) -> u32 {
     let crc = crc32c::crc32c(&len.to_be_bytes());
     let crc = crc32c::crc32c_append(crc, &[version]);
@@ -93,35 +111,41 @@ impl Writer {
     }
 
     /// Creates an empty writer that can hold `bytes` bytes without reallocating.
+    #[inline]
     pub fn with_capacity(bytes: usize) -> Writer {
         Writer { out: Vec::with_capacity(bytes) }
     }
 
     /// Appends a `u8`.
+    #[inline]
     pub fn u8(&mut self, value: u8) -> &mut Writer {
         self.out.push(value);
         self
     }
 
     /// Appends a big-endian `u16`.
+    #[inline]
     pub fn u16(&mut self, value: u16) -> &mut Writer {
         self.out.extend_from_slice(&value.to_be_bytes());
         self
     }
 
     /// Appends a big-endian `u32`.
+    #[inline]
     pub fn u32(&mut self, value: u32) -> &mut Writer {
         self.out.extend_from_slice(&value.to_be_bytes());
         self
     }
 
     /// Appends a big-endian `u64`.
+    #[inline]
     pub fn u64(&mut self, value: u64) -> &mut Writer {
         self.out.extend_from_slice(&value.to_be_bytes());
         self
     }
 
     /// Appends a byte string, prefixed with its length as a `u32`.
+    #[inline]
     pub fn bytes(&mut self, value: &[u8]) -> &mut Writer {
         self.u32(u32::try_from(value.len()).expect("byte string should be smaller than 4 GiB"));
         self.out.extend_from_slice(value);
@@ -129,6 +153,7 @@ impl Writer {
     }
 
     /// Returns the encoded bytes and leaves the writer empty.
+    #[inline]
     pub fn finish(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.out)
     }
@@ -148,6 +173,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the number of unread bytes.
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
@@ -160,6 +186,7 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
+    #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (array, rest) = self.rest.split_first_chunk().ok_or(DecodeError::Truncated)?;
         self.rest = rest;
@@ -173,6 +200,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a big-endian `u16`.
+    #[inline]
     pub fn u16(&mut self) -> Result<u16, DecodeError> {
         self.array().map(u16::from_be_bytes)
     }
@@ -190,6 +218,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a byte string that is prefixed with its length as a `u32`.
+    #[inline]
     pub fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.u32()?;
         self.take(len as usize)

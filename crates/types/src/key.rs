@@ -39,6 +39,7 @@ impl KeyRange {
     }
 
     /// Returns the range that contains all keys.
+    #[inline]
     pub fn all() -> KeyRange {
         KeyRange::default()
     }
@@ -50,6 +51,7 @@ impl KeyRange {
     }
 
     /// Returns true if the range contains `key`.
+    #[inline]
     pub fn contains(&self, key: &[u8]) -> bool {
         &self.start[..] <= key && (self.end.is_empty() || key < &self.end[..])
     }
@@ -98,21 +100,22 @@ pub const fn encoded_len(len: usize) -> usize {
 /// Appends the memcomparable encoding of `key` to `out`.
 pub fn encode_into(key: &[u8], out: &mut Vec<u8>) {
     out.reserve(encoded_len(key.len()));
-    let mut groups = key.chunks_exact(GROUP);
-    for group in &mut groups {
-        out.extend_from_slice(group);
-        out.push(MARKER);
+    let (groups, rest) = key.as_chunks::<GROUP>();
+    for group in groups {
+        let mut encoded = [MARKER; ENCODED_GROUP];
+        encoded[..GROUP].copy_from_slice(group);
+        out.extend_from_slice(&encoded);
     }
-    let rest = groups.remainder();
-    let padding = GROUP - rest.len();
-    out.extend_from_slice(rest);
-    out.resize(out.len() + padding, 0);
-    out.push(MARKER - padding as u8);
+
+    let mut last = [0; ENCODED_GROUP];
+    last[..rest.len()].copy_from_slice(rest);
+    last[GROUP] = MARKER - (GROUP - rest.len()) as u8;
+    out.extend_from_slice(&last);
 }
 
 /// Returns the memcomparable encoding of `key`.
 pub fn encode(key: &[u8]) -> Bytes {
-    let mut out = Vec::new();
+    let mut out = Vec::with_capacity(encoded_len(key.len()));
     encode_into(key, &mut out);
     out.into()
 }
