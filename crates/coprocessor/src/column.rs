@@ -16,6 +16,7 @@ pub(crate) struct Blobs {
 }
 
 impl Blobs {
+    #[inline]
     pub(crate) fn push(&mut self, blob: &[u8]) {
         self.push_with(|data| data.extend_from_slice(blob));
     }

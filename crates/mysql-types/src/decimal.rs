@@ -194,6 +194,10 @@ impl Decimal {
     #[inline(always)]
     fn aligned_words(&self, other: &Self) -> Option<(i128, i128)> {
         let scale = Some(self.scale.max(other.scale)).filter(|scale| *scale <= WORD_DIGITS_MAX)?;
+        if self.scale == other.scale {
+            return Some((self.word()?.into(), other.word()?.into()));
+        }
+
         let align = |word: i64, from: u8| {
             i128::from(word) * i128::from(POWERS[usize::from(scale - from)] as i64)
         };

@@ -68,6 +68,7 @@ impl Time {
     pub const YEAR_MAX: u16 = (1 << 14) - 1;
 
     /// Builds a time. Fails if a field is out of range.
+    #[inline]
     pub fn new(parts: TimeParts, kind: TimeKind, fsp: Fsp) -> Result<Self> {
         if !parts.is_in_range() {
             return Err(Error::corrupt(kind.name(), "a date or time field is out of range"));
@@ -203,6 +204,7 @@ impl Fsp {
 
     /// Converts the `decimal` attribute of a column. As in TiDB, an unspecified precision (-1)
     /// becomes 0, and a precision above 6 becomes 6.
+    #[inline]
     pub fn new(decimal: i32) -> Self {
         Self(decimal.clamp(0, Self::MAX.0.into()) as u8)
     }

@@ -38,7 +38,7 @@ impl LastChange {
     }
 
     /// Decodes a value that was encoded by [`write`](LastChange::write).
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read(from: &mut Reader<'_>) -> Result<LastChange, DecodeError> {
         match from.u8()? {
             0 => Ok(LastChange::Unknown),

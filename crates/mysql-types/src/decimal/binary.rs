@@ -56,7 +56,7 @@ impl Decimal {
         let integer_digits = precision.checked_sub(scale)?;
         let (integer_len, integer_limit) = *WORD_PARTS.get(usize::from(integer_digits))?;
         let (fraction_len, fraction_limit) =
-            *WORD_PARTS[..=GROUP_DIGITS as usize].get(usize::from(scale))?;
+            *WORD_PARTS.get(usize::from(scale)).filter(|_| u32::from(scale) <= GROUP_DIGITS)?;
         let len = integer_len + fraction_len;
         let (packed, rest) = rest.split_at_checked(len).filter(|_| (1..=8).contains(&len))?;
 

@@ -81,16 +81,20 @@ impl Entries {
         end: &[u8],
         visitor: &mut Visitor<'_>,
     ) -> Result<Option<Entry>> {
-        loop {
-            let data = self.data.as_mut().expect("the scan must have returned an entry");
-            let end_in_block = Some(end).filter(|end| self.last_key >= *end);
-            if let Some(entry) = data.visit(end_in_block, &mut self.key_buffer, visitor) {
-                return Ok(Some(entry));
-            }
-
-            let Some(block) = self.next_data_block()? else { return Ok(None) };
-            self.data = Some(SortedBlock::new(block).cursor());
+        let data = self.data.as_mut().expect("the scan must have returned an entry");
+        let end_in_block = Some(end).filter(|end| self.last_key >= *end);
+        if let Some(entry) = data.visit(end_in_block, &mut self.key_buffer, visitor) {
+            return Ok(Some(entry));
         }
+
+        while let Some(block) = self.next_data_block()? {
+            let end_in_block = Some(end).filter(|end| self.last_key >= *end);
+            let block = SortedBlock::new(block);
+            if let Some(rest) = block.visit(end_in_block, &mut self.key_buffer, visitor) {
+                return Ok(self.data.insert(rest).next(Direction::Forward, 0));
+            }
+        }
+        Ok(None)
     }
 
     fn next_data_block(&mut self) -> Result<Option<Bytes>> {

@@ -16,6 +16,7 @@ use super::HASH_RATIO;
 use crate::{Direction, Visitor, is_before, lsm::table::Entry};
 
 /// In a data block, one of this many keys is stored in full. The others omit a common prefix.
+/// [`SortedBlock::visit`] relies on this value, so it is part of the format.
 const RESTART_INTERVAL: u8 = 16;
 
 /// Encodes a data block into `out`.
@@ -63,9 +64,80 @@ impl SortedBlock {
         })
     }
 
+    /// Like [`Cursor::visit`] from the start of a data block. Returns the remaining entries, if any.
+    ///
+    /// This method parses the entries itself, because the library's iterator takes over a third of the
+    /// instructions of a table scan.
+    pub(super) fn visit(
+        self,
+        end: Option<&[u8]>,
+        key: &mut Vec<u8>,
+        visitor: &mut Visitor<'_>,
+    ) -> Option<Cursor> {
+        let mut rest = &self.0.as_slice()[..];
+        let mut restart_key: &[u8] = &[];
+        let mut buffered_prefix = 0;
+        for position in 0..self.0.len() {
+            let is_restart = position % usize::from(RESTART_INTERVAL) == 0;
+            let put = take_put(&mut rest, is_restart).filter(|put| put.0 <= restart_key.len());
+            let Some((prefix, suffix, value)) = put else {
+                let mut cursor = self.cursor();
+                cursor.with_dependent_mut(|_, items| items.take(position).count());
+                return Some(cursor);
+            };
+
+            if is_restart {
+                restart_key = suffix;
+            }
+            key.truncate(prefix.min(buffered_prefix));
+            if prefix > buffered_prefix {
+                key.extend_from_slice(&restart_key[buffered_prefix..prefix]);
+            }
+            key.extend_from_slice(suffix);
+            buffered_prefix = prefix;
+
+            if !is_before(key, end) || !visitor(key, value) {
+                let mut cursor = self.cursor();
+                cursor.with_dependent_mut(|_, items| items.seek(key));
+                return Some(cursor);
+            }
+        }
+        None
+    }
+
     /// Returns a cursor over all entries.
     pub(super) fn cursor(self) -> Cursor {
         Cursor::new(self, |block| block.0.iter())
+    }
+}
+
+/// Removes the next entry if it is a put. Returns the length of the prefix that its key shares with the
+/// last full key, the rest of its key, and its value.
+#[inline(always)]
+fn take_put<'a>(rest: &mut &'a [u8], is_restart: bool) -> Option<(usize, &'a [u8], &'a [u8])> {
+    const PUT: u8 = 0;
+
+    rest.split_off_first().filter(|kind| **kind == PUT)?;
+    let _sequence = take_varint(rest)?;
+    let prefix = if is_restart { 0 } else { take_varint(rest)? };
+    let mut take_bytes = || {
+        let len = take_varint(rest)?;
+        rest.split_off(..len)
+    };
+    Some((prefix, take_bytes()?, take_bytes()?))
+}
+
+#[inline(always)]
+fn take_varint(rest: &mut &[u8]) -> Option<usize> {
+    let mut value = 0;
+    let mut shift = 0;
+    loop {
+        let byte = *rest.split_off_first()?;
+        value |= usize::from(byte & 0x7f).checked_shl(shift)?;
+        if byte < 0x80 {
+            return Some(value);
+        }
+        shift += 7;
     }
 }
 
@@ -142,5 +214,40 @@ impl Cursor {
             };
             Some(item?.materialize(block.0.as_slice()))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lsm_tree::ValueType;
+
+    use super::*;
+
+    #[test]
+    fn visit_agrees_with_the_library_wherever_it_stops() {
+        let entry = |number: usize| {
+            let key = format!("{:0width$}", number * 37 % 1000, width = 3 + number % 3 * 100);
+            Entry::from_components(key, vec![7; number * 5], 1 << number, ValueType::Value)
+        };
+        let mut entries: Vec<Entry> = (0..60).map(entry).collect();
+        entries.sort_by(|a, b| a.key.cmp(&b.key));
+        entries[50].key.value_type = ValueType::Tombstone;
+        let mut bytes = Vec::new();
+        encode_data(&entries, &mut bytes).unwrap();
+
+        for limit in 0..entries.len() {
+            let mut count = 0;
+            let mut visitor = |key: &[u8], value: &[u8]| {
+                assert_eq!(
+                    (key, value),
+                    (&entries[count].key.user_key[..], &entries[count].value[..])
+                );
+                count += 1;
+                count <= limit
+            };
+            let block = SortedBlock::new(bytes.clone().into());
+            let mut rest = block.visit(None, &mut b"old".to_vec(), &mut visitor).unwrap();
+            assert_eq!(rest.next(Direction::Forward, 0).unwrap().key, entries[limit.min(50)].key);
+        }
     }
 }
