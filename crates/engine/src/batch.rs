@@ -2,7 +2,7 @@
 
 use types::{Bytes, KeyRange};
 
-use crate::{ColumnFamily, Error, KEY_BYTES_MAX, Result};
+use crate::{ColumnFamily, Error, KEY_BYTES_MAX, Result, arena::Arena};
 
 /// Keys and values smaller than this many bytes are copied before an engine keeps them in memory.
 /// They arrive as slices of large network buffers, and keeping even a small slice would prevent its
@@ -41,12 +41,25 @@ impl Op {
 pub struct WriteBatch {
     ops: Vec<Op>,
     bytes: usize,
+    arena: Arena,
 }
 
 impl WriteBatch {
     /// Creates an empty batch.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
+    }
+
+    /// Makes room for `count` more operations.
+    pub fn reserve(&mut self, count: usize) {
+        self.ops.reserve(count);
+    }
+
+    /// Like [`WriteBatch::put`], but copies a small key and value into a buffer of the batch.
+    pub fn put_copy(&mut self, cf: ColumnFamily, key: &[u8], value: &[u8]) {
+        let key = self.arena.copy(key);
+        let value = self.arena.copy(value);
+        self.put(cf, key, value);
     }
 
     /// Sets `key` to `value`.

@@ -34,6 +34,7 @@
 //!
 //! Keys are 1 to 65,535 bytes long. Values are arbitrary bytes and may be empty.
 
+mod arena;
 mod batch;
 mod cf_trees;
 #[cfg(feature = "testing")]

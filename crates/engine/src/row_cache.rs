@@ -28,6 +28,7 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
+use bytes::Buf;
 use types::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -185,10 +186,7 @@ impl RowCache {
     /// `number`. Returns `None` on a cache miss.
     fn newest(&self, key: &[u8], number: u64) -> Option<Option<(u64, Bytes)>> {
         let found = self.read(ColumnFamily::Write, key, number)?;
-        Some(found.map(|mut value| {
-            let version = value.split_to(VERSION_BYTES);
-            (version[..].try_into().map_or(0, u64::from_be_bytes), value)
-        }))
+        Some(found.map(|mut value| (value.get_u64(), value)))
     }
 
     /// Caches the newest version of `key`, as read from the engine snapshot with sequence number
@@ -283,12 +281,13 @@ impl RowCache {
         // are being read.
         let Some(i) = set.find(tag, cf, key) else { return };
 
-        let row = &set.rows[i];
+        let row = &mut set.rows[i];
         let newest = row.exists.then(|| &row.value()[..version.len()]);
         let updated = |value| Row::new(cf, key, number, value);
         match (newest.map_or(Ordering::Less, |newest| version.cmp(newest)), value) {
             // The batch wrote an older version of the key. The cached version is still the newest.
             (Ordering::Greater, _) => {}
+            (_, Some(value)) if row.overwrite(number, version, value) => {}
             (_, Some(value)) => set.put(tag, cf, key, updated(Some([version, value]))),
             (_, None) if cf != ColumnFamily::Write => set.put(tag, cf, key, updated(None)),
             // The newest version was deleted. The cache does not know which version is now the
@@ -429,6 +428,21 @@ impl Row {
         let data = concat_row([&self.data[..prefix_len], referenced])?;
         let referenced_len = Some(referenced.len() as u16);
         Some(Row { data, referenced_len, used: true, ..*self })
+    }
+
+    /// Replaces the value in place. Returns false if the size would change.
+    fn overwrite(&mut self, since: u64, version: &[u8], value: &[u8]) -> bool {
+        let old = &mut self.data[1 + usize::from(self.key_len)..];
+        if old.len() != version.len() + value.len() {
+            return false;
+        }
+
+        old[..version.len()].copy_from_slice(version);
+        old[version.len()..].copy_from_slice(value);
+        self.since = since;
+        self.referenced_len = None;
+        self.exists = true;
+        true
     }
 
     fn key(&self) -> &[u8] {

@@ -109,7 +109,18 @@ impl<V: Value> Tree<V> {
     /// Sets `key` to `value`. A small new key is copied, so that it does not keep a larger buffer
     /// alive (see [`owned`]).
     pub(crate) fn insert(&mut self, key: &Bytes, value: V) {
-        let (delta, right) = insert(&mut self.root, key, value);
+        self.insert_with(key, || owned(key), |_| value);
+    }
+
+    /// Sets `key` to a function of its old value. Calls `new_key` only if the key does not exist.
+    pub(crate) fn insert_with(
+        &mut self,
+        key: &[u8],
+        new_key: impl FnOnce() -> Bytes,
+        value: impl FnOnce(Option<&V>) -> V,
+    ) {
+        let mut right = None;
+        let delta = insert(&mut self.root, key, new_key, value, &mut right);
         self.bytes = self.bytes.wrapping_add_signed(delta);
         if let Some(right) = right {
             let node = std::mem::replace(&mut self.root, Arc::new(Node::Leaf(Leaf::default())));
@@ -122,15 +133,21 @@ impl<V: Value> Tree<V> {
     pub(crate) fn remove(&mut self, key: &[u8]) {
         // Look up the key first. Removal copies every shared node on the path to the leaf, which
         // would be wasted work for a missing key.
-        if self.get(key).is_none() {
-            return;
+        if self.get(key).is_some() {
+            self.remove_if(key, |_| true);
         }
-        self.bytes -= remove(&mut self.root, key);
+    }
+
+    /// Removes `key` and returns true if it exists and its value meets the `condition`.
+    pub(crate) fn remove_if(&mut self, key: &[u8], condition: fn(&V) -> bool) -> bool {
+        let Some(bytes) = remove(&mut self.root, key, condition) else { return false };
+        self.bytes -= bytes;
         while let Node::Inner(inner) = &*self.root
             && let [only] = inner.children()
         {
             self.root = only.node.clone();
         }
+        true
     }
 
     /// Removes all keys in `range`.
@@ -282,12 +299,8 @@ impl<V: Value> Node<V> {
         }
     }
 
-    /// Splits the node if it has more than [`FANOUT`] entries or children, and returns the right
-    /// half.
-    fn split(&mut self) -> Option<Right<V>> {
-        if self.len() <= FANOUT {
-            return None;
-        }
+    /// Splits the node and returns the right half.
+    fn split(&mut self) -> Right<V> {
         let (separator, node) = match self {
             Node::Leaf(leaf) => {
                 let right = leaf.split_off(leaf.items().len() / 2);
@@ -298,7 +311,7 @@ impl<V: Value> Node<V> {
                 (separator, Node::Inner(right))
             }
         };
-        Some(Right { separator, child: Child { bytes: node.bytes(), node: Arc::new(node) } })
+        Right { separator, child: Child { bytes: node.bytes(), node: Arc::new(node) } }
     }
 
     /// Appends the contents of the right sibling. `separator` is the separator key between the two
@@ -335,15 +348,24 @@ fn locate_offset(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<u
     None
 }
 
-/// Inserts an entry into the subtree at `node`. Returns the change in the subtree's size, and the
-/// right half of `node` if it was split.
-fn insert<V: Value>(node: &mut Arc<Node<V>>, key: &Bytes, value: V) -> (i64, Option<Right<V>>) {
+/// Inserts an entry into the subtree at `node`. Returns the change in the subtree's size. If `node`
+/// is split, `right` receives its right half.
+fn insert<V: Value>(
+    node: &mut Arc<Node<V>>,
+    key: &[u8],
+    new_key: impl FnOnce() -> Bytes,
+    value: impl FnOnce(Option<&V>) -> V,
+    right: &mut Option<Right<V>>,
+) -> i64 {
     let node = Arc::make_mut(node);
     let delta = match node {
         Node::Leaf(leaf) => match leaf.find(key) {
-            Ok(i) => set(leaf.item_mut(i), value),
+            Ok(i) => {
+                let entry = leaf.item_mut(i);
+                set(entry, value(Some(&entry.value)))
+            }
             Err(i) => {
-                let entry = Entry { key: owned(key), value };
+                let entry = Entry { key: new_key(), value: value(None) };
                 let delta = entry.bytes() as i64;
                 leaf.insert(i, Arc::new(entry));
                 delta
@@ -352,28 +374,35 @@ fn insert<V: Value>(node: &mut Arc<Node<V>>, key: &Bytes, value: V) -> (i64, Opt
         Node::Inner(inner) => {
             let i = inner.route(key);
             let child = inner.child_mut(i);
-            let (delta, right) = insert(&mut child.node, key, value);
+            let delta = insert(&mut child.node, key, new_key, value, right);
             child.bytes = child.bytes.wrapping_add_signed(delta);
 
             // If the child was split, add its right half as a new child.
-            if let Some(right) = right {
+            if let Some(right) = right.take() {
                 child.bytes -= right.child.bytes;
                 inner.insert(i, right);
             }
             delta
         }
     };
-    (delta, node.split())
+
+    if node.len() > FANOUT {
+        *right = Some(node.split());
+    }
+    delta
 }
 
 /// Removes `key` from the subtree at `node` and returns the number of bytes removed.
-fn remove<V: Value>(node: &mut Arc<Node<V>>, key: &[u8]) -> u64 {
+fn remove<V: Value>(node: &mut Arc<Node<V>>, key: &[u8], condition: fn(&V) -> bool) -> Option<u64> {
     match Arc::make_mut(node) {
-        Node::Leaf(leaf) => leaf.find(key).map_or(0, |i| leaf.remove(i).bytes()),
+        Node::Leaf(leaf) => {
+            let i = leaf.find(key).ok().filter(|i| condition(&leaf.items()[*i].value))?;
+            Some(leaf.remove(i).bytes())
+        }
         Node::Inner(inner) => {
             let i = inner.route(key);
             let child = inner.child_mut(i);
-            let removed = remove(&mut child.node, key);
+            let removed = remove(&mut child.node, key, condition)?;
             child.bytes -= removed;
             match child.node.len() {
                 0 => inner.remove(i),
@@ -382,7 +411,7 @@ fn remove<V: Value>(node: &mut Arc<Node<V>>, key: &[u8]) -> u64 {
                 }
                 _ => {}
             }
-            removed
+            Some(removed)
         }
     }
 }

@@ -46,9 +46,9 @@ use self::{
     layer::Layer,
 };
 use crate::{
-    ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, Poison, Progress, Result, Snapshot,
-    Stalls, Statistics, WriteBatch, batch::owned, load, open::Environment, or_if_corrupt,
-    row_cache::RowCache, tree::Tree,
+    ColumnFamily, Engine, Error, Format, Iter, Op, Pairs, PerCf, Poison, Progress, Result,
+    Snapshot, Stalls, Statistics, WriteBatch, arena::Arena, batch::owned, load, open::Environment,
+    or_if_corrupt, row_cache::RowCache, tree::Tree,
 };
 
 /// The memory used by a buffered put or delete in addition to its key and value. This covers the
@@ -134,6 +134,8 @@ impl Shared {
 /// State protected by the writer lock.
 struct Writer {
     newest: Layer,
+    /// Locks and metadata are soon replaced, so they must not share chunks with user data.
+    arenas: PerCf<Arena>,
     draining: Option<Frozen>,
     /// The time of the next drain, if the last one has found the disk full.
     retry_at: Option<Duration>,
@@ -205,6 +207,7 @@ impl WriteBuffer {
 
         let writer = Writer {
             newest,
+            arenas: Default::default(),
             draining: None,
             retry_at: None,
             waits_for_space: env.has_threads,
@@ -340,7 +343,7 @@ impl Core {
         if writer.generation != generation {
             in_base_flags.clear(); // stale: a drain or bulk load ran after the lookups
         }
-        self.buffer_batch(&mut writer, batch, in_base_flags);
+        self.buffer_batch(&mut writer, &batch, in_base_flags);
 
         self.last_written.store(writer.number, Ordering::Release);
         if favours_reads {
@@ -356,6 +359,7 @@ impl Core {
         self.batches.fetch_add(1, Ordering::Relaxed);
         self.batch_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if self.is_oversized(charged) {
+            drop(batch);
             unless_disk_full(self.drain())?;
         }
         Ok(())
@@ -363,34 +367,36 @@ impl Core {
 
     /// Applies `batch` to the newest layer and the row cache. `in_base_flags` comes from
     /// [`Core::find_locks_in_base`]. A lock without a flag is assumed to exist in the base.
-    fn buffer_batch(&self, writer: &mut Writer, batch: WriteBatch, in_base_flags: Vec<bool>) {
+    fn buffer_batch(&self, writer: &mut Writer, batch: &WriteBatch, in_base_flags: Vec<bool>) {
         let number = writer.number;
         let mut in_base_flags = in_base_flags.into_iter();
-        for op in batch.into_ops() {
+        for op in batch.ops() {
             let (cf, key, value) = match op {
-                Op::Put(cf, key, value) => (cf, key, Some(value)),
-                Op::Delete(cf, key) => (cf, key, None),
+                Op::Put(cf, key, value) => (*cf, key, Some(value)),
+                Op::Delete(cf, key) => (*cf, key, None),
                 Op::DeleteRange(cf, range) => {
-                    self.buffer_range_deletion(writer, cf, range);
+                    self.buffer_range_deletion(writer, *cf, range);
                     continue;
                 }
             };
 
             writer.has_deletions |= value.is_none() && holds_values(cf);
-            let value = value.as_ref().map(owned);
+            let arena = &mut writer.arenas[cf as usize];
+            let value = value.map(|value| arena.owned(value));
             let changes = &mut writer.newest.changes[cf];
             if cf == LOCK_CF {
                 let in_base = value.is_none() || in_base_flags.next().unwrap_or(true);
-                change::write_lock(changes, &key, value, in_base);
+                change::write_lock(changes, key, value, in_base, arena);
             } else {
-                self.rows.write(cf, &key, number, value.as_deref());
-                changes.insert(&key, value.map_or(Change::Removed, Change::Put));
+                self.rows.write(cf, key, number, value.as_deref());
+                let change = value.map_or(Change::Removed, Change::Put);
+                changes.insert_with(key, || arena.owned(key), |_| change);
             }
         }
     }
 
-    fn buffer_range_deletion(&self, writer: &mut Writer, cf: ColumnFamily, range: KeyRange) {
-        writer.newest.changes[cf].remove_range(&range);
+    fn buffer_range_deletion(&self, writer: &mut Writer, cf: ColumnFamily, range: &KeyRange) {
+        writer.newest.changes[cf].remove_range(range);
         // Copy the bounds, because they may be slices of a large network buffer.
         writer.newest.deleted.insert(cf, KeyRange::new(owned(&range.start), owned(&range.end)));
         writer.bytes += RANGE_DELETION_OVERHEAD;
@@ -418,9 +424,13 @@ impl Core {
             let writer = self.writer();
             (writer.generation, writer.newest.base.clone())
         };
-        let in_base_flags =
-            puts.map(|key| or_if_corrupt(base.get(LOCK_CF, key).map(|lock| lock.is_some()), true));
-        Ok((generation, in_base_flags.collect::<Result<_>>()?))
+
+        let mut in_base_flags = Vec::with_capacity(batch.len());
+        for key in puts {
+            let is_in_base = base.get(LOCK_CF, key).map(|lock| lock.is_some());
+            in_base_flags.push(or_if_corrupt(is_in_base, true)?);
+        }
+        Ok((generation, in_base_flags))
     }
 
     /// Bulk-loads pairs directly into the backing engine.

@@ -55,6 +55,7 @@ impl<V: Clone> Inner<V> {
     }
 
     /// Returns the index of the child whose key range contains `key`.
+    #[inline]
     pub(super) fn route(&self, key: &[u8]) -> usize {
         match self.separators.find(key) {
             Ok(separator) => separator + 1,

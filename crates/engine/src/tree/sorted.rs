@@ -14,6 +14,9 @@ use super::{Entry, FANOUT};
 /// The maximum number of items. A node has one item too many just before it splits.
 const CAPACITY: usize = FANOUT + 1;
 
+/// The number of hints in a cache line.
+const LINE_HINTS: usize = 8;
+
 /// A list holds a copy of a common prefix of up to this length.
 const INLINE_PREFIX_BYTES: usize = 48;
 
@@ -45,7 +48,7 @@ pub(crate) struct Sorted<T> {
     prefix: [u8; INLINE_PREFIX_BYTES],
     /// One search hint per item: the eight bytes of its key that follow the common prefix, as a
     /// big-endian integer. The hints are in non-decreasing order, so a search can compare them
-    /// without loading the keys.
+    /// without loading the keys. The unused hints are `u64::MAX`.
     hints: [u64; CAPACITY],
     items: Vec<T>,
 }
@@ -55,7 +58,7 @@ impl<T> Default for Sorted<T> {
         Sorted {
             common: 0,
             prefix: [0; INLINE_PREFIX_BYTES],
-            hints: [0; CAPACITY],
+            hints: [u64::MAX; CAPACITY],
             items: Vec::new(),
         }
     }
@@ -82,6 +85,7 @@ impl<T: Keyed> Sorted<T> {
 
     /// Searches for `key`. Like `binary_search`, returns `Ok` with the key's index or `Err` with
     /// the insertion point.
+    #[inline(always)]
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         if self.items.is_empty() {
             return Err(0);
@@ -94,11 +98,17 @@ impl<T: Keyed> Sorted<T> {
             Ordering::Equal => {}
         }
 
-        // Unlike bisecting, counting lets the CPU load all cache lines of the hints at once.
+        // Find the cache line, and then the hint. Unlike bisecting, counting loads all lines at once.
+        debug_assert!(self.items.len() <= FANOUT, "an overfull list must be split first");
         let hint = hint(key, self.common);
-        let hints = &self.hints[..self.items.len()];
-        let from = hints.iter().filter(|other| **other < hint).count();
-        let ties = hints[from..].iter().take_while(|other| **other == hint).count();
+        let (lines, _) = self.hints.as_chunks::<LINE_HINTS>();
+        let line = lines[1..].iter().filter(|line| line[0] < hint).count();
+        let from = line * LINE_HINTS + lines[line].iter().filter(|other| **other < hint).count();
+        if self.hints[from] != hint {
+            return Err(from);
+        }
+
+        let ties = self.hints[from..self.items.len()].iter().take_while(|it| **it == hint).count();
         let found = self.items[from..from + ties].binary_search_by(|item| item.key().cmp(key));
         found.map(|at| from + at).map_err(|at| from + at)
     }
@@ -106,7 +116,8 @@ impl<T: Keyed> Sorted<T> {
     /// Inserts an item at the insertion point returned by [`find`](Sorted::find).
     pub(super) fn insert(&mut self, at: usize, item: T) {
         let len = self.items.len();
-        let has_prefix = len > 0 && item.key().starts_with(self.common_prefix());
+        let has_prefix =
+            (1..len).contains(&at) || (len > 0 && item.key().starts_with(self.common_prefix()));
         self.hints.copy_within(at..len, at + 1);
         self.hints[at] = hint(item.key(), self.common);
 
@@ -120,12 +131,14 @@ impl<T: Keyed> Sorted<T> {
     /// Removes and returns the item at index `at`.
     pub(super) fn remove(&mut self, at: usize) -> T {
         self.hints.copy_within(at + 1..self.items.len(), at);
+        self.hints[self.items.len() - 1] = u64::MAX;
         self.items.remove(at)
     }
 
     /// Splits the list and returns the items from index `at` onward.
     pub(super) fn split_off(&mut self, at: usize) -> Sorted<T> {
-        let mut right = Sorted { items: self.items.split_off(at), ..Sorted::default() };
+        let mut right = Sorted { items: Vec::with_capacity(CAPACITY), ..Sorted::default() };
+        right.items.extend(self.items.drain(at..));
         self.rebuild_hints();
         right.rebuild_hints();
         right
@@ -139,6 +152,7 @@ impl<T: Keyed> Sorted<T> {
 
     /// Recomputes the length of the keys' common prefix and each key's search hint.
     fn rebuild_hints(&mut self) {
+        self.hints.fill(u64::MAX);
         let (Some(first), Some(last)) = (self.items.first(), self.items.last()) else { return };
         let common = first.key().iter().zip(last.key()).take_while(|(a, b)| a == b).count();
         self.common = common;
@@ -163,11 +177,7 @@ fn hint(key: &[u8], common: usize) -> u64 {
     let rest = key.get(common..).unwrap_or_default();
     match rest.first_chunk() {
         Some(bytes) => u64::from_be_bytes(*bytes),
-        None => {
-            let mut bytes = [0; 8];
-            bytes[..rest.len()].copy_from_slice(rest);
-            u64::from_be_bytes(bytes)
-        }
+        None => rest.iter().rev().fold(0, |hint, byte| hint >> 8 | u64::from(*byte) << 56),
     }
 }
 

@@ -9,7 +9,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use rustc_hash::FxHashSet;
 use types::{Bytes, KeyRange};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     change::{Change, LOCK_CF},
@@ -78,12 +80,6 @@ impl LockKeys {
         }
         LockKeys(Some(keys.into_iter().collect()))
     }
-
-    fn may_contain(&self, key: &[u8]) -> bool {
-        self.0
-            .as_ref()
-            .is_none_or(|keys| keys.binary_search_by(|indexed| indexed[..].cmp(key)).is_ok())
-    }
 }
 
 /// A snapshot of the engine behind the write buffer. It keeps an in-memory index of the keys in the
@@ -92,12 +88,16 @@ impl LockKeys {
 pub(super) struct BackingSnapshot {
     snapshot: Arc<dyn Snapshot>,
     lock_keys: LockKeys,
+    /// The hashes of `lock_keys`, which are faster to search.
+    lock_hashes: Option<FxHashSet<u64>>,
 }
 
 impl BackingSnapshot {
     /// Wraps `snapshot`. `lock_keys` must be the index of the snapshot's lock column family.
     pub(super) fn new(snapshot: Arc<dyn Snapshot>, lock_keys: LockKeys) -> Arc<BackingSnapshot> {
-        Arc::new(BackingSnapshot { snapshot, lock_keys })
+        let hashes = |keys: &[Bytes]| keys.iter().map(|key| xxh3_64(key)).collect();
+        let lock_hashes = lock_keys.0.as_deref().map(hashes);
+        Arc::new(BackingSnapshot { snapshot, lock_keys, lock_hashes })
     }
 
     /// Takes a snapshot of `engine` and builds an in-memory index of the keys in its lock column
@@ -112,6 +112,10 @@ impl BackingSnapshot {
         self.lock_keys.clone()
     }
 
+    fn may_be_locked(&self, key: &[u8]) -> bool {
+        self.lock_hashes.as_ref().is_none_or(|hashes| hashes.contains(&xxh3_64(key)))
+    }
+
     /// Returns an iterator over the lock column family that takes its keys from the in-memory
     /// index. Unlike an engine iterator, it does not have to skip the tombstones of deleted locks.
     /// Returns `None` if `cf` is another column family or if the index is disabled.
@@ -123,7 +127,7 @@ impl BackingSnapshot {
 
 impl Snapshot for BackingSnapshot {
     fn get(&self, cf: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        if cf == LOCK_CF && !self.lock_keys.may_contain(key) {
+        if cf == LOCK_CF && !self.may_be_locked(key) {
             Ok(None)
         } else {
             self.snapshot.get(cf, key)
@@ -209,5 +213,12 @@ mod tests {
         assert_eq!(backing.get(LOCK_CF, &key(7)).unwrap(), Some(Bytes::from("lock")));
         assert_eq!(backing.get(LOCK_CF, &key(8)).unwrap(), None);
         assert!(backing.lock_keys.may_contain(&key(7)) && !backing.lock_keys.may_contain(&key(8)));
+    }
+
+    impl LockKeys {
+        fn may_contain(&self, key: &[u8]) -> bool {
+            let empty = MemoryEngine::default().snapshot().unwrap();
+            BackingSnapshot::new(empty, self.clone()).may_be_locked(key)
+        }
     }
 }

@@ -11,6 +11,7 @@ use types::Bytes;
 
 use crate::{
     ColumnFamily,
+    arena::Arena,
     tree::{Tree, Value},
 };
 
@@ -28,6 +29,10 @@ pub(super) enum Change {
 }
 
 impl Change {
+    fn is_new(&self) -> bool {
+        matches!(self, Change::New(_))
+    }
+
     /// Returns the key's new value, or `None` if it was deleted.
     pub(super) fn value(&self) -> Option<&Bytes> {
         match self {
@@ -57,15 +62,16 @@ pub(super) fn write_lock(
     key: &Bytes,
     value: Option<Bytes>,
     in_base: bool,
+    arena: &mut Arena,
 ) {
-    let is_new = match changes.get(key) {
-        Some(change) => matches!(change, Change::New(_)),
-        None => !in_base,
-    };
-    match value {
-        Some(value) if is_new => changes.insert(key, Change::New(value)),
-        Some(value) => changes.insert(key, Change::Put(value)),
-        None if is_new => changes.remove(key),
-        None => changes.insert(key, Change::Removed),
+    if value.is_none() && changes.remove_if(key, Change::is_new) {
+        return;
     }
+
+    let change = |old: Option<&Change>| match value {
+        Some(value) if old.map_or(!in_base, Change::is_new) => Change::New(value),
+        Some(value) => Change::Put(value),
+        None => Change::Removed,
+    };
+    changes.insert_with(key, || arena.owned(key), change);
 }

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     ColumnFamily, Direction, Error, Iter, Result, Snapshot, TOMBSTONES_MAX, Visitor,
+    arena::Arena,
     cf_trees::CfTrees,
     is_before, newest,
     tree::{Cursor, Entry, Position},
@@ -96,6 +97,7 @@ impl Layer {
 
     /// Applies the changes of `newer`, which must be a layer directly on top of this one.
     pub(super) fn absorb(&mut self, newer: &Layer) {
+        let mut arena = Arena::default();
         for cf in ColumnFamily::ALL {
             let changes = &mut self.changes[cf];
             for range in newer.deleted.of(cf) {
@@ -108,7 +110,7 @@ impl Layer {
             while let Some(Entry { key, value: change }) = cursor.entry() {
                 if cf == LOCK_CF {
                     let in_base = !matches!(change, Change::New(_));
-                    change::write_lock(changes, key, change.value().cloned(), in_base);
+                    change::write_lock(changes, key, change.value().cloned(), in_base, &mut arena);
                 } else {
                     changes.insert(key, change.clone());
                 }
