@@ -23,7 +23,7 @@
 //! could be destroyed before the remaining nodes have persisted the commit index. After a crash,
 //! they would wait forever for the removed node's vote.
 
-use std::{collections::VecDeque, num::NonZeroU64};
+use std::{collections::VecDeque, num::NonZeroU64, ops::Range};
 
 use types::marks::{mutant, sometimes};
 
@@ -36,11 +36,19 @@ use crate::{
 /// Empty buffers with a larger capacity than this are freed when the group is idle.
 pub(crate) const IDLE_CAPACITY: usize = 16;
 
+/// The limits on the durable entries that a node keeps in memory. Larger reads are worth their overhead.
+const UNDELIVERED_MAX: usize = 4;
+const UNDELIVERED_ENTRY_BYTES_MAX: usize = 1 << 10;
+
 #[derive(Debug)]
 pub(crate) struct Log<S> {
     pub(crate) storage: S,
     /// The entries from `offset` onwards, which are not yet known to be durable.
     unstable: VecDeque<Entry>,
+    /// The next few durable entries to deliver, which saves reading them from storage.
+    undelivered: Vec<Entry>,
+    /// The emptied vector of the last append, which the next Ready uses for the same entries.
+    spare: Vec<Entry>,
     offset: u64,
     /// The cached term of the entry at `offset - 1`, or 0 if the term must be read from storage. A
     /// follower checks most incoming appends against this entry.
@@ -131,6 +139,8 @@ impl<S: Storage> Log<S> {
         Ok(Log {
             storage,
             unstable: VecDeque::new(),
+            undelivered: Vec::new(),
+            spare: Vec::new(),
             offset: last + 1,
             last_stable_term: 0,
             pending_snapshot: None,
@@ -295,7 +305,16 @@ impl<S: Storage> Log<S> {
     fn unstable_range(&self, low: u64, high: u64, max_bytes: usize) -> Vec<Entry> {
         let range = (low - self.offset) as usize..(high - self.offset) as usize;
         let count = count_within(self.unstable.range(range.clone()), max_bytes);
-        self.unstable.range(range.start..range.start + count).cloned().collect()
+        let mut entries = Vec::with_capacity(count);
+        self.clone_unstable(range.start..range.start + count, &mut entries);
+        entries
+    }
+
+    #[inline]
+    fn clone_unstable(&self, positions: Range<usize>, entries: &mut Vec<Entry>) {
+        for position in positions {
+            entries.push(self.unstable[position].clone());
+        }
     }
 
     /// Appends an entry to the end of the log.
@@ -314,6 +333,7 @@ impl<S: Storage> Log<S> {
 
         if index < self.offset {
             self.unstable.clear();
+            self.undelivered = Vec::new();
             self.offset = index;
             self.last_stable_term = 0;
         } else {
@@ -336,7 +356,7 @@ impl<S: Storage> Log<S> {
     /// entry that precedes `entries` must match the local log.
     pub(crate) fn truncate_and_append(
         &mut self,
-        entries: Vec<Entry>,
+        mut entries: Vec<Entry>,
     ) -> Result<AppendOutcome, StorageError> {
         let Some(first_new) = self.find_first_new(&entries)? else {
             return Ok(AppendOutcome::Appended);
@@ -354,9 +374,10 @@ impl<S: Storage> Log<S> {
         }
 
         let last = self.last_index();
-        for entry in entries.into_iter().filter(|entry| entry.index > last) {
+        for entry in entries.drain(..).filter(|entry| entry.index > last) {
             self.push(entry);
         }
+        self.spare = entries;
         Ok(AppendOutcome::Appended)
     }
 
@@ -463,6 +484,7 @@ impl<S: Storage> Log<S> {
 
         // The snapshot includes the effects of all entries up to `index`, so they need no delivery.
         self.delivered = index;
+        self.undelivered = Vec::new();
         self.held_removal = None;
         self.needs_snapshot = false;
         self.unstable_snapshot = Some((index, snapshot.meta.term));
@@ -484,7 +506,9 @@ impl<S: Storage> Log<S> {
     pub(crate) fn submit_unstable(&mut self) -> (Vec<Entry>, Option<Snapshot>) {
         let snapshot = self.pending_snapshot.take().map(|snapshot| *snapshot);
         let start = (self.submitted + 1).saturating_sub(self.offset) as usize;
-        let entries: Vec<Entry> = self.unstable.range(start..).cloned().collect();
+        let mut entries = std::mem::take(&mut self.spare);
+        entries.reserve_exact(self.unstable.len() - start);
+        self.clone_unstable(start..self.unstable.len(), &mut entries);
         self.submitted = self.last_index();
         (entries, snapshot)
     }
@@ -530,18 +554,50 @@ impl<S: Storage> Log<S> {
 
         // Drop the entries that are now durable from the unstable suffix.
         let durable = (self.persisted + 1).saturating_sub(self.offset) as usize;
-        if let Some(last) = self.unstable.drain(..durable.min(self.unstable.len())).next_back() {
-            self.last_stable_term = last.term;
+        while let Some(entry) = self.unstable.pop_front_if(|entry| entry.index <= self.persisted) {
+            self.last_stable_term = entry.term;
+            self.keep_for_delivery(entry);
         }
         self.offset += durable as u64;
 
         durable_hard_state
     }
 
+    fn keep_for_delivery(&mut self, entry: Entry) {
+        let next = self.undelivered.last().map_or(self.delivered, |last| last.index) + 1;
+        if entry.index == next
+            && self.undelivered.len() < UNDELIVERED_MAX
+            && entry.data.len() <= UNDELIVERED_ENTRY_BYTES_MAX
+        {
+            if self.undelivered.is_empty() {
+                self.undelivered = Vec::with_capacity(UNDELIVERED_MAX);
+            }
+            self.undelivered.push(entry);
+        }
+    }
+
+    /// Pauses or resumes the delivery. Waiting entries stay only in storage, whose cache is bounded.
+    pub(crate) fn pause_delivery(&mut self, is_paused: bool) {
+        self.is_delivery_paused = is_paused;
+        if is_paused {
+            self.undelivered = Vec::new();
+        }
+    }
+
     /// Returns the next committed entries to apply, up to `max_bytes`. Only durable, undelivered
     /// entries qualify. Returns no entries if the storage read fails.
-    pub(crate) fn next_to_deliver(&self, max_bytes: usize) -> Vec<Entry> {
+    pub(crate) fn next_to_deliver(&mut self, max_bytes: usize) -> Vec<Entry> {
         let Some((low, high)) = self.deliverable() else { return Vec::new() };
+        let count = (high - low + 1) as usize;
+        let mut kept = std::mem::take(&mut self.undelivered);
+        if kept.first().is_some_and(|first| first.index == low)
+            && count <= count_within(kept.iter(), max_bytes)
+        {
+            if count < kept.len() {
+                self.undelivered = kept.split_off(count);
+            }
+            return kept;
+        }
         self.entries(low, high + 1, max_bytes).unwrap_or_default()
     }
 

@@ -192,6 +192,7 @@ impl Message {
     ///
     /// # Errors
     /// Returns [`Error::Malformed`] with a description of the violation.
+    #[inline]
     pub fn check(&self) -> Result<(), Error> {
         if self.from == 0 || self.to == 0 {
             return Err(Error::Malformed("sender or recipient id is 0"));

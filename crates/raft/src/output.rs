@@ -111,7 +111,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Pauses or resumes the delivery of committed entries, which stay in the log meanwhile.
     pub fn pause_delivery(&mut self, is_paused: bool) {
-        self.log.is_delivery_paused = is_paused;
+        self.log.pause_delivery(is_paused);
     }
 
     /// Returns whether the next Ready has committed entries.

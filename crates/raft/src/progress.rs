@@ -95,6 +95,7 @@ impl Progress {
     }
 
     /// Records a response from the follower at tick `now`.
+    #[inline]
     pub(crate) fn mark_active(&mut self, now: u64) {
         self.is_active = true;
         self.last_contact = now;
@@ -131,6 +132,7 @@ impl Progress {
     }
 
     /// Records that the follower's log matches up to `index`. Returns whether `matched` advanced.
+    #[inline]
     pub(crate) fn maybe_update(&mut self, index: u64) -> bool {
         let advanced = index > self.matched;
         self.matched = self.matched.max(index);
@@ -147,6 +149,7 @@ impl Progress {
     }
 
     /// Returns whether the in-flight limits allow pipelining another append with entries.
+    #[inline]
     pub(crate) fn can_pipeline(&self, config: &Config) -> bool {
         let ProgressState::Replicate { inflights, .. } = &self.state else { return false };
         let max_messages = config.max_inflight_messages.min(self.congestion_window);

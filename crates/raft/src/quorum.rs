@@ -53,6 +53,10 @@ fn majority_value(voters: &[u64], value: impl Fn(u64) -> u64) -> u64 {
 
     match voters.len() {
         0 => 0,
+        3 => {
+            let [a, b, c] = [value(voters[0]), value(voters[1]), value(voters[2])];
+            a.min(b).max(a.max(b).min(c))
+        }
         n if n <= STACK_VOTERS_MAX => {
             let mut values = [0; STACK_VOTERS_MAX];
             for (slot, &id) in values.iter_mut().zip(voters) {

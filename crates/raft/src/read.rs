@@ -278,7 +278,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub fn lease(&self) -> Lease {
         let Role::Leader(leader) = &self.role else { return Lease::None };
         let id = self.config.id;
-        if quorum::has_quorum(&self.conf, |member| member == id) {
+        if self.conf.voters.len() == 1 && quorum::has_quorum(&self.conf, |member| member == id) {
             return if leader.has_committed_in_term(&self.log) {
                 Lease::SoleVoter
             } else {

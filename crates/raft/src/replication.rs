@@ -168,7 +168,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         commit: u64,
     ) -> Result<(), Error> {
         // The log does not record the initial configuration, so a new node needs a snapshot first.
-        if self.conf == ConfState::default() || self.needs_snapshot() {
+        let is_new = self.conf.voters.is_empty() && self.conf == ConfState::default();
+        if is_new || self.needs_snapshot() {
             return self.send_append_response(from, index, Some(RejectHint::NEEDS_SNAPSHOT));
         }
 
@@ -332,7 +333,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         leader.must_send_appends = true;
 
         self.advance_transfer(from);
-        if advanced {
+        if advanced && index > self.log.quorum_committed() {
             self.advance_commit();
         }
         self.step_down_if_removed();

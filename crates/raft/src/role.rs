@@ -76,6 +76,7 @@ impl Role {
         }
     }
 
+    #[inline]
     pub(crate) fn leader(&self) -> Option<&Leader> {
         match self {
             Role::Leader(leader) => Some(leader),
@@ -83,6 +84,7 @@ impl Role {
         }
     }
 
+    #[inline]
     pub(crate) fn leader_mut(&mut self) -> Option<&mut Leader> {
         match self {
             Role::Leader(leader) => Some(leader),
@@ -99,16 +101,19 @@ impl Votes {
         }
     }
 
+    #[inline]
     pub(crate) fn get(&self, id: u64) -> Option<bool> {
         self.0.iter().find(|(voter, _)| *voter == id).map(|&(_, granted)| granted)
     }
 }
 
 impl Leader {
+    #[inline]
     pub(crate) fn get(&self, id: u64) -> Option<&Progress> {
         self.progress.iter().find(|progress| progress.id == id)
     }
 
+    #[inline]
     pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Progress> {
         self.progress.iter_mut().find(|progress| progress.id == id)
     }
