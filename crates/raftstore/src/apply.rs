@@ -22,8 +22,9 @@ use std::{fmt, sync::Arc};
 use engine::{Engine, WriteBatch};
 use raft::{ConfChange, Entry, EntryKind};
 use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 use types::{
-    Bytes, KeyRange, PeerId, Region, RegionId, TimeStamp, limits,
+    Bytes, KeyRange, Modify, PeerId, Region, RegionId, TimeStamp, limits,
     marks::{mutant, sometimes},
     safe_points::KeyspaceSafePoints,
 };
@@ -181,7 +182,7 @@ pub struct Applied<A> {
     /// The apply state after the task.
     pub state: ApplyState,
     /// The results of the applied entries, in log order. No-op entries have no result.
-    pub results: Vec<EntryResult<A>>,
+    pub results: SmallVec<[EntryResult<A>; 1]>,
     /// The effects that the store must handle, in order.
     pub effects: Vec<Effect>,
     /// The amount of data written.
@@ -196,7 +197,7 @@ impl<A> Applied<A> {
         state: ApplyState,
         effect: Effect,
     ) -> Self {
-        let results = Vec::new();
+        let results = SmallVec::new();
         let written = Written::default();
         Applied { region_id, peer_id, state, results, effects: vec![effect], written }
     }
@@ -296,6 +297,8 @@ pub struct Applier<M> {
     pub(crate) batch: WriteBatch,
     /// The jobs that the driver has not taken yet.
     jobs: Vec<RangeJob>,
+    /// A buffer for the changes of one command.
+    pub(crate) pending: Vec<Modify>,
     deferred: deferred::Deferred,
 }
 
@@ -314,6 +317,7 @@ impl<M: StateMachine> Applier<M> {
             regions: FxHashMap::default(),
             batch: WriteBatch::new(),
             jobs: Vec::new(),
+            pending: Vec::new(),
             deferred: Default::default(),
         }
     }
@@ -325,9 +329,17 @@ impl<M: StateMachine> Applier<M> {
     /// # Errors
     /// Returns an error if the engine fails or an entry is missing or cannot be decoded. The store
     /// must then stop.
-    pub fn apply(&mut self, tasks: Vec<Task>) -> Result<Vec<Applied<M::Response>>> {
+    pub fn apply(
+        &mut self,
+        tasks: impl IntoIterator<Item = Task, IntoIter: ExactSizeIterator>,
+    ) -> Result<Vec<Applied<M::Response>>> {
+        let tasks = tasks.into_iter();
         let mut results = Vec::with_capacity(tasks.len());
+        let batch_ops = (4 * tasks.len()).min(SHARED_BATCH_OPS + SHARED_BATCH_OPS / 4);
         for task in tasks {
+            if self.batch.is_empty() {
+                self.batch.reserve(batch_ops);
+            }
             self.run_task(task, &mut results)?;
             if self.batch.len() >= SHARED_BATCH_OPS {
                 self.flush()?;
@@ -335,6 +347,7 @@ impl<M: StateMachine> Applier<M> {
         }
 
         self.flush()?;
+        self.pending.shrink_to(SHARED_BATCH_OPS);
         self.machine.after_write(&*self.engine)?;
         Ok(results)
     }
@@ -431,7 +444,7 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Applied<M::Response>> {
         let region_id = replica.region.id;
         let peer_id = replica.peer_id;
-        let mut results = Vec::with_capacity(entries.len());
+        let mut results = SmallVec::with_capacity(entries.len());
         let mut effects = Vec::new();
         let mut written = Written::default();
 
@@ -443,7 +456,7 @@ impl<M: StateMachine> Applier<M> {
             self.flush()?;
         }
 
-        for entry in entries {
+        for entry in &entries {
             let index = entry.index;
             let term = entry.term;
             if index <= replica.applied.index || replica.is_removed || replica.is_halted {
@@ -459,7 +472,7 @@ impl<M: StateMachine> Applier<M> {
 
             let outcome = match entry.kind {
                 EntryKind::Normal => {
-                    match self.apply_normal(replica, &entry, &mut effects, &mut written) {
+                    match self.apply_normal(replica, entry, &mut effects, &mut written) {
                         // A command reads before it writes, so the entry has had no effect.
                         Err(Error::Engine(error)) if error.is_corrupt_data() => {
                             replica.is_halted = true;
@@ -520,6 +533,7 @@ impl<M: StateMachine> Applier<M> {
                 let mut changes = Changes::new(
                     &*self.engine,
                     &mut self.batch,
+                    &mut self.pending,
                     region_id,
                     replica.applied,
                     &mut replica.safe_point,

@@ -104,6 +104,7 @@ impl Payload {
     }
 
     /// Returns whether an entry holds a state machine command.
+    #[inline]
     pub(crate) fn is_write(entry: &raft::Entry) -> bool {
         entry.kind == raft::EntryKind::Normal && Payload::command_of(&entry.data).is_some()
     }
@@ -120,6 +121,7 @@ impl Payload {
     }
 
     /// Returns the state machine command in a normal entry's data, if it has one.
+    #[inline]
     pub(crate) fn command_of(data: &[u8]) -> Option<&[u8]> {
         data.strip_prefix(&[WRITE])?.get(size_of::<u64>()..)
     }

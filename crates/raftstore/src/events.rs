@@ -125,7 +125,7 @@ pub enum Input<A> {
 pub enum Output<A> {
     /// Send this message. For a snapshot message, call
     /// [`Snapshots::send`](crate::snapshot::Snapshots::send) before performing any later output.
-    Send(Box<StoreMessage>),
+    Send(StoreMessage),
     /// Fsync the Raft log, then deliver [`Input::LogSynced`].
     SyncLog,
     /// Run Raft log maintenance soon, because the log may have space to free. The driver must also

@@ -64,6 +64,7 @@ impl LogStorage {
     }
 
     /// Returns and clears the IDs of the peers for which Raft has requested a snapshot.
+    #[inline]
     pub(crate) fn take_requests(&self) -> Vec<u64> {
         self.requests.take()
     }
@@ -80,6 +81,7 @@ impl LogStorage {
 
     /// Drops the current snapshot and returns its log position. This is required when the region
     /// changes, because the old snapshot may overlap regions that the receiver already has.
+    #[inline]
     pub(crate) fn drop_snapshot(&self) -> Option<ApplyState> {
         self.snapshot.borrow_mut().take().map(|previous| snapshot_position(&previous))
     }
@@ -97,6 +99,7 @@ pub fn logged_command(entry: &LogEntry) -> Option<types::Bytes> {
 }
 
 /// Converts a Raft entry to its representation in the log.
+#[inline]
 pub(crate) fn to_log(entry: Entry) -> LogEntry {
     let kind = match entry.kind {
         EntryKind::Normal => NORMAL,

@@ -161,6 +161,7 @@ impl Peer {
         self.region.id
     }
 
+    #[inline]
     pub(crate) fn is_leader(&self) -> bool {
         self.node.role().role == RoleKind::Leader
     }
@@ -220,12 +221,14 @@ impl Peer {
     }
 
     /// Returns this peer's metadata: its ID, store and role.
+    #[inline]
     pub(crate) fn member(&self) -> Member {
         let local_peer = self.region.peers.iter().find(|peer| peer.id == self.id).copied();
         local_peer.unwrap_or(Member { id: self.id, store_id: self.store_id, ..Member::default() })
     }
 
     /// Looks up a peer by ID, among the region's members and the senders of received messages.
+    #[inline]
     pub(crate) fn find(&self, id: u64) -> Option<Member> {
         let id = PeerId(id);
         let member = self.region.peers.iter().find(|peer| peer.id == id);

@@ -61,6 +61,7 @@ pub struct Descriptor {
 
 impl Descriptor {
     /// Returns the descriptor in `message`, if it is a valid snapshot message.
+    #[inline]
     pub fn of(message: &StoreMessage) -> Option<Descriptor> {
         let MessageBody::Raft { message, .. } = &message.body else { return None };
         let raft::MessageBody::Snapshot(snapshot) = &message.body else { return None };

@@ -102,7 +102,11 @@ pub fn delete_region_state(batch: &mut WriteBatch, region: RegionId) {
 /// Writes a region's apply state to `batch`.
 pub fn put_apply_state(batch: &mut WriteBatch, region: RegionId, state: ApplyState) {
     let payload = [state.index.to_be_bytes(), state.term.to_be_bytes()];
-    batch.put(ColumnFamily::Meta, meta_key(region, APPLY_STATE), record(payload.as_flattened()));
+    let record: [u8; codec::RECORD_HEADER + 16] =
+        codec::fixed_record(VERSION, payload.as_flattened(), |bytes| {
+            runtime::crc32c_append(0, bytes)
+        });
+    batch.put_copy(ColumnFamily::Meta, &meta_key_array(region, APPLY_STATE), &record);
 }
 
 /// Deletes all of a region's records in `batch`, except its region state. A missing apply state
@@ -227,7 +231,13 @@ pub fn region_states(snapshot: &dyn Snapshot) -> Result<Vec<RegionState>, engine
 
 /// Returns the key of a record in [`ColumnFamily::Meta`].
 pub fn meta_key(region: RegionId, kind: u8) -> Bytes {
-    Writer::new().u64(region.0).u8(kind).finish().into()
+    Bytes::copy_from_slice(&meta_key_array(region, kind))
+}
+
+fn meta_key_array(region: RegionId, kind: u8) -> [u8; 9] {
+    let mut key = [kind; 9];
+    key[..8].copy_from_slice(&region.0.to_be_bytes());
+    key
 }
 
 /// Encodes `payload` as a checksummed record.

@@ -170,10 +170,7 @@ impl<A> Store<A> {
         match input {
             Input::Tick => self.tick()?,
             Input::TicksMissed => self.expire_leases(),
-            Input::Message(message) => {
-                self.arrived_snapshots.extend(Descriptor::of(&message));
-                self.on_message(*message)?;
-            }
+            Input::Message(message) => self.receive(*message)?,
             Input::Request(request) => self.schedule_request(request)?,
             Input::LogSynced(ticket) => {
                 self.on_log_synced(ticket);
@@ -235,6 +232,15 @@ impl<A> Store<A> {
         Ok(())
     }
 
+    /// Processes an [`Input::Message`] that is not boxed.
+    #[inline(always)]
+    pub(crate) fn receive(&mut self, message: StoreMessage) -> Result<()> {
+        if let Some(descriptor) = Descriptor::of(&message) {
+            self.arrived_snapshots.push(descriptor);
+        }
+        self.on_message(message)
+    }
+
     /// Returns the load above which the driver should split a region.
     pub(crate) fn load_limits(&self) -> LoadLimits {
         let config = &self.cx.config;
@@ -247,6 +253,15 @@ impl<A> Store<A> {
     /// # Errors
     /// Returns a fatal error if the store must stop.
     pub fn handle_ready(&mut self) -> Result<Vec<Output<A>>> {
+        let mut outputs = Vec::with_capacity(self.cx.out.len());
+        self.handle_ready_into(&mut outputs)?;
+        Ok(outputs)
+    }
+
+    /// Like [`Store::handle_ready`], but reuses the empty buffer `outputs`.
+    pub(crate) fn handle_ready_into(&mut self, outputs: &mut Vec<Output<A>>) -> Result<()> {
+        assert!(outputs.is_empty(), "earlier outputs were not performed");
+
         // Run the components first, so that the Readies below include their proposals.
         self.follower_reads.poll(&mut self.cx);
         self.advance_large_writes()?;
@@ -289,17 +304,16 @@ impl<A> Store<A> {
             self.cx.out.push(Output::SyncEngine);
         }
 
-        // Preallocate, because the next iteration usually produces a similar number of outputs.
-        let next = Vec::with_capacity(self.cx.out.len());
-        Ok(std::mem::replace(&mut self.cx.out, next))
+        std::mem::swap(&mut self.cx.out, outputs);
+        Ok(())
     }
 
     /// Takes one Ready from each of these peers and appends their log writes as one batch. Returns
     /// whether the log needs an fsync.
     fn persist_readies(&mut self, dirty: &[RegionId]) -> Result<bool> {
         let mut must_sync = false;
-        let mut batch = LogBatch::new();
-        let mut persisting = Vec::new();
+        let mut batch = LogBatch::with_capacity(2 * dirty.len());
+        let mut persisting = Vec::with_capacity(dirty.len());
         for &region_id in dirty {
             self.full_followers.update(&mut self.cx, region_id);
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
@@ -314,7 +328,9 @@ impl<A> Store<A> {
                 if let Some(region) = ready.snapshot_region() {
                     self.regions.reserve_installing(region);
                 }
-                persisting.push((region_id, ready));
+                if !ready.is_complete() {
+                    persisting.push((region_id, ready));
+                }
             }
         }
 
@@ -330,10 +346,11 @@ impl<A> Store<A> {
         let durable = self.cx.log.durable();
         for (region_id, ready) in persisting {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
+            let must_wait = ready.must_sync && ticket > durable;
             peer.appended(ready, ticket);
-
-            // Complete the Readies that do not have to wait for an fsync.
-            peer.synced(durable, &mut self.cx.out);
+            if !must_wait {
+                peer.synced(durable, &mut self.cx.out);
+            }
             if peer.has_unpersisted_ready() {
                 self.unpersisted.push(region_id);
             }
@@ -529,15 +546,19 @@ impl<A> Store<A> {
         // Schedule the follow-up work: a Ready, a split check, hibernation and a heartbeat.
         let is_leader = peer.is_leader();
         let is_changed = peer.region.epoch != epoch;
-        // A follower that only applied writes has nothing to publish.
-        if is_leader || !effects.is_empty() || peer.node.has_ready() {
+        // Applied writes usually leave nothing to publish.
+        if (is_leader && !peer.is_fully_serving()) || !effects.is_empty() || peer.node.has_ready() {
             cx.dirty.push(region_id);
         }
-        self.split_checker.mark_if_due(&cx.config, peer);
+        if is_leader {
+            self.split_checker.mark_if_due(&cx.config, peer);
+        }
         if peer.hibernation.is_pending() {
             self.hibernator.try_hibernate(cx, region_id);
         }
-        self.reporter.report_progress(cx, &mut self.split_checker, region_id, is_changed);
+        if is_leader {
+            self.reporter.report_progress(cx, &mut self.split_checker, region_id, is_changed);
+        }
 
         // The parent has given up the children's ranges, so the children can now be created.
         for effect in &effects {

@@ -528,6 +528,7 @@ impl Cluster {
         let node = self.nodes.get_mut(&id).unwrap();
         match output {
             Output::Send(message) => {
+                let message = Box::new(message);
                 let snapshot = Descriptor::of(&message).map(|it| node.snapshots.send(&it).unwrap());
                 deferred.messages.push((*message, snapshot));
             }
@@ -673,7 +674,7 @@ impl Cluster {
             }
             Job::Apply => {
                 let count = self.rng.range(1..=node.tasks.len() as u64) as usize;
-                let tasks = node.tasks.drain(..count).collect();
+                let tasks: Vec<_> = node.tasks.drain(..count).collect();
                 let results = node.applier.apply(tasks).unwrap();
                 if self.checks_invariants {
                     node.applier.check_invariants().unwrap();

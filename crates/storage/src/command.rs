@@ -114,17 +114,13 @@ impl Command {
     /// contributes only its start key, because the whole range was already checked against the
     /// region.
     pub(crate) fn key_bounds(&self) -> Option<(Bytes, Bytes)> {
-        let key_of = |change: &Modify| match change {
-            Modify::Put { key, .. } | Modify::Delete { key, .. } => key.clone(),
-            Modify::DeleteRange { range, .. } => range.start.clone(),
-        };
         match self {
-            Command::Change(change) => Some((key_of(change), key_of(change))),
+            Command::Change(change) => bounds([key_of(change)].into_iter()),
             Command::Changes(changes) | Command::Gc { changes, .. } => {
                 bounds(changes.iter().map(key_of))
             }
             Command::CompareAndSwap(cas) => Some((cas.key.clone(), cas.key.clone())),
-            Command::RemoveExpired { keys, .. } => bounds(keys.iter().map(|(_, key)| key.clone())),
+            Command::RemoveExpired { keys, .. } => bounds(keys.iter().map(|(_, key)| key)),
             Command::Check { .. } => None,
         }
     }
@@ -144,12 +140,14 @@ impl Command {
     }
 }
 
-fn bounds(keys: impl Iterator<Item = Bytes>) -> Option<(Bytes, Bytes)> {
-    let merge = |bounds: Option<(Bytes, Bytes)>, key: Bytes| match bounds {
-        None => Some((key.clone(), key)),
-        Some((first, last)) if key < first => Some((key, last)),
-        Some((first, last)) if last < key => Some((first, key)),
-        bounds => bounds,
-    };
-    keys.fold(None, merge)
+/// Returns the key of a change, or the start of its range.
+pub(crate) fn key_of(change: &Modify) -> &Bytes {
+    match change {
+        Modify::Put { key, .. } | Modify::Delete { key, .. } => key,
+        Modify::DeleteRange { range, .. } => &range.start,
+    }
+}
+
+fn bounds<'a>(keys: impl Iterator<Item = &'a Bytes> + Clone) -> Option<(Bytes, Bytes)> {
+    keys.clone().min().cloned().zip(keys.max().cloned())
 }

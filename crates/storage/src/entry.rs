@@ -142,6 +142,20 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
     reader.finish().map(|()| command)
 }
 
+/// If `bytes` is a [`Command::Changes`], passes each change to `visit` and returns true. Every replica
+/// decodes every transactional write, and needs no list of its changes.
+pub(crate) fn visit_changes(
+    bytes: &Bytes,
+    mut visit: impl FnMut(Modify),
+) -> Result<bool, DecodeError> {
+    let Some(rest) = bytes.strip_prefix(&[VERSION, CHANGES]) else { return Ok(false) };
+    let mut reader = Reader::new(rest);
+    for _ in 0..reader.u32()? {
+        visit(get_change(reader.u8()?, bytes, &mut reader)?);
+    }
+    reader.finish().map(|()| true)
+}
+
 fn put_change(writer: &mut Writer, change: &Modify) {
     match change {
         Modify::Put { cf, key, value } => {
@@ -168,6 +182,7 @@ fn get_changes(bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Vec<Modify>, De
     Ok(changes)
 }
 
+#[inline(always)]
 fn get_change(kind: u8, bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Modify, DecodeError> {
     // Check the kind first, since an unknown kind may have different fields.
     if kind > DELETE_RANGE {

@@ -8,7 +8,7 @@ use types::{ApiMode, Bytes, Cf, KeyRange, Modify, Region};
 
 use crate::{
     KvPair, Result,
-    command::Command,
+    command::{Command, key_of},
     layout::Layout,
     raw::{Checks, Routed, check_ttl, check_value},
 };
@@ -125,12 +125,5 @@ impl Checks {
                 return Some(commands);
             }
         }
-    }
-}
-
-fn key_of(change: &Modify) -> &[u8] {
-    match change {
-        Modify::Put { key, .. } | Modify::Delete { key, .. } => key,
-        Modify::DeleteRange { range, .. } => &range.start,
     }
 }

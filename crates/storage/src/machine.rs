@@ -74,10 +74,18 @@ impl StateMachine for CommandMachine {
         command: &Bytes,
         changes: &mut Changes<'_>,
     ) -> Result<CommandResult, Error> {
-        let command = entry::decode(command).map_err(|error| {
+        let unreadable = |error| {
             Error::unreadable("Raft log", format!("cannot decode command: {error}"), &error)
-        })?;
-        let result = self.execute(command, changes)?;
+        };
+        let visited = entry::visit_changes(command, |change| {
+            self.fences.observe(&change);
+            changes.push(change);
+        });
+        let result = if visited.map_err(unreadable)? {
+            CommandResult::Done
+        } else {
+            self.execute(entry::decode(command).map_err(unreadable)?, changes)?
+        };
 
         for change in changes.pushed() {
             if let Modify::Put { cf: Cf::Write, key, .. } = change {
@@ -109,13 +117,7 @@ impl CommandMachine {
                 changes.push(change);
                 Ok(CommandResult::Done)
             }
-            Command::Changes(modifies) => {
-                for change in modifies {
-                    self.fences.observe(&change);
-                    changes.push(change);
-                }
-                Ok(CommandResult::Done)
-            }
+            Command::Changes(_) => unreachable!("a list of changes is applied while it is decoded"),
             Command::Gc { safe_points, changes: modifies } => {
                 // Raise the safe points before the deletions become visible to readers.
                 if let Some(raised) = self.safe_point.raise_keyspaces(&safe_points.keyspaces) {

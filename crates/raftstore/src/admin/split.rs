@@ -83,6 +83,7 @@ impl<M: StateMachine> Applier<M> {
         let mut changes = Changes::new(
             &*self.engine,
             &mut self.batch,
+            &mut self.pending,
             parent.id,
             replica.applied,
             &mut replica.safe_point,

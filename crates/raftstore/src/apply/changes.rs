@@ -48,7 +48,7 @@ pub struct Changes<'a> {
     applied: ApplyState,
     /// The region's GC safe point. Reads below it may miss garbage-collected versions.
     safe_point: &'a mut TimeStamp,
-    pending: Vec<Modify>,
+    pending: &'a mut Vec<Modify>,
 }
 
 impl std::fmt::Debug for Changes<'_> {
@@ -58,14 +58,18 @@ impl std::fmt::Debug for Changes<'_> {
 }
 
 impl<'a> Changes<'a> {
+    #[inline]
     pub(crate) fn new(
         engine: &'a dyn Engine,
         batch: &'a mut WriteBatch,
+        pending: &'a mut Vec<Modify>,
         region: RegionId,
         applied: ApplyState,
         safe_point: &'a mut TimeStamp,
     ) -> Changes<'a> {
-        Changes { engine, batch, region, applied, safe_point, pending: Vec::new() }
+        // A command that failed may have left its changes.
+        pending.clear();
+        Changes { engine, batch, region, applied, safe_point, pending }
     }
 
     /// Returns the value of `key` before this command. The command's own writes are not visible.
@@ -86,13 +90,14 @@ impl<'a> Changes<'a> {
     }
 
     /// Adds a write to the command.
+    #[inline]
     pub fn push(&mut self, change: Modify) {
         self.pending.push(change);
     }
 
     /// Returns the writes added so far.
     pub fn pushed(&self) -> &[Modify] {
-        &self.pending
+        self.pending
     }
 
     /// Raises the region's GC safe point. A command calls this when it removes versions that reads
@@ -125,14 +130,14 @@ impl<'a> Changes<'a> {
     /// The engine cannot batch a range deletion. A range deletion therefore runs immediately, after
     /// all earlier writes and before the batch that marks the entry as applied. This is safe
     /// because a range deletion is idempotent.
+    #[inline]
     pub(crate) fn finish(mut self) -> Result<Written, engine::Error> {
-        let pending = std::mem::take(&mut self.pending);
-        if pending.iter().any(|change| matches!(change, Modify::DeleteRange { .. })) {
+        if self.pending.iter().any(|change| matches!(change, Modify::DeleteRange { .. })) {
             self.flush()?;
         }
 
         let mut written = Written::default();
-        for change in pending {
+        for change in self.pending.drain(..) {
             match change {
                 Modify::Put { cf, key, value } => {
                     written.bytes += (key.len() + value.len()) as u64;

@@ -27,6 +27,7 @@ pub(super) struct Deferred {
 
 impl Deferred {
     /// Returns `task` if it can run now, and keeps it otherwise.
+    #[inline]
     pub(super) fn admit(
         &mut self,
         task: Task,

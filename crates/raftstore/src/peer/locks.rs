@@ -19,12 +19,13 @@ pub(super) struct LeaderLocks {
     term: u64,
     version: u64,
     /// A copy of the table's flag, which saves taking its mutex.
-    is_open: bool,
+    pub(super) is_open: bool,
 }
 
 impl Peer {
     /// Drops an outdated table, and gives a leader an open one as soon as no change is pending. Must
     /// be called before the view is published.
+    #[inline]
     pub(crate) fn update_locks(&mut self, is_merging: impl FnOnce() -> bool) {
         if !self.has_current_locks() {
             self.replace_locks();

@@ -61,6 +61,7 @@ impl ReadQueue {
     }
 
     /// Records what a Ready adds to the log. Must be called for every Ready.
+    #[inline]
     pub(super) fn record_changes(&mut self, snapshot: Option<&Snapshot>, entries: &[Entry]) {
         if let Some(snapshot) = snapshot {
             self.last_change_index = self.last_change_index.max(snapshot.meta.index);

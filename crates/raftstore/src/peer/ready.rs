@@ -43,6 +43,11 @@ pub(crate) struct Persisting {
 }
 
 impl Persisting {
+    /// Returns true if the Ready writes nothing and has nothing left to send.
+    pub(crate) fn is_complete(&self) -> bool {
+        !self.must_sync && self.ready.messages.is_empty() && self.unsent.is_empty()
+    }
+
     /// Returns the region of the snapshot that the Ready starts to install, if any.
     pub(crate) fn snapshot_region(&self) -> Option<&Region> {
         self.ready.snapshot.as_ref().map(|snapshot| &snapshot.region)
@@ -54,7 +59,7 @@ impl Peer {
     /// depend on persistence. A snapshot is sent only if `may_send` returns true for its recipient.
     ///
     /// The caller must append the batch and call [`Peer::appended`] before it uses the Raft node
-    /// again.
+    /// again, unless the Ready is complete.
     pub(crate) fn take_ready<A>(
         &mut self,
         batch: &mut LogBatch,
@@ -91,7 +96,9 @@ impl Peer {
         if let Some(hard_state) = hard_state {
             batch.put_state(region.0, hard_state.encode());
         }
-        batch.append(region.0, entries.into_iter().map(to_log).collect());
+        if !entries.is_empty() {
+            batch.append(region.0, entries.into_iter().map(to_log).collect());
+        }
 
         // Send, apply and read without waiting for the fsync.
         let mut unsent = Vec::new();
@@ -110,7 +117,9 @@ impl Peer {
             let task = Task::Entries { region_id: region, peer_id: self.id, entries: committed };
             out.push(Output::Apply(task));
         }
-        self.on_read_states(reads, rejected_reads, out);
+        if !self.reads.is_empty() {
+            self.on_read_states(reads, rejected_reads, out);
+        }
 
         // The rest waits until the batch is durable. `appended` fills in the ticket.
         let ready = UnpersistedReady {
@@ -149,6 +158,7 @@ impl Peer {
     }
 
     /// Records that a Ready's log writes were appended with `ticket`.
+    #[inline]
     pub(crate) fn appended(&mut self, persisting: Persisting, ticket: Ticket) {
         let Persisting { mut ready, unsent, must_sync, .. } = persisting;
         let previous_ticket = self.unpersisted.back().map_or(Ticket(0), |ready| ready.ticket);
@@ -195,8 +205,10 @@ impl Peer {
             out.push(Output::Resolved { regions: vec![(self.region_id(), ts)] });
         }
 
-        for entry_result in results {
-            self.respond(entry_result, out);
+        if self.has_proposals() {
+            for entry_result in results {
+                self.respond(entry_result, out);
+            }
         }
 
         // Any remaining proposal up to this index was either overwritten by another entry or
@@ -214,11 +226,14 @@ impl Peer {
         }
 
         self.node.applied(state.index);
-        self.retry_deferred_reads(out);
-        self.serve_reads(out);
+        if !self.reads.is_empty() {
+            self.retry_deferred_reads(out);
+            self.serve_reads(out);
+        }
     }
 
     /// Removes and returns the first pending proposal at or below `index`.
+    #[inline]
     fn pop_proposal(&mut self, index: u64) -> Option<(u64, u64, Token)> {
         let entry = self.proposals.first_entry().filter(|entry| entry.key().0 <= index)?;
         let ((index, term), token) = entry.remove_entry();
@@ -261,11 +276,12 @@ impl Peer {
     }
 
     /// Builds an output that sends `body` from this peer to the peer `to`.
+    #[inline]
     pub(crate) fn message_to<A>(&self, to: Member, body: message::MessageBody) -> Output<A> {
         let region_id = self.region_id();
         let from = self.member();
         let epoch = self.region.epoch;
-        Output::Send(Box::new(StoreMessage { region_id, from, to, epoch, promise_ticks: 0, body }))
+        Output::Send(StoreMessage { region_id, from, to, epoch, promise_ticks: 0, body })
     }
 }
 

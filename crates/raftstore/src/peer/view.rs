@@ -184,6 +184,13 @@ impl Peer {
         self.published.summary = summary;
     }
 
+    /// Returns whether the leader has published a lease and accepts in-memory locks. Both may
+    /// otherwise be waiting for an entry to be applied.
+    pub(crate) fn is_fully_serving(&self) -> bool {
+        self.published.summary.lease != Lease::None
+            && self.locks.as_ref().is_some_and(|locks| locks.is_open)
+    }
+
     /// Discards the resolved timestamp, because the region may have gained keys at log index
     /// `index`. Lock scans that started before the tick `now` did not cover those keys.
     pub(crate) fn reset_resolved(&mut self, index: u64, now: u64) {
@@ -205,6 +212,7 @@ impl Peer {
         is_leader && self.applied.term == self.node.term()
     }
 
+    #[inline]
     fn lease(&self, ticks: u64, hibernated_lease: Lease) -> Lease {
         let is_behind = self.applied.term != self.node.term()
             || self.applied.index < self.proposed_admin.split_index

@@ -189,7 +189,7 @@ impl<M: StateMachine> ApplyWorker<M> {
 
         let start = self.clock.monotonic();
         let mut applier = self.applier.lock();
-        let applied = applier.apply(work.into_iter().map(task).collect())?;
+        let applied = applier.apply(work.into_iter().map(task))?;
         for job in applier.take_jobs() {
             self.jobs.submit(Job::Range(job));
         }

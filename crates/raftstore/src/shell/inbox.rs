@@ -35,8 +35,8 @@ const RETAINED_CAPACITY: usize = 512;
 pub(super) enum InboxItem<A, W> {
     /// A request from a client or the scheduler.
     Request(PendingRequest<W>),
-    /// A message from another store.
-    Message(Box<StoreMessage>),
+    /// Messages from another store.
+    Messages(Vec<StoreMessage>),
     /// The result of background work, or another input that bypasses the limits.
     Input(Input<A>),
     /// The apply thread's results for `count` work items.
@@ -158,22 +158,25 @@ impl<A, W> Inbox<A, W> {
     }
 
     /// Enqueues messages until the inbox is full. Returns the number of messages accepted.
-    pub(super) fn messages(&self, messages: Vec<StoreMessage>) -> usize {
+    pub(super) fn messages(&self, mut messages: Vec<StoreMessage>) -> usize {
         let mut queue = self.queue.lock();
         let mut accepted = 0;
-        for message in messages {
-            let cost = MESSAGE_COST + message_data(&message);
+        for message in &messages {
+            let cost = MESSAGE_COST + message_data(message);
             let is_full =
                 queue.message_bytes > 0 && queue.message_bytes + cost > self.capacity.message_bytes;
             if queue.is_closed || is_full {
                 break;
             }
             queue.message_bytes += cost;
-            queue.items.push_back(InboxItem::Message(Box::new(message)));
             accepted += 1;
         }
 
         if accepted > 0 {
+            if accepted < messages.len() {
+                messages = messages.drain(..accepted).collect();
+            }
+            queue.items.push_back(InboxItem::Messages(messages));
             self.notify(queue);
         }
         accepted

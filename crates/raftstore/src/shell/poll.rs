@@ -45,6 +45,9 @@ const INLINE_WAITERS: usize = 4;
 /// and let leases expire.
 const INLINE_BYTES: u64 = 256 << 10;
 
+/// The capacity that the buffer of outputs keeps between loop iterations.
+const RETAINED_OUTPUTS: usize = 1024;
+
 /// The store and the resources that the poll thread uses to drive it.
 pub(super) struct Poll<M: StateMachine, W> {
     pub(super) store: Store<M::Response>,
@@ -62,6 +65,8 @@ pub(super) struct Poll<M: StateMachine, W> {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) disk_space: DiskSpaceFn,
     pub(super) cpu_times: fn() -> Option<CpuTimes>,
+    /// An empty buffer for the store's outputs.
+    pub(super) outputs: Vec<Output<M::Response>>,
     pub(super) state: PollState<W>,
 }
 
@@ -182,8 +187,11 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
 
     /// Steps the store with the first items of `incoming`, and performs its outputs.
     fn process_items(&mut self, incoming: &mut VecDeque<InboxItem<M::Response, W>>) -> Result<()> {
-        let count = incoming.len().min(ITEMS_PER_ITERATION);
-        for item in incoming.drain(..count) {
+        let mut count = 0;
+        while count < ITEMS_PER_ITERATION
+            && let Some(item) = incoming.pop_front()
+        {
+            count += if let InboxItem::Messages(messages) = &item { messages.len() } else { 1 };
             self.step(item)?;
         }
 
@@ -247,7 +255,9 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
                 }
                 self.store.step(Input::Request(request))
             }
-            InboxItem::Message(message) => self.store.step(Input::Message(message)),
+            InboxItem::Messages(messages) => {
+                messages.into_iter().try_for_each(|message| self.store.receive(message))
+            }
             InboxItem::Input(input) => self.store.step(input),
             InboxItem::Applied { applied, count } => {
                 self.state.applying -= count;
@@ -283,9 +293,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     /// Performs the store's outputs until the store has to wait for new input.
     fn process_outputs(&mut self) -> Result<()> {
         loop {
-            for output in self.store.handle_ready()? {
-                self.perform(output);
-            }
+            self.perform_ready()?;
             self.flush();
             for event in self.store.take_region_events() {
                 self.events.region_changed(event);
@@ -319,7 +327,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             }
             self.state.must_sync = false;
             self.state.log_changed = true;
-            let is_heavy = self.store.cx.log.statistics().unsynced_bytes > INLINE_BYTES
+            let is_heavy = self.store.cx.log.unsynced_bytes() > INLINE_BYTES
                 || self.state.waiters.len() > INLINE_WAITERS;
             if self.state.log_busy || !is_inbox_empty || is_heavy || self.log.is_slow() {
                 self.state.log_busy = true;
@@ -331,6 +339,23 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         }
     }
 
+    fn perform_ready(&mut self) -> Result<()> {
+        let mut outputs = std::mem::take(&mut self.outputs);
+        self.store.handle_ready_into(&mut outputs)?;
+
+        // Messages and tasks are large, so growing their vectors would copy much.
+        let count = |is_kind: fn(&&Output<_>) -> bool| outputs.iter().filter(is_kind).count();
+        self.state.outbox.reserve(count(|output| matches!(output, Output::Send(_))));
+        self.state.work.reserve(count(|output| matches!(output, Output::Apply(_))));
+        for output in outputs.drain(..) {
+            self.perform(output);
+        }
+
+        outputs.shrink_to(RETAINED_OUTPUTS);
+        self.outputs = outputs;
+        Ok(())
+    }
+
     fn is_apply_due(&mut self) -> bool {
         let PollState { work, waiters, apply_delay, .. } = &mut self.state;
         !work.is_empty()
@@ -339,7 +364,10 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
 
     fn perform(&mut self, output: Output<M::Response>) {
         match output {
-            Output::Send(message) => self.enqueue_message(message),
+            Output::Send(message) => match Descriptor::of(&message) {
+                None => self.state.outbox.push(message),
+                Some(descriptor) => self.send_snapshot(Box::new(message), &descriptor),
+            },
             Output::SyncLog => self.state.must_sync = true,
             Output::MaintainLog => self.state.log_changed = true,
             Output::Apply(task) => self.state.work.push(Work::Task(task)),
@@ -416,12 +444,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         }
     }
 
-    fn enqueue_message(&mut self, message: Box<StoreMessage>) {
-        let Some(descriptor) = Descriptor::of(&message) else {
-            return self.state.outbox.push(*message);
-        };
-
-        match self.snapshots.send(&descriptor) {
+    fn send_snapshot(&mut self, message: Box<StoreMessage>, descriptor: &Descriptor) {
+        match self.snapshots.send(descriptor) {
             Ok(data) => self.transport.send_snapshot(message, data),
             Err(error) => {
                 let region_id = message.region_id;
@@ -436,8 +460,7 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
     /// from this loop iteration are already published.
     fn flush(&mut self) {
         if !self.state.outbox.is_empty() {
-            let next_outbox = Vec::with_capacity(self.state.outbox.len());
-            self.transport.send(std::mem::replace(&mut self.state.outbox, next_outbox));
+            self.transport.send(std::mem::take(&mut self.state.outbox));
         }
         for waker in self.state.wakers.drain(..) {
             waker.wake();

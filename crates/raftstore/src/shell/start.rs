@@ -198,6 +198,7 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             clock,
             disk_space,
             cpu_times: runtime::task::cpu_times,
+            outputs: Vec::new(),
             state: PollState::new(now, tick, group_commit_delay_max),
         };
 

@@ -42,13 +42,13 @@ impl<A> Context<A> {
     /// Sends a store-level message, which is not addressed to any region.
     pub(super) fn send_to_store(&mut self, store: StoreId, body: MessageBody) {
         let member = |store_id| Member { store_id, ..Member::default() };
-        self.out.push(Output::Send(Box::new(StoreMessage {
+        self.out.push(Output::Send(StoreMessage {
             region_id: RegionId(0),
             from: member(self.config.store_id),
             to: member(store),
             epoch: RegionEpoch::default(),
             promise_ticks: 0,
             body,
-        })));
+        }));
     }
 }

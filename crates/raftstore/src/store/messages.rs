@@ -243,7 +243,11 @@ impl<A> Store<A> {
             return Ok(());
         }
 
-        if is_from_current_leader {
+        if peer.hibernation.is_awake() && !is_heartbeat {
+            // The common case needs no further lookup of the peer.
+            peer.hibernation.set_idle_ticks(0);
+            self.cx.dirty.push(region_id);
+        } else if is_from_current_leader {
             self.hibernator.wake_quietly(&mut self.cx, region_id);
         } else {
             self.hibernator.wake(&mut self.cx, region_id);
@@ -488,5 +492,5 @@ fn removal_notice<A>(message: &StoreMessage, region: &Region) -> Option<Output<A
     let epoch = region.epoch;
     let body = MessageBody::PeerRemoved { region: region.clone() };
     let notice = StoreMessage { region_id, from: to, to: from, epoch, promise_ticks: 0, body };
-    Some(Output::Send(Box::new(notice)))
+    Some(Output::Send(notice))
 }

@@ -17,6 +17,7 @@ impl Worklist {
     }
 
     /// Adds a region, which may already be in the list.
+    #[inline]
     pub(super) fn push(&mut self, region: RegionId) {
         if self.0.last() != Some(&region) {
             self.0.push(region);
@@ -27,7 +28,7 @@ impl Worklist {
     /// destroyed since they were added.
     pub(super) fn take(&mut self) -> Vec<RegionId> {
         // Preallocate, because the next batch usually has a similar size.
-        let next = Vec::with_capacity(self.0.len());
+        let next = Vec::with_capacity(2 * self.0.len());
         let mut regions = std::mem::replace(&mut self.0, next);
         regions.sort_unstable();
         regions.dedup();

@@ -454,7 +454,7 @@ impl StoreProcess {
                     let delay = disk_delay(context);
                     context.after(delay, Event::CheckSplit(job).into());
                 }
-                Output::Send(message) => self.send(message, context),
+                Output::Send(message) => self.send(Box::new(message), context),
                 Output::SyncLog => self.sync_log(context)?,
                 Output::SyncEngine => {
                     let flush = exponential(context.rng, context.harness.options.engine_sync);

@@ -238,14 +238,14 @@ impl Hibernator {
         let leader = Member { id: from, store_id, ..Member::default() };
         let Some(peer) = cx.peers.get_mut(&region_id) else {
             // The peer has discarded its data, and only a Raft message can recreate it.
-            cx.out.push(Output::Send(Box::new(StoreMessage {
+            cx.out.push(Output::Send(StoreMessage {
                 region_id,
                 from: Member { id: to, store_id: cx.config.store_id, ..Member::default() },
                 to: leader,
                 epoch: Default::default(),
                 promise_ticks: 0,
                 body: MessageBody::Wake,
-            })));
+            }));
             return;
         };
         if peer.id != to {

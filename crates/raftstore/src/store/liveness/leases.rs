@@ -162,6 +162,7 @@ impl Leases {
     }
 
     /// Returns the lease of a hibernated leader, or no lease for any other peer.
+    #[inline]
     pub(crate) fn lease(&self, config: &StoreConfig, now: u64, peer: &Peer) -> Lease {
         let may_hold_lease = || {
             peer.node.may_hold_lease() || (mutant!("pledges_outlast_transfer") && peer.is_leader())

@@ -132,6 +132,7 @@ impl Links {
     }
 
     /// Returns whether every other store takes all writes.
+    #[inline]
     pub(crate) fn all_have_capacity(&self) -> bool {
         self.statuses.values().all(|remote| remote.status.capacity() == DiskSpace::Sufficient)
     }

@@ -86,6 +86,7 @@ impl ApplyQueue {
     }
 
     /// Decides whether the peer's next Ready may contain committed entries.
+    #[inline]
     pub(crate) fn admit(&mut self, config: &StoreConfig, peer: &mut Peer) {
         let region_id = peer.region_id();
         let is_resumed = self.resumed.take_if(|resumed| *resumed == region_id).is_some();
@@ -103,6 +104,7 @@ impl ApplyQueue {
     }
 
     /// Records that the peer has submitted `bytes` of entries, up to `last_index`.
+    #[inline]
     pub(crate) fn submit(&mut self, peer: &Peer, last_index: u64, bytes: usize, now: u64) {
         self.bytes += bytes;
         self.tasks.push_back(Submitted {

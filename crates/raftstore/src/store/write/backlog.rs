@@ -85,7 +85,7 @@ impl Backlog {
         if entries.is_empty() {
             return true;
         }
-        if cx.log.statistics().unsynced_bytes / 2 > cx.config.apply_bytes_max as u64 {
+        if cx.log.unsynced_bytes() / 2 > cx.config.apply_bytes_max as u64 {
             return false;
         }
         if disk_space > DiskSpace::None || mutant!("full_follower_accepts_data") {

@@ -194,7 +194,7 @@ impl StoreProcess {
         if context.disk.condition.engine_delay > 0 {
             count = count.min(SLOW_BATCH_TASKS);
         }
-        let tasks = self.tasks.drain(..count).collect();
+        let tasks: Vec<_> = self.tasks.drain(..count).collect();
         let results = self.applier.apply(tasks).or_violates("apply succeeds")?;
         check_engine(context)?;
         context.harness.checker.on_apply(self.store_id, &*context.disk.engine(), &results);
