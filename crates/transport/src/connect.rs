@@ -260,7 +260,7 @@ impl Stream for Batches {
             return Poll::Ready(None);
         }
         let mut payload = Vec::new();
-        wire::put_batch(&mut this.messages, &mut payload, &this.counters);
+        wire::put_batch(&mut this.messages, &mut payload, wire::Encoding::Protobuf, &this.counters);
         let crc32c = crc32c::crc32c(&payload);
         Poll::Ready(Some(MessageBatch {
             hello: this.hello.take(),

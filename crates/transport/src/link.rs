@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! sender:   PREFACE | hello frame | frame | frame | ...
-//! receiver: PREFACE | one byte for each ping
+//! receiver: PREFACE | ACCEPTS_COMPACT | one zero byte for each ping
 //! frame:    length u32 | bulk length u32 | CRC32C of both lengths and the payload u32 | payload
 //! ```
 //!
@@ -28,6 +28,10 @@ pub(crate) use send::{Sender, open};
 /// an HTTP server rejects it without waiting for more.
 const PREFACE: &[u8; 24] = b"\xf7tinykv raft link v1\r\n\r\n";
 const _: () = assert!(PREFACE[0] == FIRST_BYTE);
+
+/// Allows the sender to use compact messages. A sender that does not know this byte takes it for the
+/// response to a ping, so the two ends need no feature level.
+pub(crate) const ACCEPTS_COMPACT: u8 = 1;
 
 const HEADER_BYTES: usize = 12;
 

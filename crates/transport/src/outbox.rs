@@ -76,14 +76,8 @@ pub(crate) const RETAINED_CAPACITY: usize = 256;
 
 #[derive(Debug, Default)]
 struct Lane {
-    messages: VecDeque<QueuedMessage>,
+    messages: VecDeque<StoreMessage>,
     bytes: usize,
-}
-
-#[derive(Debug)]
-struct QueuedMessage {
-    message: StoreMessage,
-    weight: usize,
 }
 
 impl Lane {
@@ -92,24 +86,29 @@ impl Lane {
             && (self.messages.is_empty() || self.bytes + weight <= bytes_max)
     }
 
-    fn push(&mut self, queued: QueuedMessage) {
-        self.bytes += queued.weight;
-        self.messages.push_back(queued);
-    }
-
     /// Moves one batch of messages to the end of `batch`.
     fn fill(&mut self, batch: &mut Vec<StoreMessage>) {
-        let mut bytes = 0;
-        while let Some(next) = self.messages.front() {
-            if bytes > 0 && bytes + next.weight > limits::TRANSPORT_BATCH_BYTES {
-                return;
-            }
-            let Some(QueuedMessage { message, weight }) = self.messages.pop_front() else { return };
-            self.bytes -= weight;
-            bytes += weight;
-            batch.push(message);
+        if self.bytes <= limits::TRANSPORT_BATCH_BYTES {
+            // A `Vec` moves all messages with one copy.
+            let mut messages = Vec::from(std::mem::take(&mut self.messages));
+            batch.append(&mut messages);
+            self.messages = messages.into();
+            self.messages.shrink_to(RETAINED_CAPACITY);
+            self.bytes = 0;
+            return;
         }
-        self.messages.shrink_to(RETAINED_CAPACITY);
+
+        let mut bytes = 0;
+        let mut count = 0;
+        for weight in self.messages.iter().map(wire::weight) {
+            if bytes > 0 && bytes + weight > limits::TRANSPORT_BATCH_BYTES {
+                break;
+            }
+            bytes += weight;
+            count += 1;
+        }
+        batch.extend(self.messages.drain(..count));
+        self.bytes -= bytes;
     }
 }
 
@@ -138,7 +137,8 @@ impl State {
         if is_bulk {
             *self.bulk_counts.entry(message.region_id).or_default() += 1;
         }
-        lane.push(QueuedMessage { message, weight });
+        lane.bytes += weight;
+        lane.messages.push_back(message);
         true
     }
 
@@ -257,8 +257,8 @@ impl Outbox {
         let State { control, small, bulk, unreachable, .. } = &mut *state;
         let mut dropped = 0;
         for lane in [control, small, bulk] {
-            for queued in std::mem::take(lane).messages {
-                record_unreachable(unreachable, &queued.message);
+            for message in std::mem::take(lane).messages {
+                record_unreachable(unreachable, &message);
                 dropped += 1;
             }
         }

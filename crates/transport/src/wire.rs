@@ -8,12 +8,14 @@
 //! whole buffer alive. Entries stay in the Raft log cache for a long time, so they are copied out
 //! if the buffer consists mostly of other data.
 //!
-//! A payload is a sequence of length-prefixed messages. Each message is validated before the next
+//! A payload is a sequence of length-prefixed or [`compact`] messages. Each message is validated before the next
 //! is decoded, so a corrupt payload can cause allocations for at most one invalid message.
+
+mod compact;
 
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use proto::{
     internal::{self as wire, store_message},
@@ -58,6 +60,14 @@ const ZERO_COPY_PAYLOAD_MIN: usize = 8 << 10;
 
 type Result<T, E = WireError> = std::result::Result<T, E>;
 
+/// The encodings that a receiver understands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Protobuf,
+    /// Protobuf and [`compact`] messages.
+    Compact,
+}
+
 /// Verifies `bytes` against the CRC32C checksum that the sender computed.
 pub(crate) fn check(bytes: &[u8], sent: u32) -> Result<()> {
     match crc32c::crc32c(bytes) {
@@ -71,6 +81,7 @@ const PEER_BYTES: usize = 40;
 
 /// Returns the size of a message for queue accounting. The result is an upper bound on the encoded
 /// size, and approximates the size in memory.
+#[inline]
 pub(crate) fn weight(message: &StoreMessage) -> usize {
     const FIXED: usize = 256;
     const HIBERNATED: usize = 64;
@@ -126,14 +137,19 @@ pub(crate) fn put(message: StoreMessage, payload: &mut Vec<u8>) {
 pub(crate) fn put_batch(
     messages: &mut Vec<StoreMessage>,
     payload: &mut Vec<u8>,
+    encoding: Encoding,
     counters: &Counters,
 ) {
     counters.add(Counter::Sent, messages.len() as u64);
     let start = payload.len();
     payload.reserve(messages.iter().map(weight).sum());
-    for message in messages.drain(..) {
-        put(message, payload);
+    for message in messages.iter_mut() {
+        if encoding == Encoding::Protobuf || !compact::put(message, payload) {
+            let body = std::mem::replace(&mut message.body, StoreBody::Ping);
+            put(StoreMessage { body, ..*message }, payload);
+        }
     }
+    messages.clear();
     messages.shrink_to(RETAINED_CAPACITY);
 
     counters.add(Counter::SentBatches, 1);
@@ -146,9 +162,13 @@ pub(crate) fn put_batch(
 /// Returns an error if any message is invalid. The whole payload must then be discarded.
 pub(crate) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
     let bytes = payload.len();
-    let mut messages = Vec::new();
-    while !payload.is_empty() {
-        messages.push(from_wire(wire::StoreMessage::decode_length_delimited(&mut payload)?)?);
+    let mut messages = Vec::with_capacity((bytes / 128).min(RETAINED_CAPACITY) + 1);
+    while let Some(&first) = payload.first() {
+        if first == compact::MARKER {
+            messages.push(compact::take(&mut payload)?);
+        } else {
+            messages.push(from_wire(wire::StoreMessage::decode_length_delimited(&mut payload)?)?);
+        }
     }
     detach_entries(&mut messages, bytes);
     Ok(messages)
@@ -160,9 +180,11 @@ pub(crate) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
 fn detach_entries(messages: &mut [StoreMessage], payload_bytes: usize) {
     let data: usize = entries(messages).map(|entry| entry.data.len()).sum();
     let is_mostly_entries = payload_bytes >= ZERO_COPY_PAYLOAD_MIN && payload_bytes <= 2 * data;
-    if !is_mostly_entries {
+    if !is_mostly_entries && data > 0 {
+        let mut copy = BytesMut::with_capacity(data);
         for entry in entries(messages) {
-            entry.data = Bytes::copy_from_slice(&entry.data);
+            copy.extend_from_slice(&entry.data);
+            entry.data = copy.split().freeze();
         }
     }
 }

@@ -14,7 +14,7 @@ use tokio::{
 };
 use types::limits;
 
-use super::{Error, Header, PREFACE, WireError};
+use super::{ACCEPTS_COMPACT, Error, Header, PREFACE, WireError};
 
 const READ_BUFFER_BYTES: usize = 32 << 10;
 const HELLO_BYTES_MAX: usize = 1 << 10;
@@ -34,7 +34,7 @@ impl Receiver {
     pub(crate) async fn accept(&mut self) -> io::Result<()> {
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME);
         SockRef::from(self.stream.get_ref().get_ref().socket()).set_tcp_keepalive(&keepalive)?;
-        self.write(PREFACE).await
+        self.write(&[&PREFACE[..], &[ACCEPTS_COMPACT]].concat()).await
     }
 }
 

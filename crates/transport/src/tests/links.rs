@@ -25,7 +25,10 @@ async fn connected(to: StoreId) -> (Node, Node) {
 }
 
 async fn open(node: &Node) -> Stream {
-    link::open(&node.address, &Security::default(), &node.hello()).await.unwrap().unwrap()
+    let opened = link::open(&node.address, &Security::default(), &node.hello()).await;
+    let mut stream = opened.unwrap().unwrap();
+    assert_eq!(stream.read_u8().await.unwrap(), link::ACCEPTS_COMPACT);
+    stream
 }
 
 fn frame(bulk_len: usize, payload: &[u8]) -> Vec<u8> {

@@ -208,7 +208,45 @@ fn payload(messages: &[StoreMessage]) -> Bytes {
     payload.into()
 }
 
+/// Returns appends and acknowledgements, about half of which fit the compact layout.
+fn replication_message() -> impl Strategy<Value = StoreMessage> {
+    let number = prop_oneof![50 => 0..1u64 << 32, 1 => 1u64 << 32..1 << 33];
+    (vec(number, 11), vec(bytes(), 0..3), any_peer(), 0..12).prop_map(|(n, data, other, oddity)| {
+        let (term, index, commit) = (n[0], n[1], n[2]);
+        let kind = if oddity == 0 { EntryKind::ConfChange } else { EntryKind::Normal };
+        let entry =
+            |(data, index)| Entry { term: term + u64::from(oddity == 1), index, kind, data };
+        let entries: Vec<Entry> = data.into_iter().zip(index + 1..).map(entry).collect();
+        let body = if entries.is_empty() && oddity != 2 {
+            let reject = (oddity == 3).then_some(RejectHint { index, term });
+            MessageBody::AppendResponse { index, commit, reject }
+        } else {
+            MessageBody::Append { index, log_term: n[3], entries, commit }
+        };
+
+        let range = if oddity == 4 { KeyRange::new("a", "") } else { KeyRange::all() };
+        StoreMessage {
+            region_id: RegionId(n[4]),
+            from: peer(n[5], n[6], 0).unwrap(),
+            to: Peer { id: PeerId(n[7]), store_id: StoreId(n[8]), ..other },
+            epoch: RegionEpoch { conf_ver: n[9], version: n[10] },
+            promise_ticks: 8,
+            body: StoreBody::Raft { message: Message { from: n[5], to: n[7], term, body }, range },
+        }
+    })
+}
+
 proptest! {
+    #[test]
+    fn compact_messages_round_trip(sent in vec(prop_oneof![replication_message(), any_message()], 1..8)) {
+        let mut payload = Vec::new();
+        put_batch(&mut sent.clone(), &mut payload, Encoding::Compact, &Counters::default());
+        let payload = Bytes::from(payload);
+        prop_assert!(payload.len() <= sent.iter().map(weight).sum());
+        prop_assert!(messages(payload.slice(..payload.len() - 1)).is_err());
+        prop_assert_eq!(messages(payload).unwrap(), sent);
+    }
+
     #[test]
     fn messages_round_trip(sent in vec(any_message(), 0..8)) {
         prop_assert_eq!(messages(payload(&sent)).unwrap(), sent.clone());
@@ -347,4 +385,26 @@ fn rejects_invalid_messages() {
         gone.region.as_mut().unwrap().peers[0].role = -1;
     }
     assert_rejected(region, "peer role");
+}
+
+#[test]
+fn compact_layout_is_stable() {
+    let numbers: [u32; 14] = [9, 11, 1, 12, 2, 3, 4, 8, 7, 5, 6, 4, 1, 2];
+    let golden = [&[0, 0, 1], numbers.map(u32::to_le_bytes).as_flattened(), b"hi"].concat();
+
+    let entries = vec![Entry { term: 7, index: 6, kind: EntryKind::Normal, data: "hi".into() }];
+    let body = MessageBody::Append { index: 5, log_term: 6, entries, commit: 4 };
+    let message = Message { from: 11, to: 12, term: 7, body };
+    let sent = StoreMessage {
+        region_id: RegionId(9),
+        from: peer(11, 1, 0).unwrap(),
+        to: peer(12, 2, 1).unwrap(),
+        epoch: RegionEpoch { conf_ver: 3, version: 4 },
+        promise_ticks: 8,
+        body: StoreBody::Raft { message, range: KeyRange::all() },
+    };
+
+    let mut payload = Vec::new();
+    assert!(compact::put(&sent, &mut payload));
+    assert_eq!(payload, golden);
 }
