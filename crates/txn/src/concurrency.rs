@@ -39,7 +39,7 @@ pub struct Concurrency {
 #[derive(Debug, Default)]
 struct Shared {
     max_ts: TimeStamp,
-    locks: BTreeMap<Bytes, (Key, Lock)>,
+    locks: BTreeMap<Bytes, (Key, Box<Lock>)>,
     /// The ingests that are not yet applied, by their first encoded key.
     ingests: BTreeMap<Bytes, PendingIngest>,
 }
@@ -180,7 +180,7 @@ impl Concurrency {
     ) -> Result<Lock, E> {
         let mut shared = self.shared.lock();
         let lock = choose(shared.max_ts)?;
-        shared.locks.insert(key.encoded().clone(), (key.clone(), lock.clone()));
+        shared.locks.insert(key.encoded().clone(), (key.clone(), Box::new(lock.clone())));
         Ok(lock)
     }
 
@@ -267,7 +267,7 @@ impl Shared {
         let range = range.clone();
         self.locks
             .range((Bound::Included(stored.start), Bound::Unbounded))
-            .map(|(_, (key, lock))| (key, lock))
+            .map(|(_, (key, lock))| (key, &**lock))
             .take_while(move |(key, _)| range.end.is_empty() || key.user() < &range.end)
     }
 }

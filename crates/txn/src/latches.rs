@@ -8,8 +8,9 @@
 //! commands therefore appear in the same order in every queue they share, which rules out
 //! deadlocks.
 
-use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
+use std::collections::{VecDeque, hash_map::Entry};
 
+use foldhash::HashMap;
 use types::{Bytes, KeyRange};
 
 /// The latch table. The caller assigns command IDs, and must not reuse an ID until that command's
@@ -17,9 +18,9 @@ use types::{Bytes, KeyRange};
 #[derive(Debug, Default)]
 pub struct Latches {
     /// For each key, the command that holds the latch and the commands that are waiting.
-    queues: BTreeMap<Bytes, (u64, VecDeque<u64>)>,
+    queues: HashMap<Bytes, (u64, VecDeque<u64>)>,
     /// For each command, its keys and the number of latches that it is still waiting for.
-    commands: BTreeMap<u64, (Vec<Bytes>, usize)>,
+    commands: HashMap<u64, (Vec<Bytes>, usize)>,
 }
 
 impl Latches {
@@ -81,14 +82,21 @@ impl Latches {
             }
         }
 
+        // One large command must not leave a large table.
+        if self.queues.capacity() > 8 * self.queues.len().max(1024) {
+            self.queues.shrink_to(2 * self.queues.len());
+        }
+
         ready.sort_unstable();
         ready
     }
 
     /// Returns the keys in `range` whose latches are held.
     pub fn held_in(&self, range: &KeyRange) -> Vec<Bytes> {
-        let keys = self.queues.range(range.start.clone()..).map(|(key, _)| key);
-        keys.take_while(|key| range.contains(key)).cloned().collect()
+        let mut keys: Vec<_> =
+            self.queues.keys().filter(|key| range.contains(key)).cloned().collect();
+        keys.sort_unstable();
+        keys
     }
 
     /// Returns the number of commands that hold or wait for latches.

@@ -259,6 +259,18 @@ impl Lock {
 
     /// Decodes the output of [`encode_holder`](Lock::encode_holder).
     pub(crate) fn decode_holder(bytes: &[u8]) -> Result<Lock, DecodeError> {
+        Lock::decode_holder_with(bytes, &Bytes::copy_from_slice)
+    }
+
+    /// Like [`Lock::decode`], but the lock shares the memory of `record`.
+    pub(crate) fn decode_in_place(record: &Bytes) -> Result<Lock, DecodeError> {
+        if shared::is_shared_record(record) {
+            return shared::decode(record);
+        }
+        Lock::decode_holder_with(record, &|part| record.slice_ref(part))
+    }
+
+    fn decode_holder_with(bytes: &[u8], own: &dyn Fn(&[u8]) -> Bytes) -> Result<Lock, DecodeError> {
         let mut from = Reader::new(bytes);
         read_version(&mut from, EXTENDED_VERSION)?;
         let kind = read_kind(&mut from)?;
@@ -278,14 +290,15 @@ impl Lock {
             return Err(DecodeError::Invalid("lock generation"));
         }
 
-        let primary = from.owned()?;
-        let secondaries = (0..from.u32()?).map(|_| from.owned()).collect::<Result<_, _>>()?;
+        let primary = own(from.bytes()?);
+        let secondaries =
+            (0..from.u32()?).map(|_| from.bytes().map(own)).collect::<Result<_, _>>()?;
         let rollback_ts =
             (0..from.u32()?).map(|_| from.u64().map(TimeStamp)).collect::<Result<_, _>>()?;
         let last_change = LastChange::read(&mut from)?;
         let short_value = match flags & HAS_SHORT_VALUE {
             0 => None,
-            _ => Some(Bytes::copy_from_slice(read_short(&mut from)?)),
+            _ => Some(own(read_short(&mut from)?)),
         };
         from.finish()?;
 

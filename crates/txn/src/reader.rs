@@ -129,7 +129,9 @@ impl<'a> Reader<'a> {
     pub fn load_lock(&self, key: &Key) -> Result<Option<Lock>> {
         match self.snapshot.get(ColumnFamily::Lock, key.encoded())? {
             None => Ok(None),
-            Some(bytes) => decode_lock(key.encoded(), &bytes).map(Some),
+            Some(bytes) => Lock::decode_in_place(&bytes).map(Some).map_err(|source| {
+                Error::Corrupt { cf: Cf::Lock, key: key.encoded().clone(), source }
+            }),
         }
     }
 

@@ -211,6 +211,22 @@ fn key_count(request: &dyn Any) -> Option<usize> {
     request.downcast_ref::<BatchRollbackRequest>().map(|rollback| rollback.keys.len())
 }
 
+/// Returns the size of a write. The most frequent ones skip their context, which is slow to measure.
+fn write_bytes(request: &(impl prost::Message + Any)) -> usize {
+    const FIELD_BYTES: usize = 8;
+
+    let keys_bytes = |keys: &[Bytes]| keys.iter().map(|key| FIELD_BYTES + key.len()).sum::<usize>();
+    let any: &dyn Any = request;
+    if let Some(PrewriteRequest { mutations, secondaries, .. }) = any.downcast_ref() {
+        let pairs = mutations.iter().map(|it| FIELD_BYTES + it.key.len() + it.value.len());
+        pairs.sum::<usize>() + keys_bytes(secondaries)
+    } else if let Some(CommitRequest { keys, .. }) = any.downcast_ref() {
+        keys_bytes(keys)
+    } else {
+        request.encoded_len()
+    }
+}
+
 /// Reads the keyspace from a key's prefix, because only some clients name it in the context.
 fn keyspace_of(context: &Context, key: &[u8]) -> Option<u32> {
     let &[b'r' | b'x', high, middle, low, ..] = key else { return None };
@@ -258,7 +274,7 @@ macro_rules! requests {
 
                 let $it = self;
                 let lane = Lane::$lane;
-                let bytes = if lane == Lane::Write { prost::Message::encoded_len(self) } else { 0 };
+                let bytes = if lane == Lane::Write { write_bytes(self) } else { 0 };
                 let context = $it.context.as_ref();
                 Summary { context, lane, kind: $kind, start_ts: $start_ts, key: $key, bytes }
             }

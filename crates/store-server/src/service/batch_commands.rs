@@ -53,7 +53,7 @@ use proto::{
 };
 use rpc::{auth::StreamAuthorizer, methods::KvMethod};
 use storage::{Error, View};
-use store_control::admission::{BURST_MAX, Kind, Work};
+use store_control::admission::{BURST_MAX, Kind, Lane, Work};
 use tonic::Status;
 use types::{RegionError, limits};
 
@@ -376,19 +376,32 @@ impl BatchCommands {
         self.track(id, started, cx);
     }
 
-    /// Polls a started command once, and adds it to `pending` only if it has to wait. Most reads
+    /// Polls a started read once, and adds it to `pending` only if it has to wait. Most reads
     /// complete immediately.
     fn track(&mut self, id: u64, started: Started, cx: &mut Context<'_>) {
         match started {
             Started::Completed(reply) => self.ready.push(id, reply),
             // The response buffer is full. Defer this command, so that the buffered responses are
             // sent first.
-            Started::Pending(future) if self.ready.is_large() => self.pending.push(future),
-            Started::Pending(mut future) => match future.as_mut().poll(cx) {
+            Started::Pending(_, future) if self.ready.is_large() => self.pending.push(future),
+            // A write nearly always waits, and `pending` would poll it a second time.
+            Started::Pending(Lane::Write, future) => self.pending.push(future),
+            Started::Pending(_, mut future) => match future.as_mut().poll(cx) {
                 Poll::Ready((id, reply)) => self.ready.push(id, Some(reply)),
                 Poll::Pending => self.pending.push(future),
             },
         }
+    }
+
+    /// Advances the pending commands, and collects their responses. Returns true if there were any.
+    fn poll_pending(&mut self, cx: &mut Context<'_>) -> bool {
+        let before = self.ready.ids.len();
+        while !self.ready.is_full()
+            && let Poll::Ready(Some((id, reply))) = self.pending.poll_next_unpin(cx)
+        {
+            self.ready.push(id, Some(reply));
+        }
+        self.ready.ids.len() > before
     }
 
     /// Starts one command. If `rejection` is set, responds with that error instead.
@@ -412,7 +425,7 @@ impl BatchCommands {
 
                         let kv = Arc::clone(&self.kv);
                         let permit = permit.clone();
-                        Started::Pending(Box::pin(async move {
+                        Started::Pending(call.lane, Box::pin(async move {
                             let response = kv.serve(&call, pin!(kv.$handler(request))).await;
                             let reply = Reply::$command(kv.redacted(response));
                             drop(permit);
@@ -444,7 +457,7 @@ enum Started {
     /// The command has completed. `None` is the empty response to an unknown command.
     Completed(Option<Reply>),
     /// The command may have to wait for the disk or the read pool.
-    Pending(Pending),
+    Pending(Lane, Pending),
 }
 
 impl Stream for BatchCommands {
@@ -472,21 +485,14 @@ impl Stream for BatchCommands {
             {
                 this.backlog_bytes -= message.bytes();
                 this.on_message(message, None, cx);
+                this.poll_pending(cx);
                 progressed = true;
                 if this.backlog.is_empty() || this.kv.latency().now() > slice_end {
                     break;
                 }
             }
 
-            // Collect the responses of completed requests.
-            while !this.ready.is_full() {
-                match this.pending.poll_next_unpin(cx) {
-                    Poll::Ready(Some((id, reply))) => this.ready.push(id, Some(reply)),
-                    Poll::Ready(None) | Poll::Pending => break,
-                }
-                progressed = true;
-            }
-
+            progressed |= this.poll_pending(cx);
             if let Some(responses) = this.ready.take() {
                 return Poll::Ready(Some(Ok(responses)));
             }
