@@ -21,13 +21,19 @@ const CONF_CHANGE: u8 = 1;
 pub(crate) struct LogStorage {
     region: RegionId,
     log: RaftLog,
-    /// The initial hard state and configuration. They are freed once Raft has read them, to save
-    /// memory on a store with many peers.
-    initial: RefCell<Option<Box<(HardState, ConfState)>>>,
+    /// `None` while nothing is pending, to save memory on a store with many peers.
+    pending: RefCell<Option<Box<Pending>>>,
+}
+
+/// What the store and Raft have yet to take from each other.
+#[derive(Debug, Default, PartialEq)]
+struct Pending {
+    /// The initial hard state and configuration.
+    initial: Option<(HardState, ConfState)>,
     /// The generated snapshot that Raft sends with its next Ready.
-    snapshot: RefCell<Option<Box<Snapshot>>>,
+    snapshot: Option<Snapshot>,
     /// The IDs of the peers for which Raft has requested a snapshot in vain.
-    requests: RefCell<Vec<u64>>,
+    requests: Vec<u64>,
 }
 
 impl LogStorage {
@@ -53,37 +59,46 @@ impl LogStorage {
         // index, because a hard state update that only changes the commit index is never fsynced.
         hard_state.commit = hard_state.commit.max(applied);
 
-        let initial = RefCell::new(Some(Box::new((hard_state, conf))));
-        Ok(LogStorage {
-            region,
-            log,
-            initial,
-            snapshot: RefCell::default(),
-            requests: RefCell::default(),
-        })
+        let pending = Pending { initial: Some((hard_state, conf)), ..Pending::default() };
+        Ok(LogStorage { region, log, pending: RefCell::new(Some(Box::new(pending))) })
+    }
+
+    /// Takes one part of the pending state, and frees that state if nothing is left.
+    #[inline]
+    fn take<T: Default>(&self, part: impl FnOnce(&mut Pending) -> &mut T) -> T {
+        let mut slot = self.pending.borrow_mut();
+        let Some(pending) = slot.as_deref_mut() else { return T::default() };
+        let taken = std::mem::take(part(pending));
+        if *pending == Pending::default() {
+            *slot = None;
+        }
+        taken
     }
 
     /// Returns and clears the IDs of the peers for which Raft has requested a snapshot.
     #[inline]
     pub(crate) fn take_requests(&self) -> Vec<u64> {
-        self.requests.take()
+        self.take(|pending| &mut pending.requests)
     }
 
     /// Provides a generated snapshot to Raft.
     pub(crate) fn set_snapshot(&self, snapshot: Snapshot) {
-        self.snapshot.replace(Some(Box::new(snapshot)));
+        self.pending.borrow_mut().get_or_insert_default().snapshot = Some(snapshot);
     }
 
     /// Returns whether a generated snapshot is available.
     pub(crate) fn has_snapshot(&self) -> bool {
-        self.snapshot.borrow().is_some()
+        self.pending.borrow().as_ref().is_some_and(|pending| pending.snapshot.is_some())
     }
 
     /// Drops the current snapshot and returns its log position. This is required when the region
     /// changes, because the old snapshot may overlap regions that the receiver already has.
     #[inline]
     pub(crate) fn drop_snapshot(&self) -> Option<ApplyState> {
-        self.snapshot.borrow_mut().take().map(|previous| snapshot_position(&previous))
+        if !self.has_snapshot() {
+            return None;
+        }
+        self.take(|pending| &mut pending.snapshot).map(|previous| snapshot_position(&previous))
     }
 }
 
@@ -132,7 +147,7 @@ fn storage_error(error: raft_log::Error) -> StorageError {
 
 impl raft::Storage for LogStorage {
     fn initial_state(&self) -> Result<(HardState, ConfState), StorageError> {
-        Ok(*self.initial.take().unwrap_or_default())
+        Ok(self.take(|pending| &mut pending.initial).unwrap_or_default())
     }
 
     fn entries(&self, low: u64, high: u64, max_bytes: usize) -> Result<Vec<Entry>, StorageError> {
@@ -156,13 +171,15 @@ impl raft::Storage for LogStorage {
     /// Returns the current snapshot, or requests a new one. A snapshot taken before `to` joined the
     /// region is unusable, because its configuration does not include `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
-        if let Some(snapshot) = &*self.snapshot.borrow()
+        let mut pending = self.pending.borrow_mut();
+        let pending = pending.get_or_insert_default();
+        if let Some(snapshot) = &pending.snapshot
             && request_index <= snapshot.meta.index
             && snapshot.meta.conf.contains(to)
         {
             return Ok(Snapshot::clone(snapshot));
         }
-        self.requests.borrow_mut().push(to);
+        pending.requests.push(to);
         Err(StorageError::Unavailable)
     }
 }

@@ -8,7 +8,7 @@
 //! commands therefore appear in the same order in every queue they share, which rules out
 //! deadlocks.
 
-use std::collections::{VecDeque, hash_map::Entry};
+use std::collections::{BTreeMap, VecDeque, hash_map::Entry};
 
 use foldhash::HashMap;
 use types::{Bytes, KeyRange};
@@ -123,7 +123,7 @@ impl Latches {
     /// description of the first violation.
     pub fn check_invariants(&self) -> Result<(), String> {
         let mut requested = 0;
-        for (id, (keys, missing)) in &self.commands {
+        for (id, (keys, missing)) in BTreeMap::from_iter(&self.commands) {
             let mut awaited = 0;
             for key in keys {
                 match self.queues.get(key) {
