@@ -41,7 +41,6 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "a retried prewrite does not detect that its transaction has committed",
     ),
     ("txn_rollback_leaves_no_record", "a late prewrite succeeds after a rollback"),
-    ("txn_scan_skips_rewritten_keys", "a scan misses a key that was deleted and written again"),
     // Long transactions, ingest and backups.
     ("txn_backup_reads_later_ingests", "a backup holds data that was ingested after its timestamp"),
     (
@@ -55,3 +54,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("txn_reads_pass_fences", "a read misses a flashback that commits below the read timestamp"),
     ("txn_split_ignores_fences", "a split leaves a part of a prepared range without a fence"),
 ];
+
+/// The mutants that need scans of deleted and rewritten keys, as in the serializable simulation.
+pub const SCAN_MUTANTS: &[(&str, &str)] =
+    &[("txn_scan_skips_rewritten_keys", "a scan misses a key that was deleted and written again")];

@@ -336,15 +336,21 @@ async fn scan_details_count_skipped_versions() {
         deletion.delete(row(handle)).await.unwrap();
     }
     deletion.commit().await.unwrap();
-    // The scan resolves any locks that the commit has left.
+    // The scan resolves any locks that the commit has left. It reads at a later timestamp, so the
+    // request cannot skip the range that the scan finds empty.
     let now = client.timestamp().await.unwrap();
-    client.txn().snapshot(now).scan(types::KeyRange::all(), 10).await.unwrap();
+    let later = client.timestamp().await.unwrap();
+    client.txn().snapshot(later).scan(types::KeyRange::all(), 10).await.unwrap();
 
     table.txn.context.record_scan_stat = true;
     let response = table.send(table.request(now.0, vec![rows(0, 1000)])).await;
     assert_eq!(handles(&response), [998, 999]);
     let scan = response.exec_details_v2.unwrap().scan_detail_v2.unwrap();
     assert_eq!((scan.processed_versions, scan.total_versions), (2, 1000 + 998));
+
+    let response = table.send(table.request(later.0, vec![rows(0, 1000)])).await;
+    assert_eq!(handles(&response), [998, 999]);
+    assert!(response.exec_details_v2.unwrap().scan_detail_v2.unwrap().total_versions < 100);
 }
 
 /// TiDB charges a resource group by this size.

@@ -43,8 +43,8 @@ async fn scan_over_many_deleted_keys_moves_to_read_pool() {
     assert_eq!(txn.scan(31).await.len(), 5);
     assert_eq!(
         metric(&server, READ_POOL_READS).await,
-        2.0,
-        "both scans should run in the read pool"
+        1.0,
+        "the first scan should run in the read pool, and the second should skip the deleted keys"
     );
 }
 

@@ -5,7 +5,7 @@ use super::{Stores, options::Options, required::REQUIRED_OF_SERIALIZABLE, txn::J
 use crate::{
     required::Required,
     rng::{Seed, log_uniform},
-    runner::{EngineKind, Mode, Mutant, Run, Settings, Simulation},
+    runner::{EngineKind, Mode, Run, Settings, Simulation},
     swarm::SECOND,
 };
 
@@ -18,7 +18,9 @@ impl Simulation for Serializable {
     const DEFAULT_SETTINGS: Settings =
         Settings { mode: Some(Mode::Safety), ..Settings::with_chaos(20 * SECOND) };
     const REQUIRED: &'static [Required] = REQUIRED_OF_SERIALIZABLE;
-    const MUTANTS: &'static [&'static [Mutant]] = &[client::SERIALIZABLE_MUTANTS];
+    #[cfg(feature = "marks")]
+    const MUTANTS: &'static [&'static [crate::runner::Mutant]] =
+        &[client::SERIALIZABLE_MUTANTS, txn::SCAN_MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
         let mode = settings.mode.or(Self::DEFAULT_SETTINGS.mode);

@@ -36,6 +36,7 @@ async fn links_and_streams_need_their_role_while_they_are_open() {
     };
 
     let mut link = open(rig.security("peer")).await.unwrap();
+    assert_eq!(link.read_u8().await.unwrap(), 1, "the store should accept compact messages");
     for caller in ["admin", "write", "orders", "unknown"] {
         assert!(open(rig.security(caller)).await.is_none(), "{caller}");
     }
