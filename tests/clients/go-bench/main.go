@@ -93,7 +93,8 @@ func run(opts options) error {
 		if err := pin("1", os.Getpid()); err != nil {
 			return err
 		}
-		return errors.Join(measureOverload(ctx, opts, "raw"), measureOverload(ctx, opts, "txn"))
+		return errors.Join(measureOverload(ctx, opts, "raw", 10), measureOverload(ctx, opts, "txn", 2),
+			measureOverload(ctx, opts, "txn", 10))
 	}
 	for _, binary := range []string{opts.tinykv, opts.etcd} {
 		output, err := exec.CommandContext(ctx, binary, "--version").Output()

@@ -32,8 +32,9 @@ const (
 type operation func(ctx context.Context) error
 
 // measureOverload measures a light client beside a heavy one, and the goodput in a surge. The
-// servers share CPU 0, and the clients share CPU 1.
-func measureOverload(ctx context.Context, opts options, api string) error {
+// servers share CPU 0, and the clients share CPU 1. Each workload gets a new cluster, which is not
+// recovering from an earlier surge.
+func measureOverload(ctx context.Context, opts options, api string, width int) error {
 	servers, err := newServers(ctx, opts.dataDir)
 	if err != nil {
 		return err
@@ -60,8 +61,10 @@ func measureOverload(ctx context.Context, opts options, api string) error {
 			return err
 		}
 		defer client.Close()
-		return errors.Join(surge(ctx, opts, "transfers", transaction(client, 2, true)),
-			surge(ctx, opts, "wide transactions", transaction(client, 10, false)))
+		if width == 2 {
+			return surge(ctx, opts, "transfers", transaction(client, width, true))
+		}
+		return surge(ctx, opts, "wide transactions", transaction(client, width, false))
 	}
 
 	client, err := rawkv.NewClientWithOpts(ctx, []string{scheduler})
@@ -69,7 +72,7 @@ func measureOverload(ctx context.Context, opts options, api string) error {
 		return err
 	}
 	defer client.Close()
-	return errors.Join(neighbours(ctx, opts, scheduler, client), surge(ctx, opts, "raw batches", rawBatch(client, 10)))
+	return errors.Join(neighbours(ctx, opts, scheduler, client), surge(ctx, opts, "raw batches", rawBatch(client, width)))
 }
 
 // surge prints the goodput in the second half of a period at twice the capacity.
@@ -86,7 +89,7 @@ func surge(ctx context.Context, opts options, name string, op operation) error {
 		defer stop()
 	}
 
-	capacity := closedLoop(ctx, op, opts.duration)
+	capacity := closedLoop(ctx, op, 3*opts.duration)
 	if capacity == 0 {
 		return fmt.Errorf("no operation of %s succeeded", name)
 	}
@@ -170,7 +173,8 @@ func flood(ctx context.Context, scheduler string) error {
 	return err
 }
 
-// closedLoop returns the successful operations per second.
+// closedLoop returns the successful operations per second in the second half of the duration. That
+// excludes the start, and the last operations, which can spend seconds in a backoff.
 func closedLoop(ctx context.Context, op operation, duration time.Duration) float64 {
 	start := time.Now()
 	var succeeded atomic.Int64
@@ -178,14 +182,15 @@ func closedLoop(ctx context.Context, op operation, duration time.Duration) float
 	for range clients {
 		group.Go(func() {
 			for time.Since(start) < duration && ctx.Err() == nil {
-				if op(ctx) == nil {
+				err := op(ctx)
+				if at := time.Since(start); err == nil && at >= duration/2 && at < duration {
 					succeeded.Add(1)
 				}
 			}
 		})
 	}
 	group.Wait()
-	return float64(succeeded.Load()) / time.Since(start).Seconds()
+	return float64(succeeded.Load()) / (duration / 2).Seconds()
 }
 
 // openLoop starts operations at a fixed rate. It returns the latencies of those that started after
