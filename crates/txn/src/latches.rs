@@ -8,19 +8,23 @@
 //! commands therefore appear in the same order in every queue they share, which rules out
 //! deadlocks.
 
-use std::collections::{BTreeMap, VecDeque, hash_map::Entry};
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque, hash_map::Entry},
+    hash::{BuildHasher, Hasher, RandomState},
+};
 
-use foldhash::HashMap;
+use rustc_hash::FxHashMap;
 use types::{Bytes, KeyRange};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The latch table. The caller assigns command IDs, and must not reuse an ID until that command's
 /// latches are released.
 #[derive(Debug, Default)]
 pub struct Latches {
     /// For each key, the command that holds the latch and the commands that are waiting.
-    queues: HashMap<Bytes, (u64, VecDeque<u64>)>,
+    queues: HashMap<Bytes, (u64, VecDeque<u64>), KeyHasher>,
     /// For each command, its keys and the number of latches that it is still waiting for.
-    commands: HashMap<u64, (Vec<Bytes>, usize)>,
+    commands: FxHashMap<u64, (Vec<Bytes>, usize)>,
 }
 
 impl Latches {
@@ -149,6 +153,38 @@ impl Latches {
             return Err("all commands are deadlocked on their latches".to_owned());
         }
         Ok(())
+    }
+}
+
+/// Hashes keys faster than SipHash. Its random seed makes it hard for a client to choose colliding
+/// keys, and affects no result.
+#[derive(Clone, Copy, Debug)]
+struct KeyHasher(u64);
+
+impl Default for KeyHasher {
+    fn default() -> KeyHasher {
+        KeyHasher(RandomState::new().hash_one(0))
+    }
+}
+
+impl BuildHasher for KeyHasher {
+    type Hasher = KeyHasher;
+
+    fn build_hasher(&self) -> KeyHasher {
+        *self
+    }
+}
+
+impl Hasher for KeyHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = xxh3_64_with_seed(bytes, self.0);
+    }
+
+    /// Skips the length of a key, which XXH3 already includes.
+    fn write_usize(&mut self, _: usize) {}
+
+    fn finish(&self) -> u64 {
+        self.0
     }
 }
 
