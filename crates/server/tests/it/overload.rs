@@ -1,12 +1,10 @@
 //! Tests what clients and operators see of an overloaded store.
 
-use std::cell::Cell;
-
 use eventually::{WithDeadline, eventually};
 use proto::{
     kvrpcpb::{
         BatchRollbackRequest, Context, Mutation, MvccGetByKeyRequest, PrewriteRequest,
-        RawBatchGetRequest, RawPutRequest, ResourceControlContext,
+        RawBatchGetRequest, RawPutRequest, RawScanRequest, ResourceControlContext,
     },
     tikvpb::{
         BatchCommandsRequest,
@@ -24,6 +22,12 @@ use crate::common::{cluster, cluster_with, context, metric, now, tikv};
 
 /// More puts than an idle store admits at once.
 const PUTS: u64 = 1500;
+
+/// More scans than the read pool runs at once.
+const SCANS: usize = 32;
+
+/// A timeout that no request of these tests reaches.
+const PATIENT_MS: u32 = 60_000;
 
 /// More prewrites than a connection may queue in a store with little memory.
 const PREWRITES: u64 = 4000;
@@ -48,16 +52,11 @@ async fn call(
 
 /// Sends puts of new keys in one message, and returns how many were rejected. Checks that exactly
 /// the other keys exist afterwards.
-async fn burst(server: &Server, round: u64, tinykv_timeout_ms: u32) -> u64 {
+async fn burst(server: &Server, tinykv_timeout_ms: u32) -> u64 {
     let route = context(server, b"").await;
-    let group = ResourceControlContext { resource_group_name: "etl".into(), ..Default::default() };
-    let context = Context {
-        tinykv_timeout_ms,
-        resource_control_context: Some(group.into()),
-        ..route.clone()
-    };
+    let context = Context { tinykv_timeout_ms, ..route.clone() };
 
-    let key = |id: u64| Bytes::from(format!("{round}/{id:04}"));
+    let key = |id: u64| Bytes::from(format!("{id:04}"));
     let put = |id| RawPutRequest {
         context: Some(context.clone()),
         key: key(id),
@@ -92,23 +91,40 @@ async fn burst(server: &Server, round: u64, tinykv_timeout_ms: u32) -> u64 {
 }
 
 #[tokio::test]
-async fn rejected_writes_have_no_effect_and_operators_see_their_client() {
-    let server = cluster(ApiMode::V1).await;
-    assert_eq!(burst(&server, 0, 0).await, 0, "a burst should only wait");
+async fn rejected_writes_have_no_effect() {
+    // The window of writes can outgrow a repeated burst, so each attempt gets a new store.
+    let attempt = async || {
+        let server = cluster(ApiMode::V1).await;
+        let rejected = burst(&server, 1).await;
+        assert_eq!(metric(&server, "tinykv_admission_rejected_total").await, rejected as f64);
+        rejected
+    };
+    eventually("writes expire in the queue", attempt, |rejected| *rejected > 0).await;
+}
 
-    // These writes expire in the queue.
-    let round = Cell::new(0);
-    let rejected = Cell::new(0);
+#[tokio::test]
+async fn operators_see_the_client_that_overloads_a_store() {
+    let server = cluster_with(ApiMode::V1, |config| config.readpool.max_thread_count = 2).await;
+    assert_eq!(burst(&server, PATIENT_MS).await, 0, "a burst should only wait");
+
+    // The window of reads is fixed, so some of these scans expire in every round.
+    let group = ResourceControlContext { resource_group_name: "etl".into(), ..Default::default() };
+    let context = Some(Context {
+        tinykv_timeout_ms: 1,
+        resource_control_context: Some(group.into()),
+        ..context(&server, b"").await
+    });
+    let scan = RawScanRequest { context, limit: PUTS as u32, ..Default::default() };
+
+    let mut client = tikv(&server).await;
     let faults = async || http(server.ready().scheduler, "GET", "/pd/api/v1/faults", "").await.1;
     let overload = async || {
-        round.set(round.get() + 1);
-        rejected.set(rejected.get() + burst(&server, round.get(), 1).await);
+        call(&mut client, vec![Command::RawScan(scan.clone()); SCANS]).await;
         faults().await
     };
     let report = eventually("the overload", overload, |report| report.contains("overloaded")).await;
 
     assert!(report.contains("in resource group etl"), "{report}");
-    assert_eq!(metric(&server, "tinykv_admission_rejected_total").await, rejected.get() as f64);
     assert_eq!(http(server.ready().status(), "GET", "/readyz", "").await.0, 200);
     eventually("the recovery", faults, |report| !report.contains("overloaded")).await;
 }

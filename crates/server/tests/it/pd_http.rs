@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use eventually::eventually;
 use serde_json::{Value, json};
 use server::{Server, config::EngineKind};
 use testkit::http::http;
@@ -73,7 +74,13 @@ async fn region_and_store_json_matches_pd() {
         (&store["store"]["state_name"], &store["status"]["region_count"]),
         (&json!("Up"), &json!(5))
     );
-    assert_eq!(get(&server, &format!("/pd/api/v1/store/{id}")).await["store"], store["store"]);
+
+    // A heartbeat between the two requests changes the store's JSON.
+    let both = async || {
+        let listed = get(&server, "/pd/api/v1/stores").await["stores"][0]["store"].take();
+        (listed, get(&server, &format!("/pd/api/v1/store/{id}")).await["store"].take())
+    };
+    eventually("both routes agree", both, |(listed, single)| listed == single).await;
     assert_eq!(get(&server, "/pd/api/v1/stores?state=1&state=2").await["count"], 0);
     assert_eq!(call(&server, "GET", "/pd/api/v1/store/999", Value::Null).await.0, 404);
     assert_eq!(call(&server, "DELETE", "/pd/api/v1/store/999", Value::Null).await.0, 404);
