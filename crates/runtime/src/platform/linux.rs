@@ -90,9 +90,11 @@ pub fn max_open_files() -> Option<u64> {
     getrlimit(Resource::Nofile).maximum
 }
 
-/// Disables transparent huge pages for this process.
-pub fn disable_huge_pages() -> io::Result<()> {
-    Ok(rustix::thread::disable_transparent_huge_pages(true)?)
+/// Allows or forbids transparent huge pages in this process. Returns whether they were allowed.
+pub fn allow_huge_pages(is_allowed: bool) -> io::Result<bool> {
+    let was_allowed = !rustix::thread::transparent_huge_pages_are_disabled()?;
+    rustix::thread::disable_transparent_huge_pages(!is_allowed)?;
+    Ok(was_allowed)
 }
 
 /// Returns the resident set size of this process in bytes.

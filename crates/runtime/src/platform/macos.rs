@@ -88,8 +88,8 @@ pub fn max_open_files() -> Option<u64> {
 }
 
 /// Does nothing, because macOS has no transparent huge pages.
-pub fn disable_huge_pages() -> io::Result<()> {
-    Ok(())
+pub fn allow_huge_pages(_: bool) -> io::Result<bool> {
+    Ok(false)
 }
 
 /// Returns the physical footprint of this process in bytes, as Activity Monitor shows it. The

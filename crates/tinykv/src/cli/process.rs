@@ -137,6 +137,10 @@ where
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let runtime = crate::runtime(config.server.threads(cpus))
         .map_err(|error| CliError::new(error.code(), error.to_string()))?;
+    if launch.roles.store {
+        runtime.spawn(memory::delay_huge_pages(config.memory.limit));
+    }
+
     let on_hang_up = match log.reopen() {
         _ if launch.interactive => OnHangUp::Stop,
         Some(reopen) => OnHangUp::ReopenLog(reopen),

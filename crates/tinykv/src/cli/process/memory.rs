@@ -7,7 +7,7 @@
 
 use std::{sync::OnceLock, time::Duration};
 
-use runtime::platform::{disable_huge_pages, resident_bytes};
+use runtime::platform::{allow_huge_pages, resident_bytes};
 use server::config::ByteSize;
 
 /// If `memory.limit` is below this size, the process is always treated as being under memory
@@ -16,6 +16,10 @@ const SMALL_LIMIT: ByteSize = ByteSize::mib(512);
 
 /// The interval between checks of the resident set size.
 const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The resident size from which a store uses transparent huge pages. They save a few percent of CPU
+/// time, but partly used ones waste about 50 MiB, which doubles the memory of a small store.
+const HUGE_PAGES_FROM: ByteSize = ByteSize::mib(256);
 
 static ALLOCATOR: OnceLock<fn(bool)> = OnceLock::new();
 
@@ -31,13 +35,6 @@ pub(super) async fn watch(limit: ByteSize) {
     server::limit_resident(limit);
     let Some(hook) = ALLOCATOR.get() else { return };
 
-    // A huge page cannot be returned to the OS while any part of it is in use.
-    if limit < SMALL_LIMIT
-        && let Err(error) = disable_huge_pages()
-    {
-        tracing::debug!(%error, "cannot disable transparent huge pages");
-    }
-
     let mut ticks = server::timer::ticks(INTERVAL);
     let mut was_under_pressure = false;
     loop {
@@ -49,6 +46,27 @@ pub(super) async fn watch(limit: ByteSize) {
         }
         ticks.tick().await;
     }
+}
+
+/// Forbids transparent huge pages until the process is large.
+pub(super) async fn delay_huge_pages(limit: ByteSize) {
+    let allow = |is_allowed| {
+        allow_huge_pages(is_allowed)
+            .inspect_err(|error| tracing::debug!(%error, "cannot configure transparent huge pages"))
+            .unwrap_or(false)
+    };
+
+    // A huge page cannot be returned to the OS while any part of it is in use.
+    let were_allowed = allow(false);
+    if !were_allowed || limit < SMALL_LIMIT {
+        return;
+    }
+
+    let mut ticks = server::timer::ticks(10 * INTERVAL);
+    while resident_bytes().is_some_and(|resident| resident < HUGE_PAGES_FROM.0) {
+        ticks.tick().await;
+    }
+    allow(true);
 }
 
 /// Returns whether the process is under memory pressure. The threshold is 75% of the limit, which
