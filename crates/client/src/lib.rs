@@ -41,6 +41,7 @@ mod raw;
 pub mod region_cache;
 #[doc(hidden)]
 pub mod request;
+mod scan;
 #[cfg(feature = "grpc")]
 #[doc(hidden)]
 pub mod shell;
@@ -66,6 +67,7 @@ pub use request::{Answer, LastingPair};
 pub use request::{Checksum, Direction, ExpiringPair, Pair, TimeToLive};
 #[doc(hidden)]
 pub use request::{Request, Response};
+pub use scan::ScanOptions;
 pub use types::{KeyspaceState, catalogue::Subcode};
 pub use watch::{ResumeToken, WatchEvent, WatchOptions, WatchStart};
 
@@ -78,8 +80,8 @@ pub use shell::Written;
 #[doc(inline)]
 pub use shell::{
     Changes, Client, ClusterState, FeatureLevels, GcRound, MemberInfo, Options, RawClient,
-    RawExport, RegionInfo, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction,
-    TxnClient, Watch, WrittenKeys,
+    RawExport, RegionInfo, Scanner, Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats,
+    Transaction, TxnClient, Watch, WrittenKeys,
 };
 #[cfg(feature = "grpc")]
 #[doc(hidden)]

@@ -32,4 +32,5 @@ pub const FEED_MUTANTS: &[(&str, &str)] = &[
 pub const SERIALIZABLE_MUTANTS: &[(&str, &str)] = &[
     ("serializable_skips_validation", "a transaction commits although its reads have changed"),
     ("serializable_skips_empty_reads", "a key appears after the transaction has found it absent"),
+    ("serializable_trusts_late_locks", "a key changes between its read and its pessimistic lock"),
 ];

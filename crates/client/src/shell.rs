@@ -5,6 +5,7 @@
 //! | `shell.rs` | [`Client`], which connects to a cluster and drives calls |
 //! | `raw.rs` | [`RawClient`], the raw key-value API |
 //! | `txn.rs` | [`TxnClient`], the transactional API |
+//! | `scanner.rs` | [`Scanner`], a scan in pages |
 //! | `changes.rs` | [`Changes`], the driver of a change feed |
 //! | `watch.rs` | [`Watch`], an ordered stream of changes |
 //! | `export.rs` | region exports for backups |
@@ -58,6 +59,7 @@ mod liveness;
 pub mod policy;
 mod raw;
 mod routing;
+mod scanner;
 pub mod scheduler;
 mod send;
 mod send_polls;
@@ -86,10 +88,10 @@ use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use proto::kvrpcpb;
 use tls::Security;
 use tokio::time::Instant;
-use types::{ApiMode, ClusterId, KeyMode, TimeStamp, sync::Mutex};
+use types::{ApiMode, Cf, ClusterId, KeyMode, TimeStamp, sync::Mutex};
 
 use crate::{
-    Call, CallOptions, Error, Input, KeyLayout, Output, RegionCache, Request, Response, Result,
+    Call, CallOptions, Input, KeyLayout, Output, RegionCache, Request, Response, Result,
     raw::{RoutingKey, routing_key},
     request::{Failure, Target},
 };
@@ -103,6 +105,7 @@ pub use export::Written;
 pub use export::{RawExport, WrittenKeys};
 pub use gc::GcRound;
 pub use raw::RawClient;
+pub use scanner::Scanner;
 pub use txn::{Snapshot, Transaction, TxnClient};
 pub use watch::Watch;
 
@@ -170,6 +173,8 @@ pub struct Client {
     request_source: &'static str,
     /// The fencing token of a standby's follower, or 0.
     standby_token: u64,
+    /// The quota of a client that reads one page of a [`Scanner`].
+    scan_quota: Option<scanner::ScanQuota>,
 }
 
 #[derive(Debug)]
@@ -195,8 +200,8 @@ impl Client {
     /// on a tokio runtime.
     ///
     /// # Errors
-    /// Returns [`Error::SchedulerUnreachable`] if no endpoint responds. Each endpoint is tried
-    /// once, and the error lists every failure. Returns [`Error::Refused`] if an address is
+    /// Returns [`Error::SchedulerUnreachable`](crate::Error::SchedulerUnreachable) if no endpoint responds. Each endpoint is tried
+    /// once, and the error lists every failure. Returns [`Error::Refused`](crate::Error::Refused) if an address is
     /// invalid.
     pub async fn connect<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
@@ -222,7 +227,7 @@ impl Client {
     fn open(scheduler: Scheduler, options: Options) -> BoxFuture<'static, Result<Client>> {
         Box::pin(async move {
             let security = scheduler.security().clone();
-            let scheduler = Arc::new(scheduler);
+            let scheduler = Arc::new(scheduler.with_call_timeout(options.call.timeout));
             scheduler.ensure_cluster_id().await?;
 
             let api_mode = match options.api_mode {
@@ -252,6 +257,7 @@ impl Client {
                 scope: api_mode.map(Scope::of),
                 request_source: "",
                 standby_token: 0,
+                scan_quota: None,
             })
         })
     }
@@ -294,9 +300,13 @@ impl Client {
     /// timestamp issued to any client before this call.
     ///
     /// # Errors
-    /// Returns an error if the scheduler is unreachable.
+    /// Returns an error if the scheduler stays unavailable for the client's timeout.
     pub async fn timestamp(&self) -> Result<TimeStamp> {
-        self.inner.timestamps.get().await
+        self.timestamp_within(self.inner.call.timeout).await
+    }
+
+    fn timestamp_within(&self, timeout: Duration) -> BoxFuture<'_, Result<TimeStamp>> {
+        Box::pin(self.inner.scheduler.retry(timeout, || self.inner.timestamps.get()))
     }
 
     /// Fetches the cluster's current API mode and key mode. PD does not support this RPC, so a
@@ -403,7 +413,8 @@ impl Client {
                 };
 
                 let context = wire::with_timeout(self.wire_context(&mut target, &request), timeout);
-                let sending = send::to_store(connection, &target, request, context, ttls);
+                let quota = self.scan_quota.as_ref();
+                let sending = send::to_store(connection, &target, request, context, ttls, quota);
                 match tokio::time::timeout(timeout, sending).await {
                     Ok(Ok(reply)) => {
                         if let Err(error) = &reply {
@@ -420,15 +431,7 @@ impl Client {
             }
             Output::Ask { piece, question, timeout } => {
                 let query = inner.scheduler.route(question);
-                let route = match tokio::time::timeout(timeout, query).await {
-                    Ok(route) => route,
-                    Err(_) => Err(Error::Timeout {
-                        operation: "route query to the scheduler".to_owned(),
-                        after: timeout,
-                        cause: None,
-                    }),
-                };
-                Input::Route(piece, route)
+                Input::Route(piece, inner.scheduler.within(timeout, query).await)
             }
             Output::Wait { piece, duration } => {
                 tokio::time::sleep(duration).await;
@@ -446,7 +449,17 @@ impl Client {
             target.context.api_version = self.scope().api_version(layout, &key);
         }
 
-        self.context_for(target, layout)
+        // Bulk tools and readers of the other column families may want the MVCC records.
+        let mut context = self.context_for(target, layout);
+        context.tinykv_checks_key_mode = self.request_source.is_empty()
+            && matches!(
+                request,
+                Request::Get { cf: Cf::Default, .. }
+                    | Request::BatchGet { cf: Cf::Default, .. }
+                    | Request::Scan { cf: Cf::Default, .. }
+                    | Request::Checksum { .. }
+            );
+        context
     }
 
     /// Builds a protobuf context with this client's source and priority.

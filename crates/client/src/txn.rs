@@ -44,7 +44,7 @@ pub(crate) mod plan;
 pub mod read;
 mod read_set;
 mod resolve;
-mod transaction;
+pub(crate) mod transaction;
 mod unblock;
 mod validate;
 

@@ -43,7 +43,8 @@ use rpc::{
 };
 use storage::{Error, KvPair, RawBatchScan, RawScan, Storage, View};
 use types::{
-    Bytes, ClusterLevel, Code, FeatureLevel, KeyRange, Region, RegionError, RequestContext,
+    ApiMode, Bytes, ClusterLevel, Code, FeatureLevel, KeyMode, KeyRange, Region, RegionError,
+    RequestContext,
 };
 
 use crate::{
@@ -232,6 +233,9 @@ impl KvService {
         view: &View,
         request: &RawGetRequest,
     ) -> Option<RawGetResponse> {
+        // The ordinary handler reports the error.
+        self.check_key_mode(request.context.as_ref()).ok()?;
+
         match view.raw_get(&context(request.context.as_ref()), &request.cf, &request.key) {
             Ok(Some(value)) => {
                 let value = self.charge_memory(value)?;
@@ -244,6 +248,10 @@ impl KvService {
     }
 
     pub(crate) async fn raw_get(&self, request: RawGetRequest) -> RawGetResponse {
+        if let Err(error) = self.check_key_mode(request.context.as_ref()) {
+            return RawGetResponse::failed(&error);
+        }
+
         match self.raw_value(request).await {
             Ok(Some(value)) => RawGetResponse { value, ..RawGetResponse::default() },
             Ok(None) => RawGetResponse { not_found: true, ..RawGetResponse::default() },
@@ -272,6 +280,10 @@ impl KvService {
     }
 
     pub(crate) async fn raw_batch_get(&self, request: RawBatchGetRequest) -> RawBatchGetResponse {
+        if let Err(error) = self.check_key_mode(request.context.as_ref()) {
+            return RawBatchGetResponse::failed(&error);
+        }
+
         let context = context(request.context.as_ref());
         let timeout = self.timeout_for(request.context.as_ref());
         let steps = GET_STEPS * request.keys.len();
@@ -334,7 +346,24 @@ impl KvService {
         write_response(self.await_split_reports(pin!(self.delete_raw_range(request))).await)
     }
 
+    /// Rejects a raw read of transactional data if the client asks for that. TiKV serves such reads,
+    /// and the course's tests depend on them.
+    fn check_key_mode(&self, context: Option<&kvrpcpb::Context>) -> Result<(), Error> {
+        let is_checked = context.is_some_and(|context| context.tinykv_checks_key_mode);
+        if is_checked
+            && self.storage.ident().api == ApiMode::V1
+            && self.storage.key_mode() == Some(KeyMode::Txn)
+        {
+            return Err(Error::KeyModeConflict { pinned: KeyMode::Txn, requested: KeyMode::Raw });
+        }
+        Ok(())
+    }
+
     pub(crate) async fn raw_scan(&self, request: RawScanRequest) -> RawScanResponse {
+        if let Err(error) = self.check_key_mode(request.context.as_ref()) {
+            return RawScanResponse::failed(&error);
+        }
+
         let context = context(request.context.as_ref());
         let timeout = self.timeout_for(request.context.as_ref());
         let scan = RawScan {
@@ -422,6 +451,10 @@ impl KvService {
     }
 
     pub(crate) async fn raw_checksum(&self, request: RawChecksumRequest) -> RawChecksumResponse {
+        if let Err(error) = self.check_key_mode(request.context.as_ref()) {
+            return RawChecksumResponse::failed(&error);
+        }
+
         if request.algorithm != i32::from(ChecksumAlgorithm::Crc64Xor) {
             let reason = format!("unknown checksum algorithm {}", request.algorithm);
             return RawChecksumResponse::failed(&Error::InvalidRequest(reason));

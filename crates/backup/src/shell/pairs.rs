@@ -1,12 +1,9 @@
 //! Streams the pairs of a key range in order, for export.
 
-use client::{Client, ExpiringPair, RawExport};
+use client::{Client, ExpiringPair, RawExport, ScanOptions, Scanner};
 use types::{Cf, KeyRange, key::successor};
 
-use super::{
-    retry::RetryBudget,
-    scan::{Scanner, Source},
-};
+use super::retry::RetryBudget;
 use crate::{Error, KeySet, Result};
 
 /// A reader that returns the pairs of a key range in batches.
@@ -39,8 +36,8 @@ impl PairReader {
         Ok(PairReader(match key_set {
             KeySet::Txn => {
                 let read_ts = client.timestamp().await?;
-                let source = Source::new(&client.for_backup(), key_set, read_ts);
-                Kind::Txn(Box::new(Scanner::new(source, range)))
+                let snapshot = client.for_backup().txn().snapshot(read_ts);
+                Kind::Txn(Box::new(snapshot.scanner(ScanOptions::new(range))))
             }
             KeySet::Raw(cf) => Kind::Raw(Box::new(Raw {
                 client: client.for_backup(),
@@ -59,14 +56,19 @@ impl PairReader {
     /// Returns an error if the cluster rejects the read or retries are exhausted.
     pub async fn next(&mut self) -> Result<Option<Vec<ExpiringPair>>> {
         match &mut self.0 {
-            Kind::Txn(scanner) => Ok(scanner.next().await?.map(|page| {
-                let without_ttl = |pair: client::Pair| ExpiringPair {
-                    key: pair.key,
-                    value: pair.value,
-                    expire_at_ms: None,
+            Kind::Txn(scanner) => {
+                let mut budget = RetryBudget::new();
+                let page = loop {
+                    match scanner.next_page().await {
+                        Ok(page) => break page,
+                        Err(error) => budget.wait(error).await?,
+                    }
                 };
-                page.pairs.into_iter().map(without_ttl).collect()
-            })),
+
+                let without_ttl =
+                    |client::Pair { key, value }| ExpiringPair { key, value, expire_at_ms: None };
+                Ok(page.map(|page| page.into_iter().map(without_ttl).collect()))
+            }
             Kind::Raw(raw) => raw.next().await,
         }
     }

@@ -6,7 +6,7 @@
 //! the client polls all members for the new leader between attempts.
 //!
 //! The client keeps retrying for [`LEADERLESS_MAX`], which is long enough for an election to
-//! complete.
+//! complete. An application's own deadline replaces that limit (`scheduler/deadline.rs`).
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -119,7 +119,9 @@ impl<'a> Failover<'a> {
 
         // The leader may be tried twice in one round, so keep only its latest failure.
         self.failures.retain(|failure| failure.endpoint != endpoint);
-        self.failures.push(EndpointFailure { endpoint, reason });
+        let failure = EndpointFailure { endpoint, reason };
+        self.scheduler.record_failure(failure.clone());
+        self.failures.push(failure);
     }
 
     /// Handles a rejection from the server at `endpoint`. Failover continues if the server belongs

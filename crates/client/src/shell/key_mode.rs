@@ -1,9 +1,12 @@
-//! Releases the key mode. The scheduler decides whether that is safe (`scheduler/key_mode.rs`). The
+//! Finds keys of the other kind, and releases the key mode.
+//!
+//! The scheduler decides whether a release is safe (`scheduler/key_mode.rs`). The
 //! client retries, and runs GC to remove the versions of deleted keys.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep, timeout};
 use types::{Cf, Code, KeyMode, KeyRange};
 
 use super::{Client, gc::LIFE_TIME_MIN};
@@ -11,7 +14,46 @@ use crate::{Direction, Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The longest delay that a search for the other kind of key adds to a call.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+
 impl Client {
+    /// Returns the other kind of key if `range` has such keys, but none of the kind `used`. Only API
+    /// mode v2 needs this search. It serves hints, so a failure only gives `None`.
+    #[doc(hidden)]
+    pub fn missed_key_mode(
+        &self,
+        used: KeyMode,
+        range: KeyRange,
+    ) -> BoxFuture<'_, Option<KeyMode>> {
+        Box::pin(async move {
+            self.layout().keyspace()?;
+            let other = if used == KeyMode::Raw { KeyMode::Txn } else { KeyMode::Raw };
+            let search = async {
+                Ok(self.has_keys(other, range.clone()).await?
+                    && !self.has_keys(used, range).await?)
+            };
+
+            match timeout(SEARCH_TIMEOUT.min(self.inner.call.timeout), search).await {
+                Ok(Result::<bool>::Ok(is_missed)) => is_missed.then_some(other),
+                failure => {
+                    tracing::debug!(?failure, "cannot search for the other kind of key");
+                    None
+                }
+            }
+        })
+    }
+
+    async fn has_keys(&self, mode: KeyMode, range: KeyRange) -> Result<bool> {
+        let first = match mode {
+            KeyMode::Raw => self.raw().scan_with(range, 1, Direction::Forward, true).await?,
+            KeyMode::Txn => {
+                self.txn().begin().await?.scan_with(range, 1, Direction::Forward, true).await?
+            }
+        };
+        Ok(!first.is_empty())
+    }
+
     /// Releases the key mode of an API v1 cluster that holds no keys, so that the next write pins
     /// it again. Requires feature level 6, and the `admin` role if authorization is enabled.
     ///
@@ -65,9 +107,8 @@ impl Client {
         };
 
         if self.cluster_state().await?.key_mode == Some(KeyMode::Txn) {
-            let txn = self.txn().begin().await?;
-            let keys = txn.scan_with(KeyRange::all(), 1, Direction::Forward, true).await?;
-            return if keys.is_empty() { Ok(()) } else { reject("transactional keys") };
+            let has_keys = self.has_keys(KeyMode::Txn, KeyRange::all()).await?;
+            return if has_keys { reject("transactional keys") } else { Ok(()) };
         }
         for cf in Cf::ALL {
             let raw = self.raw().with_cf(cf);

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use types::{Bytes, Cf, KeyRange};
 
-use super::{Client, send::Ttls};
+use super::{Client, Scanner, scanner::Source, send::Ttls};
 use crate::{
-    CallOptions, Checksum, Direction, Error, Pair, Request, Response, Result, TimeToLive,
-    call::AmbiguousWrites, request::ttl_secs,
+    CallOptions, Checksum, Direction, Error, Pair, Request, Response, Result, ScanOptions,
+    TimeToLive, call::AmbiguousWrites, request::ttl_secs, scan::Cursor,
 };
 
 /// A client for raw key-value operations on one column family. Clones are cheap.
@@ -203,6 +203,12 @@ impl RawClient {
             Response::Pairs(pairs) => Ok(pairs),
             other => Err(unexpected_response(&other)),
         }
+    }
+
+    /// Starts a scan in pages. Each page is read at a different time.
+    pub fn scanner(&self, options: ScanOptions) -> Scanner {
+        let cursor = Cursor::new(options, Default::default());
+        Scanner::new(&self.client, self.options, Source::Raw(self.cf), cursor)
     }
 
     /// Atomically sets `key` to `new` if its current value is `expected`. If `expected` is `None`,

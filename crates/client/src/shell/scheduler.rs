@@ -11,6 +11,7 @@
 //! cluster now runs at a member's address, that cluster rejects the request, and the client tries
 //! the next member.
 
+mod deadline;
 mod link;
 #[cfg(test)]
 mod tests;
@@ -84,6 +85,9 @@ pub struct Scheduler {
     api_mode: OnceLock<ApiMode>,
     /// The timeout for one request to one member.
     timeout: Duration,
+    /// The time for which a call is retried, and after which it ends. With `None`, a call ends when
+    /// its failover does, which suits the servers' own retry loops.
+    call_timeout: Option<Duration>,
     security: Security,
     members: Mutex<Members>,
     /// Whether probes have found no way to the leader since its last response.
@@ -114,6 +118,8 @@ struct Members {
     relay: Option<Relay>,
     /// The start of the current series of failed probes.
     failing_since: Option<Instant>,
+    /// The latest failure of each address since the last response.
+    failures: Vec<EndpointFailure>,
     /// The channels, with their creation times.
     channels: HashMap<String, (Channel, Instant)>,
 }
@@ -144,6 +150,7 @@ impl Members {
     /// timeout for the `GetMembers` request.
     fn record_response(&mut self, address: &str, now: Instant) -> Option<Duration> {
         self.unresponsive.remove(address);
+        self.failures.clear();
         let is_same_member = self.preferred.as_deref() == Some(address);
         if is_same_member
             && self
@@ -365,6 +372,7 @@ impl Scheduler {
         let api_mode = OnceLock::new();
         let is_unreachable = watch::Sender::new(false);
         Ok(Scheduler {
+            call_timeout: None,
             cluster_id,
             api_mode,
             timeout,
@@ -391,6 +399,7 @@ impl Scheduler {
             api_mode: self.api_mode.clone(),
             timeout: self.timeout,
             security: self.security.clone(),
+            call_timeout: None,
             members: Mutex::new(members),
             is_unreachable: watch::Sender::new(false),
             last_confirmation: tokio::sync::Mutex::default(),
@@ -551,14 +560,21 @@ impl Scheduler {
     }
 
     fn call_erased<'a>(&'a self, make_rpc: MakeRpc<'a>) -> RpcFuture<'a, AnyResponse> {
-        Box::pin(async move {
+        let call = async move {
             self.ensure_cluster_id().await?;
             let mut failover = Failover::new(self);
             loop {
                 let relay = self.members.lock().relay.clone();
                 let (address, time_limit) = match &relay {
                     Some(relay) => (relay.member.clone(), self.timeout),
-                    None => failover.next().await?,
+                    None => match failover.next().await {
+                        Err(error) if error.is_retryable() && self.call_timeout.is_some() => {
+                            tokio::time::sleep(deadline::RETRY_DELAY).await;
+                            failover = Failover::new(self);
+                            continue;
+                        }
+                        next => next?,
+                    },
                 };
 
                 let rpc = make_rpc(member_channel(self.channel(&address)?, relay.as_ref()));
@@ -581,7 +597,8 @@ impl Scheduler {
                     None => failover.on_timeout(address, time_limit),
                 }
             }
-        })
+        };
+        Box::pin(self.within(self.call_timeout.unwrap_or(Duration::MAX), call))
     }
 
     /// Opens a region heartbeat stream, and returns the stream of responses.

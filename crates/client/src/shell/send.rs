@@ -6,7 +6,7 @@ use proto::{errorpb, kvrpcpb as pb};
 use tonic::{Code as GrpcCode, Status};
 use types::{Bytes, Cf, Code, KeyRange, RegionError, RequestContext, limits};
 
-use super::{commands::Connection, dial, export::COPY_SOURCE, send_txn, wire};
+use super::{commands::Connection, dial, export::COPY_SOURCE, scanner::ScanQuota, send_txn, wire};
 use crate::{
     Checksum, Direction, Pair, Request, Response, TimeToLive,
     call::may_be_too_large,
@@ -44,8 +44,11 @@ pub(super) async fn to_store(
     request: Request,
     context: pb::Context,
     ttls: Option<&Ttls>,
+    quota: Option<&ScanQuota>,
 ) -> Result<Reply, Failure> {
-    let is_bounded = is_bounded_scan(&request, &context);
+    // These callers repeat a scan with fewer pairs if its response is large.
+    let is_bounded =
+        can_shrink(&request) && (quota.is_some() || context.request_source == COPY_SOURCE);
     if is_bounded {
         connection = connection.with_response_limit(limits::MESSAGE_BYTES_MAX);
     }
@@ -73,6 +76,7 @@ pub(super) async fn to_store(
     };
 
     match result {
+        Ok(response) if let Some(quota) = quota => Ok(quota.charge(response)),
         Ok(response) => Ok(Ok(response)),
         // After `InvalidRequest`, the call would collect all pairs from smaller responses.
         Err(SendError::Store(StoreError::Refused { code: Code::InvalidRequest, message }))
@@ -85,13 +89,12 @@ pub(super) async fn to_store(
     }
 }
 
-/// Returns whether `request` is a scan that must fail if its response is large. See
-/// [`Client::for_copy`](super::Client::for_copy).
-fn is_bounded_scan(request: &Request, context: &pb::Context) -> bool {
+/// Returns whether `request` is a scan of several pairs.
+fn can_shrink(request: &Request) -> bool {
     matches!(
         request,
         Request::Scan { limit: 2.., .. } | Request::Txn(Command::Scan { limit: 2.., .. })
-    ) && context.request_source == COPY_SOURCE
+    )
 }
 
 /// Returns the `cf` field of a request. In API v2, TiKV rejects every name, even `default`.

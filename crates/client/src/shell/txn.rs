@@ -9,13 +9,14 @@ use proto::pdpb;
 use tokio::{runtime::Handle, task::JoinHandle};
 use types::{Bytes, KeyRange, TimeStamp, barrier::BarrierName, sync::Mutex};
 
-use super::{Client, gc_barrier::Protection};
+use super::{Client, Scanner, gc_barrier::Protection, scanner::Source};
 use crate::{
-    CallOptions, Direction, Error, Kind, Pair, Request, Response, Result,
+    CallOptions, Direction, Error, Kind, Pair, Request, Response, Result, ScanOptions,
     backoff::{Backoff, BackoffReason},
+    scan::Cursor,
     txn::{
         Command, Commit, CommitMode, HeartBeat, Input, Locking, Lookup, Machine, Output, Read,
-        Retrying, Transaction as Core, TxnResponse, lock::LockIntent, read,
+        Transaction as Core, TxnResponse, lock::LockIntent, read,
     },
 };
 
@@ -86,7 +87,7 @@ impl TxnClient {
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
     pub async fn begin_serializable(&self) -> Result<Transaction> {
-        let start_ts = self.client.timestamp().await?;
+        let start_ts = self.timestamp().await?;
         Ok(self.open(Core::serializable(start_ts, self.mode, self.now())))
     }
 
@@ -203,7 +204,7 @@ impl TxnClient {
     }
 
     async fn begin_with(&self, locking: Locking) -> Result<Transaction> {
-        let start_ts = self.client.timestamp().await?;
+        let start_ts = self.timestamp().await?;
         Ok(self.open(Core::new(start_ts, locking, self.mode, self.now())))
     }
 
@@ -237,7 +238,7 @@ impl TxnClient {
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
     pub async fn timestamp(&self) -> Result<TimeStamp> {
-        self.client.timestamp().await
+        self.client.timestamp_within(self.options.timeout).await
     }
 
     /// Waits for background cleanup to finish, such as committing secondary keys or rolling back
@@ -284,24 +285,29 @@ impl TxnClient {
         self.client.inner.epoch.elapsed()
     }
 
-    fn read(&self, command: Command) -> BoxFuture<'_, Result<Vec<Pair>>> {
+    pub(super) fn read(&self, command: Command) -> BoxFuture<'_, Result<Vec<Pair>>> {
         let seed = self.client.next_seed();
         Box::pin(self.drive(Read::new(command, self.options.timeout, seed)))
     }
 
     /// Drives a state machine to completion.
-    pub(super) async fn drive<M: Machine>(&self, machine: M) -> M::Result {
-        let mut machine = Retrying::new(machine, self.options.timeout, self.client.next_seed());
+    pub(super) async fn drive<M: Machine>(&self, mut machine: M) -> M::Result {
+        // Timestamps share the machine's deadline, which each of its commands states.
+        let mut deadline = self.now().saturating_add(self.options.timeout);
         let mut input = Input::Start;
         loop {
             input = match machine.step(self.now(), input) {
                 Output::Done(result) => return result,
                 Output::Run { command, timeout } => {
+                    deadline = self.now().saturating_add(timeout);
                     let options = CallOptions { timeout, ..self.options };
                     let response = self.client.run(Request::Txn(command), options).await;
                     Input::Ran(response.and_then(into_txn_response))
                 }
-                Output::Timestamp => Input::Timestamp(self.client.timestamp().await),
+                Output::Timestamp => {
+                    let remaining = deadline.saturating_sub(self.now());
+                    Input::Timestamp(self.client.timestamp_within(remaining).await)
+                }
                 Output::Wait(duration) => {
                     tokio::time::sleep(duration).await;
                     Input::Timer
@@ -383,6 +389,14 @@ impl Snapshot {
         let at = read::at(self.version);
         self.txns.read(Command::Scan { range, limit, keys_only, direction, at }).await
     }
+
+    /// Starts a scan in pages. It keeps the snapshot alive until it ends.
+    pub fn scanner(&self, options: ScanOptions) -> Scanner {
+        let _protection = Arc::clone(&self._protection);
+        let source = Source::Snapshot { version: self.version, _protection };
+        let cursor = Cursor::new(options, Default::default());
+        Scanner::new(&self.txns.client, self.txns.options, source, cursor)
+    }
 }
 
 fn sorted_set(keys: &[Bytes]) -> Vec<Bytes> {
@@ -433,6 +447,12 @@ impl Transaction {
     /// at or before this timestamp.
     pub fn start_ts(&self) -> TimeStamp {
         self.core.start_ts()
+    }
+
+    /// Makes the commit validate all later reads, as a [serializable](TxnClient::begin_serializable)
+    /// transaction does. A function that relies on this isolation can then run in any transaction.
+    pub fn make_serializable(&mut self) {
+        self.core.make_serializable();
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist. The read sees this
@@ -492,8 +512,15 @@ impl Transaction {
         direction: Direction,
         keys_only: bool,
     ) -> Result<Vec<Pair>> {
-        let found = self.read(self.core.scan(&range, limit, direction, keys_only)).await?;
-        Ok(self.core.merge_scan(found, &range, limit, direction, keys_only))
+        self.scanner(ScanOptions::at_once(range, limit, direction, keys_only)).collect().await
+    }
+
+    /// Starts a scan in pages, which sees the transaction as of this call. The transaction can keep
+    /// writing, but the scan does not see those writes.
+    pub fn scanner(&self, options: ScanOptions) -> Scanner {
+        let reads = Arc::downgrade(self.core.reads());
+        let source = Source::Txn { version: self.start_ts(), reads };
+        Scanner::new(&self.txns.client, self.txns.options, source, self.core.cursor(options))
     }
 
     /// Reads from the snapshot. A serializable transaction records the result.
@@ -544,6 +571,23 @@ impl Transaction {
         self.lock([key.clone()], LockIntent::Nothing).await?;
         self.core.delete(key);
         Ok(())
+    }
+
+    /// Deletes the keys that a scan of `range` returns, and returns their number. Only a
+    /// serializable transaction conflicts with a concurrent insert into the range.
+    ///
+    /// # Errors
+    /// Returns an error if the keys cannot be read or locked. The transaction is then unchanged.
+    pub async fn delete_range(&mut self, range: KeyRange) -> Result<usize> {
+        let pairs = self.scan_with(range, usize::MAX, Direction::Forward, true).await?;
+        let keys: Vec<Bytes> = pairs.into_iter().map(|pair| pair.key).collect();
+        self.lock(keys.clone(), LockIntent::Nothing).await?;
+
+        let count = keys.len();
+        for key in keys {
+            self.core.delete(key);
+        }
+        Ok(count)
     }
 
     /// Protects `keys` against concurrent writes until the commit. A pessimistic transaction locks
@@ -652,17 +696,14 @@ impl Transaction {
     /// Commits the transaction and returns the commit timestamp. The writes are visible to reads at
     /// or after that timestamp. Returns `None` if nothing was written or locked.
     ///
-    /// If the future is dropped, the outcome is unknown. A pessimistic transaction then finishes
-    /// its commit in the background.
+    /// If the future is dropped, the outcome is unknown. The commit then finishes in the
+    /// background, so that it leaves no locks.
     ///
     /// # Errors
     /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other
     /// error, the transaction has not committed and never will.
     pub async fn commit(self) -> Result<Option<TimeStamp>> {
-        match self.core.locking() {
-            Locking::Optimistic => self.run_commit().await,
-            Locking::Pessimistic => self.txns.clone().run_to_end(|_| self.run_commit()).await,
-        }
+        self.txns.clone().run_to_end(|_| self.run_commit()).await
     }
 
     fn run_commit(mut self) -> BoxFuture<'static, Result<Option<TimeStamp>>> {
@@ -684,5 +725,13 @@ impl Transaction {
     /// Rolls back the transaction. Its locks are released in the background.
     pub fn rollback(self) {
         drop(self);
+    }
+
+    /// Rolls back the transaction, and waits until its locks are released or the timeout has passed.
+    pub async fn rollback_and_wait(mut self) {
+        self.has_ended = true;
+        if let Some(release) = self.core.rollback() {
+            self.txns.run_to_end(|_| self.txns.cleanup(release)).await;
+        }
     }
 }

@@ -287,7 +287,7 @@ impl Machine for Lock {
             let start_ts = self.plan.start_ts;
             let for_update_ts = self.for_update_ts;
             let mut keys = self.plan.keys.clone();
-            keys.retain(|key| !self.plan.held.contains(key));
+            keys.retain(|key| self.plan.held.binary_search(key).is_err());
             // Without a `for_update_ts`, no lock request has been sent and there is nothing to
             // release.
             let may_hold_locks = for_update_ts != TimeStamp::ZERO && !keys.is_empty();

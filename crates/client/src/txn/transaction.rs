@@ -7,9 +7,9 @@
 //! This module does no I/O. It only produces plans for the state machines and commands for the
 //! stores.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use types::{Bytes, KeyRange, TimeStamp, limits, sync::Mutex};
+use types::{Bytes, KeyRange, TimeStamp, limits, marks::mutant, sync::Mutex};
 
 use super::{
     HeartBeat,
@@ -22,6 +22,7 @@ use super::{
 use crate::{
     Error, Result,
     request::{Direction, Pair},
+    scan::{Cursor, ScanOptions, writes_in},
 };
 
 /// The locking mode of a transaction.
@@ -37,7 +38,7 @@ pub enum Locking {
 
 /// A buffered operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Entry {
+pub(crate) enum Entry {
     Put(Bytes),
     Insert(Bytes),
     Delete,
@@ -45,6 +46,15 @@ enum Entry {
     /// The key was inserted and then deleted, so only the existence check remains.
     CheckNotExists,
 }
+
+impl Entry {
+    pub(crate) fn is_deletion(&self) -> bool {
+        matches!(self, Entry::Delete | Entry::CheckNotExists)
+    }
+}
+
+/// A write buffer. The map is persistent, so a scan takes its own version in constant time.
+pub(crate) type Buffer = rpds::RedBlackTreeMapSync<Bytes, Entry>;
 
 /// The result of looking up a key in the write buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +65,18 @@ pub enum Lookup {
     Ask(Command),
 }
 
+/// The recorded reads of a transaction, or `None` under snapshot isolation.
+#[derive(Debug, Default)]
+pub(crate) struct Reads(Mutex<Option<ReadSet>>);
+
+impl Reads {
+    pub(crate) fn record(&self, command: &Command, pairs: &[Pair]) {
+        if let Some(reads) = &mut *self.0.lock() {
+            reads.record(command, pairs);
+        }
+    }
+}
+
 /// The write buffer and locks of an active transaction.
 #[derive(Debug)]
 pub struct Transaction {
@@ -62,7 +84,7 @@ pub struct Transaction {
     locking: Locking,
     mode: CommitMode,
     started_at: Duration,
-    buffer: BTreeMap<Bytes, Entry>,
+    buffer: Buffer,
     /// The pessimistically locked keys. The value is `None` if the key has not been read, and
     /// `Some(None)` if the key does not exist.
     locked: BTreeMap<Bytes, Option<Option<Bytes>>>,
@@ -70,8 +92,8 @@ pub struct Transaction {
     primary: Option<Bytes>,
     /// The timestamp at which the primary key was locked.
     for_update_ts: TimeStamp,
-    /// The reads of a serializable transaction. Reads can run concurrently, so they need a mutex.
-    reads: Option<Mutex<ReadSet>>,
+    /// The reads of a serializable transaction. Its scans share them.
+    reads: Arc<Reads>,
 }
 
 impl Transaction {
@@ -88,37 +110,46 @@ impl Transaction {
             locking,
             mode,
             started_at: now,
-            buffer: BTreeMap::new(),
+            buffer: Buffer::default(),
             locked: BTreeMap::new(),
             primary: None,
             for_update_ts: TimeStamp::ZERO,
-            reads: None,
+            reads: Arc::default(),
         }
     }
 
     /// Creates a serializable transaction, which is optimistic. The driver must report every read
     /// with [`Self::on_read`], and must pass [`Self::read_set`] to the commit.
     pub fn serializable(start_ts: TimeStamp, mode: CommitMode, now: Duration) -> Transaction {
-        let optimistic = Transaction::new(start_ts, Locking::Optimistic, mode, now);
-        Transaction { reads: Some(Mutex::default()), ..optimistic }
+        let mut txn = Transaction::new(start_ts, Locking::Optimistic, mode, now);
+        txn.make_serializable();
+        txn
+    }
+
+    /// Starts to record reads, in either locking mode.
+    pub fn make_serializable(&mut self) {
+        self.reads.0.lock().get_or_insert_default();
     }
 
     /// Returns whether the transaction is serializable.
     pub fn is_serializable(&self) -> bool {
-        self.reads.is_some()
+        self.reads.0.lock().is_some()
     }
 
     /// Records that a read command of this transaction has returned `pairs`.
     pub fn on_read(&self, command: &Command, pairs: &[Pair]) {
-        if let Some(reads) = &self.reads {
-            reads.lock().record(command, pairs);
-        }
+        self.reads.record(command, pairs);
     }
 
     /// Returns the reads that the commit must validate. Under snapshot isolation, there are none.
     pub fn read_set(&self) -> ReadSet {
-        let Some(reads) = &self.reads else { return ReadSet::default() };
-        let mut reads = reads.lock().clone();
+        let Some(mut reads) = self.reads.0.lock().clone() else { return ReadSet::default() };
+
+        // A pessimistic lock does not notice the writes between the snapshot and the lock.
+        if self.locking == Locking::Pessimistic && !mutant!("serializable_trusts_late_locks") {
+            return reads;
+        }
+
         for (key, entry) in &self.buffer {
             if *entry != Entry::CheckNotExists {
                 reads.remove_key(key);
@@ -178,6 +209,16 @@ impl Transaction {
         (known, command)
     }
 
+    /// Starts a scan in pages, which sees the writes up to now.
+    pub(crate) fn cursor(&self, options: ScanOptions) -> Cursor {
+        Cursor::new(options, self.buffer.clone())
+    }
+
+    #[cfg(feature = "grpc")]
+    pub(crate) fn reads(&self) -> &Arc<Reads> {
+        &self.reads
+    }
+
     /// Returns the command that scans the snapshot. Pass the command's result to
     /// [`Transaction::merge_scan`].
     ///
@@ -190,8 +231,8 @@ impl Transaction {
         direction: Direction,
         keys_only: bool,
     ) -> Command {
-        let is_deleted = |entry: &Entry| matches!(entry, Entry::Delete | Entry::CheckNotExists);
-        let hidden = self.in_range(range).filter(|(_, entry)| is_deleted(entry)).count();
+        let writes = writes_in(&self.buffer, range, direction);
+        let hidden = writes.filter(|(_, entry)| entry.is_deletion()).count();
         Command::Scan {
             range: range.clone(),
             limit: limit.saturating_add(hidden),
@@ -211,26 +252,10 @@ impl Transaction {
         direction: Direction,
         keys_only: bool,
     ) -> Vec<Pair> {
-        let mut merged: BTreeMap<Bytes, Bytes> =
-            pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
-        for (key, entry) in self.in_range(range) {
-            match entry {
-                Entry::Put(value) | Entry::Insert(value) => {
-                    let value = if keys_only { Bytes::new() } else { value.clone() };
-                    merged.insert(key.clone(), value);
-                }
-                Entry::Delete | Entry::CheckNotExists => {
-                    merged.remove(key);
-                }
-                Entry::Lock => {}
-            }
-        }
-
-        let pairs = merged.into_iter().map(|(key, value)| Pair { key, value });
-        match direction {
-            Direction::Forward => pairs.take(limit).collect(),
-            Direction::Reverse => pairs.rev().take(limit).collect(),
-        }
+        let mut cursor =
+            self.cursor(ScanOptions::at_once(range.clone(), limit, direction, keys_only));
+        cursor.on_read(usize::MAX, pairs);
+        std::iter::from_fn(|| cursor.take_page()).flatten().collect()
     }
 
     /// The former name of [`Self::merge_scan`].
@@ -246,12 +271,6 @@ impl Transaction {
         self.merge_scan(pairs, range, limit, direction, keys_only)
     }
 
-    fn in_range(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Entry)> {
-        self.buffer
-            .range(range.start.clone()..)
-            .take_while(|(key, _)| range.end.is_empty() || **key < range.end)
-    }
-
     /// Buffers a put. A pessimistic transaction must have locked the key.
     pub fn put(&mut self, key: Bytes, value: Bytes) {
         let entry = match self.buffer.get(&key) {
@@ -259,7 +278,7 @@ impl Transaction {
             Some(Entry::Insert(_) | Entry::CheckNotExists) => Entry::Insert(value),
             _ => Entry::Put(value),
         };
-        self.buffer.insert(key, entry);
+        self.buffer.insert_mut(key, entry);
     }
 
     /// Buffers an insert. An optimistic transaction checks at commit that the key does not exist. A
@@ -275,7 +294,7 @@ impl Transaction {
             Some(Entry::Lock) | None if self.locked.contains_key(&key) => Entry::Put(value),
             Some(Entry::Lock) | None => Entry::Insert(value),
         };
-        self.buffer.insert(key, entry);
+        self.buffer.insert_mut(key, entry);
         Ok(())
     }
 
@@ -285,14 +304,16 @@ impl Transaction {
             Some(Entry::Insert(_) | Entry::CheckNotExists) => Entry::CheckNotExists,
             _ => Entry::Delete,
         };
-        self.buffer.insert(key, entry);
+        self.buffer.insert_mut(key, entry);
     }
 
     /// Buffers lock mutations, so that the commit fails if another transaction writes one of
     /// `keys`. A pessimistic transaction acquires pessimistic locks instead.
     pub fn lock_at_commit(&mut self, keys: impl IntoIterator<Item = Bytes>) {
         for key in keys {
-            self.buffer.entry(key).or_insert(Entry::Lock);
+            if !self.buffer.contains_key(&key) {
+                self.buffer.insert_mut(key, Entry::Lock);
+            }
         }
     }
 
@@ -366,7 +387,7 @@ impl Transaction {
 
     /// Returns the plan for committing the transaction.
     pub fn commit_plan(&self) -> commit::Plan {
-        let mut mutations = Vec::with_capacity(self.buffer.len());
+        let mut mutations = Vec::with_capacity(self.buffer.size());
         for (key, entry) in &self.buffer {
             let (op, value) = match entry {
                 Entry::Put(value) => (Op::Put, value.clone()),

@@ -13,6 +13,8 @@ mod backup_restore;
 mod canary;
 mod cli_data;
 mod cli_text;
+mod client_limits;
+mod client_model;
 mod compat;
 mod copy;
 mod crash;

@@ -1,4 +1,4 @@
-//! Keeps cancelled calls from leaving pessimistic locks behind.
+//! Keeps cancelled calls from leaving locks behind.
 //!
 //! A store can grant a lock after its caller has gone, so a release that is sent at once could
 //! arrive too early. A cancelled call therefore continues in the background until it has a response.

@@ -155,6 +155,15 @@ impl Session {
         self.core.start_ts()
     }
 
+    pub(super) fn make_serializable(&mut self) {
+        self.core.make_serializable();
+        self.update_record(|record| record.is_serializable = true);
+    }
+
+    pub(super) fn is_serializable(&self) -> bool {
+        self.core.is_serializable()
+    }
+
     pub(super) fn locking(&self) -> Locking {
         self.core.locking()
     }

@@ -29,8 +29,12 @@ pub(super) async fn random_txn(
     let mut txn = if !keys.has_serializable_txns() {
         begin(client, recorder).await
     } else if client.chance(0.25) {
-        // A pessimistic transaction locks all that it reads, so it is serializable too.
-        begin_with(client, recorder, Locking::Pessimistic).await
+        // A pessimistic transaction is serializable if it locks or validates all that it reads.
+        let mut txn = begin_with(client, recorder, Locking::Pessimistic).await;
+        if client.chance(0.5) {
+            txn.make_serializable();
+        }
+        txn
     } else {
         begin_serializable(client, recorder).await
     };
@@ -66,8 +70,10 @@ async fn read_and_append(
         // Locking reads see a newer snapshot than non-locking reads, so a transaction must use only
         // one kind of read.
         let value = match txn.locking() {
-            Locking::Optimistic => txn.get(key).await?.unwrap_or_default(),
-            Locking::Pessimistic => txn.get_for_update(key).await?.unwrap_or_default(),
+            Locking::Pessimistic if !txn.is_serializable() => {
+                txn.get_for_update(key).await?.unwrap_or_default()
+            }
+            _ => txn.get(key).await?.unwrap_or_default(),
         };
 
         let element = {
