@@ -1,6 +1,7 @@
 """Tests the Python client of an installed wheel, in its blocking and its asyncio form."""
 
 import asyncio
+import importlib.metadata
 import inspect
 import os
 import pickle
@@ -9,7 +10,7 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -107,8 +108,10 @@ def test_examples_of_the_manual(tinykv_cluster):
     examples = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", MANUAL.read_text())
     assert len(examples) >= 3
     for program, output in examples:
-        process = python(program, tinykv_cluster)
-        assert (process.communicate(timeout=60)[0], process.returncode) == (output, 0)
+        # Only the example of raw keys may need another API mode than the default.
+        with tinykv.Cluster() as default:
+            process = python(program, tinykv_cluster if ".raw" in program else default)
+            assert (process.communicate(timeout=60)[0], process.returncode) == (output, 0)
 
 
 def test_raw_keys(client):
@@ -322,21 +325,165 @@ def test_ctrl_c_ends_a_blocked_program_and_releases_its_locks(tinykv_client, tin
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_forked_child_needs_its_own_client(tinykv_client, tinykv_cluster):
+def test_forked_child_reconnects_but_leaves_transactions_alone(tinykv_client):
+    raw = tinykv_client.raw
     txn = tinykv_client.begin("pessimistic")
     txn.put("parent", "1")
 
     if (child := os.fork()) == 0:
         try:
-            for inherited in (tinykv_client.begin, txn.commit):
-                with pytest.raises(tinykv.RejectedError, match="fork"):
-                    inherited()
-            del txn, inherited
+            with pytest.raises(tinykv.RejectedError, match="fork"):
+                txn.commit()
+            del txn
+            assert raw.get("child") is None
+            increment(tinykv_client, "child")
             tinykv_client.close()
-            increment(tinykv.Client(tinykv_cluster.endpoints), "child")
         finally:
             os._exit(0)
     else:
         os.waitpid(child, 0)
         txn.commit()
     assert read_all(tinykv_client) == {b"child": b"1", b"parent": b"1"}
+
+
+def test_one_line_calls(client):
+    for key in ("a", "a/1", "a/2", "b"):
+        client.put(key, "1")
+    client.delete("b")
+    with pytest.raises(TypeError):
+        client.put("a", None)
+
+    assert (client.get("a"), client.get("b")) == (b"1", None)
+    values = client.batch_get(["a", "b"])
+    assert (values["a"], values.get("a"), "a" in values, "b" in values) == (b"1", b"1", True, False)
+
+    with client.transaction() as txn:
+        txn.put("a/3", "1")
+        assert txn.delete_range(prefix="a/") == 3
+    assert list(client.scan()) == [(b"a", b"1")]
+
+
+def test_arguments_in_their_usual_forms(client):
+    client.raw.batch_put([["r", "1"]])
+    with client.watch(key="a") as watch:
+        client.put("token", watch.token)
+        with pytest.raises(TimeoutError):
+            list(iter(lambda: watch.poll(0), None))
+    commit_ts = put(client, "a", "1")
+    client.put("a0", "1")
+
+    events = client.watch(key="a", since=client.get("token"), once=True)
+    assert [it.key for it in events if isinstance(it, Put)] == [b"a"]
+    for time in (tinykv.to_datetime(commit_ts), datetime.now()):
+        with client.snapshot(time) as snapshot:
+            assert snapshot.get("a") == b"1"
+    with pytest.warns(RuntimeWarning, match="Unix time"), client.snapshot(1_800_000_000):
+        assert tinykv.__version__ == importlib.metadata.version("tinykv")
+
+
+def test_decorator_takes_keywords_and_snapshots(tinykv_client):
+    read = tinykv.transactional(timeout=timedelta(minutes=1))(lambda txn: txn.get("n"))
+    increment(key="n", txn=tinykv_client)
+    with tinykv_client.snapshot() as snapshot:
+        increment(tinykv_client, "n")
+        assert (read(snapshot), read(tinykv_client)) == (b"1", b"2")
+
+
+@pytest.mark.parametrize("declared", ["serializable", "optimistic"])
+def test_function_keeps_its_isolation_in_a_pessimistic_transaction(tinykv_client, declared):
+    txn = tinykv_client.begin("pessimistic")
+    increment(tinykv_client, "n")
+    tinykv.transactional(mode=declared)(increment.__wrapped__)(txn, "n")
+    with pytest.raises(tinykv.ConflictError):
+        txn.commit()
+
+
+def test_scan_sees_its_transaction_as_of_its_start(client):
+    with client.transaction() as txn:
+        for n in range(3000):
+            txn.put(b"%04d" % n, "job")
+        jobs = txn.scan()
+        txn.put("0000/late", "job")
+        assert len([txn.put(b"z" + key, value) for key, value in jobs]) == 3000
+        txn.rollback()
+
+
+@pytest.mark.filterwarnings("error::FutureWarning")
+def test_lone_bound_warns_before_it_acts(client):
+    client.raw.put("b", "1")
+    with client.transaction() as txn:
+        methods = [client.raw.delete_range, client.raw.watch, client.watch, txn.delete_range]
+        for method in methods:
+            with pytest.raises(FutureWarning, match="prefix"):
+                method("a")
+        assert client.raw.get("b") == b"1"
+
+        for method in methods:
+            method("a", None)
+            method("a", end=None)
+        assert client.raw.get("b") is None
+
+
+def test_missed_kind_of_key_is_logged(client, caplog):
+    client.put("a", "1")
+    client.raw.put("b", "1")
+    assert (client.raw.get("a"), list(client.scan("b")), client.get("c")) == (None, [], None)
+    assert [text.split()[1] for text in caplog.messages] == ["transactional", "raw"]
+
+
+def test_closing_ends_all_that_the_client_owns(client, tinykv_client):
+    raw, watch, scan = client.raw, client.watch(), client.scan()
+    txn = client.begin("pessimistic")
+    txn.put("a", "1")
+    client.close()
+
+    assert list(watch) == []
+    for call in (txn.commit, lambda: txn.get("a"), lambda: raw.get("a"), lambda: list(scan)):
+        with pytest.raises(tinykv.RejectedError, match="closed"):
+            call()
+    assert put(tinykv_client, "a", "2", "pessimistic")
+
+
+ENDING_PROGRAM = """
+import atexit, multiprocessing, threading, tinykv
+atexit.register(lambda: client.put("signed off", "1"))
+client = tinykv.Client("127.0.0.1:2379")
+
+def lock(key):
+    txn = client.begin("pessimistic")
+    txn.put(key, "1")
+    return txn
+
+multiprocessing.get_context("fork").Process(target=lambda: lock("a").rollback()).start()
+left_open = lock("b")
+with tinykv.Client("127.0.0.1:2379") as other:
+    threading.Thread(target=list, args=[other.watch()]).start()
+"""
+
+
+def test_program_ends_without_locks(tinykv_client, tinykv_cluster):
+    with python(ENDING_PROGRAM, tinykv_cluster) as process:
+        assert process.wait(60) == 0
+    assert read_all(tinykv_client) == {b"signed off": b"1"}
+    for key in "ab":
+        assert put(tinykv_client, key, "2", "pessimistic")
+
+
+def test_ready_calls_let_other_tasks_run(tinykv_cluster):
+    async def longest_run(items):
+        runs = [0]
+        async for _ in items:
+            if runs[-1] == 0:
+                asyncio.get_running_loop().call_soon(runs.append, 0)
+            runs[-1] += 1
+        assert sum(runs) >= 5000
+        return max(runs)
+
+    async def main():
+        async with tinykv.AsyncClient(tinykv_cluster.endpoints, timeout=60) as client:
+            async with client.transaction() as txn:
+                assert await longest_run(await txn.put(str(n), "") for n in range(5000)) <= 1024
+                assert await longest_run(txn.scan()) <= 1024
+            assert await longest_run(await client.watch(since=txn.start_ts, once=True)) <= 1024
+
+    asyncio.run(main())

@@ -15,7 +15,7 @@ use types::sync::Mutex;
 
 use crate::{
     convert::Failure,
-    process::{Local, runtime},
+    process::{Local, Process},
 };
 
 /// How often a blocked call lets Python handle signals such as Ctrl-C.
@@ -46,7 +46,7 @@ impl Call {
 impl Call {
     /// Blocks without the GIL. An exception from a signal handler cancels the call.
     fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let runtime = runtime(py)?;
+        let runtime = &Process::current(py)?.runtime;
         let mut future = self.take()?;
         loop {
             let slice = async { timeout(SIGNAL_INTERVAL, &mut future).await };
@@ -65,7 +65,7 @@ impl Call {
         wakeups: &Wakeups,
         token: u64,
     ) -> PyResult<Option<(Py<PyAny>,)>> {
-        let _runtime = runtime(py)?.enter();
+        let _runtime = Process::current(py)?.runtime.enter();
         let waker = Waker::from(Arc::new(Wakeup { queue: Arc::clone(wakeups.0.get()?), token }));
 
         let mut future = self.take()?;

@@ -1,66 +1,58 @@
-//! The connection to a cluster, and its raw API.
+//! A client, with its calls outside transactions.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use client::{CertificateFiles, Client, Options, Pair, Security, TimeToLive, TxnClient};
+use client::{CertificateFiles, Options, Pair, Security, TimeToLive};
 use pyo3::{
     exceptions::{PyKeyError, PyValueError},
     prelude::*,
 };
-use tokio::{sync::OnceCell, time::timeout};
-use types::{TimeStamp, sync::Mutex};
+use tokio::time::{sleep, timeout};
+use types::{KeyMode, KeyRange, TimeStamp, sync::Mutex};
 
 use crate::{
     call::Call,
-    convert::{Data, Failure, Keys, Range, Seconds, rejected},
-    process::Local,
-    txn::{Reader, Source, Transaction},
+    cluster::{CLEANUP_TIMEOUT, Cluster, Settings, closed},
+    convert::{Data, Failure, Keys, Range, Seconds},
+    process::{Local, Process},
+    reader::{Reader, Source},
+    txn::Transaction,
     watch::{self, Watch},
 };
 
-/// How long closing waits for locks to be released. A cancelled lock wait lasts up to a second.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How far the caller's clock may be ahead of the TSO. A snapshot waits for such a time.
+const CLOCK_OFFSET_MAX_MS: u64 = 1000;
 
-/// Connects at the first call, so that creating it never blocks. Holds `None` once it is closed.
 #[pyclass(frozen)]
-pub(crate) struct Connection(Local<Mutex<Option<Arc<Cluster>>>>);
-
-pub(crate) struct Cluster {
-    endpoints: Vec<String>,
-    options: Options,
-    security: Security,
-    keyspace: Option<String>,
-    clients: OnceCell<(Client, TxnClient)>,
-}
-
-impl Cluster {
-    pub(crate) async fn client(&self) -> client::Result<&Client> {
-        Ok(&self.clients.get_or_try_init(|| self.connect()).await?.0)
-    }
-
-    async fn txns(&self) -> client::Result<&TxnClient> {
-        Ok(&self.clients.get_or_try_init(|| self.connect()).await?.1)
-    }
-
-    async fn connect(&self) -> client::Result<(Client, TxnClient)> {
-        let Cluster { endpoints, options, security, .. } = self;
-        let mut client =
-            Client::with_security(endpoints, options.clone(), security.clone()).await?;
-        if let Some(name) = &self.keyspace {
-            client = client.with_keyspace(name).await?;
-        }
-        let txns = client.txn();
-        Ok((client, txns))
-    }
+#[derive(Clone)]
+pub(crate) struct Connection {
+    settings: Arc<Settings>,
+    /// `None` once the client is closed. Locked only with the GIL, so no fork finds it locked.
+    cluster: Arc<Mutex<Option<Local<Arc<Cluster>>>>>,
 }
 
 impl Connection {
-    fn cluster(&self) -> PyResult<Arc<Cluster>> {
-        let cluster = self.0.get()?.lock().clone();
-        cluster.ok_or_else(|| rejected("the client is closed", "create a new client"))
+    /// Returns this process's connection. A forked child gets a new one.
+    pub(crate) fn cluster(&self) -> PyResult<Arc<Cluster>> {
+        let mut cluster = self.cluster.lock();
+        let local = cluster.as_mut().ok_or_else(closed)?;
+        if local.get().is_err() {
+            *local = Local::new(Cluster::new(Python::attach(Process::current)?, &self.settings));
+        }
+        local.get().cloned()
     }
 
-    fn call<T, F>(&self, operation: impl FnOnce(Arc<Cluster>) -> F) -> PyResult<Call>
+    fn read<T, F>(&self, operation: impl FnOnce(Arc<Cluster>) -> F) -> PyResult<Call>
+    where
+        T: for<'py> IntoPyObject<'py> + Send + 'static,
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
+        let cluster = self.cluster()?;
+        Ok(Arc::clone(&cluster).call(operation(cluster)))
+    }
+
+    /// Like [`Connection::read`], but the operation continues if the client closes.
+    fn write<T, F>(&self, operation: impl FnOnce(Arc<Cluster>) -> F) -> PyResult<Call>
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send + 'static,
@@ -73,6 +65,7 @@ impl Connection {
 impl Connection {
     #[new]
     fn new(
+        py: Python<'_>,
         endpoints: Vec<String>,
         tls: Option<[PathBuf; 3]>,
         keyspace: Option<String>,
@@ -86,29 +79,29 @@ impl Connection {
         let mut options = Options { connections_per_store: 1, ..Options::default() };
         options.call.timeout = timeout.0;
 
-        let cluster = Cluster { endpoints, options, security, keyspace, clients: OnceCell::new() };
-        Ok(Connection(Local::new(Mutex::new(Some(Arc::new(cluster))))))
+        let settings = Arc::new(Settings { endpoints, options, security, keyspace });
+        let cluster = Local::new(Cluster::new(Process::current(py)?, &settings));
+        Ok(Connection { settings, cluster: Arc::new(Mutex::new(Some(cluster))) })
     }
 
     fn connect(&self) -> PyResult<Call> {
-        self.call(|cluster| async move { Ok(cluster.client().await.map(drop)?) })
+        self.read(|cluster| async move { cluster.clients(false).await.map(drop) })
     }
 
-    /// Returns whether all locks of finished transactions were released in time.
+    /// Closes the client now. The call returns whether all locks were released in time.
     fn close(&self) -> Call {
-        let cluster = self.0.get().ok().and_then(|cluster| cluster.lock().take());
+        let cluster = self.cluster.lock().take().and_then(|local| local.get().ok().cloned());
+        let closing = cluster.map(|cluster| cluster.process.start(cluster.close()));
         Call::new(async move {
-            let Some((_, txns)) = cluster.as_ref().and_then(|it| it.clients.get()) else {
-                return Ok(true);
-            };
-            Ok(timeout(CLEANUP_TIMEOUT, txns.idle()).await.is_ok())
+            let Some(closing) = closing else { return Ok(true) };
+            Ok(timeout(CLEANUP_TIMEOUT, closing).await.is_ok())
         })
     }
 
     fn begin(&self, mode: String) -> PyResult<Call> {
-        self.call(|cluster| async move {
+        self.read(|cluster| async move {
             let txns = cluster.txns().await?;
-            Ok(Transaction::new(match mode.as_str() {
+            let txn = match mode.as_str() {
                 "serializable" => txns.begin_serializable().await?,
                 "optimistic" => txns.begin().await?,
                 "pessimistic" => txns.begin_pessimistic().await?,
@@ -118,19 +111,28 @@ impl Connection {
                     );
                     return Err(PyValueError::new_err(message).into());
                 }
-            }))
+            };
+            Ok(Transaction {
+                start_ts: txn.start_ts().0,
+                txn: Local::new(cluster.own_transaction(txn)?),
+            })
         })
     }
 
     fn snapshot(&self, ts: Option<u64>) -> PyResult<Call> {
-        self.call(|cluster| async move {
+        self.read(|cluster| async move {
             let txns = cluster.txns().await?;
-            let now = txns.timestamp().await?.0;
-            let ts = ts.unwrap_or(now);
-            if ts > now {
-                return Err(PyValueError::new_err("the timestamp is in the future").into());
+            let mut now = txns.timestamp().await?;
+            let ts = ts.map_or(now, TimeStamp);
+            while ts > now {
+                let ahead_ms = ts.physical_ms() - now.physical_ms();
+                if ahead_ms > CLOCK_OFFSET_MAX_MS {
+                    return Err(PyValueError::new_err("the timestamp is in the future").into());
+                }
+                sleep(Duration::from_millis(ahead_ms + 1)).await;
+                now = txns.timestamp().await?;
             }
-            Ok((Reader::new(Source::Snapshot(txns.snapshot(TimeStamp(ts)))), ts))
+            Ok((Reader::of(Source::Snapshot(cluster.own_reader(txns.snapshot(ts))?)), ts.0))
         })
     }
 
@@ -142,21 +144,39 @@ impl Connection {
         once: bool,
         raw: bool,
     ) -> PyResult<Call> {
-        let options = watch::options(range, since, snapshot, once, raw)?;
-        self.call(|cluster| async move {
-            let watch = cluster.client().await?.watch(options).await?;
+        let mode = if raw { KeyMode::Raw } else { KeyMode::Txn };
+        let options = watch::options(range, since, snapshot, once, mode)?;
+        self.read(|cluster| async move {
+            let watch = cluster.client().await?.watch(options.clone()).await?;
             let token = watch.token().to_string();
-            Ok((Watch::new(watch), token))
+            let watch = Watch::new(&cluster, watch)?;
+            Ok(cluster.hint((watch, token), mode, Some(options.range)).await)
         })
     }
 
-    fn reader(&self) -> PyResult<Reader> {
-        Ok(Reader::new(Source::Raw(self.cluster()?)))
+    fn reader(&self, raw: bool) -> Reader {
+        Reader::of_client(self.clone(), if raw { KeyMode::Raw } else { KeyMode::Txn })
+    }
+
+    /// Sets or deletes a key in a transaction of its own. The tuple keeps a put of `None` from deleting.
+    fn commit_one(&self, key: Data, value: Option<(Data,)>) -> PyResult<Call> {
+        let key = key.0;
+        let value = value.map(|(value,)| value.0);
+        let deleted = value.is_none().then(|| KeyRange::point(&key));
+
+        self.write(|cluster| async move {
+            let write = async move |txn: &mut client::Transaction| match value {
+                Some(value) => txn.put(key, value).await,
+                None => txn.delete(key).await,
+            };
+            cluster.txns().await?.transaction(write).await?;
+            Ok(cluster.hint((), KeyMode::Txn, deleted).await)
+        })
     }
 
     fn put(&self, key: Data, value: Data, ttl: Option<Seconds>) -> PyResult<Call> {
-        self.call(|cluster| async move {
-            let raw = cluster.client().await?.raw();
+        self.write(|cluster| async move {
+            let raw = cluster.raw().await?;
             Ok(raw.put_with_ttl(key.0, value.0, ttl.map(|it| it.0)).await?)
         })
     }
@@ -164,24 +184,30 @@ impl Connection {
     fn batch_put(&self, pairs: Vec<(Data, Data)>, ttl: Option<Seconds>) -> PyResult<Call> {
         let pairs: Vec<_> =
             pairs.into_iter().map(|(key, value)| Pair::new(key.0, value.0)).collect();
-        self.call(|cluster| async move {
-            Ok(cluster.client().await?.raw().batch_put(pairs, ttl.map(|it| it.0)).await?)
+        self.write(|cluster| async move {
+            Ok(cluster.raw().await?.batch_put(pairs, ttl.map(|it| it.0)).await?)
         })
     }
 
     fn delete(&self, key: Data) -> PyResult<Call> {
-        self.call(|cluster| async move { Ok(cluster.client().await?.raw().delete(key.0).await?) })
+        self.write(|cluster| async move {
+            cluster.raw().await?.delete(key.0.clone()).await?;
+            Ok(cluster.hint((), KeyMode::Raw, Some(KeyRange::point(&key.0))).await)
+        })
     }
 
     fn batch_delete(&self, keys: Keys) -> PyResult<Call> {
-        self.call(
-            |cluster| async move { Ok(cluster.client().await?.raw().batch_delete(keys.0).await?) },
-        )
+        let first = keys.0.first().map(|key| KeyRange::point(key));
+        self.write(|cluster| async move {
+            cluster.raw().await?.batch_delete(keys.0).await?;
+            Ok(cluster.hint((), KeyMode::Raw, first).await)
+        })
     }
 
     fn delete_range(&self, range: Range) -> PyResult<Call> {
-        self.call(|cluster| async move {
-            Ok(cluster.client().await?.raw().delete_range(range.0).await?)
+        self.write(|cluster| async move {
+            cluster.raw().await?.delete_range(range.0.clone()).await?;
+            Ok(cluster.hint((), KeyMode::Raw, Some(range.0)).await)
         })
     }
 
@@ -193,8 +219,8 @@ impl Connection {
         ttl: Option<Seconds>,
     ) -> PyResult<Call> {
         let [expected, value] = [expected, value].map(|data| data.map(|it| it.0));
-        self.call(|cluster| async move {
-            let raw = cluster.client().await?.raw();
+        self.write(|cluster| async move {
+            let raw = cluster.raw().await?;
             let (has_swapped, previous) =
                 raw.compare_and_swap(key.0, expected, value, ttl.map(|it| it.0)).await?;
             Ok((has_swapped, previous.map(Data)))
@@ -202,8 +228,8 @@ impl Connection {
     }
 
     fn ttl(&self, key: Data) -> PyResult<Call> {
-        self.call(|cluster| async move {
-            match cluster.client().await?.raw().ttl(key.0.clone()).await? {
+        self.read(|cluster| async move {
+            match cluster.raw().await?.ttl(key.0.clone()).await? {
                 TimeToLive::Seconds(seconds) => Ok(Some(seconds)),
                 TimeToLive::Forever => Ok(None),
                 TimeToLive::NotFound => Err(PyKeyError::new_err(key).into()),

@@ -4,12 +4,13 @@ use std::{convert::Infallible, time::Duration};
 
 use client::{Kind, Pair};
 use pyo3::{
+    IntoPyObjectExt as _,
     exceptions::{PyTypeError, PyValueError},
     import_exception,
     prelude::*,
     types::{PyByteArray, PyBytes, PyMemoryView, PyString},
 };
-use types::{Bytes, Code, KeyRange, key::prefix_end};
+use types::{Bytes, Code, KeyMode, KeyRange, key::prefix_end};
 
 import_exception!(tinykv._errors, Error);
 import_exception!(tinykv._errors, ConflictError);
@@ -23,7 +24,7 @@ pub(crate) struct Failure(PyErr);
 
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Failure {
-        let args = (error.to_string(), error.code().entry().code, error.help());
+        let args = (error.to_string(), error.code().entry().code, remedy(&error));
         Failure(match error.kind() {
             _ if error.code() == Code::KeyExists => KeyExistsError::new_err(args),
             Kind::Conflict => ConflictError::new_err(args),
@@ -32,6 +33,47 @@ impl From<client::Error> for Failure {
             Kind::Undetermined => UndeterminedError::new_err(args),
             Kind::Bug => Error::new_err(args),
         })
+    }
+}
+
+/// Replaces the remedies that name options of the command line.
+fn remedy(error: &client::Error) -> &'static str {
+    match error.code() {
+        Code::SchedulerUnreachable if error.cause().is_none() => {
+            "start a local cluster with `tinykv dev`, or check the client's `endpoints` and `tls`"
+        }
+        Code::Timeout => "retry, raise the client's `timeout`, or run `tinykv status`",
+        Code::KeyModeConflict => {
+            "use `client.raw` only in a cluster of raw keys, and the other methods only in one of \
+             transactional keys; `tinykv dev --data tinykv-v2 --config storage.api=v2` starts a \
+             cluster with both kinds, and with TTLs"
+        }
+        Code::TlsMismatch | Code::InvalidCertificate => {
+            "if the cluster uses TLS, pass `tls=tinykv.TLS(ca, cert, key)` with its CA and a \
+             certificate that this CA has issued; otherwise omit `tls`"
+        }
+        _ => error.help(),
+    }
+}
+
+/// A result that logs a warning if its call has missed keys of the other kind.
+pub(crate) struct Hinted<T> {
+    pub(crate) value: T,
+    pub(crate) missed: Option<KeyMode>,
+}
+
+impl<'py, T: IntoPyObject<'py>> IntoPyObject<'py> for Hinted<T> {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        if let Some(mode) = self.missed {
+            let api = if mode == KeyMode::Raw { "`client.raw`" } else { "`client` without `raw`" };
+            let message = format!("only {mode} keys match this call; use {api} for them");
+            py.import("tinykv._session")?.getattr("log")?.call_method1("warning", (message,))?;
+        }
+        self.value.into_bound_py_any(py)
     }
 }
 
@@ -135,6 +177,17 @@ impl FromPyObject<'_, '_> for Seconds {
             return Err(PyValueError::new_err(message));
         }
         Ok(Seconds(Duration::from_secs_f64(seconds)))
+    }
+}
+
+/// Like [`Seconds`], but may be zero.
+pub(crate) struct Wait(pub(crate) Duration);
+
+impl FromPyObject<'_, '_> for Wait {
+    type Error = PyErr;
+
+    fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Wait> {
+        Ok(Wait(if object.is_truthy()? { object.extract::<Seconds>()?.0 } else { Duration::ZERO }))
     }
 }
 

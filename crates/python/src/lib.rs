@@ -7,9 +7,11 @@
 #![forbid(unsafe_code)]
 
 mod call;
+mod cluster;
 mod connection;
 mod convert;
 mod process;
+mod reader;
 mod scan;
 mod txn;
 mod watch;
@@ -20,8 +22,10 @@ mod _native {
     use crate::{
         call::{Call, Wakeups},
         connection::Connection,
+        process::drain,
+        reader::Reader,
         scan::Scan,
-        txn::{Reader, Transaction},
+        txn::Transaction,
         watch::Watch,
     };
 }

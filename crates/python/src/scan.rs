@@ -1,48 +1,40 @@
-//! Reads a range in pages, which start small and grow up to a size in bytes.
+//! A scan, which starts without a call that the program would have to await.
 
 use std::sync::Arc;
 
-use client::{Direction, Pair};
+use client::{ScanOptions, Scanner};
+use futures_util::{FutureExt as _, future::BoxFuture};
 use pyo3::prelude::*;
 use tokio::sync::Mutex;
-use types::{Bytes, KeyRange, key::successor};
 
 use crate::{
     call::Call,
-    convert::{Failure, to_tuples},
+    cluster::Owned,
+    convert::{Data, Failure, Hinted, to_tuples},
     process::Local,
-    txn::Source,
+    reader::Source,
 };
 
-const FIRST_PAGE_PAIRS: usize = 16;
-const PAGE_PAIRS_MAX: usize = 1024;
-const PAGE_BYTES: usize = 4 << 20;
-
 #[pyclass(frozen)]
-pub(crate) struct Scan(Local<Arc<Mutex<Cursor>>>);
+pub(crate) struct Scan(Local<Arc<Pages>>);
 
-struct Cursor {
+struct Pages {
     source: Source,
-    /// The keys that have not been read yet.
-    range: KeyRange,
-    /// The number of pairs that may still be returned.
-    limit: usize,
-    direction: Direction,
-    keys_only: bool,
-    page_pairs: usize,
+    options: ScanOptions,
+    state: Mutex<State>,
+}
+
+enum State {
+    Opening(BoxFuture<'static, Result<Owned<Scanner>, Failure>>),
+    Open(Owned<Scanner>),
 }
 
 impl Scan {
-    pub(crate) fn new(
-        source: Source,
-        range: KeyRange,
-        limit: usize,
-        direction: Direction,
-        keys_only: bool,
-    ) -> Scan {
-        let page_pairs = FIRST_PAGE_PAIRS;
-        let cursor = Cursor { source, range, limit, direction, keys_only, page_pairs };
-        Scan(Local::new(Arc::new(Mutex::new(cursor))))
+    pub(crate) fn new(source: Source, options: ScanOptions) -> Scan {
+        // The scan must not see the writes that the caller makes before it reads a page.
+        let opening = source.cluster().process.start(source.clone().scanner(options.clone()));
+        let state = Mutex::new(State::Opening(opening));
+        Scan(Local::new(Arc::new(Pages { source, options, state })))
     }
 }
 
@@ -50,32 +42,36 @@ impl Scan {
 impl Scan {
     /// Returns the next page, which is empty at the end. A failed call can be repeated.
     fn next_page(&self) -> PyResult<Call> {
-        let cursor = Arc::clone(self.0.get()?);
-        Ok(Call::new(async move { cursor.lock().await.next_page().await.map(to_tuples) }))
+        let pages = Arc::clone(self.0.get()?);
+        Ok(pages.source.cluster().call(async move { pages.next().await }))
     }
 }
 
-impl Cursor {
-    async fn next_page(&mut self) -> Result<Vec<Pair>, Failure> {
-        let count = self.page_pairs.min(self.limit);
-        if count == 0 || self.range.is_empty() {
-            return Ok(Vec::new());
-        }
-        let page =
-            self.source.scan(self.range.clone(), count, self.direction, self.keys_only).await?;
-
-        self.limit -= page.len();
-        match (page.get(count - 1), self.direction) {
-            (Some(last), Direction::Forward) => self.range.start = successor(&last.key),
-            // An empty end would be unbounded.
-            (Some(last), Direction::Reverse) if !last.key.is_empty() => {
-                self.range.end = Bytes::copy_from_slice(&last.key);
+impl Pages {
+    async fn next(&self) -> Result<Hinted<Vec<(Data, Data)>>, Failure> {
+        let mut state = self.state.lock().await;
+        let is_first = matches!(*state, State::Opening(_));
+        let scanner = match &mut *state {
+            State::Open(scanner) => scanner.clone(),
+            State::Opening(opening) => {
+                let opened = opening.as_mut().await;
+                *opening = self.source.clone().scanner(self.options.clone()).boxed();
+                opened?
             }
-            _ => self.limit = 0,
-        }
+        };
+        *state = State::Open(scanner.clone());
 
-        let largest = page.iter().map(|pair| pair.key.len() + pair.value.len()).fold(1, usize::max);
-        self.page_pairs = (PAGE_BYTES / largest).min(4 * count).clamp(1, PAGE_PAIRS_MAX);
-        Ok(page)
+        // A commit must wait for the read, so that it validates the page.
+        let txn = match &self.source {
+            Source::Txn(txn) => Some(txn.read().await),
+            _ => None,
+        };
+        let page = match (scanner.write().await?.next_page().await, txn) {
+            (Err(_), Some(Err(ended))) => return Err(ended.into()),
+            (page, _) => page?.unwrap_or_default(),
+        };
+
+        let empty = (is_first && page.is_empty()).then(|| self.options.range.clone());
+        Ok(self.source.hint(to_tuples(page), empty).await)
     }
 }

@@ -1,183 +1,96 @@
-//! Transactions, and the reads that they share with snapshots and the raw API.
+//! The writes and the end of a transaction.
 
 use std::sync::Arc;
 
-use client::{Direction, Pair, Snapshot};
 use pyo3::prelude::*;
-use tokio::sync::{RwLock, RwLockMappedWriteGuard, RwLockReadGuard, RwLockWriteGuard};
-use types::{KeyRange, sync::Mutex};
+use tokio::time::timeout;
 
 use crate::{
     call::Call,
-    connection::Cluster,
-    convert::{Data, Failure, Keys, Range, rejected, to_tuples},
+    cluster::{CLEANUP_TIMEOUT, Owned, ended},
+    convert::{Data, Failure, Keys, Range},
     process::Local,
-    scan::Scan,
+    reader::{Reader, Source},
 };
-
-/// A transaction until it ends. Reads run concurrently, and other calls one at a time.
-#[derive(Clone)]
-pub(crate) struct Shared(Arc<RwLock<Option<client::Transaction>>>);
-
-impl Shared {
-    async fn read(&self) -> PyResult<RwLockReadGuard<'_, client::Transaction>> {
-        RwLockReadGuard::try_map(self.0.read().await, Option::as_ref).map_err(|_| ended())
-    }
-
-    async fn write(&self) -> PyResult<RwLockMappedWriteGuard<'_, client::Transaction>> {
-        RwLockWriteGuard::try_map(self.0.write().await, Option::as_mut).map_err(|_| ended())
-    }
-}
-
-fn ended() -> PyErr {
-    rejected(
-        "the transaction or snapshot has ended",
-        "use it and its scans inside its `with` block",
-    )
-}
 
 #[pyclass(frozen)]
 pub(crate) struct Transaction {
-    shared: Local<Shared>,
+    pub(crate) txn: Local<Owned<client::Transaction>>,
     #[pyo3(get)]
-    start_ts: u64,
+    pub(crate) start_ts: u64,
 }
 
 impl Transaction {
-    pub(crate) fn new(txn: client::Transaction) -> Transaction {
-        let start_ts = txn.start_ts().0;
-        Transaction { shared: Local::new(Shared(Arc::new(RwLock::new(Some(txn))))), start_ts }
+    fn call<T, F>(&self, operation: impl FnOnce(Owned<client::Transaction>) -> F) -> PyResult<Call>
+    where
+        T: for<'py> IntoPyObject<'py> + Send + 'static,
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
+        let txn = self.txn.get()?;
+        Ok(Arc::clone(&txn.cluster).call(operation(txn.clone())))
     }
 }
 
 #[pymethods]
 impl Transaction {
     fn reader(&self) -> PyResult<Reader> {
-        Ok(Reader::new(Source::Txn(self.shared.get()?.clone())))
+        Ok(Reader::of(Source::Txn(self.txn.get()?.clone())))
+    }
+
+    fn make_serializable(&self) -> PyResult<Call> {
+        self.call(|txn| async move {
+            txn.write().await?.make_serializable();
+            Ok(())
+        })
     }
 
     fn put(&self, key: Data, value: Data) -> PyResult<Call> {
-        let txn = self.shared.get()?.clone();
-        Ok(Call::new(async move { Ok(txn.write().await?.put(key.0, value.0).await?) }))
+        self.call(|txn| async move { Ok(txn.write().await?.put(key.0, value.0).await?) })
     }
 
     fn insert(&self, key: Data, value: Data) -> PyResult<Call> {
-        let txn = self.shared.get()?.clone();
-        Ok(Call::new(async move { Ok(txn.write().await?.insert(key.0, value.0).await?) }))
+        self.call(|txn| async move { Ok(txn.write().await?.insert(key.0, value.0).await?) })
     }
 
     fn delete(&self, key: Data) -> PyResult<Call> {
-        let txn = self.shared.get()?.clone();
-        Ok(Call::new(async move { Ok(txn.write().await?.delete(key.0).await?) }))
+        self.call(|txn| async move { Ok(txn.write().await?.delete(key.0).await?) })
+    }
+
+    fn delete_range(&self, range: Range) -> PyResult<Call> {
+        self.call(|txn| async move { Ok(txn.write().await?.delete_range(range.0).await?) })
     }
 
     fn lock(&self, keys: Keys) -> PyResult<Call> {
-        let txn = self.shared.get()?.clone();
-        Ok(Call::new(async move { Ok(txn.write().await?.lock_keys(keys.0).await?) }))
+        self.call(|txn| async move { Ok(txn.write().await?.lock_keys(keys.0).await?) })
     }
 
     fn get_for_update(&self, key: Data) -> PyResult<Call> {
-        let txn = self.shared.get()?.clone();
-        Ok(Call::new(async move { Ok(txn.write().await?.get_for_update(key.0).await?.map(Data)) }))
+        self.call(
+            |txn| async move { Ok(txn.write().await?.get_for_update(key.0).await?.map(Data)) },
+        )
     }
 
     fn commit(&self) -> PyResult<Call> {
-        let txn = self.shared.get()?.clone();
+        let txn = self.txn.get()?.clone();
         Ok(Call::new(async move {
-            let txn = txn.0.write().await.take().ok_or_else(ended)?;
-            Ok(txn.commit().await?.map(|ts| ts.0))
+            // Closing the client waits for the slot, and so for the commit.
+            let mut slot = txn.slot.write().await;
+            txn.cluster.check_open()?;
+            Ok(slot.take().ok_or_else(ended)?.commit().await?.map(|ts| ts.0))
         }))
     }
 
+    /// Starts the rollback now. The call waits briefly for the release of the locks.
     fn rollback(&self) -> PyResult<Call> {
-        let txn = self.shared.get()?.clone();
-        Ok(Call::new(async move {
-            *txn.0.write().await = None;
-            Ok(())
-        }))
-    }
-}
-
-/// The data that a [`Reader`] sees.
-#[derive(Clone)]
-pub(crate) enum Source {
-    Raw(Arc<Cluster>),
-    Snapshot(Snapshot),
-    Txn(Shared),
-}
-
-impl Source {
-    pub(crate) async fn scan(
-        &self,
-        range: KeyRange,
-        limit: usize,
-        direction: Direction,
-        keys_only: bool,
-    ) -> Result<Vec<Pair>, Failure> {
-        Ok(match self {
-            Source::Raw(it) => {
-                it.client().await?.raw().scan_with(range, limit, direction, keys_only).await?
+        let txn = self.txn.get()?.clone();
+        let time_limit = CLEANUP_TIMEOUT.min(txn.cluster.timeout());
+        let released = txn.cluster.process.start(async move {
+            let Owned { slot, cluster: _keeps_client_registered } = txn;
+            let mut slot = slot.write().await;
+            if let Some(open) = slot.take() {
+                open.rollback_and_wait().await;
             }
-            Source::Snapshot(it) => it.scan_with(range, limit, direction, keys_only).await?,
-            Source::Txn(it) => {
-                it.read().await?.scan_with(range, limit, direction, keys_only).await?
-            }
-        })
-    }
-}
-
-#[pyclass(frozen)]
-pub(crate) struct Reader(Local<Mutex<Option<Source>>>);
-
-impl Reader {
-    pub(crate) fn new(source: Source) -> Reader {
-        Reader(Local::new(Mutex::new(Some(source))))
-    }
-
-    fn source(&self) -> PyResult<Source> {
-        self.0.get()?.lock().clone().ok_or_else(ended)
-    }
-}
-
-#[pymethods]
-impl Reader {
-    fn get(&self, key: Data) -> PyResult<Call> {
-        let source = self.source()?;
-        Ok(Call::new(async move {
-            let value = match source {
-                Source::Raw(it) => it.client().await?.raw().get(key.0).await?,
-                Source::Snapshot(it) => it.get(key.0).await?,
-                Source::Txn(it) => it.read().await?.get(key.0).await?,
-            };
-            Ok(value.map(Data))
-        }))
-    }
-
-    fn batch_get(&self, keys: Keys) -> PyResult<Call> {
-        let source = self.source()?;
-        Ok(Call::new(async move {
-            Ok(to_tuples(match source {
-                Source::Raw(it) => it.client().await?.raw().batch_get(keys.0).await?,
-                Source::Snapshot(it) => it.batch_get(keys.0).await?,
-                Source::Txn(it) => it.read().await?.batch_get(keys.0).await?,
-            }))
-        }))
-    }
-
-    fn scan(
-        &self,
-        range: Range,
-        limit: Option<usize>,
-        reverse: bool,
-        keys_only: bool,
-    ) -> PyResult<Scan> {
-        let direction = if reverse { Direction::Reverse } else { Direction::Forward };
-        Ok(Scan::new(self.source()?, range.0, limit.unwrap_or(usize::MAX), direction, keys_only))
-    }
-
-    fn close(&self) {
-        if let Ok(source) = self.0.get() {
-            source.lock().take();
-        }
+        });
+        Ok(Call::new(async move { Ok(timeout(time_limit, released).await.is_ok()) }))
     }
 }

@@ -15,7 +15,8 @@ use types::KeyMode;
 
 use crate::{
     call::Call,
-    convert::{Data, Failure, Range, Seconds, rejected},
+    cluster::{Cluster, Owned},
+    convert::{Data, Failure, Range, Wait, rejected},
     process::Local,
 };
 
@@ -24,11 +25,11 @@ pub(crate) fn options(
     since: Option<&str>,
     snapshot: bool,
     once: bool,
-    raw: bool,
+    mode: KeyMode,
 ) -> Result<WatchOptions, Failure> {
     let mut options = WatchOptions::range(range.0);
     options.once = once;
-    options.key_mode = Some(if raw { KeyMode::Raw } else { KeyMode::Txn });
+    options.key_mode = Some(mode);
     options.start = match (since, snapshot) {
         (None, false) => WatchStart::Now,
         (None, true) => WatchStart::Snapshot,
@@ -40,23 +41,34 @@ pub(crate) fn options(
     Ok(options)
 }
 
-/// The channel holds `None` once the watch is closed.
 #[pyclass(frozen)]
-pub(crate) struct Watch(Local<watch::Sender<Option<Arc<Mutex<client::Watch>>>>>);
+pub(crate) struct Watch(Local<Shared>);
+
+#[derive(Clone)]
+struct Shared {
+    /// The mutex only makes the watch `Sync`.
+    watch: Owned<Mutex<client::Watch>>,
+    is_closed: watch::Sender<bool>,
+}
 
 impl Watch {
-    pub(crate) fn new(watch: client::Watch) -> Watch {
-        Watch(Local::new(watch::Sender::new(Some(Arc::new(Mutex::new(watch))))))
+    pub(crate) fn new(cluster: &Arc<Cluster>, watch: client::Watch) -> PyResult<Watch> {
+        let watch = cluster.own_reader(Mutex::new(watch))?;
+        Ok(Watch(Local::new(Shared { watch, is_closed: watch::Sender::new(false) })))
     }
 }
 
 #[pymethods]
 impl Watch {
     /// Returns the next event, or `None` at the end.
-    fn next(&self, timeout: Option<Seconds>) -> PyResult<Call> {
-        let mut state = self.0.get()?.subscribe();
+    fn next(&self, timeout: Option<Wait>) -> PyResult<Call> {
+        let Shared { watch, is_closed } = self.0.get()?.clone();
         Ok(Call::new(async move {
-            let Some(watch) = state.borrow().clone() else { return Ok(None) };
+            let mut closing = is_closed.subscribe();
+            let event = async {
+                let Ok(mut open) = watch.write().await else { return Ok(None) };
+                open.get_mut().next().await
+            };
             let expiry = async {
                 match timeout {
                     Some(timeout) => sleep(timeout.0).await,
@@ -66,16 +78,18 @@ impl Watch {
 
             tokio::select! {
                 biased;
-                _ = state.changed() => Ok(None),
-                event = async { watch.lock().await.next().await } => Ok(event?.map(Event)),
+                _ = closing.wait_for(|is_closed| *is_closed) => Ok(None),
+                () = watch.cluster.closed() => Ok(None),
+                event = event => Ok(event?.map(Event)),
                 () = expiry => Err(PyTimeoutError::new_err("the watch has no event yet").into()),
             }
         }))
     }
 
     fn close(&self) {
-        if let Ok(state) = self.0.get() {
-            state.send_replace(None);
+        if let Ok(shared) = self.0.get() {
+            shared.is_closed.send_replace(true);
+            shared.watch.end();
         }
     }
 }

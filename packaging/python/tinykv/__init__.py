@@ -24,13 +24,16 @@ from ._commands import Commands, FaultError
 from ._errors import ConflictError, Error, KeyExistsError, RejectedError, UnavailableError, UndeterminedError
 from ._faults import ClusterControl, Faults, Key, NodeInfo, Placement
 from ._retry import transactional
-from ._types import TLS, Checkpoint, Delete, Event, Put, Reset, Swap
+from ._types import TLS, Checkpoint, Data, Delete, Event, Mode, Put, Reset, Swap, Values, to_datetime, to_timestamp
+
+__version__ = "0.3.0"
 
 __all__ = ["Cluster", "FaultError", "Faults", "Key", "NodeInfo", "Placement", "program"]
 __all__ += ["Client", "RawKeys", "Snapshot", "Transaction", "Watch", "transactional"]
 __all__ += ["AsyncClient", "AsyncRawKeys", "AsyncSnapshot", "AsyncTransaction", "AsyncWatch"]
 __all__ += ["ConflictError", "Error", "KeyExistsError", "RejectedError", "UnavailableError", "UndeterminedError"]
 __all__ += ["TLS", "Checkpoint", "Delete", "Event", "Put", "Reset", "Swap"]
+__all__ += ["Data", "Mode", "Values", "to_datetime", "to_timestamp"]
 
 
 def program():
@@ -106,7 +109,7 @@ class Cluster(ClusterControl):
         self._process = None
         self._ready = {}
 
-    def start(self):
+    def start(self) -> "Cluster":
         """Starts the cluster and returns it when it takes requests."""
         with tempfile.TemporaryFile() as log:
             self._process = subprocess.Popen(
@@ -158,7 +161,7 @@ class Cluster(ClusterControl):
             raise RuntimeError("the cluster does not run: use `with`, or call start()")
         return self._ready[name]
 
-    def __enter__(self):
+    def __enter__(self) -> "Cluster":
         return self.start()
 
     def __exit__(self, *_):

@@ -5,86 +5,37 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import asynccontextmanager
+from datetime import datetime
 from typing import TYPE_CHECKING, AsyncIterator, Iterable
 
+from ._arguments import (
+    check_bounded,
+    read_timestamp,
+    to_list,
+    to_token,
+    warns_of_lone_bound,
+    watched,
+)
 from ._errors import UnavailableError
 from ._loop import run
-from ._session import WATCH_RETRY_SECONDS, Session, check_bounded, log, on_closed, to_list
-from ._types import TLS, Bound, Checkpoint, Data, Event, Mode, Pair, Pairs, Seconds, Swap
+from ._session import INTERRUPTIONS, WATCH_RETRY_SECONDS, log, new_connection, on_released
+from ._types import (
+    TLS,
+    Bound,
+    Checkpoint,
+    Data,
+    Event,
+    Mode,
+    Pair,
+    Pairs,
+    Seconds,
+    Since,
+    Swap,
+    Values,
+)
 
 if TYPE_CHECKING:
     from . import _native
-
-
-class AsyncClient:
-    """A client for asyncio. It connects in `async with`, or else at its first call.
-
-    `endpoints` are the addresses of schedulers. `timeout` limits each call, including its retries.
-    """
-
-    def __init__(
-        self,
-        endpoints: str | Iterable[str] = "127.0.0.1:2379",
-        *,
-        tls: TLS | None = None,
-        keyspace: str | None = None,
-        timeout: Seconds = 10.0,
-    ) -> None:
-        self._session = Session(endpoints, tls, keyspace, timeout)
-
-    @property
-    def raw(self) -> AsyncRawKeys:
-        """The API for raw keys, which have no transactions."""
-        return AsyncRawKeys(self._session)
-
-    async def begin(self, mode: Mode = "serializable") -> AsyncTransaction:
-        """Begins a transaction, which the caller must commit or roll back."""
-        return AsyncTransaction(self._session, await run(self._session.native.begin(mode)))
-
-    @asynccontextmanager
-    async def transaction(self, mode: Mode = "serializable") -> AsyncIterator[AsyncTransaction]:
-        """Commits at the end of the block, or rolls back after an exception. Does not retry."""
-        async with await self.begin(mode) as txn:
-            yield txn
-
-    @asynccontextmanager
-    async def snapshot(self, timestamp: int | None = None) -> AsyncIterator[AsyncSnapshot]:
-        """Reads the data of one timestamp, by default the present, for the length of a block."""
-        reader, read_ts = await run(self._session.native.snapshot(timestamp))
-        try:
-            yield AsyncSnapshot(reader, read_ts)
-        finally:
-            reader.close()
-
-    async def watch(
-        self,
-        start: Bound = None,
-        end: Bound = None,
-        *,
-        prefix: Bound = None,
-        since: str | int | None = None,
-        snapshot: bool = False,
-        once: bool = False,
-    ) -> AsyncWatch:
-        """Follows the changes to transactional keys.
-
-        The watch starts now, `since` a token or a timestamp, or with a `snapshot` of the keys. With
-        `once`, it ends when it has caught up.
-        """
-        token = None if since is None else str(since)
-        call = self._session.native.watch((start, end, prefix), token, snapshot, once, raw=False)
-        return AsyncWatch(*await run(call))
-
-    async def close(self) -> None:
-        """Waits briefly until finished transactions have released their locks, and disconnects."""
-        on_closed(await run(self._session.native.close()))
-
-    async def __aenter__(self) -> AsyncClient:
-        await run(self._session.native.connect())
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
 
 
 class _Reads:
@@ -95,9 +46,9 @@ class _Reads:
         """Returns the value of `key`, or None if the key does not exist."""
         return await run(self._reader.get(key))
 
-    async def batch_get(self, keys: Iterable[Data]) -> dict[bytes, bytes]:
+    async def batch_get(self, keys: Iterable[Data]) -> Values:
         """Returns the values of those keys that exist."""
-        return dict(await run(self._reader.batch_get(keys)))
+        return Values(await run(self._reader.batch_get(keys)))
 
     def scan(
         self,
@@ -109,8 +60,98 @@ class _Reads:
         reverse: bool = False,
         keys_only: bool = False,
     ) -> AsyncIterator[Pair]:
-        """Lazily reads the pairs from `start` up to `end`. With `keys_only`, values are empty."""
+        """Lazily reads the pairs from `start` up to `end`. With `keys_only`, values are empty.
+
+        Only a raw scan can see the writes that follow this call.
+        """
         return _Scan(self._reader.scan((start, end, prefix), limit, reverse, keys_only))
+
+
+class AsyncClient(_Reads):
+    """A client for asyncio. It connects in `async with`, or else at its first call.
+
+    `endpoints` are the addresses of schedulers. They default to TINYKV_ENDPOINTS, or else to
+    127.0.0.1:2379. `timeout` limits each call, including its retries.
+
+    Each read or write of the client itself is a transaction of its own.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        tls: TLS | None = None,
+        keyspace: str | None = None,
+        timeout: Seconds = 10.0,
+    ) -> None:
+        self._connection = new_connection(endpoints, tls, keyspace, timeout)
+        super().__init__(self._connection.reader(raw=False))
+
+    @property
+    def raw(self) -> AsyncRawKeys:
+        """The API for raw keys, which have no transactions."""
+        return AsyncRawKeys(self._connection)
+
+    async def put(self, key: Data, value: Data) -> None:
+        """Sets `key`."""
+        await run(self._connection.commit_one(key, (value,)))
+
+    async def delete(self, key: Data) -> None:
+        """Deletes `key` if it exists."""
+        await run(self._connection.commit_one(key, None))
+
+    async def begin(self, mode: Mode = "serializable") -> AsyncTransaction:
+        """Begins a transaction, which the caller must commit or roll back."""
+        return AsyncTransaction(mode, await run(self._connection.begin(mode)))
+
+    @asynccontextmanager
+    async def transaction(self, mode: Mode = "serializable") -> AsyncIterator[AsyncTransaction]:
+        """Commits at the end of the block, or rolls back after an exception. Does not retry."""
+        async with await self.begin(mode) as txn:
+            yield txn
+
+    @asynccontextmanager
+    async def snapshot(
+        self, timestamp: int | datetime | None = None
+    ) -> AsyncIterator[AsyncSnapshot]:
+        """Reads the data of one timestamp, by default the present, for the length of a block."""
+        reader, read_ts = await run(self._connection.snapshot(read_timestamp(timestamp)))
+        try:
+            yield AsyncSnapshot(reader, read_ts)
+        finally:
+            reader.close()
+
+    @warns_of_lone_bound
+    async def watch(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
+        key: Bound = None,
+        since: Since = None,
+        snapshot: bool = False,
+        once: bool = False,
+    ) -> AsyncWatch:
+        """Follows the changes to a range of transactional keys, or to one `key`.
+
+        The watch starts now, `since` a token or a timestamp, or with a `snapshot` of the keys. With
+        `once`, it ends when it has caught up.
+        """
+        keys = watched(start, end, prefix, key)
+        call = self._connection.watch(keys, to_token(since), snapshot, once, raw=False)
+        return AsyncWatch(*await run(call))
+
+    async def close(self) -> None:
+        """Ends all transactions, scans and watches, and waits briefly for their locks to go."""
+        on_released(await run(self._connection.close()))
+
+    async def __aenter__(self) -> AsyncClient:
+        await run(self._connection.connect())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 class _Scan(AsyncIterator[Pair]):
@@ -122,6 +163,8 @@ class _Scan(AsyncIterator[Pair]):
 
     async def __anext__(self) -> Pair:
         if not self._page:
+            # A page of buffered writes is ready at once.
+            await asyncio.sleep(0)
             self._page.extend(await run(self._native.next_page()))
         if not self._page:
             raise StopAsyncIteration
@@ -131,54 +174,58 @@ class _Scan(AsyncIterator[Pair]):
 class AsyncRawKeys(_Reads):
     """Reads and writes raw keys. Batches and ranges are not atomic."""
 
-    def __init__(self, session: Session) -> None:
-        super().__init__(session.native.reader())
-        self._session = session
+    def __init__(self, connection: _native.Connection) -> None:
+        super().__init__(connection.reader(raw=True))
+        self._connection = connection
 
     async def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
         """Sets `key`. A TTL is rounded up to seconds, and needs API mode v1ttl or v2."""
-        await run(self._session.native.put(key, value, ttl))
+        await run(self._connection.put(key, value, ttl))
 
     async def batch_put(self, pairs: Pairs, *, ttl: Seconds | None = None) -> None:
         """Writes a mapping, or an iterable of pairs."""
-        await run(self._session.native.batch_put(to_list(pairs), ttl))
+        await run(self._connection.batch_put(to_list(pairs), ttl))
 
     async def delete(self, key: Data) -> None:
         """Deletes `key` if it exists."""
-        await run(self._session.native.delete(key))
+        await run(self._connection.delete(key))
 
     async def batch_delete(self, keys: Iterable[Data]) -> None:
         """Deletes those keys that exist."""
-        await run(self._session.native.batch_delete(keys))
+        await run(self._connection.batch_delete(keys))
 
+    @warns_of_lone_bound
     async def delete_range(
         self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
     ) -> None:
         """Deletes the keys that a scan with the same bounds returns."""
         check_bounded(start, end, prefix)
-        await run(self._session.native.delete_range((start, end, prefix)))
+        await run(self._connection.delete_range((start, end, prefix)))
 
     async def compare_and_swap(
         self, key: Data, expected: Data | None, value: Data | None, *, ttl: Seconds | None = None
     ) -> Swap:
         """Sets `key` if it has the `expected` value. None stands for a key that does not exist."""
-        return Swap(*await run(self._session.native.compare_and_swap(key, expected, value, ttl)))
+        return Swap(*await run(self._connection.compare_and_swap(key, expected, value, ttl)))
 
     async def ttl(self, key: Data) -> int | None:
         """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
-        return await run(self._session.native.ttl(key))
+        return await run(self._connection.ttl(key))
 
+    @warns_of_lone_bound
     async def watch(
         self,
         start: Bound = None,
         end: Bound = None,
         *,
         prefix: Bound = None,
+        key: Bound = None,
         snapshot: bool = False,
         once: bool = False,
     ) -> AsyncWatch:
         """Follows raw keys. They have no history, so the watch can skip intermediate values."""
-        call = self._session.native.watch((start, end, prefix), None, snapshot, once, raw=True)
+        keys = watched(start, end, prefix, key)
+        call = self._connection.watch(keys, None, snapshot, once, raw=True)
         return AsyncWatch(*await run(call))
 
 
@@ -193,10 +240,10 @@ class AsyncSnapshot(_Reads):
 class AsyncTransaction(_Reads):
     """Reads the data at `start_ts` and its own writes. A commit with writes sets `commit_ts`."""
 
-    def __init__(self, session: Session, native: _native.Transaction) -> None:
+    def __init__(self, mode: Mode, native: _native.Transaction) -> None:
         super().__init__(native.reader())
         self._native = native
-        self._session = session
+        self._mode = mode
         self._has_ended = False
         self.start_ts = native.start_ts
         self.commit_ts: int | None = None
@@ -221,26 +268,46 @@ class AsyncTransaction(_Reads):
         """Deletes `key` if it exists."""
         await run(self._native.delete(key))
 
+    @warns_of_lone_bound
+    async def delete_range(
+        self, start: Bound = None, end: Bound = None, *, prefix: Bound = None
+    ) -> int:
+        """Deletes the keys that a scan with the same bounds returns, and returns their number."""
+        check_bounded(start, end, prefix)
+        return await run(self._native.delete_range((start, end, prefix)))
+
+    async def _join(self, mode: Mode) -> None:
+        """Gives a function at least the isolation of `mode`."""
+        if mode not in (self._mode, "pessimistic") and self._mode != "serializable":
+            await run(self._native.make_serializable())
+            self._mode = "serializable"
+
     async def commit(self) -> int | None:
         """Commits. After UndeterminedError or an interruption, the outcome is unknown."""
         self._has_ended = True
-        self.commit_ts = await run(self._native.commit())
+        try:
+            self.commit_ts = await run(self._native.commit())
+        except INTERRUPTIONS:
+            # The commit may not have started.
+            self._native.rollback()
+            raise
         return self.commit_ts
 
     async def rollback(self) -> None:
         """Discards the writes and releases the locks, unless the transaction has ended."""
         self._has_ended = True
-        await run(self._native.rollback())
+        on_released(await run(self._native.rollback()))
 
     async def __aenter__(self) -> AsyncTransaction:
         return self
 
-    async def __aexit__(self, error_type: object, *_: object) -> None:
-        try:
-            if error_type is None and not self._has_ended:
-                await self.commit()
-        finally:
+    async def __aexit__(self, error_type: object, error: object, *_: object) -> None:
+        if isinstance(error, INTERRUPTIONS):
+            self._native.rollback()
+        elif error_type is not None:
             await self.rollback()
+        elif not self._has_ended:
+            await self.commit()
 
 
 class AsyncWatch(AsyncIterator[Event]):

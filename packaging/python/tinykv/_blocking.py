@@ -5,85 +5,36 @@ from __future__ import annotations
 import time
 from collections import deque
 from contextlib import contextmanager
+from datetime import datetime
 from typing import TYPE_CHECKING, Iterable, Iterator
 
+from ._arguments import (
+    check_bounded,
+    read_timestamp,
+    to_list,
+    to_token,
+    warns_of_lone_bound,
+    watched,
+)
 from ._errors import UnavailableError
-from ._session import WATCH_RETRY_SECONDS, Session, check_bounded, log, on_closed, to_list
-from ._types import TLS, Bound, Checkpoint, Data, Event, Mode, Pair, Pairs, Seconds, Swap
+from ._session import INTERRUPTIONS, WATCH_RETRY_SECONDS, log, new_connection, on_released
+from ._types import (
+    TLS,
+    Bound,
+    Checkpoint,
+    Data,
+    Event,
+    Mode,
+    Pair,
+    Pairs,
+    Seconds,
+    Since,
+    Swap,
+    Values,
+)
 
 if TYPE_CHECKING:
     from . import _native
-
-
-class Client:
-    """A connection to a cluster. Threads can share it, but processes cannot.
-
-    `endpoints` are the addresses of schedulers. `timeout` limits each call, including its retries.
-    """
-
-    def __init__(
-        self,
-        endpoints: str | Iterable[str] = "127.0.0.1:2379",
-        *,
-        tls: TLS | None = None,
-        keyspace: str | None = None,
-        timeout: Seconds = 10.0,
-    ) -> None:
-        self._session = Session(endpoints, tls, keyspace, timeout)
-        self._session.native.connect().wait()
-
-    @property
-    def raw(self) -> RawKeys:
-        """The API for raw keys, which have no transactions."""
-        return RawKeys(self._session)
-
-    def begin(self, mode: Mode = "serializable") -> Transaction:
-        """Begins a transaction, which the caller must commit or roll back."""
-        return Transaction(self._session, self._session.native.begin(mode).wait())
-
-    @contextmanager
-    def transaction(self, mode: Mode = "serializable") -> Iterator[Transaction]:
-        """Commits at the end of the block, or rolls back after an exception. Does not retry."""
-        with self.begin(mode) as txn:
-            yield txn
-
-    @contextmanager
-    def snapshot(self, timestamp: int | None = None) -> Iterator[Snapshot]:
-        """Reads the data of one timestamp, by default the present, for the length of a block."""
-        reader, read_ts = self._session.native.snapshot(timestamp).wait()
-        try:
-            yield Snapshot(reader, read_ts)
-        finally:
-            reader.close()
-
-    def watch(
-        self,
-        start: Bound = None,
-        end: Bound = None,
-        *,
-        prefix: Bound = None,
-        since: str | int | None = None,
-        snapshot: bool = False,
-        once: bool = False,
-    ) -> Watch:
-        """Follows the changes to transactional keys.
-
-        The watch starts now, `since` a token or a timestamp, or with a `snapshot` of the keys. With
-        `once`, it ends when it has caught up.
-        """
-        token = None if since is None else str(since)
-        call = self._session.native.watch((start, end, prefix), token, snapshot, once, raw=False)
-        return Watch(*call.wait())
-
-    def close(self) -> None:
-        """Waits briefly until finished transactions have released their locks, and disconnects."""
-        on_closed(self._session.native.close().wait())
-
-    def __enter__(self) -> Client:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 class _Reads:
@@ -94,9 +45,9 @@ class _Reads:
         """Returns the value of `key`, or None if the key does not exist."""
         return self._reader.get(key).wait()
 
-    def batch_get(self, keys: Iterable[Data]) -> dict[bytes, bytes]:
+    def batch_get(self, keys: Iterable[Data]) -> Values:
         """Returns the values of those keys that exist."""
-        return dict(self._reader.batch_get(keys).wait())
+        return Values(self._reader.batch_get(keys).wait())
 
     def scan(
         self,
@@ -108,8 +59,96 @@ class _Reads:
         reverse: bool = False,
         keys_only: bool = False,
     ) -> Iterator[Pair]:
-        """Lazily reads the pairs from `start` up to `end`. With `keys_only`, values are empty."""
+        """Lazily reads the pairs from `start` up to `end`. With `keys_only`, values are empty.
+
+        Only a raw scan can see the writes that follow this call.
+        """
         return _Scan(self._reader.scan((start, end, prefix), limit, reverse, keys_only))
+
+
+class Client(_Reads):
+    """A connection to a cluster. Threads can share it, and it reconnects after a fork.
+
+    `endpoints` are the addresses of schedulers. They default to TINYKV_ENDPOINTS, or else to
+    127.0.0.1:2379. `timeout` limits each call, including its retries.
+
+    Each read or write of the client itself is a transaction of its own.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        tls: TLS | None = None,
+        keyspace: str | None = None,
+        timeout: Seconds = 10.0,
+    ) -> None:
+        self._connection = new_connection(endpoints, tls, keyspace, timeout)
+        super().__init__(self._connection.reader(raw=False))
+        self._connection.connect().wait()
+
+    @property
+    def raw(self) -> RawKeys:
+        """The API for raw keys, which have no transactions."""
+        return RawKeys(self._connection)
+
+    def put(self, key: Data, value: Data) -> None:
+        """Sets `key`."""
+        self._connection.commit_one(key, (value,)).wait()
+
+    def delete(self, key: Data) -> None:
+        """Deletes `key` if it exists."""
+        self._connection.commit_one(key, None).wait()
+
+    def begin(self, mode: Mode = "serializable") -> Transaction:
+        """Begins a transaction, which the caller must commit or roll back."""
+        return Transaction(mode, self._connection.begin(mode).wait())
+
+    @contextmanager
+    def transaction(self, mode: Mode = "serializable") -> Iterator[Transaction]:
+        """Commits at the end of the block, or rolls back after an exception. Does not retry."""
+        with self.begin(mode) as txn:
+            yield txn
+
+    @contextmanager
+    def snapshot(self, timestamp: int | datetime | None = None) -> Iterator[Snapshot]:
+        """Reads the data of one timestamp, by default the present, for the length of a block."""
+        reader, read_ts = self._connection.snapshot(read_timestamp(timestamp)).wait()
+        try:
+            yield Snapshot(reader, read_ts)
+        finally:
+            reader.close()
+
+    @warns_of_lone_bound
+    def watch(
+        self,
+        start: Bound = None,
+        end: Bound = None,
+        *,
+        prefix: Bound = None,
+        key: Bound = None,
+        since: Since = None,
+        snapshot: bool = False,
+        once: bool = False,
+    ) -> Watch:
+        """Follows the changes to a range of transactional keys, or to one `key`.
+
+        The watch starts now, `since` a token or a timestamp, or with a `snapshot` of the keys. With
+        `once`, it ends when it has caught up.
+        """
+        keys = watched(start, end, prefix, key)
+        call = self._connection.watch(keys, to_token(since), snapshot, once, raw=False)
+        return Watch(*call.wait())
+
+    def close(self) -> None:
+        """Ends all transactions, scans and watches, and waits briefly for their locks to go."""
+        on_released(self._connection.close().wait())
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class _Scan(Iterator[Pair]):
@@ -130,52 +169,56 @@ class _Scan(Iterator[Pair]):
 class RawKeys(_Reads):
     """Reads and writes raw keys. Batches and ranges are not atomic."""
 
-    def __init__(self, session: Session) -> None:
-        super().__init__(session.native.reader())
-        self._session = session
+    def __init__(self, connection: _native.Connection) -> None:
+        super().__init__(connection.reader(raw=True))
+        self._connection = connection
 
     def put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
         """Sets `key`. A TTL is rounded up to seconds, and needs API mode v1ttl or v2."""
-        self._session.native.put(key, value, ttl).wait()
+        self._connection.put(key, value, ttl).wait()
 
     def batch_put(self, pairs: Pairs, *, ttl: Seconds | None = None) -> None:
         """Writes a mapping, or an iterable of pairs."""
-        self._session.native.batch_put(to_list(pairs), ttl).wait()
+        self._connection.batch_put(to_list(pairs), ttl).wait()
 
     def delete(self, key: Data) -> None:
         """Deletes `key` if it exists."""
-        self._session.native.delete(key).wait()
+        self._connection.delete(key).wait()
 
     def batch_delete(self, keys: Iterable[Data]) -> None:
         """Deletes those keys that exist."""
-        self._session.native.batch_delete(keys).wait()
+        self._connection.batch_delete(keys).wait()
 
+    @warns_of_lone_bound
     def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> None:
         """Deletes the keys that a scan with the same bounds returns."""
         check_bounded(start, end, prefix)
-        self._session.native.delete_range((start, end, prefix)).wait()
+        self._connection.delete_range((start, end, prefix)).wait()
 
     def compare_and_swap(
         self, key: Data, expected: Data | None, value: Data | None, *, ttl: Seconds | None = None
     ) -> Swap:
         """Sets `key` if it has the `expected` value. None stands for a key that does not exist."""
-        return Swap(*self._session.native.compare_and_swap(key, expected, value, ttl).wait())
+        return Swap(*self._connection.compare_and_swap(key, expected, value, ttl).wait())
 
     def ttl(self, key: Data) -> int | None:
         """Returns the remaining seconds, or None without a TTL. A missing key raises KeyError."""
-        return self._session.native.ttl(key).wait()
+        return self._connection.ttl(key).wait()
 
+    @warns_of_lone_bound
     def watch(
         self,
         start: Bound = None,
         end: Bound = None,
         *,
         prefix: Bound = None,
+        key: Bound = None,
         snapshot: bool = False,
         once: bool = False,
     ) -> Watch:
         """Follows raw keys. They have no history, so the watch can skip intermediate values."""
-        call = self._session.native.watch((start, end, prefix), None, snapshot, once, raw=True)
+        keys = watched(start, end, prefix, key)
+        call = self._connection.watch(keys, None, snapshot, once, raw=True)
         return Watch(*call.wait())
 
 
@@ -190,10 +233,10 @@ class Snapshot(_Reads):
 class Transaction(_Reads):
     """Reads the data at `start_ts` and its own writes. A commit with writes sets `commit_ts`."""
 
-    def __init__(self, session: Session, native: _native.Transaction) -> None:
+    def __init__(self, mode: Mode, native: _native.Transaction) -> None:
         super().__init__(native.reader())
         self._native = native
-        self._session = session
+        self._mode = mode
         self._has_ended = False
         self.start_ts = native.start_ts
         self.commit_ts: int | None = None
@@ -218,26 +261,44 @@ class Transaction(_Reads):
         """Deletes `key` if it exists."""
         self._native.delete(key).wait()
 
+    @warns_of_lone_bound
+    def delete_range(self, start: Bound = None, end: Bound = None, *, prefix: Bound = None) -> int:
+        """Deletes the keys that a scan with the same bounds returns, and returns their number."""
+        check_bounded(start, end, prefix)
+        return self._native.delete_range((start, end, prefix)).wait()
+
+    def _join(self, mode: Mode) -> None:
+        """Gives a function at least the isolation of `mode`."""
+        if mode not in (self._mode, "pessimistic") and self._mode != "serializable":
+            self._native.make_serializable().wait()
+            self._mode = "serializable"
+
     def commit(self) -> int | None:
         """Commits. After UndeterminedError or an interruption, the outcome is unknown."""
         self._has_ended = True
-        self.commit_ts = self._native.commit().wait()
+        try:
+            self.commit_ts = self._native.commit().wait()
+        except INTERRUPTIONS:
+            # The commit may not have started.
+            self._native.rollback()
+            raise
         return self.commit_ts
 
     def rollback(self) -> None:
         """Discards the writes and releases the locks, unless the transaction has ended."""
         self._has_ended = True
-        self._native.rollback().wait()
+        on_released(self._native.rollback().wait())
 
     def __enter__(self) -> Transaction:
         return self
 
-    def __exit__(self, error_type: object, *_: object) -> None:
-        try:
-            if error_type is None and not self._has_ended:
-                self.commit()
-        finally:
+    def __exit__(self, error_type: object, error: object, *_: object) -> None:
+        if isinstance(error, INTERRUPTIONS):
+            self._native.rollback()
+        elif error_type is not None:
             self.rollback()
+        elif not self._has_ended:
+            self.commit()
 
 
 class Watch(Iterator[Event]):

@@ -11,6 +11,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+# The number of calls after which other tasks get a turn, even if no call has had to wait.
+_CALLS_PER_TURN = 256
+
 
 class _Waiters:
     """The calls that wait on one event loop, by their IDs."""
@@ -20,7 +23,11 @@ class _Waiters:
 
         self.wakeups = Wakeups()
         self.futures: dict[int, asyncio.Future[None]] = {}
+        self.calls = 0
         loop.add_reader(self.wakeups.fileno(), self._wake)
+
+    def start_turn(self) -> None:
+        self.calls = 0
 
     def _wake(self) -> None:
         for token in self.wakeups.take():
@@ -41,7 +48,16 @@ async def run(call: Call[T]) -> T:
     if waiters is None:
         waiters = _WAITERS[loop] = _Waiters(loop)
 
+    waiters.calls += 1
+    if waiters.calls == _CALLS_PER_TURN:
+        loop.call_soon(waiters.start_turn)
+
     try:
+        # A cancellation after the call would lose its result. All later calls of this turn yield
+        # too, so that they keep their order.
+        if waiters.calls >= _CALLS_PER_TURN:
+            await asyncio.sleep(0)
+
         while (result := call.poll(waiters.wakeups, id(call))) is None:
             waiters.futures[id(call)] = future = loop.create_future()
             await future

@@ -1,5 +1,8 @@
 """The decorator that runs a function in a transaction, and retries it."""
 
+# A function with two transactions matches two overloads. The first one describes it correctly.
+# mypy: disable-error-code="overload-overlap"
+
 from __future__ import annotations
 
 import asyncio
@@ -7,15 +10,19 @@ import functools
 import inspect
 import random
 import time
-from typing import TYPE_CHECKING, Any, Callable, TypeVar, overload
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Callable, Protocol, TypeVar, Union, overload
 
-from ._asyncio import AsyncClient, AsyncTransaction
-from ._blocking import Client, Transaction
+from ._asyncio import AsyncClient, AsyncSnapshot, AsyncTransaction
+from ._blocking import Client, Snapshot, Transaction
 from ._errors import ConflictError, Error, UnavailableError
 from ._session import log
-from ._types import Mode
+from ._types import Mode, Seconds
 
+S = TypeVar("S")
 T = TypeVar("T")
+_Source = Union[Client, Transaction, Snapshot]
+_AsyncSource = Union[AsyncClient, AsyncTransaction, AsyncSnapshot]
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -26,31 +33,61 @@ _PAUSE_MIN_SECONDS = 0.002
 _PAUSE_MAX_SECONDS = 0.5
 
 
+class _Decorator(Protocol):
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[Transaction, P], T]
+    ) -> Callable[Concatenate[_Source, P], T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[AsyncTransaction, P], T]
+    ) -> Callable[Concatenate[_AsyncSource, P], T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[S, Transaction, P], T]
+    ) -> Callable[Concatenate[S, _Source, P], T]: ...
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[S, AsyncTransaction, P], T]
+    ) -> Callable[Concatenate[S, _AsyncSource, P], T]: ...
+    @overload
+    def __call__(self, function: Callable[..., T]) -> Callable[..., T]: ...
+
+
 @overload
 def transactional(
     function: Callable[Concatenate[Transaction, P], T],
-) -> Callable[Concatenate[Client | Transaction, P], T]: ...
+) -> Callable[Concatenate[_Source, P], T]: ...
 @overload
 def transactional(
     function: Callable[Concatenate[AsyncTransaction, P], T],
-) -> Callable[Concatenate[AsyncClient | AsyncTransaction, P], T]: ...
+) -> Callable[Concatenate[_AsyncSource, P], T]: ...
+@overload
+def transactional(
+    function: Callable[Concatenate[S, Transaction, P], T],
+) -> Callable[Concatenate[S, _Source, P], T]: ...
+@overload
+def transactional(
+    function: Callable[Concatenate[S, AsyncTransaction, P], T],
+) -> Callable[Concatenate[S, _AsyncSource, P], T]: ...
 @overload
 def transactional(function: Callable[..., T]) -> Callable[..., T]: ...
 @overload
-def transactional(
-    *, mode: Mode = ..., timeout: float = ...
-) -> Callable[[Callable[..., T]], Callable[..., T]]: ...
+def transactional(*, mode: Mode = ..., timeout: Seconds = ...) -> _Decorator: ...
 def transactional(
     function: Callable[..., Any] | None = None,
     *,
     mode: Mode = "serializable",
-    timeout: float = 60.0,
+    timeout: Seconds = 60.0,
 ) -> Callable[..., Any]:
     """Lets callers pass a client to a function or coroutine function that takes a transaction.
 
     The function then runs in a new transaction, which commits when the function returns. After
     ConflictError or UnavailableError, it runs again for up to `timeout` seconds. It never runs
-    again after UndeterminedError. If the caller passes a transaction, the function joins that one.
+    again after UndeterminedError.
+
+    If the caller passes a transaction, the function joins that one, which becomes serializable if
+    its isolation is weaker than `mode`. A function that only reads also takes a snapshot.
     """
     if function is None:
         return functools.partial(transactional, mode=mode, timeout=timeout)
@@ -58,7 +95,10 @@ def transactional(
         raise TypeError("a generator would run after its transaction has ended: return a list")
 
     def run(*args: Any, **kwargs: Any) -> Any:
-        before, client, after = _split(args, Client, Transaction)
+        call = _Call(args, kwargs, (Client, Transaction), Snapshot)
+        client = call.source
+        if isinstance(client, Transaction):
+            client._join(mode)
         if not isinstance(client, Client):
             return function(*args, **kwargs)
 
@@ -66,12 +106,15 @@ def transactional(
         while True:
             try:
                 with client.begin(mode) as txn:
-                    return function(*before, txn, *after, **kwargs)
+                    return call.run(function, txn)
             except (ConflictError, UnavailableError) as error:
                 time.sleep(backoff.pause_or_raise(error))
 
     async def run_async(*args: Any, **kwargs: Any) -> Any:
-        before, client, after = _split(args, AsyncClient, AsyncTransaction)
+        call = _Call(args, kwargs, (AsyncClient, AsyncTransaction), AsyncSnapshot)
+        client = call.source
+        if isinstance(client, AsyncTransaction):
+            await client._join(mode)
         if not isinstance(client, AsyncClient):
             return await function(*args, **kwargs)
 
@@ -79,26 +122,44 @@ def transactional(
         while True:
             try:
                 async with await client.begin(mode) as txn:
-                    return await function(*before, txn, *after, **kwargs)
+                    return await call.run(function, txn)
             except (ConflictError, UnavailableError) as error:
                 await asyncio.sleep(backoff.pause_or_raise(error))
 
     return functools.wraps(function)(run_async if inspect.iscoroutinefunction(function) else run)
 
 
-def _split(args: tuple[Any, ...], *types: type) -> tuple[tuple[Any, ...], object, tuple[Any, ...]]:
-    """Splits `args` at the client or the transaction, which a method has after `self`."""
-    for index, arg in enumerate(args):
-        if isinstance(arg, types):
-            return args[:index], arg, args[index + 1 :]
+class _Call:
+    """The arguments of a call, one of which is its source: a client, transaction or snapshot."""
 
-    names = " or ".join(it.__name__ for it in types)
-    raise TypeError(f"this transactional function needs a positional argument of type {names}")
+    source: object
+
+    def __init__(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], types: tuple[type, ...], snapshot: type
+    ) -> None:
+        self._args = args
+        self._kwargs = kwargs
+
+        # A function may take a snapshot beside its transaction.
+        arguments: list[tuple[int | str, object]] = [*enumerate(args), *kwargs.items()]
+        found = [it for kind in (types, snapshot) for it in arguments if isinstance(it[1], kind)]
+        if not found:
+            names = " or ".join(it.__name__ for it in types)
+            raise TypeError(f"this transactional function needs an argument of type {names}")
+        self._position, self.source = found[0]
+
+    def run(self, function: Callable[..., T], txn: object) -> T:
+        """Calls `function` with `txn` in place of the source."""
+        at = self._position
+        if isinstance(at, str):
+            return function(*self._args, **{**self._kwargs, at: txn})
+        return function(*self._args[:at], txn, *self._args[at + 1 :], **self._kwargs)
 
 
 class _Backoff:
-    def __init__(self, timeout: float) -> None:
-        self._deadline = time.monotonic() + timeout
+    def __init__(self, timeout: Seconds) -> None:
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        self._deadline = time.monotonic() + seconds
         self._bound = _PAUSE_MIN_SECONDS
 
     def pause_or_raise(self, error: Error) -> float:

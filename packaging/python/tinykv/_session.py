@@ -1,14 +1,17 @@
-"""The connection behind a client, and the checks that both kinds of client share."""
+"""Creates the connection behind a client, and releases its locks when the process exits."""
 
 from __future__ import annotations
 
+import asyncio
+import atexit
 import logging
+import multiprocessing.util
+import os
 import sys
 import sysconfig
-import weakref
-from typing import TYPE_CHECKING, Iterable, Mapping
+from typing import TYPE_CHECKING, Iterable
 
-from ._types import TLS, Bound, Data, Pairs, Seconds
+from ._types import TLS, Seconds
 
 if TYPE_CHECKING:
     from ._native import Connection
@@ -18,43 +21,47 @@ log = logging.getLogger("tinykv")
 # The pause before a watch polls an unavailable cluster again.
 WATCH_RETRY_SECONDS = 0.1
 
+# After these exceptions, a transaction releases its locks in the background.
+INTERRUPTIONS = (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)
+
 _PYTHON_MIN = (3, 10)
 
 
-class Session:
-    """Closes the connection once no client or transaction uses it, or when the program exits."""
+def new_connection(
+    endpoints: str | Iterable[str] | None,
+    tls: TLS | None,
+    keyspace: str | None,
+    timeout: Seconds,
+) -> Connection:
+    # The rest of the package also works where the native module cannot load.
+    is_supported = sys.implementation.name == "cpython" and sys.version_info >= _PYTHON_MIN
+    if not is_supported or sysconfig.get_config_var("Py_GIL_DISABLED"):
+        raise ImportError("the tinykv client needs CPython 3.10 or later, with the GIL")
+    from ._native import Connection
 
-    def __init__(
-        self,
-        endpoints: str | Iterable[str],
-        tls: TLS | None,
-        keyspace: str | None,
-        timeout: Seconds,
-    ) -> None:
-        # The rest of the package also works where the native module cannot load.
-        is_supported = sys.implementation.name == "cpython" and sys.version_info >= _PYTHON_MIN
-        if not is_supported or sysconfig.get_config_var("Py_GIL_DISABLED"):
-            raise ImportError("the tinykv client needs CPython 3.10 or later, with the GIL")
-        from ._native import Connection
-
-        addresses = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        self.native = Connection([it.strip() for it in addresses], tls, keyspace, timeout)
-        weakref.finalize(self, close, self.native)
+    if endpoints is None:
+        endpoints = os.environ.get("TINYKV_ENDPOINTS", "").strip() or "127.0.0.1:2379"
+    addresses = endpoints.replace(",", " ").split() if isinstance(endpoints, str) else endpoints
+    return Connection([it.strip() for it in addresses], tls, keyspace, timeout)
 
 
-def close(connection: Connection) -> None:
-    on_closed(connection.close().wait())
+def on_released(is_complete: bool) -> None:
+    if not is_complete:
+        log.warning("the client could not release its locks in time, so they may have to expire")
 
 
-def on_closed(is_clean: bool) -> None:
-    if not is_clean:
-        log.warning("the client has closed before it released its locks, so they will expire")
+def _drain(rolls_back: bool) -> None:
+    if native := sys.modules.get("tinykv._native"):
+        on_released(native.drain(rolls_back).wait())
 
 
-def to_list(pairs: Pairs) -> list[tuple[Data, Data]]:
-    return list(pairs.items() if isinstance(pairs, Mapping) else pairs)
+def _drain_at_child_exit(_: object) -> None:
+    # Such a child skips `atexit`. Its other threads may still be in their transactions.
+    multiprocessing.util.Finalize(None, _drain, args=(False,), exitpriority=-1)
 
 
-def check_bounded(start: Bound, end: Bound, prefix: Bound) -> None:
-    if start is None and end is None and prefix is None:
-        raise ValueError('the range has no bounds: pass prefix=b"" to delete all keys')
+# The handlers that a program registers after this import run before this one.
+atexit.register(_drain, rolls_back=True)
+multiprocessing.util.register_after_fork(log, _drain_at_child_exit)
+if multiprocessing.parent_process() is not None:
+    _drain_at_child_exit(None)

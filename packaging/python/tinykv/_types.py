@@ -4,15 +4,64 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import Iterable, Literal, Mapping, NamedTuple, Optional, Tuple, Union
+from datetime import datetime, timedelta, timezone
+from typing import (
+    Any,
+    Dict,
+    Iterable,
+    Literal,
+    Mapping,
+    NamedTuple,
+    Optional,
+    Sequence,
+    Tuple,
+    Union,
+)
 
 Data = Union[bytes, bytearray, memoryview, str]
 Bound = Optional[Data]
 Pair = Tuple[bytes, bytes]
-Pairs = Union[Mapping[bytes, Data], Mapping[str, Data], Iterable[Tuple[Data, Data]]]
+Pairs = Union[Mapping[bytes, Data], Mapping[str, Data], Iterable[Sequence[Data]]]
 Seconds = Union[float, timedelta]
+Since = Union[str, bytes, int, datetime, None]
 Mode = Literal["serializable", "optimistic", "pessimistic"]
+
+# A timestamp has the Unix time in milliseconds above these bits.
+_LOGICAL_BITS = 18
+
+
+def to_timestamp(time: datetime) -> int:
+    """Returns the last timestamp of the millisecond `time`. A naive `time` is local."""
+    return ((round(time.timestamp() * 1e6) // 1000 + 1) << _LOGICAL_BITS) - 1
+
+
+def to_datetime(timestamp: int) -> datetime:
+    """Returns the time at which the cluster has issued `timestamp`."""
+    return datetime.fromtimestamp((timestamp >> _LOGICAL_BITS) / 1000, timezone.utc)
+
+
+def to_bytes(data: Data) -> bytes:
+    return data.encode() if isinstance(data, str) else bytes(memoryview(data))
+
+
+class Values(Dict[bytes, bytes]):
+    """The result of `batch_get`. Its keys are bytes, but a lookup also takes a string."""
+
+    def __getitem__(self, key: Data) -> bytes:
+        return super().__getitem__(_stored(key))
+
+    def __contains__(self, key: object) -> bool:
+        return super().__contains__(_stored(key))
+
+    def get(self, key: Data, default: Any = None) -> Any:
+        return super().get(_stored(key), default)
+
+    def pop(self, key: Data, *default: Any) -> Any:
+        return super().pop(_stored(key), *default)
+
+
+def _stored(key: Any) -> Any:
+    return to_bytes(key) if isinstance(key, (str, bytearray, memoryview)) else key
 
 
 class TLS(NamedTuple):

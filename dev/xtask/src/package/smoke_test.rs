@@ -99,7 +99,7 @@ fn with_wheel(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
 fn with_pytest(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
     let python = venv(dir, &format!("{PYTEST} {TIKV_PYTHON}"))?;
     install(&python, wheel)?;
-    pytest(root, &python, &["tests/package", "examples/test_failover.py"])
+    pytest(root, &python, &["tests/package", "examples"])
 }
 
 /// Runs the `deploy` CI step, which needs promtool and jq.

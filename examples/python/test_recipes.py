@@ -1,0 +1,87 @@
+"""Tests the recipes beside this file."""
+
+import importlib
+import multiprocessing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import timedelta
+from http.client import HTTPConnection
+from wsgiref.simple_server import make_server
+
+import pytest
+from fenced_lock import FencedLock, LockLostError
+from job_queue import JobQueue
+from sharded_counter import ShardedCounter
+
+import tinykv
+
+pytestmark = pytest.mark.tinykv(stores=1)
+
+LONG = timedelta(hours=1)
+EXPIRED = timedelta(seconds=-1)
+
+
+def in_threads(function, arguments):
+    with ThreadPoolExecutor(4) as pool:
+        return list(pool.map(function, arguments))
+
+
+def test_each_job_is_finished_once(tinykv_client):
+    queue = JobQueue("mail")
+    for n in range(30):
+        queue.push(tinykv_client, str(n))
+    abandoned = queue.take(tinykv_client, EXPIRED)
+
+    jobs = in_threads(lambda _: queue.take(tinykv_client, LONG), range(30))
+    assert sorted(int(job.payload) for job in jobs) == list(range(30))
+    assert queue.take(tinykv_client, LONG) is None
+    assert not queue.finish(tinykv_client, abandoned)
+    assert all(queue.finish(tinykv_client, job) for job in jobs)
+    assert list(tinykv_client.scan()) == []
+
+
+def test_former_holder_of_a_lock_cannot_write(tinykv_client):
+    lock = FencedLock("report")
+    old = lock.acquire(tinykv_client, EXPIRED)
+    paused = tinykv_client.begin("optimistic")
+    lock.check(paused, old)
+    paused.put("report", "stale")
+
+    [new] = filter(None, in_threads(lambda _: lock.acquire(tinykv_client, LONG), range(4)))
+    with pytest.raises(tinykv.ConflictError):
+        paused.commit()
+    with pytest.raises(LockLostError):
+        lock.renew(tinykv_client, old, LONG)
+
+    lock.renew(tinykv_client, new, LONG)
+    lock.release(tinykv_client, new)
+    assert old < new < lock.acquire(tinykv_client, LONG)
+
+
+def test_counter_loses_no_addition(tinykv_client):
+    counter = ShardedCounter("visits", shards=3)
+    in_threads(lambda n: counter.add(tinykv_client, n), range(50))
+    assert counter.total(tinykv_client) == sum(range(50))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_workers_take_a_repeated_order_once(tinykv_cluster, monkeypatch, request):
+    monkeypatch.setenv("TINYKV_ENDPOINTS", tinykv_cluster.endpoint)
+    service = importlib.import_module("web_service")
+    with make_server("127.0.0.1", 0, service.app) as server:
+        for _ in range(3):
+            worker = multiprocessing.get_context("fork").Process(target=server.serve_forever)
+            worker.start()
+            request.addfinalizer(worker.kill)
+
+    def call(*arguments):
+        with closing(HTTPConnection(*server.server_address, timeout=60)) as connection:
+            connection.request(*arguments)
+            response = connection.getresponse()
+            return response.status, response.read()
+
+    statuses = in_threads(lambda n: call("PUT", f"/orders/{n // 2}", b"tea")[0], range(40))
+    assert sorted(statuses) == [200] * 20 + [201] * 20
+    assert call("PUT", "/orders/1", b"coffee")[0] == 409
+    assert [call("GET", "/orders"), call("GET", "/orders/1")] == [(200, b"20\n"), (200, b"tea")]
+    assert len(list(service.client.scan(prefix="queue/"))) == 20
