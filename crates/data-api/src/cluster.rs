@@ -22,7 +22,9 @@ use tokio::{
     sync::{OnceCell, Semaphore},
     time::{Instant, sleep, timeout, timeout_at},
 };
-use types::{ApiMode, Bytes, Code, KeyMode, TimeStamp, limits, parse::Address, sync::Mutex};
+use types::{
+    ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, limits, parse::Address, sync::Mutex,
+};
 
 use crate::{
     Host,
@@ -150,7 +152,7 @@ impl Cluster {
             (None, ApiMode::V1Ttl | ApiMode::V2) => KeyMode::Raw,
         };
 
-        // A store serves raw reads in any key mode, but they would find nothing.
+        // An older store serves raw reads in any key mode, but they would find nothing.
         if api_mode == ApiMode::V1 && pinned == Some(KeyMode::Txn) && key_mode == KeyMode::Raw {
             let message = "cannot use raw keys: this cluster holds transactional data";
             return Err(client::Error::refused(Code::KeyModeConflict, message.to_owned()).into());
@@ -216,6 +218,22 @@ impl Target {
             .inspect_err(|error| tracing::debug!(%error, "cannot fetch the key mode"))
             .ok()?
             .key_mode
+    }
+
+    /// Returns a header with a hint if the request has no `mode`, and `range` has only keys of the
+    /// other kind.
+    pub(crate) async fn hint(
+        &self,
+        context: &Context,
+        range: KeyRange,
+    ) -> Option<[(&'static str, String); 1]> {
+        if context.mode.is_some() {
+            return None;
+        }
+        let other = timeout_at(self.deadline, self.client.missed_key_mode(self.key_mode, range))
+            .await
+            .ok()??;
+        Some([("tinykv-hint", format!("only {other} keys match; add mode={}", other.name()))])
     }
 
     /// Returns a raw client whose operations end at the request's deadline.

@@ -16,7 +16,7 @@ use rpc::{auth::Role, net::web_guard::Problem};
 use runtime::offload;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
-use types::{ApiMode, Bytes, Code, KeyMode, TimeStamp, key, limits};
+use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, TimeStamp, key, limits};
 
 use crate::{
     Api,
@@ -213,14 +213,16 @@ async fn perform(
 ) -> Result<Response, Failure> {
     check_mode(operation, context, target)?;
 
+    let mut hint = None;
     let (object, ts) = match (operation, target.key_mode) {
-        (Operation::Get(key), _) => return read_value(key, target, memory).await,
+        (Operation::Get(key), _) => return read_value(key, context, target, memory).await,
         (Operation::Put(key, value), KeyMode::Raw) => {
             target.raw().put_with_ttl(key.clone(), value.clone(), context.ttl).await?;
             (None, None)
         }
         (Operation::Delete(key), KeyMode::Raw) => {
             target.raw().delete(key.clone()).await?;
+            hint = target.hint(context, KeyRange::point(key)).await;
             (None, None)
         }
         (Operation::Put(key, value), KeyMode::Txn) => {
@@ -233,6 +235,9 @@ async fn perform(
         }
         (Operation::Scan(scan), _) => {
             let (page, ts) = scan.run(target, &mut memory).await?;
+            if page["pairs"].as_array().is_some_and(Vec::is_empty) {
+                hint = target.hint(context, scan.range.clone()).await;
+            }
             (Some(page), ts)
         }
         (Operation::Cas(cas), _) => {
@@ -246,12 +251,14 @@ async fn perform(
         }
     };
 
-    let Some(object) = object else { return Ok(with_timestamp(ts, StatusCode::NO_CONTENT)) };
+    let Some(object) = object else {
+        return Ok(with_timestamp(ts, (StatusCode::NO_CONTENT, hint, ())));
+    };
     if memory.bytes() >= HEAVY_BYTES {
         offload::enter_heavy().await;
     }
     let body = memory.into_body(format!("{}\n", Value::Object(object)).into());
-    Ok(with_timestamp(ts, ([(header::CONTENT_TYPE, "application/json")], body)))
+    Ok(with_timestamp(ts, ([(header::CONTENT_TYPE, "application/json")], hint, body)))
 }
 
 fn with_timestamp(ts: Option<TimeStamp>, response: impl IntoResponse) -> Response {
@@ -312,6 +319,7 @@ fn txn_on_raw_keys(api_mode: ApiMode, requested: Option<KeyMode>) -> Problem {
 
 async fn read_value(
     key: &Bytes,
+    context: &Context,
     target: &Target,
     mut memory: Reservation,
 ) -> Result<Response, Failure> {
@@ -328,9 +336,13 @@ async fn read_value(
 
     let (Some(value), ttl) = target.read_values(1, read).await? else {
         let detail = format!("key not found: {}", key::display(key));
-        let problem = Problem::new(StatusCode::NOT_FOUND, Code::KeyNotFound, detail)
-            .with_remedy("list keys with POST /api/v1/scan");
-        return Ok(with_timestamp(read_ts, problem));
+        let hint = target.hint(context, KeyRange::point(key)).await;
+        let remedy = match hint {
+            Some(_) => "add ?mode=txn, because the key exists among the transactional keys",
+            None => "list keys with POST /api/v1/scan",
+        };
+        let problem = Problem::new(StatusCode::NOT_FOUND, Code::KeyNotFound, detail);
+        return Ok(with_timestamp(read_ts, (hint, problem.with_remedy(remedy))));
     };
 
     memory.grow(value.len())?;

@@ -140,12 +140,14 @@ async fn start(
             encoding,
             may_share,
         };
+        let context = &context;
         async move {
+            let hint = target.hint(context, source.options.range.clone()).await;
             let own = target.read(Box::pin(source.open(source.options.clone()))).await?;
-            Ok::<_, Failure>((source, own))
+            Ok::<_, Failure>((source, own, hint))
         }
     };
-    let (source, own) = Box::pin(api.cluster.run(&context, deadline, attempt)).await?;
+    let (source, own, hint) = Box::pin(api.cluster.run(&context, deadline, attempt)).await?;
 
     let once = options.once;
     let (mut sink, body) = Sink::new(context, options.range);
@@ -169,7 +171,7 @@ async fn start(
 
     // The second header stops nginx from buffering the stream.
     let headers = [("content-type", sse::MEDIA_TYPE), ("x-accel-buffering", "no")];
-    Ok((headers, body).into_response())
+    Ok((headers, hint, body).into_response())
 }
 
 impl Fields {

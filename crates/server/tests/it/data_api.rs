@@ -513,3 +513,16 @@ async fn web_pages_reach_no_route_of_any_member_or_store() {
     }
     assert_eq!(http_with(ready.status(), "POST", "/compact", origin, "").await.0, 403);
 }
+
+#[tokio::test]
+async fn request_without_a_mode_is_told_of_missed_transactional_keys() {
+    let (_server, api) = start(ApiMode::V2, |_| {}).await;
+    api.put("a?mode=txn", "1").await;
+
+    // A response omits the hint if its search is slow.
+    let has_hint = async |line| api.send(line, "").await.headers.contains_key("tinykv-hint");
+    for line in ["GET kv/a", "GET scan?prefix=a", "DELETE kv/a"] {
+        eventually::eventually(line, async || has_hint(line).await, |found| *found).await;
+    }
+    assert!(!has_hint("GET kv/b").await && !has_hint("GET kv/a?mode=raw").await);
+}
