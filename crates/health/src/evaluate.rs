@@ -16,8 +16,10 @@ use crate::{
     ClusterSnapshot, Finding, RegionSummary, ReportedProblem,
     faults::ADD_SPACE,
     format::{self, count},
+    placement::UNMET,
     quorum::{QuorumLoss, quorum_loss_advice},
     snapshot::describe_member,
+    zones::LostZones,
 };
 
 /// The fraction of free disk space below which a store is reported as low on disk space.
@@ -116,7 +118,8 @@ impl Health {
         // would always be reported as under-replicated.
         let replicas = snapshot.replicas.min(machines.stores());
 
-        let mut problems = store_problems(snapshot, &summary);
+        let mut lost = LostZones::of(snapshot);
+        let mut problems = store_problems(snapshot, &summary, &mut lost);
 
         // A lost store cannot be decommissioned while a region needs that store for its quorum.
         // Omit the scheduler's decommission advice for such stores, because the advice would not
@@ -135,13 +138,15 @@ impl Health {
                  limited time for every store to report",
             ));
         }
-        problems.extend(region_problems(snapshot, &summary, replicas));
+        problems.extend(region_problems(snapshot, &summary, replicas, &mut lost));
 
         let mut notes = Vec::new();
         // An unavailable store already has a problem, and its last report is outdated.
         let available = snapshot.available_stores();
         for problem in snapshot.faults.problems.iter().flatten() {
-            if problem.store.is_none_or(|id| available.contains(&StoreId(id))) {
+            let is_explained =
+                !lost.is_empty() && regions.unavailable > 0 && problem.follows_quorum_loss();
+            if !is_explained && problem.store.is_none_or(|id| available.contains(&StoreId(id))) {
                 let findings = if problem.kind().is_note() { &mut notes } else { &mut problems };
                 findings.push(problem.finding());
             }
@@ -152,8 +157,16 @@ impl Health {
         }
 
         let placement = &snapshot.faults.placement;
-        problems.extend_from_slice(&placement.problems);
-        notes.extend_from_slice(&placement.notes);
+        for problem in placement.problems.iter().cloned() {
+            if problem.message.contains(UNMET) {
+                problems.extend(lost.absorb(problem));
+            } else if !lost.outdates(&problem) {
+                problems.push(problem);
+            }
+        }
+        notes.extend(placement.notes.iter().filter(|note| !lost.outdates(note)).cloned());
+        problems.splice(..0, lost.finding());
+
         for (finding, is_avoidable) in machines.findings(replicas, placement) {
             let findings = if is_avoidable { &mut problems } else { &mut notes };
             findings.push(finding);
@@ -220,7 +233,10 @@ pub fn is_settling(snapshot: &ClusterSnapshot) -> bool {
 /// valid if the snapshot was taken from a scheduler member that is not the leader.
 pub fn node_problems(snapshot: &ClusterSnapshot) -> Vec<Finding> {
     let mut problems = scheduler_problems(snapshot);
-    problems.extend(store_problems(snapshot, &snapshot.region_summary()));
+    let mut lost = LostZones::of(snapshot);
+    problems.extend(store_problems(snapshot, &snapshot.region_summary(), &mut lost));
+    problems.splice(..0, lost.finding());
+
     let warnings = snapshot.tls.warnings(Duration::from_millis(snapshot.now_ms));
     let critical = warnings.iter().filter(|warning| warning.is_critical);
     problems.extend(critical.map(|warning| warning.to_finding()));
@@ -258,20 +274,22 @@ fn region_problems(
     snapshot: &ClusterSnapshot,
     summary: &RegionSummary,
     replicas: usize,
+    lost: &mut LostZones,
 ) -> Vec<Finding> {
     let regions = summary.counts;
     let mut problems = Vec::new();
     if regions.leaderless > 0 {
-        problems.push(Finding::new(
+        problems.extend(lost.absorb(Finding::new(
             format!("{} without a leader", count(regions.leaderless, "region")),
             "start the stores that are down; a region with a majority of its replicas elects a \
              leader within seconds",
-        ));
+        )));
     }
 
     // Base the recovery advice on the surviving stores instead of the available stores. A store
     // that this machine cannot reach may still be running.
-    problems.extend(quorum_loss_advice(&summary.lost_quorums, &snapshot.surviving()));
+    let advice = quorum_loss_advice(&summary.lost_quorums, &snapshot.surviving());
+    problems.extend(advice.and_then(|advice| lost.absorb_quorum_loss(advice)));
     problems.extend(snapshot.faults.region_problem());
     if regions.unknown_ranges > 0 {
         let ranges = count(regions.unknown_ranges, "range");
@@ -306,11 +324,11 @@ fn region_problems(
         } else {
             "fewer live replicas than configured".to_owned()
         };
-        problems.push(Finding::new(
+        problems.extend(lost.absorb(Finding::new(
             format!("{under_replicated} with {shortfall}"),
             "start the stores that are down, or wait for the scheduler to add replicas; `tinykv \
              operators` shows its progress",
-        ));
+        )));
     }
     problems
 }
@@ -385,13 +403,19 @@ fn store_condition(
     }
 }
 
-fn store_problems(snapshot: &ClusterSnapshot, summary: &RegionSummary) -> Vec<Finding> {
+fn store_problems(
+    snapshot: &ClusterSnapshot,
+    summary: &RegionSummary,
+    lost: &mut LostZones,
+) -> Vec<Finding> {
     let mut problems = Vec::new();
     for (store, stats) in &snapshot.stores {
-        problems.extend(store_problem(snapshot, store, stats, &summary.unreachable_quorums));
+        let problem = store_problem(snapshot, store, stats, &summary.unreachable_quorums);
+        problems.extend(problem.and_then(|problem| lost.absorb_store(store.id, problem)));
+
         // The faults of a disconnected store are outdated.
         if !snapshot.is_disconnected(store) {
-            problems.extend(snapshot.faults.store_problems(store.id));
+            problems.extend(snapshot.faults.store_problems(store.id, lost));
         }
     }
     problems

@@ -16,6 +16,7 @@ use crate::{
     Encryption, Finding, Placement, ReportedProblem, StoreCondition,
     format::{self, count},
     snapshot::describe_member,
+    zones::LostZones,
 };
 
 /// The remedy for a store that is running out of disk space.
@@ -116,9 +117,13 @@ impl Faults {
     }
 
     /// Returns a store's problems, except a lack of disk space.
-    pub(crate) fn store_problems(&self, id: StoreId) -> Vec<Finding> {
+    pub(crate) fn store_problems(&self, id: StoreId, lost: &LostZones) -> Vec<Finding> {
         let Some(store) = self.stores.get(&id.0) else { return Vec::new() };
-        store.faults.iter().filter_map(|fault| store.problem(id, fault)).collect()
+        let misses_only_lost = !lost.is_empty()
+            && store.unreachable_stores.iter().all(|id| lost.contains(StoreId(*id)));
+        let faults =
+            store.faults.iter().filter(|fault| *fault != "store_link" || !misses_only_lost);
+        faults.filter_map(|fault| store.problem(id, fault)).collect()
     }
 
     /// Returns a note for each eviction. The fault that caused an eviction is a separate problem.

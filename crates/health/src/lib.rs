@@ -28,6 +28,7 @@ mod quorum;
 pub mod redact;
 mod snapshot;
 mod summary;
+mod zones;
 
 pub use backups::{BackupProgress, Backups, StandbyProgress};
 pub use clocks::Clocks;

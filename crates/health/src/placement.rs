@@ -12,6 +12,9 @@ use types::StoreId;
 
 use crate::{Finding, faults::list, format::count};
 
+/// Marks the finding of a rule that no store can meet.
+pub(crate) const UNMET: &str = " with an unmet ";
+
 const LIST_REGIONS: &str = "`tinykv regions --check misplaced` lists the regions";
 
 /// The number of rule warnings in a report. One of TiDB's policies can cause one for each table.
@@ -107,7 +110,7 @@ impl Placement {
         for unmet in &report.unmet {
             let kind = if unmet.is_leader_only { "leader preference" } else { "placement rule" };
             self.add(
-                format!("{} with an unmet {kind}: {}", count_regions(unmet.regions), unmet.reason),
+                format!("{}{UNMET}{kind}: {}", count_regions(unmet.regions), unmet.reason),
                 format!("start or add a matching store, or change the rule; {LIST_REGIONS}"),
                 !unmet.is_leader_only,
             );

@@ -54,6 +54,15 @@ impl ReportedProblem {
             .contains(&self.kind())
     }
 
+    /// Returns true if every region without a quorum causes the problem.
+    pub(crate) fn follows_quorum_loss(&self) -> bool {
+        use ProblemKind::{
+            Leaderless, RaftProbe, StalledProposals, StalledResolvedTs, UnreportedRegions,
+        };
+        [Leaderless, StalledProposals, StalledResolvedTs, RaftProbe, UnreportedRegions]
+            .contains(&self.kind())
+    }
+
     pub(crate) fn finding(&self) -> Finding {
         let (text, remedy) = match self.kind() {
             ProblemKind::Starting => ("still catching up after its start", WAIT),

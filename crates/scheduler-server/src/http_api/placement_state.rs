@@ -45,7 +45,7 @@ pub(super) async fn progress(State(pd): State<PdService>, RawQuery(query): RawQu
         if uncovered.as_ref().is_some_and(|key| keys.contains(key)) {
             uncovered = Some(keys.end.clone()).filter(|end| !end.is_empty());
         }
-        let Some(Misplacement { state, reason, .. }) = scheduler.misplacement(&info) else {
+        let Some(Misplacement { state, reason, .. }) = scheduler.placement_problem(&info) else {
             *counts.entry(ReplicationState::Replicated).or_default() += 1;
             return;
         };
@@ -81,7 +81,9 @@ pub(super) async fn misplaced(State(pd): State<PdService>) -> ListResult {
     let listing = Listing::<(Misplacement, Listed)> {
         found: VecDeque::new(),
         cursor: Cursor::all(),
-        select: Box::new(|core, info| Some((core.misplacement(&info)?, with_traffic(core, info)))),
+        select: Box::new(|core, info| {
+            Some((core.placement_problem(&info)?, with_traffic(core, info)))
+        }),
         to_json: |(misplacement, region)| {
             let mut json = region_json(region);
             json["state"] = json!(name(misplacement.state));

@@ -3,7 +3,7 @@
 use types::{KeyRange, Peer, StoreId};
 
 use super::{checker, filter::Readiness, fit::Fit, operator::Plan, view::ClusterView};
-use crate::{PlacementRule, RegionInfo, RuleRole, rules::RuleView};
+use crate::{PlacementRule, RegionInfo, RuleRole, rules::RuleView, stores::Liveness};
 
 /// Whether a region meets its placement rules, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,6 +96,22 @@ impl ClusterView<'_> {
             fits.push(RuleFit { group, rule, peers, wrong_role });
         }
         (fits, orphans)
+    }
+
+    /// Reports a region whose quorum is on stores that have stopped responding.
+    pub(crate) fn quorum_loss(&self, info: &RegionInfo) -> Option<Misplacement> {
+        // A new scheduler leader has not heard from any store yet.
+        let may_serve = |peer: &Peer| match self.health.liveness(peer.store_id) {
+            Liveness::Serving => true,
+            Liveness::Disconnected => {
+                self.health.stores.get(&peer.store_id).is_some_and(|known| known.stats.is_none())
+            }
+            Liveness::Down => false,
+        };
+        (!info.region.has_quorum(may_serve)).then(|| Misplacement {
+            state: ReplicationState::Pending,
+            reason: "the region has no quorum, because its stores are down".to_owned(),
+        })
     }
 
     /// Returns how the region differs from its placement rules, if it does.

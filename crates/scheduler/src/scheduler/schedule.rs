@@ -115,6 +115,12 @@ impl Scheduler {
         self.view().misplacement(info)
     }
 
+    /// Like [`Scheduler::misplacement`], but a region without a quorum never counts as placed.
+    pub fn placement_problem(&self, info: &RegionInfo) -> Option<Misplacement> {
+        let view = self.view();
+        view.misplacement(info).or_else(|| view.quorum_loss(info))
+    }
+
     /// Returns the findings of the last complete patrol, or `None` before the first.
     pub fn placement_report(&self) -> Option<&PlacementReport> {
         self.schedule.report()

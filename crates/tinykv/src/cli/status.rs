@@ -464,6 +464,28 @@ mod tests {
         assert!(!status.healthy && status.regions.unavailable == 0);
     }
 
+    #[test]
+    fn lost_zone_is_one_problem() {
+        let exposure = Finding::without_remedy("1 region would lose quorum if zone b failed");
+        let mut snapshot = snapshot_with_faults(serde_json::json!({
+            "problems": [{ "kind": "leaderless", "store": 3 }],
+            "placement": { "notes": [exposure] },
+        }));
+        snapshot.stores = vec![store(1, 60), store(2, 60), store(3, 0)];
+        for ((store, _), zone) in snapshot.stores.iter_mut().zip(["b", "b", "a"]) {
+            store.labels.insert("zone".to_owned(), zone.to_owned());
+        }
+
+        let status = Status::new(&snapshot);
+        let expected = "zone b is down: 2 stores unavailable (1, 2); 1 region without a leader; \
+                        1 region without a quorum; 1 region with fewer than 3 live replicas";
+        assert_eq!(status.problems, [expected]);
+        assert!(status.notes.is_empty() && status.remedies[0].contains("recover regions"));
+
+        snapshot.stores[0].0.last_heartbeat_ms = NOW;
+        assert!(Status::new(&snapshot).problems[0].starts_with("store 2: no heartbeat"));
+    }
+
     fn snapshot_with_faults(faults: serde_json::Value) -> ClusterSnapshot {
         let stores = vec![store(1, 0), store(2, 0), store(3, 0)];
         let mut faults: health::Faults = serde_json::from_value(faults).unwrap();

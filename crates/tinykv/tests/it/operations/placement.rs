@@ -160,3 +160,20 @@ async fn commands_report_placements_that_do_not_work_as_written() {
         expect("status", 8, "allows stores that it excludes");
     }
 }
+
+#[tokio::test]
+async fn lost_zone_is_one_problem_and_blocks_its_placement() {
+    let builder = Cluster::builder().zones(["a", "b", "b"]);
+    let cluster =
+        &builder.configure(|config| config.schedule.low_space_ratio = 1.0).start().await.unwrap();
+    cluster.patient_faults().crash_zone("b").await.unwrap();
+
+    let state = || placement(cluster, "--quiet", 0)[0]["state"].clone();
+    eventually::eventually_blocking("the quorum loss", state, |state| state == "blocked");
+
+    let status = || {
+        serde_json::from_str::<Value>(&run(cluster, &["status", "-o", "json"], b"").1).unwrap()["problems"].take()
+    };
+    let problems = eventually::eventually_blocking("one problem", status, |all| all[1].is_null());
+    assert!(problems[0].as_str().unwrap().starts_with("zone b is down: 2 stores"), "{problems}");
+}
