@@ -1,11 +1,11 @@
 //! Turns the scheduler's events into the sentences of the timeline.
 
-use health::{KeyFormat, redact::SPLIT_AT};
+use health::{KeyFormat, format::count, redact::SPLIT_AT};
 use proto::internal::{
     ConsoleEvent,
     console_event::{Severity, Topic},
 };
-use scheduler::{Event, OperatorInfo, Status, StoreState};
+use scheduler::{Event, OperatorInfo, PlacementRule, Status, Step, StoreState};
 use scheduler_server::web::StoreEvent;
 use types::{RegionId, StoreId};
 
@@ -97,12 +97,13 @@ fn operator(info: &OperatorInfo) -> ConsoleEvent {
     let OperatorInfo { region, desc, steps, finished_steps, status, .. } = info;
     let (severity, outcome) = match status {
         Status::Running => {
-            let steps: Vec<String> = steps.iter().map(ToString::to_string).collect();
+            let steps: Vec<String> = steps.iter().map(step).collect();
             (Severity::Neutral, format!("started: {}", steps.join("; ")))
         }
         Status::Success => (Severity::Good, "finished".to_owned()),
         Status::Timeout => {
-            let step = steps.get(*finished_steps).map(|step| format!(" at the step: {step}"));
+            let step =
+                steps.get(*finished_steps).map(|last| format!(" at the step: {}", step(last)));
             (Severity::Warning, format!("timed out{}", step.unwrap_or_default()))
         }
         Status::Canceled(reason) => (Severity::Warning, format!("was cancelled: {reason}")),
@@ -111,6 +112,66 @@ fn operator(info: &OperatorInfo) -> ConsoleEvent {
         }
     };
 
-    let message = format!("{desc} on region {region} {outcome}");
+    let message = format!("region {region}: {} {outcome}", purpose(desc));
     ConsoleEvent { region_id: region.0, ..new(Topic::Operator, severity, message) }
+}
+
+/// Describes an operator, given its name in PD's API.
+pub(crate) fn purpose(name: &str) -> String {
+    let purpose = match name {
+        "balance-leader" => "balancing the leaders",
+        "balance-region" => "balancing the data",
+        "transfer-hot-read-leader" | "move-hot-write-peer" => "spreading the load",
+        "evict-leader" => "moving the leader off its store",
+        "leave-full-store" | "move-off-low-space-store" => "freeing disk space",
+        "make-up-replica" | "add-rule-learner" => "adding a missing replica",
+        "remove-extra-replica" | "remove-learner" => "removing a surplus replica",
+        "replace-down-replica" => "replacing a replica that is down",
+        "replace-offline-replica" => "emptying a decommissioned store",
+        "move-to-better-location" => "spreading the replicas",
+        "promote-learner" | "leave-joint-state" => "completing an earlier change",
+        "merge-region" => "merging small regions",
+        "scatter-region" => "scattering",
+        "fix-demote-voter"
+        | "fix-leader-role"
+        | "fix-peer-role"
+        | "rearrange-replicas"
+        | "replace-misplaced-replica"
+        | "rule-split-region" => "applying the placement rules",
+        _ if name.starts_with("admin-") => "a requested change",
+        _ => return name.replace('-', " "),
+    };
+    purpose.to_owned()
+}
+
+/// Describes a step by its stores, because peer IDs mean nothing to most readers.
+pub(crate) fn step(step: &Step) -> String {
+    match step {
+        Step::AddLearner { peer } => format!("copy the data to store {}", peer.store_id),
+        Step::AddPeer { peer } => format!("add a replica on store {}", peer.store_id),
+        Step::PromoteLearner { peer } => format!("let store {} vote", peer.store_id),
+        Step::DemoteVoter { peer } => format!("stop store {} from voting", peer.store_id),
+        Step::RemovePeer { peer } => format!("remove the replica from store {}", peer.store_id),
+        Step::EnterJoint { promote, demote } => {
+            format!("let store {} vote instead of store {}", promote.store_id, demote.store_id)
+        }
+        Step::LeaveJoint { .. } => "confirm the new voters".to_owned(),
+        Step::TransferLeader { .. } | Step::Split { .. } | Step::Merge { .. } => step.to_string(),
+    }
+}
+
+/// Describes the replicas that a placement rule asks for.
+pub(crate) fn rule(rule: &PlacementRule) -> String {
+    let selector = &rule.selector;
+    let mut text = count(rule.count as usize, selector.role.name());
+    if !selector.constraints.is_empty() {
+        text += &format!(" on stores with {selector}");
+    }
+
+    if let Some(label) = &selector.isolation_level {
+        text += &format!(", at most one per {label}");
+    } else if rule.count > 1 && !selector.location_labels.is_empty() {
+        text += &format!(", spread by {}", selector.location_labels.join(" and "));
+    }
+    text
 }

@@ -141,9 +141,9 @@ fn report(scheduler: &Scheduler, now: Now) -> LeaderReport {
 
     let operators = scheduler.operators().value.into_iter().map(|info| ReportedOperator {
         region_id: info.region.0,
-        name: info.desc.to_owned(),
+        name: crate::describe::purpose(info.desc),
         age_ms: age_ms(info.started),
-        steps: info.steps.iter().map(ToString::to_string).collect(),
+        steps: info.steps.iter().map(crate::describe::step).collect(),
         finished_steps: info.finished_steps as u64,
     });
 

@@ -14,6 +14,7 @@ use types::{ApiMode, Bytes, KeyMode, StoreId, parse};
 
 use crate::{
     cache::Cache,
+    describe,
     history::History,
     recorder::Recorder,
     view::{View, problem},
@@ -53,11 +54,22 @@ impl Source for ClusterSource {
             Err(problem) => (vec![problem], Vec::new(), None),
         };
         let api_mode = self.pd.scheduler().api_mode();
+        let pinned =
+            self.pd.scheduler().inspect(|member| Some(member.state().key_mode().ok()?.value));
+        let key_mode = match (api_mode, pinned) {
+            (ApiMode::V2, _) => "raw and transactional".to_owned(),
+            (ApiMode::V1Ttl, _) => KeyMode::Raw.to_string(),
+            (_, Ok(Some(Some(mode)))) => mode.to_string(),
+            (_, Ok(_)) => "not chosen yet".to_owned(),
+            (_, Err(_)) => "unknown".to_owned(),
+        };
+
         model::Summary {
             now_ms: self.clock.wall_ms(),
             cluster_id: self.pd.cluster_id().0,
             served_by: self.pd.member().client_address.clone(),
             api_mode: api_mode.name().to_owned(),
+            key_mode,
             has_keyspaces: api_mode == ApiMode::V2,
             problems,
             notes,
@@ -82,6 +94,15 @@ impl Source for ClusterSource {
 
     async fn regions(&self) -> model::Result<Arc<model::Regions>> {
         crate::all_regions(&self.view, &self.listing).await.ok_or_else(not_ready)
+    }
+
+    async fn rules_at(&self, start: &[u8]) -> model::Result<Vec<(String, String)>> {
+        let rules = self.pd.scheduler().inspect(|member| member.state().rules_at(start));
+        let rules = rules.map_err(|_| not_ready())?;
+        Ok(rules
+            .iter()
+            .map(|(group, rule)| (format!("{group}/{}", rule.id), describe::rule(rule)))
+            .collect())
     }
 
     async fn encode_key(&self, key: &str, keyspace: &str) -> model::Result<Vec<Bytes>> {

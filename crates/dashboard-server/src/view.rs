@@ -59,7 +59,12 @@ impl View {
         }
 
         let live = snapshot.stores.iter().filter(|(store, _)| store.state != StoreState::Tombstone);
-        let stores: Vec<u64> = live.clone().map(|(store, _)| store.id.0).collect();
+        let zones =
+            live.clone().filter_map(|(store, _)| Some((store.id.0, snapshot.zone_of(store)?)));
+        let zones: BTreeMap<u64, String> = zones.collect();
+        let mut stores: Vec<u64> = live.clone().map(|(store, _)| store.id.0).collect();
+        stores.sort_by_key(|id| (!zones.contains_key(id), zones.get(id)));
+
         let totals = model::Totals {
             stores: stores.len(),
             stores_up: available.len(),
@@ -76,7 +81,7 @@ impl View {
         let operators = operators(&facts);
         let totals = facts.has_leader().then_some(totals);
         let format_key = Box::new(move |key: &[u8]| facts.keys.boundary(key));
-        let regions = Arc::new(model::Regions { regions, stores, format_key });
+        let regions = Arc::new(model::Regions { regions, stores, zones, format_key });
         View { problems, notes, totals, nodes, regions, operators }
     }
 }

@@ -29,6 +29,8 @@ pub trait Source: Send + Sync {
     async fn nodes(&self) -> Result<Nodes>;
     /// Returns all regions.
     async fn regions(&self) -> Result<Arc<Regions>>;
+    /// Returns the name and the description of each placement rule for a region's start key.
+    async fn rules_at(&self, start: &[u8]) -> Result<Vec<(String, String)>>;
     /// Converts a key that a user typed to the encoding of region boundaries. `keyspace` is a name
     /// or an ID, or is empty. The result has one entry for each key mode that the cluster may hold.
     async fn encode_key(&self, key: &str, keyspace: &str) -> Result<Vec<Bytes>>;
@@ -64,6 +66,8 @@ pub struct Summary {
     pub served_by: String,
     /// The name of the API mode.
     pub api_mode: String,
+    /// The kinds of key that the cluster holds.
+    pub key_mode: String,
     /// Whether the cluster has keyspaces.
     pub has_keyspaces: bool,
     /// The conditions that make the cluster unhealthy.
@@ -241,8 +245,10 @@ pub struct Certificate {
 pub struct Regions {
     /// The regions in key order.
     pub regions: Vec<Region>,
-    /// The IDs of the stores, without tombstones, in ascending order.
+    /// The IDs of the stores, without tombstones, ordered by zone and then by ID.
     pub stores: Vec<u64>,
+    /// The [zone](Store::zone) of each store that has one.
+    pub zones: BTreeMap<u64, String>,
     /// Formats a region boundary that is not empty.
     pub format_key: Box<KeyFormatter>,
 }
@@ -400,7 +406,7 @@ pub struct SafePointHolder {
 pub struct Operator {
     /// The region that the operator changes.
     pub region: u64,
-    /// Why the operator exists, such as "balance-leader".
+    /// Why the operator exists, such as "balancing the leaders".
     pub name: String,
     /// When the operator was created.
     pub created_ms: u64,

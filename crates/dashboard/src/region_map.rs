@@ -17,6 +17,13 @@ const COLUMNS_MAX: usize = 120;
 const LABELS_MAX: usize = 5;
 const LABEL_CHARS_MAX: usize = 26;
 
+/// A row of the map.
+pub(crate) enum Row<'a> {
+    /// The heading of the stores that follow.
+    Zone(&'a str),
+    Store(u64),
+}
+
 /// One region, or several neighbouring regions.
 pub(crate) struct Column {
     /// The ID of the first region.
@@ -31,7 +38,7 @@ pub(crate) struct Column {
     pub(crate) is_found: bool,
     /// The traffic relative to the busiest column, from 0 to 4.
     pub(crate) heat: u64,
-    /// The CSS class of each store's cell.
+    /// The CSS class of each row's cell.
     pub(crate) cells: Vec<&'static str>,
 }
 
@@ -45,6 +52,7 @@ pub(crate) fn columns(all: &Regions, window: Range<usize>, found: &[usize]) -> V
         all.regions[span.clone()].iter().map(Region::traffic).fold(0, u64::saturating_add)
     };
     let busiest = spans.iter().map(traffic).max().unwrap_or(0).max(1);
+    let rows = all.rows();
     let label_step = count.div_ceil(LABELS_MAX);
 
     let column = |(index, span): (usize, &Range<usize>)| {
@@ -66,7 +74,13 @@ pub(crate) fn columns(all: &Regions, window: Range<usize>, found: &[usize]) -> V
             is_unavailable: regions.iter().any(|region| !region.is_available),
             is_found: found.iter().any(|position| span.contains(position)),
             heat: (traffic(span) as f64 * 4.0 / busiest as f64).ceil() as u64,
-            cells: all.stores.iter().map(|store| cell(regions, *store)).collect(),
+            cells: rows
+                .iter()
+                .map(|row| match row {
+                    Row::Zone(_) => "gap",
+                    Row::Store(store) => cell(regions, *store),
+                })
+                .collect(),
         }
     };
     spans.iter().enumerate().map(column).collect()
@@ -93,6 +107,21 @@ fn cell(regions: &[Region], store: u64) -> &'static str {
 }
 
 impl Regions {
+    pub(crate) fn rows(&self) -> Vec<Row<'_>> {
+        let mut rows = Vec::new();
+        for stores in self.stores.chunk_by(|a, b| self.zones.get(a) == self.zones.get(b)) {
+            if !self.zones.is_empty() {
+                rows.push(Row::Zone(self.zone_of(&stores[0])));
+            }
+            rows.extend(stores.iter().copied().map(Row::Store));
+        }
+        rows
+    }
+
+    pub(crate) fn zone_of(&self, store: &u64) -> &str {
+        self.zones.get(store).map_or("No zone", String::as_str)
+    }
+
     pub(crate) fn start_key(&self, region: &Region) -> String {
         if region.start.is_empty() {
             "(start)".to_owned()

@@ -97,8 +97,13 @@ impl Source for Fixed {
         self.respond(Arc::new(Regions {
             regions: (1..=self.regions).map(region).collect(),
             stores: vec![1, 2, 3],
+            zones: [(1, text()), (2, text())].into(),
             format_key: Box::new(|key| format!("{}{HOSTILE}", String::from_utf8_lossy(key))),
         }))
+    }
+
+    async fn rules_at(&self, _: &[u8]) -> Result<Vec<(String, String)>> {
+        self.respond(vec![(text(), text())])
     }
 
     async fn encode_key(&self, key: &str, _: &str) -> Result<Vec<Bytes>> {

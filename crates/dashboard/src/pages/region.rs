@@ -10,7 +10,7 @@ use axum::{
 use super::{Cluster, Frame, render};
 use crate::{
     model::{Event, Operator, Problem, Region, Regions},
-    text::Integer,
+    text::{Integer, Prose},
 };
 
 const EVENTS_MAX: usize = 50;
@@ -26,6 +26,7 @@ struct Page<'a> {
     region: &'a Region,
     previous: Option<&'a Region>,
     next: Option<&'a Region>,
+    rules: Result<Vec<(String, String)>, Problem>,
     operators: Vec<Operator>,
     events: Vec<Event>,
 }
@@ -53,6 +54,7 @@ pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: Heade
     // The region is worth showing without its operators. The Events page reports this failure.
     let mut operators = source.operators().await.unwrap_or_default();
     operators.retain(|operator| operator.region == region.id);
+    let rules = source.rules_at(&region.start).await;
     let events = source.events().await.into_iter().filter(|event| event.region == Some(region.id));
     render(&Page {
         frame,
@@ -60,6 +62,7 @@ pub(crate) async fn show(source: Cluster, Path(id): Path<String>, headers: Heade
         region,
         previous: all.regions[..position].last(),
         next: all.regions.get(position + 1),
+        rules,
         operators,
         events: events.take(EVENTS_MAX).collect(),
     })
